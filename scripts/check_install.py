@@ -2,6 +2,7 @@
 
 The check runs twice: with the README's install commands as pasted and the newest dependencies, and with uv from the
 files of `make dist` and the oldest dependencies. tests/typescript/test_package.py checks the npm tarball.
+The argument `readme` or `dist` chooses one of the two.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from scripts.dist import ROOT, SUMS, find_helm, read_version
+from scripts.source_files import list_source_files
 from tests.docs.page import split_readme
 from tests.docs.reader import Reader
 
@@ -97,10 +99,10 @@ def check_dev_cluster(tenure: Path, folder: Path) -> None:
 
 def check_readme(home: Path) -> None:
     checkout = home / "checkout"
-    for name in run(["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"], ROOT).split("\0"):
-        if (ROOT / name).is_file():
-            (checkout / name).parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy(ROOT / name, checkout / name)
+    for path in list_source_files():
+        copy = checkout / path.relative_to(ROOT)
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(path, copy)
     check(checkout, split_readme()[1], {})
 
 
@@ -126,9 +128,13 @@ def check_dist(home: Path) -> None:
 
 
 def main() -> None:
+    checks = {"readme": check_readme, "dist": check_dist}
+    chosen = set(sys.argv[1:] or checks)
+    if unknown := chosen - set(checks):
+        sys.exit(f"unknown check {min(unknown)!r}: use readme, dist, or no argument for both")
     # The names are short, because the path of a socket has a limit.
     with tempfile.TemporaryDirectory(prefix="t-") as name, ThreadPoolExecutor() as pool:
-        for each in [pool.submit(check_readme, Path(name, "a")), pool.submit(check_dist, Path(name, "b"))]:
+        for each in [pool.submit(checks[which], Path(name, which)) for which in chosen]:
             each.result()
 
 

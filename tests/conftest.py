@@ -6,7 +6,7 @@ import signal
 
 from hypothesis import HealthCheck, settings
 
-pytest_plugins = ["tests.support.tiers"]
+pytest_plugins = ["tests.support.collector", "tests.support.short_paths", "tests.support.tiers"]
 
 # A shell ignores SIGINT in background jobs, `nohup` ignores SIGHUP, and child processes inherit both. Restore the
 # defaults, so that the processes that tests start can be interrupted.

@@ -6,7 +6,6 @@ import ast
 import functools
 import json
 import re
-import subprocess
 import sys
 import tomllib
 from collections import Counter
@@ -17,7 +16,10 @@ from pathlib import Path
 import pytest
 from tenure.version import __version__
 
+from scripts.source_files import list_source_files
 from sidecar.core.kernel.levels import Feature
+
+pytestmark = pytest.mark.gate
 
 ROOT = Path(__file__).resolve().parent.parent
 CLIENT = ROOT / "clients" / "python" / "src"
@@ -237,11 +239,25 @@ def dotted(path: Path, base: Path) -> str:
     return ".".join(parts[:-1] if parts[-1] == "__init__" else parts)
 
 
+source_files = functools.cache(list_source_files)
+
+
+@functools.cache
+def nodes_of(path: Path) -> list[ast.AST]:
+    return list(ast.walk(ast.parse(path.read_text())))
+
+
+@pytest.fixture(scope="module", autouse=True)
+def free_syntax_trees() -> Iterator[None]:
+    yield
+    nodes_of.cache_clear()
+
+
 @functools.cache
 def imports(path: Path) -> set[str]:
     """Dotted names that a file imports, wherever in the file; `from a import b` counts as both a and a.b."""
     found: set[str] = set()
-    for node in ast.walk(ast.parse(path.read_text())):
+    for node in nodes_of(path):
         if isinstance(node, ast.Import):
             found.update(alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -268,7 +284,7 @@ def test_imports_point_one_way(name: str, path: Path) -> None:
 def used_modules(path: Path, known: set[str]) -> set[str]:
     """The files that a file imports from: ``from a import b`` is about a.b when that is a module, else about a."""
     found: set[str] = set()
-    for node in ast.walk(ast.parse(path.read_text())):
+    for node in nodes_of(path):
         if isinstance(node, ast.Import):
             found.update(alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -323,10 +339,10 @@ def test_a_private_client_package_is_in_no_import_cycle(package: str) -> None:
 
 
 def test_architecture_doc_names_every_directory() -> None:
-    """The table of parts in ARCHITECTURE is where a newcomer looks first."""
+    """The table of parts in docs/design/architecture.md is where a newcomer looks first."""
     rows = [line for line in (ROOT / "docs/design/architecture.md").read_text().splitlines() if line.startswith("| `")]
     named = set(re.findall(r"`([\w./]+?)/?`", "".join(row.split("|")[1] for row in rows)))
-    folders = {path.relative_to(ROOT).parent.as_posix() for path in tracked() if path.name == "__init__.py"}
+    folders = {path.relative_to(ROOT).parent.as_posix() for path in source_files() if path.name == "__init__.py"}
     assert {folder for folder in folders if folder.startswith("sidecar/")} <= named
     assert {folder.partition("/")[0] for folder in folders} - {"sidecar", "clients"} <= named
     assert {name for name in named if "/" in name and not (ROOT / name).exists()} == set()
@@ -342,7 +358,7 @@ def test_reading_order_has_at_most_twelve_existing_files() -> None:
 def product_files() -> list[Path]:
     """Return the hand-written files of the sidecar and the clients."""
     roots = (ROOT / "sidecar", CLIENT, ROOT / "clients/typescript/src")
-    return [path for path in tracked() if any(map(path.is_relative_to, roots)) and "v1" not in path.parts]
+    return [path for path in source_files() if any(map(path.is_relative_to, roots)) and "v1" not in path.parts]
 
 
 def test_no_product_directory_has_more_than_25_files() -> None:
@@ -409,17 +425,17 @@ def test_only_the_parsers_take_reasons_and_messages_apart() -> None:
         assert any(map(takes_text_apart, ast.walk(ast.parse(example))))
     for name, path in modules():
         if fits(name, "sidecar") and not any(fits(name, each) for each in (*PARSERS, *FOREIGN_TEXT)):
-            found = [ast.unparse(node) for node in ast.walk(ast.parse(path.read_text())) if takes_text_apart(node)]
+            found = [ast.unparse(node) for node in nodes_of(path) if takes_text_apart(node)]
             assert not found, f"{name}: decide by a type of core/jobs/reasons.py, a reason code or a fact"
 
 
-def private_members(tree: ast.AST) -> set[str]:
+def private_members(nodes: list[ast.AST]) -> set[str]:
     """Return the names that a file's classes define in their bodies, or assign on ``self`` or ``cls``."""
-    bodies = [each for node in ast.walk(tree) if isinstance(node, ast.ClassDef) for each in node.body]
+    bodies = [each for node in nodes if isinstance(node, ast.ClassDef) for each in node.body]
     names = {each.name for each in bodies if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef)}
     assigned = [node for each in bodies if isinstance(each, ast.Assign | ast.AnnAssign) for node in ast.walk(each)]
     names |= {node.id for node in assigned if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
-    names |= {node.attr for node in ast.walk(tree) if is_own(node) and isinstance(node.ctx, ast.Store)}
+    names |= {node.attr for node in nodes if is_own(node) and isinstance(node.ctx, ast.Store)}
     return {name for name in names if name.startswith("_") and not name.endswith("__")}
 
 
@@ -433,14 +449,14 @@ FOREIGN = {"os._exit", "loop._selector", "made._transport", "error.response._cli
 
 def test_no_file_uses_a_private_member_of_another() -> None:
     packages = ("tenure", "sidecar")
-    trees = {name: ast.parse(path.read_text()) for name, path in modules() if any(fits(name, p) for p in packages)}
+    trees = {name: nodes_of(path) for name, path in modules() if any(fits(name, p) for p in packages)}
     members = {name: private_members(tree) for name, tree in trees.items()}
     ours = set().union(*members.values()) - {"_replace", "_fields"}  # these are public in named tuples
     found = {
         f"{name}: {ast.unparse(node)}"
         for name, tree in trees.items()
-        for node in ast.walk(tree)
-        if isinstance(node, ast.Attribute) and node.attr in ours - members[name]
+        for node in tree
+        if isinstance(node, ast.Attribute) and node.attr in ours and node.attr not in members[name]
         if not is_own(node) and ast.unparse(node) not in FOREIGN
     }
     assert not found
@@ -513,16 +529,11 @@ def test_no_module_is_unused() -> None:
         assert name in used, f"{name} is used by nothing"
 
 
-def tracked() -> list[Path]:
-    listing = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, check=True).stdout.decode()
-    return [ROOT / line for line in listing.split("\0") if line and (ROOT / line).is_file()]
-
-
 def test_no_todo_markers_or_machine_specific_paths() -> None:
     """No leftovers, no absolute path of somebody's machine."""
     banned = re.compile(r"\b(TO" + r"DO|FIX" + r"ME|XX" + r"X)\b|(^|[\s\"'`(=:])/(home|root|work|Users)/")
     suffixes = (".py", ".ts", ".proto", ".md", ".toml", ".txt", ".yaml", ".yml", "")
-    for path in tracked():
+    for path in source_files():
         if path.suffix in suffixes and "inbox" not in path.parts:
             for number, line in enumerate(path.read_text(errors="replace").splitlines(), 1):
                 assert not banned.search(line), f"{path.relative_to(ROOT)}:{number}: {line.strip()[:80]}"
@@ -539,7 +550,9 @@ def test_nothing_advises_installing_tenure_by_name() -> None:
     """The packages are on no public index, where their names may belong to someone else."""
     examples = ("pipx install git+URL", "`tenure[redis]`", "pip install -U 'tenure-sidecar'", "docker pull tenure:1")
     assert all(map(INSTALL_BY_NAME.search, examples)) and not INSTALL_BY_NAME.search("npm i tenure-npm-1.tgz")
-    texts = {path: path.read_text(errors="replace") for path in tracked() if not path.is_relative_to(ROOT / "tests")}
+    texts = {
+        path: path.read_text(errors="replace") for path in source_files() if not path.is_relative_to(ROOT / "tests")
+    }
     found = {str(path.relative_to(ROOT)): INSTALL_BY_NAME.search(text) for path, text in texts.items()}
     assert not {name: match[0] for name, match in found.items() if match}
 
@@ -577,7 +590,7 @@ OTHER_USERS_OF_SERVE = ("cli/test_commands.py", "server/test_alive.py")
 
 
 def files_in_tests() -> list[Path]:
-    return [path.relative_to(ROOT / "tests") for path in tracked() if path.is_relative_to(ROOT / "tests")]
+    return [path.relative_to(ROOT / "tests") for path in source_files() if path.is_relative_to(ROOT / "tests")]
 
 
 def mirrors_source(directory: Path) -> bool:

@@ -19,6 +19,7 @@ import sys
 from pathlib import Path
 
 from scripts.docs.redirects import write_redirects
+from scripts.source_files import list_source_files
 
 ROOT = Path(__file__).resolve().parents[2]
 SECTIONS = ("start", "guide", "operate", "reference", "design")
@@ -113,7 +114,7 @@ class Source:
     def _render(self, file: Path) -> str:
         title = f"# `{file.relative_to(self._root)}`\n\n"
         if file.is_dir():
-            listed = subprocess.check_output(["git", "ls-files"], cwd=file, text=True, timeout=60).splitlines()
+            listed = [path.relative_to(file).as_posix() for path in list_source_files(file)]
             # Only its own files are links. Otherwise one link could copy the whole repository.
             items = sorted({f"`{name.split('/')[0]}/`" if "/" in name else f"[`{name}`]({name})" for name in listed})
             return UNSEARCHED + title + self._convert("".join(f"* {item}\n" for item in items), file, file)

@@ -132,6 +132,7 @@ class Slow(Client):
 Slow.__abstractmethods__ = frozenset()
 
 
+@pytest.mark.gate
 async def test_latency_at_fixed_rate_counts_from_due_time() -> None:
     client: Any = Slow
     slow: Client = client(0.02)
@@ -211,6 +212,7 @@ def test_missing_product_is_skipped_and_others_are_measured(
     assert "idle, leader    Tenure" in output
 
 
+@pytest.mark.gate
 async def test_workload_error_is_noted_and_other_workloads_continue(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

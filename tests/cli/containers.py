@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import subprocess
 from collections.abc import Mapping, Sequence
 
 import psutil
+import pytest
 
 from tests.support.waiting import wait_until
 
@@ -20,6 +22,8 @@ class Container:
     """Use it as a context manager: its end ends everything in it."""
 
     def __init__(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
+        if not shutil.which("unshare") or subprocess.run([*UNSHARE, "true"], check=False).returncode:
+            pytest.skip("needs Linux, and root or user namespaces")
         self.outside = subprocess.Popen(
             [*UNSHARE, *command], env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
         )

@@ -83,6 +83,7 @@ def find_problem(command: str) -> str:
     return "missing option '--reason'" if required and not (given["reason"] or given["dry_run"]) else ""
 
 
+@pytest.mark.gate
 def test_every_command_in_a_message_parses() -> None:
     commands = [(path, command) for path, command in find_commands() if command not in NOT_ADVICE]
     assert len(commands) > 40

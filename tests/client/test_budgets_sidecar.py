@@ -84,6 +84,7 @@ async def test_concurrent_calls_wait_and_use_up_the_budget(cluster):
     assert metric(cluster, "budget_allowed") == 1_000
 
 
+@pytest.mark.gate
 async def test_spend_loop_without_reservations_is_stopped(cluster):
     async def handler(run):
         while True:
@@ -124,6 +125,7 @@ async def test_an_agent_that_outlives_its_session_settles_its_run(cluster):
         assert not metric(cluster, "budget_in_doubt")
 
 
+@pytest.mark.gate
 async def test_disconnected_run_stops_after_spending_its_allowance(cluster):
     runs, back = [], asyncio.Event()
 

@@ -49,6 +49,7 @@ async def test_next_holder_starts_after_stalled_holder_stops(nodes: list[Process
         await second.release()
 
 
+@pytest.mark.gate
 async def test_leases_survive_a_leaderless_period(nodes: list[Process]) -> None:
     """L08: until the majority is back every renewal fails, and then all of them go on under their tokens."""
     lost: list[tenure.Lease] = []

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from sidecar.config import checks
 from sidecar.config.loading import ConfigError, Loaded, effective, load
 from sidecar.config.settings import DEFAULT_SOCKET, SETTINGS, Settings
 from sidecar.config.values import is_loopback, split_address
@@ -22,6 +23,18 @@ def no_settings_around(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         if name.startswith("TENURE_"):
             monkeypatch.delenv(name)
     yield
+
+
+@pytest.fixture
+def writable_default_sockets(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Skip the check of the default sockets' directory, to which only root can write."""
+    check = checks._check_directory
+
+    def check_others(found, name, directory):
+        if directory != Path(DEFAULT_SOCKET).parent:
+            check(found, name, directory)
+
+    monkeypatch.setattr(checks, "_check_directory", check_others)
 
 
 def flags(tmp_path: Path, **changes: object) -> dict[str, object]:
@@ -285,6 +298,7 @@ def test_new_installations_have_two_sockets(tmp_path: Path) -> None:
     assert settings.grpc_default_role == "none"
 
 
+@pytest.mark.usefixtures("writable_default_sockets")
 def test_first_release_settings_keep_their_meaning(tmp_path: Path) -> None:
     """One socket, and a TCP port that asks for no role."""
     settings = load(flags(tmp_path, grpc_listen="127.0.0.1:1", insecure=True)).settings
@@ -321,6 +335,7 @@ def test_the_dashboard_avoids_a_port_that_a_node_may_need(
     assert load(flags(tmp_path, **tls, **changes)).settings.page_listen == f"127.0.0.1:{port}"
 
 
+@pytest.mark.usefixtures("writable_default_sockets")
 def test_dashboard_takes_no_fixed_port_on_old_installation(tmp_path: Path) -> None:
     given = flags(tmp_path, data_dir=str(tmp_path))
     (tmp_path / "log.sqlite3").touch()

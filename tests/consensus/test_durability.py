@@ -22,14 +22,16 @@ FULL = 2  # of PRAGMA synchronous: the write-ahead log is synced at every commit
 
 
 @pytest.fixture
-def asked(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, str]]:
+def asked(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[tuple[str, str]]:
     """What was asked of the disk, in order: "sync" or "rename", and the name of the file or folder."""
     done: list[tuple[str, str]] = []
     fsync, rename = os.fsync, os.rename
 
     def note_sync(descriptor: int) -> None:
         fsync(descriptor)
-        done.append(("sync", Path(os.readlink(f"/proc/self/fd/{descriptor}")).name))
+        paths = [*tmp_path.parents, tmp_path, *tmp_path.rglob("*")]
+        synced = next(path for path in paths if os.path.samestat(path.stat(), os.fstat(descriptor)))
+        done.append(("sync", synced.name))
 
     def note_rename(source: Path, target: Path) -> None:
         rename(source, target)

@@ -338,6 +338,7 @@ class LikeAList(RuleBasedStateMachine):
         shutil.rmtree(self.folder)
 
 
+@pytest.mark.gate
 def test_store_behaves_like_a_list(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TENURE_TEST_FOLDER", str(tmp_path))
     monkeypatch.setattr(log_store, "_DELETE_ROWS_MAX", 5)

@@ -11,6 +11,7 @@ import resource
 import socket
 import ssl
 import struct
+import sys
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -316,6 +317,7 @@ def test_peer_is_found_at_its_new_address(run: Run, authorities: dict[str, Path]
     run(scenario())
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux answers at 127.0.0.2 by default")
 def test_a_name_is_resolved_again_at_each_dial() -> None:
     async def scenario() -> None:
         loop = asyncio.get_running_loop()
@@ -498,6 +500,7 @@ def test_hello_without_store_id_is_accepted(run: Run) -> None:
 
 @pytest.mark.parametrize(("doubled", "peer"), [("n1", "n2"), ("n2", "n1")])
 @pytest.mark.parametrize("secure", [True, False])
+@pytest.mark.gate
 def test_duplicate_node_learns_why_it_was_rejected(
     run: Run, authorities: dict[str, Path], doubled: str, peer: str, secure: bool
 ) -> None:
@@ -574,6 +577,7 @@ def test_buffered_frames_are_not_delivered_after_drop(run: Run) -> None:
     run(scenario())
 
 
+@pytest.mark.gate
 def test_simultaneous_dials_yield_one_stable_connection(
     run: Run, authorities: dict[str, Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -683,6 +687,7 @@ def test_remote_close_is_reported_as_reset(run: Run, how: str) -> None:
     run(scenario())
 
 
+@pytest.mark.gate
 def test_peer_silence_is_reported_once(run: Run) -> None:
     async def scenario() -> None:
         async with transport(doubt_s=0.15, sign_of_life_s=0.05) as (one, node):
@@ -1197,7 +1202,7 @@ def test_listener_survives_descriptor_exhaustion(run: Run, monkeypatch: pytest.M
     async def scenario() -> None:
         async with transport() as (one, node):
             soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-            highest = max(int(name) for name in os.listdir("/proc/self/fd"))
+            highest = max(int(name) for name in os.listdir("/dev/fd"))
             raw_socket = socket.socket()  # the descriptor that the dial needs
             raw_socket.setblocking(False)
             hoard = []

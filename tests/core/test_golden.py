@@ -35,6 +35,7 @@ def test_golden_scenario_is_unchanged_by_restores(path: Path) -> None:
 
 
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
+@pytest.mark.gate
 def test_state_holds_reasons_as_plain_strings(path: Path) -> None:
     def members(value: object) -> list[StrEnum]:
         if isinstance(value, msgspec.Struct):

@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 import os
-import subprocess
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
 
 from scripts.docs.reference import NOTICE
+from scripts.source_files import list_source_files
 from tests.docs.page import parts, split_readme
 from tests.docs.reader import Reader
 
 pytestmark = pytest.mark.process
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGES = subprocess.run(["git", "ls-files", "*.md"], cwd=ROOT, capture_output=True, check=True, text=True).stdout.split()
+PAGES = [path.relative_to(ROOT).as_posix() for path in list_source_files() if path.suffix == ".md"]
 # tests/typescript works through these pages.
 NEED_NODE = {"clients/typescript/README.md", "docs/guide/typescript.md"}
 # tests/recipes works through this one.
@@ -28,7 +28,10 @@ def has_blocks(name: str) -> bool:
     return not (ROOT / name).read_text().startswith(NOTICE) and any(part.is_block for part in parts(ROOT / name))
 
 
-@pytest.mark.parametrize("name", [name for name in PAGES if name not in NEED_NODE | {TUTORIAL} and has_blocks(name)])
+OTHER_PAGES = [name for name in PAGES if name not in NEED_NODE | {TUTORIAL, "README.md"} and has_blocks(name)]
+
+
+@pytest.mark.parametrize("name", [pytest.param("README.md", marks=pytest.mark.gate), *OTHER_PAGES])
 async def test_documented_commands_and_snippets_work(name: str) -> None:
     # The first job needs pydantic-ai, so scripts/check_install.py runs it after the README's install commands.
     steps = split_readme()[0] if name == "README.md" else parts(ROOT / name)

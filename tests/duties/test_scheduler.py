@@ -41,6 +41,7 @@ def test_each_minute_is_due_once_and_on_time(cluster: SchedulingCluster) -> None
     assert cluster.leading().job("report").next_due_ms == first_ms + 4 * MINUTE_MS
 
 
+@pytest.mark.gate
 def test_leader_death_before_due_time_loses_no_occurrence(cluster: SchedulingCluster) -> None:
     """C17."""
     names = [f"job-{number}" for number in range(100)]

@@ -307,6 +307,7 @@ JSON = st.recursive(
 
 @settings(deadline=None, print_blob=True)
 @given(payload=st.binary(max_size=64) | ANY_TEXT.map(str.encode) | JSON.map(job_files.compact_json))
+@pytest.mark.gate
 def test_every_payload_round_trips_through_yaml(payload: bytes) -> None:
     job = job_pb2.JobDefinition(tenant="t", name="n", spec=one("schedule: manual").spec)
     job.spec.payload = payload
@@ -353,6 +354,7 @@ def specs(draw: st.DrawFn) -> job_pb2.JobSpec:
 
 @settings(deadline=None, print_blob=True)
 @given(spec=specs())
+@pytest.mark.gate
 def test_exported_job_round_trips_through_apply(spec: job_pb2.JobSpec) -> None:
     meant = spec_of(spec, "spec")
     job = job_pb2.JobDefinition(tenant="t", name="n", spec=spec_message(meant))

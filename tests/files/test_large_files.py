@@ -43,6 +43,7 @@ def test_no_part_has_too_many_jobs() -> None:
         (b"x-a:\n" + b"- a\n" * (yaml_nodes.NODES_MAX + 1), "more than 600000 keys and values; split it"),
     ],
 )
+@pytest.mark.gate
 def test_oversized_file_is_rejected_with_limit(content: bytes, said: str, tmp_path: Path) -> None:
     (tmp_path / "f").write_bytes(content)
     with pytest.raises(FileError, match=said):

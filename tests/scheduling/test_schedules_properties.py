@@ -189,6 +189,7 @@ def stepped_by_cronsim(expression: str, name: str, after: int, count: int) -> li
 
 @settings(max_examples=300, deadline=None)
 @given(cases())
+@pytest.mark.gate
 def test_vixie_policy_matches_cronsim(case: tuple[Expression, str, DstPolicy, int, int]) -> None:
     expression, name, _, after, _ = case
     schedule = compiled_or_none(expression.text, name, V)
@@ -201,6 +202,7 @@ def test_vixie_policy_matches_cronsim(case: tuple[Expression, str, DstPolicy, in
     assert due == stepped_by_cronsim(expression.text, name, after, 8)
 
 
+@pytest.mark.gate
 def test_random_expressions_are_read_and_described() -> None:
     """The walk would prove little if most of what it makes were refused."""
 

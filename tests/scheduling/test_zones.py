@@ -35,6 +35,7 @@ def changes_of_table(name: str) -> list[Change]:
     return found
 
 
+@pytest.mark.gate
 def test_clock_changes_match_tzdata_tables() -> None:
     for name in sorted(names()):
         expected = changes_of_table(name)

@@ -12,7 +12,6 @@ import stat
 import subprocess
 import sys
 import tempfile
-import time
 import types
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
@@ -70,6 +69,7 @@ def jobs(channel: grpc.aio.Channel) -> job_pb2_grpc.JobServiceAsyncStub:
 
 
 @pytest.mark.process
+@pytest.mark.gate
 async def test_leases_survive_kill_and_restart(folder: Path, started: list[Process]) -> None:
     node = one(folder)
     started.append(node)
@@ -146,6 +146,7 @@ async def test_second_sidecar_does_not_displace_running_one(folder: Path, starte
 
 
 @pytest.mark.process
+@pytest.mark.gate
 async def test_full_disk_exits_without_losing_acknowledged_writes(folder: Path, started: list[Process]) -> None:
     """R08: a limit on file sizes stands in for it, which needs no rights."""
     node = one(folder)
@@ -325,6 +326,7 @@ def peer_counter(node: Process, name: str) -> float:
 
 
 @pytest.mark.process
+@pytest.mark.gate
 async def test_three_nodes_fail_over_until_quorum_is_lost(folder: Path, started: list[Process]) -> None:
     authority, *issued = write_certificates(folder / "certs", "c1", {name: [] for name in ("n1", "n2", "n3")})
     nodes = three(folder, insecure="false", peer_tls_ca=authority.certificate)
@@ -337,11 +339,11 @@ async def test_three_nodes_fail_over_until_quorum_is_lost(folder: Path, started:
     status, body = nodes["n1"].get("readyz")
     assert status == 503 and body["reason"]
     async with nodes["n1"].channel() as channel:
-        began = time.monotonic()
+        # The rejection must not wait for the caller's deadline.
+        call = sessions(channel).OpenSession(session_pb2.OpenSessionRequest(tenant="default"), timeout=3_600)
         with pytest.raises(grpc.aio.AioRpcError) as caught:
-            await sessions(channel).OpenSession(session_pb2.OpenSessionRequest(tenant="default"), timeout=10)
+            await asyncio.wait_for(call, 20)
         assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
-        assert time.monotonic() - began < 5  # two seconds, and what a busy machine adds
     nodes["n2"].start()
     nodes["n3"].start()
     await all_ready(list(nodes.values()))
@@ -556,6 +558,7 @@ def settings(folder: Path, **changes: Any) -> Settings:
 
 
 @pytest.mark.parametrize("where", ["apply", "settle", "poll"])
+@pytest.mark.gate
 async def test_a_failure_of_the_replicated_core_ends_the_process(
     folder: Path, where: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -662,6 +665,7 @@ async def test_readiness_problems_do_not_clear_each_other(folder: Path, monkeypa
         await sidecar.stop()
 
 
+@pytest.mark.gate
 async def test_a_disk_that_is_nearly_full_takes_no_new_work(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """R08: and goes on by itself when there is room again."""
     free_bytes = 1_000

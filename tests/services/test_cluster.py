@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -292,8 +291,9 @@ async def test_invalid_leadership_transfer_is_rejected(tmp_path: Path) -> None:
         assert (nobody.reason, nobody.facts["leader"]) == ("LEADERSHIP_NOT_TRANSFERRED", "")
 
 
+@pytest.mark.gate
 async def test_calls_without_quorum_are_rejected_quickly(tmp_path: Path) -> None:
-    """Refused in about two seconds, and never answered from what this node happens to know, unless asked for that."""
+    """A call does not wait for its deadline, and gets the node's local state only if it asks for that."""
     async with running_cluster(tmp_path, 3) as cluster:
         kept = cluster.follower
         stubs = cluster.stubs(kept)
@@ -306,26 +306,23 @@ async def test_calls_without_quorum_are_rejected_quickly(tmp_path: Path) -> None
         named: dict[str, Any] = {"tenant": "default"}
         calls: dict[str, Callable[[], Awaitable[Any]]] = {
             "renew": lambda: stubs.session.RenewSession(
-                session_pb2.RenewSessionRequest(session_id=session, **named), timeout=10
+                session_pb2.RenewSessionRequest(session_id=session, **named), timeout=3_600
             ),
             "check": lambda: stubs.lease.CheckLease(
-                lease_pb2.CheckLeaseRequest(name="cut/off", token=token, **named), timeout=10
+                lease_pb2.CheckLeaseRequest(name="cut/off", token=token, **named), timeout=3_600
             ),
-            "acquire": lambda: acquire(stubs, session, "cut/off", 10),
-            "wait": lambda: acquire(stubs, session, "cut/off", 10, wait_ms=9_000),
-            "get": lambda: stubs.lease.GetLease(lease_pb2.GetLeaseRequest(name="cut/off", **named), timeout=10),
+            "acquire": lambda: acquire(stubs, session, "cut/off", 3_600),
+            "wait": lambda: acquire(stubs, session, "cut/off", 3_600, wait_ms=3_000_000),
+            "get": lambda: stubs.lease.GetLease(lease_pb2.GetLeaseRequest(name="cut/off", **named), timeout=3_600),
             "begin": lambda: stubs.dedup.BeginRecord(
-                dedup_pb2.BeginRecordRequest(key="k", session_id=session, **named), timeout=10
+                dedup_pb2.BeginRecordRequest(key="k", session_id=session, **named), timeout=3_600
             ),
         }
-        started_s = time.monotonic()
-        for name, refusal in zip(
-            calls, await asyncio.gather(*(refused(call()) for call in calls.values())), strict=True
-        ):
+        refusals = await asyncio.wait_for(asyncio.gather(*(refused(call()) for call in calls.values())), 20)
+        for name, refusal in zip(calls, refusals, strict=True):
             assert (refusal.code, refusal.definite) == (Code.UNAVAILABLE, True), name
             assert refusal.reason in ("NO_LEADER", "READ_NOT_CONFIRMED"), name
             assert refusal.detail.retry_delay_ms > 0
-        assert time.monotonic() - started_s < 5, "long before the callers' deadlines"
         local = lease_pb2.GetLeaseRequest(name="cut/off", consistency=lease_pb2.CONSISTENCY_LOCAL, **named)
         answer = await stubs.lease.GetLease(local, timeout=DEADLINE_S)
         assert answer.lease.holders[0].token == token

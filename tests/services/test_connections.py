@@ -114,6 +114,7 @@ def test_ping_settings_agree_and_detect_dead_peer_in_time() -> None:
         assert sum(int(end[name]) for name in TIMES[::2]) <= NOTICED_WITHIN_MS
 
 
+@pytest.mark.gate
 async def test_thousands_of_calls_that_come_at_once_are_all_answered() -> None:
     async def echo(request, context):
         return request

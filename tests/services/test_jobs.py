@@ -600,6 +600,7 @@ async def test_runs_of_other_tenants_are_not_seen(shared: Cluster) -> None:
         await one.do(2, **complete(run))
 
 
+@pytest.mark.gate
 async def test_a_missed_deadline_is_explained_by_its_cause(shared: Cluster) -> None:
     stubs = shared.stubs()
     schedule = {"interval": {"every_ms": 1_000}}

@@ -80,6 +80,7 @@ async def test_occurrence_waiting_for_limit_is_explained(cluster: Cluster) -> No
     assert "jobs[0].spec.limits" in (await refused(apply(stubs, many))).message
 
 
+@pytest.mark.gate
 async def test_client_takes_from_limit_and_reports_overload(cluster: Cluster) -> None:
     await eventually(lambda: cluster[0].runtime.proposer.machine.level == LEVEL)
     stub, bounds = cluster.stubs().limit, limit_pb2.Bounds(requests_per_minute=12, tokens_per_minute=9_000)

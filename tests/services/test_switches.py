@@ -342,6 +342,7 @@ async def test_an_expired_switch_ends_by_itself(shared: Cluster) -> None:
 
 
 @pytest.mark.asyncio(loop_scope="function")
+@pytest.mark.gate
 async def test_a_kill_outlives_a_restart_and_nothing_is_replayed(trio: Cluster) -> None:
     """K05."""
     stubs = trio.stubs()

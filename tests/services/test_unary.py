@@ -139,6 +139,7 @@ async def test_lease_is_reacquired_after_release(shared: Cluster) -> None:
 
 
 @pytest.mark.asyncio(loop_scope="function")
+@pytest.mark.gate
 async def test_concurrent_acquires_grant_exactly_one(trio: Cluster) -> None:
     """L17: through different sidecars; each time one is granted it, and the other is told who."""
     two = [trio.stubs(sidecar) for sidecar in trio.sidecars[:2]]
@@ -240,6 +241,7 @@ async def test_random_cancellations_leave_no_holder_or_waiter(shared: Cluster) -
     await eventually(lambda: row(shared, "storm") is None, what="nobody holds the lease")
 
 
+@pytest.mark.gate
 async def test_grant_to_cancelled_call_is_released(shared: Cluster) -> None:
     """L12: cancelled at any moment, on its way, in line, or with the grant on its way back. A grant stays only if its
     answer had left before the sidecar could hear of the cancellation; then the repeat gives the same token."""
@@ -376,6 +378,7 @@ async def test_lease_pagination_is_stable_under_changes(shared: Cluster) -> None
     assert set(names) <= set(seen)
 
 
+@pytest.mark.gate
 async def test_list_page_stays_under_one_mebibyte(shared: Cluster) -> None:
     stubs = shared.stubs()
     session = await open_session(stubs, ttl_ms=600_000)

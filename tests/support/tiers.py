@@ -35,6 +35,6 @@ def pytest_runtest_setup() -> None:
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
     yield
-    marked = any(item.get_closest_marker(name) for name in ("process", "slow", "sim", "quick"))
+    marked = any(item.get_closest_marker(name) for name in ("process", "slow", "sim", "gate", "quick"))
     if _started and not marked and item.path.parent.name not in UNTIERED:
         pytest.fail(f"this test started a process ({_started[0][:200]}): add @pytest.mark.process", pytrace=False)

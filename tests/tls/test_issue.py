@@ -166,6 +166,7 @@ def _make(folder: Path) -> None:
     write_development_certificates(folder, ("n1", "n2", "n3"))
 
 
+@pytest.mark.gate
 def test_concurrent_processes_create_one_certificate_set(tmp_path: Path) -> None:
     context = multiprocessing.get_context("spawn")
     processes = [context.Process(target=_make, args=(tmp_path,)) for _ in range(4)]

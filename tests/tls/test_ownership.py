@@ -51,6 +51,7 @@ FOREIGN = {
 
 @pytest.mark.parametrize("case", FOREIGN)
 @pytest.mark.parametrize("words", ["n0 n1=moved n2 --cluster prod", "--renew", "--renew --new-authority"])
+@pytest.mark.gate
 def test_foreign_file_leaves_directory_unchanged(certs, case, words, capsys):
     FOREIGN[case](certs)
     before = contents(certs)

@@ -16,7 +16,10 @@ from tests.upgrade.test_rolling import every_result_is_there
 pytestmark = pytest.mark.process
 
 
-@pytest.mark.parametrize("name", releases.RELEASES)
+*OLDER, LATEST = releases.RELEASES
+
+
+@pytest.mark.parametrize("name", [*OLDER, pytest.param(LATEST, marks=pytest.mark.gate)])
 async def test_agents_behind_relays_do_not_notice_an_upgrade(name, tmp_path):
     old, first = releases.get(name), level_of(name) == 1
     async with cluster(tmp_path / "c") as nodes:

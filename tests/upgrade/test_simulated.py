@@ -46,6 +46,7 @@ def test_missing_release_error_advises_git_fetch(
     assert "git fetch --unshallow" in capsys.readouterr().err
 
 
+@pytest.mark.gate
 def test_values_convert_between_releases() -> None:
     old = load_release("0.1.0")
     command = OpenSession(tenant="t", suffix="x", labels=(("a", "b"),))

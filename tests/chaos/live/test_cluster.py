@@ -37,6 +37,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.gate
 async def test_failed_leader_is_replaced_and_rejoins(tmp_path: Path) -> None:
     writer = Writer(tmp_path / "history.jsonl")
     async with Cluster(tmp_path / "state", writer) as cluster:

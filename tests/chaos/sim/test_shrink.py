@@ -64,6 +64,7 @@ def test_excluded_faults_are_not_injected() -> None:
     assert simulate("kill9", 3, part=ALL).digest == whole.digest
 
 
+@pytest.mark.gate
 def test_seeds_give_same_digests_in_worker_processes(capsys: pytest.CaptureFixture[str]) -> None:
     def digests(jobs: str) -> list[str]:
         assert campaign.main(["--profile", "quiet", "--seeds", "0-3", "--digest", "--jobs", jobs]) == 0

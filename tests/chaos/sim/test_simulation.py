@@ -39,6 +39,15 @@ def test_short_campaign_has_no_violations(profile: str) -> None:
 
 
 @pytest.mark.sim
+@pytest.mark.gate
+@pytest.mark.parametrize("profile", ["core", "effects", "jobs", "kill9", "power", "restore", "swarm", "upgrade"])
+def test_one_more_seed_has_no_violations(profile: str) -> None:
+    outcome = simulate(profile, 10)
+    assert not outcome.violations, report(outcome)
+    assert outcome.acks > 0
+
+
+@pytest.mark.sim
 def test_campaign_reaches_risky_situations() -> None:
     """A simulation that never truncates, installs or loses anything would be clean for the wrong reason."""
     reached: dict[str, int] = {}

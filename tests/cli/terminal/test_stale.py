@@ -53,6 +53,7 @@ async def wait_until_stale(address):
     await eventually(is_stale, START_S)
 
 
+@pytest.mark.gate
 async def test_a_former_leader_shows_its_last_known_state(tmp_path, tenure, monkeypatch):
     async with running_cluster(tmp_path, 3) as cluster:
         await eventually(lambda: all(each.runtime.proposer.machine.level == LEVEL for each in cluster.sidecars), 60)

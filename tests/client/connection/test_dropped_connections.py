@@ -54,6 +54,7 @@ async def test_next_holder_starts_after_disconnected_client_stops(
         assert not lease.valid
 
 
+@pytest.mark.gate
 async def test_next_holder_starts_after_raw_grpc_client_stops(cluster: Cluster, relay: DroppingProxy) -> None:
     """It counts as the comment at KeepAliveAck says, with plain stubs."""
     stubs = Stubs(f"127.0.0.1:{relay.port}")

@@ -165,6 +165,7 @@ async def test_attach_sends_socket_id_and_keepalive_follows_reconnect(server: Do
         await eventually(lambda: any(each.HasField("keep_alive") for each in server.received))
 
 
+@pytest.mark.gate
 async def test_a_silent_sidecar_makes_the_handle_invalid_in_time(server: Double) -> None:
     """L01: it accepts bytes and never answers."""
     ended_at: list[float] = []
@@ -619,6 +620,7 @@ async def test_unsent_operation_fails_definitely(server: Double) -> None:
         await client.acquire("job")
 
 
+@pytest.mark.gate
 async def test_the_number_of_unanswered_operations_is_bounded(server: Double) -> None:
     async with tenure.connect(server.address, in_flight_max=5) as client:
         server.mute = True
@@ -630,6 +632,7 @@ async def test_the_number_of_unanswered_operations_is_bounded(server: Double) ->
         server.mute = False
 
 
+@pytest.mark.gate
 async def test_client_fails_over_to_second_address_when_first_is_silent(folder: Path, server: Double) -> None:
     (folder / "b").mkdir()
     async with double(folder / "b") as other:

@@ -46,6 +46,7 @@ def ask_sidecar(options: Any) -> tenure.InvalidArgument | None:
 
 
 @pytest.mark.parametrize("name", tenure.jobs.HandlerOptions.__annotations__)
+@pytest.mark.gate
 def test_invalid_option_values_are_rejected_consistently(name: str) -> None:
     for value, base in itertools.product(VALUES, ({}, {"schedule": "@daily", "zone": "UTC"})):
         options: Any = REQUIRED | base | {name: value}
@@ -65,6 +66,7 @@ def test_invalid_option_values_are_rejected_consistently(name: str) -> None:
             assert name in message and not API_TERMS.search(message) and len(message) < 300, (value, message)
 
 
+@pytest.mark.gate
 def test_the_client_accepts_every_cron_expression_that_the_sidecar_accepts() -> None:
     atoms = ["*", "0", "1", "01", "+1", "1_0", "5", "7", "12", "31", "60", "L", "LW", "5L", "jan", "SUN", "fri", ""]
     terms = [*atoms, *map("-".join, itertools.product(atoms, atoms))]

@@ -41,6 +41,7 @@ async def test_run_reports_endless_requests():
         await testing.run(changing)
 
 
+@pytest.mark.gate
 def test_explore_approves_every_request():
     async def sequential(run):
         for order in (1, 2, 3):

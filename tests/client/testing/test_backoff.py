@@ -15,6 +15,7 @@ from tests.core.jobs.test_deferrals import defer, started
 
 @pytest.mark.parametrize("source", [DelaySource.HANDLER, DelaySource.PROVIDER])
 @pytest.mark.parametrize("after_ms", [0, 120, 5_000])
+@pytest.mark.gate
 def test_backoff_delays_match_the_core(after_ms: int, source: DelaySource) -> None:
     world = started()
     report = job_pb2.FailRunRequest(not_now=True, retry_after_ms=after_ms, delay_source=f"DELAY_SOURCE_{source.name}")

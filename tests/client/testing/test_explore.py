@@ -43,6 +43,7 @@ def test_explore_prints_shortest_failing_scenario(outbox: list[Any]) -> None:
         result.assert_ok()
 
 
+@pytest.mark.gate
 def test_long_scenario_omits_unrelated_effects(outbox: list[Any]) -> None:
     def handler(run: tenure.SyncRun) -> None:
         for number in range(20):
@@ -55,6 +56,7 @@ def test_long_scenario_omits_unrelated_effects(outbox: list[Any]) -> None:
 
 @pytest.mark.parametrize("fault", ["crash", "timeout", "deferral", "shutdown"])
 @pytest.mark.parametrize("asynchronous", [False, True])
+@pytest.mark.gate
 def test_each_interruption_duplicates_unprotected_effect(outbox: list[Any], fault: Any, asynchronous: bool) -> None:
     def handler(run: tenure.SyncRun) -> None:
         outbox.append("ann")
@@ -125,6 +127,7 @@ def test_crash_before_unprotected_effect_loses_it(outbox: list[Any]) -> None:
 
 
 @pytest.mark.parametrize("model", ["random", "scripted", "attempt"])
+@pytest.mark.gate
 def test_varying_effect_text_is_not_a_duplicate(outbox: list[Any], model: str) -> None:
     chance, drafts = random.Random(1), Mock(side_effect=(f"draft {number}" for number in itertools.count()))
 
@@ -179,6 +182,7 @@ async def test_explore_works_in_event_loop_with_sync_tool(outbox: list[Any]) -> 
     explore(lambda run: handler(run, run.json()), effects={"email": outbox}, payload=[*CUSTOMERS, "ann"]).assert_ok()
 
 
+@pytest.mark.gate
 def test_two_interruptions_reveal_bug_in_recovery_code(outbox: list[Any]) -> None:
     def handler(run: tenure.SyncRun) -> None:
         run.once("email", "ann", outbox.append, in_doubt="raise" if run.attempt == 1 else "repeat")
@@ -187,6 +191,7 @@ def test_two_interruptions_reveal_bug_in_recovery_code(outbox: list[Any]) -> Non
     assert explore(handler, effects={"email": outbox}, interruptions=2).twice == ["email"]
 
 
+@pytest.mark.gate
 def test_a_sample_depends_only_on_its_seed(outbox: list[Any]) -> None:
     def handler(run: tenure.SyncRun) -> None:
         for number in range(30):
@@ -209,6 +214,7 @@ def test_timeout_error_type_is_configurable(outbox: list[Any]) -> None:
     assert explore(handler, effects={"email": outbox}, timeout_error=SlowError).twice == ["email"]
 
 
+@pytest.mark.gate
 def test_a_call_that_a_mock_rejects_has_not_happened() -> None:
     send = Mock(side_effect=[ConnectionRefusedError(), None])
 
@@ -297,6 +303,7 @@ def test_tasks_stop_at_a_crash(outbox: list[Any]) -> None:
     explore(handler, effects={"email": outbox}, faults=["crash"]).assert_ok()
 
 
+@pytest.mark.gate
 def test_an_effect_may_consist_of_other_effects(outbox: list[Any]) -> None:
     def handler(run: tenure.SyncRun) -> None:
         run.once("team", None, lambda: [run.once("email", customer, outbox.append) for customer in CUSTOMERS])

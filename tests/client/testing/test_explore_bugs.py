@@ -41,6 +41,7 @@ def version(bug: str, **found: list[str]) -> Any:
         version("checkpoint before the email", never=["email"]),
     ],
 )
+@pytest.mark.gate
 def test_explore_finds_newsletter_bugs(bug: str, found: dict[str, list[str]]) -> None:
     outbox: list[tuple[str, str]] = []
 
@@ -63,6 +64,7 @@ def test_explore_finds_newsletter_bugs(bug: str, found: dict[str, list[str]]) ->
 
 
 @pytest.mark.parametrize(("bug", "found"), [version(""), version("two effects in one once", partially=["bill"])])
+@pytest.mark.gate
 def test_explore_finds_payment_and_receipt_bugs(bug: str, found: dict[str, list[str]]) -> None:
     charge, receipt = AsyncMock(side_effect=lambda customer, cents: uuid.uuid4().hex), AsyncMock(return_value=None)
 
@@ -87,6 +89,7 @@ def test_explore_finds_payment_and_receipt_bugs(bug: str, found: dict[str, list[
 
 
 @pytest.mark.parametrize(("bug", "found"), [version(""), version("retries inside once", twice=["ticket"])])
+@pytest.mark.gate
 def test_explore_finds_concurrent_tool_bugs(bug: str, found: dict[str, list[str]]) -> None:
     tickets: list[dict[str, str]] = []
 
@@ -138,6 +141,7 @@ def bank() -> Iterator[sqlite3.Connection]:
     ("bug", "found"),
     [version(""), version("repeats in doubt", twice=["payout"]), version("finds any payout", never=["payout"])],
 )
+@pytest.mark.gate
 def test_explore_finds_payout_lookup_bugs(bank: sqlite3.Connection, bug: str, found: dict[str, list[str]]) -> None:
     def payouts() -> list[tuple[str]]:
         return bank.execute("SELECT seller FROM payouts ORDER BY seller DESC").fetchall()
@@ -158,6 +162,7 @@ def test_explore_finds_payout_lookup_bugs(bank: sqlite3.Connection, bug: str, fo
 
 
 @pytest.mark.parametrize(("bug", "found"), [version(""), version("removes the order first", never=["parcel"])])
+@pytest.mark.gate
 def test_explore_finds_order_queue_bugs(bug: str, found: dict[str, list[str]]) -> None:
     orders = {1: "lamp", 2: "desk"}
     parcels: list[str] = []

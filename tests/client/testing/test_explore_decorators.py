@@ -55,6 +55,7 @@ async def draft_async(customer: str) -> str:
 
 
 @pytest.mark.parametrize("workers", [0, 2, 3])
+@pytest.mark.gate
 def test_a_correct_plain_handler_passes(outbox: list[Any], workers: int) -> None:
     send = sender(outbox)
 
@@ -71,6 +72,7 @@ def test_a_correct_plain_handler_passes(outbox: list[Any], workers: int) -> None
 
 
 @pytest.mark.parametrize("slots", [1, 3])
+@pytest.mark.gate
 def test_a_correct_concurrent_handler_passes(outbox: list[Any], slots: int) -> None:
     send = sender(outbox, asynchronous=True)
 
@@ -91,6 +93,7 @@ def test_a_correct_concurrent_handler_passes(outbox: list[Any], slots: int) -> N
 
 
 @pytest.mark.parametrize(("key", "found"), [(None, {"held"}), ("to", set())])
+@pytest.mark.gate
 def test_shrinking_list_needs_effect_key(outbox: list[Any], key: str | None, found: set[str]) -> None:
     send, waiting = sender(outbox, key=key), list(CUSTOMERS)
 
@@ -115,6 +118,7 @@ CLOCKS: dict[str, Callable[[], object]] = {
 
 
 @pytest.mark.parametrize("clock", CLOCKS)
+@pytest.mark.gate
 def test_timestamp_in_arguments_causes_hold(outbox: list[Any], clock: str) -> None:
     send = sender(outbox)
     result = explore(lambda run: send("ann", CLOCKS[clock]()), effects={"email": outbox})
@@ -129,6 +133,7 @@ def test_timestamp_in_arguments_makes_run_once_repeat(outbox: list[Any]) -> None
     assert explore(handler, effects={"email": outbox}).twice == ["email"]
 
 
+@pytest.mark.gate
 def test_explore_finds_held_occurrences_in_tasks_and_threads(outbox: list[Any]) -> None:
     send, send_async = sender(outbox), sender(outbox, asynchronous=True)
 
@@ -191,6 +196,7 @@ def test_explore_checks_error_handling_inside_effect(
 
 
 @pytest.mark.parametrize(("key", "found"), [(None, {"held"}), ("to", set())])
+@pytest.mark.gate
 def test_continuing_past_rejected_effect_is_safe_only_with_effect_key(
     outbox: list[Any], key: str | None, found: set[str]
 ) -> None:
@@ -209,6 +215,7 @@ def test_continuing_past_rejected_effect_is_safe_only_with_effect_key(
 
 
 @pytest.mark.parametrize("decorated", [False, True])
+@pytest.mark.gate
 def test_explore_finds_handler_that_needs_result_of_resolved_effect(outbox: list[Any], decorated: bool) -> None:
     send = sender(outbox)
 

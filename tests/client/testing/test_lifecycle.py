@@ -123,6 +123,7 @@ def real() -> Iterator[sidecars.Process]:
 
 @pytest.mark.parametrize("backend", ["fake", pytest.param("real", marks=pytest.mark.process)])
 @pytest.mark.parametrize("row", TABLE, ids=str)
+@pytest.mark.gate
 async def test_cluster_outcomes_match_lifecycle_table(row: Row, backend: str, request: pytest.FixtureRequest) -> None:
     name = f"n{uuid.uuid4().hex[:12]}"
     waiting: list[tenure.Run] = []
@@ -185,6 +186,7 @@ EXPLORED = [row for row in TABLE if row.options.keys() <= {"attempts_max", "run_
 
 
 @pytest.mark.parametrize("row", EXPLORED, ids=str)
+@pytest.mark.gate
 def test_explore_attempt_counts_match_lifecycle_table(row: Row) -> None:
     outbox: list[str] = []
     scenarios: list[Scenario] = []

@@ -125,6 +125,7 @@ async def test_slot_count_is_announced_again_after_lost_response(
             assert announced[1] > 0
 
 
+@pytest.mark.gate
 async def test_stop_works_while_announcement_is_failing(server: Double) -> None:
     async with connected(server, timeout=0.05) as client:
         server.refuse = lambda operation: refusal(grpc.StatusCode.UNAVAILABLE, "NO_LEADER")
@@ -1319,6 +1320,7 @@ async def test_work_leaves_no_task_behind(server: Double) -> None:
 
 
 @pytest.mark.parametrize("number", range(8))
+@pytest.mark.gate
 async def test_random_faults_never_start_a_run_twice(server: Double, number: int) -> None:
     """Whatever happens to runs, streams and sessions: none is started twice, none that is still ours is forgotten."""
     seed = random.randrange(2**32)

@@ -4,6 +4,7 @@ import tracemalloc
 from hashlib import blake2b
 
 import msgspec
+import pytest
 
 from sidecar.consensus.compaction import LOG_FRACTION
 from sidecar.core import commands as c
@@ -44,6 +45,7 @@ class Loops:
         return run
 
 
+@pytest.mark.gate
 def test_defaults_hold_a_thousand_unfinished_loops():
     loops, results = Loops(), {size: bytes(size) for size, _ in TURN}
     runs = [loops.add(results.get) for _ in range(1_000)]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import pairwise
 
 import msgspec
+import pytest
 
 from sidecar.core import commands as c
 from sidecar.core.jobs import specification as s
@@ -33,6 +34,7 @@ def test_worker_groups_match_jobs_by_name_or_prefix_within_tenant() -> None:
     assert (groups._exact, groups._prefix, groups._lengths) == ({}, {}, {})
 
 
+@pytest.mark.gate
 def test_burst_starts_in_order_at_rate_limit_across_restore() -> None:
     machine = Machine(c.Limits(starts_per_second_max=50))
     names = [f"job-{number:03}" for number in range(300)]

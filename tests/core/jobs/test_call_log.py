@@ -1,5 +1,6 @@
 """Which reported calls are kept. `World` repeats every command on a copy loaded from a snapshot."""
 
+import pytest
 from msgspec.structs import replace
 
 from sidecar.core import commands as c
@@ -64,6 +65,7 @@ def test_largest_tenant_gives_way():
     assert [len(logged(store, run)) for run in (small, *large)] == [2, 0, 3, 3]
 
 
+@pytest.mark.gate
 def test_calls_never_displace_steps():
     store = Store()
     failed, running = store.failed("a", 4), store.start("b", 4)

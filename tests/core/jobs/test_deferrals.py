@@ -52,6 +52,7 @@ def defer(world, after_ms, source=Source.UNKNOWN, **more):
         (5_000, Source.UNKNOWN, [5] * 8),
     ],
 )
+@pytest.mark.gate
 def test_repeated_deferrals_back_off_unless_the_handler_polls(after_ms, source, delays):
     world = started()
     assert [defer(world, after_ms, source) for _ in delays] == delays

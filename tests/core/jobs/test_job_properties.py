@@ -28,6 +28,7 @@ def test_long_random_walk_satisfies_model(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
+@pytest.mark.gate
 def test_long_walk_under_tight_limits_satisfies_model(seed: int) -> None:
     live(World(random.Random(seed).choice, TIGHT_LIMITS), WALK_STEPS)
 

@@ -219,6 +219,7 @@ def test_old_client_never_continues_occurrence_with_new_key_format(new_client_re
 
 
 @pytest.mark.parametrize("seed", range(8))
+@pytest.mark.gate
 def test_occurrence_succeeds_only_if_each_effect_happened_once(seed):
     chance, world, happened = random.Random(seed), World(retry=Retry(attempts_max=20)), []
     world.trigger()

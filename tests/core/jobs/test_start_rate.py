@@ -13,6 +13,7 @@ from tests.core.derived import restored
 
 
 @pytest.mark.parametrize("seed", range(6))
+@pytest.mark.gate
 def test_starts_per_second_never_exceed_limit(seed: int) -> None:
     """Whenever there is an allowance it is used, at random moments and at those that the rate names itself."""
     chance = random.Random(seed)

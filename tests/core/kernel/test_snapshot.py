@@ -23,6 +23,7 @@ def run(machine: Machine, steps: list[Step]) -> list[Result]:
 
 
 @pytest.mark.parametrize("seed", range(8))
+@pytest.mark.gate
 def test_snapshot_restore_does_not_change_later_results(seed: int) -> None:
     chance = random.Random(seed)
     steps = random_history(seed, 600)

@@ -6,6 +6,7 @@ import asyncio
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
 from tenure.v1 import job_pb2, overview_pb2, overview_pb2_grpc, switch_pb2
 
 from sidecar.core.kernel.levels import LEVEL
@@ -159,6 +160,7 @@ async def test_overview_pages_searches_and_rejects_bad_input(cluster: Cluster) -
         assert answer.code in (Code.INVALID_ARGUMENT, Code.NOT_FOUND), wrong
 
 
+@pytest.mark.gate
 async def test_each_node_reports_status_of_all_nodes(trio: Cluster) -> None:
     asked, gone = trio.leader, trio.follower
 
@@ -184,6 +186,7 @@ async def test_each_node_reports_status_of_all_nodes(trio: Cluster) -> None:
     await eventually(noted)
 
 
+@pytest.mark.gate
 async def test_overview_shows_contended_leases_and_lost_agents(cluster: Cluster) -> None:
     stubs = cluster.stubs(local=True)
     holder, *others = [await open_session(stubs, info={"agent": f"a{number}", "host": "h"}) for number in range(3)]

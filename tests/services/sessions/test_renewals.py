@@ -130,6 +130,7 @@ async def test_renewal_reports_killed_lease_as_lost(shared: Cluster) -> None:
     assert lost.token == grant.token, "the end of a kill does not give back what it took"
 
 
+@pytest.mark.gate
 async def test_renewal_forgets_losses_after_three_ttls(shared: Cluster) -> None:
     stubs = shared.stubs()
     session = await open_session(stubs, ttl_ms=500)

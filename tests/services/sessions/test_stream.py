@@ -289,6 +289,7 @@ async def test_immediately_cancelled_acquire_holds_nothing(shared: Cluster) -> N
         assert not one.pushes
 
 
+@pytest.mark.gate
 async def test_random_cancellations_leave_no_holder_or_waiter(shared: Cluster) -> None:
     """A thousand acquires, most of them given up at some moment: in the end nobody holds and nobody waits."""
     seed = random.randrange(2**32)
@@ -354,6 +355,7 @@ async def test_begin_waits_for_record_and_can_be_cancelled(shared: Cluster) -> N
 # ---- keepalives and pushes ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.gate
 async def test_keepalives_keep_the_session(shared: Cluster) -> None:
     async with agent(shared.stubs(), ttl_ms=1_500) as one:
         opened_ms = one.attached.session.opened_ms
@@ -366,6 +368,7 @@ async def test_keepalives_keep_the_session(shared: Cluster) -> None:
         assert not one.pushed("session_lost")
 
 
+@pytest.mark.gate
 async def test_operations_keep_the_session(shared: Cluster) -> None:
     """For longer than its ttl, without a keepalive."""
     async with agent(shared.stubs(), ttl_ms=1_500) as one:
@@ -647,6 +650,7 @@ async def _trio(folder: Path) -> AsyncIterator[Cluster]:
         yield cluster
 
 
+@pytest.mark.gate
 async def test_quorum_loss_pushes_jeopardy_and_keeps_token(folder: Path) -> None:
     """Without a quorum the holder is told; when renewals are confirmed again it is told, too. The token stays."""
     async for cluster in _trio(folder):

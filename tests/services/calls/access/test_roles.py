@@ -55,6 +55,7 @@ def let_in(method: MethodDescriptor, role: Role, tenant: str = "", *, named: str
 
 
 @pytest.mark.parametrize("method", OURS)
+@pytest.mark.gate
 def test_each_operation_requires_its_role(method: MethodDescriptor, monkeypatch: pytest.MonkeyPatch) -> None:
     needed = roles.NEEDED[roles.name_of(method)]
     let_in(method, needed)
