@@ -94,7 +94,7 @@ subjects:
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: "tenure-certs-1-d884b6"
+  name: "tenure-certs-1-8d09d4"
   namespace: "tenure"
   labels:
     app.kubernetes.io/part-of: tenure
