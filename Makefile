@@ -162,7 +162,7 @@ manifests: $(VENV)/.run  ## render deploy/kubernetes from the chart again; helm 
 docs: $(VENV)/docs/.installed  ## build the manual into a searchable site in build/docs/site; a broken link fails it
 	@$(VENV)/docs/bin/python -m scripts.docs.site
 
-##@ More tests
+##@ More tests (bash .ci/run runs the whole gate, and bash .ci/run --help lists the lanes)
 
 test-gate: $(VENV)/.dev  ## the longer unit tests, and samples of processes, simulation, partitions and upgrades
 	@$(tier) -n 3 -m gate --durations 10 $(TESTS)

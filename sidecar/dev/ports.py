@@ -9,6 +9,7 @@ from __future__ import annotations
 import atexit
 import random
 import socket
+import sys
 from collections import deque
 from pathlib import Path
 
@@ -38,12 +39,15 @@ def bind() -> socket.socket:
 
 
 def free_ports(count: int) -> list[int]:
-    """Reserve and return ``count`` free ports. They stay reserved until this process exits or reserves many more."""
+    """Return ``count`` free ports. On Linux, they stay reserved until this process exits or reserves many more."""
     sockets = [bind() for _ in range(count)]
+    ports = [sock.getsockname()[1] for sock in sockets]
     _kept.extend(sockets)
-    while len(_kept) > max(KEPT_MAX, count):
+    # Only Linux lets a node bind a port while the reserving socket is open.
+    kept_max = max(KEPT_MAX, count) if sys.platform == "linux" else 0
+    while len(_kept) > kept_max:
         _kept.popleft().close()
-    return [sock.getsockname()[1] for sock in sockets]
+    return ports
 
 
 @atexit.register

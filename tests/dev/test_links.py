@@ -5,7 +5,10 @@ from __future__ import annotations
 import asyncio
 import random
 import socket
+import sys
+from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable
+from types import SimpleNamespace
 
 import pytest
 
@@ -161,6 +164,7 @@ async def test_restarted_node_is_reachable_again(town: Town) -> None:
     await eventually(lambda: far.heard == b"hello")
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux can reserve a port for another process")
 def test_allocated_port_is_not_reused(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its owner may not listen yet."""
     (given,) = free_ports(1)
@@ -239,3 +243,12 @@ async def test_resetting_closed_connection_still_aborts_both_ends() -> None:
     ends[0].join(ends[1])
     ends[0].reset()
     assert all(transport.aborted for transport in transports)
+
+
+def test_ports_are_not_reserved_on_other_platforms(monkeypatch):
+    monkeypatch.setattr("sidecar.dev.ports._kept", deque())
+    monkeypatch.setattr("sidecar.dev.ports.sys", SimpleNamespace(platform="darwin"))
+    with socket.socket() as node:
+        (port,) = free_ports(1)
+        node.bind(("127.0.0.1", port))
+        assert node.getsockname()[1] == port
