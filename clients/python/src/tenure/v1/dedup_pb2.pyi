@@ -163,6 +163,10 @@ class Placement(_message.Message):
     KEY_DEFINITION_FIELD_NUMBER: _builtins.int
     INSIDE_FIELD_NUMBER: _builtins.int
     STANDS_FOR_FIELD_NUMBER: _builtins.int
+    ARGUMENTS_FIELD_NUMBER: _builtins.int
+    AFTER_LOSS_FIELD_NUMBER: _builtins.int
+    WHOLE_PATH_FIELD_NUMBER: _builtins.int
+    JOB_SCOPE_FIELD_NUMBER: _builtins.int
     decorated: _builtins.bool
     """True if the effect puts its occurrence under that requirement. Only sessions that have set
     `ServeJobsRequest.follows_paths` then continue the occurrence.
@@ -178,6 +182,24 @@ class Placement(_message.Message):
     of the earlier effect that it may repeat. Resolving the record as completed without a result gives it the result
     of that effect. Resolving it for a retry lets it start. The field stays set until it does.
     """
+    arguments: _builtins.str
+    """Set the remaining fields only if `Run.feature_level` is at least 5.
+
+    Digests of the call's arguments, separated by ".". At most 128 bytes. Hidden from viewers.
+    """
+    after_loss: _builtins.bool
+    """True if a step that finished before this effect has lost its result. Later attempts must then reach the effect with
+    the same arguments. The cluster sets this after an eviction or a drop, and a client if it cannot store a step.
+    """
+    whole_path: _builtins.bool
+    """With `stands_for`: the record is no effect, but asks whether the occurrence may leave its recorded path. Resolving
+    it as completed or for a retry accepts the new path. The client chooses a key that no call has.
+    """
+    job_scope: _builtins.bool
+    """True if the effect happens once across all occurrences of its job. Effects of two occurrences are the same if their
+    keys are equal after the occurrences' idempotency keys. BeginRecord then answers with the other occurrence's record
+    if that is finished or running. If it is in doubt or waits for an approval, the call fails with EFFECT_CLAIMED.
+    """
     def __init__(
         self,
         *,
@@ -185,10 +207,14 @@ class Placement(_message.Message):
         key_definition: _builtins.str = ...,
         inside: _builtins.str = ...,
         stands_for: _builtins.str = ...,
+        arguments: _builtins.str = ...,
+        after_loss: _builtins.bool = ...,
+        whole_path: _builtins.bool = ...,
+        job_scope: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["decorated", b"decorated", "inside", b"inside", "key_definition", b"key_definition", "stands_for", b"stands_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_loss", b"after_loss", "arguments", b"arguments", "decorated", b"decorated", "inside", b"inside", "job_scope", b"job_scope", "key_definition", b"key_definition", "stands_for", b"stands_for", "whole_path", b"whole_path"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -311,6 +337,7 @@ class BeginRecordRequest(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     DETAIL_FIELD_NUMBER: _builtins.int
     PLACEMENT_FIELD_NUMBER: _builtins.int
+    PEEK_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     key: _builtins.str
     """The idempotency key: 1 to 512 bytes of UTF-8, not only whitespace.
@@ -339,6 +366,8 @@ class BeginRecordRequest(_message.Message):
     3.
     """
     detail: _builtins.str
+    peek: _builtins.bool
+    """With `placement.job_scope`: begin nothing. Where an attempt would begin, the call fails with RECORD_NOT_FOUND."""
     @_builtins.property
     def fence(self) -> Global___Fence: ...
     @_builtins.property
@@ -360,10 +389,11 @@ class BeginRecordRequest(_message.Message):
         name: _builtins.str = ...,
         detail: _builtins.str = ...,
         placement: Global___Placement | None = ...,
+        peek: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_retention_ms", b"_retention_ms", "_wait_ms", b"_wait_ms", "fence", b"fence", "placement", b"placement", "retention_ms", b"retention_ms", "wait_ms", b"wait_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_retention_ms", b"_retention_ms", "_wait_ms", b"_wait_ms", "detail", b"detail", "fence", b"fence", "fingerprint", b"fingerprint", "key", b"key", "name", b"name", "owner_loss", b"owner_loss", "placement", b"placement", "request_id", b"request_id", "retention_ms", b"retention_ms", "session_id", b"session_id", "tenant", b"tenant", "wait_ms", b"wait_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_retention_ms", b"_retention_ms", "_wait_ms", b"_wait_ms", "detail", b"detail", "fence", b"fence", "fingerprint", b"fingerprint", "key", b"key", "name", b"name", "owner_loss", b"owner_loss", "peek", b"peek", "placement", b"placement", "request_id", b"request_id", "retention_ms", b"retention_ms", "session_id", b"session_id", "tenant", b"tenant", "wait_ms", b"wait_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__retention_ms: _TypeAlias = _typing.Literal["retention_ms"]  # noqa: Y015
     _WhichOneofArgType__retention_ms: _TypeAlias = _typing.Literal["_retention_ms", b"_retention_ms"]  # noqa: Y015

@@ -447,6 +447,32 @@ CALL_STATE_NOT_STORED: CallState.ValueType  # 10
 """The step finished, but its result could not be stored."""
 Global___CallState: _TypeAlias = CallState  # noqa: Y015
 
+class _CallNotice:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _CallNoticeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_CallNotice.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    CALL_NOTICE_UNSPECIFIED: _CallNotice.ValueType  # 0
+    CALL_NOTICE_MERGED: _CallNotice.ValueType  # 1
+    """The attempt had already made an identical call, so this one did nothing."""
+    CALL_NOTICE_OTHER_ARGUMENTS: _CallNotice.ValueType  # 2
+    """The effect had happened with the same key and other arguments."""
+    CALL_NOTICE_SKIPPED: _CallNotice.ValueType  # 3
+    """An earlier attempt made the effect, and this attempt succeeded without calling it."""
+
+class CallNotice(_CallNotice, metaclass=_CallNoticeEnumTypeWrapper):
+    """Something about an effect that is right in some handlers, and a mistake in others."""
+
+CALL_NOTICE_UNSPECIFIED: CallNotice.ValueType  # 0
+CALL_NOTICE_MERGED: CallNotice.ValueType  # 1
+"""The attempt had already made an identical call, so this one did nothing."""
+CALL_NOTICE_OTHER_ARGUMENTS: CallNotice.ValueType  # 2
+"""The effect had happened with the same key and other arguments."""
+CALL_NOTICE_SKIPPED: CallNotice.ValueType  # 3
+"""An earlier attempt made the effect, and this attempt succeeded without calling it."""
+Global___CallNotice: _TypeAlias = CallNotice  # noqa: Y015
+
 class _DelaySource:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -1672,6 +1698,7 @@ class Run(_message.Message):
     HAS_PATH_FIELD_NUMBER: _builtins.int
     CHECKPOINT_REVISION_FIELD_NUMBER: _builtins.int
     DECISIONS_FIELD_NUMBER: _builtins.int
+    SUCCEEDED_TOKEN_FIELD_NUMBER: _builtins.int
     run_id: _builtins.str
     tenant: _builtins.str
     job: _builtins.str
@@ -1735,6 +1762,10 @@ class Run(_message.Message):
     has_path: _builtins.bool
     checkpoint_revision: _builtins.int
     """The revision at which `checkpoint` got its present content. 0 below feature level 4."""
+    succeeded_token: _builtins.int
+    """Set if the occurrence had succeeded with effects not done, and was retried: a fencing token that is at least that of
+    the run that succeeded, and below those of later runs. The errors that were caught until then are tried again.
+    """
     @_builtins.property
     def share(self) -> Global___Share:
         """The run's allowance. Unset if no budget has ever covered the run. Request more with BudgetService.ExtendShare."""
@@ -1801,10 +1832,11 @@ class Run(_message.Message):
         has_path: _builtins.bool = ...,
         checkpoint_revision: _builtins.int = ...,
         decisions: _abc.Iterable[Global___ActionDecision] | None = ...,
+        succeeded_token: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["in_doubt", b"in_doubt", "share", b"share", "spent", b"spent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "attempt", b"attempt", "checkpoint", b"checkpoint", "checkpoint_revision", b"checkpoint_revision", "deadline_ms", b"deadline_ms", "decisions", b"decisions", "due_local", b"due_local", "due_wall_ms", b"due_wall_ms", "estimated_cost_micros", b"estimated_cost_micros", "feature_level", b"feature_level", "has_effects", b"has_effects", "has_path", b"has_path", "host", b"host", "idempotency_key", b"idempotency_key", "in_doubt", b"in_doubt", "interrupt_cause", b"interrupt_cause", "interrupt_reason", b"interrupt_reason", "interrupted", b"interrupted", "job", b"job", "job_revision", b"job_revision", "kill_epoch", b"kill_epoch", "limits", b"limits", "may_have_steps", b"may_have_steps", "may_overlap", b"may_overlap", "origin", b"origin", "parent_traceparent", b"parent_traceparent", "payload", b"payload", "remaining_ms", b"remaining_ms", "restored", b"restored", "retries", b"retries", "run_id", b"run_id", "sequence", b"sequence", "session_id", b"session_id", "session_remaining_ms", b"session_remaining_ms", "share", b"share", "sidecar_started_trace", b"sidecar_started_trace", "slash_keys", b"slash_keys", "spent", b"spent", "started_ms", b"started_ms", "tenant", b"tenant", "token", b"token", "traceparent", b"traceparent", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "attempt", b"attempt", "checkpoint", b"checkpoint", "checkpoint_revision", b"checkpoint_revision", "deadline_ms", b"deadline_ms", "decisions", b"decisions", "due_local", b"due_local", "due_wall_ms", b"due_wall_ms", "estimated_cost_micros", b"estimated_cost_micros", "feature_level", b"feature_level", "has_effects", b"has_effects", "has_path", b"has_path", "host", b"host", "idempotency_key", b"idempotency_key", "in_doubt", b"in_doubt", "interrupt_cause", b"interrupt_cause", "interrupt_reason", b"interrupt_reason", "interrupted", b"interrupted", "job", b"job", "job_revision", b"job_revision", "kill_epoch", b"kill_epoch", "limits", b"limits", "may_have_steps", b"may_have_steps", "may_overlap", b"may_overlap", "origin", b"origin", "parent_traceparent", b"parent_traceparent", "payload", b"payload", "remaining_ms", b"remaining_ms", "restored", b"restored", "retries", b"retries", "run_id", b"run_id", "sequence", b"sequence", "session_id", b"session_id", "session_remaining_ms", b"session_remaining_ms", "share", b"share", "sidecar_started_trace", b"sidecar_started_trace", "slash_keys", b"slash_keys", "spent", b"spent", "started_ms", b"started_ms", "succeeded_token", b"succeeded_token", "tenant", b"tenant", "token", b"token", "traceparent", b"traceparent", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1819,22 +1851,29 @@ class ActionRequest(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     FUNCTION_FIELD_NUMBER: _builtins.int
     ARGUMENTS_FIELD_NUMBER: _builtins.int
+    EFFECT_FIELD_NUMBER: _builtins.int
+    JOB_SCOPE_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """Identifies the call and its exact arguments within the occurrence. At most 64 bytes."""
     function: _builtins.str
     """The name of the function. At most 128 bytes."""
     arguments: _builtins.str
     """The exact arguments, as JSON."""
+    effect: _builtins.str
+    """The key of the effect's record, and its `Placement.job_scope`. Set these only if `Run.feature_level` is at least 5."""
+    job_scope: _builtins.bool
     def __init__(
         self,
         *,
         key: _builtins.str = ...,
         function: _builtins.str = ...,
         arguments: _builtins.str = ...,
+        effect: _builtins.str = ...,
+        job_scope: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "function", b"function", "key", b"key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "effect", b"effect", "function", b"function", "job_scope", b"job_scope", "key", b"key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1848,12 +1887,15 @@ class ActionDecision(_message.Message):
     APPROVED_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
+    EFFECT_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key of the ActionRequest."""
     approved: _builtins.bool
     actor: _builtins.str
     """Who has rejected the action, and why. Both are empty if it was approved, or if the request has expired."""
     reason: _builtins.str
+    effect: _builtins.str
+    """The value from the ActionRequest."""
     def __init__(
         self,
         *,
@@ -1861,10 +1903,11 @@ class ActionDecision(_message.Message):
         approved: _builtins.bool = ...,
         actor: _builtins.str = ...,
         reason: _builtins.str = ...,
+        effect: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "approved", b"approved", "key", b"key", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "approved", b"approved", "effect", b"effect", "key", b"key", "reason", b"reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3314,6 +3357,7 @@ class SaveStepRequest(_message.Message):
     RESULT_FIELD_NUMBER: _builtins.int
     NOT_STORED_FIELD_NUMBER: _builtins.int
     DURATION_MS_FIELD_NUMBER: _builtins.int
+    JOURNAL_PAGE_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     session_id: _builtins.str
     run_id: _builtins.str
@@ -3331,6 +3375,11 @@ class SaveStepRequest(_message.Message):
     it.
     """
     duration_ms: _builtins.int
+    journal_page: _builtins.int
+    """If set, `result` is this page of the occurrence's journal (requirement 17), counted from 1. GetStep finds it under
+    `key`. A page is not listed as a step, is no progress, and is evicted but never dropped. Page 1 with new content
+    replaces all pages. Set this field only if `Run.feature_level` is at least 5.
+    """
     def __init__(
         self,
         *,
@@ -3345,10 +3394,11 @@ class SaveStepRequest(_message.Message):
         result: _builtins.bytes = ...,
         not_stored: _builtins.str = ...,
         duration_ms: _builtins.int = ...,
+        journal_page: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail", "duration_ms", b"duration_ms", "key", b"key", "name", b"name", "not_stored", b"not_stored", "request_id", b"request_id", "result", b"result", "run_id", b"run_id", "session_id", b"session_id", "tenant", b"tenant", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail", "duration_ms", b"duration_ms", "journal_page", b"journal_page", "key", b"key", "name", b"name", "not_stored", b"not_stored", "request_id", b"request_id", "result", b"result", "run_id", b"run_id", "session_id", b"session_id", "tenant", b"tenant", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3456,6 +3506,7 @@ class Call(_message.Message):
     TRACEBACK_FIELD_NUMBER: _builtins.int
     FATAL_FIELD_NUMBER: _builtins.int
     HAS_RESULT_FIELD_NUMBER: _builtins.int
+    NOTICE_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """The position among the calls of the attempt, from 1. A report replaces an earlier one with the same number."""
     kind: Global___CallKind.ValueType
@@ -3480,6 +3531,8 @@ class Call(_message.Message):
     """True for the one innermost call whose error ended the attempt."""
     has_result: _builtins.bool
     """Set by the sidecar if StoryService.GetStoredValue has a result under `key`."""
+    notice: Global___CallNotice.ValueType
+    """Set this field only if `Run.feature_level` is at least 5."""
     @_builtins.property
     def cost(self) -> Global___Cost:
         """The cost of the call, without that of the calls inside it."""
@@ -3502,10 +3555,11 @@ class Call(_message.Message):
         traceback: _builtins.str = ...,
         fatal: _builtins.bool = ...,
         has_result: _builtins.bool = ...,
+        notice: Global___CallNotice.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cost", b"cost"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "cost", b"cost", "depth", b"depth", "detail", b"detail", "duration_ms", b"duration_ms", "error", b"error", "fatal", b"fatal", "has_result", b"has_result", "key", b"key", "kind", b"kind", "name", b"name", "number", b"number", "offset_ms", b"offset_ms", "state", b"state", "traceback", b"traceback"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "cost", b"cost", "depth", b"depth", "detail", b"detail", "duration_ms", b"duration_ms", "error", b"error", "fatal", b"fatal", "has_result", b"has_result", "key", b"key", "kind", b"kind", "name", b"name", "notice", b"notice", "number", b"number", "offset_ms", b"offset_ms", "state", b"state", "traceback", b"traceback"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3661,6 +3715,7 @@ class FailRunRequest(_message.Message):
     IN_DOUBT_FIELD_NUMBER: _builtins.int
     DELAY_SOURCE_FIELD_NUMBER: _builtins.int
     ACTIONS_FIELD_NUMBER: _builtins.int
+    REPLAYED_ERRORS_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     session_id: _builtins.str
     run_id: _builtins.str
@@ -3687,6 +3742,10 @@ class FailRunRequest(_message.Message):
     delay_source: Global___DelaySource.ValueType
     """Who chose `retry_after_ms` for a deferral. If this is set, the deferral holds no shared limit: call
     LimitService.HoldLimit first to hold one. If it is unset and the run uses exactly one limit, that limit is held.
+    """
+    replayed_errors: _builtins.bool
+    """Set if the attempt has replayed caught errors, which a later attempt will try again. The attempt does not count, and
+    the next one starts at once. Set this field only if `Run.feature_level` is at least 5.
     """
     @_builtins.property
     def spent(self) -> Global___Cost:
@@ -3729,10 +3788,11 @@ class FailRunRequest(_message.Message):
         in_doubt: Global___Cost | None = ...,
         delay_source: Global___DelaySource.ValueType = ...,
         actions: _abc.Iterable[Global___ActionRequest] | None = ...,
+        replayed_errors: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["in_doubt", b"in_doubt", "needed", b"needed", "spent", b"spent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actions", b"actions", "delay_source", b"delay_source", "error", b"error", "in_doubt", b"in_doubt", "needed", b"needed", "not_now", b"not_now", "nothing_done", b"nothing_done", "request_id", b"request_id", "retry_after_ms", b"retry_after_ms", "retryable", b"retryable", "run_id", b"run_id", "session_id", b"session_id", "spent", b"spent", "tenant", b"tenant", "token", b"token", "worker_stopped", b"worker_stopped"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actions", b"actions", "delay_source", b"delay_source", "error", b"error", "in_doubt", b"in_doubt", "needed", b"needed", "not_now", b"not_now", "nothing_done", b"nothing_done", "replayed_errors", b"replayed_errors", "request_id", b"request_id", "retry_after_ms", b"retry_after_ms", "retryable", b"retryable", "run_id", b"run_id", "session_id", b"session_id", "spent", b"spent", "tenant", b"tenant", "token", b"token", "worker_stopped", b"worker_stopped"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
