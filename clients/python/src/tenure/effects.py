@@ -6,12 +6,12 @@ import functools
 import inspect
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import Any, TypeVar, overload
+from typing import Any, Literal, TypeVar, overload
 
 from tenure import errors
 from tenure._compat.effects import once_effect
 from tenure._compat.forwarding import forward_old_names
-from tenure._compat.sidecars import Feature, effects_not_enabled
+from tenure._compat.sidecars import Feature, effects_not_enabled, scope_not_enabled
 from tenure._effects.approvals import Approval
 from tenure._effects.arguments import captured_by, digest_step
 from tenure._effects.calls import Call, call_id, current_call
@@ -21,8 +21,10 @@ from tenure._effects.effects import FINGERPRINT_DIGITS, Effect, bind
 from tenure._effects.idempotency import InDoubt, effect_options
 from tenure._effects.state import RunState, has_active_runs
 from tenure._effects.steps import Step
+from tenure._effects.turns import Turn
 from tenure._effects.unawaited import as_coroutine_function
 from tenure._metering.notices import warn_once
+from tenure._replay.trails import find_trail
 from tenure.dedup import Classify, ErrorOutcome
 from tenure.run import current, state_of
 
@@ -47,7 +49,8 @@ def step(function: Any = None, /, *, name: str | None = None, key: Key = None) -
     step. ``key`` stands for the arguments. It is the name of a parameter, several names, or a function that takes the
     arguments. ``name`` keeps the identity when you rename the function.
 
-    The result is durable when the call returns. An exception is not stored. If a result exceeds 900,000 bytes or
+    The result is durable when the call returns. If the handler catches an exception and then starts an effect, later
+    attempts get that exception too. If a result exceeds 900,000 bytes or
     cannot be stored, it is still returned and a warning is logged. Outside a run, the function is simply called.
     """
     if function is None or isinstance(function, staticmethod | classmethod):
@@ -68,13 +71,18 @@ def step(function: Any = None, /, *, name: str | None = None, key: Key = None) -
             message = f"step {definition.name!r} was not called, because {difference}"
             raise run.reject(errors.InvalidArgument(message, facts={"field": "key"}))
         numbers = (parent or run.root).numbers
-        number = numbers.take(same)
+        turn = await Turn(run, same, is_decorated=True).enter(driver)
+        turn.entry.bare = identity.which == []
+        number = turn.take_number(numbers, same)
         try:
             which = digest_step(definition.name, source, identity.serialized, inside, number)
             call = Call(run.key(f"step-{which[:32]}"), definition.name, identity.detail)
-            return await Step(run, call, functools.partial(function, *args, **kwargs)).run(driver)
+            made = Step(run, call, functools.partial(function, *args, **kwargs))
+            made.turn = turn
+            return await made.run(driver)
         except BaseException:
-            numbers.release(same, number)
+            if turn.has_number:
+                numbers.release(same, number)
             raise
 
     return _wrap(function, definition.name, perform)
@@ -82,11 +90,23 @@ def step(function: Any = None, /, *, name: str | None = None, key: Key = None) -
 
 @overload
 def effect(
-    function: F, /, *, name: str | None = None, key: Key = None, in_doubt: InDoubt = "raise", approval: Needed = False
+    function: F,
+    /,
+    *,
+    name: str | None = None,
+    key: Key = None,
+    in_doubt: InDoubt = "raise",
+    approval: Needed = False,
+    scope: Literal["occurrence", "job"] = "occurrence",
 ) -> F: ...
 @overload
 def effect(
-    *, name: str | None = None, key: Key = None, in_doubt: InDoubt = "raise", approval: Needed = False
+    *,
+    name: str | None = None,
+    key: Key = None,
+    in_doubt: InDoubt = "raise",
+    approval: Needed = False,
+    scope: Literal["occurrence", "job"] = "occurrence",
 ) -> Callable[[F], F]: ...
 def effect(
     function: Any = None,
@@ -96,6 +116,7 @@ def effect(
     key: Key = None,
     in_doubt: InDoubt = "raise",
     approval: Needed = False,
+    scope: Literal["occurrence", "job"] = "occurrence",
 ) -> Any:
     """Decorate a function that must not happen twice, such as a payment. Later calls and attempts get its result.
 
@@ -116,13 +137,23 @@ def effect(
     the arguments and returns whether this call needs that. The attempt then ends, and another one follows the decision.
     A rejection or an expiry raises `ApprovalRejected`.
 
+    With ``scope="job"``, the effect happens once for each ``key`` across all occurrences of the job. While another
+    occurrence has it in doubt or waits for its approval, the call raises `RecordInProgress`. Catch it to skip the item.
+
     Calling the decorated function outside a run raises RuntimeError.
     """
     if not isinstance(approval, bool) and not callable(approval):
         message = f"approval must be True, False or a function that takes the effect's arguments, not {approval!r}"
         raise errors.InvalidArgument(message, facts={"field": "approval"})
+    if scope not in ("occurrence", "job"):
+        raise errors.InvalidArgument(f"scope must be 'occurrence' or 'job', not {scope!r}", facts={"field": "scope"})
+    if scope == "job" and key is None:
+        message = "scope='job' needs key=, which names the work across occurrences, such as key='invoice'"
+        raise errors.InvalidArgument(message, facts={"field": "key"})
     if function is None or isinstance(function, staticmethod | classmethod):
-        return _defer(function, functools.partial(effect, name=name, key=key, in_doubt=in_doubt, approval=approval))
+        return _defer(
+            function, functools.partial(effect, name=name, key=key, in_doubt=in_doubt, approval=approval, scope=scope)
+        )
     definition, options = Definition(function, "effect", name, key), effect_options(in_doubt, strict=True)
     adapted = functools.cache(lambda: options.of(function))  # Annotations may name classes that are defined later.
 
@@ -131,11 +162,15 @@ def effect(
             raise _outside_a_run(definition.name, "tenure.effect")
         if not Feature.PATHS.is_in(run.message):
             raise run.reject(effects_not_enabled(definition.name))
+        if scope == "job" and not Feature.JOB_SCOPE.is_in(run.message):
+            raise run.reject(scope_not_enabled(definition.name))
         identity = _identify(run, definition, args, kwargs)
         readable = definition.has_key and type(identity.which) in (str, int)
         which = identity.which if readable else identity.digest[:FINGERPRINT_DIGITS]
         call = Call(run.key(f"{definition.name}/{which}"), definition.name, identity.detail, decorated=True)
         call.key_definition = definition.key_definition(identity.which) if definition.has_key else ""
+        call.arguments = definition.digest_arguments(args, kwargs)
+        call.has_job_scope = scope == "job"
         if (call.name, identity.digest) in run.mutated:
             raise _changed_arguments(run, call, "an earlier call has changed them to these, so it may be the same call")
 
@@ -220,7 +255,10 @@ def _wrap(function: Callable[..., Any], name: str, perform: Perform) -> Callable
     def call_async(*args: Any, **kwargs: Any) -> Any:
         coroutine, run = start(args, kwargs), find_run()
         coroutine.__qualname__ = name  # type: ignore[attr-defined]
-        return coroutine if run is None else run.unawaited.track(coroutine, f"{name}(...)")
+        if run is None:
+            return coroutine
+        find_trail()  # Another task may await the call, and would not know whose it is.
+        return run.unawaited.track(coroutine, f"{name}(...)")
 
     # An adapter does not wrap such a tool again. `functools.wraps` passes the mark on to outer decorators.
     call_sync.__tenure__ = call_async.__tenure__ = True  # type: ignore[attr-defined]

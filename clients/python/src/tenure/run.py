@@ -404,6 +404,7 @@ class Run:
         connection.owner.check()
         if self._state.ended:
             raise errors.RunEnded(f"run {self.run_id} of {self.job} has ended", reason="RUN_NOT_FOUND")
+        self._state.check_not_stopped(Call("", "the checkpoint"))
         if self._state.has_raised_wait:
             self._state.check_not_waiting(Call("", "run.checkpoint"))
         data = encode_value(state, "state")

@@ -10,7 +10,14 @@ from google.protobuf.message import Message
 from tenure import errors
 from tenure.v1 import job_pb2, job_pb2_grpc, session_pb2
 
-__all__ = ["Feature", "drop_new_fields", "effects_not_enabled", "metadata_not_changed", "retry_if_supported"]
+__all__ = [
+    "Feature",
+    "drop_new_fields",
+    "effects_not_enabled",
+    "metadata_not_changed",
+    "retry_if_supported",
+    "scope_not_enabled",
+]
 
 # The fields of reports that sidecars before 0.3.0 reject. A report is resent without one group at a time.
 NEW_FIELDS = ({"in_doubt"}, {"nothing_done", "delay_source"})
@@ -23,6 +30,7 @@ class Feature(IntEnum):
     DETAILED_REPORTS = 1
     STEPS = EFFECT_NAMES = 3
     CALL_REPORTS = COST_CAUSES = PATHS = RESULT_TYPES = 4
+    JOB_SCOPE = JOURNAL = NOTICES = 5
 
     def is_in(self, message: job_pb2.Run | session_pb2.SwitchesChanged) -> bool:
         """Return whether the cluster had this feature when it sent ``message``."""
@@ -55,6 +63,14 @@ def effects_not_enabled(name: str) -> errors.Definite:
     # Another attempt may succeed: a new cluster also reaches its level only once all its voters are connected.
     message = (
         f"effect {name!r} was not called, because tenure.effect needs feature level 4 (release 0.4.0). "
+        "`tenure cluster upgrade` shows how to finish the upgrade. Then retry the occurrence"
+    )
+    return errors.Definite(message, reason="NOT_ENABLED_YET")
+
+
+def scope_not_enabled(name: str) -> errors.Definite:
+    message = (
+        f"effect {name!r} was not called, because scope='job' needs feature level 5 (release 0.5.0). "
         "`tenure cluster upgrade` shows how to finish the upgrade. Then retry the occurrence"
     )
     return errors.Definite(message, reason="NOT_ENABLED_YET")

@@ -11,9 +11,10 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import logging
 import threading
 import time
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
@@ -31,6 +32,20 @@ from tenure.v1 import job_pb2
 
 __all__ = ["CallLog", "Entry", "current_entry"]
 
+log = logging.getLogger("tenure")
+
+NOTICES = {
+    job_pb2.CALL_NOTICE_MERGED: (
+        "was called again with identical arguments, and the calls were merged into one. If each should happen, pass "
+        "an argument that tells them apart"
+    ),
+    job_pb2.CALL_NOTICE_OTHER_ARGUMENTS: "has already happened with other arguments, so this call did nothing",
+    job_pb2.CALL_NOTICE_SKIPPED: (
+        "happened in an earlier attempt, and this attempt has skipped it. If the rest of that work is missing, make "
+        "the work list a step"
+    ),
+}
+NOTICES_LOGGED_MAX = 20  # of each kind, in one attempt
 INTERVAL_S = 1.0
 # A shorter wait cannot be told from the round trip to the cluster, and is left out.
 WAIT_MIN_S = 0.25
@@ -115,6 +130,8 @@ class CallLog:
         # The worker sets these two, because they need modules that import this one.
         self.in_span: Callable[[Entry], AbstractContextManager[None]] = lambda _: nullcontext()
         self.is_deferred: Callable[[BaseException], bool] = lambda _: False
+        self.notices: dict[tuple[int, str], str] = {}  # by their kind and the effect's key
+        self._notice_counts: Counter[int] = Counter()
         self.running: dict[Entry, None] = {}
         self._unsent: OrderedDict[Entry, int] = OrderedDict()  # with their sizes
         self._unsent_bytes = self._unanswered = 0
@@ -179,6 +196,24 @@ class CallLog:
                 yield
         finally:
             entry.end()
+
+    def notice(self, notice: job_pb2.CallNotice.ValueType, name: str, detail: str, key: str) -> None:
+        """Name something about an effect that Tenure cannot judge, in the log and on the occurrence's page."""
+        if (notice, key) in self.notices:
+            return
+        self.notices[notice, key] = f"effect {f'{name} ({detail})' if detail else name} {NOTICES[notice]}"
+        self._notice_counts[notice] += 1
+        if self._notice_counts[notice] <= NOTICES_LOGGED_MAX:
+            log.warning("run %s of %s: %s", self.run.run_id, self.run.job, self.notices[notice, key])
+        if not Feature.NOTICES.is_in(self.run):
+            return
+        if notice != job_pb2.CALL_NOTICE_SKIPPED:
+            self.current().message.notice = notice
+            return
+        entry = self.start(job_pb2.CALL_KIND_EFFECT, name, detail, key)
+        entry.message.notice = notice
+        entry.mark_reused()
+        entry.end()
 
     def publish(self, entry: Entry) -> None:
         """Queue the present state of a call."""

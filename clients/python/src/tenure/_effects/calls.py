@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import functools
 import hashlib
-import heapq
 import http.client  # noqa: F401  loaded, so that it is observed even if an effect imports requests or urllib itself
+import itertools
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
@@ -37,17 +37,25 @@ class Numbers:
     """Numbers the identical calls of steps inside one enclosing call."""
 
     def __init__(self) -> None:
-        # A heap of free numbers for each step. All numbers above its highest one are free too.
-        self._free: dict[str, list[int]] = {}
+        self._taken: set[tuple[str, int]] = set()
+        self._lowest: dict[str, int] = {}  # All numbers of a step below this one are taken.
 
-    def take(self, step: str) -> int:
+    def take(self, step: str, preferred: int, is_reserved: Callable[[int], bool]) -> int:
+        """Take the preferred number if it is free, and otherwise the lowest free one."""
         with _counting:
-            free = self._free.setdefault(step, [0])
-            return heapq.heappop(free) if len(free) > 1 else heapq.heapreplace(free, free[0] + 1)
+            lowest = self._lowest.get(step, 0)
+            while (step, lowest) in self._taken:
+                lowest += 1
+            self._lowest[step] = lowest
+            candidates = itertools.chain([preferred], itertools.count(lowest))
+            number = next(each for each in candidates if (step, each) not in self._taken and not is_reserved(each))
+            self._taken.add((step, number))
+            return number
 
     def release(self, step: str, number: int) -> None:
         with _counting:
-            heapq.heappush(self._free[step], number)
+            self._taken.remove((step, number))
+            self._lowest[step] = min(self._lowest[step], number)
 
 
 class LoopScope(NamedTuple):
@@ -65,6 +73,11 @@ class Call:
         self.parent = current_call.get()
         # Identifies how the key is derived from the arguments. Empty unless this is a decorated effect with a key.
         self.key_definition = ""
+        self.arguments = ""  # as in `Placement`. Empty unless this is a call of `tenure.effect`.
+        self.has_job_scope = False
+        self.has_turn = False  # True if the journal has an entry for it
+        self.is_retry = False  # True if it, or an earlier call of its task, has failed in an earlier attempt
+        self.is_in_doubt = False  # True if this call has left its effect in doubt
         self.numbers = Numbers()
         self.commands: set[object] = set()  # those that this call has started, or is about to start
         self.loop: LoopScope = LoopScope() if self.parent is None else self.parent.loop

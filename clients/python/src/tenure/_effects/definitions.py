@@ -30,6 +30,10 @@ __all__ = ["Caller", "Definition", "Key", "is_current"]
 
 Key = str | Sequence[str] | Callable[..., object] | None
 
+DIGESTS_MAX = 8
+DIGEST_DIGITS = 12
+COMPARED_DEPTH_MAX = 3
+
 # The latest effects with a key, by name and then by their place in the source.
 _keyed: dict[str, dict[tuple[str, str], Definition]] = {}
 
@@ -140,6 +144,13 @@ class Definition:
         _, named, instance = self._bind(args, kwargs)
         return {"self": summarize(fields), **named} if (fields := comparable_fields(instance)) else named
 
+    def digest_arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+        """Return `Placement.arguments`: a digest of each of the first arguments, and one of ``self`` and the rest."""
+        bound, named, instance = self._bind(args, kwargs)
+        hashes = [_digest_loosely(each, COMPARED_DEPTH_MAX) for each in _list_values(bound.signature, named)]
+        rest = digest([hashes[DIGESTS_MAX:], comparable_fields(instance)])
+        return ".".join(each[:DIGEST_DIGITS] for each in (*hashes[:DIGESTS_MAX], rest))
+
     def identify(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Identity:
         """Identify a call. Raises TypeError if the function does not take the arguments."""
         bound, named, instance = self._bind(args, kwargs)
@@ -212,6 +223,19 @@ def _loosely(values: list[object]) -> list[str]:
         with suppress(TypeError, ValueError, RecursionError):
             hashes[at] = digest(value)
     return hashes
+
+
+def _digest_loosely(value: object, depth: int) -> str:
+    """Hash the parts of a value that can be compared. A client or a lock among them counts by its class."""
+    with suppress(TypeError, ValueError, RecursionError):
+        return digest(value)
+    if not depth:
+        return digest(type(value).__name__)
+    parts = dict(enumerate(value)) if isinstance(value, list | tuple) else _named_parts(value)
+    if parts is None:
+        parts = {name: each for name, each in getattr(value, "__dict__", {}).items() if not name.startswith("_")}
+        depth = 1
+    return digest([type(value).__name__, [_digest_loosely(each, depth - 1) for each in list(parts.values())]])
 
 
 def _describe_code(value: object, seen: set[CodeType], scope: Mapping[str, object] | None = None) -> object:

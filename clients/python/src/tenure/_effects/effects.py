@@ -5,6 +5,8 @@ Rules
   * A completed effect is recorded with its result, which every later call receives.
   * An effect that is known not to have happened can be tried again. `Idempotency.failure` decides what proves that.
   * Any other effect is in doubt. By default it is not repeated until someone records its real outcome.
+  * An undisturbed run never gets the doubt of an earlier attempt. A handler that catches it may turn to a fallback, so
+    no further effect starts in that attempt.
   * A lookup is called before each try that may not be the first, which includes every try after a restore.
 """
 
@@ -13,8 +15,9 @@ from __future__ import annotations
 import functools
 import inspect
 import shlex
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Sized
+from contextlib import nullcontext
+from typing import Any, cast
 
 from tenure import errors
 from tenure._compat.sidecars import Feature
@@ -22,15 +25,16 @@ from tenure._effects import records
 from tenure._effects.approvals import Approval
 from tenure._effects.arguments import NAME_BYTES_MAX, shorten
 from tenure._effects.attempts import AttemptState, current_owner
-from tenure._effects.calls import Call, current_call
+from tenure._effects.calls import Call, call_id, current_call
 from tenure._effects.definitions import Caller
 from tenure._effects.drivers import Driver
 from tenure._effects.idempotency import Idempotency, keep, perform
 from tenure._effects.path import Admission
 from tenure._effects.state import RunState
+from tenure._effects.turns import Turn
 from tenure._metering.notices import warn_once
 from tenure.dedup import Attempt, BeginResult, Completed, Failed, Known, state_of
-from tenure.v1 import job_pb2
+from tenure.v1 import dedup_pb2, job_pb2
 
 __all__ = ["FINGERPRINT_DIGITS", "Effect", "bind"]
 
@@ -63,22 +67,46 @@ class Effect:
             message = f"effect {call} calls itself, and would wait forever. Decorate it once, or use other keys"
             raise state.reject(errors.InvalidArgument(message))
         with state.calling(call, job_pb2.CALL_KIND_EFFECT, self.arguments):
+            self._turn = await Turn(state, call.key, is_decorated=bool(call.arguments)).enter(driver)
             try:
-                return await self._replay_or_perform(driver, check)
+                return await self._turn.run(driver, call, lambda: self._finish(driver, check))
             except errors.AwaitingApproval:
+                self._turn.bind_earlier_errors()
                 await state.path.wind_down(driver, call, state.time_left)
                 state.has_raised_wait = True
                 raise
 
+    async def _finish(self, driver: Driver, check: Callable[[], None]) -> Any:
+        """Get the effect's outcome, and note what it means for the attempt's other calls."""
+        state = self._state
+        call = self._call
+        try:
+            value = await self._replay_or_perform(driver, check)
+        finally:
+            if call.is_in_doubt:
+                state.doubts[call.key] = call.name
+        state.finished_effects.add(call.key)
+        state.replay.has_new_effect |= call.has_begun
+        self._turn.bind_earlier_errors()
+        return value
+
     async def _replay_or_perform(self, driver: Driver, check: Callable[[], None]) -> Any:
         state, call = self._state, self._call
+        await self._compare_arguments(driver)
+        if call.has_job_scope and (elsewhere := await self._find_in_job(driver)) is not None:
+            return self._replay(elsewhere, Admission(call.key))
+        self._check_not_stopped()
         # Ask before the record is begun, so that a crash cannot leave in doubt what was never approved.
         if (self._approval is not None or state.requests) and await state.path.is_new(driver, call):
             await self._check_approval(driver, is_late=True)
         admission = await state.admit(driver, call)
         is_late = bool(state.requests)  # An effect whose record is begun before the first request may continue.
-        beginning = driver.io(state.connection.io_thread, lambda: self._begin(admission), records.give_up)
-        begun = await state.path.begin(driver, admission.key, beginning)
+        earlier = state.path.find_record(admission.key)
+        is_stored = earlier is not None and earlier.state == dedup_pb2.RECORD_STATE_COMPLETED
+        with state.replay.order.loading() if is_stored else nullcontext():
+            begun = await driver.io(state.connection.io_thread, lambda: self._begin(admission), records.give_up)
+        if earlier is not None and is_stored:
+            self._turn.note_stored(earlier.ended_ms, earlier.ended_revision)
         if not isinstance(begun, Attempt):
             return self._replay(begun, admission)
         attempt = state_of(begun)
@@ -86,6 +114,7 @@ class Effect:
         state.callers[call.key], state.did_work = self._caller, True
         if (found := await self._look_up(driver, attempt)) is not None:
             state.path.note_replay(call.key)
+            state.replay.has_new_effect = True
             return await keep(driver, self._idempotency, attempt, found)
         try:
             await self._check_approval(driver, is_late)
@@ -104,16 +133,56 @@ class Effect:
         call.has_begun = True
         return await perform(driver, self._idempotency, attempt, self._function, call)
 
+    async def _compare_arguments(self, driver: Driver) -> None:
+        state = self._state
+        call = self._call
+        if not state.path.has_other_arguments(call):
+            return
+        if cause := state.path.why_arguments_matter(call):
+            why = f"{cause}, and the effect {call} is now called with other arguments than when it happened"
+            raise await records.hold_path(state, driver, call, why)
+        state.path.with_other_arguments.add(call_id(call.key))
+        state.calls.notice(job_pb2.CALL_NOTICE_OTHER_ARGUMENTS, call.name, call.detail, call.key)
+
+    async def _find_in_job(self, driver: Driver) -> Known | None:
+        """Return the outcome that another occurrence has, before this one would ask a person or be held for it."""
+        state = self._state
+        may_need_a_person = self._approval is not None or state.message.has_effects
+        if not may_need_a_person or not await state.path.is_new(driver, self._call):
+            return None
+        admission = Admission(self._call.key, state.path.place(self._call))
+        try:
+            found = await driver.io(state.connection.io_thread, lambda: self._begin(admission, peek=True))
+        except errors.TenureError as error:
+            if error.reason != "RECORD_NOT_FOUND":
+                raise
+            return None
+        assert not isinstance(found, Attempt)
+        return found
+
+    def _check_not_stopped(self) -> None:
+        """Keep a new effect from starting if the handler may have taken a doubt for a failure."""
+        state = self._state
+        call = self._call
+        earlier = state.path.find_record(call.key)
+        has_outcome = earlier is not None and earlier.state != dedup_pb2.RECORD_STATE_RETRYABLE
+        if has_outcome or call.key in state.doubts or call.key in state.finished_effects:
+            return
+        has_no_key = bool(call.arguments) and not call.key_definition
+        if has_no_key and call.name in list(state.doubts.values()):
+            state.stop_effects(f"a call of {call.name} is in doubt, and without key= the next may be the same work")
+        state.check_not_stopped(call)
+
     async def _check_approval(self, driver: Driver, is_late: bool) -> None:
         if self._approval is not None:
             await self._approval.check(driver)
         if is_late:
             self._state.check_not_waiting(self._call)
 
-    async def _begin(self, admission: Admission) -> BeginResult:
+    async def _begin(self, admission: Admission, *, peek: bool = False) -> BeginResult:
         """Begin the effect's record. If an earlier attempt is still running the effect, wait for its outcome."""
         state, described = self._state, Feature.EFFECT_NAMES.is_in(self._state.message)
-        begun = await records.begin_record(
+        beginning = records.begin_record(
             state.connection,
             admission.key,
             on_owner_loss=self._idempotency.owner_loss,
@@ -121,7 +190,15 @@ class Effect:
             name=shorten(self._call.name, NAME_BYTES_MAX) if described else "",
             detail=self._call.detail if described else "",
             admission=admission,
+            peek=peek,
         )
+        try:
+            begun = await beginning
+        except errors.TenureError as error:
+            if error.reason == "EFFECT_CLAIMED":  # This is the call's answer, so the handler may skip the item.
+                self._call.own_error = error
+                state.path.note_not_begun(self._call)
+            raise
         if isinstance(begun, Attempt):
             attempt = state_of(begun)
             attempt.persistent = True
@@ -143,6 +220,14 @@ class Effect:
             text = "nobody could find out whether it has happened"
             await driver.finish(self._state.connection.io_thread, lambda: attempt.fail(text, retryable=True))
             raise failure
+        if self._call.decorated and _is_no_answer(found):
+            why = (
+                f"the lookup of {self._call} has returned {found!r}, which does not say whether the effect has "
+                "happened. Return its result, or None if it has not happened"
+            )
+            await driver.finish(self._state.connection.io_thread, lambda: attempt.hold(why))
+            self._state.stop_effects(why)
+            raise errors.RecordUnknown(why, reason="RECORD_UNKNOWN")
         attempt.may_repeat = False
         return found
 
@@ -150,6 +235,7 @@ class Effect:
         state, call = self._state, self._call
         state.path.note_replay(call.key)
         finished = isinstance(begun, Completed) or (isinstance(begun, Failed) and begun.took_effect)
+        is_repeat = call.key in state.callers
         if finished and (difference := state.callers.setdefault(call.key, self._caller).difference(self._caller)):
             if call.decorated:
                 message = f"effect {call} was not called, because {difference}"
@@ -159,10 +245,15 @@ class Effect:
                 "distinguishes them, or raises an error",
                 call.name,
             )
+        if finished and call.arguments and is_repeat:
+            state.calls.notice(job_pb2.CALL_NOTICE_MERGED, call.name, call.detail, call.key)
         try:
             state.calls.current().mark_reused()
             return self._idempotency.replay(begun)
         except errors.RecordUnknown as error:
+            # After a restore, each new effect is put in doubt anyway, and a person can settle them together.
+            if call.decorated and call.key not in state.doubts and not state.message.restored:
+                state.stop_effects(f"the effect {call} is in doubt")
             raise self._doubt(error, admission) from None
 
     def _doubt(self, error: errors.RecordUnknown, admission: Admission) -> errors.RecordUnknown:
@@ -182,6 +273,12 @@ class Effect:
             f"result as JSON, or the handler receives None. If not, run `{resolve} retry`"
         )
         return errors.RecordUnknown(message, reason="RECORD_UNKNOWN", facts=error.facts)
+
+
+def _is_no_answer(found: object) -> bool:
+    """Return whether a lookup's value may mean either "not found" or the effect's result."""
+    is_collection = isinstance(found, Sized) and not isinstance(found, str | bytes)
+    return found is False or (is_collection and len(cast(Sized, found)) == 0)
 
 
 def bind(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[], Any]:

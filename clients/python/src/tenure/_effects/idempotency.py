@@ -270,6 +270,8 @@ async def perform(
         if error is None and (entry := current_entry.get()):  # The caller gets the failed response as a value.
             entry.fail(failed)
     failure = idempotency.failure(failed, handled, call)
+    if call is not None:
+        call.is_in_doubt = failure.in_doubt
     if call is not None and (failure.in_doubt or (failure.retryable and not failure.rejected)):
         # A model that was told of this error would try the same work in other words, so the error ends its loop.
         for tool in (each for each in call.with_parents() if each.is_tool):

@@ -8,6 +8,9 @@ Rules (requirement 17 of docs/reference/protocol.md)
     everything that finished before it.
   * A decorated effect with a key need not be reached. That ends if its function is gone, if the definition of its key
     has changed, or if a step before it was lost, because the same work might then have another key.
+  * After a lost step, the effects that followed it must also have their recorded arguments, and must be reached before
+    a success. A key excuses changed code, but here the handler works with another answer than the effect had.
+  * When a caught error is tried again, the effects that followed it come after the new ones, and before a success.
   * An effect that an operator or its own ``in_doubt`` allows to be tried again need not reach the effects of the
     attempts that have already passed it.
   * A new effect waits while other calls are running, and then for a quiet period, so that concurrent tasks can replay.
@@ -28,21 +31,21 @@ from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import islice
-from typing import TypeVar
 
 from tenure import errors
 from tenure._compat.sidecars import Feature
 from tenure._effects.calls import Call, call_id
 from tenure._effects.definitions import is_current
-from tenure._effects.drivers import IN_THREAD, Driver
-from tenure._effects.replays import Position, ReplayOrder
+from tenure._effects.drivers import IN_LOOP, IN_THREAD, Driver
+from tenure._replay.journal import Owed
 from tenure._runtime.spawned import runs_alone
 from tenure.v1 import dedup_pb2, job_pb2
 from tenure.v1.dedup_pb2 import RECORD_STATE_COMPLETED, RECORD_STATE_IN_PROGRESS, RECORD_STATE_RETRYABLE, Record
 
 __all__ = ["Admission", "Path"]
 
-T = TypeVar("T")
+AFTER_LOSS = "a step has lost its result"
+AFTER_RETRY = "a call whose error the handler had caught was tried again"
 
 POLL_S = 0.05
 # The seconds that a run keeps for reporting that it waits for an approval.
@@ -70,19 +73,27 @@ class Path:
     ) -> None:
         """Create a path. ``quiet_s`` is the quiet period of a handler without, and with, concurrent tasks."""
         self._message, self._list_effects, self._quiet_s = message, list_effects, quiet_s
-        self._lock, self._order = threading.RLock(), ReplayOrder()
+        self._lock = threading.RLock()
         self._earlier: dict[str, Record] | None = None if message.has_effects else {}
         self._listing: Future[None] | None = None
         self._reached: set[str] = set()  # keys
         self._replayed: set[str] = set()  # call ids
         # For each name and key definition of a new effect: the earlier effects that it may still have to wait for.
-        self._blockers: dict[tuple[str, str], deque[Record]] = {}
+        self._blockers: dict[tuple[str, str, bool], deque[Record]] = {}
         self._working: set[Call] = set()  # the open calls that do not wait here
         self._moves = 0
         self._decorated = self._checkpoint_loaded = self._step_not_stored = False
         self._winding_down = self._wound_down = False
         self._lost_step_ms = math.inf
         self._hold = ""
+        self._cleared_token = 0
+        self._keys: dict[str, str] = {}  # of the earlier effects, by their ids
+        self._admitted: set[str] = set()  # keys
+        self.owed: dict[str, Owed] = {}  # by call id
+        self.with_other_arguments: set[str] = set()  # call ids
+        # True if new work may have taken the identical step of a later item. Only that item's effects can show it.
+        self.may_have_swapped_steps = False
+        self.has_queued_outcomes = False  # The order of replays must never cause a hold, so they count as work.
         self.handler_thread: threading.Thread | None = None
 
     @property
@@ -118,32 +129,75 @@ class Path:
         """Record that later attempts will lack a step's result, so they must reach the effects that follow."""
         self._step_not_stored = True
 
-    # ---- replays -------------------------------------------------------------------------------------------------
+    def note_failure(self, call: Call, children: set[str]) -> None:
+        """Reach a call whose error is raised again, and the calls that it had made, by their ids."""
+        self._reached.add(call.key)
+        self._reached.update(self._keys[each] for each in children if each in self._keys)
 
-    async def load_step(
-        self, driver: Driver, load: Callable[[], Awaitable[job_pb2.GetStepResponse]]
-    ) -> job_pb2.GetStepResponse:
-        """Load a step. If it has a stored result, return when its turn has come."""
+    def note_not_begun(self, call: Call) -> None:
+        """Let a later call of this effect count as new, because this one has left no record."""
+        self._admitted.discard(call.key)
 
-        async def list_and_load() -> job_pb2.GetStepResponse:
-            if self._message.has_path:
-                await self._list(driver)
-            return await load()
+    @property
+    def has_working_calls(self) -> bool:
+        return bool(self._working)
 
-        def position_of(step: job_pb2.GetStepResponse) -> Position | None:
-            return (step.saved_ms, step.position) if step.HasField("result") and self._keeps_order() else None
+    # ---- what earlier attempts have done -------------------------------------------------------------------------
 
-        return await self._order.load(driver, list_and_load(), position_of)
+    async def list_happened(self) -> dict[str, int]:
+        """Return the last run's token for each effect that may have happened, by its id. Runs on the I/O thread."""
+        earlier = await self._list(IN_LOOP)
+        return {call_id(each.key): each.run_token for each in earlier.values() if _may_have_happened(each)}
 
-    async def begin(self, driver: Driver, key: str, beginning: Awaitable[T]) -> T:
-        """Await the begin of a record. If that replays an earlier effect, return when its turn has come."""
-        record = (self._earlier or {}).get(key)
-        if record is None or record.state != RECORD_STATE_COMPLETED or not self._keeps_order():
-            return await beginning
-        return await self._order.load(driver, beginning, lambda _: (record.ended_ms, record.ended_revision))
+    def find_record(self, key: str) -> Record | None:
+        return (self._earlier or {}).get(key)
 
-    def _keeps_order(self) -> bool:
-        return self._message.has_path and bool(self._unreached(Call("", "(any)"), 1))
+    def is_in_doubt(self, call: Call) -> bool:
+        record = self.find_record(call.key)
+        return record is not None and record.state in (RECORD_STATE_IN_PROGRESS, dedup_pb2.RECORD_STATE_UNKNOWN)
+
+    def is_cleared(self, token: int) -> bool:
+        """Return whether an operator has accepted a new path since the run with this token."""
+        return token < self._cleared_token
+
+    def has_other_arguments(self, call: Call) -> bool:
+        """Return whether a call with a key has other arguments than its effect had. Older records have none."""
+        record = self.find_record(call.key)
+        if record is None or not (call.key_definition and record.placement.arguments and _may_have_happened(record)):
+            return False
+        return record.placement.arguments != call.arguments
+
+    def why_arguments_matter(self, call: Call) -> str:
+        """Return why a key does not excuse a call's other arguments, or ""."""
+        record = self.find_record(call.key)
+        if record is None or self.is_cleared(record.run_token):
+            return ""
+        if self._follows_loss(record):
+            return AFTER_LOSS
+        was_equal = self.owed.get(call_id(call.key)) == Owed.ARGUMENTS
+        return AFTER_RETRY if was_equal and self.may_have_swapped_steps else ""
+
+    def list_skipped(self) -> list[Record]:
+        """Return the decorated effects that may have happened, and that the attempt has not reached."""
+        possible = self._list_possible(self._earlier or {})
+        return [each for each in possible if each.placement.decorated and not self._is_reached(each)]
+
+    def list_abandoned(self) -> list[Record]:
+        """Return the skipped effects whose outcome only another call would have found out."""
+        return [each for each in self.list_skipped() if each.state == RECORD_STATE_RETRYABLE and not each.fingerprint]
+
+    def find_missing(self) -> tuple[Record, str] | None:
+        """Return a skipped effect without which the attempt must not succeed, and the explanation."""
+        for record in self.list_skipped():
+            is_owed = self.owed.get(call_id(record.key), Owed.NO) >= Owed.CALL
+            if is_owed or self._follows_loss(record):
+                effect = Call(record.key, record.name, record.detail)
+                cause = AFTER_RETRY if is_owed else AFTER_LOSS
+                return record, f"{cause}, and the handler has returned without reaching the earlier effect {effect}"
+        return None
+
+    def _follows_loss(self, record: Record) -> bool:
+        return record.placement.after_loss or record.begun_ms >= self._lost_step_ms
 
     async def _list(self, driver: Driver) -> dict[str, Record]:
         while self._earlier is None:
@@ -155,6 +209,8 @@ class Path:
                 continue
             try:
                 records = await self._list_effects(driver)
+                self._cleared_token = max((each.run_token for each in records if each.cleared), default=0)
+                self._keys = {call_id(each.key): each.key for each in records}
                 self._earlier = {record.key: record for record in sorted(records, key=lambda each: each.begun_ms)}
             finally:
                 self._listing = None
@@ -165,8 +221,8 @@ class Path:
 
     async def is_new(self, driver: Driver, call: Call) -> bool:
         """Return whether the effect has certainly not happened, as far as the earlier attempts have recorded."""
-        record = (await self._order.load(driver, self._list(driver), lambda _: None)).get(call.key)
-        return call.key not in self._reached and (record is None or _is_not_done(record))
+        record = (await self._list(driver)).get(call.key)
+        return call.key not in self._admitted and (record is None or _is_not_done(record))
 
     async def admit(self, driver: Driver, call: Call, remaining: Callable[[], float]) -> Admission:
         """Reach the call's effect. If the effect is new, wait until it may start, or decide to hold the occurrence.
@@ -175,17 +231,16 @@ class Path:
         """
         with self._lock:
             self._reached.add(call.key)
+            self._admitted.add(call.key)
             if call.decorated and not self._decorated:
                 self._decorated = True
                 self._blockers.clear()
         if not Feature.PATHS.is_in(self._message):
             return Admission(call.key)
-        placement = dedup_pb2.Placement(decorated=True, inside=call.inside)
-        if not self._step_not_stored:
-            placement.decorated, placement.key_definition = call.decorated, call.key_definition
+        placement = self.place(call)
         if not self.applies:
             return Admission(call.key, placement)
-        earlier = await self._order.load(driver, self._list(driver), lambda _: None)
+        earlier = await self._list(driver)
         record = earlier.get(call.key)
         if record is not None and record.state != RECORD_STATE_RETRYABLE:
             return Admission(self._reach(record), placement)
@@ -194,15 +249,30 @@ class Path:
             unreached = self._unreached(call)
             if not unreached:
                 return Admission(call.key, placement)
-            holds = (each for each in earlier.values() if each.placement.stands_for and each.key not in self._reached)
-            if (settled := next((each for each in holds if _covers(each, call, unreached)), None)) is not None:
-                self._reach(settled)
-                return Admission(settled.key if settled.state == RECORD_STATE_COMPLETED else call.key, placement)
             if self._hold:
                 raise errors.RecordUnknown(f"{call} did not start either: {self._hold}", reason="RECORD_UNKNOWN")
             closest = max(unreached, key=lambda each: _likeness(call, each))
             placement.stands_for, self._hold = closest.key, _explain(call, closest, len(unreached))
             return Admission(call.key, placement, self._hold)
+
+    def place(self, call: Call) -> dedup_pb2.Placement:
+        placement = dedup_pb2.Placement(decorated=True, inside=call.inside)
+        if not self._step_not_stored:
+            placement.decorated = call.decorated
+            placement.key_definition = call.key_definition
+        if Feature.JOURNAL.is_in(self._message):
+            placement.arguments = call.arguments
+            placement.after_loss = self._step_not_stored
+            placement.job_scope = call.has_job_scope
+        return placement
+
+    def claim_hold(self, why: str) -> bool:
+        """Return whether a hold of the whole path is the first open one, so that one answer covers the occurrence."""
+        with self._lock:
+            earlier = (each for each in (self._earlier or {}).values() if each.placement.whole_path)
+            is_first = not self._hold and all(each.state != dedup_pb2.RECORD_STATE_UNKNOWN for each in earlier)
+            self._hold = self._hold or why
+            return is_first
 
     def _reach(self, record: Record) -> str:
         """Reach a record, and the effect that it stands for. Return its key."""
@@ -219,9 +289,9 @@ class Path:
             return
         # Count the polls instead of reading a clock, so that a frozen process does not use up its quiet period.
         left, quiet, moves, alone = remaining() / 2, 0.0, self._moves, None
-        with self._blocked(call):
+        with self.blocked(call):
             while left > 0 and not self._hold and self._unreached(call, 1):
-                if self._working or moves != self._moves:
+                if self._working or self.has_queued_outcomes or moves != self._moves:
                     quiet, moves, alone = 0.0, self._moves, None
                 elif quiet >= self._quiet_s[0]:
                     if alone is None:
@@ -240,10 +310,10 @@ class Path:
             return
         self._winding_down = True
         quiet, moves, reserve = 0.0, self._moves, min(REPORT_S, remaining() / 2)
-        with self._blocked(call):
+        with self.blocked(call):
             while remaining() > reserve:
                 acting = any(each.has_begun for each in list(self._working))
-                if acting or moves != self._moves:
+                if acting or self.has_queued_outcomes or moves != self._moves:
                     quiet, moves = 0.0, self._moves
                 if not acting and (self._wound_down or quiet >= self._quiet_s[bool(self._working)]):
                     break
@@ -271,17 +341,18 @@ class Path:
         return None
 
     @contextmanager
-    def _blocked(self, call: Call) -> Iterator[None]:
+    def blocked(self, call: Call | None) -> Iterator[None]:
         """Keep a waiting call, and the calls around it, from counting as work that may still reach an effect."""
+        calls = [] if call is None else list(call.with_parents())
         with self._lock:
-            for each in call.with_parents():
+            for each in calls:
                 each.blocked += 1
                 self._working.discard(each)
         try:
             yield
         finally:
             with self._lock:
-                for each in call.with_parents():
+                for each in calls:
                     each.blocked -= 1
                     if each.is_open and not each.blocked:
                         self._working.add(each)
@@ -293,24 +364,29 @@ class Path:
         if not self._earlier:
             return []
         own, own_id = self._earlier.get(call.key), call_id(call.key)
+        kind = (call.name, call.key_definition, call.is_retry)
         passed = own.run_token if own is not None and not own.rejected else 0
         with self._lock:
-            blockers = self._blockers.get((call.name, call.key_definition))
+            blockers = self._blockers.get(kind)
             if blockers is None:
-                blockers = self._blockers[call.name, call.key_definition] = self._list_blockers(call, self._earlier)
+                blockers = self._blockers[kind] = self._list_blockers(call, self._earlier)
             while blockers and self._is_reached(blockers[0]):
                 blockers.popleft()
             others = (each for each in blockers if each.run_token > passed and own_id not in each.placement.inside)
             return list(islice((each for each in others if not self._is_reached(each)), limit))
 
     def _list_blockers(self, call: Call, earlier: dict[str, Record]) -> deque[Record]:
-        return deque(each for each in self._list_possible(earlier) if not self._is_known_by_key(each, call))
+        excused = Owed.BESIDE if call.is_retry else Owed.CALL
 
-    @staticmethod
-    def _list_possible(earlier: dict[str, Record]) -> list[Record]:
+        def blocks(record: Record) -> bool:
+            is_behind_retry = self.owed.get(call_id(record.key), Owed.NO) >= excused
+            return not is_behind_retry and not self._is_known_by_key(record, call)
+
+        return deque(filter(blocks, self._list_possible(earlier)))
+
+    def _list_possible(self, earlier: dict[str, Record]) -> list[Record]:
         """Return the effects that may have happened, and that no operator has cleared."""
-        cleared = max((each.run_token for each in earlier.values() if each.cleared), default=0)
-        return [each for each in earlier.values() if each.run_token >= cleared and _may_have_happened(each)]
+        return [each for each in earlier.values() if not self.is_cleared(each.run_token) and _may_have_happened(each)]
 
     def _is_known_by_key(self, record: Record, call: Call) -> bool:
         """Return whether the present code would give the record's work the same key, so that it cannot be repeated."""
@@ -341,28 +417,9 @@ def _may_have_happened(record: Record) -> bool:
     return record.state != dedup_pb2.RECORD_STATE_FAILED and not record.placement.stands_for
 
 
-def _covers(hold: Record, call: Call, unreached: list[Record]) -> bool:
-    """Return whether a settled hold was this call, whose arguments change in every attempt as a clock's would.
-
-    The call must resemble the hold, and must share nothing with an unreached effect that the hold does not also share.
-    """
-    own, held = _parts(call), _parts(hold)
-    others = set[str]().union(*map(_parts, unreached))
-    if hold.name != call.name or not (own & others) <= held:
-        return False
-    if hold.state == RECORD_STATE_COMPLETED:
-        return any(each.key == hold.placement.stands_for and held & _parts(each) <= own for each in unreached)
-    passed = all(each.run_token <= hold.run_token for each in unreached)
-    return hold.state == RECORD_STATE_RETRYABLE and passed and bool((own & held) - others)
-
-
-def _parts(call: Call | Record) -> set[str]:
-    """Return the summaries of a call's arguments."""
-    return {part.strip("[]{}") for part in call.detail.split(", ")}
-
-
 def _likeness(call: Call, record: Record) -> tuple[bool, int]:
-    return call.name == record.name, len(_parts(call) & _parts(record))
+    pairs = zip(call.arguments.split("."), record.placement.arguments.split("."), strict=False)
+    return call.name == record.name, sum(own == recorded for own, recorded in pairs)
 
 
 def _explain(call: Call, earlier: Record, count: int) -> str:

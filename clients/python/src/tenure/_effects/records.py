@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+import shlex
 import threading
 import time
 from collections.abc import Callable, Coroutine, Iterable
@@ -13,9 +15,9 @@ from tenure._connection.connection import Connection
 from tenure._connection.session import BEGIN, Session
 from tenure._effects.attempts import AttemptState, Owner, current_owner
 from tenure._effects.calls import Call
-from tenure._effects.drivers import IN_LOOP
+from tenure._effects.drivers import IN_LOOP, Driver
 from tenure._effects.path import Admission
-from tenure._effects.state import owner_of
+from tenure._effects.state import RunState, owner_of
 from tenure._names import normalize_name
 from tenure._runtime.loop import IOThread
 from tenure.dedup import (
@@ -35,7 +37,7 @@ from tenure.fingerprint import fingerprint as fingerprint_of
 from tenure.lease import Lease
 from tenure.v1 import dedup_pb2
 
-__all__ = ["WAIT_MAX", "begin_in_thread", "begin_record", "give_up"]
+__all__ = ["WAIT_MAX", "begin_in_thread", "begin_record", "give_up", "hold_path"]
 
 OWNER_LOSS = {"retry": dedup_pb2.OWNER_LOSS_POLICY_RETRY, "unknown": dedup_pb2.OWNER_LOSS_POLICY_UNKNOWN}
 # The longest wait, in seconds, that the cluster accepts in one request.
@@ -79,6 +81,7 @@ async def begin_record(
     name: str = "",
     detail: str = "",
     admission: Admission | None = None,
+    peek: bool = False,
 ) -> BeginResult:
     """Implement `Client.begin`. ``name`` and ``detail`` describe an effect of a run to operators.
 
@@ -119,6 +122,7 @@ async def begin_record(
             name=name,
             detail=detail,
             placement=admitted.placement,
+            peek=peek,
         )
 
     def accept(session: Session, response: dedup_pb2.BeginRecordResponse) -> BeginResult:
@@ -145,6 +149,19 @@ async def begin_record(
             await attempt.hold(admitted.hold)
             return UnknownOutcome(key, attempt.number, admitted.hold)
     return result
+
+
+async def hold_path(run: RunState, driver: Driver, about: Call, why: str) -> errors.RecordUnknown:
+    """Hold the occurrence until a person lets it leave its recorded path. Return the error for the handler."""
+    run.stop_effects(why)
+    if run.path.claim_hold(why):
+        key = run.key(f"path-{run.token}")
+        admission = Admission(key, dedup_pb2.Placement(decorated=True, stands_for=about.key, whole_path=True), why)
+        begin = functools.partial(begin_record, run.connection, key, name=about.name, detail=about.detail)
+        await driver.io(run.connection.io_thread, lambda: begin(admission=admission))
+    job = shlex.quote(f"{run.message.tenant}/{run.job}")
+    message = f"{why}. `tenure explain {job}` shows how to settle that"
+    return run.reject(errors.RecordUnknown(message, reason="RECORD_UNKNOWN"))
 
 
 def give_up(result: BeginResult | None) -> None:

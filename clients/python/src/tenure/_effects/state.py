@@ -26,7 +26,7 @@ from tenure._connection import causes
 from tenure._connection.connection import Connection
 from tenure._connection.session import Kind, Session
 from tenure._effects.call_log import CallLog
-from tenure._effects.calls import Call, current_call
+from tenure._effects.calls import Call, call_id, current_call
 from tenure._effects.definitions import Caller
 from tenure._effects.doubts import list_records
 from tenure._effects.drivers import Driver
@@ -34,6 +34,9 @@ from tenure._effects.path import Admission, Path
 from tenure._effects.unawaited import Unawaited
 from tenure._metering.account import Account
 from tenure._names import file_name
+from tenure._replay.journal_pages import JournalPages
+from tenure._replay.replay import Replay
+from tenure._replay.trails import start_trail
 from tenure.v1 import dedup_pb2, job_pb2, session_pb2
 
 __all__ = ["RunState", "has_active_runs", "owner_of"]
@@ -84,6 +87,11 @@ class RunState:
         self.calls = CallLog(connection, session, message)
         list_effects = functools.partial(_list_effects, connection, session, message)
         self.path = Path(message, list_effects, connection.replay_quiet_s)
+        pages = JournalPages(message, functools.partial(_ask_until_answered, connection, session, message))
+        self.replay = Replay(message, connection.io_thread, self.path, pages, connection.replay_quiet_s[1])
+        self.doubts: dict[str, str] = {}  # the names of the effects that this attempt has left in doubt, by key
+        self.finished_effects: set[str] = set()  # keys
+        self.why_no_effects = ""
         self.unawaited = Unawaited()
         self.root = Call("")  # stands for the handler, which encloses all calls
         # The first caller of each record and step, to detect a different call that would share it.
@@ -167,6 +175,9 @@ class RunState:
     def enter(self) -> None:
         """Record that the handler is about to start in the current context."""
         current_call.set(None)
+        start_trail()
+        if asyncio._get_running_loop() is None:
+            self.replay.order.threads.add(threading.get_ident())
         self.path.handler_thread = threading.current_thread()
         if not self.ended:
             _active[self.connection, self.message.idempotency_key] = self
@@ -202,6 +213,16 @@ class RunState:
         """Keep a call from starting while the run waits for approvals. An effect that has begun may finish."""
         if self.requests and not any(each.has_begun and not each.blocked for each in call.with_parents()):
             raise self.reject(errors.AwaitingApproval(f"{call.name} has not started, because the run waits"))
+
+    def stop_effects(self, why: str) -> None:
+        """Let no further effect start, because the handler gets an error that an undisturbed run would not get."""
+        self.why_no_effects = self.why_no_effects or why
+
+    def check_not_stopped(self, call: Call) -> None:
+        """Raise after `stop_effects`. An effect that has begun may finish, with the calls inside it."""
+        if self.why_no_effects and not any(each.has_begun for each in call.with_parents()):
+            message = f"{call} has not started, because {self.why_no_effects}"
+            raise self.reject(errors.RecordUnknown(message, reason="RECORD_UNKNOWN"))
 
     def _enclosing(self, innermost: Call | None) -> list[Call]:
         return [self.root, *(() if innermost is None else innermost.with_parents())]
@@ -241,7 +262,16 @@ class RunState:
                 each.rejections[call.key] = error
 
     async def admit(self, driver: Driver, call: Call) -> Admission:
-        return await self.path.admit(driver, call, self.time_left)
+        """Return the record to begin. What has led to a new effect is committed before that effect can happen."""
+        await self.replay.load(driver)
+        admission = await self.path.admit(driver, call, self.time_left)
+        with self.replay.lock:
+            self.replay.journal.note_effect(call_id(call.key))
+        record = self.path.find_record(admission.key)
+        may_start = not admission.hold and (record is None or record.state != dedup_pb2.RECORD_STATE_COMPLETED)
+        if may_start and not await self.replay.save(driver):
+            return Admission(admission.key, self.path.place(call))
+        return admission
 
     def time_left(self) -> float:
         """Return the remaining seconds. Raise if the run must stop."""
@@ -260,6 +290,13 @@ async def persist(message: job_pb2.Run, has_time: Callable[[], object], request:
             if not has_time():
                 raise
         await asyncio.sleep(RETRY_DELAY_S)
+
+
+async def _ask_until_answered(
+    connection: Connection, session: Session, run: job_pb2.Run, kind: Kind[Any, Any], request: Any
+) -> Any:
+    ask = functools.partial(connection.call, kind, lambda: request, timeout=connection.options.timeout, session=session)
+    return await persist(run, lambda: session.ended is None, ask)
 
 
 async def _list_effects(

@@ -1,7 +1,7 @@
 """The protocol of a step: work that is safe to repeat but expensive.
 
 Rules
-  * A result is committed before the call returns, with one commit. An exception is not stored.
+  * A result is committed before the call returns, with one commit. An exception goes into the journal (turns.py).
   * A result that cannot be stored still reaches the caller, with a warning. A later attempt repeats that step.
   * Concurrent calls with one key wait for the first call.
 """
@@ -26,6 +26,7 @@ from tenure._effects.calls import Call
 from tenure._effects.drivers import Driver
 from tenure._effects.serialization import return_hint
 from tenure._effects.state import RETRY_DELAY_S, UNANSWERED, RunState, persist
+from tenure._effects.turns import Turn
 from tenure.v1 import job_pb2
 
 __all__ = ["MISSING", "Step"]
@@ -50,34 +51,43 @@ class Step:
         # How the call is reported. Tenure's own steps have no kind.
         self.kind: job_pb2.CallKind.ValueType | None = job_pb2.CALL_KIND_STEP
         self.arguments: object = function
+        self.turn: Turn | None = None
 
     async def run(self, driver: Driver, check: Callable[[], None] = lambda: None) -> Any:
         """Return the stored result, or call the function and store its result.
 
         ``check`` is called once the earlier calls with this key have ended.
         """
-        running, turn = self._state.running_steps, Future[None]()
         with self._state.calling(self._call, self.kind, self.arguments):
-            while (other := running.setdefault(self._key, turn)) is not turn:
-                await driver.wait(other, RETRY_DELAY_S)
-                self._state.raise_if_cancelled()
-            try:
-                check()
-                if (value := await self.load(driver)) is MISSING:
-                    return await self._perform(driver)
-                if self.kind:
-                    self._state.calls.current().mark_reused()
-                return value
-            finally:
-                del running[self._key]
-                turn.set_result(None)
+            if self.kind is None:
+                return await self._load_or_perform(driver, check)
+            self.turn = self.turn or await Turn(self._state, self._key).enter(driver)
+            return await self.turn.run(driver, self._call, lambda: self._load_or_perform(driver, check))
+
+    async def _load_or_perform(self, driver: Driver, check: Callable[[], None]) -> Any:
+        running = self._state.running_steps
+        ended = Future[None]()
+        while (other := running.setdefault(self._key, ended)) is not ended:
+            await driver.wait(other, RETRY_DELAY_S)
+            self._state.raise_if_cancelled()
+        try:
+            check()
+            if (value := await self.load(driver)) is MISSING:
+                return await self._perform(driver)
+            if self.kind:
+                self._state.calls.current().mark_reused()
+            return value
+        finally:
+            del running[self._key]
+            ended.set_result(None)
 
     async def load(self, driver: Driver) -> Any:
         """Return the stored result, or MISSING."""
         state, message = self._state, self._message
         if not (message.may_have_steps or not Feature.STEPS.is_in(message) or self._key in state.saved_steps):
             return MISSING
-        step = await state.path.load_step(driver, lambda: driver.io(state.connection.io_thread, self._load))
+        with state.replay.order.loading():
+            step = await driver.io(state.connection.io_thread, self._load)
         if step.HasField("result"):
             try:
                 value = codec.decode(step.result, return_hint(self._function.func))
@@ -88,6 +98,8 @@ class Step:
                 state.saved_steps.add(self._key)
                 state.replayed_step = True
                 state.path.note_replay(self._key)
+                if self.turn is not None:
+                    self.turn.note_stored(step.saved_ms, step.position)
                 return value
         if step.saved_ms:
             self.lost_ms = step.saved_ms
@@ -98,6 +110,10 @@ class Step:
         self._state.raise_if_cancelled()
         if self._state.has_raised_wait:
             self._state.check_not_waiting(self._call)
+        if self._state.replay.outdated:
+            self._state.check_not_stopped(self._call)
+        if self.turn is not None and self.turn.may_be_confused:
+            await self._state.replay.save(driver)
         self._state.did_work, started = True, time.monotonic()
         value, self._call.own_error, cancelled = await driver.call(self._function)
         if failure := self._call.own_error or self._call.rejection:
@@ -151,6 +167,7 @@ class Step:
                 await self._save(request)  # Saving the result failed, so try to record the step without its result.
         else:
             self._state.saved_steps.add(self._key)
+            self._state.replay.has_new_step |= not (self.lost_ms or self.is_dropped)
 
     async def _persist(self, kind: Kind[Any, Any], request: Any, fallback: Callable[..., Awaitable[T]]) -> T:
         state, supported = self._state, Feature.STEPS.is_in(self._message)

@@ -9,7 +9,7 @@ serves a tested guarantee, and ``TENURE_DISABLE_PATCHES`` turns it off by name (
   and whether an effect that raised may have happened. A metered client also wraps the handshake of ``websockets``, to
   warn about model calls that bypass it.
 * ``inspection``: reads the stacks of anyio's worker threads and of a blocked event loop, and on Python 3.11 the context
-  of a task.
+  of a task. A replay also reads the arguments of a handler's tasks, and whether its tasks and threads only wait.
 * ``forks``: in a forked child, closes inherited connections to sidecars, detaches inherited event loops, and keeps
   inherited gRPC objects from being finalized.
 * ``exit``: exits the process when a signal requested a shutdown and the shutdown has run out of time.
@@ -37,12 +37,14 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import Context, ContextVar
+from enum import Enum, auto
 from pathlib import Path
 from types import FrameType
 from typing import Any, Literal, get_args
 
 __all__ = [
     "OnRequestEnd",
+    "ThreadState",
     "anyio_calls",
     "close_connections",
     "current_line",
@@ -52,7 +54,10 @@ __all__ = [
     "exit_now",
     "pass_to_thread_pools",
     "replace_builtin_method",
+    "task_arguments",
     "task_context",
+    "thread_states",
+    "waits_for_tasks",
     "watch_executors",
     "watch_requests",
     "watch_websockets",
@@ -63,14 +68,18 @@ log = logging.getLogger("tenure")
 VARIABLE = "TENURE_DISABLE_PATCHES"
 Technique = Literal["executors", "requests", "inspection", "forks", "exit"]
 OnSubmit = Callable[[Future[Any], Callable[..., Any]], None]
+# Returns the value for a call in a pool, given that of its submitter, and the function with its arguments.
+Derive = Callable[[Any, tuple[object, ...]], object]
 # Receives a request's response, or the error that ended the request.
 OnRequestEnd = Callable[[object], None]
 OnRequest = Callable[[str], OnRequestEnd | None]  # gets the HTTP method, or "" if that is unknown
 
+_SYNCHRONIZING = {f"asyncio.{name}" for name in ("locks", "queues", "taskgroups", "tasks", "threads")}
+
 _wrapping = threading.Lock()
 _wrapped: set[type] = set()
 # The variables that calls in thread pools inherit from their submitter.
-_passed: frozenset[ContextVar[Any]] = frozenset()
+_passed: Mapping[ContextVar[Any], Derive] = {}
 _request_observers: frozenset[OnRequest] = frozenset()
 # For each HTTP library that is not wrapped yet: the classes and methods that wait for the response to one request.
 # urllib and requests use http.client. So does boto3, but its retries of a refused connection never get that far.
@@ -117,7 +126,7 @@ def _wrap_submit(executor: Any, on_submit: OnSubmit) -> None:
     def submit(self: Executor, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         # The pool of interpreters is a subclass of the thread pool, but cannot share objects with its calls.
         in_thread = executor is ThreadPoolExecutor and type(self).__name__ != "InterpreterPoolExecutor"
-        values = {variable: value for variable in _passed if in_thread and (value := variable.get(None))}
+        values = _derive_values((fn, *args, *kwargs.values())) if in_thread else {}
         call = original(self, functools.partial(_call_with, fn, values) if values else fn, *args, **kwargs)
         on_submit(call, fn)
         return call
@@ -125,11 +134,15 @@ def _wrap_submit(executor: Any, on_submit: OnSubmit) -> None:
     executor.submit = submit
 
 
-def pass_to_thread_pools(variable: ContextVar[Any]) -> None:
+def _derive_values(submitted: tuple[object, ...]) -> dict[ContextVar[Any], object]:
+    return {variable: derive(value, submitted) for variable, derive in _passed.items() if (value := variable.get(None))}
+
+
+def pass_to_thread_pools(variable: ContextVar[Any], derive: Derive = lambda value, _: value) -> None:
     """Set ``variable`` in the calls of thread pools, which inherit no context, to its value in their submitter."""
     global _passed
     with _wrapping:
-        _passed |= {variable}
+        _passed = {**_passed, variable: derive}
 
 
 def _call_with(function: Callable[..., Any], values: dict[Any, Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -251,6 +264,60 @@ def task_context(task: asyncio.Task[Any]) -> Context | None:
         return task.get_context()
     referents = gc.get_referents(task) if enabled("inspection") else []
     return next((each for each in referents if type(each) is Context), None)
+
+
+def task_arguments(task: asyncio.Task[Any]) -> list[object]:
+    """Return the arguments of the coroutine that a task runs."""
+    frame = getattr(task.get_coro(), "cr_frame", None) if enabled("inspection") else None
+    if frame is None:
+        return []
+    found = inspect.getargvalues(frame)
+    return [found.locals.get(name) for name in (*found.args, found.varargs, found.keywords) if name]
+
+
+def waits_for_tasks(task: asyncio.Task[Any]) -> bool:
+    """Return whether only another task or thread can wake a task, as opposed to a timer or a socket."""
+    waiter = getattr(task, "_fut_waiter", None) if enabled("inspection") else None
+    if waiter is None or waiter.done():
+        return False
+    if isinstance(waiter, asyncio.Task) or type(waiter).__name__ == "_GatheringFuture":
+        return True
+    awaited: Any = task.get_coro()
+    module = function = ""
+    while (frame := getattr(awaited, "cr_frame", None)) is not None:
+        module = frame.f_globals.get("__name__", "")
+        function = frame.f_code.co_name
+        if module.startswith("anyio.") and function != "__aexit__":
+            return False  # anyio waits for sockets with events.
+        awaited = awaited.cr_await
+    return module in _SYNCHRONIZING and function != "sleep"
+
+
+class ThreadState(Enum):
+    RUNNING = auto()
+    WAITING = auto()  # for another thread
+    FREE = auto()  # It has ended, or is idle in its pool.
+
+
+def thread_states(thread_ids: set[int]) -> dict[int, ThreadState]:
+    frames = sys._current_frames() if thread_ids and enabled("inspection") else {}
+    frames.pop(threading.get_ident(), None)  # This frame would refer to itself.
+    return {each: _thread_state(frames.get(each)) for each in thread_ids}
+
+
+def _thread_state(frame: FrameType | None) -> ThreadState:
+    if frame is None:
+        return ThreadState.FREE
+    module = frame.f_globals.get("__name__")
+    function = frame.f_code.co_name
+    if module == "concurrent.futures.thread" and function == "_worker":
+        return ThreadState.FREE
+    if module != "threading" or function not in ("wait", "join", "_wait_for_tstate_lock"):
+        return ThreadState.RUNNING
+    # `Thread.start` waits too, but continues by itself.
+    caller = frame.f_back and frame.f_back.f_back
+    is_starting = caller is not None and caller.f_code.co_qualname == "Thread.start"
+    return ThreadState.RUNNING if is_starting else ThreadState.WAITING
 
 
 def current_line(thread_id: int) -> str:

@@ -25,9 +25,9 @@ from contextvars import Context, ContextVar
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from tenure._runtime.host_process import anyio_calls, task_context, watch_executors
+from tenure._runtime.host_process import anyio_calls, task_context, waits_for_tasks, watch_executors
 
-__all__ = ["SpawnTracker", "runs_alone"]
+__all__ = ["SpawnTracker", "count_running_calls", "has_runnable_task", "runs_alone"]
 
 log = logging.getLogger("tenure")
 
@@ -131,6 +131,27 @@ def runs_alone() -> bool:
     *_, handler = tracker._with_parents()
     own = [asyncio.current_task()] if asyncio._get_running_loop() is not None else []
     return not handler.calls() and handler.tasks() == own
+
+
+def has_runnable_task() -> bool:
+    """Return whether another task of the calling handler can continue by itself."""
+    if (tracker := _current.get()) is None:
+        return False
+    *_, handler = tracker._with_parents()
+    running = asyncio._get_running_loop()
+    loop = running or handler._loop
+    if loop is None or loop.is_closed():
+        return False
+    others = asyncio.all_tasks(loop) - {asyncio.current_task() if running else None}
+    return any(handler in _owners(task_context(task)) and not waits_for_tasks(task) for task in others)
+
+
+def count_running_calls() -> int:
+    """Count the calling handler's functions that a pool has started and not finished."""
+    if (tracker := _current.get()) is None:
+        return 0
+    *_, handler = tracker._with_parents()
+    return sum(call.running() for call in list(handler._calls))
 
 
 def _owners(context: Context | None) -> Iterable[SpawnTracker]:

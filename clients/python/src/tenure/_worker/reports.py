@@ -43,6 +43,7 @@ from tenure._effects.state import RunState
 from tenure._effects.unawaited import CHECKPOINT_CALL
 from tenure._metering.notices import warn_once
 from tenure._providers.deferrals import delay_source, find_hold
+from tenure._worker.endings import check_success, close_journal
 from tenure._worker.handler_errors import is_deferral, unwrap
 from tenure.limits import limit_of, try_hold
 from tenure.run import Permanent, Retry, encode_value
@@ -87,9 +88,11 @@ class Reports:
         if not outcome.cancelled():
             run.calls.blame(outcome.exception() or run.root.rejection)
         if run.requests and not run.interrupted_by_sidecar:
+            await close_journal(run, errors.AwaitingApproval())
             await self._report_waiting(run, list(run.requests.values()))
             return
         if outcome.cancelled():
+            await close_journal(run, asyncio.CancelledError())
             cause = run.interrupt_cause or "by its own code"
             await self._report_stopped(run, f"stopped{suffix}", f"cancelled: {cause}{suffix}")
             return
@@ -101,6 +104,10 @@ class Reports:
             error = Permanent(f"{skipped[0]} was never awaited, so it did not run. Write `await` before it")
             log.error("the handler of run %s of %s failed: %s", run.run_id, run.job, error)
             run.calls.blame(error)
+        error = error or await check_success(run)
+        if await close_journal(run, error):
+            await self._report_replayed(run)
+            return
         if error is None:
             await self._report_success(run, outcome.result())
             return
@@ -152,6 +159,12 @@ class Reports:
         text = f"waits for the approval of {', '.join(dict.fromkeys(each.function for each in actions))}"
         request = job_pb2.FailRunRequest(run_id=run.run_id, token=run.token, retryable=True, actions=actions)
         request.error = shorten(text, ERROR_BYTES_MAX)
+        await self._send(run, FAIL_RUN, request)
+
+    async def _report_replayed(self, run: RunState) -> None:
+        text = "replayed the errors that an earlier attempt had caught"
+        request = job_pb2.FailRunRequest(run_id=run.run_id, token=run.token, error=text, retryable=True)
+        request.replayed_errors = True
         await self._send(run, FAIL_RUN, request)
 
     async def _hold_limits(self, run: RunState, deferrals: Sequence[Retry]) -> None:
@@ -248,7 +261,8 @@ class Reports:
                 await self._connection.call(kind, build, timeout=self._connection.options.timeout, session=run.session)
                 took = run.session.clock() - run.received_at
                 how = "is deferred" if getattr(request, "not_now", False) else OUTCOME_TEXTS[kind.field]
-                how = request.error if getattr(request, "actions", ()) else how
+                if getattr(request, "actions", ()) or getattr(request, "replayed_errors", False):
+                    how = request.error
                 log.info("run %s of %s %s after %.1f s", run.run_id, run.job, how, took)
                 return
             except (errors.SessionLost, errors.ClientClosed) as error:

@@ -1,0 +1,110 @@
+"""What the calls of one attempt share in order to follow the journal, and the loading and saving of that journal."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
+
+from tenure import errors
+from tenure._compat.sidecars import Feature
+from tenure._effects.drivers import IN_THREAD, Driver
+from tenure._effects.path import Path
+from tenure._replay.journal import Entry, Journal, Owed
+from tenure._replay.journal_pages import JournalPages
+from tenure._replay.order import Order
+from tenure._runtime.loop import IOThread
+from tenure.v1 import job_pb2
+
+__all__ = ["Replay"]
+
+log = logging.getLogger("tenure")
+
+
+class Replay:
+    def __init__(self, run: job_pb2.Run, io_thread: IOThread, path: Path, pages: JournalPages, quiet_s: float) -> None:
+        self._io_thread = io_thread
+        self._path = path
+        self._pages = pages
+        self.lock = threading.RLock()  # guards the journal and the facts below
+        self.journal = Journal(run.token)
+        self.order = Order(path, quiet_s)
+        self.is_on = Feature.JOURNAL.is_in(run)
+        self._may_have_pages = self.is_on and run.may_have_steps
+        self._has_path = run.has_path
+        self._is_loaded = not (self._may_have_pages or run.has_path)
+        self._is_full = False
+        self._io_in_threads = threading.Lock()
+        self._io = asyncio.Lock()
+        self.open_turns = 0
+        # What the journal said when it was loaded.
+        self.expected: list[Entry] = []
+        self.overcome: set[Entry] = set()
+        # The remaining facts decide what the end of the attempt means for its errors (endings.py).
+        self.raised: dict[object, list[Entry]] = {}  # by `identify_error`
+        self.replayed: list[Entry] = []  # the errors that were raised again
+        self.outdated: list[Entry] = []  # those of them that an operator has settled or retried
+        self.fresh_starts: list[int] = []  # when a new task made its first call while no other call was open
+        self.has_new_step = False
+        self.has_new_effect = False
+        self.has_retried = False
+
+    @property
+    def has_pages(self) -> bool:
+        return self._pages.count > 0
+
+    async def load(self, driver: Driver) -> None:
+        if self._is_loaded:
+            return
+        with self.order.loading():
+            await self._run_alone(driver, self._load)
+
+    async def _load(self) -> None:
+        if self._is_loaded:
+            return
+        pages = await self._pages.load() if self._may_have_pages else []
+        happened = await self._path.list_happened() if pages or self._has_path else {}
+        journal = self.journal
+        with self.lock:
+            journal.restore(pages, happened)
+            for entry in journal.positions:
+                if entry.owed:
+                    self._path.owed[entry.call] = max(entry.owed, self._path.owed.get(entry.call, Owed.NO))
+            self.expected = list(journal.list_expected())
+            self.overcome = set(journal.find_overcome())
+            if journal.is_concurrent:
+                self.order.expect(journal.positions[each] for each in self.expected)
+        self._is_loaded = True
+
+    async def save(self, driver: Driver) -> bool:
+        """Commit what a replay would need to come to this point. Return False if the cluster has no space for it."""
+        with self.lock:
+            is_due = self.is_on and (self.journal.needs_saving or bool(self._pages.unsent))
+        if is_due and not self._is_full:
+            await self._run_alone(driver, self._save)
+        return not self._is_full
+
+    async def _save(self) -> None:
+        if self._is_full:
+            return
+        with self.lock:
+            if self.journal.needs_saving:
+                self._pages.add(self.journal.take_page())
+        try:
+            await self._pages.send()
+        except (errors.LimitReached, errors.TooLarge) as error:
+            log.warning("caught errors and the order of calls are not stored, so a replay may be held: %s", error)
+            self._is_full = True
+            self._path.note_step_not_stored()
+
+    async def _run_alone(self, driver: Driver, work: Callable[[], Awaitable[None]]) -> None:
+        """Run ``work`` on the I/O thread, after that of earlier callers, who may already have done it."""
+
+        async def in_turn() -> None:
+            async with self._io:
+                await work()
+
+        with self._io_in_threads if driver is IN_THREAD else nullcontext():
+            await driver.io(self._io_thread, in_turn)

@@ -1,0 +1,162 @@
+"""Decides what the end of a handler means for the errors that it has caught, and whether its return is a success.
+
+Rules
+  * The error that ended an attempt is tried again, or the occurrence could never recover.
+  * So are all replayed errors, if the attempt made no progress and the handler failed or deferred by itself. That is
+    how a batch that collects its failures recovers. Such an attempt has tried nothing, so it does not count.
+  * A stop by Tenure and the uncaught error of a later call say nothing about the caught errors, which stay as they are.
+  * A handler that returns without an effect that it has to reach is held, because that work may be half done.
+"""
+
+from __future__ import annotations
+
+from tenure import errors
+from tenure._effects.calls import Call
+from tenure._effects.drivers import IN_LOOP
+from tenure._effects.path import Admission
+from tenure._effects.records import begin_record, hold_path
+from tenure._effects.state import RunState
+from tenure._effects.tracebacks import identify_error
+from tenure._replay.journal import Entry, Owed
+from tenure._replay.replay import Replay
+from tenure._worker.handler_errors import is_deferred, unwrap
+from tenure.v1 import job_pb2
+
+__all__ = ["check_success", "close_journal"]
+
+
+async def check_success(run: RunState) -> BaseException | None:
+    """Return the error that keeps a handler's return from being a success, or None."""
+    if not run.message.has_path:
+        return None
+    try:
+        await run.replay.load(IN_LOOP)
+        if run.replay.is_on:
+            await _hold_unfinished(run)
+    except errors.TenureError as error:
+        return error
+    for record in run.path.list_skipped():
+        run.calls.notice(job_pb2.CALL_NOTICE_SKIPPED, record.name, record.detail, record.key)
+    return None
+
+
+async def _hold_unfinished(run: RunState) -> None:
+    if missing := run.path.find_missing():
+        record, why = missing
+        raise await hold_path(run, IN_LOOP, Call(record.key, record.name, record.detail), why)
+    for record in run.path.list_abandoned():
+        effect = Call(record.key, record.name, record.detail)
+        why = f"the last try of {effect} has an unknown outcome, and the handler has returned without calling it again"
+        admission = Admission(record.key, record.placement, why)
+        await begin_record(run.connection, record.key, name=record.name, detail=record.detail, admission=admission)
+
+
+async def close_journal(run: RunState, error: BaseException | None) -> bool:
+    """Save the journal for the next attempt. Return True if that should start at once, and this one not count."""
+    replay = run.replay
+    if not replay.is_on:
+        return False
+    with replay.lock:
+        is_uncounted = error is not None and _release_errors(run, error)
+        replay.journal.is_uncounted = is_uncounted
+        replay.journal.needs_saving |= replay.has_pages
+        may_continue = error is not None or any(each.has_failed for each in replay.journal.entries.values())
+    try:
+        return may_continue and await replay.save(IN_LOOP) and is_uncounted
+    except errors.TenureError:
+        return False  # The saved pages still cover every effect, as they do after a crash.
+
+
+def _release_errors(run: RunState, error: BaseException) -> bool:
+    replay = run.replay
+    journal = replay.journal
+    if not run.valid or run.requests:
+        return False
+    ending = _find_ending(replay, error)
+    replayed = set(replay.replayed)
+    overcome = journal.find_overcome()
+    if replay.outdated:
+        journal.release(replay.outdated, Owed.ARGUMENTS, run.path.with_other_arguments)
+        return True
+    uncaught = _list_uncaught(replay, ending)
+    # A step that collects the failures of the calls inside it is like a handler that does.
+    around_replayed = {call for each in replayed for call in each.inside.split("/")}
+    new_errors = {each for entries in replay.raised.values() for each in entries if each not in replayed}
+    new_errors = {each for each in new_errors if each.call not in around_replayed}
+    is_from_a_call = any(each.call not in around_replayed for each in ending & uncaught)
+    is_own_failure = not is_from_a_call and not _is_stop(run, error, ending)
+    caught = replayed - uncaught - set(overcome)
+    released = caught if is_own_failure and not _has_progressed(run) else caught & ending
+    journal.release((each for each in uncaught if each.has_failed), Owed.BESIDE)
+    journal.release(released, Owed.ARGUMENTS, run.path.with_other_arguments)
+    if journal.last_page.uncounted and new_errors:
+        return False  # Calls that keep failing must use up the attempts.
+    # A batch may have recovered from its last failures, which no effect had followed, and not yet tried the others.
+    has_tried_a_part = is_own_failure and bool(caught) and replay.has_retried and not is_deferred(error)
+    return bool(released or replayed & ending) or (has_tried_a_part and not journal.last_page.uncounted)
+
+
+def _find_ending(replay: Replay, error: BaseException) -> set[Entry]:
+    """Return the calls whose errors the handler has let through, or has raised its own error from."""
+    found: set[Entry] = set()
+    pending = [error]
+    seen: set[int] = set()
+    for each in pending:
+        if id(each) in seen:
+            continue
+        seen.add(id(each))
+        entries = replay.raised.get(identify_error(each), [])
+        found.update(entries)
+        if isinstance(each, BaseExceptionGroup):
+            pending += each.exceptions
+        elif each.__cause__ is not None:
+            pending.append(each.__cause__)
+        elif each.__context__ is not None and not entries:
+            # A fallback runs in an `except` block, so its own errors have the caught one as their context.
+            handled = replay.raised.get(identify_error(each.__context__), [])
+            if not any(entry.bound for entry in handled):
+                pending.append(each.__context__)
+    return found
+
+
+def _list_uncaught(replay: Replay, ending: set[Entry]) -> set[Entry]:
+    """Return the errors that no call can have depended on, among those that ended the handler or came after that."""
+    own = replay.journal.list_own()
+    last_starts: dict[str, int] = {}  # of each task
+    last_starts_below: dict[str, int] = {}  # of each task and those that it has started
+    for entry in sorted(own, key=lambda each: each.started):
+        last_starts[entry.task] = entry.started
+        last_starts_below.update(dict.fromkeys(_with_parents(entry.task), entry.started))
+    last_fresh_start = max(replay.fresh_starts, default=0)
+
+    def is_followed(entry: Entry) -> bool:
+        above = [last_starts.get(task, 0) for task in _with_parents(entry.task)]
+        return max(*above, last_starts_below[entry.task], last_fresh_start) > entry.ended
+
+    uncaught = {each for each in ending if not is_followed(each)}
+    if not uncaught:
+        return uncaught
+    first = min(each.ended for each in uncaught)
+    return uncaught | {each for each in own if each.has_failed and each.ended > first and not is_followed(each)}
+
+
+def _with_parents(task: str) -> list[str]:
+    return ["", *(task[: at + 1] for at, character in enumerate(task) if character == "/")]
+
+
+def _is_stop(run: RunState, error: BaseException, ending: set[Entry]) -> bool:
+    """Return whether Tenure has ended the attempt, and not the handler."""
+    if run.root.rejection is not None or run.doubts or not isinstance(error, Exception):
+        return True
+    if any(each.has_failed for each in ending):
+        return False
+    return any(isinstance(unwrap(each), errors.TenureError) for each in errors.flatten_group(error))
+
+
+def _has_progressed(run: RunState) -> bool:
+    replay = run.replay
+    if replay.has_new_effect or run.checkpoint != run.message.checkpoint:
+        return True
+    # A step whose arguments differ in every attempt is always new, but only takes the place of the last one.
+    last_run = replay.journal.last_page.token
+    return replay.has_new_step and not any(each.token == last_run for each in replay.expected)
