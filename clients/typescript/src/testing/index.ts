@@ -2,26 +2,14 @@
 
 /// <reference lib="esnext.disposable" preserve="true" />
 
-import { randomUUID } from "node:crypto";
 import { create } from "@bufbuild/protobuf";
 import type { Agent } from "../agent.js";
 import { checkOptions } from "../arguments.js";
-import { LATEST_LEVEL } from "../compat/sidecars.js";
 import { type Duration, toMs } from "../durations.js";
 import { readJson } from "../effects/json.js";
 import { decodeResult, decodeValue, encodeValue } from "../effects/values.js";
 import { InvalidArgument, NotFound } from "../errors.js";
-import {
-  type ActionDecision,
-  ActionDecisionSchema,
-  Delivery,
-  HolderLossPolicy,
-  type JobSpec,
-  OccurrenceState,
-  ResultType,
-  type Run as RunMessage,
-  RunSchema,
-} from "../generated/tenure/v1/job_pb.js";
+import { JobSpecSchema, OccurrenceState, ResultType } from "../generated/tenure/v1/job_pb.js";
 import { triggerJob } from "../jobs/calls.js";
 import { toJobSpec } from "../jobs/definitions.js";
 import { waitForResult } from "../jobs/results.js";
@@ -30,16 +18,32 @@ import type { Handler } from "../run.js";
 import { registered } from "../worker/registry.js";
 import { checkSchema, type Schema } from "../worker/schema.js";
 import { type Job, Worker } from "../worker/worker.js";
-import { type Crashes, type End, MemoryCluster } from "./memory.js";
+import { History } from "./history.js";
+import type { End, Outcome } from "./lifecycle.js";
+import { type Crashes, MemoryCluster } from "./memory.js";
+import { Store } from "./store.js";
 import { connectTriggers } from "./triggers.js";
 
 const TIMEOUT_MS = 3_600_000;
-const WAITS_MAX = 100;
+const UNCOUNTED_MAX = 100;
+const ATTEMPTS_DEFAULT = 3;
 const CRASHES = ["crashAfter", "crashInStep", "crashInEffect"] as const;
 const OUTCOMES: Partial<Record<HandlerResult["state"], OccurrenceState>> = {
   succeeded: OccurrenceState.SUCCEEDED,
   held: OccurrenceState.UNKNOWN,
   deferred: OccurrenceState.RETRYING,
+};
+const STATES: Record<Outcome, HandlerResult["state"]> = {
+  succeeded: "succeeded",
+  failed: "failed",
+  held: "held",
+  unknown: "failed",
+  retrying: "retrying",
+  deferred: "deferred",
+  stopped: "retrying",
+  crashed: "crashed",
+  asked: "retrying",
+  replayed: "retrying",
 };
 const silent: Logger = { info() {}, warn() {}, error() {} };
 
@@ -49,7 +53,7 @@ export interface RunHandlerOptions<Payload = unknown> extends Crashes {
   schema?: Schema<Payload>;
   /**
    * The maximum number of attempts. The next one starts at once after a failure, a deferral or a crash. One that ends in
-   * an approval request does not count. Defaults to 1.
+   * an approval request, or only replays caught errors, does not count. Defaults to 1.
    */
   attempts?: number;
   job?: string;
@@ -96,31 +100,34 @@ export async function runHandler<Payload>(
   options: RunHandlerOptions<Payload> = {},
 ): Promise<HandlerResult> {
   check(handler, options);
+  return runAttempts(handler, createHistory(new Store(), handler, options), options);
+}
+
+function createHistory<Payload>(store: Store, handler: Handler<Payload>, options: RunHandlerOptions<Payload>): History {
   const known = registered.get(handler);
-  const spec = known?.definition && toJobSpec(known.name, known.definition);
-  const {
-    attempts = 1,
-    approve = true,
-    due = new Date(),
-    job = known?.name.replace(/\*$/, "test") ?? "test",
-  } = options;
-  const timeoutMs =
-    options.timeout === undefined ? Number(spec?.timeoutMs || TIMEOUT_MS) : toMs(options.timeout, "timeout");
-  const cluster = new MemoryCluster(options, encodeValue(options.lastCheckpoint, "lastCheckpoint"));
-  const occurrence = {
-    tenant: "default",
-    job,
-    dueWallMs: BigInt(due.getTime()),
-    zone: options.zone ?? spec?.schedule?.zone,
-    payload: options.payload === undefined ? spec?.payload : encodeValue(options.payload, "payload"),
-    idempotencyKey: `test-${randomUUID()}`,
-    remainingMs: BigInt(timeoutMs),
-    deadlineMs: BigInt(timeoutMs),
-    featureLevel: LATEST_LEVEL,
-    mayHaveSteps: true,
-  };
-  const [approvalRequests, decisions]: [[string, unknown][], ActionDecision[]] = [[], []];
-  for (let [attempt, waits] = [1, 0]; ; attempt++) {
+  const spec = known?.definition ? toJobSpec(known.name, known.definition) : create(JobSpecSchema);
+  if (options.timeout !== undefined) spec.timeoutMs = BigInt(toMs(options.timeout, "timeout"));
+  return new History(store, spec, {
+    job: options.job ?? known?.name.replace(/\*$/, "test") ?? "test",
+    dueWallMs: BigInt(options.due?.getTime() ?? Date.now()),
+    zone: options.zone ?? spec.schedule?.zone,
+    payload: options.payload === undefined ? spec.payload : encodeValue(options.payload, "payload"),
+    checkpoint: encodeValue(options.lastCheckpoint, "lastCheckpoint"),
+  });
+}
+
+async function runAttempts<Payload>(
+  handler: Handler<Payload>,
+  history: History,
+  options: RunHandlerOptions<Payload>,
+  failuresMax = Number.POSITIVE_INFINITY,
+): Promise<HandlerResult> {
+  const { attempts = 1, approve = true, schema = registered.get(handler)?.schema } = options;
+  const cluster = new MemoryCluster(history, options);
+  const approvalRequests: [string, unknown][] = [];
+  let uncounted = 0;
+  let failures = 0;
+  while (uncounted <= UNCOUNTED_MAX) {
     let thrown: unknown;
     const watched: Handler<Payload> = async (run) => {
       try {
@@ -130,62 +137,63 @@ export async function runHandler<Payload>(
         throw error;
       }
     };
-    const ids = { runId: `r${attempt}`, sessionId: `s${attempt}`, token: BigInt(attempt), attempt };
-    const run = create(RunSchema, { ...occurrence, ...ids, ...cluster.progress, decisions });
-    const end = await serve(
-      cluster,
-      run,
-      { handler: watched, schema: options.schema ?? known?.schema },
-      options.logger,
-    );
-    if (end.case === "failRun" && end.value.actions.length && !cluster.inDoubt.length) {
-      if (++waits > WAITS_MAX)
-        throw new InvalidArgument("the handler keeps asking for approvals. Do its arguments change each time?");
-      for (const action of end.value.actions) {
-        const request: [string, unknown] = [action.function, readJson(action.arguments)];
-        approvalRequests.push(request);
-        const approved = typeof approve === "function" ? Boolean(await approve(...request)) : approve;
-        decisions.push(create(ActionDecisionSchema, { key: action.key, approved, actor: approved ? "" : "test" }));
-      }
-      continue;
+    const { end, outcome } = await serve(cluster, { handler: watched, schema }, options.logger);
+    for (const action of outcome === "asked" && end.case === "failRun" ? end.value.actions : []) {
+      const request: [string, unknown] = [action.function, readJson(action.arguments)];
+      approvalRequests.push(request);
+      history.decide(action, typeof approve === "function" ? Boolean(await approve(...request)) : approve);
     }
-    const state = decide(end, cluster.inDoubt.length > 0, spec);
-    if (attempt - waits < attempts && ["retrying", "deferred", "crashed"].includes(state)) continue;
-    const missed = CRASHES.find((point) => cluster.counts[point] < (options[point] ?? 0));
-    const failure = end.case === "failRun" ? end.value : undefined;
-    if (missed) {
-      const reached = `the handler got to ${cluster.counts[missed]}, and ended as ${state} ${failure?.error ?? ""}`;
-      throw new InvalidArgument(`${missed}: ${options[missed]} was never reached: ${reached.trim()}`, {
-        cause: thrown,
-      });
-    }
-    const spent = end.case === "crash" ? undefined : end.value.spent;
-    return {
-      state,
-      result: end.case === "completeRun" ? decodeResult(end.value) : undefined,
-      notKept: end.case === "completeRun" ? end.value.notKept : "",
-      error: failure?.error ?? "",
-      thrown,
-      attempts: attempt,
-      retryAfterMs: Number(failure?.retryAfterMs ?? 0),
-      lastCheckpoint: decodeValue(cluster.checkpoint),
-      inDoubt: cluster.inDoubt,
-      approvalRequests,
-      spent: { usd: Number(spent?.usdMicros ?? 0) / 1e6, tokens: Number(spent?.tokens ?? 0) },
-    };
+    if (outcome === "asked" || outcome === "replayed") uncounted++;
+    if (outcome === "retrying") failures++;
+    const hasAttemptsLeft = history.run.attempt - uncounted < attempts && failures < failuresMax;
+    if (hasAttemptsLeft && ["retrying", "deferred", "crashed"].includes(STATES[outcome])) continue;
+    const result = { ...summarize(history, end, outcome), thrown, approvalRequests };
+    checkCrashesHappened(cluster, options, result);
+    return result;
   }
+  throw new InvalidArgument("the handler keeps asking for approvals. Do its arguments change each time?");
+}
+
+function summarize(history: History, end: End, outcome: Outcome): Omit<HandlerResult, "thrown" | "approvalRequests"> {
+  const failure = end.case === "failRun" ? end.value : undefined;
+  const spent = end.case === "crash" ? undefined : end.value.spent;
+  const state = STATES[outcome];
+  const endsAtCap = state === "failed" && failure?.retryable !== false && !history.cap.reached;
+  return {
+    state,
+    result: end.case === "completeRun" ? decodeResult(end.value) : undefined,
+    notKept: end.case === "completeRun" ? end.value.notKept : "",
+    error: (endsAtCap && history.cap.error) || (failure?.error ?? ""),
+    attempts: history.run.attempt,
+    retryAfterMs: Number(failure?.retryAfterMs ?? 0),
+    lastCheckpoint: decodeValue(history.run.checkpoint),
+    inDoubt: history.inDoubt.map((each) => each.name),
+    spent: { usd: Number(spent?.usdMicros ?? 0) / 1e6, tokens: Number(spent?.tokens ?? 0) },
+  };
+}
+
+function checkCrashesHappened({ counts }: MemoryCluster, crashes: Crashes, result: HandlerResult): void {
+  const missed = CRASHES.find((point) => counts[point] < (crashes[point] ?? 0));
+  if (!missed) return;
+  const reached = `the handler got to ${counts[missed]}, and ended as ${result.state} ${result.error}`.trim();
+  throw new InvalidArgument(`${missed}: ${crashes[missed]} was never reached: ${reached}`, { cause: result.thrown });
 }
 
 /**
  * Makes the agent's `triggerJob` and `waitForResult` work without a cluster, until the result is disposed.
  *
- * Each trigger that is not a repeat runs the handler of its job at once, with `runHandler` and up to three attempts.
+ * Each trigger that is not a repeat runs the handler of its job at once, as `runHandler` does, with the job's
+ * `attemptsMax`. The occurrences of a job share its effects with `scope: "job"`.
  */
 export function fakeJobs(agent: Agent, handlers: Record<string, Handler<never>>): Disposable {
+  const store = new Store();
   const connection = connectTriggers((job, payload) => {
     const handler = Object.hasOwn(handlers, job) ? handlers[job] : undefined;
     if (!handler) throw new NotFound(`fakeJobs has no handler for job ${job}`, { reason: "JOB_NOT_FOUND" });
-    return runHandler(handler, { job, payload, attempts: 3 }).then(({ state, result, notKept, error }) => ({
+    const history = createHistory(store, handler, { job, payload });
+    const attemptsMax = history.spec.retry?.attemptsMax ?? ATTEMPTS_DEFAULT;
+    const attempts = Math.max(attemptsMax, ATTEMPTS_DEFAULT); // This also ends a handler that always defers.
+    return runAttempts(handler, history, { attempts }, attemptsMax).then(({ state, result, notKept, error }) => ({
       state: OUTCOMES[state] ?? OccurrenceState.FAILED,
       held: state === "held",
       result: encodeValue(result),
@@ -225,31 +233,18 @@ function check<Payload>(handler: Handler<Payload>, options: RunHandlerOptions<Pa
 }
 
 /** Serves one attempt with a worker of its own, as a new process would. */
-async function serve(cluster: MemoryCluster, run: RunMessage, job: Job, log = silent): Promise<End> {
+async function serve(cluster: MemoryCluster, job: Job, log = silent): Promise<{ end: End; outcome: Outcome }> {
+  const run = cluster.history.startAttempt();
   let end: End = { case: "crash" };
+  let outcome: Outcome | undefined;
   const connection = cluster.connect(run, (how) => {
     end = how;
+    outcome = cluster.history.endAttempt(how);
     if (how.case === "crash") worker.abortAll(0);
     else worker.stop();
   });
   const worker = new Worker(connection, new Map([[run.job, job]]), 1, log);
   await worker.serve(TIMEOUT_MS);
   await connection.close();
-  return end;
-}
-
-/** Decides as the cluster does what becomes of the occurrence. */
-function decide(end: End, inDoubt: boolean, spec?: JobSpec): HandlerResult["state"] {
-  const atMostOnce = spec?.delivery === Delivery.AT_MOST_ONCE;
-  if (end.case === "crash") {
-    if (spec?.onHolderLoss === HolderLossPolicy.SKIP) return inDoubt ? "held" : "failed";
-    return atMostOnce || spec?.onHolderLoss === HolderLossPolicy.HOLD_FOR_PERSON ? "held" : "crashed";
-  }
-  if (end.case === "failRun" && (end.value.notNow || end.value.workerStopped)) {
-    if (atMostOnce && !end.value.nothingDone) return "held";
-    return end.value.notNow ? "deferred" : "retrying";
-  }
-  if (inDoubt) return "held";
-  if (end.case === "completeRun") return "succeeded";
-  return end.value.retryable && !atMostOnce && spec?.retry?.onFailure !== false ? "retrying" : "failed";
+  return { end, outcome: outcome ?? cluster.history.endAttempt(end) };
 }

@@ -244,7 +244,7 @@ class _Case:
         history, count = self._new_history(sidecar), self.given.get("attempts", 1)
         # The loop limits the attempts instead of the job, so that an error which could be retried ends as "retrying".
         self.spec.retry.attempts_max = count + 1
-        while sum(not each.waits for each in history.attempts) < count:
+        while sum(not (each.waits or each.only_replayed) for each in history.attempts) < count:
             if len(history.attempts) >= count + WAITS_MAX:
                 self.raised = AssertionError(
                     "the handler keeps asking for approvals. Do its arguments change each time?"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import math
+import re
 import threading
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
@@ -14,7 +15,7 @@ from typing import Any, TypeVar
 from tenure import clock
 from tenure._connection.session import Kind
 from tenure._runtime import forks
-from tenure.testing._explore.scenario import Finding, Scenario, shorten
+from tenure.testing._explore.scenario import Crash, Finding, Scenario, shorten
 from tenure.testing._fake.checks import Rejected
 from tenure.testing._fake.lifecycle import Report
 from tenure.testing._fake.store import Store
@@ -86,7 +87,9 @@ class MemoryConnection:
         self.session: Any = SimpleNamespace(id="explore", clock=clock.now, validity=validity, ended=None)
         # The request with which the client reported the end of the attempt.
         self.report: Report | None = None
-        self._store, self._scenario = store, scenario
+        self._store = store
+        self._scenario = scenario
+        self._page_key = re.compile(rf"{re.escape(run.idempotency_key)}-journal-\d{{1,9}}")
         # Only one thread runs an effect at a time. When a list that the test watches grows, it is then clear which
         # effect added the entry.
         self._turn = threading.RLock()
@@ -100,7 +103,7 @@ class MemoryConnection:
 
     async def unary(self, call: object, **options: object) -> dedup_pb2.ListRecordsResponse:
         """List the effects. A run's only other unary call holds a shared limit, and ignores the response."""
-        return dedup_pb2.ListRecordsResponse(records=list(self._store.records.values()))
+        return dedup_pb2.ListRecordsResponse(records=self._store.effects(self._run.idempotency_key))
 
     async def call(
         self,
@@ -114,6 +117,8 @@ class MemoryConnection:
     ) -> Any:
         """Apply one operation; see `Connection.call`."""
         message = request()
+        if kind.field in ("get_step", "save_step") and self._page_key.fullmatch(message.key):
+            return self._apply_to_journal(message)
         # The caller may be a thread that the handler started, which the tripwire does not watch yet.
         self._scenario.tripwire.install()
         if self.io_thread.blocking:
@@ -136,6 +141,15 @@ class MemoryConnection:
                 undo(value)
             raise
         return value
+
+    def _apply_to_journal(self, request: job_pb2.GetStepRequest | job_pb2.SaveStepRequest) -> Any:
+        """Read or write a page at once. The caller holds a lock that the thread whose turn it is may need."""
+        if self._scenario.crashed:
+            raise Crash
+        if isinstance(request, job_pb2.GetStepRequest):
+            return self._store.get_step(self._run, request.key)
+        self._store.save_step(self._run, request)
+        return job_pb2.SaveStepResponse()
 
     def _apply_in_turn(self, operation: str, request: Any) -> Any:
         has_turn, thread = self._turn.acquire(timeout=THREAD_TURN_S), threading.get_ident()
@@ -191,14 +205,18 @@ class MemoryConnection:
     def _begin_record(self, request: dedup_pb2.BeginRecordRequest) -> dedup_pb2.BeginRecordResponse:
         begin = functools.partial(self._store.begin, request, self._run.tenant, self.session.id, self._run)
         record = self._store.find(request.key)
-        if record is not None and record.state != dedup_pb2.RECORD_STATE_RETRYABLE:
+        is_known = record is not None and record.state != dedup_pb2.RECORD_STATE_RETRYABLE
+        is_claimed = request.placement.job_scope and self._store.find_in_job(self._run, request.key)
+        if is_known or is_claimed or request.peek:
             self._scenario.poll()
             return begin()
         label = f"effect {_label(request.name, request.detail)}"
         self._scenario.reach("before effect", f"before {label}", ("crash", "deferral", "shutdown"))
         response = begin()
         self._scenario.begin_effect(request.key, request.name, label)
-        if request.placement.stands_for:
+        if request.placement.whole_path:
+            self._scenario.path_hold = (request.name, self.io_thread.blocking)
+        elif request.placement.stands_for:
             self._report_path_hold(request, label)
         self._scenario.reach("inside effect", f"at the start of {label}")
         return response

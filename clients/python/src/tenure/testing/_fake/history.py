@@ -12,7 +12,7 @@ from hashlib import blake2b
 from typing import Any
 
 from tenure.testing._fake.checks import FEATURE_LEVEL
-from tenure.testing._fake.lifecycle import Attempt, Outcome, Report, decide_outcome
+from tenure.testing._fake.lifecycle import SUCCEEDED, Attempt, Outcome, Report, decide_outcome
 from tenure.testing._fake.run_caps import RunCap
 from tenure.testing._fake.specs import HOUR_MS, time_zone
 from tenure.testing._fake.store import Store
@@ -52,6 +52,7 @@ class History:
     deadline: float = float("inf")  # of the latest run, on `tenure.clock`
     approve: Callable[[str, Any], object] = lambda _function, _arguments: True
     requests: list[tuple[str, Any]] = field(default_factory=list)  # the function and arguments of each approval request
+    _with_job_scope: set[str] = field(default_factory=set)  # the record keys of such requests
 
     @property
     def outcome(self) -> Outcome:
@@ -77,14 +78,34 @@ class History:
         last.report, last.cause = report, self.run.interrupt_cause
         last.over_cap, last.cap_error = self.cap.reached, self.cap.error
         last.in_doubt = bool(self.store.effects_in_doubt(key))
-        # A hold that was never tried does not count.
-        last.not_done = sum(each.state in _NOT_DONE and not each.placement.stands_for for each in effects)
+        last.not_done = self._count_not_done()
         last.progress = (self.run.checkpoint_revision, len(self.store.steps.get(key, ())), len(effects))
         for action in last.failure.actions if last.waits else ():
             self.requests.append((action.function, json.loads(action.arguments)))
             approved = bool(self.approve(*self.requests[-1]))
-            self.run.decisions.add(key=action.key, approved=approved, actor="" if approved else "test")
+            self.run.decisions.add(
+                key=action.key, approved=approved, actor="" if approved else "test", effect=action.effect
+            )
+            if action.job_scope:
+                self._with_job_scope.add(action.effect)
         return last
+
+    def _count_not_done(self) -> int:
+        effects = self.store.effects(self.run.idempotency_key)
+        # A hold that was never tried does not count.
+        left = {each.key for each in effects if each.state in _NOT_DONE and not each.placement.stands_for}
+        approved = {each.effect for each in self.run.decisions if each.approved and each.effect}
+        left |= approved - self.store.records.keys()
+        scoped = self._with_job_scope | {each.key for each in effects if each.placement.job_scope}
+        elsewhere = filter(None, (self.store.find_in_job(self.run, key) for key in left & scoped))
+        return len(left) - sum(each.state == dedup_pb2.RECORD_STATE_COMPLETED for each in elsewhere)
+
+    def retry(self) -> None:
+        """Give an occurrence that has ended all its attempts again, as ``job retry`` does."""
+        if self.attempts and self.outcome.state == SUCCEEDED:
+            self.run.succeeded_token = self.run.token
+        self.run.retries += 1
+        self.attempts = []
 
     def continue_if_resolved(self) -> bool:
         """End a hold for effects in doubt if none is left. Return True if that has changed the outcome."""

@@ -176,7 +176,7 @@ class FakeJobs(FakeRuns):
 
     def _describe_occurrence(self, occurrence: job_pb2.Occurrence) -> job_pb2.Occurrence:
         """Update the fields that report whether the occurrence can be retried, and return it."""
-        unsuccessful = occurrence.state not in (*_UNFINISHED, SUCCEEDED)
+        unsuccessful = occurrence.state not in _UNFINISHED and not self._is_plain_success(occurrence)
         obstacle = self._find_retry_obstacle(occurrence) if unsuccessful else None
         occurrence.can_retry, occurrence.why_no_retry = unsuccessful and obstacle is None, str(obstacle or "")
         return occurrence
@@ -187,10 +187,14 @@ class FakeJobs(FakeRuns):
         found = sorted((each for each in found if each.tenant == request.tenant), key=lambda each: each.job)
         return job_pb2.ListOccurrencesResponse(occurrences=map(self._describe_occurrence, found))
 
+    def _is_plain_success(self, occurrence: job_pb2.Occurrence) -> bool:
+        history = self._triggered[occurrence.sequence - 1].history
+        return occurrence.state == SUCCEEDED and not history.attempts[-1].not_done
+
     def _find_retry_obstacle(self, occurrence: job_pb2.Occurrence) -> Exception | None:
         if occurrence.state in _UNFINISHED:
             return _not_retryable("state", "the occurrence has not ended")
-        if occurrence.state == SUCCEEDED:
+        if self._is_plain_success(occurrence):
             return _not_retryable("state", "the occurrence has succeeded")
         if occurrence.job not in self.jobs:
             return not_found("JOB_NOT_FOUND", f"there is no job {occurrence.job}")
@@ -217,10 +221,12 @@ class FakeJobs(FakeRuns):
             raise _not_retryable("at_most_once", "the job is at-most-once, so a retry must be confirmed")
         if not request.dry_run:
             _check_supported(spec)
-            each.history.spec, each.history.attempts, each.backing_off = spec, [], False
+            each.history.retry()
+            each.history.spec = spec
+            each.backing_off = False
             occurrence.error = ""
             self._apply_outcome(each, Outcome(PENDING))
-            occurrence.retries = each.history.run.retries = occurrence.retries + 1
+            occurrence.retries = each.history.run.retries
             self._dispatch()
         return job_pb2.RetryOccurrenceResponse(occurrence=self._describe_occurrence(occurrence))
 

@@ -34,7 +34,7 @@ class Attempt:
     cause: str = ""  # why the cluster interrupted the run, if it did
     in_doubt: bool = False  # an effect of the occurrence is in doubt
     skipped_effect: bool = False  # an operator has resolved such an effect since the attempt started
-    not_done: int = 0  # the number of the occurrence's effects that have failed
+    not_done: int = 0  # the number of the occurrence's effects that have failed, or were approved and never begun
     progress: object = None  # changes with each new step, effect or checkpoint
     over_cap: bool = False  # the job's own cap denied the attempt a larger allowance
     cap_error: str = ""  # the error for the occurrence, if nothing of the cap is left
@@ -57,6 +57,15 @@ class Attempt:
     def waits(self) -> bool:
         """True if the attempt has filed approval requests."""
         return bool(self.failure.actions) and not self.cause and not self.has_doubts
+
+    @property
+    def only_replayed(self) -> bool:
+        """True if the attempt has replayed caught errors, which the next one tries again."""
+        return self.failure.replayed_errors and not self.cause and not self.has_doubts
+
+    @property
+    def is_counted(self) -> bool:
+        return not (self.blameless or self.has_doubts or self.waits or self.only_replayed or self.exempt)
 
     @property
     def has_doubts(self) -> bool:
@@ -83,10 +92,12 @@ def decide_outcome(spec: job_pb2.JobSpec, attempts: Sequence[Attempt]) -> Outcom
         return _after_doubts(spec, last)
     if last.waits and not _at_most_once(spec):
         return Outcome(RETRYING)  # The doubles decide each request at once.
+    if last.only_replayed:
+        return Outcome(RETRYING)
     if isinstance(last.report, job_pb2.CompleteRunRequest):
         notes = (last.cause and f"after_interrupt:{last.cause}", last.not_done and f"effects_not_done: {last.not_done}")
         return Outcome(SUCCEEDED, "; ".join(note for note in notes if note))
-    failures = sum(not (each.blameless or each.has_doubts or each.waits or each.exempt) for each in attempts)
+    failures = sum(each.is_counted for each in attempts)
     reason = _why_no_retry(spec, last, failures)
     if not reason:
         return Outcome(RETRYING, delay_ms=max(_backoff_ms(spec.retry, failures), last.failure.retry_after_ms))

@@ -21,11 +21,6 @@ from tenure.testing._fake.store import Store
 from tenure.v1 import dedup_pb2, job_pb2
 from tenure.v1.dedup_pb2 import RECORD_STATE_COMPLETED, RECORD_STATE_IN_PROGRESS, Record
 
-_RESOLVED = {
-    dedup_pb2.RESOLUTION_FAILED: dedup_pb2.RECORD_STATE_FAILED,
-    dedup_pb2.RESOLUTION_RETRY: dedup_pb2.RECORD_STATE_RETRYABLE,
-}
-
 
 class FakeRecords(FakeLeases):
     def __init__(self, path: Path) -> None:
@@ -33,7 +28,8 @@ class FakeRecords(FakeLeases):
         self.store = store = Store(self.wall_ms, on_finished=self._wake_waiters)
         self.records, self.steps, self.lose_owner = store.records, store.steps, store.lose_owner
         self.effects, self.effects_in_doubt = store.effects, store.effects_in_doubt
-        self._waiting_begins: dict[tuple[Session, int], dedup_pb2.BeginRecordRequest] = {}
+        # Each request with the key that it waits for, which may be that of another occurrence's effect.
+        self._waiting_begins: dict[tuple[Session, int], tuple[dedup_pb2.BeginRecordRequest, str]] = {}
 
     def _run_of_effect(self, session_id: str, key: str) -> job_pb2.Run | None:
         """Return the session's run that a record belongs to. Subclasses override this."""
@@ -65,13 +61,14 @@ class FakeRecords(FakeLeases):
             raise conflict("FENCE_STALE", message, current_token=str(self._current_token(fence.lease_name)))
 
     def _wake_waiters(self, key: str) -> None:
-        for (session, number), request in list(self._waiting_begins.items()):
-            if request.key == key:
+        for (session, number), (request, awaited) in list(self._waiting_begins.items()):
+            if awaited == key:
                 del self._waiting_begins[session, number]
                 self._perform(session, number, "begin_record", request)
 
     def _stop_waiting(self, session: Session, number: int) -> None:
-        if (request := self._waiting_begins.pop((session, number), None)) is not None:
+        if (session, number) in self._waiting_begins:
+            request, _ = self._waiting_begins.pop((session, number))
             last_try = dedup_pb2.BeginRecordRequest()
             last_try.CopyFrom(request)
             last_try.wait_ms = 0
@@ -93,7 +90,7 @@ class FakeRecords(FakeLeases):
     def _begin_record(self, session: Session, number: int, request: dedup_pb2.BeginRecordRequest) -> Any:
         check_key(request.key)
         check_sizes(request, fingerprint=64, name=128, detail=256)
-        check_sizes(request.placement, "placement.", key_definition=64, inside=1_024, stands_for=512)
+        check_sizes(request.placement, "placement.", key_definition=64, inside=1_024, stands_for=512, arguments=128)
         if request.HasField("retention_ms"):
             check_range(request.retention_ms, "retention_ms", 1_000, 90 * DAY_MS)
         self._claim(session.tenant, "key", request.key)
@@ -102,7 +99,7 @@ class FakeRecords(FakeLeases):
         run = self._run_of_effect(session.session_id, request.key)
         response = self.store.begin(request, session.tenant, session.session_id, run)
         if response.outcome == dedup_pb2.BEGIN_OUTCOME_IN_PROGRESS and request.wait_ms:
-            self._waiting_begins[session, number] = request
+            self._waiting_begins[session, number] = (request, response.record.key)
             self._schedule_after(request.wait_ms, lambda: self._stop_waiting(session, number))
             return None
         return response
@@ -146,15 +143,7 @@ class FakeRecords(FakeLeases):
             self._wake_waiters(record.key)
         elif record.state == RECORD_STATE_COMPLETED:
             raise conflict("RECORD_NOT_RUNNING", "the record is completed: it can only be forgotten")
-        elif request.resolution == dedup_pb2.RESOLUTION_COMPLETED:
-            earlier = self.records.get(record.placement.stands_for)
-            if request.result or earlier is None or earlier.state != RECORD_STATE_COMPLETED:
-                earlier = Record(result=request.result)
-            self.store.finish(record, RECORD_STATE_COMPLETED, result=earlier.result, error=earlier.error)
         else:
-            if request.resolution == dedup_pb2.RESOLUTION_RETRY and record.placement.stands_for:
-                record.cleared = request.new_path
-            self.store.finish(record, _RESOLVED[request.resolution], error=request.error)
-        record.rejected = False
+            self.store.resolve(record, request)
         self._on_record_resolved(record)
         return dedup_pb2.ResolveRecordResponse(record=record)

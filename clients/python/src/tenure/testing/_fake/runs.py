@@ -111,7 +111,8 @@ class FakeRuns(FakeRecords):
         check_sizes(request, name=128, detail=256, not_stored=256, result=STORED_BYTES_MAX)
         run = self._own_run(session, request)
         self.store.save_step(run, request)
-        self._call_hook(self.on_step, run)
+        if not request.journal_page:
+            self._call_hook(self.on_step, run)
         return job_pb2.SaveStepResponse()
 
     def _report_calls(self, session: Session, number: int, request: job_pb2.ReportCallsRequest) -> Any:

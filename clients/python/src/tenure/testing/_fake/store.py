@@ -6,7 +6,7 @@ import itertools
 from collections.abc import Callable
 from typing import Any
 
-from tenure.testing._fake.checks import DAY_MS, conflict
+from tenure.testing._fake.checks import DAY_MS, conflict, not_found
 from tenure.v1 import dedup_pb2, job_pb2
 from tenure.v1.dedup_pb2 import (
     RECORD_STATE_COMPLETED,
@@ -23,6 +23,11 @@ _OUTCOMES = {
     RECORD_STATE_FAILED: dedup_pb2.BEGIN_OUTCOME_FAILED,
     RECORD_STATE_UNKNOWN: dedup_pb2.BEGIN_OUTCOME_UNKNOWN,
 }
+_RESOLVED = {
+    dedup_pb2.RESOLUTION_COMPLETED: RECORD_STATE_COMPLETED,
+    dedup_pb2.RESOLUTION_FAILED: RECORD_STATE_FAILED,
+    dedup_pb2.RESOLUTION_RETRY: RECORD_STATE_RETRYABLE,
+}
 
 
 class Store:
@@ -32,8 +37,11 @@ class Store:
         self.records: dict[str, Record] = {}
         self.steps: dict[str, dict[str, job_pb2.GetStepResponse]] = {}  # by occurrence, and then by the step's key
         self.occurrence_of: dict[str, str] = {}  # by the record key of an effect
-        self._now_ms, self._on_finished = now_ms, on_finished
-        self._next_revision = itertools.count(1).__next__  # orders the ends of effects and the checkpoints
+        self.pages: dict[str, dict[str, bytes]] = {}  # of the journals, by occurrence and then by key
+        self._step_revisions: dict[tuple[str, str], int] = {}
+        self._now_ms = now_ms
+        self._on_finished = on_finished
+        self._next_revision = itertools.count(1).__next__  # orders the steps, the ends of effects and the checkpoints
 
     def find(self, key: str) -> Record | None:
         record = self.records.get(key)
@@ -52,9 +60,13 @@ class Store:
         if record is not None and record.state != RECORD_STATE_RETRYABLE:
             if run is not None and record.job and record.state in (RECORD_STATE_IN_PROGRESS, RECORD_STATE_UNKNOWN):
                 record.run_token = run.token
-            no_result = record.state == RECORD_STATE_COMPLETED and record.error
-            outcome = dedup_pb2.BEGIN_OUTCOME_FAILED if no_result else _OUTCOMES[record.state]
-            return dedup_pb2.BeginRecordResponse(outcome=outcome, record=record)
+            return _answer_with(record)
+        if run is not None and request.placement.job_scope and (other := self.find_in_job(run, request.key)):
+            if other.state == RECORD_STATE_UNKNOWN:
+                raise conflict("EFFECT_CLAIMED", f"the effect is in doubt in another occurrence of job {run.job}")
+            return _answer_with(other)
+        if request.peek:
+            raise not_found("RECORD_NOT_FOUND", "no occurrence of the job has made this effect")
         before = record or Record()
         record = self.records[request.key] = Record(
             tenant=tenant,
@@ -78,6 +90,17 @@ class Store:
             record.run_token, self.occurrence_of[record.key] = run.token, run.idempotency_key
         return dedup_pb2.BeginRecordResponse(outcome=dedup_pb2.BEGIN_OUTCOME_NEW, record=record)
 
+    def find_in_job(self, run: job_pb2.Run, key: str) -> Record | None:
+        """Return the record with which another occurrence of the run's job has claimed the same effect."""
+        suffix = key.removeprefix(run.idempotency_key)
+        for occurrence in dict.fromkeys(self.occurrence_of.values()):
+            record = self.records.get(occurrence + suffix)
+            if record is None or record.key == key or (record.tenant, record.job) != (run.tenant, run.job):
+                continue
+            if record.state != RECORD_STATE_RETRYABLE:
+                return record
+        return None
+
     def finish(self, record: Record, state: Any, result: bytes = b"", error: str = "") -> None:
         if record.job and record.state == RECORD_STATE_IN_PROGRESS:
             record.ended_revision = self._next_revision()
@@ -95,6 +118,22 @@ class Store:
             record.rejected = bool(record.job) and request.retryable and request.rejected
             self.finish(record, state, error=request.error)
 
+    def resolve(self, record: Record, request: dedup_pb2.ResolveRecordRequest) -> None:
+        """Give a record the outcome that an operator has chosen."""
+        state = _RESOLVED[request.resolution]
+        record.rejected = False
+        if record.placement.whole_path:
+            record.cleared = state != RECORD_STATE_FAILED
+        elif record.placement.stands_for and state == RECORD_STATE_RETRYABLE:
+            record.cleared = request.new_path
+        if state != RECORD_STATE_COMPLETED:
+            self.finish(record, state, error=request.error)
+            return
+        earlier = self.records.get(record.placement.stands_for)
+        if request.result or earlier is None or earlier.state != RECORD_STATE_COMPLETED:
+            earlier = Record(result=request.result)
+        self.finish(record, state, result=earlier.result, error=earlier.error)
+
     def lose_owner(self, record: Record) -> None:
         """Apply the ``on_owner_loss`` policy to a record, if it is in progress."""
         if record.state == RECORD_STATE_IN_PROGRESS:
@@ -102,21 +141,49 @@ class Store:
             self.finish(record, RECORD_STATE_UNKNOWN if unknown else RECORD_STATE_RETRYABLE)
 
     def effects(self, occurrence: str) -> list[Record]:
-        return [record for key, record in self.records.items() if self.occurrence_of.get(key) == occurrence]
+        return [record for key, record in list(self.records.items()) if self.occurrence_of.get(key) == occurrence]
 
     def effects_in_doubt(self, occurrence: str) -> list[Record]:
         return [record for record in self.effects(occurrence) if record.state == RECORD_STATE_UNKNOWN]
 
     def get_step(self, run: job_pb2.Run, key: str) -> job_pb2.GetStepResponse:
+        if page := self.pages.get(run.idempotency_key, {}).get(key):
+            return job_pb2.GetStepResponse(result=page)
         return self.steps.get(run.idempotency_key, {}).get(key, job_pb2.GetStepResponse())
 
     def save_step(self, run: job_pb2.Run, request: job_pb2.SaveStepRequest) -> None:
-        """Save a step. The first stored result is kept."""
+        """Save a step or a page of the journal. The first stored result is kept."""
+        if request.journal_page:
+            pages = self.pages.setdefault(run.idempotency_key, {})
+            if request.journal_page == 1 and pages.get(request.key) != request.result:
+                pages.clear()
+            pages.setdefault(request.key, request.result)
+            return
         steps = self.steps.setdefault(run.idempotency_key, {})
         step = steps.setdefault(request.key, job_pb2.GetStepResponse(position=len(steps)))
         if not step.HasField("result"):
             result = None if request.not_stored else request.result
             step.MergeFrom(job_pb2.GetStepResponse(result=result, saved_ms=self._now_ms()))
+            self._step_revisions[run.idempotency_key, request.key] = self._next_revision()
+
+    def evict_steps(self, occurrence: str) -> None:
+        """Remove an occurrence's steps and its journal, as a cluster does that needs their space."""
+        had_pages = self.pages.pop(occurrence, None)
+        steps = self.steps.pop(occurrence, {})
+        revisions = [self._step_revisions[occurrence, key] for key in steps]
+        for record in self.effects(occurrence) if steps or had_pages else ():
+            _require_on_path(record, after_loss=bool(had_pages) or min(revisions) < record.ended_revision)
+
+    def drop_steps(self, occurrence: str, first_key: str) -> None:
+        """Remove a step and those that were saved after it, as ``job retry --from-step`` does."""
+        first = self._step_revisions[occurrence, first_key]
+        steps = self.steps[occurrence]
+        for key in [key for key in steps if self._step_revisions[occurrence, key] >= first]:
+            del steps[key]
+        for record in self.effects(occurrence):
+            follows = first < record.ended_revision
+            if follows or record.placement.inside or not record.placement.key_definition:
+                _require_on_path(record, after_loss=follows)
 
     def save_checkpoint(self, run: job_pb2.Run, state: bytes) -> None:
         if run.interrupted:
@@ -127,6 +194,24 @@ class Store:
     def announce_progress(self, run: job_pb2.Run) -> None:
         """Set the fields that tell a new run about the steps and effects of earlier attempts."""
         effects = self.effects(run.idempotency_key)
-        run.may_have_steps |= run.idempotency_key in self.steps
+        run.may_have_steps |= run.idempotency_key in self.steps or run.idempotency_key in self.pages
         run.has_effects |= bool(effects)
         run.has_path |= any(record.placement.decorated for record in effects)
+
+
+def _answer_with(record: Record) -> dedup_pb2.BeginRecordResponse:
+    has_no_result = record.state == RECORD_STATE_COMPLETED and record.error
+    outcome = dedup_pb2.BEGIN_OUTCOME_FAILED if has_no_result else _OUTCOMES[record.state]
+    return dedup_pb2.BeginRecordResponse(outcome=outcome, record=record)
+
+
+def _require_on_path(record: Record, *, after_loss: bool) -> None:
+    """Make later attempts reach an effect, as if it were decorated and had no key."""
+    placement = record.placement
+    if placement.whole_path:
+        return
+    placement.decorated = True
+    placement.key_definition = ""
+    placement.after_loss |= after_loss
+    if record.state == RECORD_STATE_COMPLETED:
+        placement.stands_for = ""
