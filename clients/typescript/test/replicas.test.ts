@@ -116,7 +116,7 @@ describe("replicas", { concurrency: true }, () => {
     replica.child.stdin.write("g");
     assert.equal((await succeeds("block-a")).attempt, 1);
     // The news of the loss can arrive after the replica has begun to return the run.
-    await eventually(() => /"block-b" (was not started|has failed \("not started)/.test(replica.output));
+    await eventually(() => /"block-b" (was not started|is handed back \("not started)/.test(replica.output));
     assert.doesNotMatch(replica.output, /started block-b/);
   });
 });
