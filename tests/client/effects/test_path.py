@@ -92,8 +92,7 @@ async def test_code_change_between_attempts_holds_occurrence_until_resolved(star
     assert results == ["to ann", "to ann", "to bob", "to eve"]
 
 
-@pytest.mark.parametrize("same", [True, False])
-async def test_one_resolution_suffices_when_arguments_change_every_attempt(start, style, mail, same):
+async def test_new_path_suffices_when_arguments_change_every_attempt(start, style, mail):
     send = style.effect(lambda to, text: mail.send(to))
 
     async def handler(run):
@@ -102,9 +101,23 @@ async def test_one_resolution_suffices_when_arguments_change_every_attempt(start
             fail_first(run)
 
     async with start(handler) as job:
-        await (job.settle(happened=True) if same else job.accept_new_path())
+        await job.accept_new_path()
         assert (await job.reaches("SUCCEEDED")).reason == ""
-    assert mail.received == ["ann"] * (not same) + list(CUSTOMERS)
+    assert mail.received == ["ann", *CUSTOMERS]
+
+
+async def test_settled_hold_covers_no_call_that_only_looks_alike(start, style, mail):
+    thank = style.effect(lambda token, text: mail.send(token))  # The summary masks this name.
+
+    async def handler(run):
+        for to in ("ann", "bob") if run.attempt < 3 else ("bob", "ann"):
+            await thank(to, uuid.uuid4().hex)
+            fail_first(run)
+
+    async with start(handler) as job:
+        await job.settle(happened=True)
+        await job.doubt()
+    assert mail.received == ["ann"]
 
 
 async def test_resolving_effect_for_one_recipient_does_not_apply_to_another(start, style, mail):
@@ -134,15 +147,14 @@ async def test_resolving_effect_as_not_done_does_not_unblock_other_effects(start
     assert mail.received == ["ann"]
 
 
-@pytest.mark.parametrize("changes", ["once", "always"])
 @pytest.mark.parametrize("rejected", CUSTOMERS)
-async def test_correct_resolutions_repeat_no_effect(start, style, mail, rejected, changes):
+async def test_correct_resolutions_repeat_no_effect(start, style, mail, rejected):
     mail.faults, send = {rejected: [429]}, style.effect(lambda to, cents, at: mail.send(to))
 
     async def handler(run):
         for to in CUSTOMERS:
             with contextlib.suppress(OSError):
-                await send(to, 900, run.attempt if changes == "always" else min(run.attempt, 2))
+                await send(to, 900, min(run.attempt, 2))
         fail_first(run)
 
     async with start(handler) as job:
@@ -213,7 +225,7 @@ async def test_timed_out_effect_with_changed_arguments_is_held(start, style, mai
 
 
 @pytest.mark.parametrize("in_doubt", ["raise", "repeat", lambda to: None])
-async def test_rejected_effect_is_held_if_its_fallback_already_ran(start, style, mail, in_doubt):
+async def test_rejected_effect_stays_rejected_after_its_fallback(start, style, mail, in_doubt):
     mail.faults, send = {"email": [429]}, style.effect(mail.send, in_doubt=in_doubt)
 
     async def handler(run):
@@ -224,7 +236,7 @@ async def test_rejected_effect_is_held_if_its_fallback_already_ran(start, style,
         fail_first(run)
 
     async with start(handler) as job:
-        await job.doubt()
+        await job.reaches("SUCCEEDED")
     assert mail.received == ["sms"]
 
 

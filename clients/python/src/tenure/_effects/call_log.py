@@ -132,6 +132,7 @@ class CallLog:
         self.is_deferred: Callable[[BaseException], bool] = lambda _: False
         self.notices: dict[tuple[int, str], str] = {}  # by their kind and the effect's key
         self._notice_counts: Counter[int] = Counter()
+        self._spared: set[Entry] = set()  # the calls of the logged notices, which are never dropped
         self.running: dict[Entry, None] = {}
         self._unsent: OrderedDict[Entry, int] = OrderedDict()  # with their sizes
         self._unsent_bytes = self._unanswered = 0
@@ -203,17 +204,19 @@ class CallLog:
             return
         self.notices[notice, key] = f"effect {f'{name} ({detail})' if detail else name} {NOTICES[notice]}"
         self._notice_counts[notice] += 1
-        if self._notice_counts[notice] <= NOTICES_LOGGED_MAX:
+        is_among_first = self._notice_counts[notice] <= NOTICES_LOGGED_MAX
+        if is_among_first:
             log.warning("run %s of %s: %s", self.run.run_id, self.run.job, self.notices[notice, key])
         if not Feature.NOTICES.is_in(self.run):
             return
-        if notice != job_pb2.CALL_NOTICE_SKIPPED:
-            self.current().message.notice = notice
-            return
-        entry = self.start(job_pb2.CALL_KIND_EFFECT, name, detail, key)
+        is_skipped = notice == job_pb2.CALL_NOTICE_SKIPPED
+        entry = self.start(job_pb2.CALL_KIND_EFFECT, name, detail, key) if is_skipped else self.current()
         entry.message.notice = notice
-        entry.mark_reused()
-        entry.end()
+        if is_among_first:
+            self._spared.add(entry)
+        if is_skipped:
+            entry.mark_reused()
+            entry.end()
 
     def publish(self, entry: Entry) -> None:
         """Queue the present state of a call."""
@@ -230,7 +233,8 @@ class CallLog:
                 self._unsent[entry] = size = message.ByteSize() + CALL_OVERHEAD_BYTES
                 self._unsent_bytes += size
                 while self._unsent_bytes > UNSENT_BYTES_MAX:
-                    self._unsent_bytes -= self._unsent.popitem(last=False)[1]
+                    oldest = next((each for each in self._unsent if each not in self._spared), next(iter(self._unsent)))
+                    self._unsent_bytes -= self._unsent.pop(oldest)
             was_armed, self._is_armed = self._is_armed, True
         if not was_armed:
             with suppress(errors.ClientClosed):
@@ -329,7 +333,7 @@ class CallLog:
             self._timer.cancel()
         with self.lock:
             self._is_on, self._handler, self._fatal = False, None, None
-            for each in (self.running, self._unsent, self._raised):
+            for each in (self.running, self._unsent, self._raised, self._spared):
                 each.clear()
 
 

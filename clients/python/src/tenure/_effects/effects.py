@@ -220,7 +220,10 @@ class Effect:
             text = "nobody could find out whether it has happened"
             await driver.finish(self._state.connection.io_thread, lambda: attempt.fail(text, retryable=True))
             raise failure
-        if self._call.decorated and _is_no_answer(found):
+        is_no_answer = self._call.decorated and _is_no_answer(found)
+        if is_no_answer and self._was_settled_as_not_done(attempt):
+            found = None
+        elif is_no_answer:
             why = (
                 f"the lookup of {self._call} has returned {found!r}, which does not say whether the effect has "
                 "happened. Return its result, or None if it has not happened"
@@ -230,6 +233,11 @@ class Effect:
             raise errors.RecordUnknown(why, reason="RECORD_UNKNOWN")
         attempt.may_repeat = False
         return found
+
+    def _was_settled_as_not_done(self, attempt: AttemptState) -> bool:
+        """Return whether a person has answered for the last try, so that asking again would never end."""
+        record = self._state.path.find_record(self._call.key)
+        return record is not None and record.resolved and record.attempt == attempt.number - 1
 
     def _replay(self, begun: Known, admission: Admission) -> Any:
         state, call = self._state, self._call

@@ -10,6 +10,8 @@ Rules
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from tenure import errors
 from tenure._effects.calls import Call
 from tenure._effects.drivers import IN_LOOP
@@ -48,7 +50,8 @@ async def _hold_unfinished(run: RunState) -> None:
         effect = Call(record.key, record.name, record.detail)
         why = f"the last try of {effect} has an unknown outcome, and the handler has returned without calling it again"
         admission = Admission(record.key, record.placement, why)
-        await begin_record(run.connection, record.key, name=record.name, detail=record.detail, admission=admission)
+        with suppress(errors.RecordInProgress):  # Another occurrence has taken the effect over.
+            await begin_record(run.connection, record.key, name=record.name, detail=record.detail, admission=admission)
 
 
 async def close_journal(run: RunState, error: BaseException | None) -> bool:
