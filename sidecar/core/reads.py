@@ -338,6 +338,9 @@ class Reads:
     def steps_of(self, row: Occurrence | Run) -> Mapping[str, StoredStep]:
         return self._steps.of(progress_key(row))
 
+    def journal_of(self, row: Occurrence | Run) -> Mapping[str, StoredStep]:
+        return self._steps.journal_of(progress_key(row))
+
     def sharing_progress(self, row: Occurrence) -> list[Occurrence]:
         return self._occurrences.sharing_progress(progress_key(row))
 
@@ -358,6 +361,12 @@ class Reads:
         """Return how many effects the occurrence has, and how many of them are in doubt."""
         return self._records.effect_count(progress_key(row)), self._records.doubts(progress_key(row))
 
+    def has_records(self, row: Run) -> bool:
+        return self._records.has_records(progress_key(row))
+
+    def count_path_holds(self, row: Occurrence) -> int:
+        return len(self._records.open_path_holds(progress_key(row)))
+
     def has_path(self, row: Occurrence | Run) -> bool:
         """Return whether the occurrence's attempts must follow a recorded path."""
         return self._starts.has_path(self._occurrences.table[row_key(row)])
@@ -365,6 +374,10 @@ class Reads:
     def decisions(self, row: Run) -> list[Action]:
         """Return the decisions about the actions of a run's occurrence."""
         return self._actions.decisions(self._occurrences.table[row_key(row)])
+
+    def actions_of(self, row: Occurrence) -> list[Action]:
+        """Return an occurrence's open requests and its decisions."""
+        return self._actions.of(row)
 
     def count_open_actions(self, row: Occurrence) -> int:
         return len(self._actions.open_requests(row))

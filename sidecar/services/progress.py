@@ -41,6 +41,7 @@ class Steps(Resource):
             result=check.payload(request.result, "result", field_bounds.KEPT_BYTES_MAX),
             not_stored=check.text(request.not_stored, "not_stored", field_bounds.NOT_KEPT_BYTES_MAX),
             duration_ms=check.number(request.duration_ms, "duration_ms", 0, field_bounds.STEP_DURATION_MAX_MS),
+            journal_page=check.number(request.journal_page, "journal_page", 0, field_bounds.COUNT_MAX),
         )
         self._change(command, request, caller, answer, revision_response(job_pb2.SaveStepResponse))
 
@@ -51,7 +52,7 @@ class Steps(Resource):
             run = self._machine.run(run_id)
             if run is None or run.tenant != caller.tenant:
                 raise error_from_rejection(run_not_found(run_id))
-            step = self._machine.steps_of(run).get(key)
+            step = self._machine.steps_of(run).get(key) or self._machine.journal_of(run).get(key)
             if step is not None:
                 return job_pb2.GetStepResponse(
                     result=step.result, saved_ms=step.ended_ms, position=step.position, read=info
@@ -68,7 +69,11 @@ class Steps(Resource):
 def count_progress(machine: Machine, row: Occurrence) -> job_pb2.Progress | None:
     """Return the numbers of steps and effects, or None if the occurrence has neither."""
     steps, (effects, in_doubt) = len(machine.steps_of(row)), machine.effect_counts(row)
-    return job_pb2.Progress(steps=steps, effects=effects, effects_in_doubt=in_doubt) if steps or effects else None
+    if not (steps or effects or in_doubt):
+        return None
+    return job_pb2.Progress(
+        steps=steps, effects=effects, effects_in_doubt=in_doubt, path_holds=machine.count_path_holds(row)
+    )
 
 
 def describe_loss(machine: Machine, occurrence: ProgressKey) -> str:
@@ -88,7 +93,8 @@ def list_progress(machine: Machine, row: Occurrence, now_ms: int) -> list[job_pb
 def preview_drop(machine: Machine, row: Occurrence, key: str, now_ms: int) -> job_pb2.Progress:
     """Return the steps that a retry from a step would drop, and the effects that followed that step."""
     first = machine.steps_of(row)[key]
-    steps, effects = machine.steps_since(first), list(filter(first.precedes, machine.effects_of(row)))
+    steps = machine.steps_since(first)
+    effects = [each for each in machine.effects_of(row) if first.precedes(each) and not each.holds_whole_path]
     entries = _list_entries(machine, [*steps, *effects], now_ms)
     return job_pb2.Progress(steps=len(steps), effects=len(effects), entries=entries)
 
@@ -138,5 +144,6 @@ def _effect_entry(record: Record, now_ms: int, earlier: Record | None = None) ->
         duration_ms=max(0, (effect.stopped_ms or record.ended_ms or now_ms) - record.begun_ms),
         error=shorten(record.error),
         lacks_result=record.lacks_result,
+        whole_path=record.holds_whole_path,
         stands_for=None if earlier is None else _effect_entry(earlier, now_ms),
     )

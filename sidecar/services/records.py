@@ -61,6 +61,7 @@ class Records(Resource):
             detail=check.text(request.detail, "detail", field_bounds.NAME_BYTES_MAX),
             # Below feature level 4, the proposer rejects a placement. Dropping it would leave the effect unprotected.
             placement=_parse_placement(request.placement),
+            peek=request.peek,
         )
         key = caller.key(request.request_id)
         return BeginCall(
@@ -158,6 +159,10 @@ def _parse_placement(given: dedup_pb2.Placement) -> commands.Placement:
         ),
         inside=check.text(given.inside, "placement.inside", field_bounds.INSIDE_BYTES_MAX),
         stands_for=check.text(given.stands_for, "placement.stands_for", field_bounds.KEY_BYTES_MAX),
+        arguments=check.text(given.arguments, "placement.arguments", field_bounds.ARGUMENT_DIGESTS_BYTES_MAX),
+        after_loss=given.after_loss,
+        whole_path=given.whole_path,
+        job_scope=given.job_scope,
     )
 
 
@@ -178,6 +183,7 @@ def _record_message(row: Record, *, with_result: bool = True) -> dedup_pb2.Recor
         expires_ms=row.expires_ms,
         retention_ms=row.retention_ms,
         owner_loss=dedup_pb2.OwnerLossPolicy.ValueType(row.owner_loss),
+        resolved=row.resolved,
     )
     if (effect := row.effect) is not None:
         _, record.job, record.due_wall_ms, record.sequence = effect.occurrence

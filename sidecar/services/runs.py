@@ -131,6 +131,7 @@ class Runs(Resource):
             nothing_done=request.nothing_done and self._machine.level >= Feature.STOPPED_RUNS,
             delay_source=self._delay_source(request),
             actions=_actions(request) if self._machine.level >= Feature.ACTION_APPROVALS else (),
+            replayed_errors=request.replayed_errors and self._machine.level >= Feature.JOURNAL,
         )
 
         def build_response(result: results.RunFailed) -> Message:
@@ -259,6 +260,8 @@ def _actions(request: job_pb2.FailRunRequest) -> tuple[commands.ActionRequest, .
             check.required_text(each.key, f"actions[{at}].key", field_bounds.ACTION_KEY_BYTES_MAX),
             check.required_text(each.function, f"actions[{at}].function", field_bounds.INFO_FIELD_BYTES_MAX),
             each.arguments,
+            check.text(each.effect, f"actions[{at}].effect", field_bounds.KEY_BYTES_MAX),
+            each.job_scope,
         )
         for at, each in enumerate(request.actions)
     )

@@ -212,6 +212,13 @@ class Placement(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=F
     inside: str = ""
     # If the effect is held without having started, the key of the earlier effect that it may repeat.
     stands_for: str = ""
+    # Digests of the call's arguments, which only clients compare.
+    arguments: Annotated[str, Since(Feature.LOST_ANSWERS)] = ""
+    # True if the effect may depend on a step result or a journal that is gone (steps.py).
+    after_loss: Annotated[bool, Since(Feature.LOST_ANSWERS)] = False
+    # True if the record is no effect, but asks whether the occurrence may leave its recorded path.
+    whole_path: Annotated[bool, Since(Feature.LOST_ANSWERS)] = False
+    job_scope: Annotated[bool, Since(Feature.JOB_SCOPE)] = False
 
 
 NO_PLACEMENT = Placement()
@@ -221,6 +228,7 @@ _PLACEMENT: tuple[bounds.Check, ...] = (
     ("key_definition", 0, bounds.KEY_DEFINITION_BYTES_MAX),
     ("inside", 0, bounds.INSIDE_BYTES_MAX),
     ("stands_for", 0, bounds.KEY_BYTES_MAX),
+    ("arguments", 0, bounds.ARGUMENT_DIGESTS_BYTES_MAX),
 )
 
 
@@ -244,11 +252,17 @@ class BeginRecord(Command, frozen=True, tag=30):
     name: Annotated[str, Since(Feature.EFFECTS), Bound(0, bounds.INFO_FIELD_BYTES_MAX)] = ""
     detail: Annotated[str, Since(Feature.EFFECTS), Bound(0, bounds.NAME_BYTES_MAX)] = ""
     placement: Annotated[Placement, Since(Feature.RECORDED_PATHS)] = NO_PLACEMENT
+    # True if the caller only wants the known outcome of an effect with job scope, and no new attempt.
+    peek: Annotated[bool, Since(Feature.JOB_SCOPE)] = False
 
     def normalized(self) -> Self:
         return replace(self, keep_long=False)
 
     def problem(self) -> str | None:
+        if self.peek and not self.placement.job_scope:
+            return "peek needs placement.job_scope"
+        if self.placement.whole_path and (self.placement.job_scope or not self.placement.stands_for):
+            return "placement.whole_path needs stands_for, and excludes job_scope"
         return bounds.texts_problem(self.placement, "placement.", _PLACEMENT)
 
 

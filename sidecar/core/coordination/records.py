@@ -25,6 +25,7 @@ Rules
   * The key of a trigger is a completed record, which is kept past its retention while its occurrence is in the table.
   * An effect can stand for an earlier one (progress.py). If an operator resolves it as completed without a result, it
     gets the result of that effect. If the operator resolves it for a retry and accepts the new path, it is *cleared*.
+  * A hold of the *whole path* is no effect and has no result. Resolving it as completed or for a retry clears it.
   * While the fleet or the tenant is killed, no attempt can begin. Attempts can still fail, and unfenced attempts can
     still complete.
 """
@@ -145,11 +146,15 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fals
     triggered: Annotated[ProgressKey | None, Since(Feature.TRIGGER_KEYS)] = None
 
     @property
+    def holds_whole_path(self) -> bool:
+        return self.effect is not None and self.effect.placement.whole_path
+
+    @property
     def lacks_result(self) -> bool:
         """True if the work is done and its result is unknown. An empty result from the owner is a result."""
         was_in_doubt = self.effect is not None and self.effect.stopped_ms > 0  # ``resolved`` may be unset
         is_unknown = self.resolved or was_in_doubt or bool(self.error)
-        return self.state is RecordState.COMPLETED and not self.result and is_unknown
+        return self.state is RecordState.COMPLETED and not self.result and is_unknown and not self.holds_whole_path
 
 
 RecordKey = tuple[str, str]  # tenant, idempotency key
@@ -178,11 +183,12 @@ class Records(Part):
         keys_by_state: dict[RecordState, list[RecordKey]] = {state: [] for state in RecordState}
         self._running: dict[str, dict[RecordKey, None]] = {}
         # ``_effects`` holds the record keys of each occurrence's effects, ``_doubts`` those with an unknown outcome,
-        # and ``_decorated`` the decorated ones. ``retained`` counts, per occurrence, the rows that may run again and
-        # therefore still need these records.
+        # ``_decorated`` the decorated ones, and ``_path_holds`` the holds of its whole path. ``retained`` counts, per
+        # occurrence, the rows that may run again and therefore still need these records.
         self._effects: dict[ProgressKey, dict[RecordKey, None]] = {}
         self._doubts: dict[ProgressKey, dict[RecordKey, None]] = {}
         self._decorated: dict[ProgressKey, dict[RecordKey, None]] = {}
+        self._path_holds: dict[ProgressKey, dict[RecordKey, None]] = {}
         self.retained: dict[ProgressKey, int] = {}
         self.occurrences: Container[ProgressKey] = ()  # the table of occurrences, once it is constructed
         self.expiries: Deadlines[RecordKey] = Deadlines(self._expires_ms)
@@ -280,6 +286,8 @@ class Records(Part):
             effect = replace(record.effect, run=effect.run)
         elif record.effect is not None and record.effect.cleared and not effect.placement.stands_for:
             effect = replace(effect, cleared=True)
+        if record.effect is not None and record.effect.placement.after_loss:
+            effect = replace(effect, placement=_as_required(effect.placement, after_loss=True))
         self._put(replace(record, effect=effect))
         return begun
 
@@ -356,11 +364,15 @@ class Records(Part):
         }[command.resolution]
         result, error = (command.result, "") if state is RecordState.COMPLETED else (b"", command.error)
         if (effect := record.effect) is not None:
-            if state is RecordState.RETRYABLE and effect.placement.stands_for:
+            if record.holds_whole_path:
+                effect = replace(effect, cleared=state is not RecordState.FAILED)
+            elif state is RecordState.RETRYABLE and effect.placement.stands_for:
                 effect = replace(effect, cleared=command.new_path)
             record = replace(record, effect=replace(effect, rejected=False))
         earlier = self.stood_for(record)
-        if earlier is not None and not result and state is earlier.state is RecordState.COMPLETED:
+        if record.holds_whole_path:
+            result = b""
+        elif earlier is not None and not result and state is earlier.state is RecordState.COMPLETED:
             result, error = earlier.result, earlier.error
         ended = self._with_outcome(record, state, result=result, error=error)
         return self._store_resolution(replace(ended, resolved=can_repair), command)
@@ -444,24 +456,34 @@ class Records(Part):
         return [self.table[key] for key in self._effects.get(occurrence, ())]
 
     def effect_count(self, occurrence: ProgressKey) -> int:
-        return len(self._effects.get(occurrence, ()))
+        return len(self._effects.get(occurrence, ())) - len(self._path_holds.get(occurrence, ()))
+
+    def has_records(self, occurrence: ProgressKey) -> bool:
+        """Return whether an occurrence has an effect or a hold of its whole path."""
+        return occurrence in self._effects
 
     def doubts(self, occurrence: ProgressKey) -> int:
         """Return how many effects of an occurrence are in doubt."""
         return len(self._doubts.get(occurrence, ()))
 
+    def open_path_holds(self, occurrence: ProgressKey) -> list[Record]:
+        holds = (self.table[key] for key in sorted(self._path_holds.get(occurrence, ())))
+        return [each for each in holds if each.state is RecordState.UNKNOWN]
+
     def has_path(self, occurrence: ProgressKey) -> bool:
         """Return whether an occurrence has a decorated effect."""
         return occurrence in self._decorated
 
-    def require_path(self, effects: list[Record]) -> None:
+    def require_path(self, effects: list[Record], *, after_loss: bool = False) -> None:
         """Make later attempts reach each of these effects, as if it were decorated and had no key.
 
         A hold that was settled as the same work becomes such an effect too. The answer was about the old step results.
         """
         for record in effects:
             assert record.effect is not None
-            placement = replace(record.effect.placement, decorated=True, key_definition="")
+            if record.holds_whole_path:
+                continue
+            placement = _as_required(record.effect.placement, after_loss=after_loss)
             if record.state is RecordState.COMPLETED:
                 placement = replace(placement, stands_for="")
             self._put(replace(record, effect=replace(record.effect, placement=placement)))
@@ -572,6 +594,8 @@ class Records(Part):
                 self._doubts.setdefault(record.effect.occurrence, {})[key] = None
             if record.effect.placement.decorated:
                 self._decorated.setdefault(record.effect.occurrence, {})[key] = None
+            if record.holds_whole_path:
+                self._path_holds.setdefault(record.effect.occurrence, {})[key] = None
 
     def _remove(self, record: Record) -> None:
         key = (record.tenant, record.key)
@@ -584,7 +608,7 @@ class Records(Part):
         self._order[record.state].remove(key)
         self.expiries.disarm(key)
         if record.effect is not None:
-            for index in (self._effects, self._doubts, self._decorated):
+            for index in (self._effects, self._doubts, self._decorated, self._path_holds):
                 keys = index.get(record.effect.occurrence, {})
                 keys.pop(key, None)
                 if not keys:
@@ -616,7 +640,11 @@ def _size(record: Record) -> int:
 
 
 def _placement_size(placement: Placement) -> int:
-    return len((placement.key_definition + placement.inside + placement.stands_for).encode())
+    return len((placement.key_definition + placement.inside + placement.stands_for + placement.arguments).encode())
+
+
+def _as_required(placement: Placement, *, after_loss: bool) -> Placement:
+    return replace(placement, decorated=True, key_definition="", after_loss=placement.after_loss or after_loss)
 
 
 def _not_found(key: str) -> Rejected:

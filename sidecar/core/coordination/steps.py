@@ -8,7 +8,11 @@ Rules
     have ended are evicted (step_space.py). If that is not enough, new results are rejected.
   * A step that runs again may return something else, so the same work may become another effect. After an eviction or a
     drop, a later attempt must therefore reach the earlier effects before it starts a new one
-    (``Records.require_path``). A drop spares a keyed effect that finished before the step, outside all other calls.
+    (``Records.require_path``). Those that may depend on the lost result are marked ``after_loss``, so their arguments
+    count too. A keyed effect that finished before the step, outside all other calls, is spared.
+  * The *journal* of an occurrence is a list of pages that only clients read. Pages share the space of steps and are
+    evicted with them, which counts as the loss of a step from the time of the first page. A drop keeps them.
+  * A first page with new content replaces the whole journal. If it is not larger than that, it always fits.
 """
 
 from __future__ import annotations
@@ -22,6 +26,7 @@ from sidecar.core.coordination.records import ProgressKey, Record, Records
 from sidecar.core.coordination.step_space import Need, StepSpace
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.levels import Feature, Since
+from sidecar.core.kernel.ordering import unindex
 from sidecar.core.kernel.part import Part
 from sidecar.core.kernel.results import Rejected
 from sidecar.core.kernel.snapshot import Saved, Table
@@ -46,6 +51,8 @@ class StoredStep(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
     position: Annotated[int, Since(Feature.RECORDED_PATHS)] = 0
     # The revision of the first event after the step was saved. It orders the step among effects and checkpoints.
     revision: Annotated[int, Since(Feature.REPAIRS)] = 0
+    # If the row is a page of the journal and not a step, its number.
+    page: Annotated[int, Since(Feature.JOURNAL)] = 0
 
     def precedes(self, record: Record) -> bool:
         """Return whether the step was saved before an effect stopped running."""
@@ -72,17 +79,26 @@ class Steps(Part):
         super().__init__(context)
         self._records, self._space = context.part(Records), StepSpace(context)
         self._table: dict[ProgressKey, dict[str, StoredStep]] = {}
+        self._journals: dict[ProgressKey, dict[str, StoredStep]] = {}
         self.losses = {row.occurrence: row for row in context.stored.rows(LOSSES)}
         for step in context.stored.rows(STEPS):
             self._put(step)
 
     def collect_state(self) -> Saved:
         steps = [step for steps in self._table.values() for step in steps.values()]
-        return {STEPS: steps, LOSSES: list(self.losses.values())}
+        pages = [page for pages in self._journals.values() for page in pages.values()]
+        return {STEPS: steps + pages, LOSSES: list(self.losses.values())}
 
     def of(self, occurrence: ProgressKey) -> dict[str, StoredStep]:
         """Return the steps of an occurrence by key. The caller must not change them."""
         return self._table.get(occurrence, {})
+
+    def journal_of(self, occurrence: ProgressKey) -> dict[str, StoredStep]:
+        """Return the pages of an occurrence's journal by key. The caller must not change them."""
+        return self._journals.get(occurrence, {})
+
+    def uses_space(self, occurrence: ProgressKey) -> bool:
+        return occurrence in self._table or occurrence in self._journals
 
     def save(self, step: StoredStep, run: str) -> Rejected | None:
         """Store a step of a run. If it has no result, that is noted even if the step itself does not fit."""
@@ -94,14 +110,35 @@ class Steps(Part):
             step = replace(step, position=position, revision=self._context.revision + 1)
         if step.not_stored and self._context.has(Feature.STEP_EVICTION):
             self._note_loss([step], run)
-        (tenant, job, _, _), growth = step.occurrence, _size(step) - (0 if before is None else _size(before))
-        refusal = self._space.check_job(tenant, job, growth)
-        while refusal is None and (other := self._space.next_to_evict(tenant, growth)):
-            self._evict(other)
-        refusal = refusal or self._space.bytes.refusal(tenant, growth)
+        refusal = self._free_space(step.occurrence, _size(step) - (0 if before is None else _size(before)))
         if refusal is None:
             self._put(step)
         return refusal
+
+    def save_page(self, page: StoredStep) -> Rejected | None:
+        pages = self.journal_of(page.occurrence)
+        before = pages.get(page.key)
+        if before is not None and before.result == page.result:
+            return None
+        replaced = [] if before is None else [before]
+        if page.page == 1:
+            replaced = list(pages.values())
+        growth = _size(page) - sum(map(_size, replaced))
+        if growth > 0 and (refusal := self._free_space(page.occurrence, growth)):
+            return refusal
+        # The page inherits the time of those that it replaces, because the effects since then depend on it.
+        page = replace(page, revision=self._context.revision + 1)
+        first = _first_saved([page, *replaced])
+        self._remove(replaced)
+        self._put(replace(page, ended_ms=first.ended_ms, revision=first.revision))
+        return None
+
+    def _free_space(self, occurrence: ProgressKey, growth: int) -> Rejected | None:
+        tenant, job, _, _ = occurrence
+        refusal = self._space.check_job(tenant, job, growth)
+        while refusal is None and (other := self._space.next_to_evict(tenant, growth)):
+            self._evict(other)
+        return refusal or self._space.bytes.refusal(tenant, growth)
 
     def since(self, first: StoredStep) -> list[StoredStep]:
         """Return a step and those that were saved after it, which include the steps that enclose it."""
@@ -110,40 +147,50 @@ class Steps(Part):
 
     def drop_since(self, first: StoredStep) -> int:
         """Remove a step and the later ones, so that they run again. Return their number."""
-        occurrence, steps = first.occurrence, self.since(first)
+        steps = self.since(first)
+        self._require_effects_after(first)
+        self._remove(steps)
+        return len(steps)
 
-        def may_change(record: Record) -> bool:
+    def _require_effects_after(self, lost: StoredStep) -> None:
+        has_steps = bool(self.of(lost.occurrence))
+        for record in self._records.effects(lost.occurrence):
             assert record.effect is not None
             placement = record.effect.placement
             # Only clients know which call an effect is inside of, and older ones do not even report that it is.
-            return first.precedes(record) or bool(placement.inside) or not placement.key_definition
-
-        self._records.require_path(list(filter(may_change, self._records.effects(occurrence))))
-        for step in steps:
-            self._space.grow(occurrence, -_size(self._table[occurrence].pop(step.key)))
-        if not self.of(occurrence):
-            self.forget(occurrence)
-        return len(steps)
+            if lost.precedes(record) or (placement.inside and has_steps):
+                self._records.require_path([record], after_loss=self._context.has(Feature.LOST_ANSWERS))
+            elif not placement.key_definition:
+                self._records.require_path([record])
 
     def set_need(self, occurrence: ProgressKey, need: Need) -> None:
         """Set how much an occurrence that has steps needs them. Until this is called, it counts as unfinished."""
-        size = sum(map(_size, self._table[occurrence].values()))
+        size = sum(map(_size, self._rows_of(occurrence)))
         self._space.remove(occurrence, size)
         self._space.add(occurrence, need, size)
 
     def release(self, occurrence: ProgressKey) -> None:
-        """Drop the step results of an occurrence that will not run again."""
+        """Drop the step results and the journal of an occurrence that will not run again."""
         self.losses.pop(occurrence, None)
+        self._remove(list(self.journal_of(occurrence).values()))
         for step in list(self.of(occurrence).values()):
             self._put(replace(step, result=None))
 
     def forget(self, occurrence: ProgressKey) -> None:
-        """Remove all steps of an occurrence that has some."""
-        self._space.remove(occurrence, sum(map(_size, self._table.pop(occurrence).values())))
+        """Remove all steps and pages of an occurrence that has some."""
+        self._space.remove(occurrence, sum(map(_size, self._rows_of(occurrence))))
+        self._table.pop(occurrence, None)
+        self._journals.pop(occurrence, None)
+
+    def _rows_of(self, occurrence: ProgressKey) -> list[StoredStep]:
+        return [*self.of(occurrence).values(), *self.journal_of(occurrence).values()]
 
     def _evict(self, occurrence: ProgressKey) -> None:
         if occurrence in self._records.retained:
-            self._records.require_path(self._records.effects(occurrence))
+            if self._context.has(Feature.LOST_ANSWERS):
+                self._require_effects_after(_first_saved(self._rows_of(occurrence)))
+            else:
+                self._records.require_path(self._records.effects(occurrence))
             if steps := [step for step in self.of(occurrence).values() if step.result is not None]:
                 self._note_loss(steps, "")
         self.forget(occurrence)
@@ -157,14 +204,29 @@ class Steps(Part):
         self.losses[occurrence] = Loss(occurrence, count + len(steps), names[: LOST_NAMES_MAX + 1], run)
 
     def _put(self, step: StoredStep) -> None:
-        if steps := self._table.setdefault(step.occurrence, {}):
+        if not self.uses_space(step.occurrence):
+            self._space.add(step.occurrence, Need.RUN, 0)
+        if steps := self._table_for(step).setdefault(step.occurrence, {}):
             # All steps of an occurrence share one copy of its key, which saves 250 bytes for each.
             step = replace(step, occurrence=next(iter(steps.values())).occurrence)
-        else:
-            self._space.add(step.occurrence, Need.RUN, 0)
         before = steps.get(step.key)
         self._space.grow(step.occurrence, _size(step) - (0 if before is None else _size(before)))
         steps[step.key] = step
+
+    def _remove(self, steps: list[StoredStep]) -> None:
+        for step in steps:
+            unindex(self._table_for(step), step.occurrence, step.key)
+            if self.uses_space(step.occurrence):
+                self._space.grow(step.occurrence, -_size(step))
+            else:
+                self._space.remove(step.occurrence, _size(step))
+
+    def _table_for(self, step: StoredStep) -> dict[ProgressKey, dict[str, StoredStep]]:
+        return self._journals if step.page else self._table
+
+
+def _first_saved(steps: list[StoredStep]) -> StoredStep:
+    return min(steps, key=lambda step: (step.ended_ms, step.revision))
 
 
 def _size(step: StoredStep) -> int:

@@ -69,6 +69,9 @@ class Gates(Part, StartChecks):
     def ask(self, row: Occurrence, job: Job, requests: list[ActionRequest]) -> str:
         return self._actions.ask(row, job, requests)
 
+    def approved_effects(self, row: Occurrence) -> set[str]:
+        return {each.effect for each in self._actions.decisions(row) if each.approved and each.effect}
+
     def is_over_cap(self, row: Occurrence, job: Job) -> bool:
         return run_caps.exhausted_unit(job.spec, row) is not None
 

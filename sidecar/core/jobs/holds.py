@@ -7,6 +7,7 @@ Rules
   * An effect is in doubt if nobody knows whether it happened. An occurrence that is held for such effects continues
     automatically once all of them are resolved. If the occurrence was cancelled or its job was deleted, or if
     repeats.py finds an obstacle, it ends as cancelled instead.
+  * An operator who gives the occurrence an outcome thereby declines the holds of its whole path (records.py).
   * An at-most-once occurrence, or an occurrence under a kill switch, stays held until an operator continues it.
 """
 
@@ -14,8 +15,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from sidecar.core.coordination.commands import SwitchMode
-from sidecar.core.coordination.records import ProgressKey
+from sidecar.core.coordination.commands import Resolution, ResolveRecord, SwitchMode
+from sidecar.core.coordination.records import ProgressKey, Records
 from sidecar.core.coordination.switches import Switches
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.commands import OccurrenceResolution, ResolveOccurrence
@@ -37,6 +38,7 @@ class Holds(Part):
         super().__init__(context)
         self._jobs, self._switches = context.part(Jobs), context.part(Switches)
         self._occurrences, self._repeats = context.part(Occurrences), context.part(Repeats)
+        self._records = context.part(Records)
 
     def handlers(self) -> Handlers:
         return {ResolveOccurrence: self.resolve}
@@ -51,8 +53,22 @@ class Holds(Part):
         retry = command.resolution is OccurrenceResolution.RETRY
         state = OccurrenceState.RETRYING if retry else OccurrenceState[command.resolution.name]
         row = replace(row, result=command.result, error=command.error)
+        self._decline_path_holds(row, command)
         ended_for = reasons.write(Why.RESOLVED, subject=command.actor)
         return Done(revision=self._leave_unknown(row, state, ended_for, command.actor, command.reason))
+
+    def _decline_path_holds(self, row: Occurrence, command: ResolveOccurrence) -> None:
+        for hold in self._records.open_path_holds(progress_key(row)):
+            decision = ResolveRecord(
+                tenant=hold.tenant,
+                key=hold.key,
+                attempt=hold.attempt,
+                resolution=Resolution.FAILED,
+                error=hold.error,
+                actor=command.actor,
+                reason=command.reason,
+            )
+            self._records.resolve(decision)
 
     def _leave_unknown(self, row: Occurrence, state: OccurrenceState, ended_for: str, actor: str, reason: str) -> int:
         """Give an occurrence whose outcome is unknown another attempt (RETRYING), or an outcome."""

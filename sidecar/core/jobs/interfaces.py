@@ -41,6 +41,10 @@ class StartChecks(ABC):
         """Set the occurrence aside until these requests are decided. Return why that is impossible, or ""."""
 
     @abstractmethod
+    def approved_effects(self, row: Occurrence) -> set[str]:
+        """Return the record keys of the effects that a person has approved for the occurrence."""
+
+    @abstractmethod
     def admit(self, row: Occurrence, job: Job) -> Allowance | None:
         """Return what the new run may spend. Return None if the occurrence was set aside or has ended instead."""
 

@@ -192,6 +192,12 @@ class Occurrence(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
     # True if the outcome is unknown, and ``history_count`` spares the row as it spares a ``resumable`` one.
     spared: Annotated[bool, Since(Feature.SAFE_REPEATS)] = False
     result_type: Annotated[ResultType, Since(Feature.RESULT_TYPES)] = ResultType.INFERRED
+    # The number of attempts that were restarted at once and at no cost (runs/ends.py), and the first and the last
+    # attempt of the latest unbroken series of them.
+    restarts: Annotated[int, Since(Feature.JOURNAL)] = 0
+    restart_series: Annotated[tuple[int, int], Since(Feature.JOURNAL)] = (0, 0)
+    # The fencing token of the last run that succeeded with effects not done. A plain success clears it.
+    succeeded_token: Annotated[int, Since(Feature.RETRIED_SUCCESSES)] = 0
 
     @property
     def needs_newer_client(self) -> bool:
@@ -226,16 +232,28 @@ class Occurrence(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
     @property
     def attempts_counted(self) -> int:
         """The number of attempts that count against the job's ``attempts_max``."""
-        return self.attempt - self.disturbed - self.postponed - self.doubted - self.asked - self.attempts_before_retry
+        uncounted = self.disturbed + self.postponed + self.doubted + self.asked + self.restarts
+        return self.attempt - uncounted - self.attempts_before_retry
+
+    @property
+    def restarts_in_a_row(self) -> int:
+        """The number of consecutive restarts just before the current attempt."""
+        first, last = self.restart_series
+        return last - first + 1 if 0 < last == self.attempt - 1 else 0
+
+    @property
+    def is_final_success(self) -> bool:
+        """True if the occurrence has succeeded and cannot be retried."""
+        return self.state is OccurrenceState.SUCCEEDED and not self.resumable
 
     @property
     def can_continue(self) -> bool:
         """True if a retry, an operator or a backfill may still use the occurrence's steps and effects."""
-        return self.state not in ENDED or (self.attempt > 0 and self.state is not OccurrenceState.SUCCEEDED)
+        return self.state not in ENDED or (self.attempt > 0 and not self.is_final_success)
 
     @property
     def has_undone_payload(self) -> bool:
-        """True if the occurrence ended without success, and its row has the only copy of the work's payload."""
+        """True if the occurrence ended with work left, and its row has the only copy of the work's payload."""
         return (self.resumable or self.spared) and self.payload is not None and not self.shadow
 
     @property

@@ -10,8 +10,8 @@ Rules
   * When the byte limit is reached, large results and the inputs of finished occurrences are dropped, oldest first.
     Their rows stay, but an occurrence without its payload and checkpoint can no longer be retried.
   * The outcome of a run can always be stored.
-  * The steps and effects of an occurrence are kept until it has succeeded or left the history. Once it has ended,
-    its steps can also be evicted (step_space.py).
+  * The steps and effects of an occurrence are kept until it has left the history, or has succeeded and cannot be
+    retried. Once it has ended, its steps can also be evicted (step_space.py).
 """
 
 from __future__ import annotations
@@ -276,7 +276,7 @@ class OccurrenceTable(Part, ABC):
 
     def _update_steps(self, occurrence: ProgressKey) -> None:
         """Keep an occurrence's steps for the row that needs them most. Remove them if no row is left."""
-        if self._steps.of(occurrence):
+        if self._steps.uses_space(occurrence):
             if rows := self.sharing_progress(occurrence):
                 self._steps.set_need(occurrence, max(map(_need_of, rows)))
             else:
@@ -527,7 +527,8 @@ class OccurrenceTable(Part, ABC):
                 return
             row = self.table[next(iter(large))[1:]]
             if row.resumable:
-                self.put(replace(row, result=b"", payload=None, checkpoint=b"", resumable=False))
+                result = row.result if row.state is OccurrenceState.SUCCEEDED else b""
+                self.put(replace(row, result=result, payload=None, checkpoint=b"", resumable=False))
                 self.trim_history((row.tenant, row.job))
                 continue
             self.put(

@@ -46,6 +46,7 @@ Accepted work
   * The occurrence of a one-shot job stays accepted work if the job's schedule changes. It is created even if the table
     is full, unless the job already has an unfinished one-shot occurrence.
   * An occurrence that ends without success keeps its payload and checkpoint, so that it can be retried (retries.py).
+    So does a success with effects not done.
 """
 
 from __future__ import annotations
@@ -653,13 +654,14 @@ class Occurrences(OccurrenceTable):
     def put_ended(self, row: Occurrence, state: OccurrenceState, reason: str) -> Occurrence:
         """Store the row with its outcome, and update the job's counters.
 
-        The checkpoint and the payload are kept for a retry, unless the occurrence has succeeded.
+        The checkpoint and the payload are kept for a retry. A success keeps them only if ``row`` is ``resumable``.
         """
         context, key = self._context, (row.tenant, row.job)
         job = self._jobs.table.get(key)
         age_ms = ORPHAN_AGE_MS if job is None else history_age_ms(job.spec)
         unknown = state is OccurrenceState.UNKNOWN
-        resumable = not (unknown or state is OccurrenceState.SUCCEEDED or not self._context.has(Feature.ACCEPTED_WORK))
+        all_done = state is OccurrenceState.SUCCEEDED and not row.resumable
+        resumable = not (unknown or all_done) and context.has(Feature.ACCEPTED_WORK)
         ended = replace(
             row,
             state=state,
@@ -668,6 +670,7 @@ class Occurrences(OccurrenceTable):
             checkpoint=row.checkpoint if unknown or resumable else b"",
             payload=row.payload if unknown or resumable else None,
             resumable=resumable,
+            succeeded_token=0 if all_done else row.succeeded_token,
             spared=unknown and context.has(Feature.SAFE_REPEATS),
             parked=False,
             ended_ms=context.now_ms,

@@ -19,6 +19,8 @@ from __future__ import annotations
 from collections.abc import Container, Sequence
 from enum import StrEnum, auto
 
+from msgspec.structs import replace
+
 from sidecar.core.coordination.records import Records
 from sidecar.core.jobs.jobs import Job, Jobs
 from sidecar.core.jobs.occurrence_rows import (
@@ -96,6 +98,8 @@ class Repeats(Part):
         self, row: Occurrence, rows: Sequence[Occurrence], waived: Container[Obstacle], *, restored: bool = False
     ) -> Rejected | None:
         """Return the rejection for a command that continues ``row``, which is one of ``rows``."""
+        if row.state is OccurrenceState.SUCCEEDED:  # It left effects not done, so it does not supersede itself.
+            rows = [replace(each, state=OccurrenceState.FAILED) if each == row else each for each in rows]
         match self.obstacle(self._jobs.table[(row.tenant, row.job)], row.due_ms, rows, waived, restored=restored):
             case None:
                 return None

@@ -1,4 +1,4 @@
-"""Retries by command: an occurrence that ended without success continues with new attempts.
+"""Retries by command: an occurrence that ended with work left continues with new attempts.
 
 Rules
   * The occurrence keeps its idempotency key, payload, checkpoint, steps and effects, so finished work is not repeated.
@@ -9,6 +9,7 @@ Rules
   * An at-most-once occurrence that may have started runs again only if the command explicitly asks for that.
   * An operator can drop a stored step and the later ones (steps.py). That is rejected if a checkpoint followed the
     step, because the handler would continue with what it made of the old result.
+  * A success can be retried if it left effects not done. Its result is dropped, and its runs get ``succeeded_token``.
   * An agent may retry only failed and missed occurrences. Any other outcome either resulted from an operator's decision
     or requires one. An approval does not cover an agent's retry: if the job needs approvals, it asks again.
 """
@@ -23,7 +24,15 @@ from sidecar.core.jobs import reasons
 from sidecar.core.jobs.commands import RetryOccurrence
 from sidecar.core.jobs.holds import occurrence_not_found
 from sidecar.core.jobs.jobs import Jobs, job_not_found
-from sidecar.core.jobs.occurrence_rows import UNFINISHED, Occurrence, OccurrenceState, Origin, is_canary, progress_key
+from sidecar.core.jobs.occurrence_rows import (
+    UNFINISHED,
+    Occurrence,
+    OccurrenceState,
+    Origin,
+    ResultType,
+    is_canary,
+    progress_key,
+)
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.reasons import Why
 from sidecar.core.jobs.repeats import CONFIRMED, REVIEWED, Repeats, facts_of, not_retryable
@@ -65,6 +74,7 @@ class Retries(Part):
             state=OccurrenceState.PENDING,
             reason="",
             result=b"",
+            result_type=ResultType.INFERRED if row.state is OccurrenceState.SUCCEEDED else row.result_type,
             error="",
             held=False,
             resumable=False,
@@ -136,8 +146,8 @@ class Retries(Part):
 
     def check_occurrence(self, row: Occurrence) -> Rejected | None:
         """Return the rejection that any caller would get for a retry of this occurrence, or None."""
-        if row.state in UNFINISHED or row.state is OccurrenceState.SUCCEEDED:
-            succeeded = row.state is OccurrenceState.SUCCEEDED
+        succeeded = row.state is OccurrenceState.SUCCEEDED
+        if row.state in UNFINISHED or (succeeded and not row.succeeded_token):
             return not_retryable(row, "state", f"the occurrence has {'succeeded' if succeeded else 'not ended'}")
         if not self._context.has(Feature.ACCEPTED_WORK):
             return not_retryable(

@@ -24,7 +24,7 @@ from typing import Any, NamedTuple, TypeVar, get_args, get_type_hints
 import msgspec
 
 # The release that introduced each feature level. LEVEL is the highest level that this version supports.
-RELEASES = {1: "0.1.0", 2: "0.2.0", 3: "0.3.0", 4: "0.4.0"}
+RELEASES = {1: "0.1.0", 2: "0.2.0", 3: "0.3.0", 4: "0.4.0", 5: "0.5.0"}
 LEVEL = max(RELEASES)
 
 
@@ -46,6 +46,8 @@ class Feature(IntEnum):
     # Release 0.4.0
     ACTION_APPROVALS = EXPIRING_COSTS = LARGE_SNAPSHOTS = RECORDED_PATHS = SAFE_REPEATS = STEP_EVICTION = 4
     CALL_REPORTS = COST_CAUSES = EXACT_NEEDS = NAMED_REQUESTS = REPAIRS = RESULT_TYPES = TRIGGER_KEYS = 4
+    # Release 0.5.0
+    BOUND_APPROVALS = CALL_NOTICES = JOB_SCOPE = JOURNAL = LOST_ANSWERS = RETRIED_SUCCESSES = 5
 
 
 T = TypeVar("T", bound=msgspec.Struct)

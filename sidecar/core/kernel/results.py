@@ -48,6 +48,7 @@ class Reason(IntEnum):
     RECORD_RESULT_MISMATCH = 36  # the attempt was already completed with a different result
     RECORD_OWNED_BY_OTHER = 37
     STEPS_FULL = 38
+    EFFECT_CLAIMED = 39  # an effect with job scope depends on a decision about another occurrence
     JOB_NOT_FOUND = 40
     JOB_REVISION_MISMATCH = 41  # the job does not match the caller's expected_revision
     JOB_REVISION_GONE = 42  # the revision never existed or is no longer retained
@@ -189,6 +190,12 @@ class RecordBegun(_Result, frozen=True, tag=30):
     error: str = ""
     expires_ms: int = 0
     revision: int = 0
+
+
+class RecordShared(RecordBegun, frozen=True, tag=32):
+    """The answer for an effect with job scope, taken from another occurrence's record, which has ``key``."""
+
+    key: str = ""
 
 
 class RecordCompleted(_Result, frozen=True, tag=31):
@@ -334,6 +341,7 @@ Result = (
     | LeaseQueued
     | LeaseTransferred
     | RecordBegun
+    | RecordShared
     | RecordCompleted
     | JobsApplied
     | JobRolledBack

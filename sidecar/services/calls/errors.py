@@ -129,6 +129,7 @@ REASONS: Mapping[Reason, ErrorRow] = {
     Reason.FENCE_STALE: _row(Code.FAILED_PRECONDITION, "The fencing token that protects the record is no longer current. Discard the work."),
     Reason.RECORDS_FULL: _row(Code.RESOURCE_EXHAUSTED, "The limit on the number or total size of records is reached. Records are never evicted before their retention ends.", retry_ms=5_000),
     Reason.STEPS_FULL: _row(Code.RESOURCE_EXHAUSTED, "The limit of stored step results is reached. Results of unfinished occurrences are never evicted, and one job cannot take all the space.", retry_ms=5_000),
+    Reason.EFFECT_CLAIMED: _row(Code.FAILED_PRECONDITION, "The effect happens once for its job, and another occurrence has it in doubt, has requested its approval, or was denied that approval. Skip the item."),
     Reason.RECORD_RESULT_MISMATCH: _row(Code.FAILED_PRECONDITION, "The attempt was already completed with a different result. The first result is kept."),
     Reason.RECORD_OWNED_BY_OTHER: _row(Code.FAILED_PRECONDITION, "The running attempt belongs to another session."),
     Reason.JOB_NOT_FOUND: _row(Code.NOT_FOUND, "There is no job of this name. Names are exact; `tenure job ls` lists them."),

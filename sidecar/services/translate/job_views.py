@@ -151,8 +151,9 @@ class Views:
     def occurrence(self, row: Occurrence, *, listed: bool = False) -> job_pb2.Occurrence:
         """Build an occurrence's message. With ``listed``, omit the result and the steps."""
         run = self._machine.run(row.run) if row.run else None
-        unsuccessful = row.state in ENDED and row.state is not OccurrenceState.SUCCEEDED
-        why_no_retry = self._machine.why_no_retry(row) if unsuccessful else ""
+        all_done = row.state is OccurrenceState.SUCCEEDED and not row.succeeded_token
+        left_work = row.state in ENDED and not all_done
+        why_no_retry = self._machine.why_no_retry(row) if left_work else ""
         return job_pb2.Occurrence(
             tenant=row.tenant,
             job=row.job,
@@ -184,9 +185,9 @@ class Views:
             approval_id=row.question.approval if row.question else "",
             progress=count_progress(self._machine, row),
             lost_steps=describe_loss(self._machine, progress_key(row)),
-            can_retry=unsuccessful and not why_no_retry,
+            can_retry=left_work and not why_no_retry,
             why_no_retry=why_no_retry,
-            restored=row.state is not OccurrenceState.SUCCEEDED and self._machine.is_restored(row),
+            restored=not all_done and self._machine.is_restored(row),
             retries=row.retries,
         )
 
@@ -206,6 +207,7 @@ class Views:
         own = traces.context(row, key, trigger, row.run)
         if self._spans is not None:
             own = self._spans.sample(own, trigger)
+        has_stored = bool(self._machine.steps_of(row) or self._machine.journal_of(row))
         return job_pb2.Run(
             run_id=row.run,
             tenant=row.tenant,
@@ -244,13 +246,16 @@ class Views:
             feature_level=self._machine.level,
             limits=row.limits,
             retries=occurrence.retries if occurrence is not None else 0,
-            may_have_steps=row.attempt > 1 or row.origin is Origin.BACKFILL or bool(self._machine.steps_of(row)),
+            may_have_steps=row.attempt > 1 or row.origin is Origin.BACKFILL or has_stored,
             restored=occurrence is not None and self._machine.is_restored(occurrence),
-            has_effects=self._machine.effect_counts(row)[0] > 0,
+            has_effects=self._machine.has_records(row),
             has_path=self._machine.has_path(row),
             checkpoint_revision=occurrence.checkpoint_revision if occurrence is not None else 0,
+            succeeded_token=occurrence.succeeded_token if occurrence is not None else 0,
             decisions=[
-                job_pb2.ActionDecision(key=each.key, approved=each.approved, actor=each.actor, reason=each.reason)
+                job_pb2.ActionDecision(
+                    key=each.key, approved=each.approved, actor=each.actor, reason=each.reason, effect=each.effect
+                )
                 for each in (() if listed else self._machine.decisions(row))
             ],
         )

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable, Mapping
 from itertools import islice
+from typing import Annotated
 
 import msgspec
 from msgspec.structs import replace
@@ -31,7 +32,7 @@ from sidecar.core.jobs.specification import Decision, Delivery, notify_of
 from sidecar.core.jobs.waits import ApprovalCause, ApprovalRequest, Wait
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
-from sidecar.core.kernel.levels import Feature
+from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.ordering import unindex
 from sidecar.core.kernel.results import ActionDecided
 from sidecar.core.kernel.snapshot import Saved, Table
@@ -54,6 +55,12 @@ class Action(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fals
     approved: bool = False
     actor: str = ""
     reason: str = ""
+    effect: Annotated[str, Since(Feature.BOUND_APPROVALS)] = ""
+    job_scope: Annotated[bool, Since(Feature.JOB_SCOPE)] = False
+
+    def closed(self) -> Action:
+        """Return the request as one that nobody has decided in time."""
+        return replace(self, question=None, function=self.function if self.effect else "", arguments="")
 
 
 ACTIONS = Table(36, list[Action], since=Feature.ACTION_APPROVALS)
@@ -74,8 +81,11 @@ class Actions(JobListener):
     def collect_state(self) -> Saved:
         return {ACTIONS: [action for actions in self._table.values() for action in actions.values()]}
 
+    def of(self, row: Occurrence) -> list[Action]:
+        return list(self._table.get(row_key(row), {}).values())
+
     def decisions(self, row: Occurrence) -> list[Action]:
-        return [action for action in self._table.get(row_key(row), {}).values() if action.question is None]
+        return [action for action in self.of(row) if action.question is None]
 
     def open_requests(self, row: Occurrence) -> Mapping[str, ApprovalRequest]:
         return self._open.get(row_key(row), {})
@@ -148,7 +158,7 @@ class Actions(JobListener):
         row = self._occurrences.with_timeline_entry(row, word, cause=approval, actor=actor, reason=reason)
         if len(self._table[action.occurrence]) - len(self.open_requests(row)) >= FULL_REASONS_MAX:
             reason = _shorten(reason, SHORT_REASON_BYTES)
-        decided = Action(occurrence=action.occurrence, key=action.key, approved=approved)
+        decided = replace(action.closed(), approved=approved)
         self._put(decided if approved else replace(decided, actor=actor, reason=reason))
         if was_notified:
             # Otherwise a program that decides hundreds of requests would fill the outbox with obsolete notifications.
@@ -161,7 +171,7 @@ class Actions(JobListener):
     def expire(self, row: Occurrence, reason: str) -> None:
         for approval in list(self.open_requests(row)):
             self._occurrences.emit(Kind.APPROVAL_DECIDED, row, cause="rejected", reason=reason)
-            self._put(Action(occurrence=row_key(row), key=self.by_approval[approval].key))
+            self._put(self.by_approval[approval].closed())
         self._continue_if_decided(self._occurrences.with_timeline_entry(row, "rejected", reason=reason))
 
     def _continue_if_decided(self, row: Occurrence) -> None:
@@ -209,7 +219,7 @@ class Actions(JobListener):
 
 
 def _size_of(action: Action) -> int:
-    return len(f"{action.key}{action.function}{action.arguments}{action.actor}{action.reason}".encode())
+    return len(f"{action.key}{action.function}{action.arguments}{action.actor}{action.reason}{action.effect}".encode())
 
 
 def _shorten(text: str, bytes_max: int) -> str:

@@ -3,9 +3,9 @@
 Rules
   * Nothing that runs depends on these rows. They have their own space, a fixed part of ``step_bytes_max``, so they
     never displace a stored result. A report from a run's holder is always accepted, and older rows give way.
-  * When one occurrence is full, its reused calls give way first, and then its oldest ones.
+  * When one occurrence is full, its reused calls give way first, then its oldest ones, and notices last.
   * When the log is full, the largest tenant loses the calls of one occurrence after another: first of those that have
-    succeeded, and the oldest due time first.
+    succeeded with all effects done, and the oldest due time first.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ class CallLog(JobListener):
         return Done(revision=self._context.revision)
 
     def on_occurrence_ended(self, row: Occurrence) -> None:
-        if row.state is OccurrenceState.SUCCEEDED and (calls := self._table.get(row_key(row))):
+        if _is_all_done(row) and (calls := self._table.get(row_key(row))):
             self._ranked[row.tenant].remove(calls.rank)
             calls.rank = (False, *calls.rank[1:])
             self._ranked[row.tenant].add(calls.rank)
@@ -98,7 +98,7 @@ class CallLog(JobListener):
 
     def _put(self, key: OccurrenceKey, attempt: int, call: Call) -> None:
         if (calls := self._table.get(key)) is None:
-            succeeded = self._occurrences.table[key].state is OccurrenceState.SUCCEEDED
+            succeeded = _is_all_done(self._occurrences.table[key])
             calls = self._table[key] = _Calls(key, succeeded=succeeded)
             self._ranked.setdefault(key[0], Sorted()).add(calls.rank)
         before = calls.rows.get((attempt, call.number))
@@ -108,7 +108,7 @@ class CallLog(JobListener):
     def _shrink(self, calls: _Calls) -> None:
         """Free a tenth of an occurrence's space, so that the next reports need not sort its calls again."""
         rows = calls.rows
-        for place in sorted(rows, key=lambda place: (rows[place].call.state is not CallState.REUSED, place)):
+        for place in sorted(rows, key=lambda place: (_importance(rows[place].call), place)):
             if calls.size <= OCCURRENCE_BYTES_MAX * 9 // 10:
                 return
             self._grow(calls, -CALL_OVERHEAD_BYTES - rows.pop(place).call.size)
@@ -117,3 +117,12 @@ class CallLog(JobListener):
         calls.size += growth
         self._used[calls.key[0]] = self._used.get(calls.key[0], 0) + growth
         self._total += growth
+
+
+def _importance(call: Call) -> tuple[bool, bool]:
+    return bool(call.notice), call.state is not CallState.REUSED
+
+
+def _is_all_done(row: Occurrence) -> bool:
+    """Return whether the row has plainly succeeded. That is final, so a snapshot gives its calls the same rank."""
+    return row.state is OccurrenceState.SUCCEEDED and not row.succeeded_token

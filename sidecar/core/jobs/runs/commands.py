@@ -94,6 +94,11 @@ class SaveStep(HolderCommand, frozen=True, tag=59):
     # The reason why the step's result could not be stored, or empty.
     not_stored: Annotated[str, Bound(0, bounds.NOT_KEPT_BYTES_MAX)] = ""
     duration_ms: Annotated[int, Bound(0, bounds.STEP_DURATION_MAX_MS)] = 0
+    # If not 0, ``result`` is this page of the occurrence's journal (steps.py).
+    journal_page: Annotated[int, Since(Feature.JOURNAL), Bound(0, bounds.COUNT_MAX)] = 0
+
+    def problem(self) -> str | None:
+        return "journal_page excludes not_stored" if self.journal_page and self.not_stored else None
 
 
 class CallState(IntEnum):
@@ -122,6 +127,7 @@ class Call(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False)
     arguments: str = ""
     traceback: str = ""
     fatal: bool = False
+    notice: Annotated[int, Since(Feature.CALL_NOTICES)] = 0
 
     @property
     def size(self) -> int:
@@ -170,10 +176,12 @@ class ActionRequest(msgspec.Struct, frozen=True, array_like=True):
     key: str
     function: str
     arguments: str
+    effect: Annotated[str, Since(Feature.BOUND_APPROVALS)] = ""  # the key of the effect's record
+    job_scope: Annotated[bool, Since(Feature.JOB_SCOPE)] = False
 
     @property
     def size(self) -> int:
-        return len(f"{self.key}{self.function}{self.arguments}".encode())
+        return len(f"{self.key}{self.function}{self.arguments}{self.effect}".encode())
 
 
 class FailRun(HolderCommand, frozen=True, tag=54):
@@ -194,11 +202,17 @@ class FailRun(HolderCommand, frozen=True, tag=54):
     delay_source: Annotated[DelaySource, Since(Feature.DEFERRAL_BACKOFF)] = DelaySource.UNKNOWN
     actions: Annotated[tuple[ActionRequest, ...], Since(Feature.ACTION_APPROVALS)] = ()
     causes: Annotated[Causes, Since(Feature.COST_CAUSES)] = ()
+    # True if the attempt only replayed caught errors, which the next one will try again.
+    replayed_errors: Annotated[bool, Since(Feature.JOURNAL)] = False
 
     def problem(self) -> str | None:
         if len(self.actions) > bounds.ACTIONS_MAX or sum(each.size for each in self.actions) > bounds.ACTIONS_BYTES_MAX:
             return f"actions must be at most {bounds.ACTIONS_MAX}, with at most {bounds.ACTIONS_BYTES_MAX} bytes"
-        names = (("key", 1, bounds.ACTION_KEY_BYTES_MAX), ("function", 1, bounds.INFO_FIELD_BYTES_MAX))
+        names = (
+            ("key", 1, bounds.ACTION_KEY_BYTES_MAX),
+            ("function", 1, bounds.INFO_FIELD_BYTES_MAX),
+            ("effect", 0, bounds.KEY_BYTES_MAX),
+        )
         for each in self.actions:
             if problem := bounds.texts_problem(each, "actions.", names):
                 return problem

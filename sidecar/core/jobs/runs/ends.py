@@ -25,7 +25,10 @@ Rules
     nothing yet. Otherwise its outcome is unknown, and an operator can continue it.
   * An attempt that asks for the approval of actions does not count either. It asks for nothing if it was interrupted
     or has left an effect in doubt. If all its actions are already decided, it is an ordinary failure.
-  * A success that leaves retryable or failed effects counts them in its reason.
+  * An attempt that has only replayed caught errors is *restarted*: it does not count, and the next one starts at once,
+    whatever the retry policy. After ``RESTARTS_MAX`` in a row, the report is an ordinary failure or deferral.
+  * A success counts the effects that are not done in its reason: those that are retryable or failed, and those that
+    were approved and never tried. An operator can retry such a success (retries.py).
 """
 
 from __future__ import annotations
@@ -42,7 +45,14 @@ from sidecar.core.jobs.holds import Holds
 from sidecar.core.jobs.interfaces import JobListener, start_checks
 from sidecar.core.jobs.jobs import Job, Jobs
 from sidecar.core.jobs.limits.shared_limits import SharedLimits
-from sidecar.core.jobs.occurrence_rows import TIMELINE_TEXT_MAX, Occurrence, OccurrenceState, backoff_ms, progress_key
+from sidecar.core.jobs.occurrence_rows import (
+    TIMELINE_TEXT_MAX,
+    Occurrence,
+    OccurrenceState,
+    Origin,
+    backoff_ms,
+    progress_key,
+)
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.reasons import EndCause, Why
 from sidecar.core.jobs.runs.commands import (
@@ -78,6 +88,8 @@ DISTURBED_TOTAL_MAX = 100
 # is shutting down rejects each new run. Without a delay, these rejections could reach ``DISTURBED_MAX`` almost
 # instantly.
 DISTURBED_WAIT_MS = 1_000
+# Restarts have no delay, so this limit keeps a faulty client from running an occurrence in a tight loop.
+RESTARTS_MAX = 25
 
 
 class RunEnds(JobListener):
@@ -117,20 +129,30 @@ class RunEnds(JobListener):
             return Done(revision=self._context.revision)
         reason = reasons.write(Why.AFTER_INTERRUPT, run.interrupt_cause) if run.interrupt_cause else ""
         result, not_kept = command.result, command.not_kept
-        growth = len(result) - len(self._runs.occurrence_of(run).checkpoint)
+        not_done = self._count_not_done(run)
+        resumable = not_done > 0 and self._context.has(Feature.RETRIED_SUCCESSES)
+        growth = len(result) - (0 if resumable else len(self._runs.occurrence_of(run).checkpoint))
         if len(result) > OUTCOME.high and self._occurrences.free_bytes_for(run.tenant, growth) is not None:
             result, not_kept = b"", f"it has {len(result)} bytes, and there is no room"
         if not_kept:
             reason = reasons.write(Why.RESULT_NOT_KEPT, not_kept)
-        reason = reasons.add_not_done(reason, self._count_not_done(run))
+        reason = reasons.add_not_done(reason, not_done)
         row = replace(self._runs.occurrence_of(run), result_type=command.result_type)
+        if resumable:
+            row = replace(row, resumable=True, succeeded_token=run.token)
         return Done(revision=self._end_occurrence(run, row, OccurrenceState.SUCCEEDED, reason, result=result))
 
     def _count_not_done(self, run: Run) -> int:
         effects = self._records.effects(progress_key(run)) if self._context.has(Feature.RECORDED_PATHS) else ()
-        left = (each.effect for each in effects if each.state in (RecordState.RETRYABLE, RecordState.FAILED))
-        # A hold that was never tried does not count. The handler may have made that call with other arguments.
-        return sum(effect is not None and not effect.placement.stands_for for effect in left)
+        left = start_checks(self._context).approved_effects(self._runs.occurrence_of(run))
+        for record in effects:
+            assert record.effect is not None
+            if record.state not in (RecordState.RETRYABLE, RecordState.FAILED):
+                left.discard(record.key)
+            # A hold that was never tried does not count. The handler may have made that call with other arguments.
+            elif not record.effect.placement.stands_for:
+                left.add(record.key)
+        return len(left)
 
     def fail(self, command: FailRun) -> RunFailed | Rejected:
         run = self._runs.held_by(command)
@@ -151,6 +173,9 @@ class RunEnds(JobListener):
         row, job = self._runs.occurrence_of(run), self._jobs.table[(run.tenant, run.job)]
         if not run.interrupt_cause and (requests := start_checks(self._context).undecided(row, command.actions)):
             self._ask(run, job, command, requests)
+            return self._failure_result(run)
+        if command.replayed_errors and self._may_restart(run, job):
+            self._restart(run, EndCause.REPLAYED, command)
             return self._failure_result(run)
         if over_cap := command.not_now and run.share.cap_reached:
             command = replace(command, not_now=False, worker_stopped=False)
@@ -177,6 +202,27 @@ class RunEnds(JobListener):
             stopped = command.worker_stopped and self._context.has(Feature.STOPPED_RUNS)
             self._retry(row, run, EndCause.STOPPED if stopped else EndCause.FAILED, wait_ms, error=command.error)
         return self._failure_result(run)
+
+    def _may_restart(self, run: Run, job: Job) -> bool:
+        # A first attempt has nothing to replay, and nobody has allowed an at-most-once occurrence to start again.
+        is_first = run.attempt == 1 and run.origin is not Origin.BACKFILL
+        if run.interrupt_cause or (is_first and job.spec.delivery is Delivery.AT_MOST_ONCE):
+            return False
+        return self._runs.occurrence_of(run).restarts_in_a_row < RESTARTS_MAX
+
+    def _restart(self, run: Run, cause: EndCause, command: FailRun) -> None:
+        self._runs.end(run, RunEnd(cause, True, command.spent or NOTHING, command.in_doubt, command.causes))
+        if self._stop_for_doubts(run, command.error):
+            return
+        row = self._runs.occurrence_of(run)
+        row = replace(
+            row,
+            restarts=row.restarts + 1,
+            restart_series=(row.attempt - row.restarts_in_a_row, row.attempt),
+            # The deadline of a later deferral leaves out the time spent running.
+            start_by_ms=row.start_by_ms + self._context.now_ms - run.started_ms,
+        )
+        self._retry(row, run, cause, 0, error=command.error)
 
     def _stop_for_doubts(self, run: Run, error: str = "") -> bool:
         """Hold, cancel or retry the occurrence of an ended run, if one of its effects is unresolved or was left out.

@@ -65,7 +65,7 @@ class Progress(Part):
         run = self._runs.owner_of_key(command.session, command.key)
         if run is None:
             return begun
-        if before is None:
+        if before is None and not command.placement.whole_path:
             self._note_progress(run)
         effect = Effect(
             occurrence=progress_key(run),
@@ -132,7 +132,10 @@ class Progress(Part):
             duration_ms=command.duration_ms,
             result=None if command.not_stored else command.result,
             not_stored=command.not_stored,
+            page=command.journal_page,
         )
+        if step.page:  # Every attempt may rewrite the journal, so a page is no progress.
+            return self._steps.save_page(step) or Done(revision=self._context.revision)
         is_new = step.key not in self._steps.of(step.occurrence)
         refusal = self._steps.save(step, run.run)
         if is_new and refusal is None:

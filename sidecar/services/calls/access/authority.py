@@ -166,22 +166,22 @@ UNRESTRICTED: Mapping[str, str] = {
         RetryOccurrence: attempt
     """,
     "Changes only the session's running attempt. A record that an operator resolved has none.": """
-        BeginRecord: key fingerprint owner_loss retention_ms wait_ms fence name detail placement
-        Placement: decorated key_definition inside stands_for
+        BeginRecord: key fingerprint owner_loss retention_ms wait_ms fence name detail placement peek
+        Placement: decorated key_definition inside stands_for arguments after_loss whole_path job_scope
         Fence: lease_name token
         CompleteRecord: key attempt result
         FailRecord: key attempt retryable error took_effect in_doubt rejected
     """,
     "Reports on the session's own run. No report restarts an interrupted run or undoes an operator's correction.": """
         CheckpointRun: run_id token state
-        SaveStep: run_id token key name detail result not_stored duration_ms
+        SaveStep: run_id token key name detail result not_stored duration_ms journal_page
         ReportCalls: run_id token calls
         Call: number kind state key name detail depth offset_ms duration_ms cost error arguments traceback fatal
-            has_result
+            has_result notice
         CompleteRun: run_id token result result_type not_kept spent in_doubt
         FailRun: run_id token error retryable retry_after_ms worker_stopped not_now spent needed nothing_done in_doubt
-            delay_source actions
-        Action: key function arguments
+            delay_source actions replayed_errors
+        Action: key function arguments effect job_scope
         AcknowledgeInterrupt: run_id token detail spent in_doubt
         ExtendShare: run_id token spent needed wanted in_doubt share_version in_use
         SettleRun: run_id spent in_doubt

@@ -33,10 +33,11 @@ _TABLE: Mapping[Visibility, str] = {
         FieldChange before after
         JobSpec payload
         Limit held_reason
+        ListedEffect detail
         Occurrence error result
         OperatorHold reason
         Period detail
-        Placement key_definition inside
+        Placement key_definition inside arguments
         ProgressEntry detail error
         Record fingerprint result error detail
         Run payload checkpoint
@@ -61,7 +62,7 @@ _TABLE: Mapping[Visibility, str] = {
         Switch reason
     """,
     Visibility.PUBLIC: """
-        ActionDecision actor reason
+        ActionDecision actor reason effect
         AgentInfo agent version host labels
         Approval approval_id tenant job explanation owner runbook_url description warnings function
         Budget tenant name source raised_by raised_reason warnings
@@ -78,6 +79,7 @@ _TABLE: Mapping[Visibility, str] = {
         CostCause code text
         Dashboard url problem
         DueTime utc local clock_change
+        EffectList text advice
         Event tenant subject session_id actor identity run_id
         FeatureLevel release actor reason
         Fence lease_name
@@ -98,6 +100,7 @@ _TABLE: Mapping[Visibility, str] = {
         LimitUse limit tenant
         ListApprovalsResponse next_page_token
         ListChangesResponse next_page_token
+        ListedEffect name note
         ListJobsResponse next_page_token
         ListLeasesResponse next_page_token
         ListOccurrencesResponse next_page_token

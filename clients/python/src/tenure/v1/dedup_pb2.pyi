@@ -199,6 +199,9 @@ class Placement(_message.Message):
     """True if the effect happens once across all occurrences of its job. Effects of two occurrences are the same if their
     keys are equal after the occurrences' idempotency keys. BeginRecord then answers with the other occurrence's record
     if that is finished or running. If it is in doubt or waits for an approval, the call fails with EFFECT_CLAIMED.
+    So it does for 30 days after a person has rejected another occurrence's request. The error's `cause` is "doubt",
+    "approval" or "rejection". If an earlier try may have happened, a new attempt has a number above 1. The record is
+    kept for at least 30 days after its outcome. The key must belong to a run of the session.
     """
     def __init__(
         self,
@@ -248,6 +251,7 @@ class Record(_message.Message):
     ENDED_REVISION_FIELD_NUMBER: _builtins.int
     REJECTED_FIELD_NUMBER: _builtins.int
     CLEARED_FIELD_NUMBER: _builtins.int
+    RESOLVED_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     key: _builtins.str
     state: Global___RecordState.ValueType
@@ -281,6 +285,8 @@ class Record(_message.Message):
     """The value from FailRecordRequest, until the record is begun again or resolved."""
     cleared: _builtins.bool
     """The value of `ResolveRecordRequest.new_path`: later attempts need not reach the effects from before this one."""
+    resolved: _builtins.bool
+    """True if an operator, and not the owner, has given the latest attempt its outcome."""
     @_builtins.property
     def fence(self) -> Global___Fence: ...
     @_builtins.property
@@ -312,10 +318,11 @@ class Record(_message.Message):
         ended_revision: _builtins.int = ...,
         rejected: _builtins.bool = ...,
         cleared: _builtins.bool = ...,
+        resolved: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["fence", b"fence", "placement", b"placement"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "begun_ms", b"begun_ms", "cleared", b"cleared", "detail", b"detail", "due_wall_ms", b"due_wall_ms", "ended_ms", b"ended_ms", "ended_revision", b"ended_revision", "error", b"error", "expires_ms", b"expires_ms", "fence", b"fence", "fingerprint", b"fingerprint", "job", b"job", "key", b"key", "name", b"name", "owner_loss", b"owner_loss", "owner_session_id", b"owner_session_id", "placement", b"placement", "rejected", b"rejected", "result", b"result", "retention_ms", b"retention_ms", "run_token", b"run_token", "sequence", b"sequence", "state", b"state", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "begun_ms", b"begun_ms", "cleared", b"cleared", "detail", b"detail", "due_wall_ms", b"due_wall_ms", "ended_ms", b"ended_ms", "ended_revision", b"ended_revision", "error", b"error", "expires_ms", b"expires_ms", "fence", b"fence", "fingerprint", b"fingerprint", "job", b"job", "key", b"key", "name", b"name", "owner_loss", b"owner_loss", "owner_session_id", b"owner_session_id", "placement", b"placement", "rejected", b"rejected", "resolved", b"resolved", "result", b"result", "retention_ms", b"retention_ms", "run_token", b"run_token", "sequence", b"sequence", "state", b"state", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

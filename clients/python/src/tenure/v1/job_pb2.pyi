@@ -1429,6 +1429,7 @@ class ProgressEntry(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     STANDS_FOR_FIELD_NUMBER: _builtins.int
     LACKS_RESULT_FIELD_NUMBER: _builtins.int
+    WHOLE_PATH_FIELD_NUMBER: _builtins.int
     kind: Global___ProgressKind.ValueType
     state: Global___ProgressState.ValueType
     name: _builtins.str
@@ -1446,6 +1447,8 @@ class ProgressEntry(_message.Message):
     """True if the effect was settled as completed without a result, or its result could not be stored.
     DedupService.ResolveRecord can still add one, from feature level 4 on.
     """
+    whole_path: _builtins.bool
+    """True if the entry is no effect, but a hold of the whole path (Placement.whole_path)."""
     @_builtins.property
     def stands_for(self) -> Global___ProgressEntry:
         """Set if this effect has not started because it may repeat an earlier one (Placement.stands_for): that effect."""
@@ -1464,10 +1467,11 @@ class ProgressEntry(_message.Message):
         error: _builtins.str = ...,
         stands_for: Global___ProgressEntry | None = ...,
         lacks_result: _builtins.bool = ...,
+        whole_path: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["stands_for", b"stands_for"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail", "duration_ms", b"duration_ms", "error", b"error", "key", b"key", "kind", b"kind", "lacks_result", b"lacks_result", "name", b"name", "record_attempt", b"record_attempt", "stands_for", b"stands_for", "started_wall_ms", b"started_wall_ms", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail", "duration_ms", b"duration_ms", "error", b"error", "key", b"key", "kind", b"kind", "lacks_result", b"lacks_result", "name", b"name", "record_attempt", b"record_attempt", "stands_for", b"stands_for", "started_wall_ms", b"started_wall_ms", "state", b"state", "whole_path", b"whole_path"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1485,9 +1489,12 @@ class Progress(_message.Message):
     EFFECTS_FIELD_NUMBER: _builtins.int
     EFFECTS_IN_DOUBT_FIELD_NUMBER: _builtins.int
     ENTRIES_FIELD_NUMBER: _builtins.int
+    PATH_HOLDS_FIELD_NUMBER: _builtins.int
     steps: _builtins.int
     effects: _builtins.int
     effects_in_doubt: _builtins.int
+    path_holds: _builtins.int
+    """How many of `effects_in_doubt` are holds of the whole path. `effects` does not count those."""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___ProgressEntry]:
         """The entries in the order in which they started. Set only by ExplainOccurrence. If there are more than 1,000, only
@@ -1501,10 +1508,11 @@ class Progress(_message.Message):
         effects: _builtins.int = ...,
         effects_in_doubt: _builtins.int = ...,
         entries: _abc.Iterable[Global___ProgressEntry] | None = ...,
+        path_holds: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["effects", b"effects", "effects_in_doubt", b"effects_in_doubt", "entries", b"entries", "steps", b"steps"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["effects", b"effects", "effects_in_doubt", b"effects_in_doubt", "entries", b"entries", "path_holds", b"path_holds", "steps", b"steps"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3746,6 +3754,7 @@ class FailRunRequest(_message.Message):
     replayed_errors: _builtins.bool
     """Set if the attempt has replayed caught errors, which a later attempt will try again. The attempt does not count, and
     the next one starts at once. Set this field only if `Run.feature_level` is at least 5.
+    It is ignored after 25 such attempts in a row, and for the first attempt of an at-most-once occurrence.
     """
     @_builtins.property
     def spent(self) -> Global___Cost:

@@ -210,7 +210,7 @@ class JobServiceServicer:
     def RetryOccurrence(self, request, context):
         """Gives new attempts to an occurrence that ended without success. The occurrence keeps its idempotency key, payload,
         checkpoint, steps and effects. Agents may retry failed and missed occurrences. Retrying an occurrence in any other
-        state needs the operator role. Requires feature level 3. Audited.
+        state needs the operator role. Requires feature level 3, and level 5 for a success with effects not done. Audited.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

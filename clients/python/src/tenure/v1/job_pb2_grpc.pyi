@@ -59,7 +59,7 @@ class JobServiceStub:
     RetryOccurrence: _grpc.UnaryUnaryMultiCallable[_job_pb2.RetryOccurrenceRequest, _job_pb2.RetryOccurrenceResponse]
     """Gives new attempts to an occurrence that ended without success. The occurrence keeps its idempotency key, payload,
     checkpoint, steps and effects. Agents may retry failed and missed occurrences. Retrying an occurrence in any other
-    state needs the operator role. Requires feature level 3. Audited.
+    state needs the operator role. Requires feature level 3, and level 5 for a success with effects not done. Audited.
     """
     ListOccurrences: _grpc.UnaryUnaryMultiCallable[_job_pb2.ListOccurrencesRequest, _job_pb2.ListOccurrencesResponse]
     ExplainOccurrence: _grpc.UnaryUnaryMultiCallable[_job_pb2.ExplainOccurrenceRequest, _job_pb2.ExplainOccurrenceResponse]
@@ -126,7 +126,7 @@ class JobServiceAsyncStub(JobServiceStub):
     RetryOccurrence: _aio.UnaryUnaryMultiCallable[_job_pb2.RetryOccurrenceRequest, _job_pb2.RetryOccurrenceResponse]  # type: ignore[assignment]
     """Gives new attempts to an occurrence that ended without success. The occurrence keeps its idempotency key, payload,
     checkpoint, steps and effects. Agents may retry failed and missed occurrences. Retrying an occurrence in any other
-    state needs the operator role. Requires feature level 3. Audited.
+    state needs the operator role. Requires feature level 3, and level 5 for a success with effects not done. Audited.
     """
     ListOccurrences: _aio.UnaryUnaryMultiCallable[_job_pb2.ListOccurrencesRequest, _job_pb2.ListOccurrencesResponse]  # type: ignore[assignment]
     ExplainOccurrence: _aio.UnaryUnaryMultiCallable[_job_pb2.ExplainOccurrenceRequest, _job_pb2.ExplainOccurrenceResponse]  # type: ignore[assignment]
@@ -262,7 +262,7 @@ class JobServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_job_pb2.RetryOccurrenceResponse, _abc.Awaitable[_job_pb2.RetryOccurrenceResponse]]:
         """Gives new attempts to an occurrence that ended without success. The occurrence keeps its idempotency key, payload,
         checkpoint, steps and effects. Agents may retry failed and missed occurrences. Retrying an occurrence in any other
-        state needs the operator role. Requires feature level 3. Audited.
+        state needs the operator role. Requires feature level 3, and level 5 for a success with effects not done. Audited.
         """
 
     @_abc_1.abstractmethod

@@ -1,0 +1,12 @@
+"""Feature level 4, of release 0.4.0.
+
+Features that level 4 lacks
+  * BOUND_APPROVALS: an action does not name its effect. So a success does not count an approved call that never
+    happened, and the request claims nothing for its job. That stays so for these actions after the upgrade.
+  * CALL_NOTICES: a reported call has no notice.
+  * JOB_SCOPE: an effect is known only to its own occurrence.
+  * JOURNAL: the step store has no pages, and no attempt is restarted at no cost.
+  * LOST_ANSWERS: effects have no argument digests and no ``after_loss``, and there is no hold of a whole path. After an
+    eviction, later attempts must reach all effects, even those with a key that finished before the first step.
+  * RETRIED_SUCCESSES: every success drops its payload, checkpoint, step results and decisions, and cannot be retried.
+"""
