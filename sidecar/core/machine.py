@@ -85,6 +85,7 @@ from sidecar.core.kernel.results import (
 from sidecar.core.kernel.snapshot import Captured, Saved, SnapshotError, Stored, never_yield
 from sidecar.core.legacy.level_2 import accept_queued_work
 from sidecar.core.legacy.level_3 import assume_forgotten
+from sidecar.core.legacy.level_4 import rank_resolved_calls
 from sidecar.core.reads import Reads
 from sidecar.core.wiring import CLUSTER_ACTOR, PARTS, Wiring
 
@@ -351,6 +352,8 @@ class Machine(Reads):
             accept_queued_work(context)
         if before < Feature.SAFE_REPEATS <= context.level:
             assume_forgotten(context)
+        if before < Feature.RESOLVED_CALLS <= context.level:
+            rank_resolved_calls(context)
         return self._done_result()
 
     def _attach(self, command: AttachSession) -> SessionAttached | Rejected:

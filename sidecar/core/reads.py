@@ -18,7 +18,8 @@ from sidecar.core.coordination.tenants import Quotas, Tenants, Usage
 from sidecar.core.extensions.access.audit import Audit, AuditEntry, Partition
 from sidecar.core.extensions.access.tokens import Token, Tokens
 from sidecar.core.extensions.approvals import facts as approval_facts
-from sidecar.core.extensions.approvals.actions import Action, Actions
+from sidecar.core.extensions.approvals.action_rows import Action
+from sidecar.core.extensions.approvals.actions import Actions
 from sidecar.core.extensions.approvals.approvals import Approvals
 from sidecar.core.extensions.budgets.budgets import Budgets
 from sidecar.core.extensions.budgets.estimates import Estimates
@@ -36,6 +37,7 @@ from sidecar.core.jobs.reasons import WaitCause, Waiting
 from sidecar.core.jobs.restored import Restoration
 from sidecar.core.jobs.retries import Retries
 from sidecar.core.jobs.runs.call_log import CallLog, LoggedCall
+from sidecar.core.jobs.runs.ends import RunEnds
 from sidecar.core.jobs.runs.rows import Run, Worker
 from sidecar.core.jobs.runs.starts import RunStarts
 from sidecar.core.jobs.runs.table import Runs
@@ -381,6 +383,13 @@ class Reads:
 
     def count_open_actions(self, row: Occurrence) -> int:
         return len(self._actions.open_requests(row))
+
+    def unused_approvals(self, row: Occurrence) -> list[Action]:
+        """Return one approval for each approved effect that was never tried, here or by another occurrence."""
+        not_done = self._context.part(RunEnds).find_not_done(row)
+        tried = {each.key for each in self.effects_of(row) if each.effect and not each.effect.placement.stands_for}
+        approved = {each.effect: each for each in self._actions.decisions(row) if each.approved}
+        return [action for key, action in approved.items() if key in not_done and key not in tried]
 
     def stood_for(self, record: Record) -> Record | None:
         """Return the earlier effect that a held effect may repeat."""

@@ -49,7 +49,9 @@ from sidecar.core.jobs.restored import Restoration
 from sidecar.core.jobs.retries import Retries
 from sidecar.core.jobs.runs.call_log import CallLog
 from sidecar.core.jobs.runs.ends import RunEnds
+from sidecar.core.jobs.runs.job_scope import JobScope
 from sidecar.core.jobs.runs.progress import Progress
+from sidecar.core.jobs.runs.scope_index import ScopeIndex
 from sidecar.core.jobs.runs.starts import RunStarts
 from sidecar.core.jobs.runs.table import Runs
 from sidecar.core.jobs.runs.workers import Workers
@@ -79,8 +81,8 @@ PARTS: tuple[PartFactory, ...] = (
     Tenants, with_callbacks(Sessions), Requests, with_callbacks(Switches), Leases, Level2Records, Steps,
     # jobs
     StartRate, with_callbacks(SharedLimits), with_callbacks(Jobs), Restoration, Repeats,
-    with_callbacks(Level1Occurrences), Holds, Retries, Runs, RunEnds, Workers, Level1RunStarts, Progress, Tombstones,
-    Definitions, LimitQueues, CallLog,
+    with_callbacks(Level1Occurrences), Holds, Retries, Runs, ScopeIndex, JobScope, RunEnds, Workers, Level1RunStarts,
+    Progress, Tombstones, Definitions, LimitQueues, CallLog,
     # budgets
     Budgets, Estimates, RunCosts, Corrections, Spending, Coverage,
     # notifications, approvals and access

@@ -12,7 +12,7 @@ from sidecar.core.coordination.records import Record, RecordState, outcome_of
 from sidecar.core.kernel import field_bounds, results
 from sidecar.core.kernel.events import Event
 from sidecar.core.kernel.levels import Feature
-from sidecar.core.kernel.results import BeginOutcome, Reason, RecordBegun
+from sidecar.core.kernel.results import BeginOutcome, Reason, RecordBegun, RecordShared, Rejected
 from sidecar.proposer import AsyncProposer, Failed, Outcome
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.all_tenants import list_across_tenants
@@ -28,6 +28,7 @@ from sidecar.services.calls.waiting import (
     propose_until_decided,
     recall_outcome,
 )
+from sidecar.services.translate.claims import explain_claim
 
 
 class Records(Resource):
@@ -212,7 +213,7 @@ def _build_begin_response(
     """
     same = row is not None and row.attempt == result.attempt and row.fingerprint == command.fingerprint
     shown = _record_message(row, with_result=False) if row is not None and same else dedup_pb2.Record()
-    shown.tenant, shown.key, shown.attempt = command.tenant, command.key, result.attempt
+    shown.tenant, shown.key, shown.attempt = command.tenant, _key_of(command, result), result.attempt
     if not (result.outcome is BeginOutcome.FAILED and shown.state == dedup_pb2.RECORD_STATE_COMPLETED):
         shown.state = _STATE_OF[result.outcome]
     shown.owner_session_id = result.owner
@@ -298,6 +299,8 @@ class BeginCall(WaitingCall[BeginRecord]):
                 self._respond_cancelled()
             else:
                 self._wait()
+        elif isinstance(outcome, Rejected) and outcome.reason is Reason.EFFECT_CLAIMED:
+            self._answer(explain_claim(outcome, self._command.name))
         elif self._retrying and is_from_ended_switch(self._proposer.machine, self._command.tenant, outcome):
             self._retry()
         else:
@@ -324,7 +327,7 @@ class BeginCall(WaitingCall[BeginRecord]):
         row = self._row()
         if row is None or not _is_running(row, begun):
             self._on_attempt_ended(row)
-        elif begun.owner == self._command.session:
+        elif begun.owner == self._command.session and not isinstance(begun, RecordShared):
             answer = _build_begin_response(self._command, begun, row)
             answer.yours = True
             self._answer(answer)
@@ -357,7 +360,7 @@ class BeginCall(WaitingCall[BeginRecord]):
             self._answer(rejection(Reason.ATTEMPT_STALE, message, attempt=row.attempt if row is not None else 0))
 
     def _wait(self) -> None:
-        remove = self._notices.records.add((self._command.tenant, self._command.key), self._on_event)
+        remove = self._notices.records.add((self._command.tenant, _key_of(self._command, self._result)), self._on_event)
         self._start_waiting(remove, self._timed_out)
         self._on_event(None)  # check now: the attempt may have ended before the callback was added
 
@@ -371,7 +374,8 @@ class BeginCall(WaitingCall[BeginRecord]):
     def _on_attempt_ended(self, row: Record | None) -> None:
         """Report the outcome of the attempt that blocked this call. If it has no final outcome, start a new attempt."""
         outcome = _outcome_of(row, self._command, self._proposer.machine.revision)
-        if outcome is None:
+        # Another occurrence's outcome must pass the core, which keeps it for a replay or rejects the call as claimed.
+        if outcome is None or isinstance(self._result, RecordShared):
             self._retry()
         else:
             self._respond(outcome)
@@ -387,7 +391,12 @@ class BeginCall(WaitingCall[BeginRecord]):
         self._answer(_build_begin_response(self._command, result, self._row()))
 
     def _row(self) -> Record | None:
-        return self._proposer.machine.record(self._command.tenant, self._command.key)
+        return self._proposer.machine.record(self._command.tenant, _key_of(self._command, self._result))
+
+
+def _key_of(command: BeginRecord, result: RecordBegun) -> str:
+    """Return the key of the record that has answered. With job scope, that may be another occurrence's."""
+    return result.key if isinstance(result, RecordShared) else command.key
 
 
 def _is_running(row: Record, begun: RecordBegun) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from sidecar.core.jobs.runs.scope_index import ScopeIndex
 from sidecar.core.machine import Machine
 
 
@@ -22,6 +23,7 @@ def check_derived(machine: Machine) -> None:
 def derived(machine: Machine) -> dict[str, object]:
     sessions, leases, space = machine._sessions, machine._leases, machine._steps._space
     records, requests, switches = machine._records, machine._requests, machine._switches
+    scope = machine._context.part(ScopeIndex)
     return {
         "unconfirmed costs": machine.run_costs._unconfirmed,
         "session order": list(sessions._order),
@@ -42,8 +44,10 @@ def derived(machine: Machine) -> dict[str, object]:
         "retained": records.retained,
         "effects": [
             {key: sorted(found) for key, found in each.items()}
-            for each in (records._effects, records._doubts, records._decorated)
+            for each in (records._effects, records._doubts, records._decorated, records._path_holds)
         ],
+        "job scope": (scope._by_scope, scope._scopes, scope._borrowers),
+        "claims": (machine._actions.claims._by_scope, machine._actions.claims._scopes),
         "step space": (space._groups, space._sizes, space._unfinished.used),
         "evictable steps": [{key: list(each[key]) for key in each} for each in (space._by_age, space._by_size)],
         "agenda": sorted(machine._context.agenda._deadlines._armed),

@@ -76,7 +76,7 @@ def backfill_a_forgotten_success() -> Patches:
 @register_mutant("effects", breaks="effect-twice")
 def trust_keys_after_an_eviction() -> Patches:
     """Let a retry whose steps were evicted skip effects with a key, although the new results can change the keys."""
-    yield Records, "require_path", lambda self, occurrence: None
+    yield Records, "require_path", lambda self, effects, after_loss=False: None
 
 
 @register_mutant("effects", breaks="step-twice")

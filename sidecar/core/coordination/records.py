@@ -36,10 +36,10 @@ import heapq
 from collections.abc import Container
 from enum import IntEnum, unique
 from itertools import islice
-from typing import Annotated, Any
+from typing import Annotated, Any, Protocol
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from sidecar.core.coordination.commands import (
     NO_PLACEMENT,
@@ -68,6 +68,7 @@ from sidecar.core.kernel.results import (
     Reason,
     RecordBegun,
     RecordCompleted,
+    RecordShared,
     Rejected,
     Result,
     reject,
@@ -144,6 +145,18 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fals
     resolved: Annotated[bool, Since(Feature.REPAIRS)] = False
     # The occurrence that a trigger with this key created.
     triggered: Annotated[ProgressKey | None, Since(Feature.TRIGGER_KEYS)] = None
+    # If the record is a person's rejection of an effect with job scope: the occurrence that had asked (claims.py).
+    rejected_for: Annotated[tuple[str, str, int, int] | None, Since(Feature.JOB_SCOPE)] = None
+
+    @property
+    def has_job_scope(self) -> bool:
+        return self.effect is not None and self.effect.placement.job_scope
+
+    @property
+    def needs_lookup(self) -> bool:
+        """True if the effect is retryable although it may have happened, because its caller can find that out."""
+        may_have_happened = self.effect is not None and not self.effect.rejected
+        return self.state is RecordState.RETRYABLE and self.owner_loss is OwnerLoss.RETRY and may_have_happened
 
     @property
     def holds_whole_path(self) -> bool:
@@ -171,6 +184,15 @@ _AWAITING_OUTCOME = (RecordState.IN_PROGRESS, RecordState.UNKNOWN)
 RECORDS = Table(3, list[Record])
 
 
+class RecordFollower(Protocol):
+    """A later part that derives an index from the effects, and can keep them past their retention."""
+
+    def on_record_stored(self, record: Record) -> None: ...
+    def on_record_removed(self, record: Record) -> None: ...
+    def on_retention_changed(self, occurrence: ProgressKey) -> None: ...  # it has entered or left ``retained``
+    def needs(self, record: Record) -> bool: ...
+
+
 class Records(Part):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
@@ -191,6 +213,7 @@ class Records(Part):
         self._path_holds: dict[ProgressKey, dict[RecordKey, None]] = {}
         self.retained: dict[ProgressKey, int] = {}
         self.occurrences: Container[ProgressKey] = ()  # the table of occurrences, once it is constructed
+        self.followers: list[RecordFollower] = []
         self.expiries: Deadlines[RecordKey] = Deadlines(self._expires_ms)
         for key, row in self.table.items():
             self._rows.add(row.tenant, 1)
@@ -207,7 +230,7 @@ class Records(Part):
 
     # ---- commands ------------------------------------------------------------------------------------------------
 
-    def begin(self, command: BeginRecord) -> RecordBegun | Rejected:
+    def check_caller(self, command: BeginRecord) -> Rejected | None:
         session = self._sessions.find(command.tenant, command.session)
         if isinstance(session, Rejected):
             return session
@@ -217,18 +240,20 @@ class Records(Part):
             return killed
         # Check the fencing token before returning a stored result. A caller that has lost its lease must be rejected,
         # even if another caller has completed the work.
-        stale = self._stale_fence(command.tenant, command.fence_lease, command.fence_token)
-        if stale is not None:
-            return stale
+        return self._stale_fence(command.tenant, command.fence_lease, command.fence_token)
+
+    def begin(self, command: BeginRecord, earlier_tries: int = 0) -> RecordBegun | Rejected:
+        """Begin an attempt, or return the known outcome. A new attempt gets a number above ``earlier_tries``."""
+        if refusal := self.check_caller(command):
+            return refusal
         record = self._current(command.tenant, command.key)
         if record is not None and record.fingerprint != command.fingerprint:
-            message = "the key was used before, for another payload (the fingerprints differ)"
-            return reject(Reason.RECORD_MISMATCH, message)
+            return reject_other_payload()
         if record is not None and record.state is not RecordState.RETRYABLE:
-            return self._begin_result(record)
-        return self._begin_attempt(command, record)
+            return self.answer_from(record)
+        return self._begin_attempt(command, record, earlier_tries)
 
-    def _begin_attempt(self, command: BeginRecord, before: Record | None) -> RecordBegun | Rejected:
+    def _begin_attempt(self, command: BeginRecord, before: Record | None, earlier_tries: int) -> RecordBegun | Rejected:
         refusal = self._rows.refusal(command.tenant, int(before is None))
         if refusal is not None:
             return refusal
@@ -238,7 +263,7 @@ class Records(Part):
             tenant=command.tenant,
             key=command.key,
             state=RecordState.IN_PROGRESS,
-            attempt=before.attempt + 1 if before is not None else 1,
+            attempt=max(earlier_tries, 0 if before is None else before.attempt) + 1,
             owner=command.session,
             fingerprint=command.fingerprint,
             owner_loss=command.owner_loss,
@@ -277,6 +302,35 @@ class Records(Part):
             self._put(record)
         return refusal
 
+    def add_rejection(self, key: str, occurrence: tuple[str, str, int, int], error: str) -> None:
+        """Store a person's rejection under an unused key. No limit applies, because a decision must not be lost."""
+        record = Record(
+            tenant=occurrence[0],
+            key=key,
+            state=RecordState.IN_PROGRESS,
+            attempt=1,
+            owner="",
+            fingerprint=b"",
+            owner_loss=OwnerLoss.RETRY,
+            retention_ms=RETENTION_LONG_MS,
+            begun_ms=self._context.now_ms,
+            rejected_for=occurrence,
+        )
+        self._put(self._with_outcome(record, RecordState.FAILED, error=error))
+
+    def discard(self, tenant: str, key: str) -> None:
+        if record := self.table.get((tenant, key)):
+            self._remove(record)
+
+    def add_job_scope(self, record: Record) -> None:
+        """Give an effect job scope, and the retention that belongs to it."""
+        if record.effect is None or record.has_job_scope:
+            return
+        effect = replace(record.effect, placement=replace(record.effect.placement, job_scope=True))
+        retention_ms = max(record.retention_ms, RETENTION_LONG_MS)
+        expires_ms = record.expires_ms and max(record.expires_ms, record.ended_ms + retention_ms)
+        self._put(replace(record, effect=effect, retention_ms=retention_ms, expires_ms=expires_ms))
+
     def link(self, tenant: str, key: str, effect: Effect, begun: RecordBegun) -> RecordBegun:
         """Mark a record as an effect of an occurrence. ``begun`` is the result of ``begin``, and is returned."""
         record = self.table[(tenant, key)]
@@ -296,7 +350,7 @@ class Records(Part):
         record = self._with_outcome(self.table[(tenant, key)], RecordState.UNKNOWN, error=error)
         self._put(record)
         self._emit(Kind.RECORD_FAILED, record, cause="in doubt")
-        return self._begin_result(record)
+        return self.answer_from(record)
 
     def complete(self, command: CompleteRecord) -> RecordCompleted | Rejected:
         record = self._attempt(command.tenant, command.key, command.session, command.attempt)
@@ -387,9 +441,10 @@ class Records(Part):
 
     def refill(self, command: BeginRecord, begun: RecordBegun) -> Result:
         """Rebuild the result of a retried ``begin`` from the record, because the cached result omits the payload."""
-        record = self.find(command.tenant, command.key)
-        if record is not None and record.attempt == begun.attempt and outcome_of(record) is begun.outcome:
-            return self._begin_result(record)
+        record = self.find(command.tenant, begun.key if isinstance(begun, RecordShared) else command.key)
+        is_open = record is None or record.state is RecordState.RETRYABLE
+        if record and not is_open and record.attempt == begun.attempt and outcome_of(record) is begun.outcome:
+            return replace(begun, **asdict(self.answer_from(record)))
         message = "the record was known when the request was first answered, and has been forgotten since"
         return reject(Reason.RECORD_NOT_FOUND, message)
 
@@ -402,6 +457,15 @@ class Records(Part):
             lost = self._with_outcome(record, RecordState.RETRYABLE if retry else RecordState.UNKNOWN)
             self._put(lost)
             self._emit(Kind.RECORD_OWNER_LOST, lost, cause="retry" if retry else "unknown")
+
+    def retain(self, occurrence: ProgressKey, change: int) -> None:
+        """Add ``change`` to the number of rows that still need an occurrence's effects."""
+        before = self.retained.pop(occurrence, 0)
+        if after := before + change:
+            self.retained[occurrence] = after
+        if not (before and after):
+            for follower in self.followers:
+                follower.on_retention_changed(occurrence)
 
     def remove_expired(self, *, is_tick: bool) -> None:
         """Remove a batch of expired records, including retryable ones."""
@@ -450,7 +514,7 @@ class Records(Part):
     def _is_retained(self, record: Record) -> bool:
         if record.effect is None:
             return record.triggered in self.occurrences
-        return record.effect.occurrence in self.retained
+        return record.effect.occurrence in self.retained or any(each.needs(record) for each in self.followers)
 
     def effects(self, occurrence: ProgressKey) -> list[Record]:
         return [self.table[key] for key in self._effects.get(occurrence, ())]
@@ -532,7 +596,7 @@ class Records(Part):
             facts=(("lease", lease), *self._leases.current_facts(tenant, lease)),
         )
 
-    def _begin_result(self, record: Record) -> RecordBegun:
+    def answer_from(self, record: Record) -> RecordBegun:
         return RecordBegun(
             outcome=outcome_of(record),
             attempt=record.attempt,
@@ -581,6 +645,8 @@ class Records(Part):
         self.table[key] = record
         self._order[record.state].add(key)
         self._index(key, record)
+        for follower in self.followers:
+            follower.on_record_stored(record)
 
     def _index(self, key: RecordKey, record: Record) -> None:
         self._bytes.add(record.tenant, _size(record))
@@ -602,6 +668,8 @@ class Records(Part):
         self._forget_derived(key, record)
         self._rows.add(record.tenant, -1)
         del self.table[key]
+        for follower in self.followers:
+            follower.on_record_removed(record)
 
     def _forget_derived(self, key: RecordKey, record: Record) -> None:
         self._bytes.add(record.tenant, -_size(record))
@@ -645,6 +713,10 @@ def _placement_size(placement: Placement) -> int:
 
 def _as_required(placement: Placement, *, after_loss: bool) -> Placement:
     return replace(placement, decorated=True, key_definition="", after_loss=placement.after_loss or after_loss)
+
+
+def reject_other_payload() -> Rejected:
+    return reject(Reason.RECORD_MISMATCH, "the key was used before, for another payload (the fingerprints differ)")
 
 
 def _not_found(key: str) -> Rejected:

@@ -46,6 +46,7 @@ from sidecar.core.kernel.costs import NO_ALLOWANCE, UNCAPPED, Allowance, Cost, U
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Part
+from sidecar.core.kernel.results import Rejected
 
 
 class Gates(Part, StartChecks):
@@ -71,6 +72,9 @@ class Gates(Part, StartChecks):
 
     def approved_effects(self, row: Occurrence) -> set[str]:
         return {each.effect for each in self._actions.decisions(row) if each.approved and each.effect}
+
+    def find_claim(self, row: Occurrence, key: str) -> Rejected | None:
+        return self._actions.claims.find(row, key)
 
     def is_over_cap(self, row: Occurrence, job: Job) -> bool:
         return run_caps.exhausted_unit(job.spec, row) is not None

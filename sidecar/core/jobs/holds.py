@@ -20,6 +20,7 @@ from sidecar.core.coordination.records import ProgressKey, Records
 from sidecar.core.coordination.switches import Switches
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.commands import OccurrenceResolution, ResolveOccurrence
+from sidecar.core.jobs.interfaces import JobListener
 from sidecar.core.jobs.jobs import Jobs, job_not_found
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState, append_to_timeline, is_canary, progress_key
 from sidecar.core.jobs.occurrences import Occurrences
@@ -83,7 +84,9 @@ class Holds(Part):
             again = replace(row, state=state, canary=canary, reason="", ready_ms=ready_ms)
             self._occurrences.queue(replace(again, ended_ms=0, ended_wall_ms=0, expires_ms=0))
         else:
-            self._occurrences.put_ended(row, state, ended_for)
+            ended = self._occurrences.put_ended(row, state, ended_for)
+            for listener in self._context.parts(JobListener):
+                listener.on_occurrence_resolved(ended)
         revision = self._occurrences.emit(Kind.OCCURRENCE_RESOLVED, row, cause=cause, actor=actor, reason=reason)
         self._occurrences.trim_history(key)
         return revision

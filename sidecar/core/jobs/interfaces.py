@@ -19,6 +19,7 @@ from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.costs import Allowance
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Part
+from sidecar.core.kernel.results import Rejected
 
 
 class StartChecks(ABC):
@@ -43,6 +44,10 @@ class StartChecks(ABC):
     @abstractmethod
     def approved_effects(self, row: Occurrence) -> set[str]:
         """Return the record keys of the effects that a person has approved for the occurrence."""
+
+    @abstractmethod
+    def find_claim(self, row: Occurrence, key: str) -> Rejected | None:
+        """Return a rejection if another occurrence's request keeps this one from an effect with job scope."""
 
     @abstractmethod
     def admit(self, row: Occurrence, job: Job) -> Allowance | None:
@@ -71,6 +76,7 @@ class JobListener(Part):
     def on_schedule_failed(self, job: Job) -> None: ...  # the leader cannot compute the due times
     def on_occurrence_queued(self, job: Job, row: Occurrence) -> None: ...
     def on_occurrence_ended(self, row: Occurrence) -> None: ...
+    def on_occurrence_resolved(self, row: Occurrence) -> None: ...  # an unknown outcome has become a known one
     def on_occurrence_removed(self, key: OccurrenceKey) -> None: ...  # from the history
     def on_run_started(self, run: Run) -> None: ...
     def on_run_ended(self, run: Run, end: RunEnd) -> None: ...  # the occurrence is updated afterwards

@@ -287,10 +287,8 @@ class OccurrenceTable(Part, ABC):
 
         When that number reaches 0, the stored step results are dropped.
         """
-        retained = self._records.retained
-        count = retained[occurrence] = retained.get(occurrence, 0) + change
-        if not count:
-            del retained[occurrence]
+        self._records.retain(occurrence, change)
+        if occurrence not in self._records.retained:
             self._steps.release(occurrence)
 
     def _add_to_indexes(self, index: JobIndex, key: OccurrenceKey, row: Occurrence) -> None:

@@ -65,7 +65,7 @@ class Level2Records(Records):
         if record.effect is None and record.state is RecordState.FAILED and record.error.startswith(_IN_DOUBT_PREFIX):
             record = self._with_outcome(replace(record, effect=effect), RecordState.UNKNOWN, error=record.error)
             self._put(record)
-            return self._begin_result(record)
+            return self.answer_from(record)
         return super().link(tenant, key, effect, begun)
 
     def fail(self, command: FailRecord) -> Done | Rejected:

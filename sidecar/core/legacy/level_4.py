@@ -8,5 +8,20 @@ Features that level 4 lacks
   * JOURNAL: the step store has no pages, and no attempt is restarted at no cost.
   * LOST_ANSWERS: effects have no argument digests and no ``after_loss``, and there is no hold of a whole path. After an
     eviction, later attempts must reach all effects, even those with a key that finished before the first step.
+  * RESOLVED_CALLS: if an operator resolves an occurrence as succeeded, its reported calls give way like those of a
+    success only on nodes that have loaded a snapshot since.
   * RETRIED_SUCCESSES: every success drops its payload, checkpoint, step results and decisions, and cannot be retried.
 """
+
+from __future__ import annotations
+
+from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.jobs.runs.call_log import CallLog
+from sidecar.core.kernel.context import Context
+
+
+def rank_resolved_calls(context: Context) -> None:
+    """At the upgrade to level 5, make all nodes agree on which calls belong to a success."""
+    log = context.part(CallLog)
+    for row in context.part(Occurrences).table.values():
+        log.on_occurrence_ended(row)

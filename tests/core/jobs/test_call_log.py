@@ -92,3 +92,27 @@ def test_calls_leave_with_their_occurrence():
     store.do(c.CompleteRun(**holder(store.start("a", 0))))
     assert store.machine.occurrence(run.tenant, run.job, run.due_ms, run.sequence) is None
     assert store.machine._context.part(call_log.CallLog).collect_state() == {call_log.CALLS: []}
+
+
+def test_notices_are_the_last_to_give_way(monkeypatch):
+    monkeypatch.setattr(call_log, "OCCURRENCE_BYTES_MAX", 3_000)
+    store = Store(5)
+    run = store.start("a", 0)
+    report(store, run, replace(call(1, c.CallState.REUSED), notice=1), call(2), call(3))
+    assert [each.number for each in logged(store, run)] == [1, 3]
+
+
+@pytest.mark.parametrize("level", [4, 5])
+def test_resolved_success_gives_way_on_every_node(level):
+    store = Store(level)
+    older = reported(store, "a", 4)
+    store.trigger()
+    resolved = store.row
+    store.do(c.ReportCalls(**store.holder, calls=tuple(map(call, range(1, 5)))))
+    store.effect("mail", in_doubt=True)
+    store.complete()
+    where = {"tenant": "t", "job": "j", "due_ms": resolved.due_ms, "sequence": resolved.sequence, "attempt": 1}
+    store.do(c.ResolveOccurrence(**where, resolution=c.OccurrenceResolution.SUCCEEDED, actor="ann", reason="checked"))
+    store.upgrade(5)
+    reported(store, "b", 4)
+    assert [len(logged(store, run)) for run in (older, resolved)] == [4, 0]

@@ -16,11 +16,12 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable, Mapping
 from itertools import islice
-from typing import Annotated
 
 import msgspec
 from msgspec.structs import replace
 
+from sidecar.core.extensions.approvals.action_rows import Action
+from sidecar.core.extensions.approvals.claims import Claims
 from sidecar.core.extensions.approvals.policies import within_ms_of
 from sidecar.core.extensions.notifications.webhooks import Notifications
 from sidecar.core.jobs.interfaces import JobListener
@@ -32,7 +33,7 @@ from sidecar.core.jobs.specification import Decision, Delivery, notify_of
 from sidecar.core.jobs.waits import ApprovalCause, ApprovalRequest, Wait
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
-from sidecar.core.kernel.levels import Feature, Since
+from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import unindex
 from sidecar.core.kernel.results import ActionDecided
 from sidecar.core.kernel.snapshot import Saved, Table
@@ -42,25 +43,6 @@ from sidecar.core.kernel.snapshot import Saved, Table
 ACTIONS_MAX, FULL_REASONS_MAX, SHORT_REASON_BYTES = 5_000, 400, 100
 AUDITED_BYTES_MAX = 1_000  # of the arguments
 NOTIFIED_MAX = 20
-
-
-class Action(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
-    """An open request, or a decision if it has no ``question``. Only a rejection by a person has an ``actor``."""
-
-    occurrence: OccurrenceKey
-    key: str
-    question: ApprovalRequest | None = None
-    function: str = ""
-    arguments: str = ""
-    approved: bool = False
-    actor: str = ""
-    reason: str = ""
-    effect: Annotated[str, Since(Feature.BOUND_APPROVALS)] = ""
-    job_scope: Annotated[bool, Since(Feature.JOB_SCOPE)] = False
-
-    def closed(self) -> Action:
-        """Return the request as one that nobody has decided in time."""
-        return replace(self, question=None, function=self.function if self.effect else "", arguments="")
 
 
 ACTIONS = Table(36, list[Action], since=Feature.ACTION_APPROVALS)
@@ -75,6 +57,7 @@ class Actions(JobListener):
         # Derived: the open requests by approval id, and those of each occurrence in the order of its report.
         self.by_approval: dict[str, Action] = {}
         self._open: dict[OccurrenceKey, dict[str, ApprovalRequest]] = {}
+        self.claims = Claims(context)
         for action in context.stored.rows(ACTIONS):
             self._put(action)
 
@@ -159,7 +142,10 @@ class Actions(JobListener):
         if len(self._table[action.occurrence]) - len(self.open_requests(row)) >= FULL_REASONS_MAX:
             reason = _shorten(reason, SHORT_REASON_BYTES)
         decided = replace(action.closed(), approved=approved)
-        self._put(decided if approved else replace(decided, actor=actor, reason=reason))
+        if not approved:
+            decided = replace(decided, actor=actor, reason=reason)
+        self._put(decided)
+        self.claims.on_decided(decided)
         if was_notified:
             # Otherwise a program that decides hundreds of requests would fill the outbox with obsolete notifications.
             self._notifier.withdraw_request(row.tenant, approval)
@@ -200,6 +186,7 @@ class Actions(JobListener):
         actions = self._table.setdefault(action.occurrence, {})
         before, actions[action.key] = actions.get(action.key), action
         self._occurrences.count_bytes(action.occurrence[0], _size_of(action) - (_size_of(before) if before else 0))
+        self.claims.put(action)
         if action.question is not None:
             self.by_approval[action.question.approval] = action
             self._open.setdefault(action.occurrence, {})[action.question.approval] = action.question
@@ -211,6 +198,7 @@ class Actions(JobListener):
             unindex(self._table, action.occurrence, action.key)
             self._occurrences.count_bytes(action.occurrence[0], -_size_of(action))
             self._close(action)
+            self.claims.remove(action)
 
     def _close(self, action: Action) -> None:
         if action.question is not None:

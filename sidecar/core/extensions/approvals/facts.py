@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from sidecar.core.extensions.approvals.actions import Action
+from sidecar.core.extensions.approvals.action_rows import Action
 from sidecar.core.extensions.approvals.policies import weakenings
 from sidecar.core.extensions.budgets.windows import format_utc
 from sidecar.core.jobs.jobs import Job, JobRevision

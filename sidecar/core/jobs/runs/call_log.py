@@ -89,6 +89,10 @@ class CallLog(JobListener):
             calls.rank = (False, *calls.rank[1:])
             self._ranked[row.tenant].add(calls.rank)
 
+    def on_occurrence_resolved(self, row: Occurrence) -> None:
+        if self._context.has(Feature.RESOLVED_CALLS):
+            self.on_occurrence_ended(row)
+
     def on_occurrence_removed(self, key: OccurrenceKey) -> None:
         if (calls := self._table.pop(key, None)) is not None:
             self._grow(calls, -calls.size)

@@ -216,6 +216,8 @@ class FailRun(HolderCommand, frozen=True, tag=54):
         for each in self.actions:
             if problem := bounds.texts_problem(each, "actions.", names):
                 return problem
+            if each.job_scope and not each.effect:
+                return "actions.job_scope needs actions.effect"
         return costs_problem(self.spent, self.needed, self.in_doubt, causes=self.causes)
 
 

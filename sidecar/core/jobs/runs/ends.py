@@ -27,6 +27,7 @@ Rules
     or has left an effect in doubt. If all its actions are already decided, it is an ordinary failure.
   * An attempt that has only replayed caught errors is *restarted*: it does not count, and the next one starts at once,
     whatever the retry policy. After ``RESTARTS_MAX`` in a row, the report is an ordinary failure or deferral.
+    An attempt is also restarted if other occurrences were first with all of its requests (job_scope.py).
   * A success counts the effects that are not done in its reason: those that are retryable or failed, and those that
     were approved and never tried. An operator can retry such a success (retries.py).
 """
@@ -63,6 +64,7 @@ from sidecar.core.jobs.runs.commands import (
     FailRun,
     InterruptRun,
 )
+from sidecar.core.jobs.runs.job_scope import JobScope
 from sidecar.core.jobs.runs.rows import Run, RunEnd
 from sidecar.core.jobs.runs.table import Runs, run_not_found
 from sidecar.core.jobs.specification import Delivery, HolderLoss
@@ -98,6 +100,7 @@ class RunEnds(JobListener):
         self._sessions, self._records = context.part(Sessions), context.part(Records)
         self._jobs, self._occurrences, self._holds = context.part(Jobs), context.part(Occurrences), context.part(Holds)
         self._runs, self._shared_limits = context.part(Runs), context.part(SharedLimits)
+        self._scope = context.part(JobScope)
         # The deadlines of runs, keyed by each run's fencing token.
         self._deadlines = context.agenda.kind(Rank.RUN, self._due_ms, self._on_deadline)
         for run in self._runs.table.values():
@@ -129,7 +132,7 @@ class RunEnds(JobListener):
             return Done(revision=self._context.revision)
         reason = reasons.write(Why.AFTER_INTERRUPT, run.interrupt_cause) if run.interrupt_cause else ""
         result, not_kept = command.result, command.not_kept
-        not_done = self._count_not_done(run)
+        not_done = len(self.find_not_done(self._runs.occurrence_of(run)))
         resumable = not_done > 0 and self._context.has(Feature.RETRIED_SUCCESSES)
         growth = len(result) - (0 if resumable else len(self._runs.occurrence_of(run).checkpoint))
         if len(result) > OUTCOME.high and self._occurrences.free_bytes_for(run.tenant, growth) is not None:
@@ -142,9 +145,10 @@ class RunEnds(JobListener):
             row = replace(row, resumable=True, succeeded_token=run.token)
         return Done(revision=self._end_occurrence(run, row, OccurrenceState.SUCCEEDED, reason, result=result))
 
-    def _count_not_done(self, run: Run) -> int:
-        effects = self._records.effects(progress_key(run)) if self._context.has(Feature.RECORDED_PATHS) else ()
-        left = start_checks(self._context).approved_effects(self._runs.occurrence_of(run))
+    def find_not_done(self, row: Occurrence) -> set[str]:
+        """Return the record keys of the effects that a success would leave undone."""
+        effects = self._records.effects(progress_key(row)) if self._context.has(Feature.RECORDED_PATHS) else ()
+        left = start_checks(self._context).approved_effects(row)
         for record in effects:
             assert record.effect is not None
             if record.state not in (RecordState.RETRYABLE, RecordState.FAILED):
@@ -152,7 +156,7 @@ class RunEnds(JobListener):
             # A hold that was never tried does not count. The handler may have made that call with other arguments.
             elif not record.effect.placement.stands_for:
                 left.add(record.key)
-        return len(left)
+        return {key for key in left if not self._scope.is_taken_over(progress_key(row), key)}
 
     def fail(self, command: FailRun) -> RunFailed | Rejected:
         run = self._runs.held_by(command)
@@ -171,11 +175,7 @@ class RunEnds(JobListener):
             )
             return self._failure_result(run)
         row, job = self._runs.occurrence_of(run), self._jobs.table[(run.tenant, run.job)]
-        if not run.interrupt_cause and (requests := start_checks(self._context).undecided(row, command.actions)):
-            self._ask(run, job, command, requests)
-            return self._failure_result(run)
-        if command.replayed_errors and self._may_restart(run, job):
-            self._restart(run, EndCause.REPLAYED, command)
+        if not run.interrupt_cause and self._ask_or_restart(run, job, command):
             return self._failure_result(run)
         if over_cap := command.not_now and run.share.cap_reached:
             command = replace(command, not_now=False, worker_stopped=False)
@@ -203,10 +203,21 @@ class RunEnds(JobListener):
             self._retry(row, run, EndCause.STOPPED if stopped else EndCause.FAILED, wait_ms, error=command.error)
         return self._failure_result(run)
 
+    def _ask_or_restart(self, run: Run, job: Job, command: FailRun) -> bool:
+        """End a run that needs approvals or another attempt at once. Return False for any other report."""
+        undecided = start_checks(self._context).undecided(self._runs.occurrence_of(run), command.actions)
+        if requests := [each for each in undecided if not self._scope.is_too_late(run, each)]:
+            self._ask(run, job, command, requests)
+            return True
+        if (undecided or command.replayed_errors) and self._may_restart(run, job):
+            self._restart(run, EndCause.CLAIMED if undecided else EndCause.REPLAYED, command)
+            return True
+        return False
+
     def _may_restart(self, run: Run, job: Job) -> bool:
         # A first attempt has nothing to replay, and nobody has allowed an at-most-once occurrence to start again.
         is_first = run.attempt == 1 and run.origin is not Origin.BACKFILL
-        if run.interrupt_cause or (is_first and job.spec.delivery is Delivery.AT_MOST_ONCE):
+        if is_first and job.spec.delivery is Delivery.AT_MOST_ONCE:
             return False
         return self._runs.occurrence_of(run).restarts_in_a_row < RESTARTS_MAX
 

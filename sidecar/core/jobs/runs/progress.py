@@ -31,13 +31,14 @@ from sidecar.core.jobs.occurrence_rows import OccurrenceState, progress_key
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.restored import Restoration
 from sidecar.core.jobs.runs.commands import CheckpointRun, SaveStep
+from sidecar.core.jobs.runs.job_scope import JobScope
 from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.jobs.runs.table import Runs
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.part import Handlers, Part
-from sidecar.core.kernel.results import BeginOutcome, Done, Reason, RecordBegun, Rejected, reject
+from sidecar.core.kernel.results import BeginOutcome, Done, Reason, RecordBegun, RecordShared, Rejected, reject
 
 UNRECORDED = "the cluster was restored from a backup, and the effect may have happened after that backup was taken"
 
@@ -48,6 +49,7 @@ class Progress(Part):
         self._records, self._steps = context.part(Records), context.part(Steps)
         self._holds, self._runs = context.part(Holds), context.part(Runs)
         self._occurrences, self._restoration = context.part(Occurrences), context.part(Restoration)
+        self._scope = context.part(JobScope)
 
     def handlers(self) -> Handlers:
         return {
@@ -59,11 +61,11 @@ class Progress(Part):
 
     def begin_record(self, command: BeginRecord) -> RecordBegun | Rejected:
         before = self._records.find(command.tenant, command.key)
-        begun = self._records.begin(command)
-        if isinstance(begun, Rejected) or not self._context.has(Feature.EFFECTS):
-            return begun
-        run = self._runs.owner_of_key(command.session, command.key)
-        if run is None:
+        run = self._runs.owner_of_key(command.session, command.key) if self._context.has(Feature.EFFECTS) else None
+        if run is not None and self._scope.is_inherited(progress_key(run), command.key):
+            command = replace(command, placement=replace(command.placement, job_scope=True))
+        begun = self._scope.begin(command, run) if command.placement.job_scope else self._records.begin(command)
+        if run is None or isinstance(begun, Rejected | RecordShared):
             return begun
         if before is None and not command.placement.whole_path:
             self._note_progress(run)

@@ -1,0 +1,31 @@
+"""The row of an action (actions.py)."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+from msgspec.structs import replace
+
+from sidecar.core.jobs.occurrence_rows import OccurrenceKey
+from sidecar.core.jobs.waits import ApprovalRequest
+from sidecar.core.kernel.levels import Feature, Since
+
+
+class Action(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
+    """An open request, or a decision if it has no ``question``. Only a rejection by a person has an ``actor``."""
+
+    occurrence: OccurrenceKey
+    key: str
+    question: ApprovalRequest | None = None
+    function: str = ""
+    arguments: str = ""
+    approved: bool = False
+    actor: str = ""
+    reason: str = ""
+    effect: Annotated[str, Since(Feature.BOUND_APPROVALS)] = ""
+    job_scope: Annotated[bool, Since(Feature.JOB_SCOPE)] = False
+
+    def closed(self) -> Action:
+        """Return the request as one that nobody has decided in time. At level 4, that has no function either."""
+        return replace(self, question=None, function=self.function if self.effect else "", arguments="")

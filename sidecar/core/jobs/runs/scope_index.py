@@ -1,0 +1,132 @@
+"""Finds the records that several occurrences of a job have for one effect, and keeps those that a replay needs.
+
+Rules
+  * Effects are the same if their tenants, the names of their jobs, and their keys after the occurrences' idempotency
+    keys are equal. So a job that is deleted and created again still knows its effects.
+  * The index has every effect of an occurrence that can continue, because a deploy may add job scope to it. Of other
+    occurrences, it has only the effects with job scope, unless they are free to be tried as new.
+  * A record outlasts its retention while another occurrence that can continue has received its outcome (a *loan*), or
+    has tried the same effect without success. Loans count against ``record_bytes_max``.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from sidecar.core.coordination.records import ProgressKey, Record, RecordKey, Records, RecordState
+from sidecar.core.coordination.tenants import Tenants
+from sidecar.core.jobs.occurrence_rows import Origin
+from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.levels import Feature
+from sidecar.core.kernel.ordering import unindex
+from sidecar.core.kernel.part import Part
+from sidecar.core.kernel.results import Rejected
+from sidecar.core.kernel.snapshot import Saved, Table
+
+LOAN_OVERHEAD_BYTES = 128
+
+ScopeKey = tuple[str, str, str]  # tenant, job, the end of a record's key
+
+LOANS = Table(40, list[tuple[ProgressKey, str]], since=Feature.JOB_SCOPE)
+
+
+class _Reference(NamedTuple):
+    tenant: str
+    job: str
+    due_ms: int
+    sequence: int
+    origin: Origin
+
+
+class ScopeIndex(Part):
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self._records = context.part(Records)
+        self._occurrences = context.part(Occurrences)
+        self._bytes = context.part(Tenants).usage["record_bytes"]
+        self._loans: dict[ProgressKey, dict[str, None]] = {}
+        # The remaining attributes are derived.
+        self._borrowers: dict[RecordKey, dict[ProgressKey, None]] = {}
+        self._by_scope: dict[ScopeKey, dict[str, None]] = {}
+        self._scopes: dict[RecordKey, ScopeKey] = {}
+        for occurrence, key in context.stored.rows(LOANS):
+            self._put_loan(occurrence, key)
+        for record in self._records.table.values():
+            self.on_record_stored(record)
+        self._records.followers.append(self)
+
+    def collect_state(self) -> Saved:
+        return {LOANS: [(occurrence, key) for occurrence, keys in self._loans.items() for key in keys]}
+
+    def scope_of(self, occurrence: ProgressKey, key: str) -> ScopeKey:
+        """Return what identifies an effect within its job. The occurrence may have left the history."""
+        tenant, job, _, sequence = occurrence
+        prefix = self._occurrences.key_of(_Reference(*occurrence, Origin.TRIGGER if sequence else Origin.SCHEDULE))
+        return tenant, job, key[len(prefix) + 1 :]
+
+    def list_others(self, occurrence: ProgressKey, key: str) -> list[Record]:
+        """Return the other occurrences' records of an effect, sorted by key."""
+        keys = sorted(self._by_scope.get(self.scope_of(occurrence, key), ()))
+        found = (self._records.find(occurrence[0], each) for each in keys if each != key)
+        return [record for record in found if record is not None]
+
+    def lend(self, record: Record, borrower: ProgressKey) -> Rejected | None:
+        if record.key in self._loans.get(borrower, ()):
+            return None
+        refusal = self._bytes.refusal(record.tenant, _loan_size(record.key))
+        if refusal is None:
+            self._put_loan(borrower, record.key)
+        return refusal
+
+    def has_loans(self, occurrence: ProgressKey) -> bool:
+        return occurrence in self._loans
+
+    def has_lent(self, record: Record, borrower: ProgressKey) -> bool:
+        return record.key in self._loans.get(borrower, ())
+
+    def _put_loan(self, borrower: ProgressKey, key: str) -> None:
+        self._loans.setdefault(borrower, {})[key] = None
+        self._borrowers.setdefault((borrower[0], key), {})[borrower] = None
+        self._bytes.add(borrower[0], _loan_size(key))
+
+    # ---- following the records -----------------------------------------------------------------------------------
+
+    def on_record_stored(self, record: Record) -> None:
+        if record.effect is None:
+            return
+        is_for_job = record.has_job_scope and (record.state is not RecordState.RETRYABLE or record.needs_lookup)
+        if record.holds_whole_path or not (is_for_job or self._can_continue(record)):
+            self.on_record_removed(record)
+        elif (record.tenant, record.key) not in self._scopes:
+            scope = self.scope_of(record.effect.occurrence, record.key)
+            self._scopes[record.tenant, record.key] = scope
+            self._by_scope.setdefault(scope, {})[record.key] = None
+
+    def on_record_removed(self, record: Record) -> None:
+        if scope := self._scopes.pop((record.tenant, record.key), None):
+            unindex(self._by_scope, scope, record.key)
+
+    def on_retention_changed(self, occurrence: ProgressKey) -> None:
+        for record in self._records.effects(occurrence):
+            self.on_record_stored(record)
+        if occurrence not in self._records.retained:
+            for key in self._loans.pop(occurrence, ()):
+                unindex(self._borrowers, (occurrence[0], key), occurrence)
+                self._bytes.add(occurrence[0], -_loan_size(key))
+
+    def needs(self, record: Record) -> bool:
+        key = (record.tenant, record.key)
+        if key in self._borrowers:
+            return True
+        if key not in self._scopes or record.state is not RecordState.COMPLETED:
+            return False
+        tries = (self._records.table[record.tenant, each] for each in self._by_scope[self._scopes[key]])
+        return any(each.state is RecordState.RETRYABLE and self._can_continue(each) for each in tries)
+
+    def _can_continue(self, record: Record) -> bool:
+        return record.effect is not None and record.effect.occurrence in self._records.retained
+
+
+def _loan_size(key: str) -> int:
+    return LOAN_OVERHEAD_BYTES + len(key.encode())
