@@ -360,7 +360,7 @@ async def test_retried_item_takes_no_later_items_password(start, style, mail):
 @pytest.mark.parametrize("answer", ["same", "other", "item gone"])
 async def test_key_does_not_excuse_a_lost_answer(start, style, mail, answer):
     later = {"same": {"ann": 1, "bob": 2}, "other": {"ann": 3, "bob": 4}, "item gone": {}}[answer]
-    codes = style.step(lambda: [later if mail.received else {"ann": 1, "bob": 2}, threading.Lock()], name="codes")
+    codes = style.step(lambda: [later if mail.received else {"ann": 1, "bob": 2}, "x" * 10**6], name="codes")
     create = style.effect(lambda user, code: mail.send(user), name="create", key="user")
 
     async def handler(run):

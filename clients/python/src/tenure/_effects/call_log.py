@@ -99,8 +99,9 @@ class Entry:
             state = state or self._state_after(error)
             if state != message.state:  # The cause of an interrupt says more than the cancellation that follows it.
                 message.state, message.error = state, describe_error(error)
-            message.arguments = describe_arguments(self.arguments)
-            message.traceback = "" if isinstance(error, str) else format_traceback(error)
+            if self.log.is_on:
+                message.arguments = describe_arguments(self.arguments)
+                message.traceback = "" if isinstance(error, str) else format_traceback(error)
         if not isinstance(error, str):
             self.log.note_error(self, error)
 
@@ -126,7 +127,7 @@ class CallLog:
     def __init__(self, connection: Connection, session: Session, run: job_pb2.Run) -> None:
         self._connection, self.session, self.run, self.lock = connection, session, run, threading.RLock()
         self._started_at, self._numbers = session.clock(), itertools.count(1)
-        self._is_on = Feature.CALL_REPORTS.is_in(run) and not connection.closed
+        self.is_on = Feature.CALL_REPORTS.is_in(run) and not connection.closed
         # The worker sets these two, because they need modules that import this one.
         self.in_span: Callable[[Entry], AbstractContextManager[None]] = lambda _: nullcontext()
         self.is_deferred: Callable[[BaseException], bool] = lambda _: False
@@ -222,7 +223,7 @@ class CallLog:
         """Queue the present state of a call."""
         message, age = entry.message, self.session.clock() - entry.started_at
         with self.lock:
-            if not self._is_on:
+            if not self.is_on:
                 return
             if entry in self.running or entry is self._handler:
                 message.duration_ms = round(age * 1000)
@@ -261,7 +262,7 @@ class CallLog:
         if found is None or found is self._handler:
             (found := self._handler_entry()).fail(error)
         if found is not self._handler or found.message.state != job_pb2.CALL_STATE_DEFERRED:
-            found.message.traceback = format_traceback(shown)
+            found.message.traceback = format_traceback(shown) if self.is_on else ""
             self._set_fatal(found)
 
     def _set_fatal(self, entry: Entry | None) -> None:
@@ -295,7 +296,7 @@ class CallLog:
         self.send()
 
     def _arm(self) -> None:
-        if self._is_on and self.session.ended is None:
+        if self.is_on and self.session.ended is None:
             self._timer = asyncio.get_running_loop().call_later(INTERVAL_S, self._tick)
 
     def _tick(self) -> None:
@@ -332,7 +333,7 @@ class CallLog:
         if self._timer is not None:
             self._timer.cancel()
         with self.lock:
-            self._is_on, self._handler, self._fatal = False, None, None
+            self.is_on, self._handler, self._fatal = False, None, None
             for each in (self.running, self._unsent, self._raised, self._spared):
                 each.clear()
 

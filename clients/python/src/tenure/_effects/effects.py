@@ -92,6 +92,8 @@ class Effect:
 
     async def _replay_or_perform(self, driver: Driver, check: Callable[[], None]) -> Any:
         state, call = self._state, self._call
+        if self._approval is not None:
+            self._approval.check_not_rejected()
         await self._compare_arguments(driver)
         if call.has_job_scope and (elsewhere := await self._find_in_job(driver)) is not None:
             return self._replay(elsewhere, Admission(call.key))

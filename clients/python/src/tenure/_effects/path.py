@@ -161,9 +161,9 @@ class Path:
         return token < self._cleared_token
 
     def has_other_arguments(self, call: Call) -> bool:
-        """Return whether a call with a key has other arguments than its effect had. Older records have none."""
+        """Return whether a call has other arguments than its effect had. Older records have none."""
         record = self.find_record(call.key)
-        if record is None or not (call.key_definition and record.placement.arguments and _may_have_happened(record)):
+        if record is None or not (call.arguments and record.placement.arguments and _may_have_happened(record)):
             return False
         return record.placement.arguments != call.arguments
 
@@ -366,13 +366,20 @@ class Path:
         own, own_id = self._earlier.get(call.key), call_id(call.key)
         kind = (call.name, call.key_definition, call.is_retry)
         passed = own.run_token if own is not None and not own.rejected else 0
+        was_tried = own is not None and not own.placement.stands_for
+
+        def is_passed(record: Record) -> bool:
+            # After a loss, the effects before this one have to show that the handler still has the same answers.
+            came_first = own is not None and 0 < record.ended_ms <= own.begun_ms
+            return record.run_token <= passed and not (was_tried and came_first and self._follows_loss(record))
+
         with self._lock:
             blockers = self._blockers.get(kind)
             if blockers is None:
                 blockers = self._blockers[kind] = self._list_blockers(call, self._earlier)
             while blockers and self._is_reached(blockers[0]):
                 blockers.popleft()
-            others = (each for each in blockers if each.run_token > passed and own_id not in each.placement.inside)
+            others = (each for each in blockers if not is_passed(each) and own_id not in each.placement.inside)
             return list(islice((each for each in others if not self._is_reached(each)), limit))
 
     def _list_blockers(self, call: Call, earlier: dict[str, Record]) -> deque[Record]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import threading
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
@@ -14,7 +15,7 @@ from tenure._effects.calls import Call, Numbers, call_id, current_call
 from tenure._effects.drivers import IN_THREAD, Driver
 from tenure._effects.records import hold_path
 from tenure._effects.state import RunState
-from tenure._effects.tracebacks import identify_error
+from tenure._effects.tracebacks import identify_error, list_causes
 from tenure._replay.journal import Entry, Outcome
 from tenure._replay.order import Position, Rank
 from tenure._replay.trails import current_trail, find_trail
@@ -42,6 +43,7 @@ class Turn:
         self._children: list[Entry] = []
         self._is_retry = False
         self._replays_error = False
+        self._stored_error = ""
         self.has_number = False
 
     # ---- before the call -----------------------------------------------------------------------------------------
@@ -58,14 +60,15 @@ class Turn:
         has_rivals = self._is_decorated and self._journal.is_concurrent and not self._is_in_loop
         if not self._claim(may_guess=not has_rivals):
             with self._run.path.blocked(current_call.get()):
-                async with self._replay.order.turn(driver, (Rank.GUESS,), self._patience):
-                    self._claim(may_guess=True)
+                guess = functools.partial(self._claim, may_guess=True)
+                await self._replay.order.take_turn(driver, (Rank.GUESS,), guess, self._patience)
         return self
 
     def _claim(self, *, may_guess: bool) -> bool:
         journal = self._journal
         with self._replay.lock:
             entry = journal.find(self._group, self._trail.place)
+            self._is_guess = entry is None
             if entry is None:
                 entry = journal.guess(self._group, self._trail)
                 if entry is not None and not may_guess:
@@ -96,7 +99,7 @@ class Turn:
                 entry.number = numbers.take(step, entry.number, is_reserved)
                 self.has_number = True
             self._journal.needs_saving |= entry.number > 0
-            if entry.number > 0 and entry.owed and self._trail.is_retry:
+            if entry.bare or entry.number > 0 or (entry.owed and self._is_guess):
                 self._run.path.may_have_swapped_steps = True
         return entry.number
 
@@ -225,19 +228,24 @@ class Turn:
 
     async def _hand_over(self, driver: Driver, call: Call, error: Exception | None) -> None:
         order = self._replay.order
+        is_new_error = error is not None and error is call.own_error and not self._replays_error
+        if error is not None and is_new_error and self._is_decorated and self._replay.is_on:
+            self._stored_error = encode_error(error)
+        record = functools.partial(self._record, call, error)
         if order.is_idle and not self._journal.is_concurrent:
-            self._record(call, error)
+            record()
             return
         with self._run.path.blocked(call):
-            async with order.turn(driver, self._position, self._patience, self._trail.submitter, self._turns_before):
-                self._record(call, error)
-                order.forget(self._journal.positions.get(self.entry))
+            await order.take_turn(
+                driver, self._position, record, self._patience, self._trail.submitter, self._turns_before
+            )
 
     def _patience(self) -> float:
         return self._run.remaining() if self._run.valid else 0.0
 
     def _record(self, call: Call, error: BaseException | None) -> None:
         entry = self.entry
+        self._replay.order.forget(self._journal.positions.get(entry))
         outcome = entry.outcome if self._replays_error else self._classify(call, error)
         was_cut_short = not self._replays_error and outcome in (Outcome.OPEN, Outcome.CANCELLED)
         if self._is_recorded and was_cut_short:
@@ -273,7 +281,17 @@ class Turn:
         entry.doubt = entry.has_failed and call.is_in_doubt
         entry.failed_token = self._run.token if entry.has_failed else 0
         entry.error = ""
-        if outcome == Outcome.ERROR and isinstance(error, Exception) and self._replay.is_on:
-            entry.error = encode_error(error)
+        if outcome == Outcome.ERROR and error is not None:
+            entry.error = self._stored_error
+            self._absorb_inner_errors(error)
         if outcome == Outcome.CANCELLED:
             entry.duration_ms = round((self._run.session.clock() - self._opened_at) * 1000)
+
+    def _absorb_inner_errors(self, error: BaseException) -> None:
+        """Let this call's error stand for those that have ended its function, so that they are tried again with it."""
+        last_call = self._journal.entries.get(find_trail().place)
+        for cause in list_causes(error):
+            for inner in self._replay.raised.get(identify_error(cause), ()):
+                was_followed = last_call is not None and last_call.started > inner.ended
+                if inner.has_failed and inner.started > self._started and not was_followed:
+                    self._journal.discard_error(inner)

@@ -192,9 +192,9 @@ class Journal:
             if earlier.task != trail.task:
                 break
             entry = self.find(group, earlier.place)
-            if entry is not None and entry.outcome != Outcome.RETRY:
+            if entry is not None:
                 return entry
-        free = [each for each in unclaimed if each.outcome != Outcome.RETRY and not _is_for_a_later_call(each, trail)]
+        free = [each for each in unclaimed if not _is_for_a_later_call(each, trail)]
         predecessor = trail.place.partition("/")[0]
         return min(free, key=lambda each: (each.task != trail.task, each.predecessor != predecessor), default=None)
 
@@ -297,6 +297,10 @@ class Journal:
             else:
                 entry.owed = max(entry.owed, owed)
             self._unsaved[entry] = None
+
+    def discard_error(self, entry: Entry) -> None:
+        _mark_for_retry(entry)
+        self._unsaved[entry] = None
 
     def take_page(self) -> Page:
         """Return the unsaved changes. An attempt's first page has the whole journal."""

@@ -17,9 +17,9 @@ import asyncio
 import bisect
 import threading
 from collections import OrderedDict
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from enum import IntEnum
 
@@ -100,11 +100,16 @@ class Order:
     def is_idle(self) -> bool:
         return not (self._queue or self._expected or self._loading)
 
-    @asynccontextmanager
-    async def turn(
-        self, driver: Driver, position: Position, remaining: Callable[[], float], submitter: int = 0, since: int = -1
-    ) -> AsyncIterator[None]:
-        """Enter when an outcome's turn has come. ``since`` is the value of `turns` when its call started."""
+    async def take_turn(
+        self,
+        driver: Driver,
+        position: Position,
+        act: Callable[[], object],
+        remaining: Callable[[], float],
+        submitter: int = 0,
+        since: int = -1,
+    ) -> None:
+        """Call ``act`` when an outcome's turn has come. ``since`` is the value of `turns` when its call started."""
         waiter = _Waiter(position)
         with self._lock:
             bisect.insort(self._queue, waiter, key=lambda each: each.position)
@@ -120,7 +125,7 @@ class Order:
                     await _let_tasks_run()
                 if turns == self.turns:
                     break
-            yield
+            act()
         finally:
             with self._lock:
                 self.turns += 1

@@ -13,7 +13,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 from tenure import errors
-from tenure._effects.calls import Call
+from tenure._effects.calls import Call, call_id
 from tenure._effects.drivers import IN_LOOP
 from tenure._effects.path import Admission
 from tenure._effects.records import begin_record, hold_path
@@ -87,9 +87,11 @@ def _release_errors(run: RunState, error: BaseException) -> bool:
     new_errors = {each for entries in replay.raised.values() for each in entries if each not in replayed}
     new_errors = {each for each in new_errors if each.call not in around_replayed}
     is_from_a_call = any(each.call not in around_replayed for each in ending & uncaught)
-    is_own_failure = not is_from_a_call and not _is_stop(run, error, ending)
+    is_held = any(call_id(key) not in around_replayed for key in run.doubts)
+    is_own_failure = not (is_from_a_call or is_held or _is_stop(run, error, ending))
     caught = replayed - uncaught - set(overcome)
-    released = caught if is_own_failure and not _has_progressed(run) else caught & ending
+    # New effects can shrink the work list, so only an attempt without progress shows which calls are owed.
+    released = set() if _has_progressed(run) else caught if is_own_failure else caught & ending
     journal.release((each for each in uncaught if each.has_failed), Owed.BESIDE)
     journal.release(released, Owed.ARGUMENTS, run.path.with_other_arguments)
     if journal.last_page.uncounted and new_errors:
@@ -126,15 +128,14 @@ def _list_uncaught(replay: Replay, ending: set[Entry]) -> set[Entry]:
     """Return the errors that no call can have depended on, among those that ended the handler or came after that."""
     own = replay.journal.list_own()
     last_starts: dict[str, int] = {}  # of each task
-    last_starts_below: dict[str, int] = {}  # of each task and those that it has started
+    predecessors = {each.predecessor for each in own}
     for entry in sorted(own, key=lambda each: each.started):
         last_starts[entry.task] = entry.started
-        last_starts_below.update(dict.fromkeys(_with_parents(entry.task), entry.started))
     last_fresh_start = max(replay.fresh_starts, default=0)
 
     def is_followed(entry: Entry) -> bool:
         above = [last_starts.get(task, 0) for task in _with_parents(entry.task)]
-        return max(*above, last_starts_below[entry.task], last_fresh_start) > entry.ended
+        return entry.label in predecessors or max(*above, last_fresh_start) > entry.ended
 
     uncaught = {each for each in ending if not is_followed(each)}
     if not uncaught:
@@ -149,7 +150,7 @@ def _with_parents(task: str) -> list[str]:
 
 def _is_stop(run: RunState, error: BaseException, ending: set[Entry]) -> bool:
     """Return whether Tenure has ended the attempt, and not the handler."""
-    if run.root.rejection is not None or run.doubts or not isinstance(error, Exception):
+    if run.root.rejection is not None or not isinstance(error, Exception):
         return True
     if any(each.has_failed for each in ending):
         return False
