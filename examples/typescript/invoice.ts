@@ -1,5 +1,5 @@
 /**
- * Charges an invoice once, however often it is triggered. Shows validated input, a span and an idempotent effect.
+ * Charges an invoice once, however often it is triggered. Shows validated input, a span and a job-scoped effect.
  *
  *     PAYMENTS_URL=http://127.0.0.1:8099/charges node build/invoice.js
  *     tenure job trigger invoice --payload '{"invoice": "A-17", "cents": 4200}' --reason "a try"
@@ -7,7 +7,7 @@
 
 import { trace } from "@opentelemetry/api";
 import { ConsoleSpanExporter, NodeTracerProvider, SimpleSpanProcessor } from "@opentelemetry/sdk-trace-node";
-import { Agent } from "tenure";
+import { Agent, effect } from "tenure";
 import { z } from "zod";
 
 const paymentsUrl = process.env.PAYMENTS_URL;
@@ -21,8 +21,9 @@ const Invoice = z.object({ invoice: z.string().min(1), cents: z.int().positive()
 
 const agent = new Agent("billing", { slots: 4 });
 
-// The key is the invoice, not the run, so a second trigger for the same invoice gets the stored receipt.
-const charge = agent.idempotent(
+// The scope is the job, not the occurrence, so a second trigger for the same invoice gets the stored receipt.
+const charge = effect(
+  "charge",
   async (invoice: z.infer<typeof Invoice>) => {
     const response = await fetch(paymentsUrl, {
       method: "POST",
@@ -34,7 +35,7 @@ const charge = agent.idempotent(
     if (!response.ok) throw Object.assign(new Error(`charge failed: ${response.status}`), { status: response.status });
     return { receipt: await response.text() };
   },
-  { key: ({ invoice }) => `charge/${invoice}`, onOwnerLoss: "unknown" },
+  { key: "invoice", scope: "job" },
 );
 
 // A payload that does not match the schema fails the run, without a retry.

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from enum import StrEnum
 from typing import Annotated
 
-from sidecar.cli.jobs import review
+from sidecar.cli.jobs import later_effects, review
 from sidecar.cli.jobs.progress import describe
 from sidecar.cli.terminal import calls, output
 from sidecar.cli.terminal.calls import calling
@@ -15,8 +16,9 @@ from sidecar.cli.terminal.job_helpers import format_outcome, format_utc
 from sidecar.cli.terminal.options import Actor, AllTenants, Attempt, Limit, OneOf, Reason
 from sidecar.cli.terminal.stubs import Channel, dedup_pb2, job_pb2
 from sidecar.cli.terminal.target import Target
-from sidecar.text import display, sentences
-from sidecar.text.reasons import in_words
+from sidecar.story import facts
+from sidecar.text import display
+from sidecar.text.reasons import LEFT_PATH, in_words
 
 Key = Annotated[str, Argument("KEY", help="The idempotency key.")]
 
@@ -62,7 +64,7 @@ async def list_(
             display.enum(r, "state"),
             r.attempt,
             r.owner_session_id or "-",
-            *((r.job or "-", describe(r.name, r.detail) or "-") if effects else ()),
+            *((r.job or "-", _describe(r) or "-") if effects else ()),
             r.error or "-",
         )
         for r in records
@@ -71,6 +73,11 @@ async def list_(
     empty = f"no matching records{where}"
     headings = ("key", "state", "attempt", "owner", *(("job", "effect") if effects else ()), "error")
     calls.print_list(target, records, headings, rows, empty=empty, extra=("error",))
+
+
+def _describe(record: dedup_pb2.Record) -> str:
+    call = describe(record.name, record.detail)
+    return f"none; a hold of the whole path, at {call}" if record.placement.whole_path else call
 
 
 @calling
@@ -86,7 +93,7 @@ async def get(target: Target, key: Key) -> None:
     if record.job:
         output.line(f"job      {record.tenant}/{record.job}, due {format_utc(record.due_wall_ms)}")
     if record.name:
-        output.line(f"effect   {describe(record.name, record.detail)}")
+        output.line(f"effect   {_describe(record)}")
     if record.owner_session_id:
         output.line(f"owner    {record.owner_session_id} (when it is lost: {display.enum(record, 'owner_loss')})")
     if record.HasField("fence"):
@@ -97,6 +104,12 @@ async def get(target: Target, key: Key) -> None:
         output.line(f"result   {display.content(record.result)}")
     if not record.job or record.state != dedup_pb2.RECORD_STATE_UNKNOWN:
         return
+    if record.placement.whole_path:
+        async with target.channel() as channel:
+            found = await _find_occurrence(target, channel, record)
+        occurrence = found[0] if found else job_pb2.Occurrence(tenant=record.tenant)
+        output.lines(review.whole_path_lines(occurrence, record.key, record.attempt, target.connection_flags))
+        return
     subject = (record.tenant, record.key, record.attempt, target.connection_flags)
     # List the earlier record instead of getting it, because an operator may have forgotten it.
     prefix = record.placement.stands_for
@@ -104,7 +117,7 @@ async def get(target: Target, key: Key) -> None:
     listed = (await calls.send(target, listing)).records if prefix else ()
     if earlier := next((each for each in listed if each.key == prefix), None):
         known = f"{describe(earlier.name or prefix, earlier.detail)}: {display.enum(earlier, 'state')}"
-        output.lines(review.changed_path_lines(*subject, known, record.error))
+        output.lines(review.changed_path_lines(*subject, known))
     else:
         output.lines(review.settle_lines(*subject))
 
@@ -135,6 +148,7 @@ async def resolve(
         ),
     ] = "",
     error: Annotated[str, Option("--error", help="The error, for --as failed.")] = "",
+    yes: Annotated[bool, Option("--yes", help="Do not ask if later occurrences may have done the work.")] = False,
 ) -> None:
     """Settle a record that is in doubt. If an occurrence was held because of this record, it continues.
 
@@ -151,6 +165,7 @@ async def resolve(
         before = (await calls.send(target, dedup_pb2.GetRecordRequest(tenant=target.tenant, key=key), channel)).record
         if result and before.name:  # Only an effect has a name. Other records may have their own serializer.
             _require_json(result)
+        await _warn_of_later_effects(target, channel, before, ask=not yes)
         response: dedup_pb2.ResolveRecordResponse = await calls.send(target, request, channel)
         found = await fetch_occurrence(target, channel, before)
     if target.json:
@@ -160,7 +175,11 @@ async def resolve(
         return
     output.line(f"forgot {key}" if as_ is ResolveAs.FORGET else f"{key} is {display.enum(response.record, 'state')}")
     record = response.record
-    if as_ is ResolveAs.COMPLETED and sentences.is_held_turn(before.error):
+    if before.placement.whole_path and record.cleared:
+        output.line("The new path is accepted. The effects that have happened stay as they are.")
+    elif before.placement.whole_path:
+        output.line("The new path is not accepted. If the handler takes it again, the occurrence is held again.")
+    elif as_ is ResolveAs.COMPLETED and facts.is_held_turn(key):
         output.line("A turn cannot be skipped, so the model is asked. Its next new effect is held for review.")
     elif as_ is ResolveAs.COMPLETED and record.placement.stands_for and not result:
         output.line(f"It is skipped, and returns the result that {record.placement.stands_for} has now.")
@@ -170,6 +189,16 @@ async def resolve(
         output.line("It may start, and the handler need no longer reach the effects of its earlier attempts.")
     if found:
         output.lines(continuation_lines(*found, target.connection_flags, key))
+
+
+async def _warn_of_later_effects(target: Target, channel: Channel, record: dedup_pb2.Record, *, ask: bool) -> None:
+    import grpc
+
+    # A record can outlive its job, and must still be settled then.
+    with suppress(grpc.RpcError):
+        found = await _find_occurrence(target, channel, record)
+        if found and found[0].held:
+            await later_effects.warn(target, channel, found[0], ask=ask)
 
 
 def _require_json(result: str) -> None:
@@ -189,16 +218,22 @@ async def fetch_occurrence(
     """Return the occurrence and the job that own the record, or None."""
     import grpc
 
-    if not record.job:
-        return None
-    request = job_pb2.ExplainOccurrenceRequest(tenant=record.tenant, job=record.job, due_wall_ms=record.due_wall_ms)
     try:
-        response = await calls.send(target, request, channel)
+        return await _find_occurrence(target, channel, record)
     # The command has already settled the record, so a failure of this extra lookup must not fail the command.
     except grpc.RpcError:
         command = f"tenure job held --tenant {display.quote(record.tenant)}{target.connection_flags}"
         target.print_notice(f"tenure: the record is settled, but its occurrence could not be read. See: {command}")
         return None
+
+
+async def _find_occurrence(
+    target: Target, channel: Channel, record: dedup_pb2.Record
+) -> tuple[job_pb2.Occurrence, job_pb2.Job] | None:
+    if not record.job:
+        return None
+    request = job_pb2.ExplainOccurrenceRequest(tenant=record.tenant, job=record.job, due_wall_ms=record.due_wall_ms)
+    response = await calls.send(target, request, channel)
     # A backfill has its own sequence number, but its records carry sequence 0, like those of the scheduled occurrence
     # that it repeats. So compare with an occurrence's own number only if it was triggered.
     triggered = job_pb2.OCCURRENCE_ORIGIN_TRIGGER
@@ -217,7 +252,9 @@ def continuation_lines(occurrence: job_pb2.Occurrence, job: job_pb2.Job, flags: 
     if any(entry.key == key for entry in review.list_doubts(occurrence)):
         again = f"{subject} continued and tried the effect again. That attempt is in doubt too:"
         return [again, review.explain_command(occurrence, flags)]
-    if left := occurrence.progress.effects_in_doubt:
+    if facts.is_only_path_held(occurrence.progress):
+        return [f"{subject} needs review, because {LEFT_PATH}:", review.explain_command(occurrence, flags)]
+    if left := facts.count_doubts(occurrence.progress):
         held = "stays held, and " if occurrence.held else ""
         doubts = f"{subject} {held}still has {display.pluralize(left, 'effect')} in doubt:"
         return [doubts, review.explain_command(occurrence, flags)]

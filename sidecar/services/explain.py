@@ -21,10 +21,12 @@ from sidecar.runtime import Runtime
 from sidecar.scheduling.expected import expected_ms
 from sidecar.scheduling.schedules import Compiled, ScheduleError, compile_schedule
 from sidecar.services.calls.access.secret_text import mark_stored, secret
+from sidecar.services.progress import count_progress
 from sidecar.services.translate import job_specs
+from sidecar.story.facts import is_only_path_held
 from sidecar.text.display import author
 from sidecar.text.durations import duration, shorten, utc
-from sidecar.text.reasons import WORDS, describe
+from sidecar.text.reasons import LEFT_PATH, WORDS, describe
 from sidecar.text.redacted import cut_command
 
 WORKERS_SHOWN_MAX = 3
@@ -160,6 +162,10 @@ class Explainer:
         return self._clock.wall_ms() + cluster_ms - self._proposer.cluster_now_ms()
 
     def _explain_ended(self, job: Job | None, row: Occurrence) -> str:
+        progress = count_progress(self._machine, row) if row.held and row.reason == Why.IN_DOUBT else None
+        if progress is not None and is_only_path_held(progress):
+            error = _error(row, "; the last attempt ended")
+            return f"{LEFT_PATH}{error}; it is held until an operator accepts the new path or gives it up"
         reason = reasons.parse(mark_stored(row.reason))
         text = "outcome unknown" if row.state is OccurrenceState.UNKNOWN else row.state.name.lower()
         if row.count > 1:
@@ -358,6 +364,8 @@ def _describe_attempt_counts(job: Job, row: Occurrence) -> str:
         text += f", {row.doubted} ended with an effect in doubt (not counted)"
     if row.asked:
         text += f", {row.asked} asked for approval (not counted)"
+    if row.restarts:
+        text += f", {row.restarts} restarted at once (not counted)"
     if row.disturbed:
         text += f", {row.disturbed} ended with a stopped or lost worker (not counted)"
     return text + (f", {row.postponed} deferred (not counted)" if row.postponed else "")

@@ -24,6 +24,8 @@ from sidecar.services.progress import list_progress
 from sidecar.services.translate import unconfirmed_costs
 from sidecar.services.translate.budget_specs import cost_message, cost_of
 from sidecar.services.translate.job_views import Views
+from sidecar.services.translate.later_effects import find_later_effects
+from sidecar.story import advice, effect_lists, facts
 from sidecar.story.periods import capitalize
 from sidecar.story.story import build_story
 
@@ -82,13 +84,20 @@ class Stories(Resource):
             shown or job_pb2.Job(),
             [views.occurrence(each, listed=True) for each in machine.sharing_progress(row)],
             views.wall_ms(),
-            ((each.attempt, _write_call(each.call)) for each in machine.calls_of(row)),
+            [(each.attempt, _write_call(each.call)) for each in machine.calls_of(row)],
             {each.key for each in machine.effects_of(row) if each.resolved},
             self._results(row),
             "" if job is None else unconfirmed_costs.blocking_command(machine, row, job),
+            self._list_rejected(row),
         )
+        if facts.count_not_done(occurrence):
+            unused = [each.function for each in machine.unused_approvals(row)]
+            story.notices.extend(effect_lists.list_unused_approvals(unused))
+        may_continue = row.held or row.awaits_actions or advice.supports_retry(occurrence)
+        if row.attempt and may_continue and (later := find_later_effects(machine, row)):
+            story.later_effects.CopyFrom(later)
         unconfirmed_costs.add_to_story(machine, row, story)
-        brief = replace(row, error="") if story.failed_call.error else row
+        brief = replace(row, error="") if story.failed_call.error or occurrence.progress.path_holds else row
         story.explanation = capitalize(without_advice(self._explainer.explain_occurrence(job, brief)))
         story.has_payload = bool(self._payload(row))
         del occurrence.steps[:], occurrence.progress.entries[:]
@@ -98,6 +107,17 @@ class Stories(Resource):
         return story_pb2.GetStoryResponse(
             story=story, occurrence=occurrence, job=shown, wall_ms=views.wall_ms(), read=info
         )
+
+    def _list_rejected(self, row: Occurrence) -> set[str]:
+        """Return the keys of the effects that a reviewer has rejected, and has not approved with other arguments."""
+        actions = self._machine.actions_of(row)
+        rejected = {each.effect for each in actions if each.actor}
+        if "" in rejected:
+            # A request of 0.4.0 does not name its effect, but a rejected call is one that has left no record.
+            calls = (each.call for each in self._machine.calls_of(row))
+            rejected = {each.key for each in calls if each.kind == job_pb2.CALL_KIND_EFFECT}
+            rejected -= {each.key for each in self._machine.effects_of(row)}
+        return rejected - {each.effect for each in actions if each.approved}
 
     def _results(self, row: Occurrence) -> dict[str, bytes]:
         steps = {key: step.result for key, step in self._machine.steps_of(row).items() if step.result is not None}
@@ -127,5 +147,6 @@ def _read_call(call: job_pb2.Call, at: str) -> commands.Call:
         duration_ms=check.number(call.duration_ms, f"{at}.duration_ms", 0, field_bounds.STEP_DURATION_MAX_MS),
         cost=cost_of(call.cost, f"{at}.cost") if call.HasField("cost") else None,
         fatal=call.fatal,
+        notice=check.number(call.notice, f"{at}.notice", 0, job_pb2.CALL_NOTICE_SKIPPED),
         **{name: check.text(text, f"{at}.{name}", most) for name, most in TEXTS if (text := getattr(call, name))},
     )

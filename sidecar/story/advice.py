@@ -9,6 +9,7 @@ from tenure.v1.job_pb2 import Job, Occurrence
 
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.reasons import Why
+from sidecar.story import facts
 from sidecar.text import sentences
 from sidecar.text.durations import duration
 
@@ -16,6 +17,11 @@ Advice = tuple[story_pb2.NextAction.ValueType, str]
 NO_ACTION = story_pb2.NEXT_ACTION_UNSPECIFIED
 SETTLE = "An unconfirmed cost blocks it. Check the provider's bill, and settle that cost"
 FIX = "Fix the cause, then retry."
+PATH_HELD = (
+    "No effect is in doubt. If the effects that have happened are still right, accept the new path. Otherwise give "
+    "the occurrence up, and repair its work by hand."
+)
+NOT_DONE = "If the work that was left undone is still wanted, fix the cause, then retry."
 
 
 def needs_review(occurrence: Occurrence) -> bool:
@@ -36,17 +42,19 @@ def waits_for_budget(occurrence: Occurrence) -> bool:
     return bool(occurrence.steps) and occurrence.steps[-1].what == Why.OVER_BUDGET
 
 
-def is_handlers_fault(occurrence: Occurrence) -> bool:
+def is_handlers_fault(occurrence: Occurrence, story: story_pb2.Story) -> bool:
     """Return whether a failure has another cause than a limit or a reviewer."""
     reason = reasons.parse(occurrence.reason)
     limited = {reason.why, reason.detail} & {Why.OVER_CAP, Why.OVER_BUDGET, Why.TIMEOUT}
-    return not limited and not sentences.is_rejected_approval(occurrence.error)
+    return not limited and not story.rejected_by_reviewer
 
 
 def advise(occurrence: Occurrence, job: Job, same_time: Sequence[Occurrence], story: story_pb2.Story) -> Advice:
     """Return the next action, and a sentence about it. ``same_time`` are the occurrences of the same due time."""
+    if facts.is_only_path_held(occurrence.progress):
+        return story_pb2.NEXT_ACTION_SETTLE_EFFECT, PATH_HELD
     if occurrence.progress.effects_in_doubt:
-        if story.failed_call.state == job_pb2.CALL_STATE_HELD:
+        if story.failed_call.state == job_pb2.CALL_STATE_HELD and not occurrence.progress.path_holds:
             return (
                 story_pb2.NEXT_ACTION_SETTLE_EFFECT,
                 "Decide whether the new call is the earlier one in another form.",
@@ -60,8 +68,8 @@ def advise(occurrence: Occurrence, job: Job, same_time: Sequence[Occurrence], st
     if needs_review(occurrence):
         return story_pb2.NEXT_ACTION_SETTLE_OCCURRENCE, "Find out what it did. Then continue it, or record its outcome."
     sharing = [each for each in same_time if each.idempotency_key == occurrence.idempotency_key]
-    if reasons.split_not_done(occurrence.reason)[1]:
-        return NO_ACTION, "A success cannot be retried. Submit the work that was left undone again."
+    if facts.count_not_done(occurrence):
+        return _advise_not_done(occurrence, job)
     if occurrence.state == job_pb2.OCCURRENCE_STATE_SUCCEEDED or not job.name:
         return NO_ACTION, ""
     if any(
@@ -69,7 +77,7 @@ def advise(occurrence: Occurrence, job: Job, same_time: Sequence[Occurrence], st
         for each in sharing
     ):
         return NO_ACTION, "Another occurrence of this due time has taken over its work."
-    if reasons.parse(occurrence.reason).why is Why.REJECTED or sentences.is_rejected_approval(occurrence.error):
+    if reasons.parse(occurrence.reason).why is Why.REJECTED or story.rejected_by_reviewer:
         return NO_ACTION, "A reviewer rejected it, so nothing needs to be done."
     return _advise_repair(occurrence, job, story)
 
@@ -91,6 +99,15 @@ def _advise_unfinished(occurrence: Occurrence, job: Job, story: story_pb2.Story)
     return NO_ACTION, "It continues by itself."
 
 
+def _advise_not_done(occurrence: Occurrence, job: Job) -> Advice:
+    if not job.name or not supports_retry(occurrence):
+        why = occurrence.why_no_retry or "that needs release 0.5.0"
+        return NO_ACTION, f"It cannot be retried: {why}. Check with the receiver before you submit the rest again."
+    if job.switch_mode == switch_pb2.SWITCH_MODE_KILL:
+        return story_pb2.NEXT_ACTION_END_SWITCH, "End the kill switch, and then retry."
+    return story_pb2.NEXT_ACTION_RETRY, f"{NOT_DONE} Finished effects are not repeated."
+
+
 def _advise_repair(occurrence: Occurrence, job: Job, story: story_pb2.Story) -> Advice:
     if not supports_retry(occurrence):
         why = f"It cannot be retried: {occurrence.why_no_retry or 'the sidecar is older than release 0.3.0'}."
@@ -110,8 +127,8 @@ def _advise_repair(occurrence: Occurrence, job: Job, story: story_pb2.Story) -> 
         first = f"{SETTLE}. Then retry."
     elif Why.OVER_CAP in (reason.why, reason.detail):
         first = "Raise the job's max_cost_micros or max_tokens, then retry."
-        if reasons.without_advice(occurrence.error) != occurrence.error and not occurrence.HasField("in_doubt"):
-            first = "The unconfirmed cost that stopped it has been settled. Retry it."
+        if not occurrence.HasField("in_doubt"):
+            first += " If an unconfirmed cost stopped it and has been settled, a retry is enough."
     elif reason.why is Why.OVER_BUDGET:
         first = "Raise the budget, then retry."
     elif reason.why is Why.TIMEOUT:

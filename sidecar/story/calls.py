@@ -35,7 +35,7 @@ def add_stored(attempts: Sequence[Period], entries: Sequence[ProgressEntry], set
     latest_ms = [each.calls[-1].offset_ms if each.calls else -1 for each in attempts]
     for each in attempts:
         each.calls_omitted = each.calls[-1].number - len(each.calls) if each.calls else 0
-    for entry in entries:
+    for entry in (each for each in entries if not each.whole_path):
         # The cluster has the time at which a step was saved, and at which an effect was begun.
         is_step = entry.kind == job_pb2.PROGRESS_KIND_STEP
         if (at := bisect_right(starts, entry.started_wall_ms + is_step * entry.duration_ms) - 1) < 0:
@@ -60,6 +60,15 @@ def add_stored(attempts: Sequence[Period], entries: Sequence[ProgressEntry], set
             call.state, call.error = state, call.error or entry.error
     for attempt in attempts:
         _finish(attempt)
+
+
+def excuse_replay(attempt: Period) -> None:
+    """Remove the failure from an attempt that has only raised the errors of earlier attempts again."""
+    attempt.detail = ""
+    for call in attempt.calls:
+        call.fatal = False
+        if call.kind == job_pb2.CALL_KIND_HANDLER:
+            call.state = job_pb2.CALL_STATE_DEFERRED
 
 
 def find_failed(attempts: Sequence[Period]) -> Call | None:

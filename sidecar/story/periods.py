@@ -27,6 +27,8 @@ ENDS: dict[str, str] = {
     EndCause.FAILED: "Failed", EndCause.DEFERRED: "Deferred", EndCause.ASKED: "Stopped to ask for approval",
     EndCause.LOST: "Its replica was lost", EndCause.STOPPED: "Its replica shut down",
     EndCause.NOT_DELIVERED: "It never reached its replica", Why.SETTLED: "It skipped an effect that was in doubt",
+    EndCause.CLAIMED: "Stopped, because another occurrence was first to begin or request an effect",
+    EndCause.REPLAYED: "Replayed earlier errors, so that the next attempt can try them again (not counted)",
 }  # fmt: skip
 FAULTS = (EndCause.FAILED, EndCause.LOST, EndCause.TIMEOUT, "unknown")
 

@@ -9,7 +9,7 @@ from tenure.v1.job_pb2 import Job, Occurrence
 
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.reasons import without_advice
-from sidecar.story import advice, calls
+from sidecar.story import advice, calls, effect_lists, facts, path_holds
 from sidecar.story.periods import list_periods
 from sidecar.text import display, sentences
 
@@ -21,15 +21,17 @@ def build_story(
     job: Job,
     same_time: Sequence[Occurrence],
     now_ms: int,
-    reported: Iterable[tuple[int, job_pb2.Call]] = (),
+    reported: Sequence[tuple[int, job_pb2.Call]] = (),
     settled: Container[str] = (),
     with_result: Iterable[str] = (),
     settle_command: str = "",
+    rejected: Container[str] = (),
 ) -> story_pb2.Story:
     """Return the story, without its explanation.
 
     ``reported`` has the calls with their attempts, in order. ``settled`` and ``with_result`` are keys of steps and
-    effects. ``settle_command`` is set if an unconfirmed cost keeps the occurrence from running.
+    effects. ``settle_command`` is set if an unconfirmed cost keeps the occurrence from running. ``rejected`` has the
+    keys of the effects that a reviewer has rejected.
     """
     periods = list_periods(occurrence.steps, now_ms, undecided=bool(occurrence.approval_id))
     story = story_pb2.Story(
@@ -43,32 +45,48 @@ def build_story(
     if attempts and occurrence.error and not attempts[-1].open:
         attempts[-1].detail = sentences.without_command(occurrence.error)
     calls.add_stored(attempts, occurrence.progress.entries, settled)
+    path_holds.mark_attempts(attempts, occurrence.progress.entries)
+    for step in occurrence.steps:
+        if (step.what, step.cause) == ("run_ended", reasons.EndCause.REPLAYED) and step.attempt in by_number:
+            calls.excuse_replay(by_number[step.attempt])
+    story.notices.extend(effect_lists.list_notices(call for _, call in reported))
     for period in story.periods:
         period.text, period.detail = map(without_advice, (period.text, period.detail))
         for call in (each for each in period.calls if each.error):
             call.error = without_advice(call.error)
     calls.mark_results(attempts, set(with_result))
+    _add_cause(story, occurrence, attempts, rejected)
+    story.next_action, story.advice = advice.advise(occurrence, job, same_time, story)
+    return story
+
+
+def _add_cause(
+    story: story_pb2.Story, occurrence: Occurrence, attempts: Sequence[story_pb2.Period], rejected: Container[str]
+) -> None:
+    if facts.is_only_path_held(occurrence.progress):
+        return
     if occurrence.state != job_pb2.OCCURRENCE_STATE_SUCCEEDED:
         failed = calls.find_failed(attempts)
     else:
-        failed = calls.find_not_done(attempts) if reasons.split_not_done(occurrence.reason)[1] else None
+        failed = calls.find_not_done(attempts) if facts.count_not_done(occurrence) else None
     if failed is not None:
         story.failed_call.CopyFrom(failed)
+        # A rejection is never retried. A bug in the code that catches it is, and is blamed on the same call.
+        is_final = reasons.parse(occurrence.reason).why is reasons.Why.NOT_RETRYABLE
+        story.rejected_by_reviewer = is_final and failed.key in rejected
     if (
         occurrence.state == job_pb2.OCCURRENCE_STATE_FAILED
-        and advice.is_handlers_fault(occurrence)
+        and advice.is_handlers_fault(occurrence, story)
         and attempts
         and (step := calls.find_last_step(attempts[-1]))
         and step.name != story.failed_call.name
     ):
         story.last_input.CopyFrom(step)
-    story.next_action, story.advice = advice.advise(occurrence, job, same_time, story)
-    return story
 
 
 def _describe_status(occurrence: Occurrence) -> str:
     state = display.enum(occurrence, "state")
-    if not_done := reasons.split_not_done(occurrence.reason)[1]:
+    if not_done := facts.count_not_done(occurrence):
         return f"{state} ({display.pluralize(not_done, 'effect')} not done)"
     if occurrence.held:
         return "held for review"

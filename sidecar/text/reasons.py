@@ -6,6 +6,8 @@ from collections.abc import Mapping
 
 from sidecar.core.jobs.reasons import NO_ACKNOWLEDGEMENT, ParsedReason, WaitCause, Why, parse, split_not_done
 
+# Replaces the words for IN_DOUBT if the only open question is a hold of the whole path.
+LEFT_PATH = "it cannot follow its recorded path"
 WORDS: Mapping[Why | None, str] = {
     Why.OVERLAP: "another occurrence of the job was unfinished",
     Why.OVERLAP_BUFFER_FULL: "another occurrence was unfinished, and the overlap buffer was full",
@@ -40,7 +42,7 @@ WORDS: Mapping[Why | None, str] = {
     Why.NOT_RETRYABLE: "the error is not retryable",
     Why.NO_RETRIES: "the job does not retry failures",
     Why.RESULT_NOT_KEPT: "its result was not kept",
-    Why.EFFECTS_NOT_DONE: "its handler returned, but left rejected or failed effects undone",
+    Why.EFFECTS_NOT_DONE: "its handler returned, but left effects undone",
     Why.DESPITE_PAUSE: "a trigger despite a pause has one attempt",
     Why.AT_MOST_ONCE: "the job runs at most once",
     Why.ATTEMPTS_USED: "its attempts are used up",

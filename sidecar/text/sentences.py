@@ -2,6 +2,8 @@
 
 The sentences are stored, or come from sidecars and clients of released versions, so their wording cannot change. Each
 function reads one of them. The stored reasons of occurrences have their own parser, core/jobs/reasons.py.
+
+A handler can write any error, so an error may be shortened here, but nothing may be decided from it.
 """
 
 from __future__ import annotations
@@ -38,17 +40,7 @@ def is_moved_from_gap(clock_change: str) -> bool:
 
 def is_temporary_obstacle(why_no_retry: str) -> bool:
     """Return whether a retry only has to wait until no effect is in doubt and no kill switch is active."""
-    return " is killed by switch " in why_no_retry or "has effects in doubt" in why_no_retry
-
-
-def is_rejected_approval(error: str) -> bool:
-    """Return whether a handler has failed because a reviewer rejected one of its calls."""
-    return re.search(r" was not performed, because .+ rejected it", error) is not None
-
-
-def is_held_turn(error: str) -> bool:
-    """Return whether a hold has stopped a turn of an agent loop, and not an effect."""
-    return "The model was not asked" in error
+    return " is killed by switch " in why_no_retry or why_no_retry.startswith("the occurrence has effects in doubt")
 
 
 def after_field(message: str, field: str) -> str:

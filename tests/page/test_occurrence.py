@@ -339,3 +339,58 @@ async def test_job_links_to_occurrence_and_back_once_it_is_forgotten(cluster, br
     await expect(page.get_by_role("heading", level=1)).to_have_text("This occurrence is not in the history")
     await page.locator(".say a").click()
     await expect(page.locator(".job-head h1")).to_have_text("a%#b c")
+
+
+@pytest.mark.parametrize(
+    ("button", "submit", "status"), [("Accept the new path…", "Settle", "Succeeded"), ("Give up…", "Give up", "Failed")]
+)
+async def test_whole_path_hold_has_two_buttons(cluster, visit, button, submit, status):
+    codes = ["A1", "B2"]
+    new_code = tenure.step(lambda: codes.pop(0), name="new_code")
+    create = tenure.effect(lambda user, code: None, name="create", key="user")
+
+    def work(run):
+        create("ann", new_code())
+        assert run.attempt > 1
+
+    async with running(cluster, work):
+        page = await visit(await ended(cluster.stubs(), "work"))
+        await page.get_by_role("button", name="Retry from the last new_code…").click()
+        await confirm(page, "Retry", "a bad code")
+        await expect(page.locator(".cause")).to_contain_text(re.compile("recorded path.*create.*other arguments"))
+        await expect(page.locator(".advice button")).to_have_text(["Accept the new path…", "Give up…"])
+        await expect(page.locator(".periods")).not_to_contain_text("in doubt")
+        await page.get_by_role("button", name=button).click()
+        await confirm(page, submit, "checked")
+        await expect(page.locator(".title .state")).to_have_text(status)
+
+
+async def test_success_shows_notices_and_warns_before_retry(cluster, visit):
+    paid = []
+    rejections = [ConnectionRefusedError()]
+
+    @tenure.effect(key="invoice")
+    async def pay(invoice):
+        if invoice == "secret-b" and rejections:
+            raise rejections.pop()
+        paid.append(invoice)
+
+    async def work(run):
+        for invoice in ("secret-a", "secret-a", "secret-b"):
+            with contextlib.suppress(ConnectionRefusedError):
+                await pay(invoice)
+
+    async with running(cluster, work):
+        first = await ended(cluster.stubs(), "work")
+        await succeeded(await visit(await trigger(cluster.stubs(), "work")))
+        page = await visit(first, token=VIEWER)
+        await expect(page.locator(".effect-list")).to_have_count(2)
+        assert not re.search(r"secret|\(a value\)", await page.locator("main").inner_html())
+        page = await visit(first)
+        await expect(page.locator(".effect-list").last).to_contain_text(re.compile("Notice.*merged.*secret-a"))
+        await expect(page.locator(".attempt summary .state")).to_have_text(["done", "merged", "failed"])
+        await page.get_by_role("button", name="Retry…").click()
+        await expect(page.get_by_role("dialog")).to_contain_text(re.compile('Later.*secret-b.*scope="job".*fallback'))
+        await confirm(page, "Retry", "fixed")
+        await succeeded(page)
+    assert Counter(paid) == {"secret-a": 2, "secret-b": 2}

@@ -4,6 +4,7 @@ import pytest
 from tenure.v1 import dedup_pb2, job_pb2, story_pb2, story_pb2_grpc, switch_pb2
 from tenure.v1.job_pb2 import Call
 
+from sidecar.core.kernel.levels import LEVEL
 from sidecar.text import display
 from tests.cli.agent import agent
 from tests.services.api import DEADLINE_S, Code, refused
@@ -38,7 +39,7 @@ class Scene:
 
 @pytest.fixture
 async def scene(cluster):
-    await eventually(lambda: machine(cluster).level >= 4)
+    await eventually(lambda: machine(cluster).level == LEVEL)
     return Scene(cluster.stubs())
 
 
@@ -133,7 +134,31 @@ async def test_success_names_the_effect_that_was_not_done(scene):
         await one.complete(run)
     story = await scene.story()
     assert (story.status, story.failed_call.key) == ("Succeeded (1 effect not done)", key)
-    assert "cannot be retried" in story.advice
+    assert action(story) == "retry"
+
+
+async def test_notices_outlast_thousands_of_calls(scene):
+    await scene.start()
+    async with agent(scene.stubs.address) as one:
+        run = await one.claim("mail")
+        reused = [Call(number=at + 1, kind=STEP, state=REUSED, key=str(at), detail="x" * 250) for at in range(5_000)]
+        for call in reused[:12]:
+            call.notice = job_pb2.CALL_NOTICE_MERGED
+        for at in range(0, len(reused), 1_000):
+            report = job_pb2.ReportCallsRequest(**one._named(run), calls=reused[at : at + 1_000])
+            await scene.stubs.job.ReportCalls(report, timeout=DEADLINE_S)
+        await one.complete(run)
+    story = await scene.story()
+    assert attempts(story)[0].calls_omitted
+    assert [(len(each.effects), each.omitted) for each in story.notices] == [(10, 2)]
+
+
+async def test_agent_name_cannot_pose_as_effects_not_done(scene):
+    await scene.start()
+    async with agent(scene.stubs.address, "effects_not_done: 3") as one:
+        deferral = job_pb2.FailRunRequest(**one._named(await one.claim("mail")), not_now=True, retry_after_ms=60_000)
+        await scene.stubs.job.FailRun(deferral, timeout=DEADLINE_S)
+    assert (await scene.story()).status == "Deferred"
 
 
 async def test_waits_and_switches_have_words_and_an_action(scene):

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from typing import Annotated, Any
 
 from sidecar.cli.approval_facts import fact_lines
-from sidecar.cli.jobs import review
+from sidecar.cli.jobs import later_effects, review
 from sidecar.cli.jobs.progress import describe, loss_lines
-from sidecar.cli.jobs.timeline import failed_call_lines, timeline_lines
+from sidecar.cli.jobs.timeline import effect_list_lines, failed_call_lines, timeline_lines
 from sidecar.cli.terminal import calls, job_helpers, output, sidecar_clock
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument
@@ -27,6 +27,7 @@ from sidecar.cli.terminal.target import Target
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.reasons import OVERLAPPED, EndCause, Why, without_advice
 from sidecar.files import times
+from sidecar.story.facts import count_doubts
 from sidecar.text import display, sentences
 
 # If a clock change skips the local time that the user asked for, the job is due at another time instead. This many due
@@ -118,10 +119,19 @@ def as_json(
 ) -> dict[str, Any]:
     """Return the response as JSON. Add the stories, and the commands that settle each effect in doubt."""
     value = calls.as_dict(response)
-    for occurrence, story in zip(value["occurrences"], stories, strict=True):
+    for occurrence, message, story in zip(value["occurrences"], response.occurrences, stories, strict=True):
         occurrence["story"] = calls.as_dict(story)
         for entry in occurrence.get("progress", {}).get("entries", ()):
-            if entry["state"] == "PROGRESS_STATE_IN_DOUBT":
+            if entry["state"] != "PROGRESS_STATE_IN_DOUBT":
+                continue
+            if entry.get("whole_path"):
+                entry["commands"] = {
+                    "new_path": review.accept_path_command(
+                        message.tenant, entry["key"], entry["record_attempt"], flags
+                    ),
+                    "give_up": review.give_up_command(message, flags),
+                }
+            else:
                 tenant, key = occurrence["tenant"], entry["key"]
                 entry["commands"] = review.settle_commands(
                     tenant, key, entry["record_attempt"], flags, changed_path="stands_for" in entry
@@ -253,8 +263,9 @@ def occurrence_lines(
         *timeline_lines(story, occurrence.due_wall_ms, explanation, complete=complete),
     ]
     if progress.steps or progress.effects:
-        doubts = f", {progress.effects_in_doubt} in doubt" if progress.effects_in_doubt else ""
-        counts = f"{display.pluralize(progress.steps, 'step')}, {display.pluralize(progress.effects, 'effect')}"
+        doubts = f", {count_doubts(progress)} in doubt" if count_doubts(progress) else ""
+        effects = progress.effects - sum(each.whole_path for each in progress.entries)
+        counts = f"{display.pluralize(progress.steps, 'step')}, {display.pluralize(effects, 'effect')}"
         lines.append(f"{label('progress')}{counts}{doubts}")
     if occurrence.HasField("cost") or occurrence.HasField("in_doubt"):
         lines.append(f"{label('cost')}{format_cost(occurrence.cost)}{format_unconfirmed(occurrence.in_doubt, '; ')}")
@@ -268,6 +279,8 @@ def occurrence_lines(
         error = sentences.without_command(occurrence.error) if progress.effects else occurrence.error
         error = sentences.without_code(without_advice(error))
         lines.append(f"{label('error')}{error}")
+    for notice in story.notices:
+        lines += effect_list_lines("NOTICE", notice)
     return lines
 
 
@@ -299,6 +312,7 @@ def advice_lines(
         lines += [f"{do}No worker can run the job now. Start its agent. To list the connected agents:"]
         lines += [f"tenure session ls --tenant {display.quote(job.tenant)}{flags}"]
     for occurrence, story in zip(response.occurrences, stories, strict=True):
+        lines += later_effects.warning_lines(occurrence, story, flags)
         lines += action_lines(occurrence, story, job, flags)
     if lacks_definer(job) and not has_work:  # a delete would cancel queued work, and held work could not continue
         lines += [f"{do}No running code defines the job. If its agents are down, start them."]

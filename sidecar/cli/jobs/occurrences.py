@@ -9,7 +9,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Annotated
 
-from sidecar.cli.jobs import bulk_backfill, repairs, retry_advice, retry_selection, review
+from sidecar.cli.jobs import bulk_backfill, later_effects, repairs, retry_advice, retry_selection, review
 from sidecar.cli.jobs.left_out import unless_unsupported
 from sidecar.cli.jobs.progress import loss_lines
 from sidecar.cli.terminal import calls, job_groups, job_helpers, output, patterns, sidecar_clock
@@ -312,10 +312,13 @@ async def list_held(target: Target, job: Jobs = "", limit: Limit = 0, everywhere
         for each in found:
             if each.progress.effects_in_doubt or (each.tenant, each.job) not in jobs:
                 jobs[each.tenant, each.job] = await _add_doubts(target, channel, each)
+        warnings = await later_effects.batch_lines(target, channel, found)
     print_occurrences(target, found, selection, empty="no occurrences need review")
     if target.json:
         return
     flags = target.connection_flags
+    if warnings:
+        output.lines(["", *warnings])
     for each in found:
         output.lines(["", f"{each.tenant}/{each.job}, due {format_utc(each.due_wall_ms)}:"])
         output.lines([*(f"  {line}" for line in loss_lines([each])), *review.doubt_lines(each, flags)])
@@ -369,6 +372,7 @@ async def _add_doubts(target: Target, channel: Channel, occurrence: job_pb2.Occu
     elif occurrence.HasField("progress"):
         # The list call reported effects in doubt, but they have been settled since then.
         occurrence.progress.effects_in_doubt = 0
+        occurrence.progress.path_holds = 0
     return response.job
 
 
@@ -400,7 +404,7 @@ async def resolve(
     ] = None,
     result: Annotated[str, Option("--result", help="The result, for --as succeeded.")] = "",
     error: Annotated[str, Option("--error", help="The error, for --as failed.")] = "",
-    yes: Annotated[bool, Option("--yes", help="Do not ask before an at_most_once occurrence continues.")] = False,
+    yes: Annotated[bool, Option("--yes", help="Do not ask before the occurrence continues.")] = False,
 ) -> None:
     """Settle an occurrence whose outcome is unknown, after you have checked what happened."""
     tenant, name = job_helpers.split_name(target, job)
@@ -411,6 +415,9 @@ async def resolve(
         due_ms = job_helpers.parse_time(time, zone, "TIME")
         if sequence is None:
             sequence = await find_held_sequence(target, channel, tenant, name, due_ms)
+        if as_ is ResolveAs.RETRY:
+            named = job_pb2.Occurrence(tenant=tenant, job=name, due_wall_ms=due_ms, sequence=sequence, attempt=attempt)
+            await later_effects.warn(target, channel, named, ask=not yes)
     if as_ is ResolveAs.RETRY and review.is_at_most_once(definition):
         retry_advice.confirm_repeat(target, ask=not yes)
     request = job_pb2.ResolveOccurrenceRequest(

@@ -43,7 +43,7 @@ def loss_lines(items: Iterable[job_pb2.Occurrence | job_pb2.BackfilledDueTime]) 
     what = lost[0] if len(lost) == 1 else f"results of {len(lost)} occurrences, such as {lost[0]}"
     return [
         f"Evicted from the full step store, or never stored: {what}.",
-        "Those steps run again. If an effect changes as a result, it is held for review and not repeated.",
+        "Those steps run again. If a later effect then changes or is skipped, the occurrence is held for review.",
     ]
 
 

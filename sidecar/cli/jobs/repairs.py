@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 
 from sidecar.cli.jobs import review
-from sidecar.cli.jobs.retry_selection import DEFAULT_OUTCOMES, has_outcome
+from sidecar.cli.jobs.retry_selection import DEFAULT_OUTCOMES, Outcome, has_outcome
 from sidecar.cli.terminal import calls, job_helpers, prompts
 from sidecar.cli.terminal.failures import CliError
 from sidecar.cli.terminal.job_helpers import format_outcome, format_utc
@@ -21,6 +21,8 @@ def list_footer(occurrences: Sequence[job_pb2.Occurrence], selection: Selection,
     retryable = [each for each in occurrences if each.can_retry and (state or has_outcome(each, DEFAULT_OUTCOMES))]
     if not retryable:
         return []
+    if state == "succeeded":
+        state = Outcome.NOT_DONE
     options = ("" if selection.is_pattern else " --all") + (f" --state {state}" if state else "")
     names = dict.fromkeys(display.quote(f"{each.tenant}/{selection.name}") for each in retryable)
     commands = [f"tenure job retry {name}{options} --reason '...'{flags}" for name in names]

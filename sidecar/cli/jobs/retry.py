@@ -1,10 +1,10 @@
-"""``tenure job retry``: continue occurrences that did not succeed, without repeating their finished work."""
+"""``tenure job retry``: continue occurrences that left work undone, without repeating their finished work."""
 
 from __future__ import annotations
 
 from typing import Annotated
 
-from sidecar.cli.jobs import retry_advice, retry_batch, retry_from_step, retry_selection, review
+from sidecar.cli.jobs import later_effects, retry_advice, retry_batch, retry_from_step, retry_selection, review
 from sidecar.cli.jobs.retry_selection import DEFAULT_OUTCOMES, Outcome
 from sidecar.cli.terminal import calls, failures, job_helpers, output, patterns, sidecar_clock
 from sidecar.cli.terminal.calls import calling
@@ -66,6 +66,10 @@ async def retry(
     An occurrence keeps its idempotency key, payload and checkpoint, and gets new attempts. With a pattern, --all or
     --from-step, the command shows a preview and asks for confirmation. It exits with status 1 if any occurrence cannot
     be retried.
+
+    A success with effects not done can be retried too. Give its TIME, or use --state not-done.
+
+    A call whose error the handler caught may be tried again. If a fallback has already done its work, both happen.
     """
     if not reason and not dry_run:
         raise _usage("missing option '--reason'")
@@ -101,7 +105,9 @@ async def retry(
             if (status := await retry_batch.retry_all(target, channel, found, template, yes=yes)) != DONE:
                 raise SystemExit(status)
         elif not found:
-            raise CliError(f"{selection} has no matching occurrence that did not succeed", reason="NOTHING_TO_RETRY")
+            message = f"{selection} has no matching occurrence that did not succeed"
+            todo = "" if outcomes else "to retry a success with effects not done, add --state not-done"
+            raise CliError(message, reason="NOTHING_TO_RETRY", todo=todo)
         elif len(found) > 1:
             raise _usage(f"{len(found)} occurrences of {selection} match: add --all, or select one with TIME")
         else:
@@ -109,6 +115,7 @@ async def retry(
                 retry_advice.confirm_repeat(target, ask=not (yes or dry_run or from_step))
             if from_step:
                 template.drop_from_step = await retry_from_step.find_step(target, channel, found[0], from_step)
+            await later_effects.warn(target, channel, found[0], ask=not (yes or dry_run or from_step))
             await retry_one(target, channel, found[0], template, yes=yes)
 
 

@@ -25,6 +25,8 @@ async def notes(
     if not occurrences:
         return []
     lines = loss_lines(occurrences)
+    if any(each.progress.effects for each in occurrences):
+        lines.append(review.FALLBACK_LIMIT)
     if restored := sum(each.restored for each in occurrences):
         subject = "The occurrence" if len(occurrences) == 1 else display.pluralize(restored, "occurrence")
         meaning = "With --nothing-since-backup, each effect without a record runs, even if it already happened."

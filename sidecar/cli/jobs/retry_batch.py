@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from sidecar.cli.jobs import retry_advice, review
+from sidecar.cli.jobs import later_effects, retry_advice, review
 from sidecar.cli.terminal import calls, failures, output, prompts
 from sidecar.cli.terminal.batches import CONCURRENCY, NOT_SENT
 from sidecar.cli.terminal.failures import DONE, REFUSED, UNKNOWN, UNREACHABLE, USAGE, CliError
@@ -76,6 +76,7 @@ async def retry_all(
         output.lines(_preview_lines(target, accepted))
         output.lines(_rejection_lines(target, [item for item in items if item.failure]))
         output.lines(await retry_advice.notes(target, channel, [item.occurrence for item in accepted], template))
+        output.lines(await later_effects.batch_lines(target, channel, [item.occurrence for item in accepted]))
         if accepted and template.repeat_at_most_once:
             output.line(f"Warning for at_most_once jobs: {review.REPEAT_WARNING}")
     if accepted and not template.dry_run:

@@ -47,11 +47,12 @@ def preview_lines(dropped: job_pb2.Progress) -> list[str]:
     lines = ["These steps are dropped and run again. Earlier steps, also those inside them, keep their results:"]
     lines += progress_lines(job_pb2.Progress(steps=dropped.steps, entries=steps))[1:]
     if not dropped.effects:
-        return [*lines, "No effect followed that step. If the retry changes an earlier one, it is held for review."]
+        return [*lines, "No effect followed that step. Earlier effects are not repeated."]
     return [
         *lines,
         f"{display.pluralize(dropped.effects, 'effect')} followed that step:",
         *progress_lines(job_pb2.Progress(effects=dropped.effects, entries=effects), complete=True)[1:],
         "Finished effects stay finished, so a step inside one does not run again.",
-        "If the retry changes or skips one of them, its next new effect or model turn is held for review.",
+        "If the retry skips one of them or changes its arguments, the occurrence is held for review, also with key=.",
+        "You can then accept the new path, or give the occurrence up.",
     ]

@@ -11,6 +11,7 @@ from sidecar.cli.terminal.options import OneOf
 from sidecar.cli.terminal.patterns import Selection
 from sidecar.cli.terminal.stubs import Channel, job_pb2
 from sidecar.cli.terminal.target import Target
+from sidecar.story.facts import count_not_done
 from sidecar.text import display
 
 
@@ -23,9 +24,11 @@ class Outcome(StrEnum):
     UNKNOWN = "unknown"
     CANCELLED = "cancelled"
     SKIPPED = "skipped"
+    NOT_DONE = "not-done"  # a success with effects not done
 
 
 DEFAULT_OUTCOMES = (Outcome.FAILED, Outcome.MISSED, Outcome.HELD)
+_STATES = {Outcome.HELD: "UNKNOWN", Outcome.NOT_DONE: "SUCCEEDED"}
 
 
 def parse_outcomes(text: str) -> tuple[Outcome, ...]:
@@ -38,6 +41,8 @@ def is_unsuccessful(occurrence: job_pb2.Occurrence) -> bool:
 
 
 def has_outcome(occurrence: job_pb2.Occurrence, outcomes: Collection[Outcome]) -> bool:
+    if count_not_done(occurrence):
+        return Outcome.NOT_DONE in outcomes
     selected = display.enum(occurrence, "state") in outcomes or (occurrence.held and Outcome.HELD in outcomes)
     return selected and is_unsuccessful(occurrence)
 
@@ -56,8 +61,8 @@ async def find_all(
 ) -> list[job_pb2.Occurrence]:
     """Return the selected occurrences, oldest first. A due time that was also backfilled appears once."""
     found: list[job_pb2.Occurrence] = []
-    for state in dict.fromkeys(Outcome.UNKNOWN if each is Outcome.HELD else each for each in outcomes):
-        number = job_pb2.OccurrenceState.Value(f"OCCURRENCE_STATE_{state.name}")
+    for state in dict.fromkeys(_STATES.get(each, each.name) for each in outcomes):
+        number = job_pb2.OccurrenceState.Value(f"OCCURRENCE_STATE_{state}")
         request = job_pb2.ListOccurrencesRequest(state=number, ended_since_wall_ms=since_ms)
         restrict(request, selection)
         found += await calls.fetch_all(target, request, "occurrences", channel)
@@ -77,6 +82,9 @@ async def find_latest(target: Target, channel: Channel, job: Selection) -> job_p
     async for page in calls.fetch_pages(target, request, "occurrences", channel):
         occurrence: job_pb2.Occurrence
         for occurrence in page:
+            # The command must be safe to repeat, and a retry of a success could repeat the work of a fallback.
+            if occurrence.retries and count_not_done(occurrence):
+                return None
             if occurrence.retries or is_unsuccessful(occurrence):
                 if occurrence.state != job_pb2.OCCURRENCE_STATE_SKIPPED:
                     return occurrence
@@ -95,7 +103,8 @@ async def find_at(
         raise CliError(f"{job} has no such occurrence: {why}", reason="OCCURRENCE_NOT_FOUND")
     # Keep one occurrence for each idempotency key. A backfill has the same key as the scheduled occurrence that it
     # repeats. Triggered occurrences have different keys, even if they share a due time.
-    candidates = list({each.idempotency_key: each for each in found if is_unsuccessful(each)}.values())
+    undone = list(filter(is_unsuccessful, found)) or list(filter(count_not_done, found))
+    candidates = list({each.idempotency_key: each for each in undone}.values())
     if len(candidates) > 1:
         choices = " or ".join(str(each.sequence) for each in candidates)
         message = f"{len(candidates)} occurrences at that time did not succeed: add --sequence {choices}"

@@ -8,6 +8,7 @@ from sidecar.cli.terminal.stubs import job_pb2, switch_pb2
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.reasons import Why
 from sidecar.files import times
+from sidecar.story import facts
 from sidecar.text import display, sentences
 
 MISSING_RESULTS_MAX = 5
@@ -16,6 +17,9 @@ REPEAT_WARNING = (
     "else that it has already done happens twice."
 )
 AT_MOST_ONCE_WARNING = f"This job is at_most_once. {REPEAT_WARNING}"
+FALLBACK_LIMIT = (
+    "A call whose error the handler caught may be tried again. If a fallback has already done its work, both happen."
+)
 RESTORED_MEANING = (
     "In a retry, each effect that the backup has no record of is in doubt, and is not repeated until it is settled. "
     "If you have checked that nothing ran after the backup, add --nothing-since-backup."
@@ -59,9 +63,6 @@ def settle_commands(tenant: str, key: str, attempt: int, flags: str, *, changed_
     yes, no = (
         ("the earlier call did this work", "it is new work") if changed_path else ("it happened", "it did not happen")
     )
-    # A key that looks like an option must follow "--".
-    first, last = ("", f" -- {display.pasteable(key)}") if key.startswith("-") else (f" {display.pasteable(key)}", "")
-    start = f"tenure dedup resolve{first} --tenant {display.quote(tenant)} --attempt {attempt}"
     # An empty result is no result, so the command is also right if it is pasted unchanged.
     choices = {
         "happened": ("completed" if changed_path else "completed --result ''", yes),
@@ -69,7 +70,40 @@ def settle_commands(tenant: str, key: str, attempt: int, flags: str, *, changed_
     }
     if changed_path:
         choices["new_path"] = ("new-path", "the earlier calls are obsolete")
-    return {name: f"{start} --as {as_} --reason 'checked: {why}'{flags}{last}" for name, (as_, why) in choices.items()}
+    return {name: _resolve_command(tenant, key, attempt, flags, *choice) for name, choice in choices.items()}
+
+
+def accept_path_command(tenant: str, key: str, attempt: int, flags: str) -> str:
+    return _resolve_command(tenant, key, attempt, flags, "new-path", "the earlier effects are still right")
+
+
+def _resolve_command(tenant: str, key: str, attempt: int, flags: str, as_: str, why: str) -> str:
+    # A key that looks like an option must follow "--".
+    last = f" -- {display.pasteable(key)}" if key.startswith("-") else ""
+    first = "" if last else f" {display.pasteable(key)}"
+    start = f"tenure dedup resolve{first} --tenant {display.quote(tenant)} --attempt {attempt}"
+    return f"{start} --as {as_} --reason 'checked: {why}'{flags}{last}"
+
+
+def give_up_command(occurrence: job_pb2.Occurrence, flags: str) -> str:
+    which = _select(occurrence)
+    return f"tenure job resolve {which} --attempt {occurrence.attempt} --as failed --reason 'not continued'{flags}"
+
+
+def whole_path_lines(occurrence: job_pb2.Occurrence, key: str, attempt: int, flags: str) -> list[str]:
+    """Explain a hold of the whole path, and return its one answer and the alternative."""
+    lines = [
+        "  This hold is not about an effect in doubt. Check that the effects that have happened are still right.",
+        "  If they are, accept the new path. They stay as they are, and all new calls run, even one that is an earlier",
+        "  effect in another form:",
+        accept_path_command(occurrence.tenant, key, attempt, flags),
+    ]
+    if occurrence.held:
+        lines += [
+            "  Otherwise give the occurrence up, and repair its work by hand:",
+            give_up_command(occurrence, flags),
+        ]
+    return lines
 
 
 def settle_lines(tenant: str, key: str, attempt: int, flags: str) -> list[str]:
@@ -101,10 +135,10 @@ def missing_result_lines(occurrence: job_pb2.Occurrence, flags: str) -> list[str
     return lines
 
 
-def changed_path_lines(tenant: str, key: str, attempt: int, flags: str, earlier: str, error: str) -> list[str]:
+def changed_path_lines(tenant: str, key: str, attempt: int, flags: str, earlier: str) -> list[str]:
     """Explain an effect that is held because it may repeat the call ``earlier``, and return the ways to settle it."""
     commands = settle_commands(tenant, key, attempt, flags, changed_path=True)
-    if sentences.is_held_turn(error):
+    if facts.is_held_turn(key):
         return [
             f"{label('earlier')}{earlier}",
             "  The model has not been asked again, because it may choose that work in another form.",
@@ -117,6 +151,7 @@ def changed_path_lines(tenant: str, key: str, attempt: int, flags: str, earlier:
         f"{label('earlier')}{earlier}",
         "  The new call has not started. Its attempt did not reach the earlier call, so it may be the same work.",
         "  Calls of an effect with a key are not held for their wording or their order.",
+        "  An answer covers only these arguments. If they change in every attempt, compute them in a step first.",
         "  If the earlier call did this work, skip the new call and use the earlier result:",
         commands["happened"],
         "  If it is new work, run only this call. The next new call is held too, unless the earlier ones are reached:",
@@ -131,11 +166,16 @@ def doubt_lines(occurrence: job_pb2.Occurrence, flags: str) -> list[str]:
     lines = []
     for entry in list_doubts(occurrence):
         what = describe(entry.name or entry.key, entry.detail)
+        if entry.whole_path:
+            lines += ["", f"{label('new path')}The handler has left its recorded path at {what}."]
+            lines.append(f"  Cause: {display.one_line(entry.error)}")
+            lines += whole_path_lines(occurrence, entry.key, entry.record_attempt, flags)
+            continue
         if entry.HasField("stands_for"):
             earlier = entry.stands_for
             known = f"{describe(earlier.name, earlier.detail)}: {display.enum(earlier, 'state')}"
             lines += ["", f"{label('new call')}{what}"]
-            lines += changed_path_lines(occurrence.tenant, entry.key, entry.record_attempt, flags, known, entry.error)
+            lines += changed_path_lines(occurrence.tenant, entry.key, entry.record_attempt, flags, known)
             if occurrence.restored:
                 lines.append(
                     "  Warning: the new call may have run after the backup that this cluster was restored from."
@@ -162,7 +202,7 @@ def outcome_lines(occurrence: job_pb2.Occurrence, job: job_pb2.Job, flags: str) 
     heading = label("then" if occurrence.progress.effects_in_doubt else "do")
     start = f"tenure job resolve {_select(occurrence)} --attempt {occurrence.attempt}"
     why, reason = _CONTINUABLE.get(occurrence.reason, ("", "checked that it is safe to continue"))
-    ends = ["  To give it up:", f"{start} --as failed --reason 'not continued'{flags}"]
+    ends = ["  To give it up:", give_up_command(occurrence, flags)]
     may_have_run = occurrence.restored or reasons.parse(occurrence.reason).why in (Why.RECORD_UNKNOWN, Why.REPEAT)
     if not why and (occurrence.attempt or may_have_run):
         why = "Find out what the run did, then choose one command."
@@ -190,6 +230,8 @@ def retry_lines(
         lines = [f"{heading.removesuffix(':')}, first clear the kill switch:", clear, "  Then retry it:"]
     if repeats:
         lines.append(f"  Warning: {AT_MOST_ONCE_WARNING}")
+    if facts.count_not_done(occurrence):
+        lines.append(f"  Warning: {FALLBACK_LIMIT}")
     lines.append(retry_command(occurrence, flags, options, reason))
     if occurrence.restored:
         lines.append(f"  It may have run after the backup that this cluster was restored from. {RESTORED_MEANING}")
@@ -222,6 +264,8 @@ def backfill_command(occurrence: job_pb2.Occurrence, flags: str) -> str:
 
 def _after_settling(occurrence: job_pb2.Occurrence, job: job_pb2.Job) -> str:
     start = "When every effect is settled, the occurrence"
+    if facts.is_only_path_held(occurrence.progress):
+        start = "When the new path is accepted, the occurrence"
     if occurrence.reason == reasons.IN_DOUBT_CANCELLED:
         return f"{start} ends as cancelled."
     if is_at_most_once(job):

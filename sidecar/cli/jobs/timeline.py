@@ -41,6 +41,16 @@ def failed_call_lines(story: story_pb2.Story) -> list[str]:
     return [f"{label(name)}{text}" for name, text in facts.items() if text]
 
 
+def effect_list_lines(heading: str, listed: story_pb2.EffectList) -> list[str]:
+    lines = [f"{label(heading)}{listed.text}:"]
+    for each in listed.effects:
+        note = f": {each.note}" if each.note else ""
+        lines.append(f"    {describe(each.name, each.detail)}{note}")
+    if listed.omitted:
+        lines.append(f"    and {listed.omitted} more")
+    return [*lines, f"  {listed.advice}"]
+
+
 def _describe_period(period: story_pb2.Period, explanation: str) -> str:
     text, lasted = display.one_line(period.text), rounded_duration(period.duration_ms) + " so far" * period.open
     if period.kind == story_pb2.PERIOD_KIND_EVENT:
@@ -77,6 +87,8 @@ def _call_lines(calls: Sequence[job_pb2.Call], *, complete: bool) -> list[str]:
 
 def _format_call(call: job_pb2.Call) -> str:
     what = "  " * min(call.depth, DEPTH_MAX) + ", ".join(filter(None, (_name(call), _cost(call.cost))))
+    if call.notice:
+        what += f" [{display.enum(call, 'notice')}]"
     error = f": {display.one_line(shorten(call.error))}" if call.error else ""
     return f"    {_kind(call):<8}{_state(call):<10}  {rounded_duration(call.duration_ms):>8}  {what}{error}"
 

@@ -102,10 +102,14 @@ def format_relative(ms: int, now_ms: int) -> str:
 def format_outcome(occurrence: job_pb2.Occurrence) -> str:
     """Format an occurrence's state and reason, such as ``skipped (the job was paused)``."""
     from sidecar.core.jobs.reasons import split_not_done
-    from sidecar.text.reasons import in_words
+    from sidecar.story import facts
+    from sidecar.text.reasons import LEFT_PATH, in_words
 
     state = display.enum(occurrence, "state")
-    why, not_done = split_not_done(occurrence.reason)
+    not_done = facts.count_not_done(occurrence)
+    why = split_not_done(occurrence.reason)[0] if not_done else occurrence.reason
+    if occurrence.held and facts.is_only_path_held(occurrence.progress):
+        why = LEFT_PATH
     undone = f"{display.pluralize(not_done, 'effect')} not done" if not_done else ""
     why = "; ".join(filter(None, (in_words(why.rstrip("; ")), undone)))
     count = f"{occurrence.count} times " if occurrence.count > 1 else ""

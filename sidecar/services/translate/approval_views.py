@@ -6,13 +6,15 @@ from tenure.v1 import approval_pb2, job_pb2
 
 from sidecar.core.extensions.approvals.approvals import describe_change
 from sidecar.core.extensions.approvals.facts import ApprovalFacts, Requester, format_payload
-from sidecar.core.jobs.occurrence_rows import Occurrence
+from sidecar.core.jobs.occurrence_rows import Occurrence, progress_key
 from sidecar.core.jobs.waits import ApprovalCause
 from sidecar.core.machine import Machine
 from sidecar.services.translate.budget_specs import cost_message
+from sidecar.text.durations import utc
 
 # A list has hundreds of approvals, so it includes only this much of each.
 LISTED_CHARACTERS_MAX, LISTED_CHANGES_MAX = 120, 8
+OCCURRENCES_COMPARED_MAX = 200
 
 
 def approval(machine: Machine, row: Occurrence, *, listed: bool) -> approval_pb2.Approval:
@@ -40,7 +42,7 @@ def approval(machine: Machine, row: Occurrence, *, listed: bool) -> approval_pb2
         owner=job.spec.owner,
         runbook_url=job.spec.runbook_url,
         description=job.spec.description,
-        warnings=facts.warnings,
+        warnings=facts.warnings if listed else [*facts.warnings, *_warn_of_twin(machine, row)],
         triggered_by=approval_pb2.Requester(**facts.triggered_by._asdict()) if facts.triggered_by else None,
         payload_text=shown,
         payload_size_bytes=len(facts.payload),
@@ -54,6 +56,24 @@ def approval(machine: Machine, row: Occurrence, *, listed: bool) -> approval_pb2
         arguments=facts.arguments,
         shortened=facts != complete or shown != payload,
     )
+
+
+def _warn_of_twin(machine: Machine, row: Occurrence) -> list[str]:
+    """Name another occurrence that has asked for the same effect while this one was unfinished."""
+    own = next((each for each in machine.actions_of(row) if each.question == row.question), None)
+    if own is None or not own.effect or own.job_scope:
+        return []
+    suffix = own.effect.removeprefix(machine.idempotency_key(row))
+    for other in machine.occurrences(row.tenant, row.job, None, OCCURRENCES_COMPARED_MAX):
+        if progress_key(other) == progress_key(row) or 0 < other.ended_ms < row.created_ms:
+            continue
+        effect = machine.idempotency_key(other) + suffix
+        if any(each.effect == effect and (each.question or each.approved) for each in machine.actions_of(other)):
+            return [
+                f"The occurrence due {utc(other.due_ms)} has asked for the same effect. If both are approved, it "
+                'happens twice. With key= and scope="job", it happens once.'
+            ]
+    return []
 
 
 def _shorten_facts(facts: ApprovalFacts) -> ApprovalFacts:

@@ -4,7 +4,7 @@ import { call, canAct, listAll } from './api.js'
 import { button, checkbox, choice, confirmAction, field, showNotice } from './dialog.js'
 import { differences } from './differences.js'
 import { author, h, occurrenceUrl, pluralize } from './dom.js'
-import { doubtCount } from './occurrence/doubts.js'
+import { doubtCount, pathHolds } from './occurrence/doubts.js'
 import { isContinuable, needsNewerClient } from './reasons.js'
 import { retry } from './retry.js'
 import { duration, renderTime } from './units.js'
@@ -147,7 +147,7 @@ export async function settle(job, reload, one) {
   const row = one ?? (await held()).at(-1)
   if (!row) return showNotice('No occurrence of this job needs review any more.')
   // Effects in doubt must be settled first, and the occurrence's page lists them.
-  if (doubtCount(row)) return location.assign(occurrenceUrl(row))
+  if (doubtCount(row) || pathHolds(row)) return location.assign(occurrenceUrl(row))
   // Where Retry is available, it is the only way to continue the occurrence.
   const resolutions = choice('resolution', row.canRetry ? { SUCCEEDED: RESOLUTIONS.SUCCEEDED, FAILED: RESOLUTIONS.FAILED } : RESOLUTIONS)
   if (isContinuable(row)) resolutions.value = row.canRetry ? 'FAILED' : 'RETRY'

@@ -9,8 +9,8 @@ export const needsNewerClient = row => row.reason === 'key_format'
 // Strip the suggested command from a client's error about an effect in doubt, because it may be truncated or outdated.
 export const withoutCommand = text => text?.replace(/( is in doubt.*?) If it happened, run `.*/s, '$1').replace(/tenure dedup resolve.*/s, '…')
 
-export function describeNotDone({ reason = '' }) {
-  const found = /effects_not_done: (\d+)$/.exec(reason)
+export function describeNotDone({ state, reason = '' }) {
+  const found = state === 'OCCURRENCE_STATE_SUCCEEDED' && !reason.startsWith('resolved by') && /effects_not_done: (\d+)$/.exec(reason)
   return found && `${pluralize(Number(found[1]), 'effect')} not done`
 }
 

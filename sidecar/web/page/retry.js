@@ -4,11 +4,16 @@ import { ApiError, call, listAll } from './api.js'
 import { checkbox, confirmAction, showNotice } from './dialog.js'
 import { describe, h, pluralize } from './dom.js'
 import { explainOccurrence } from './occurrence/doubts.js'
+import { warnOfLaterEffects } from './occurrence/effects.js'
 import { needsNewerClient } from './reasons.js'
 import { renderTime } from './units.js'
 
 // Browsers open at most six connections to one host, and the periodic refresh needs one of them.
 const CONCURRENCY = 5
+// Each check for the effects of later occurrences reads a whole story.
+const CHECKED_MAX = 100
+const SHOWN_MAX = 3
+const FALLBACK_LIMIT = 'A call whose error the handler caught may be tried again. If a fallback has already done its work, both happen.'
 const SAME_WORK = 'keys, payload and checkpoint. Stored steps and completed effects are not repeated.'
 const AT_MOST_ONCE = 'Its handler starts again from the beginning, so anything that it did outside of steps and effects happens twice.'
 const RESTORED = 'Each effect without a record is in doubt, and must be settled before it runs.'
@@ -23,7 +28,7 @@ const identify = ({ tenant, job, dueWallMs, sequence, attempt = 0 }) => ({ tenan
 function lossNote(rows) {
   const lost = rows.map(row => row.lostSteps).filter(Boolean)
   const what = lost.length > 1 ? `results of ${lost.length} occurrences, such as ${lost[0]}` : lost[0]
-  return what && `Evicted from the full step store, or never stored: ${what}. Those steps run again. If an effect changes as a result, it is held for review and not repeated.`
+  return what && `Evicted from the full step store, or never stored: ${what}. Those steps run again. If a later effect then changes or is skipped, the occurrence is held for review.`
 }
 
 // Say which steps a retry drops, and which effects followed the first of them.
@@ -32,7 +37,7 @@ function describeDrop({ steps, effects = 0, entries = [] }) {
     const names = entries.filter(entry => entry.kind === `PROGRESS_KIND_${kind}`).slice(0, 10).map(describe)
     return `${names.join(', ')}${total > names.length ? ` and ${total - names.length} more` : ''}`
   }
-  return [effects > 0 ? warning(`${pluralize(Number(effects), 'effect')} followed this step: ${list('EFFECT', effects)}. Finished effects stay finished, even if the step now returns something else.`) : 'No effect followed this step. If the retry changes an earlier one, it is held for review.',
+  return [effects > 0 ? warning(`${pluralize(Number(effects), 'effect')} followed this step: ${list('EFFECT', effects)}. Finished effects stay finished, even if the step now returns something else. If the retry skips one or changes its arguments, the occurrence is held for review. You can then accept the new path, or give it up.`) : 'No effect followed this step. Earlier effects are not repeated.',
     `${pluralize(Number(steps), 'step')} will be dropped and run again: ${list('STEP', steps)}.`]
 }
 
@@ -57,8 +62,9 @@ export async function retry(job, about, reload, fromStep) {
     ].flat().filter(Boolean),
     preview: async values => {
       const { fromStep: dropped } = await call('JobService.RetryOccurrence', { ...request(values), dryRun: true, actor: 'the page', reason: 'preview' })
-      return [...dropped ? describeDrop(dropped) : [], h('span', null, 'The occurrence that was due ', renderTime(row.dueWallMs), ` continues with the same ${dropped ? SAME_WORK.replace('Stored', 'Earlier') : SAME_WORK}`),
+      return [await warnOfLaterEffects(row), ...dropped ? describeDrop(dropped) : [], h('span', null, 'The occurrence that was due ', renderTime(row.dueWallMs), ` continues with the same ${dropped ? SAME_WORK.replace('Stored', 'Earlier') : SAME_WORK}`),
         lossNote([row]),
+        row.progress?.effects > 0 && FALLBACK_LIMIT,
         repeats && warning(`this job is at_most_once. ${AT_MOST_ONCE}`),
         row.restored && warning(`this cluster was restored from a backup, and the occurrence may have run since. ${values.nothingSince ? NOTHING_SINCE : RESTORED}`),
         needsNewerClient(row) && 'Upgrade an agent first: older clients could repeat its effects.',
@@ -105,6 +111,15 @@ export async function sendAll(items, send, progress) {
   return rejections
 }
 
+async function listLaterEffects(rows) {
+  const started = rows.filter(row => row.attempt > 0)
+  const found = []
+  await sendAll(started.slice(0, CHECKED_MAX), async (row, index) => { found[index] = await warnOfLaterEffects(row, `Warning for ${row.job}`) }, () => {})
+  const warnings = found.filter(Boolean)
+  return [...warnings.slice(0, SHOWN_MAX), warnings.length > SHOWN_MAX && `The same warning applies to ${pluralize(warnings.length - SHOWN_MAX, 'other occurrence')}.`,
+    started.length > CHECKED_MAX && `Only the first ${CHECKED_MAX} were checked for effects that later occurrences have made.`]
+}
+
 export function retryGroup(group, reload) {
   const confirmations = h('div', { class: 'fields' })
   let rows = null
@@ -124,6 +139,8 @@ export function retryGroup(group, reload) {
       return [`${pluralize(chosen.length, 'occurrence')} of ${pluralize(names.length, 'job')} will continue: ${names.slice(0, 3).join(', ')}${names.length > 3 ? ` and ${(names.length - 3).toLocaleString('en')} more` : ''}.`,
         `Each keeps its ${SAME_WORK}`,
         lossNote(chosen),
+        chosen.some(row => row.progress?.effects > 0) && FALLBACK_LIMIT,
+        ...await listLaterEffects(chosen),
         paused > 0 && `${paused} of them will stay queued until their pause ends.`,
         blocked.length > 0 && `${pluralize(blocked.length, 'occurrence')} cannot be retried. For ${blocked[0].job}, ${blocked[0].whyNoRetry}.`,
         values.repeat && warning(`an at_most_once job is included. ${AT_MOST_ONCE}`),

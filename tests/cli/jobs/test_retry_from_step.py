@@ -86,7 +86,7 @@ async def test_changed_effect_is_held(terminal, start, style, mail, form):
 
     @style.step
     async def enclosing():
-        await keyed(uuid.uuid4().hex)
+        await keyed("reworded" if mail.received else "original")
         return await ask("text")
 
     async def handler(run):

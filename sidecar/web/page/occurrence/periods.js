@@ -8,9 +8,11 @@ import { clockTime, count, dollars, elapsed, number, renderTimes, unconfirmed } 
 const UNFOLDED_MAX = 30, LATEST = 6, FOLD_MIN = 3, FOLD_MAX = 100
 const SHAPES = { running: 'running', done: 'fine', reused: 'reused', failed: 'failing', unfinished: 'failing', 'in doubt': 'held', held: 'held', settled: 'fine' }
 
+const NOTICES = { CALL_NOTICE_MERGED: 'merged', CALL_NOTICE_OTHER_ARGUMENTS: 'changed', CALL_NOTICE_SKIPPED: 'skipped' }
+
 const kindOf = call => word(call.kind, 'CALL_KIND_')
 export const stateOf = call => word(call.state, 'CALL_STATE_')
-export const shapeOf = call => SHAPES[stateOf(call)] ?? 'late'
+export const shapeOf = call => call.notice ? 'late' : SHAPES[stateOf(call)] ?? 'late'
 const sum = (items, of) => items.reduce((total, each) => total + number(of(each)), 0)
 export const sumCosts = items => ({ usdMicros: sum(items, each => each.cost?.usdMicros), tokens: sum(items, each => each.cost?.tokens) })
 const endOf = call => number(call.offsetMs) + number(call.durationMs)
@@ -36,7 +38,8 @@ export function periods(all, view) {
 
 // Group consecutive calls that have finished normally, and that the user has not opened or focused.
 function fold({ attempt, calls = [] }, isLast, { pinned }) {
-  const isQuiet = (call, at) => /_(DONE|REUSED)$/.test(call.state) && !pinned.has(`${attempt}/${call.number}`) && !(isLast && at >= calls.length - LATEST)
+  const noticed = new Set(calls.filter(call => call.notice).slice(0, UNFOLDED_MAX))
+  const isQuiet = (call, at) => !noticed.has(call) && /_(DONE|REUSED)$/.test(call.state) && !pinned.has(`${attempt}/${call.number}`) && !(isLast && at >= calls.length - LATEST)
   const size = isLast || pinned.has(attempt) ? FOLD_MAX : Infinity, groups = []
   let previous = null
   calls.forEach((call, at) => {
@@ -61,7 +64,7 @@ function callRow(calls, { attempt }, span, view) {
   }
   const line = h('summary', { class: `line ${shape}-call`, onclick: isGroup && unfold, onfocus: !isGroup && (() => view.pinned.add(key(first))) },
     h('span', { class: 'name', title: describe(first) }, isGroup ? [h('b', null, pluralize(calls.length, 'call')), h('span', { class: 'soft' }, ` ${names.slice(0, 3).join(', ')}${names.length > 3 ? ', …' : ''}`)] : callName(first)),
-    state(shape, mixed ? `${count(reused)} reused` : stateOf(first)),
+    state(shape, mixed ? `${count(reused)} reused` : (!isGroup && NOTICES[first.notice]) || stateOf(first)),
     h('span', { class: 'track' }, h('span', { class: `span ${kindOf(first)} ${shape}` })), figures(ms, sumCosts(calls)))
   line.style.cssText = `--depth: ${Math.min(first.depth ?? 0, 5)}; --start: ${100 * start / span}%; --width: ${100 * ms / span}%`
   return view.disclose(key(first), line, () => view.callDetails(first, key(first)))

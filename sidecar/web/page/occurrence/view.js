@@ -5,8 +5,9 @@ import { call, canAct, listAll } from '../api.js'
 import { decide, renderFacts } from '../approvals.js'
 import { isSpent, raise } from '../budgets.js'
 import { button } from '../dialog.js'
-import { facts, h, jobLink, link, outcome, section } from '../dom.js'
-import { answers, describeDoubt } from './doubts.js'
+import { describe, facts, h, jobLink, link, outcome, section } from '../dom.js'
+import { answers, describeDoubt, giveUp, pathHolds } from './doubts.js'
+import { effectList } from './effects.js'
 import { callName, periods, shapeOf, stateOf, sumCosts } from './periods.js'
 import { withoutHidden } from '../reasons.js'
 import { retry } from '../retry.js'
@@ -43,6 +44,7 @@ export function show(data, reload, _, redraw) {
   const failed = !data.approval && story.failedCall, all = story.periods ?? [], attempts = all.filter(each => each.attempt)
   // A running or lost attempt can have reported calls whose cost is not yet charged to the occurrence.
   const spent = unit => Math.max(number(row.cost?.[unit]), sumCosts(attempts)[unit])
+  const pathHold = pathHolds(row) > 0 && row.progress.entries.find(entry => entry.wholePath)
   const value = (title, content) => view.disclose(title, h('summary', null, title), content)
   return h('div', { class: 'occurrence', 'data-key': location.hash }, path,
     h('div', { class: 'top' },
@@ -51,7 +53,9 @@ export function show(data, reload, _, redraw) {
         Cost: spent('usdMicros') ? dollars(spent('usdMicros'), 4) : '–', Tokens: spent('tokens') ? count(spent('tokens')) : '–' })),
     h('p', { class: 'say' }, renderTimes(story.explanation)),
     row.inDoubt && h('p', { class: 'note' }, `${unconfirmed(row.inDoubt)}. It counts as spent until it is `, h('a', { href: '#/budgets' }, 'settled'), '.'),
+    story.laterEffects && effectList('Warning', story.laterEffects),
     h('div', { class: 'verdict' },
+      pathHold && h('div', { class: 'cause held' }, h('h2', null, 'Left its recorded path at'), h('p', { class: 'callee' }, h('b', null, describe(pathHold))), pathHold.error && h('p', { class: 'error' }, pathHold.error)),
       failed && h('div', { class: `cause ${shapeOf(failed)}` }, h('h2', null, stateOf(failed) === 'failed' ? 'Failed call' : `Call ${stateOf(failed)}`),
         h('p', { class: 'callee' }, callName(failed)), failed.error && h('p', { class: 'error' }, failed.error)),
       data.approval && h('div', { class: 'cause held' }, h('h2', null, 'Needs approval'), renderFacts(data.approval)),
@@ -59,6 +63,7 @@ export function show(data, reload, _, redraw) {
         story.settleCommand && h('p', null, 'If it was not billed: ', h('code', null, story.settleCommand)),
         h('div', { class: 'acts' }, isOperator && canAct() && nextActions(view), link(data.job?.spec.runbookUrl ?? '', 'Job runbook'))),
       failed && stateOf(failed) !== 'deferred' && h('div', { class: 'evidence' }, evidence(failed))),
+    story.notices?.map(each => effectList('Notice', each)),
     !isOperator && h('p', { class: 'note' }, 'Errors, arguments, results and buttons are for operators. To get them, run ',
       h('code', null, `tenure dashboard --tenant ${row.tenant} --at ${new URL('.', location).href}`), ' and paste its link into this tab.'),
     section('Timeline', null, periods(all, view)),
@@ -76,7 +81,8 @@ function nextActions({ story, row, job, definition, approval, reload }) {
   const again = row.canRetry && act('Retry…', retry, job, row, reload)
   const input = story.lastInput
   return {
-    SETTLE_EFFECT: () => entries.filter(entry => !entry.lacksResult).map(entry => h('div', { class: 'acts doubt', 'data-key': entry.key }, describeDoubt(entry), answers(row, entry, reload))),
+    SETTLE_EFFECT: () => [entries.filter(entry => !entry.lacksResult).map(entry => h('div', { class: 'acts doubt', 'data-key': entry.key }, describeDoubt(entry), answers(row, entry, reload))),
+      row.held && (pathHolds(row) > 0 || story.laterEffects) && act('Give up…', giveUp, row, reload)],
     ADD_RESULT: () => [answers(row, entries.find(entry => entry.lacksResult), reload), again],
     SETTLE_OCCURRENCE: () => [act('Settle…', settle, job, reload, row), again],
     DECIDE_APPROVAL: () => approval && ['Approve', 'Reject'].map(verb => act(`${verb}…`, decide, approval, verb, reload)),
@@ -104,7 +110,7 @@ const evidence = ({ arguments: given, traceback }) => [labelled('Arguments', giv
 
 function callDetails(view, each, place) {
   const { row, job, isOperator, reload } = view, entry = row.progress?.entries?.find(one => one.key === each.key)
-  const dropped = isStep(each) && view.succeeded ? 'The results of steps are dropped once an occurrence has succeeded.' : 'No result is stored.'
+  const dropped = isStep(each) && view.succeeded && !row.canRetry ? 'The results of steps are dropped once an occurrence has succeeded.' : 'No result is stored.'
   return h('div', { class: 'evidence' }, h('p', null, callName(each), h('span', { class: 'soft' }, `, started ${elapsed(number(each.offsetMs))} into the attempt`)),
     each.error && h('p', { class: 'error' }, each.error), evidence(each),
     isOperator && each.key && (each.hasResult ? labelled('Stored result', storedValue(view, place, each.key)) : h('p', { class: 'soft' }, dropped)),

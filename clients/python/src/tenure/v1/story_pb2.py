@@ -17,7 +17,7 @@ from tenure.v1 import job_pb2 as tenure_dot_v1_dot_job__pb2
 from tenure.v1 import lease_pb2 as tenure_dot_v1_dot_lease__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15tenure/v1/story.proto\x12\ttenure.v1\x1a\x13tenure/v1/job.proto\x1a\x15tenure/v1/lease.proto\"\xc2\x02\n\x06Period\x12#\n\x04kind\x18\x01 \x01(\x0e\x32\x15.tenure.v1.PeriodKind\x12\x17\n\x0fstarted_wall_ms\x18\x02 \x01(\x03\x12\x13\n\x0b\x64uration_ms\x18\x03 \x01(\x03\x12\x0c\n\x04open\x18\x04 \x01(\x08\x12\x0c\n\x04text\x18\x05 \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\x06 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x07 \x01(\x05\x12\x0e\n\x06run_id\x18\x08 \x01(\t\x12\x0f\n\x07replica\x18\t \x01(\t\x12\x0e\n\x06\x66\x61iled\x18\n \x01(\x08\x12\x1e\n\x05\x63\x61lls\x18\x0b \x03(\x0b\x32\x0f.tenure.v1.Call\x12\x15\n\rcalls_omitted\x18\x0c \x01(\x05\x12\x1d\n\x04\x63ost\x18\r \x01(\x0b\x32\x0f.tenure.v1.Cost\x12!\n\x08in_doubt\x18\x14 \x01(\x0b\x32\x0f.tenure.v1.Cost\"\x84\x02\n\x05Story\x12\x0e\n\x06status\x18\x01 \x01(\t\x12\x13\n\x0b\x65xplanation\x18\x02 \x01(\t\x12\"\n\x07periods\x18\x03 \x03(\x0b\x32\x11.tenure.v1.Period\x12$\n\x0b\x66\x61iled_call\x18\x04 \x01(\x0b\x32\x0f.tenure.v1.Call\x12*\n\x0bnext_action\x18\x05 \x01(\x0e\x32\x15.tenure.v1.NextAction\x12\x0e\n\x06\x61\x64vice\x18\x06 \x01(\t\x12\x13\n\x0bhas_payload\x18\x07 \x01(\x08\x12#\n\nlast_input\x18\x08 \x01(\x0b\x32\x0f.tenure.v1.Call\x12\x16\n\x0esettle_command\x18\t \x01(\t\"\x82\x01\n\x0fGetStoryRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0b\n\x03job\x18\x02 \x01(\t\x12\x13\n\x0b\x64ue_wall_ms\x18\x03 \x01(\x03\x12\x10\n\x08sequence\x18\x04 \x01(\x03\x12+\n\x0b\x63onsistency\x18\x05 \x01(\x0e\x32\x16.tenure.v1.Consistency\"\xaf\x01\n\x10GetStoryResponse\x12\x1f\n\x05story\x18\x01 \x01(\x0b\x32\x10.tenure.v1.Story\x12)\n\noccurrence\x18\x02 \x01(\x0b\x32\x15.tenure.v1.Occurrence\x12\x1b\n\x03job\x18\x03 \x01(\x0b\x32\x0e.tenure.v1.Job\x12\x0f\n\x07wall_ms\x18\x04 \x01(\x03\x12!\n\x04read\x18\x05 \x01(\x0b\x32\x13.tenure.v1.ReadInfo\"\x95\x01\n\x15GetStoredValueRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0b\n\x03job\x18\x02 \x01(\t\x12\x13\n\x0b\x64ue_wall_ms\x18\x03 \x01(\x03\x12\x10\n\x08sequence\x18\x04 \x01(\x03\x12\x0b\n\x03key\x18\x05 \x01(\t\x12+\n\x0b\x63onsistency\x18\x06 \x01(\x0e\x32\x16.tenure.v1.Consistency\"Y\n\x16GetStoredValueResponse\x12\x12\n\x05value\x18\x01 \x01(\x0cH\x00\x88\x01\x01\x12!\n\x04read\x18\x02 \x01(\x0b\x32\x13.tenure.v1.ReadInfoB\x08\n\x06_value*o\n\nPeriodKind\x12\x1b\n\x17PERIOD_KIND_UNSPECIFIED\x10\x00\x12\x17\n\x13PERIOD_KIND_ATTEMPT\x10\x01\x12\x14\n\x10PERIOD_KIND_WAIT\x10\x02\x12\x15\n\x11PERIOD_KIND_EVENT\x10\x03*\x81\x03\n\nNextAction\x12\x1b\n\x17NEXT_ACTION_UNSPECIFIED\x10\x00\x12\x1d\n\x19NEXT_ACTION_SETTLE_EFFECT\x10\x01\x12\x1a\n\x16NEXT_ACTION_ADD_RESULT\x10\x02\x12!\n\x1dNEXT_ACTION_SETTLE_OCCURRENCE\x10\x03\x12\x1f\n\x1bNEXT_ACTION_DECIDE_APPROVAL\x10\x04\x12\x15\n\x11NEXT_ACTION_RETRY\x10\x05\x12\x18\n\x14NEXT_ACTION_BACKFILL\x10\x06\x12\x17\n\x13NEXT_ACTION_TRIGGER\x10\x07\x12\x1c\n\x18NEXT_ACTION_RAISE_BUDGET\x10\x08\x12\x1a\n\x16NEXT_ACTION_END_SWITCH\x10\t\x12\x1b\n\x17NEXT_ACTION_START_AGENT\x10\n\x12\x19\n\x15NEXT_ACTION_INTERRUPT\x10\x0b\x12\x1b\n\x17NEXT_ACTION_SETTLE_COST\x10\x0c\x32\xaa\x01\n\x0cStoryService\x12\x43\n\x08GetStory\x12\x1a.tenure.v1.GetStoryRequest\x1a\x1b.tenure.v1.GetStoryResponse\x12U\n\x0eGetStoredValue\x12 .tenure.v1.GetStoredValueRequest\x1a!.tenure.v1.GetStoredValueResponseBg\n\ttenure.v1B\nStoryProtoP\x01Z\x12tenure/v1;tenurev1\xaa\x02\tTenure.V1\xca\x02\tTenure\\V1\xe2\x02\x12Tenure\\V1\\Metadata\xea\x02\nTenure::V1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15tenure/v1/story.proto\x12\ttenure.v1\x1a\x13tenure/v1/job.proto\x1a\x15tenure/v1/lease.proto\"\xc2\x02\n\x06Period\x12#\n\x04kind\x18\x01 \x01(\x0e\x32\x15.tenure.v1.PeriodKind\x12\x17\n\x0fstarted_wall_ms\x18\x02 \x01(\x03\x12\x13\n\x0b\x64uration_ms\x18\x03 \x01(\x03\x12\x0c\n\x04open\x18\x04 \x01(\x08\x12\x0c\n\x04text\x18\x05 \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\x06 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x07 \x01(\x05\x12\x0e\n\x06run_id\x18\x08 \x01(\t\x12\x0f\n\x07replica\x18\t \x01(\t\x12\x0e\n\x06\x66\x61iled\x18\n \x01(\x08\x12\x1e\n\x05\x63\x61lls\x18\x0b \x03(\x0b\x32\x0f.tenure.v1.Call\x12\x15\n\rcalls_omitted\x18\x0c \x01(\x05\x12\x1d\n\x04\x63ost\x18\r \x01(\x0b\x32\x0f.tenure.v1.Cost\x12!\n\x08in_doubt\x18\x14 \x01(\x0b\x32\x0f.tenure.v1.Cost\":\n\x0cListedEffect\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\x02 \x01(\t\x12\x0c\n\x04note\x18\x03 \x01(\t\"e\n\nEffectList\x12\x0c\n\x04text\x18\x01 \x01(\t\x12(\n\x07\x65\x66\x66\x65\x63ts\x18\x02 \x03(\x0b\x32\x17.tenure.v1.ListedEffect\x12\x0f\n\x07omitted\x18\x03 \x01(\x05\x12\x0e\n\x06\x61\x64vice\x18\x04 \x01(\t\"\xf8\x02\n\x05Story\x12\x0e\n\x06status\x18\x01 \x01(\t\x12\x13\n\x0b\x65xplanation\x18\x02 \x01(\t\x12\"\n\x07periods\x18\x03 \x03(\x0b\x32\x11.tenure.v1.Period\x12$\n\x0b\x66\x61iled_call\x18\x04 \x01(\x0b\x32\x0f.tenure.v1.Call\x12*\n\x0bnext_action\x18\x05 \x01(\x0e\x32\x15.tenure.v1.NextAction\x12\x0e\n\x06\x61\x64vice\x18\x06 \x01(\t\x12\x13\n\x0bhas_payload\x18\x07 \x01(\x08\x12#\n\nlast_input\x18\x08 \x01(\x0b\x32\x0f.tenure.v1.Call\x12\x16\n\x0esettle_command\x18\t \x01(\t\x12&\n\x07notices\x18\n \x03(\x0b\x32\x15.tenure.v1.EffectList\x12,\n\rlater_effects\x18\x0b \x01(\x0b\x32\x15.tenure.v1.EffectList\x12\x1c\n\x14rejected_by_reviewer\x18\x0c \x01(\x08\"\x82\x01\n\x0fGetStoryRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0b\n\x03job\x18\x02 \x01(\t\x12\x13\n\x0b\x64ue_wall_ms\x18\x03 \x01(\x03\x12\x10\n\x08sequence\x18\x04 \x01(\x03\x12+\n\x0b\x63onsistency\x18\x05 \x01(\x0e\x32\x16.tenure.v1.Consistency\"\xaf\x01\n\x10GetStoryResponse\x12\x1f\n\x05story\x18\x01 \x01(\x0b\x32\x10.tenure.v1.Story\x12)\n\noccurrence\x18\x02 \x01(\x0b\x32\x15.tenure.v1.Occurrence\x12\x1b\n\x03job\x18\x03 \x01(\x0b\x32\x0e.tenure.v1.Job\x12\x0f\n\x07wall_ms\x18\x04 \x01(\x03\x12!\n\x04read\x18\x05 \x01(\x0b\x32\x13.tenure.v1.ReadInfo\"\x95\x01\n\x15GetStoredValueRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0b\n\x03job\x18\x02 \x01(\t\x12\x13\n\x0b\x64ue_wall_ms\x18\x03 \x01(\x03\x12\x10\n\x08sequence\x18\x04 \x01(\x03\x12\x0b\n\x03key\x18\x05 \x01(\t\x12+\n\x0b\x63onsistency\x18\x06 \x01(\x0e\x32\x16.tenure.v1.Consistency\"Y\n\x16GetStoredValueResponse\x12\x12\n\x05value\x18\x01 \x01(\x0cH\x00\x88\x01\x01\x12!\n\x04read\x18\x02 \x01(\x0b\x32\x13.tenure.v1.ReadInfoB\x08\n\x06_value*o\n\nPeriodKind\x12\x1b\n\x17PERIOD_KIND_UNSPECIFIED\x10\x00\x12\x17\n\x13PERIOD_KIND_ATTEMPT\x10\x01\x12\x14\n\x10PERIOD_KIND_WAIT\x10\x02\x12\x15\n\x11PERIOD_KIND_EVENT\x10\x03*\x81\x03\n\nNextAction\x12\x1b\n\x17NEXT_ACTION_UNSPECIFIED\x10\x00\x12\x1d\n\x19NEXT_ACTION_SETTLE_EFFECT\x10\x01\x12\x1a\n\x16NEXT_ACTION_ADD_RESULT\x10\x02\x12!\n\x1dNEXT_ACTION_SETTLE_OCCURRENCE\x10\x03\x12\x1f\n\x1bNEXT_ACTION_DECIDE_APPROVAL\x10\x04\x12\x15\n\x11NEXT_ACTION_RETRY\x10\x05\x12\x18\n\x14NEXT_ACTION_BACKFILL\x10\x06\x12\x17\n\x13NEXT_ACTION_TRIGGER\x10\x07\x12\x1c\n\x18NEXT_ACTION_RAISE_BUDGET\x10\x08\x12\x1a\n\x16NEXT_ACTION_END_SWITCH\x10\t\x12\x1b\n\x17NEXT_ACTION_START_AGENT\x10\n\x12\x19\n\x15NEXT_ACTION_INTERRUPT\x10\x0b\x12\x1b\n\x17NEXT_ACTION_SETTLE_COST\x10\x0c\x32\xaa\x01\n\x0cStoryService\x12\x43\n\x08GetStory\x12\x1a.tenure.v1.GetStoryRequest\x1a\x1b.tenure.v1.GetStoryResponse\x12U\n\x0eGetStoredValue\x12 .tenure.v1.GetStoredValueRequest\x1a!.tenure.v1.GetStoredValueResponseBg\n\ttenure.v1B\nStoryProtoP\x01Z\x12tenure/v1;tenurev1\xaa\x02\tTenure.V1\xca\x02\tTenure\\V1\xe2\x02\x12Tenure\\V1\\Metadata\xea\x02\nTenure::V1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -25,22 +25,26 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'tenure.v1.story_pb2', _glob
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\ttenure.v1B\nStoryProtoP\001Z\022tenure/v1;tenurev1\252\002\tTenure.V1\312\002\tTenure\\V1\342\002\022Tenure\\V1\\Metadata\352\002\nTenure::V1'
-  _globals['_PERIODKIND']._serialized_start=1222
-  _globals['_PERIODKIND']._serialized_end=1333
-  _globals['_NEXTACTION']._serialized_start=1336
-  _globals['_NEXTACTION']._serialized_end=1721
+  _globals['_PERIODKIND']._serialized_start=1501
+  _globals['_PERIODKIND']._serialized_end=1612
+  _globals['_NEXTACTION']._serialized_start=1615
+  _globals['_NEXTACTION']._serialized_end=2000
   _globals['_PERIOD']._serialized_start=81
   _globals['_PERIOD']._serialized_end=403
-  _globals['_STORY']._serialized_start=406
-  _globals['_STORY']._serialized_end=666
-  _globals['_GETSTORYREQUEST']._serialized_start=669
-  _globals['_GETSTORYREQUEST']._serialized_end=799
-  _globals['_GETSTORYRESPONSE']._serialized_start=802
-  _globals['_GETSTORYRESPONSE']._serialized_end=977
-  _globals['_GETSTOREDVALUEREQUEST']._serialized_start=980
-  _globals['_GETSTOREDVALUEREQUEST']._serialized_end=1129
-  _globals['_GETSTOREDVALUERESPONSE']._serialized_start=1131
-  _globals['_GETSTOREDVALUERESPONSE']._serialized_end=1220
-  _globals['_STORYSERVICE']._serialized_start=1724
-  _globals['_STORYSERVICE']._serialized_end=1894
+  _globals['_LISTEDEFFECT']._serialized_start=405
+  _globals['_LISTEDEFFECT']._serialized_end=463
+  _globals['_EFFECTLIST']._serialized_start=465
+  _globals['_EFFECTLIST']._serialized_end=566
+  _globals['_STORY']._serialized_start=569
+  _globals['_STORY']._serialized_end=945
+  _globals['_GETSTORYREQUEST']._serialized_start=948
+  _globals['_GETSTORYREQUEST']._serialized_end=1078
+  _globals['_GETSTORYRESPONSE']._serialized_start=1081
+  _globals['_GETSTORYRESPONSE']._serialized_end=1256
+  _globals['_GETSTOREDVALUEREQUEST']._serialized_start=1259
+  _globals['_GETSTOREDVALUEREQUEST']._serialized_end=1408
+  _globals['_GETSTOREDVALUERESPONSE']._serialized_start=1410
+  _globals['_GETSTOREDVALUERESPONSE']._serialized_end=1499
+  _globals['_STORYSERVICE']._serialized_start=2003
+  _globals['_STORYSERVICE']._serialized_end=2173
 # @@protoc_insertion_point(module_scope)

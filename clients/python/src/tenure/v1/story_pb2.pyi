@@ -167,6 +167,66 @@ class Period(_message.Message):
 Global___Period: _TypeAlias = Period  # noqa: Y015
 
 @_typing.final
+class ListedEffect(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    DETAIL_FIELD_NUMBER: _builtins.int
+    NOTE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    detail: _builtins.str
+    """The caller's key, or a summary of the arguments. Hidden from viewers."""
+    note: _builtins.str
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        detail: _builtins.str = ...,
+        note: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail", "name", b"name", "note", b"note"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListedEffect: _TypeAlias = ListedEffect  # noqa: Y015
+
+@_typing.final
+class EffectList(_message.Message):
+    """Effects that a person should look at."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TEXT_FIELD_NUMBER: _builtins.int
+    EFFECTS_FIELD_NUMBER: _builtins.int
+    OMITTED_FIELD_NUMBER: _builtins.int
+    ADVICE_FIELD_NUMBER: _builtins.int
+    text: _builtins.str
+    """What they have in common."""
+    omitted: _builtins.int
+    advice: _builtins.str
+    @_builtins.property
+    def effects(self) -> _containers.RepeatedCompositeFieldContainer[Global___ListedEffect]:
+        """The first ten, and the number of the others."""
+
+    def __init__(
+        self,
+        *,
+        text: _builtins.str = ...,
+        effects: _abc.Iterable[Global___ListedEffect] | None = ...,
+        omitted: _builtins.int = ...,
+        advice: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice", "effects", b"effects", "omitted", b"omitted", "text", b"text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EffectList: _TypeAlias = EffectList  # noqa: Y015
+
+@_typing.final
 class Story(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -179,6 +239,9 @@ class Story(_message.Message):
     HAS_PAYLOAD_FIELD_NUMBER: _builtins.int
     LAST_INPUT_FIELD_NUMBER: _builtins.int
     SETTLE_COMMAND_FIELD_NUMBER: _builtins.int
+    NOTICES_FIELD_NUMBER: _builtins.int
+    LATER_EFFECTS_FIELD_NUMBER: _builtins.int
+    REJECTED_BY_REVIEWER_FIELD_NUMBER: _builtins.int
     status: _builtins.str
     """The state in a few words, such as "Failed" or "Waiting for approval"."""
     explanation: _builtins.str
@@ -190,6 +253,8 @@ class Story(_message.Message):
     """True if GetStoredValue has a payload for the occurrence."""
     settle_command: _builtins.str
     """The command that removes an unconfirmed cost which keeps the occurrence from running."""
+    rejected_by_reviewer: _builtins.bool
+    """True if `failed_call` has failed the occurrence because a reviewer rejected it."""
     @_builtins.property
     def periods(self) -> _containers.RepeatedCompositeFieldContainer[Global___Period]: ...
     @_builtins.property
@@ -201,6 +266,14 @@ class Story(_message.Message):
         """The last stored step before a failure, whose result a plain retry would reuse. Unset if it has the name of the
         failed call, because it is then only the previous item of a loop.
         """
+
+    @_builtins.property
+    def notices(self) -> _containers.RepeatedCompositeFieldContainer[Global___EffectList]:
+        """One list for each kind of CallNotice, and one for the approved calls that a success has not made."""
+
+    @_builtins.property
+    def later_effects(self) -> Global___EffectList:
+        """The effects of later occurrences of the job that this one could repeat. Set only if it can still continue."""
 
     def __init__(
         self,
@@ -214,10 +287,13 @@ class Story(_message.Message):
         has_payload: _builtins.bool = ...,
         last_input: _job_pb2.Call | None = ...,
         settle_command: _builtins.str = ...,
+        notices: _abc.Iterable[Global___EffectList] | None = ...,
+        later_effects: Global___EffectList | None = ...,
+        rejected_by_reviewer: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["failed_call", b"failed_call", "last_input", b"last_input"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["failed_call", b"failed_call", "last_input", b"last_input", "later_effects", b"later_effects"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice", "explanation", b"explanation", "failed_call", b"failed_call", "has_payload", b"has_payload", "last_input", b"last_input", "next_action", b"next_action", "periods", b"periods", "settle_command", b"settle_command", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice", "explanation", b"explanation", "failed_call", b"failed_call", "has_payload", b"has_payload", "last_input", b"last_input", "later_effects", b"later_effects", "next_action", b"next_action", "notices", b"notices", "periods", b"periods", "rejected_by_reviewer", b"rejected_by_reviewer", "settle_command", b"settle_command", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

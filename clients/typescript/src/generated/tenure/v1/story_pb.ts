@@ -14,7 +14,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file tenure/v1/story.proto.
  */
 export const file_tenure_v1_story: GenFile = /*@__PURE__*/
-  fileDesc("ChV0ZW51cmUvdjEvc3RvcnkucHJvdG8SCXRlbnVyZS52MSLCAgoGUGVyaW9kEiMKBGtpbmQYASABKA4yFS50ZW51cmUudjEuUGVyaW9kS2luZBIXCg9zdGFydGVkX3dhbGxfbXMYAiABKAMSEwoLZHVyYXRpb25fbXMYAyABKAMSDAoEb3BlbhgEIAEoCBIMCgR0ZXh0GAUgASgJEg4KBmRldGFpbBgGIAEoCRIPCgdhdHRlbXB0GAcgASgFEg4KBnJ1bl9pZBgIIAEoCRIPCgdyZXBsaWNhGAkgASgJEg4KBmZhaWxlZBgKIAEoCBIeCgVjYWxscxgLIAMoCzIPLnRlbnVyZS52MS5DYWxsEhUKDWNhbGxzX29taXR0ZWQYDCABKAUSHQoEY29zdBgNIAEoCzIPLnRlbnVyZS52MS5Db3N0EiEKCGluX2RvdWJ0GBQgASgLMg8udGVudXJlLnYxLkNvc3QihAIKBVN0b3J5Eg4KBnN0YXR1cxgBIAEoCRITCgtleHBsYW5hdGlvbhgCIAEoCRIiCgdwZXJpb2RzGAMgAygLMhEudGVudXJlLnYxLlBlcmlvZBIkCgtmYWlsZWRfY2FsbBgEIAEoCzIPLnRlbnVyZS52MS5DYWxsEioKC25leHRfYWN0aW9uGAUgASgOMhUudGVudXJlLnYxLk5leHRBY3Rpb24SDgoGYWR2aWNlGAYgASgJEhMKC2hhc19wYXlsb2FkGAcgASgIEiMKCmxhc3RfaW5wdXQYCCABKAsyDy50ZW51cmUudjEuQ2FsbBIWCg5zZXR0bGVfY29tbWFuZBgJIAEoCSKCAQoPR2V0U3RvcnlSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRILCgNqb2IYAiABKAkSEwoLZHVlX3dhbGxfbXMYAyABKAMSEAoIc2VxdWVuY2UYBCABKAMSKwoLY29uc2lzdGVuY3kYBSABKA4yFi50ZW51cmUudjEuQ29uc2lzdGVuY3kirwEKEEdldFN0b3J5UmVzcG9uc2USHwoFc3RvcnkYASABKAsyEC50ZW51cmUudjEuU3RvcnkSKQoKb2NjdXJyZW5jZRgCIAEoCzIVLnRlbnVyZS52MS5PY2N1cnJlbmNlEhsKA2pvYhgDIAEoCzIOLnRlbnVyZS52MS5Kb2ISDwoHd2FsbF9tcxgEIAEoAxIhCgRyZWFkGAUgASgLMhMudGVudXJlLnYxLlJlYWRJbmZvIpUBChVHZXRTdG9yZWRWYWx1ZVJlcXVlc3QSDgoGdGVuYW50GAEgASgJEgsKA2pvYhgCIAEoCRITCgtkdWVfd2FsbF9tcxgDIAEoAxIQCghzZXF1ZW5jZRgEIAEoAxILCgNrZXkYBSABKAkSKwoLY29uc2lzdGVuY3kYBiABKA4yFi50ZW51cmUudjEuQ29uc2lzdGVuY3kiWQoWR2V0U3RvcmVkVmFsdWVSZXNwb25zZRISCgV2YWx1ZRgBIAEoDEgAiAEBEiEKBHJlYWQYAiABKAsyEy50ZW51cmUudjEuUmVhZEluZm9CCAoGX3ZhbHVlKm8KClBlcmlvZEtpbmQSGwoXUEVSSU9EX0tJTkRfVU5TUEVDSUZJRUQQABIXChNQRVJJT0RfS0lORF9BVFRFTVBUEAESFAoQUEVSSU9EX0tJTkRfV0FJVBACEhUKEVBFUklPRF9LSU5EX0VWRU5UEAMqgQMKCk5leHRBY3Rpb24SGwoXTkVYVF9BQ1RJT05fVU5TUEVDSUZJRUQQABIdChlORVhUX0FDVElPTl9TRVRUTEVfRUZGRUNUEAESGgoWTkVYVF9BQ1RJT05fQUREX1JFU1VMVBACEiEKHU5FWFRfQUNUSU9OX1NFVFRMRV9PQ0NVUlJFTkNFEAMSHwobTkVYVF9BQ1RJT05fREVDSURFX0FQUFJPVkFMEAQSFQoRTkVYVF9BQ1RJT05fUkVUUlkQBRIYChRORVhUX0FDVElPTl9CQUNLRklMTBAGEhcKE05FWFRfQUNUSU9OX1RSSUdHRVIQBxIcChhORVhUX0FDVElPTl9SQUlTRV9CVURHRVQQCBIaChZORVhUX0FDVElPTl9FTkRfU1dJVENIEAkSGwoXTkVYVF9BQ1RJT05fU1RBUlRfQUdFTlQQChIZChVORVhUX0FDVElPTl9JTlRFUlJVUFQQCxIbChdORVhUX0FDVElPTl9TRVRUTEVfQ09TVBAMMqoBCgxTdG9yeVNlcnZpY2USQwoIR2V0U3RvcnkSGi50ZW51cmUudjEuR2V0U3RvcnlSZXF1ZXN0GhsudGVudXJlLnYxLkdldFN0b3J5UmVzcG9uc2USVQoOR2V0U3RvcmVkVmFsdWUSIC50ZW51cmUudjEuR2V0U3RvcmVkVmFsdWVSZXF1ZXN0GiEudGVudXJlLnYxLkdldFN0b3JlZFZhbHVlUmVzcG9uc2VCZwoJdGVudXJlLnYxQgpTdG9yeVByb3RvUAFaEnRlbnVyZS92MTt0ZW51cmV2MaoCCVRlbnVyZS5WMcoCCVRlbnVyZVxWMeICElRlbnVyZVxWMVxNZXRhZGF0YeoCClRlbnVyZTo6VjFiBnByb3RvMw", [file_tenure_v1_job, file_tenure_v1_lease]);
+  fileDesc("ChV0ZW51cmUvdjEvc3RvcnkucHJvdG8SCXRlbnVyZS52MSLCAgoGUGVyaW9kEiMKBGtpbmQYASABKA4yFS50ZW51cmUudjEuUGVyaW9kS2luZBIXCg9zdGFydGVkX3dhbGxfbXMYAiABKAMSEwoLZHVyYXRpb25fbXMYAyABKAMSDAoEb3BlbhgEIAEoCBIMCgR0ZXh0GAUgASgJEg4KBmRldGFpbBgGIAEoCRIPCgdhdHRlbXB0GAcgASgFEg4KBnJ1bl9pZBgIIAEoCRIPCgdyZXBsaWNhGAkgASgJEg4KBmZhaWxlZBgKIAEoCBIeCgVjYWxscxgLIAMoCzIPLnRlbnVyZS52MS5DYWxsEhUKDWNhbGxzX29taXR0ZWQYDCABKAUSHQoEY29zdBgNIAEoCzIPLnRlbnVyZS52MS5Db3N0EiEKCGluX2RvdWJ0GBQgASgLMg8udGVudXJlLnYxLkNvc3QiOgoMTGlzdGVkRWZmZWN0EgwKBG5hbWUYASABKAkSDgoGZGV0YWlsGAIgASgJEgwKBG5vdGUYAyABKAkiZQoKRWZmZWN0TGlzdBIMCgR0ZXh0GAEgASgJEigKB2VmZmVjdHMYAiADKAsyFy50ZW51cmUudjEuTGlzdGVkRWZmZWN0Eg8KB29taXR0ZWQYAyABKAUSDgoGYWR2aWNlGAQgASgJIvgCCgVTdG9yeRIOCgZzdGF0dXMYASABKAkSEwoLZXhwbGFuYXRpb24YAiABKAkSIgoHcGVyaW9kcxgDIAMoCzIRLnRlbnVyZS52MS5QZXJpb2QSJAoLZmFpbGVkX2NhbGwYBCABKAsyDy50ZW51cmUudjEuQ2FsbBIqCgtuZXh0X2FjdGlvbhgFIAEoDjIVLnRlbnVyZS52MS5OZXh0QWN0aW9uEg4KBmFkdmljZRgGIAEoCRITCgtoYXNfcGF5bG9hZBgHIAEoCBIjCgpsYXN0X2lucHV0GAggASgLMg8udGVudXJlLnYxLkNhbGwSFgoOc2V0dGxlX2NvbW1hbmQYCSABKAkSJgoHbm90aWNlcxgKIAMoCzIVLnRlbnVyZS52MS5FZmZlY3RMaXN0EiwKDWxhdGVyX2VmZmVjdHMYCyABKAsyFS50ZW51cmUudjEuRWZmZWN0TGlzdBIcChRyZWplY3RlZF9ieV9yZXZpZXdlchgMIAEoCCKCAQoPR2V0U3RvcnlSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRILCgNqb2IYAiABKAkSEwoLZHVlX3dhbGxfbXMYAyABKAMSEAoIc2VxdWVuY2UYBCABKAMSKwoLY29uc2lzdGVuY3kYBSABKA4yFi50ZW51cmUudjEuQ29uc2lzdGVuY3kirwEKEEdldFN0b3J5UmVzcG9uc2USHwoFc3RvcnkYASABKAsyEC50ZW51cmUudjEuU3RvcnkSKQoKb2NjdXJyZW5jZRgCIAEoCzIVLnRlbnVyZS52MS5PY2N1cnJlbmNlEhsKA2pvYhgDIAEoCzIOLnRlbnVyZS52MS5Kb2ISDwoHd2FsbF9tcxgEIAEoAxIhCgRyZWFkGAUgASgLMhMudGVudXJlLnYxLlJlYWRJbmZvIpUBChVHZXRTdG9yZWRWYWx1ZVJlcXVlc3QSDgoGdGVuYW50GAEgASgJEgsKA2pvYhgCIAEoCRITCgtkdWVfd2FsbF9tcxgDIAEoAxIQCghzZXF1ZW5jZRgEIAEoAxILCgNrZXkYBSABKAkSKwoLY29uc2lzdGVuY3kYBiABKA4yFi50ZW51cmUudjEuQ29uc2lzdGVuY3kiWQoWR2V0U3RvcmVkVmFsdWVSZXNwb25zZRISCgV2YWx1ZRgBIAEoDEgAiAEBEiEKBHJlYWQYAiABKAsyEy50ZW51cmUudjEuUmVhZEluZm9CCAoGX3ZhbHVlKm8KClBlcmlvZEtpbmQSGwoXUEVSSU9EX0tJTkRfVU5TUEVDSUZJRUQQABIXChNQRVJJT0RfS0lORF9BVFRFTVBUEAESFAoQUEVSSU9EX0tJTkRfV0FJVBACEhUKEVBFUklPRF9LSU5EX0VWRU5UEAMqgQMKCk5leHRBY3Rpb24SGwoXTkVYVF9BQ1RJT05fVU5TUEVDSUZJRUQQABIdChlORVhUX0FDVElPTl9TRVRUTEVfRUZGRUNUEAESGgoWTkVYVF9BQ1RJT05fQUREX1JFU1VMVBACEiEKHU5FWFRfQUNUSU9OX1NFVFRMRV9PQ0NVUlJFTkNFEAMSHwobTkVYVF9BQ1RJT05fREVDSURFX0FQUFJPVkFMEAQSFQoRTkVYVF9BQ1RJT05fUkVUUlkQBRIYChRORVhUX0FDVElPTl9CQUNLRklMTBAGEhcKE05FWFRfQUNUSU9OX1RSSUdHRVIQBxIcChhORVhUX0FDVElPTl9SQUlTRV9CVURHRVQQCBIaChZORVhUX0FDVElPTl9FTkRfU1dJVENIEAkSGwoXTkVYVF9BQ1RJT05fU1RBUlRfQUdFTlQQChIZChVORVhUX0FDVElPTl9JTlRFUlJVUFQQCxIbChdORVhUX0FDVElPTl9TRVRUTEVfQ09TVBAMMqoBCgxTdG9yeVNlcnZpY2USQwoIR2V0U3RvcnkSGi50ZW51cmUudjEuR2V0U3RvcnlSZXF1ZXN0GhsudGVudXJlLnYxLkdldFN0b3J5UmVzcG9uc2USVQoOR2V0U3RvcmVkVmFsdWUSIC50ZW51cmUudjEuR2V0U3RvcmVkVmFsdWVSZXF1ZXN0GiEudGVudXJlLnYxLkdldFN0b3JlZFZhbHVlUmVzcG9uc2VCZwoJdGVudXJlLnYxQgpTdG9yeVByb3RvUAFaEnRlbnVyZS92MTt0ZW51cmV2MaoCCVRlbnVyZS5WMcoCCVRlbnVyZVxWMeICElRlbnVyZVxWMVxNZXRhZGF0YeoCClRlbnVyZTo6VjFiBnByb3RvMw", [file_tenure_v1_job, file_tenure_v1_lease]);
 
 /**
  * One row of an occurrence's timeline.
@@ -119,6 +119,73 @@ export const PeriodSchema: GenMessage<Period> = /*@__PURE__*/
   messageDesc(file_tenure_v1_story, 0);
 
 /**
+ * @generated from message tenure.v1.ListedEffect
+ */
+export type ListedEffect = Message<"tenure.v1.ListedEffect"> & {
+  /**
+   * @generated from field: string name = 1;
+   */
+  name: string;
+
+  /**
+   * The caller's key, or a summary of the arguments. Hidden from viewers.
+   *
+   * @generated from field: string detail = 2;
+   */
+  detail: string;
+
+  /**
+   * @generated from field: string note = 3;
+   */
+  note: string;
+};
+
+/**
+ * Describes the message tenure.v1.ListedEffect.
+ * Use `create(ListedEffectSchema)` to create a new message.
+ */
+export const ListedEffectSchema: GenMessage<ListedEffect> = /*@__PURE__*/
+  messageDesc(file_tenure_v1_story, 1);
+
+/**
+ * Effects that a person should look at.
+ *
+ * @generated from message tenure.v1.EffectList
+ */
+export type EffectList = Message<"tenure.v1.EffectList"> & {
+  /**
+   * What they have in common.
+   *
+   * @generated from field: string text = 1;
+   */
+  text: string;
+
+  /**
+   * The first ten, and the number of the others.
+   *
+   * @generated from field: repeated tenure.v1.ListedEffect effects = 2;
+   */
+  effects: ListedEffect[];
+
+  /**
+   * @generated from field: int32 omitted = 3;
+   */
+  omitted: number;
+
+  /**
+   * @generated from field: string advice = 4;
+   */
+  advice: string;
+};
+
+/**
+ * Describes the message tenure.v1.EffectList.
+ * Use `create(EffectListSchema)` to create a new message.
+ */
+export const EffectListSchema: GenMessage<EffectList> = /*@__PURE__*/
+  messageDesc(file_tenure_v1_story, 2);
+
+/**
  * @generated from message tenure.v1.Story
  */
 export type Story = Message<"tenure.v1.Story"> & {
@@ -181,6 +248,27 @@ export type Story = Message<"tenure.v1.Story"> & {
    * @generated from field: string settle_command = 9;
    */
   settleCommand: string;
+
+  /**
+   * One list for each kind of CallNotice, and one for the approved calls that a success has not made.
+   *
+   * @generated from field: repeated tenure.v1.EffectList notices = 10;
+   */
+  notices: EffectList[];
+
+  /**
+   * The effects of later occurrences of the job that this one could repeat. Set only if it can still continue.
+   *
+   * @generated from field: tenure.v1.EffectList later_effects = 11;
+   */
+  laterEffects?: EffectList | undefined;
+
+  /**
+   * True if `failed_call` has failed the occurrence because a reviewer rejected it.
+   *
+   * @generated from field: bool rejected_by_reviewer = 12;
+   */
+  rejectedByReviewer: boolean;
 };
 
 /**
@@ -188,7 +276,7 @@ export type Story = Message<"tenure.v1.Story"> & {
  * Use `create(StorySchema)` to create a new message.
  */
 export const StorySchema: GenMessage<Story> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_story, 1);
+  messageDesc(file_tenure_v1_story, 3);
 
 /**
  * @generated from message tenure.v1.GetStoryRequest
@@ -225,7 +313,7 @@ export type GetStoryRequest = Message<"tenure.v1.GetStoryRequest"> & {
  * Use `create(GetStoryRequestSchema)` to create a new message.
  */
 export const GetStoryRequestSchema: GenMessage<GetStoryRequest> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_story, 2);
+  messageDesc(file_tenure_v1_story, 4);
 
 /**
  * @generated from message tenure.v1.GetStoryResponse
@@ -268,7 +356,7 @@ export type GetStoryResponse = Message<"tenure.v1.GetStoryResponse"> & {
  * Use `create(GetStoryResponseSchema)` to create a new message.
  */
 export const GetStoryResponseSchema: GenMessage<GetStoryResponse> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_story, 3);
+  messageDesc(file_tenure_v1_story, 5);
 
 /**
  * @generated from message tenure.v1.GetStoredValueRequest
@@ -312,7 +400,7 @@ export type GetStoredValueRequest = Message<"tenure.v1.GetStoredValueRequest"> &
  * Use `create(GetStoredValueRequestSchema)` to create a new message.
  */
 export const GetStoredValueRequestSchema: GenMessage<GetStoredValueRequest> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_story, 4);
+  messageDesc(file_tenure_v1_story, 6);
 
 /**
  * @generated from message tenure.v1.GetStoredValueResponse
@@ -336,7 +424,7 @@ export type GetStoredValueResponse = Message<"tenure.v1.GetStoredValueResponse">
  * Use `create(GetStoredValueResponseSchema)` to create a new message.
  */
 export const GetStoredValueResponseSchema: GenMessage<GetStoredValueResponse> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_story, 5);
+  messageDesc(file_tenure_v1_story, 7);
 
 /**
  * @generated from enum tenure.v1.PeriodKind

@@ -1,0 +1,70 @@
+"""Finds the work that an occurrence could repeat if it continued, because later occurrences of its job have done it.
+
+Rules
+  * The occurrence may replay an old work list, so a keyed effect counts even if the occurrence has never begun it.
+  * A trigger with its own payload usually has its own work. Only occurrences that share an effect with it count.
+  * The search reads records, because they outlive the history of their occurrences.
+"""
+
+from __future__ import annotations
+
+from tenure.v1.story_pb2 import EffectList, ListedEffect
+
+from sidecar.core.coordination.records import Effect, Record, RecordState
+from sidecar.core.jobs.occurrence_rows import Occurrence, progress_key
+from sidecar.core.machine import Machine
+from sidecar.story.effect_lists import build_list
+from sidecar.text.durations import utc
+
+# The search starts at the next occurrence, which is the most likely to have taken over the work.
+RECORDS_READ_MAX = 5_000
+ADVICE = (
+    "If this occurrence continues, it repeats each of them that it calls and has not made yet. If that is the same "
+    'work, do not continue it. With key= and scope="job", an effect happens once across all occurrences.'
+)
+
+
+def find_later_effects(machine: Machine, row: Occurrence) -> EffectList | None:
+    # The keys of all occurrences of a job have the same length.
+    start = len(machine.idempotency_key(row))
+    own = {each.key[start:]: each for each in machine.effects_of(row)}
+    later = [(record.key[start:], record, effect) for record, effect in _list_later(machine, row)]
+    sharing = {effect.occurrence for key, _, effect in later if key in own}
+    found: dict[str, ListedEffect] = {}
+    for key, record, effect in later:
+        is_related = row.payload is None or effect.occurrence in sharing
+        if is_related and key not in found and (key in own or effect.placement.key_definition):
+            found[key] = ListedEffect(name=effect.name, detail=effect.detail, note=_note(record, effect, own.get(key)))
+    if not found:
+        return None
+    # Only the first few are shown, so start with those that can still be prevented.
+    finished = {key for key, each in own.items() if each.state is RecordState.COMPLETED}
+    order = sorted(found, key=lambda key: (key in finished, key not in own))
+    text = "Later occurrences have already made {} that this one may make too"
+    return build_list(text, [found[key] for key in order], ADVICE)
+
+
+def _list_later(machine: Machine, row: Occurrence) -> list[tuple[Record, Effect]]:
+    """Return the effects of later occurrences that may have happened, and that no scope protects, oldest first."""
+    own = progress_key(row)
+    name, has_due_time, _ = machine.idempotency_key(row).rpartition(f"-{row.due_ms}-")
+    if not has_due_time:
+        return []  # The keys of release 0.1.0 have another form.
+    prefix = f"{name}-"
+    most = RECORDS_READ_MAX + machine.effect_counts(row)[0]
+    found = []
+    for record in machine.records(row.tenant, prefix, f"{prefix}{row.due_ms}", most, None):
+        effect = record.effect
+        if effect is None or effect.occurrence[:2] != own[:2] or effect.occurrence <= own:
+            continue
+        is_not_done = record.state in (RecordState.FAILED, RecordState.RETRYABLE) or effect.placement.stands_for
+        if not is_not_done and not effect.placement.job_scope:
+            found.append((record, effect))
+    return sorted(found, key=lambda each: each[0].begun_ms)
+
+
+def _note(record: Record, effect: Effect, own: Record | None) -> str:
+    _, _, due_ms, _ = effect.occurrence
+    there = "done" if record.state is RecordState.COMPLETED else "begun"
+    here = "not begun" if own is None else "also done" if own.state is RecordState.COMPLETED else "also begun"
+    return f"{there} by the occurrence due {utc(due_ms)}, {here} by this one"

@@ -1,0 +1,56 @@
+"""Lists the effects that a person should look at, however many calls the timeline has."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from tenure.v1 import job_pb2
+from tenure.v1.story_pb2 import EffectList, ListedEffect
+
+from sidecar.text.display import pluralize
+
+LISTED_MAX = 10
+_NOTICES = {
+    job_pb2.CALL_NOTICE_MERGED: (
+        "Identical calls of {} were merged, so only the first was made",
+        "If each call should happen, pass an argument that tells them apart.",
+    ),
+    job_pb2.CALL_NOTICE_OTHER_ARGUMENTS: (
+        "{} had already happened with other arguments",
+        "The receiver got only the earlier arguments. If they must not change, compute them in a step.",
+    ),
+    job_pb2.CALL_NOTICE_SKIPPED: (
+        "The last attempt skipped {} that an earlier attempt had made",
+        "Check that the rest of that work was done. If it is missing, make the work list a step.",
+    ),
+}
+
+
+def build_list(text: str, effects: Sequence[ListedEffect], advice: str) -> EffectList:
+    """Return a list of the first effects. Their number replaces the braces in ``text``."""
+    return EffectList(
+        text=text.format(pluralize(len(effects), "effect")),
+        effects=effects[:LISTED_MAX],
+        omitted=max(0, len(effects) - LISTED_MAX),
+        advice=advice,
+    )
+
+
+def list_notices(calls: Iterable[job_pb2.Call]) -> list[EffectList]:
+    """Return a list for each kind of notice. Every attempt reports a notice again, but an effect is named once."""
+    noticed = [call for call in calls if call.notice]
+    lists = []
+    for notice, (text, advice) in _NOTICES.items():
+        by_key = {call.key: call for call in noticed if call.notice == notice}
+        effects = [ListedEffect(name=call.name, detail=call.detail) for call in by_key.values()]
+        if effects:
+            lists.append(build_list(text, effects, advice))
+    return lists
+
+
+def list_unused_approvals(functions: Sequence[str]) -> list[EffectList]:
+    if not functions:
+        return []
+    effects = [ListedEffect(name=name) for name in functions]
+    advice = "If its item has left the work list, a retry skips it again. Make the work list a step."
+    return [build_list("The handler returned without calling {} that a reviewer had approved", effects, advice)]

@@ -1,0 +1,35 @@
+"""Facts about an occurrence that the story and the CLI both need. Loading this module does not load protobuf."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING
+
+from sidecar.core.jobs import reasons
+from sidecar.text import display
+
+if TYPE_CHECKING:
+    from tenure.v1.job_pb2 import Occurrence, Progress
+
+
+def count_not_done(occurrence: Occurrence) -> int:
+    """Return how many effects a success has left undone."""
+    # Other reasons can end with a name that an agent or an operator has chosen.
+    is_resolved = reasons.parse(occurrence.reason).why is reasons.Why.RESOLVED
+    if is_resolved or display.enum(occurrence, "state") != "succeeded":
+        return 0
+    return reasons.split_not_done(occurrence.reason)[1]
+
+
+def count_doubts(progress: Progress) -> int:
+    """Return how many effects are in doubt. The API also counts a hold of the whole path, which is no effect."""
+    return progress.effects_in_doubt - progress.path_holds
+
+
+def is_only_path_held(progress: Progress) -> bool:
+    return progress.path_holds > 0 and not count_doubts(progress)
+
+
+def is_held_turn(key: str) -> bool:
+    """Return whether a hold has stopped a turn of an agent loop. The key of an effect ends with a digest instead."""
+    return re.search(r"-turn-[0-9a-f]+-lost$", key) is not None
