@@ -349,6 +349,7 @@ def test_missing_traceback_locals_yield_in_doubt(send: Send) -> None:
         (with_requests, "response.raw._retries"),
         (with_requests, "response.raw._retries.history"),
         (with_aiohttp, "status"),
+        (with_openai, "request.headers"),
         (with_stripe, "http_status"),
         (with_boto3, "response.ResponseMetadata.HTTPStatusCode"),
         (with_boto3, "response.ResponseMetadata.RetryAttempts"),

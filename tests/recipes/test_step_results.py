@@ -14,6 +14,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
 import pytest
+from tenure._codec import codec
 
 KEY = "sk_test_never_stored"
 ANSWER = json.dumps({"city": "Oslo", "day": "2026-01-02"})
@@ -208,3 +209,10 @@ for value in [*values, stripe.StripeClient(KEY)]:
 print("checked")
 """
     assert run_python(url, OPENAI, "gpt = client", ANTHROPIC, "claude = client", BOTO, STRIPE, check) == b"checked\n"
+
+
+def test_text_of_a_langchain_message_is_stored() -> None:
+    text = pytest.importorskip("langchain_core.messages", reason="make test-frameworks").AIMessage("Hello").text
+    stored = codec.decode(codec.encode(text))
+    assert stored == "Hello"
+    assert type(stored) is type(text)

@@ -496,3 +496,24 @@ def test_cyclic_or_huge_values_are_rejected_but_shared_references_work() -> None
         wide = [wide, wide]
     with pytest.raises(ValueError, match="more than 1,000,000 values"):
         encode(wide)
+
+
+class CallableText(str):
+    def __call__(self) -> str:
+        return str(self)
+
+
+def test_callable_text_keeps_its_type() -> None:
+    assert again(CallableText("Hello"))() == "Hello"
+
+
+@pytest.mark.parametrize("plain", ["Hello", 7, 1.5, b"a", [1], {"a": 1}])
+def test_subclass_with_unstorable_attribute_becomes_its_plain_value(plain: Any) -> None:
+    value = type("Found", (type(plain),), {})(plain)
+    value.parent = iter([])
+    assert again([value]) == [plain]
+
+
+def test_secret_text_does_not_become_a_plain_value() -> None:
+    with pytest.raises(TypeError, match="is a secret"):
+        encode(type("Secret", (str,), {"get_secret_value": str})("a"))

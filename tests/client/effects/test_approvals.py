@@ -11,6 +11,7 @@ import threading
 import pytest
 import requests
 import tenure
+from tenure._effects.arguments import digest
 from tenure.v1 import job_pb2
 
 from tests.client.effects.support import fail_first, serving, triggered
@@ -90,7 +91,8 @@ async def test_other_arguments_need_a_new_approval(start, style, mail):
 
 
 async def test_rejection_is_replayed_after_its_fallback(start, style, mail):
-    refund, apologize = style.effect(mail.send, name="refund", approval=True), style.effect(mail.send, name="sorry")
+    refund = style.effect(lambda to: mail.send(to), name="refund", approval=True)
+    apologize = style.effect(mail.send, name="sorry")
     seen = []
 
     async def handler(run):
@@ -237,7 +239,7 @@ async def test_task_group_finishes_begun_effects(address, mail):
 
 
 async def test_waiting_frees_the_slot_and_survives_a_deploy(address, mail):
-    refund = tenure.effect(mail.send, name="refund", approval=lambda to: to == "ann")
+    refund = tenure.effect(lambda to: mail.send(to), name="refund", approval=lambda to: to == "ann")
 
     def handler(run):
         refund(run.payload.decode() or "ann")
@@ -311,3 +313,156 @@ async def test_text_is_no_option_and_no_decision(client):
         tenure.effect(approval="yes")
     with pytest.raises(tenure.InvalidArgument, match="approve must be"):
         await client.decide_approval("a1", approve="false")
+
+
+async def test_approval_covers_no_other_effect(start, style, mail):
+    suspend = style.effect(lambda user: mail.send("suspend"), name="suspend", approval=True)
+    delete = style.effect(lambda user: mail.send("delete"), name="delete", approval=True)
+
+    async def handler(run):
+        await suspend("ann")
+        await delete("ann")
+
+    async with start(handler) as job:
+        await approve_all(job)
+        assert [each.function for each in await asked(job)] == ["delete"]
+    assert mail.received == ["suspend"]
+
+
+@pytest.mark.parametrize("approve", [True, False])
+async def test_decided_effect_asks_below_its_threshold(start, style, mail, approve):
+    refund = style.effect(lambda to, usd: mail.send(usd), name="refund", key="to", approval=lambda to, usd: usd > 100)
+
+    async def handler(run):
+        await refund("ann", 240 if run.attempt == 1 else 95)
+        await refund("bob", 5)
+
+    async with start(handler) as job:
+        await job.client.decide_approval(*await asked(job), approve=approve)
+        assert await approve_all(job) == [{"to": "ann", "usd": 95}]
+        assert (await job.reaches("SUCCEEDED")).reason == ""
+    assert mail.received == ["95", "5"]
+
+
+async def test_rejection_is_replayed_after_other_arguments_happened(start, style, mail):
+    refund = style.effect(lambda to, usd: mail.send(usd), name="refund", key="to", approval=True)
+    inform = style.effect(lambda text: mail.send(text), name="inform")
+
+    async def handler(run):
+        text = "full"
+        try:
+            await refund("ann", 240)
+        except tenure.ApprovalRejected:
+            text = "partial"
+            await refund("ann", 95)
+        if run.attempt == 3:
+            raise ValueError("a later failure")
+        await inform(text)
+
+    async with start(handler) as job:
+        await job.client.decide_approval(*await asked(job), approve=False)
+        await approve_all(job)
+        await job.reaches("SUCCEEDED")
+    assert mail.received == ["95", "partial"]
+
+
+async def test_expiry_leaves_the_threshold_in_force(start, style, mail):
+    refund = style.effect(lambda to, usd: mail.send(usd), name="refund", key="to", approval=lambda to, usd: usd > 100)
+
+    async def handler(run):
+        await refund("ann", 240 if run.attempt == 1 else 95)
+
+    async with start(handler, approval={"required": "over_budget", "within": 1}) as job:
+        await job.reaches("SUCCEEDED")
+    assert mail.received == ["95"]
+
+
+async def test_skipped_approved_call_is_no_plain_success(start, style):
+    async def handler(run):
+        if run.attempt == 1:
+            await style.effect(lambda: None, name="refund", approval=True)()
+
+    async with start(handler) as job:
+        await approve_all(job)
+        assert (await job.reaches("SUCCEEDED")).reason == "effects_not_done: 1"
+
+
+async def test_none_means_no_with_a_warning(start, style, caplog):
+    async def handler(run):
+        await style.effect(lambda: None, name="refund", approval=lambda: None)()
+
+    async with start(handler) as job:
+        await job.reaches("SUCCEEDED")
+    assert "approval function of refund has returned None" in caplog.text
+
+
+class Transfer:
+    def __init__(self, order, token="first"):
+        self.order = order
+        self.token = token
+        self.sent = 0
+
+    @tenure.effect(key="to", approval=True)
+    async def send(self, to):
+        self.sent += 1
+        return self.order
+
+
+@dataclasses.dataclass
+class TransferWithFields(Transfer):
+    order: str
+    token: str = "first"
+    sent: int = 0
+
+
+@pytest.mark.parametrize("cls", [Transfer, TransferWithFields])
+async def test_approval_binds_the_data_of_self(address, cls):
+    orders = [f"{'x' * 300} ${usd}" for usd in (10, 9000)]
+
+    async def handler(run):
+        return await cls(orders[run.attempt > 1], f"token {run.attempt}").send("ann")
+
+    async with triggered(address, handler) as job:
+        for order in orders:
+            assert await approve_all(job) == [{"self": {"order": order, "token": "***"}, "to": "ann"}]
+        assert (await job.reaches("SUCCEEDED")).result.decode() == orders[1]
+
+
+async def test_counter_of_calls_needs_no_new_approval(address):
+    transfer = Transfer("$10")
+
+    async def handler(run):
+        await asyncio.gather(transfer.send("ann"), transfer.send("bob"))
+
+    async with triggered(address, handler) as job:
+        assert len(await approve_all(job)) == 2
+        await job.reaches("SUCCEEDED")
+    assert transfer.sent == 2
+
+
+async def test_ever_changing_object_stops_asking(address):
+    async def handler(run):
+        await Transfer(run.attempt).send("ann")
+
+    async with triggered(address, handler) as job:
+        for _ in range(3):
+            await approve_all(job)
+        assert "attributes of its object differ again" in (await job.reaches("FAILED")).error
+
+
+@pytest.mark.parametrize(
+    ("cls", "shown"),
+    [(Transfer, {}), (TransferWithFields, {"self": '{"order": "db://a:b@c", "token": "***", "sent": 0}'})],
+)
+async def test_decision_of_the_previous_release_counts(address, cls, shown):
+    async def handler(run):
+        if run.attempt == 1:
+            key = digest([run.key("Transfer.send/ann"), {**shown, "to": "ann"}])
+            request = job_pb2.ActionRequest(key=key, function="Transfer.send", arguments="{}")
+            tenure.run.state_of(run).requests[key] = request
+        else:
+            await cls("db://a:b@c").send("ann")
+
+    async with triggered(address, handler) as job:
+        await approve_all(job)
+        await job.reaches("SUCCEEDED")

@@ -12,6 +12,8 @@ class Mark(Enum):
     ABOUT_OPTION = "_is_about_option"
     # A metered HTTP client raised this error instead of sending a request.
     STOPPED_A_REQUEST = "_stopped_a_request"
+    # That request was an SDK's retry, whose earlier try may have been processed.
+    STOPPED_A_RETRY = "_stopped_a_retry"
     # An effect has relied on this `NotDone`. It does not vouch for the effects around that one.
     USED = "_used"
 

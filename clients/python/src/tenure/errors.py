@@ -236,7 +236,11 @@ class Compacted(Definite):
 
 
 class RecordInProgress(Definite):
-    """Another attempt at this idempotency key is running."""
+    """Another attempt at this idempotency key is running.
+
+    With the reason ``EFFECT_CLAIMED``, another occurrence has this effect with ``scope="job"`` in doubt, or waits for
+    its approval. This call has done nothing, so a handler can skip the item.
+    """
 
 
 class RecordFailed(Definite):
@@ -373,6 +377,7 @@ _BY_REASON: dict[str, type[TenureError]] = {
     "FENCE_STALE": StaleToken,
     "RECORD_MISMATCH": RecordMismatch,
     "RECORD_RESULT_MISMATCH": RecordMismatch,
+    "EFFECT_CLAIMED": RecordInProgress,
     "RECORD_NOT_FOUND": NotFound,
     "RECORD_NOT_RUNNING": AttemptStale,
     "RECORD_OWNED_BY_OTHER": AttemptStale,

@@ -10,9 +10,9 @@ from enum import Enum
 from typing import Any
 
 from tenure._codec import object_state
-from tenure._codec.loaded_classes import Reference, find_loaded, reference_to
+from tenure._codec.loaded_classes import Reference, derives, find_loaded, reference_to
 from tenure._codec.stand_in import StandIn, Stored, stored_form_of
-from tenure._codec.standard_types import BY_CLASS
+from tenure._codec.standard_types import BY_CLASS, base_of
 
 log = logging.getLogger("tenure")
 
@@ -28,11 +28,11 @@ _CREDENTIAL = re.compile(
 )
 
 
-class _Unsupported(TypeError):
+class Unsupported(TypeError):
     """A part of the value has no stored form."""
 
 
-class _Unbounded(ValueError):
+class Unbounded(ValueError):
     """The value is circular, too deep or too large."""
 
 
@@ -59,9 +59,9 @@ class Encoder:
     def encode_root(self, value: object) -> Any:
         try:
             return self._encode(value, "result", None)
-        except _Unsupported as error:
+        except Unsupported as error:
             raise TypeError(f"{self._location()} cannot be stored: {error}.") from None
-        except _Unbounded as error:
+        except Unbounded as error:
             raise ValueError(f"{self._location()} cannot be stored: {error}.") from None
         except RecursionError:
             raise ValueError(f"{self._location()} cannot be stored: it is nested too deeply.") from None
@@ -77,7 +77,7 @@ class Encoder:
         self._count += 1
         if self._count > VALUES_MAX:
             del self._path[1:]
-            raise _Unbounded(f"it contains more than {VALUES_MAX:,} values")
+            raise Unbounded(f"it contains more than {VALUES_MAX:,} values")
         cls = type(value)
         if value is None or cls is str or cls is bool:
             return value
@@ -85,9 +85,9 @@ class Encoder:
             return value
         self._path.append((form, key))
         if id(value) in self._open:
-            raise _Unbounded("it refers back to an object that contains it. Remove the cycle")
+            raise Unbounded("it refers back to an object that contains it. Remove the cycle")
         if len(self._path) > DEPTH_MAX:
-            raise _Unbounded(f"it is nested more than {DEPTH_MAX} levels deep")
+            raise Unbounded(f"it is nested more than {DEPTH_MAX} levels deep")
         self._open.add(id(value))
         try:
             node = self._compound(value, cls)
@@ -116,21 +116,40 @@ class Encoder:
             return ["enum", self._index(reference_to(cls)), value._name_, content]
         stored = stored_form_of(value) if cls is StandIn else _split_special(value, cls)
         if stored is None:
-            return self._instance(value, cls)
+            return self._instance_or_plain_value(value, cls)
         return [stored.tag, self._index(stored.reference), *[self._encode(each, "", None) for each in stored.parts]]
 
     def _index(self, reference: Reference) -> int:
         return self.classes.setdefault(reference, len(self.classes))
 
+    def _instance_or_plain_value(self, value: Any, cls: type) -> Any:
+        """Encode an instance. If that fails for a subclass of a plain value, such as a text, encode only that value."""
+        depth = len(self._path)
+        try:
+            return self._instance(value, cls)
+        except (Unsupported, Unbounded):
+            base = base_of(cls)
+            is_plain = base.cls in object_state.PLAIN_BASES and not object_state.declares_fields(cls)
+            # A container's failure may lie in its items. Trying them again at each level would take exponential time.
+            is_in_items = self._path[depth : depth + 1] == [("", None)]
+            if not is_plain or is_in_items or object_state.holds_access(value) or self._count > VALUES_MAX:
+                raise
+        del self._path[depth:]
+        node = self._encode(base.build(base.cls, *base.split(value)), "", None)
+        if _name(cls) not in self._reported:
+            self._reported.add(_name(cls))
+            log.warning("Later attempts get %s as a plain %s, because the rest cannot be stored.", _name(cls), base.tag)
+        return node
+
     def _instance(self, value: Any, cls: type) -> list[Any]:
         if cls not in self._layouts:
             if reason := object_state.obstacle(cls):
-                raise _Unsupported(f"{_name(cls)} {reason}")
+                raise Unsupported(f"{_name(cls)} {reason}")
             self._layouts[cls] = object_state.Layout(cls)
         layout = self._layouts[cls]
         state = layout.read(value)
-        if not layout.declares_fields and ("api_key" in state or {"method", "url", "headers"} <= state.keys()):
-            raise _Unsupported(f"{_name(cls)} is a client or a request, which can hold credentials. Leave it out")
+        if object_state.may_hold_credentials(cls, state):
+            raise Unsupported(f"{_name(cls)} is a client or a request, which can hold credentials. Leave it out")
         if private := state.get("__pydantic_private__"):
             # A paginated result from a provider's SDK holds the SDK's client and the request's options and headers.
             # These can contain credentials, so they are stored as None.
@@ -170,7 +189,7 @@ class Encoder:
         depth = len(self._path)
         try:
             return self._encode(value, ".{}", name)
-        except (_Unsupported, _Unbounded) as error:
+        except (Unsupported, Unbounded) as error:
             if self._count > VALUES_MAX:
                 raise
             del self._path[depth:]
@@ -179,26 +198,20 @@ class Encoder:
 
 def _split_special(value: Any, cls: type) -> Stored | None:
     """Return the stored form of a Stripe, protobuf, NumPy or pydantic URL object, or None for any other value."""
-    if _derives(cls, "stripe._stripe_object", "StripeObject"):
+    if derives(cls, "stripe._stripe_object", "StripeObject"):
         data = dict(dict.items(value)) if isinstance(value, dict) else vars(value)["_data"]
         # A Stripe list object needs its request filters to fetch the next page.
         filters = {key: each for key, each in value._retrieve_params.items() if key not in ("api_key", "headers")}
         return Stored("stripe", reference_to(cls), [data, value.stripe_account, value.stripe_version, filters])
-    if _derives(cls, "google.protobuf.message", "Message"):
+    if derives(cls, "google.protobuf.message", "Message"):
         return Stored("protobuf", reference_to(cls), [value.SerializePartialToString()])
-    if (
-        cls is find_loaded("numpy", "ndarray") or _derives(cls, "numpy", "generic")
-    ) and value.dtype.kind in "biufcmMSU":
+    if (cls is find_loaded("numpy", "ndarray") or derives(cls, "numpy", "generic")) and value.dtype.kind in "biufcmMSU":
         shape = list(value.shape) if cls.__name__ == "ndarray" else None
         array = value.__array__()
         return Stored("numpy", ("numpy", "ndarray"), [array.dtype.str, shape, array.tobytes()])
     if cls is find_loaded("pydantic_core", "Url") or cls is find_loaded("pydantic_core", "MultiHostUrl"):
         return Stored("url", ("pydantic_core", cls.__name__), [str(value)])
     return None
-
-
-def _derives(cls: type, module: str, name: str) -> bool:
-    return find_loaded(module, name) in cls.__mro__
 
 
 def _name(cls: type) -> str:

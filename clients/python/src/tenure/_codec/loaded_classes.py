@@ -49,6 +49,10 @@ def find_loaded(module: str, name: str) -> Any:
     return found
 
 
+def derives(cls: type, module: str, name: str) -> bool:
+    return find_loaded(module, name) in cls.__mro__
+
+
 def _is_class(value: object) -> TypeGuard[type]:
     return issubclass(type(value), type)
 

@@ -13,6 +13,7 @@ from tenure._codec.standard_types import base_of
 
 _HEAP_TYPE, _IMMUTABLE_TYPE = 1 << 9, 1 << 8
 _RESOURCE_METHODS = ("__enter__", "__aenter__", "close", "aclose")
+PLAIN_BASES = (str, bytes, int, float, list, tuple, dict, set, frozenset)
 _CACHED_HASH = "_attrs_cached_hash"
 
 
@@ -39,16 +40,33 @@ def obstacle(cls: type) -> str | None:
     """
     if any(has(cls, name) for name in ("__next__", "__anext__", "__await__")) and not has(cls, "__enter__"):
         return "produces its values later. Await it, or collect its items in a list"
-    manages = any(callable(vars(each).get(name)) for each in cls.__mro__ for name in _RESOURCE_METHODS)
-    if has(cls, "__del__") or has(cls, "__next__") or (manages and not declares_fields(cls)):
+    if _is_resource(cls):
         return "is a client or an open resource. Return the data that you read from it"
     if has(cls, "get_secret_value"):
         return "is a secret, and stored results are not encrypted. Leave it out of the result"
-    if has(cls, "__call__") and not declares_fields(cls):
+    if has(cls, "__call__") and not declares_fields(cls) and base_of(cls).cls not in PLAIN_BASES:
         return "is code, not data. Leave it out of the result"
     if cls is object or any(map(_is_native, _own_classes(cls))):
         return "keeps its state outside of Python attributes. Convert it to lists, dicts or a dataclass"
     return None
+
+
+def _is_resource(cls: type) -> bool:
+    manages = any(callable(vars(each).get(name)) for each in cls.__mro__ for name in _RESOURCE_METHODS)
+    return has(cls, "__del__") or has(cls, "__next__") or (manages and not declares_fields(cls))
+
+
+def may_hold_credentials(cls: type, state: dict[str, Any]) -> bool:
+    """Return whether an object with these attributes is a client or a request."""
+    return not declares_fields(cls) and ("api_key" in state or {"method", "url", "headers"} <= state.keys())
+
+
+def holds_access(value: object) -> bool:
+    """Return whether a value is a client, an open resource, a request or a secret, as opposed to data."""
+    cls = type(value)
+    if has(cls, "__next__") and not has(cls, "__enter__"):
+        return False
+    return _is_resource(cls) or has(cls, "get_secret_value") or may_hold_credentials(cls, _instance_dict(value) or {})
 
 
 def _own_classes(cls: type) -> list[type]:

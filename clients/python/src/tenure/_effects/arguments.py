@@ -17,6 +17,7 @@ from types import NoneType
 from typing import Any
 
 from tenure import errors
+from tenure._credentials import MASK, is_credential, mask_text, name_of_pair
 from tenure.fingerprint import canonical_text, dump_canonical, fingerprint, hash_text
 
 __all__ = [
@@ -36,8 +37,15 @@ __all__ = [
 
 NAME_BYTES_MAX, DETAIL_BYTES_MAX, ARGUMENTS_BYTES_MAX = 128, 256, 4_096
 TEXT_SHOWN_MAX, ITEMS_SHOWN_MAX, DEPTH_SHOWN_MAX = 80, 12, 3
-_SECRET = re.compile(r"passw|secret|token|auth|credential|cookie|api.?key|private.?key", re.IGNORECASE)
-_is_secret = functools.lru_cache(_SECRET.search)
+# A summary decides nothing, so it also masks the names that only resemble those of credentials.
+_SECRET = re.compile(r"passw|secret|token|auth(?!or(?!i[sz]))|credential|cookie|api.?key|private.?key", re.IGNORECASE)
+# A password that begins in the shown part of a text is recognized if it ends within this many characters after it.
+MASK_MARGIN = 2_048
+
+
+@functools.lru_cache
+def _is_secret(name: str) -> bool:
+    return bool(_SECRET.search(name)) or is_credential(name)
 
 
 def shorten(text: str, size: int) -> str:
@@ -48,7 +56,7 @@ def shorten(text: str, size: int) -> str:
 def summarize(arguments: object, key: object = None) -> str:
     """Describe a call for operators. Return ``key`` if given, or else the shortened arguments with secrets masked."""
     if key is not None:
-        return shorten(str(key), DETAIL_BYTES_MAX)
+        return shorten(mask_text(str(key)), DETAIL_BYTES_MAX)
     summary = _summary(arguments, DEPTH_SHOWN_MAX)
     text = summary if isinstance(summary, str) else json.dumps(summary, ensure_ascii=False)
     return "" if arguments is None or text in ("[]", "{}") else shorten(text, DETAIL_BYTES_MAX)
@@ -76,14 +84,16 @@ def _summary(value: object, depth: int, length: int = TEXT_SHOWN_MAX, more: str 
     fields = value if isinstance(value, Mapping) else fields_of(value)
     if fields is not None and depth:
         items = list(islice(fields.items(), ITEMS_SHOWN_MAX))
-        shown = {str(k): "***" if _is_secret(str(k)) else _summary(v, depth - 1, length, more) for k, v in items}
+        shown = {str(k): MASK if _is_secret(str(k)) else _summary(v, depth - 1, length, more) for k, v in items}
         return shown | {more: more} if more and len(fields) > len(items) else shown
+    if depth and is_credential(name := name_of_pair(value)):
+        return [name, MASK]
     if isinstance(value, (list, tuple)) and depth:
         rest = [more] if more and len(value) > ITEMS_SHOWN_MAX else []
         return [_summary(each, depth - 1, length, more) for each in value[:ITEMS_SHOWN_MAX]] + rest
     # Show only the type name of a non-standard object, because its `str()` may contain credentials.
     standard = isinstance(value, str) or type(value).__module__ in ("datetime", "decimal", "uuid", "pathlib")
-    text = str(value) if standard else f"<{type(value).__name__}>"
+    text = mask_text(str(value)[: length + MASK_MARGIN]) if standard else f"<{type(value).__name__}>"
     return text if len(text) <= length else f"{text[:length]}..."
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import hashlib
 import http.client  # noqa: F401  loaded, so that it is observed even if an effect imports requests or urllib itself
 import itertools
@@ -11,17 +10,14 @@ from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
-from tenure._providers.error_outcomes import NOT_DONE, outcome_of, outcome_of_response
-from tenure._providers.retry_after import status_of
+from tenure._effects.observed_requests import ObservedRequests
 from tenure._runtime.host_process import OnRequestEnd, pass_to_thread_pools, watch_requests
+from tenure._runtime.sent_requests import SentRequest
 
 __all__ = ["Call", "LoopScope", "Numbers", "call_id", "current_call"]
 
 # `Placement.inside` has space for this many ids.
 DEPTH_MAX = 60
-# A function that returns after one of these statuses has usually found that its work was done already.
-ALREADY_DONE = (404, 409, 410)
-READING_METHODS = ("GET", "HEAD", "OPTIONS")
 
 # The innermost step or effect that is executing in this context.
 current_call: ContextVar[Call | None] = ContextVar("tenure_call", default=None)
@@ -90,9 +86,8 @@ class Call:
         # The errors with which Tenure has rejected calls inside this one, by their keys.
         self.rejections: dict[str, BaseException] = {}
         self.is_open, self.blocked = True, 0  # ``blocked`` counts the effects at or below it that wait in path.py
-        # The numbers of observed requests: all, those that were clearly rejected, and those that were accepted.
-        self.observed, self.requests, self._rejected, self._accepted = False, 0, 0, 0
-        self._writes = 0
+        self.is_observed = False
+        self.requests = ObservedRequests()
 
     def with_parents(self) -> Iterator[Call]:
         each: Call | None = self
@@ -117,38 +112,19 @@ class Call:
     def observe_requests(self) -> None:
         """Start to record the requests of this call. Those of steps and effects inside it are their own."""
         watch_requests(_observe_request)
-        self.observed = True
+        self.is_observed = True
 
     @property
     def may_have_acted(self) -> bool:
-        """True if one of the call's requests was not clearly rejected, or if it has started a command."""
-        return self._rejected < self.requests or bool(self.commands)
+        """True if a request that decides the outcome was not clearly rejected, or if the call has started a command."""
+        return self.requests.may_have_acted or bool(self.commands)
 
     @property
     def has_written(self) -> bool:
         """True if one of those requests was more than a read, or if the call has started a command."""
-        return self._writes > 0 or bool(self.commands)
-
-    @property
-    def all_requests_failed(self) -> bool:
-        return self.requests > 0 and not self._accepted
-
-    def _end_request(self, writes: bool, result: object) -> None:
-        if isinstance(result, BaseException):
-            outcome, status = outcome_of(result, retries_known=True, strict=True), 0
-        else:
-            outcome, status = outcome_of_response(result, strict=True), status_of(result) or 0
-        with _counting:
-            self._rejected += outcome == NOT_DONE
-            self._writes -= writes and outcome == NOT_DONE
-            self._accepted += (0 < status < 400 and outcome != NOT_DONE) or status in ALREADY_DONE
+        return self.requests.has_written or bool(self.commands)
 
 
-def _observe_request(method: str) -> OnRequestEnd | None:
+def _observe_request(request: SentRequest) -> OnRequestEnd | None:
     call = current_call.get()
-    if call is None or not call.observed:
-        return None
-    with _counting:
-        call.requests += 1
-        call._writes += (writes := method.upper() not in READING_METHODS)
-    return functools.partial(call._end_request, writes)
+    return call.requests.add(request) if call is not None and call.is_observed else None

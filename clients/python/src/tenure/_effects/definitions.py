@@ -8,9 +8,11 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from decimal import Decimal
 from enum import Enum
 from types import CodeType
 from typing import Any
+from uuid import UUID
 
 from tenure import errors
 from tenure._effects.arguments import (
@@ -23,6 +25,7 @@ from tenure._effects.arguments import (
     summarize,
 )
 from tenure._effects.calls import current_call
+from tenure._effects.instances import plain_data, public_attributes
 from tenure._effects.serialization import yields
 from tenure.fingerprint import hash_text
 
@@ -139,16 +142,16 @@ class Definition:
         instance = named.pop("self") if next(iter(named), "") == "self" else getattr(self.function, "__self__", None)
         return bound, named, instance
 
-    def list_arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, object]:
-        """Return a call's arguments by name. ``self`` is summarized, because its fields may hold credentials."""
+    def list_arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[dict[str, object], object]:
+        """Return a call's arguments by name, and its ``self`` or None."""
         _, named, instance = self._bind(args, kwargs)
-        return {"self": summarize(fields), **named} if (fields := comparable_fields(instance)) else named
+        return named, instance
 
     def digest_arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
         """Return `Placement.arguments`: a digest of each of the first arguments, and one of ``self`` and the rest."""
         bound, named, instance = self._bind(args, kwargs)
         hashes = [_digest_loosely(each, COMPARED_DEPTH_MAX) for each in _list_values(bound.signature, named)]
-        rest = digest([hashes[DIGESTS_MAX:], comparable_fields(instance)])
+        rest = digest([hashes[DIGESTS_MAX:], comparable_fields(instance) or _naming_attributes(instance)])
         return ".".join(each[:DIGEST_DIGITS] for each in (*hashes[:DIGESTS_MAX], rest))
 
     def identify(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Identity:
@@ -206,6 +209,12 @@ def _list_values(signature: inspect.Signature, named: Mapping[str, Any]) -> list
         if value if variable else not _is_default(value, parameter.default):
             length = len(values)
     return values[:length]
+
+
+def _naming_attributes(instance: object) -> dict[str, object]:
+    """Return the names, numbers and IDs of an object that declares no fields. Its clocks and collections change."""
+    attributes = public_attributes(instance).items()
+    return plain_data({name: each for name, each in attributes if isinstance(each, str | int | Decimal | UUID | Enum)})
 
 
 def _is_default(value: object, default: object) -> bool:

@@ -165,7 +165,7 @@ class Idempotency:
             return Failure(text)
         if self._is_turned_back(error, call) and not (call is not None and call.has_written):
             return Failure(text, retryable=True, rejected=True)
-        if call is not None and isinstance(error, call.loop.answers) and not call.all_requests_failed:
+        if call is not None and isinstance(error, call.loop.answers) and not call.requests.has_unconfirmed_write:
             return Failure(text)  # The function has acted, and this error is its result.
         proved = _is_proof(error, handled, call if self.strict else None)
         if self.owner_loss == "retry":
@@ -199,9 +199,13 @@ class Idempotency:
         if self.strict and (status >= 400 or status in (307, 308)):
             return error_for(value)
         reported = call is not None and self.is_tool and not call.has_written
-        if self.strict and call is not None and call.all_requests_failed and not reported:
-            message = f"{call.name} returned although none of its HTTP requests succeeded, so it is in doubt"
-            return errors.Indefinite(f"{message}. Return the response, or raise an error for its status")
+        if self.strict and call is not None and call.requests.has_only_failures and not reported:
+            message = f"{call.name} returned although none of its HTTP requests succeeded, lookups and logins aside"
+            remedy = "Return the response, or raise an error for its status"
+            return errors.Indefinite(f"{message}, so it is in doubt. {remedy}")
+        if call is not None and call.requests.has_unconfirmed_write:
+            message = f"{call.name} returned although one of its HTTP requests has an unknown outcome"
+            return errors.Indefinite(f"{message}, so it is in doubt. Make each write an effect of its own")
         if 400 <= status < 500 and status != 429:
             warn_once(
                 "an effect has returned the HTTP status %s, and counts as done. @tenure.effect raises it", str(status)
@@ -242,7 +246,7 @@ def _is_proof(error: BaseException, handled: BaseException | None, call: Call | 
         return True
     if call is not None and call.may_have_acted:
         return False
-    retries_known = call is not None and call.requests > 0
+    retries_known = call is not None and call.requests.shows_tries
     return outcome_of(error, handled=handled, retries_known=retries_known, strict=True) == "not_done"
 
 
@@ -261,6 +265,12 @@ async def perform(
     value, error, cancelled = await driver.call(function)
     leave()
     failed = error or idempotency.error_in(value, call)
+    if call is not None and call.requests.may_have_written_twice:
+        log.warning(
+            "%s has repeated an HTTP request whose outcome was unknown, so it may have happened twice. Turn off the "
+            "retries inside the effect, or send an Idempotency-Key header",
+            call,
+        )
     if failed is None:
         return await keep(driver, idempotency, attempt, value, cancelled)
     if idempotency.strict:

@@ -124,7 +124,7 @@ class ToolCall:
                 return _pack(await call_either(self._invoke))
             except Exception as error:
                 # An answer cannot vouch for a request whose outcome is unknown.
-                is_unknown = effect.has_written and effect.all_requests_failed
+                is_unknown = effect.requests.has_unconfirmed_write
                 if is_unknown or not (isinstance(error, effect.loop.answers) or _is_refusal(error)):
                     raise
                 return await self._explain(error)

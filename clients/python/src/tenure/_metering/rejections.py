@@ -16,12 +16,14 @@ WRAPPERS_MAX = 20
 
 
 @contextmanager
-def carried(*, through_anthropic: bool) -> Iterator[None]:
+def carried(*, through_anthropic: bool, is_retry: bool = False) -> Iterator[None]:
     """Mark a TenureError from the block as the reason why a metered request was not sent."""
     try:
         yield
     except errors.TenureError as error:
         Mark.STOPPED_A_REQUEST.put_on(error)
+        if is_retry:
+            Mark.STOPPED_A_RETRY.put_on(error)
         # Anthropic's SDK wraps every other exception in APIConnectionError, and retries the request.
         base = getattr(sys.modules.get("anthropic"), "AnthropicError", None)
         if through_anthropic and base is not None:

@@ -37,7 +37,7 @@ class RequestLog:
         return not self.billable and was_rejected(error, retries_known=self.saw_request)
 
 
-def _record_request(_method: str) -> OnRequestEnd | None:
+def _record_request(_request: object) -> OnRequestEnd | None:
     logs, request = [log for log in current_logs.get() if log.is_open], object()
     for log in logs:
         log.saw_request = True

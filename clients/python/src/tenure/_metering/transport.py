@@ -19,7 +19,7 @@ from tenure._metering.meter import Call, Meter
 from tenure._metering.rejections import carried
 from tenure._metering.requests import fetched_id, kind_of, parse_json
 from tenure._metering.responses import COST_HEADER, ResponseReader
-from tenure._providers.error_outcomes import NOT_DONE, Outcome, outcome_of, outcome_of_status
+from tenure._providers.error_outcomes import NOT_DONE, RETRY_HEADER, Outcome, outcome_of, outcome_of_status
 from tenure._providers.errors import LEFT_LIMIT
 from tenure.run import current, state_of
 
@@ -53,7 +53,8 @@ class Exchange:
         self._call: Call | None = None
         self._run = None if (run := current.get(None)) is None else state_of(run)
         self._stored: background.Key | None = None  # set if the response's cost may arrive with another request
-        self.guard = functools.partial(carried, through_anthropic=_is_from_anthropic(request))
+        is_retry = request.headers.get(RETRY_HEADER, "0") != "0"
+        self.guard = functools.partial(carried, through_anthropic=_is_from_anthropic(request), is_retry=is_retry)
 
     def prepare(self, content: bytes) -> Call | None:
         self._call = self._meter.prepare(self._url, self._request.url.path, content)

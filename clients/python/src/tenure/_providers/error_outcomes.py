@@ -16,9 +16,19 @@ from typing import Any, Final, Literal
 
 from tenure._marks import Mark
 from tenure._stored_response import ErrorResponse
-from tenure.errors import NotDone
+from tenure.errors import NotDone, RecordInProgress
 
-__all__ = ["IN_DOUBT", "NOT_DONE", "Outcome", "outcome_of", "outcome_of_response", "outcome_of_status"]
+__all__ = [
+    "IN_DOUBT",
+    "NOT_DONE",
+    "RETRY_HEADER",
+    "Outcome",
+    "list_outcomes",
+    "outcome_of",
+    "outcome_of_response",
+    "outcome_of_status",
+    "restore_outcomes",
+]
 
 Outcome = Literal["in_doubt", "not_done"]
 IN_DOUBT: Final = "in_doubt"
@@ -27,6 +37,12 @@ NOT_DONE: Final = "not_done"
 # At most this many errors of an exception chain or group are examined. If there are more, the effect is in doubt.
 ERRORS_MAX = 1000
 WRAPPERS_MAX = 20
+# The attribute of a replayed error that has the original's outcome for each pair of ``retries_known`` and ``strict``.
+_RESTORED = "_tenure_outcomes"
+_MODES = ((False, False), (False, True), (True, False), (True, True))
+
+# The SDKs of OpenAI and Anthropic count the earlier tries of a request in this header.
+RETRY_HEADER = "x-stainless-retry-count"
 
 # Maps forks and successors of a library to the original library, whose class names they have kept.
 ALIASES = {"httpx2": "httpx", "httpcore2": "httpcore", "psycopg2": "psycopg", "aiobotocore": "botocore"}
@@ -217,6 +233,22 @@ def outcome_of(
         return IN_DOUBT
 
 
+def list_outcomes(error: BaseException) -> list[Outcome | None]:
+    """Return every answer that `outcome_of` can give for ``error``."""
+    return [outcome_of(error, retries_known=retries_known, strict=strict) for retries_known, strict in _MODES]
+
+
+def restore_outcomes(error: BaseException, outcomes: list[Outcome | None]) -> None:
+    """Give a rebuilt error the outcomes of the original, whose traceback and request it lacks."""
+    if list_outcomes(error) != outcomes:
+        vars(error)[_RESTORED] = outcomes
+
+
+def _restored_outcome(error: BaseException, retries_known: bool, strict: bool) -> Outcome | None:
+    outcome: Outcome | None = vars(error)[_RESTORED][_MODES.index((retries_known, strict))]
+    return outcome
+
+
 def _has_doubt(first: BaseException, handled: BaseException | None, retries_known: bool, strict: bool) -> bool:
     """Return whether ``first``, or any error linked to it, suggests that the effect may have happened."""
     pending = [(first, False)]
@@ -232,6 +264,10 @@ def _has_doubt(first: BaseException, handled: BaseException | None, retries_know
         seen.add((id(error), connecting))
         if len(seen) > ERRORS_MAX:
             return True
+        if _RESTORED in vars(error):
+            if _restored_outcome(error, retries_known, strict) == IN_DOUBT:
+                return True
+            continue
         if not connecting:
             outcome = _classify(error, handled, strict)
             # A budget or a limit can stop the retry of a request whose first try was processed.
@@ -242,7 +278,8 @@ def _has_doubt(first: BaseException, handled: BaseException | None, retries_know
                 continue
             connecting = outcome == NOT_DONE and _failed_to_connect(error)
         pending += [(other, connecting) for other in _linked_errors(error) if other is not handled]
-        pending += [(entry.error, False) for entry in _urllib3_history(error) if entry.error is not None]
+        if not retries_known:
+            pending += [(entry.error, False) for entry in _urllib3_history(error) if entry.error is not None]
     return False
 
 
@@ -264,8 +301,12 @@ def _classify(
     error: BaseException, handled: BaseException | None, strict: bool, depth: int = WRAPPERS_MAX
 ) -> Outcome | None:
     """Classify one error, without regard to earlier tries."""
+    if _RESTORED in vars(error):
+        return _restored_outcome(error, True, strict)
     if isinstance(error, BaseExceptionGroup):
         return None
+    if isinstance(error, RecordInProgress) and error.reason == "EFFECT_CLAIMED":
+        return NOT_DONE
     if not isinstance(error, Exception):  # cancellation, KeyboardInterrupt, SystemExit
         return IN_DOUBT
     classes, functions = _class_names(error), _function_names(error)
@@ -412,7 +453,7 @@ def _classify_smtp(error: Any) -> Outcome:
 
 def _may_hide_earlier_request(error: BaseException, strict: bool) -> bool:
     """Return whether a library may have sent an earlier request that was processed."""
-    if _get(error, "request", "headers", "x-stainless-retry-count") not in (None, "0"):
+    if _get(error, "request", "headers", RETRY_HEADER) not in (None, "0") or Mark.STOPPED_A_RETRY.is_on(error):
         return True
     # A response history means that the library followed a redirect, so the server answered an earlier request.
     if _get(error, "response", "history") or _get(error, "response", "ResponseMetadata", "RetryAttempts"):
@@ -440,7 +481,8 @@ def _signs_of_earlier_tries(error: BaseException, library: str) -> list[object]:
     classes = _class_names(error)
     match library:
         case "anthropic" | "openai":
-            return local("retries_taken")
+            count = _get(error, "request", "headers", RETRY_HEADER)
+            return [None if count is None else count != "0"]
         case "aiohttp" | "httpx":
             return [_get(error, "history"), _get(error, "response", "history"), *local("history")]
         case "botocore":

@@ -31,8 +31,10 @@ __all__ = [
     "classify",
     "classify_response",
     "find_delay",
+    "framework_origin",
     "has_left_limit",
     "mark_left_limit",
+    "restore_origin",
     "retry_after",
 ]
 
@@ -72,6 +74,8 @@ _FRAMEWORK = re.compile(r"(litellm|pydantic_ai|agents|langchain_(?!core)\w+)(\.|
 _BEDROCK_OPERATIONS = ("Converse", "ConverseStream", "InvokeModel", "InvokeModelWithResponseStream")
 # The attribute of an error, or the extension of an httpx response, that a shared limit has already handled.
 LEFT_LIMIT = "_tenure_left_limit"
+# The attribute of a replayed error that stands for its traceback.
+_ORIGIN = "_tenure_origin"
 ERRORS_MAX, NESTING_MAX, TEXT_MAX, MESSAGE_MAX = 20, 4, 16_384, 300
 
 
@@ -309,6 +313,19 @@ def _normalize(codes: Iterable[object]) -> frozenset[str]:
     return frozenset(re.sub(r"[\W_]", "", str(code)).lower() for code in codes if code and isinstance(code, (str, int)))
 
 
+def framework_origin(error: BaseException) -> list[str]:
+    """Return the modules that caught and raised ``error`` if they can decide its verdict, and otherwise nothing."""
+    modules = _frame_modules(error)
+    ends = [modules[0], modules[-1]]
+    return ends if any(map(_FRAMEWORK.match, ends)) else []
+
+
+def restore_origin(error: BaseException, origin: list[str]) -> None:
+    vars(error)[_ORIGIN] = origin
+
+
 def _frame_modules(error: BaseException) -> list[str]:
     """Return the modules from the one that caught ``error`` to the one that raised it."""
+    if _ORIGIN in vars(error):
+        return list(vars(error)[_ORIGIN])
     return [str(frame.f_globals.get("__name__")) for frame, _ in walk_tb(error.__traceback__)] or [""]

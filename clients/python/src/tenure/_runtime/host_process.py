@@ -10,6 +10,7 @@ serves a tested guarantee, and ``TENURE_DISABLE_PATCHES`` turns it off by name (
   warn about model calls that bypass it.
 * ``inspection``: reads the stacks of anyio's worker threads and of a blocked event loop, and on Python 3.11 the context
   of a task. A replay also reads the arguments of a handler's tasks, and whether its tasks and threads only wait.
+  To find the class of a caught error, it reads the variables of its callers, and looks for botocore's clients.
 * ``forks``: in a forked child, closes inherited connections to sidecars, detaches inherited event loops, and keeps
   inherited gRPC objects from being finalized.
 * ``exit``: exits the process when a signal requested a shutdown and the shutdown has run out of time.
@@ -42,6 +43,8 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, Literal, get_args
 
+from tenure._runtime.sent_requests import SentRequest, describe_request, note_body, note_bytes
+
 __all__ = [
     "OnRequestEnd",
     "ThreadState",
@@ -52,6 +55,8 @@ __all__ = [
     "enabled",
     "endpoint_of",
     "exit_now",
+    "find_in_callers",
+    "list_instances",
     "pass_to_thread_pools",
     "replace_builtin_method",
     "task_arguments",
@@ -72,7 +77,7 @@ OnSubmit = Callable[[Future[Any], Callable[..., Any]], None]
 Derive = Callable[[Any, tuple[object, ...]], object]
 # Receives a request's response, or the error that ended the request.
 OnRequestEnd = Callable[[object], None]
-OnRequest = Callable[[str], OnRequestEnd | None]  # gets the HTTP method, or "" if that is unknown
+OnRequest = Callable[[SentRequest], OnRequestEnd | None]
 
 _SYNCHRONIZING = {f"asyncio.{name}" for name in ("locks", "queues", "taskgroups", "tasks", "threads")}
 
@@ -167,11 +172,47 @@ def watch_requests(on_request: OnRequest) -> None:
         return
     with _wrapping:
         for library, methods in list(_unwrapped_senders.items()):
-            classes = [getattr(sys.modules.get(library), name, None) for name, _ in methods]
+            classes = [_find_class(library, name) for name, _ in methods]
             if all(classes):  # Another thread may still be importing the library.
                 del _unwrapped_senders[library]
                 for sender, (_, method) in zip(classes, methods, strict=True):
                     setattr(sender, method, _wrap_sender(getattr(sender, method)))
+                if library == "http.client":
+                    _wrap_connection(classes[0])
+                elif library == "aiohttp":
+                    _wrap_aiohttp_request(_find_class(library, "ClientRequest"))
+
+
+def _find_class(library: str, name: str) -> Any:
+    found = getattr(sys.modules.get(library), name, None)
+    if found is None or library != "http.client":
+        return found
+    # While a cassette of vcrpy is in use, the module's attribute is a temporary class.
+    classes = [each for each in object.__subclasses__() if each.__name__ == name and each.__module__ == library]
+    return classes[0] if classes and found not in classes else found
+
+
+def _wrap_connection(connection: Any) -> None:
+    original = connection.send
+
+    @functools.wraps(original)
+    def send(self: object, data: object) -> Any:
+        note_bytes(self, data)
+        return original(self, data)
+
+    connection.send = send
+
+
+def _wrap_aiohttp_request(request: Any) -> None:
+    original: Any = getattr(request, "send", None)
+
+    async def send(self: object, *args: Any, **kwargs: Any) -> Any:
+        response = await original(self, *args, **kwargs)
+        note_body(response, self)
+        return response
+
+    if inspect.iscoroutinefunction(original):
+        request.send = functools.wraps(original)(send)
 
 
 def _wrap_sender(original: Callable[..., Any]) -> Callable[..., Any]:
@@ -201,9 +242,8 @@ def _wrap_sender(original: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _start_request(*args: object) -> OnRequestEnd:
-    methods = (getattr(each, name, None) for each in args[:2] for name in ("method", "_method"))
-    method = next((each for each in methods if isinstance(each, str)), "")
-    ends = [end for observer in _request_observers if (end := observer(method)) is not None]
+    request = describe_request(*args[:2])
+    ends = [end for observer in _request_observers if (end := observer(request)) is not None]
 
     def finish(result: object) -> None:
         for end in ends:
@@ -318,6 +358,24 @@ def _thread_state(frame: FrameType | None) -> ThreadState:
     caller = frame.f_back and frame.f_back.f_back
     is_starting = caller is not None and caller.f_code.co_qualname == "Thread.start"
     return ThreadState.RUNNING if is_starting else ThreadState.WAITING
+
+
+def find_in_callers(candidates: list[type]) -> type | None:
+    """Return the candidate that the nearest function of the application on this stack has in a variable."""
+    frame = inspect.currentframe() if enabled("inspection") else None
+    while frame is not None:
+        if not frame.f_globals.get("__name__", "").startswith("tenure."):
+            for each in candidates:
+                if frame.f_locals.get(each.__name__) is each:
+                    return each
+        frame = frame.f_back
+    return None
+
+
+def list_instances(cls: type | None) -> list[Any]:
+    if cls is None or not enabled("inspection"):
+        return []
+    return [each for each in gc.get_objects() if issubclass(type(each), cls)]
 
 
 def current_line(thread_id: int) -> str:

@@ -1,0 +1,74 @@
+"""Finds the class of a stored error, so that the handler's ``except`` clause matches it again."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from contextlib import suppress
+from typing import Any
+
+from tenure._codec.loaded_classes import Reference, find_loaded, reference_to
+from tenure._runtime.host_process import find_in_callers, list_instances
+
+__all__ = ["find_error_class", "import_library", "is_library"]
+
+# Stored data can cause an import only of these packages. A replay skips the call that would have loaded them.
+_LIBRARIES = {
+    "aiohttp", "anthropic", "anyio", "botocore", "email", "grpc", "http", "httpcore", "httpcore2", "httpx", "httpx2",
+    "litellm", "mcp", "mcp_types", "multidict", "openai", "psycopg", "pydantic_core", "requests", "resend", "slack_sdk",
+    "smtplib", "sqlite3", "stripe", "tenacity", "tenure", "urllib", "urllib3", "yarl",
+}  # fmt: skip
+_COMBINED = "_tenure_combined"
+
+
+def is_library(module: str) -> bool:
+    return module.partition(".")[0] in _LIBRARIES
+
+
+def import_library(module: str) -> None:
+    if module not in sys.modules and is_library(module) and "__" not in module:
+        with suppress(ImportError):
+            importlib.import_module(module)
+
+
+def find_error_class(reference: Reference) -> Any:
+    """Return the class of an error. Raises LookupError if this process does not have it."""
+    module, name = reference
+    named = find_loaded(module, name)
+    if isinstance(named, type) and issubclass(named, BaseException):
+        return named
+    if module == "botocore.errorfactory":
+        return _find_aws_class(reference)
+    definitions = _list_definitions(reference)
+    if not definitions:
+        raise LookupError(f"the class {module}.{name} is not loaded")
+    if len(definitions) == 1:
+        return definitions[0]
+    # A class inside a handler is defined again by each run.
+    return find_in_callers(definitions) or _combine(reference, definitions)
+
+
+def _find_aws_class(reference: Reference) -> type:
+    # botocore creates the classes of each session and service when a client first needs one.
+    for client in list_instances(find_loaded("botocore.client", "BaseClient")):
+        getattr(client, "exceptions", None)
+    definitions = _list_definitions(reference)
+    if len(definitions) == 1:
+        return definitions[0]
+    return _combine(reference, definitions or [find_loaded("botocore.exceptions", "ClientError")])
+
+
+def _list_definitions(reference: Reference) -> list[type]:
+    """Return the exception classes of this name, latest first."""
+    classes: list[type] = [BaseException]
+    for cls in classes:
+        subclasses: list[type] = type.__subclasses__(cls)
+        classes += [each for each in subclasses if each.__base__ is cls or each not in classes]
+    named = (each for each in dict.fromkeys(reversed(classes)) if each.__qualname__ == reference[1])
+    return [each for each in named if reference_to(each) == reference and _COMBINED not in vars(each)]
+
+
+def _combine(reference: Reference, bases: list[type]) -> type:
+    """Return a class that an ``except`` clause for any of the bases catches."""
+    module, name = reference
+    return type(name.rpartition(".")[2], tuple(bases), {"__module__": module, "__qualname__": name, _COMBINED: True})

@@ -1,0 +1,60 @@
+"""Recognizes credentials by their names and their forms, so that they are neither stored nor shown."""
+
+from __future__ import annotations
+
+import functools
+import re
+
+__all__ = ["MASK", "is_credential", "mask_text", "name_of_pair"]
+
+MASK = "***"
+
+_WORD_BOUNDARY = re.compile(r"(?<=[a-z0-9])(?=[A-Z])|[\W_]+")
+_NAME = re.compile(
+    r"(password|passwd|passphrase|secrets?|token|credentials?|authorization|cookies?|(^|_)(o?auth|pwd|jwt|bearer)"
+    r"|(api|access|auth|private|secret|signing|encryption|subscription)_?keys?|auth_headers?)$"
+)
+# These tokens name a thing or a position, and grant nothing.
+_REFERENCE = re.compile(r"(page|next|continuation|sync|card|payment|idempotency|fencing|current)_token$")
+_SIGNING_PARAMETER = re.compile(r"key|sig|appid|(.*-)?signature", re.IGNORECASE)
+_PARAMETER = re.compile(r"""(?<=[?&])([\w.-]{1,64})=[^\s&#"'<>\\)]+""")
+# In each pattern, the credential follows the first group.
+_FORMS = [
+    re.compile(each)
+    for each in (
+        r"""(://[^\s/:"']{0,256}:)[^\s/"']+(?=@)""",
+        r"(://)[\w-]{20,}(?=:?@)",
+        r"""(\b(?i:password|pwd)=)[^\s&;"'\\)]+""",
+        r"(\b(?:Bearer|Basic) )(?![A-Za-z][a-z]*\b(?![-=]))[\w.~+/=-]{6,}",
+        r"(/services/T\w+/B\w+/|/api/webhooks/\d+/|/bot\d+:)[\w-]+",
+        r"(\b(?:[sr]k_live_|[sr]k_test_|whsec_|xox[abps]-|gh[ops]_|github_pat_))[\w-]+",
+        r"(\b(?:sk-|AIza))[\w-]{20,}",
+    )
+]
+
+
+@functools.lru_cache(maxsize=1024)
+def is_credential(name: str) -> bool:
+    """Return whether an attribute, a key or a header of this name holds a credential."""
+    words = _WORD_BOUNDARY.sub("_", name).lower()
+    return bool(_NAME.search(words)) and not _REFERENCE.search(words)
+
+
+def mask_text(text: str) -> str:
+    """Mask the passwords and keys in URLs and connection strings, and the keys that have a well-known form."""
+    for form in _FORMS:
+        text = form.sub(rf"\g<1>{MASK}", text)
+    return _PARAMETER.sub(_mask_parameter, text)
+
+
+def _mask_parameter(found: re.Match[str]) -> str:
+    name = found[1]
+    return f"{name}={MASK}" if is_credential(name) or _SIGNING_PARAMETER.fullmatch(name) else found[0]
+
+
+def name_of_pair(value: object) -> str:
+    """Return the name in a pair such as ``("Authorization", "...")``, or "" for any other value."""
+    if not isinstance(value, list | tuple) or len(value) != 2:
+        return ""
+    name = value[0].decode("latin-1") if isinstance(value[0], bytes) else value[0]
+    return name if isinstance(name, str) and re.fullmatch(r"[\w-]{1,64}", name) else ""

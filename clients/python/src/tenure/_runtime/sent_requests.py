@@ -1,0 +1,74 @@
+"""Describes the requests of every HTTP library in one form."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+__all__ = ["SentRequest", "describe_request", "note_body", "note_bytes"]
+
+BODY_BYTES_MAX = 4_000_000
+# The attribute of a connection, or of an aiohttp response, that has what was sent before the response is awaited.
+_SENT = "_tenure_sent"
+_REQUEST_LINE = re.compile(rb"([A-Z]+) (\S+) HTTP/1\.[01]\r\n")
+
+
+@dataclass(slots=True, repr=False)
+class SentRequest:
+    """An empty method means that nothing is known. ``body`` is None if it is streamed or very large."""
+
+    method: str = ""
+    url: str = ""
+    headers: dict[str, str] = field(default_factory=dict)  # with lowercase names
+    body: bytes | bytearray | None = None
+
+
+def note_bytes(connection: object, data: object) -> None:
+    """Note the data that a connection of http.client sends. It keeps neither the URL nor the body itself."""
+    if isinstance(data, bytes) and (line := _REQUEST_LINE.match(data)):
+        if line[1] != b"CONNECT":  # The tunnel to a proxy is opened in the middle of a request.
+            vars(connection)[_SENT] = _parse_head(line, data)
+        return
+    request = vars(connection).get(_SENT)
+    if request is None or request.body is None:
+        return
+    if isinstance(data, bytes | bytearray | memoryview) and len(request.body) + len(data) <= BODY_BYTES_MAX:
+        request.body += data
+    else:
+        request.body = None
+
+
+def _parse_head(line: re.Match[bytes], data: bytes) -> SentRequest:
+    head, _, body = data.partition(b"\r\n\r\n")
+    fields = (each.partition(": ") for each in head.decode("latin-1").split("\r\n")[1:])
+    headers = {name.lower(): value for name, _, value in fields}
+    target = line[2].decode("latin-1")
+    url = f"//{headers.get('host', '')}{target}" if target.startswith("/") else target
+    return SentRequest(line[1].decode(), url, headers, bytearray(body))
+
+
+def note_body(response: object, request: object) -> None:
+    """Attach an aiohttp request to its response, which does not know the body."""
+    with suppress(Exception):
+        vars(response)[_SENT] = _read(request)
+
+
+def describe_request(sender: Any, request: object = None) -> SentRequest:
+    """Describe the request of a method that waits for a response. This never raises, whatever a library changes."""
+    with suppress(Exception):
+        noted: SentRequest | None = vars(sender).pop(_SENT, None)
+        return noted or _read(getattr(sender, "request_info", request))
+    return SentRequest(str(getattr(sender, "_method", "")))
+
+
+def _read(request: Any) -> SentRequest:
+    headers = {str(name).lower(): str(value) for name, value in request.headers.items()}
+    # botocore and aiohttp have `body`. The public attribute of httpx raises for a stream.
+    body = (request.body or b"") if hasattr(request, "body") else getattr(request, "_content", None)
+    body = getattr(body, "_value", body)
+    if isinstance(body, str):
+        body = body.encode(errors="replace")
+    is_known = isinstance(body, bytes | bytearray) and len(body) <= BODY_BYTES_MAX
+    return SentRequest(request.method.upper(), str(request.url), headers, body if is_known else None)
