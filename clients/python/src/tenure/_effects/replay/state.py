@@ -12,9 +12,9 @@ from tenure import errors
 from tenure._compat.sidecars import Feature
 from tenure._effects.drivers import IN_THREAD, Driver
 from tenure._effects.path import Path
-from tenure._replay.journal import Entry, Journal, Owed
-from tenure._replay.journal_pages import JournalPages
-from tenure._replay.order import Order
+from tenure._effects.replay.journal import Entry, Journal, Owed
+from tenure._effects.replay.journal_pages import JournalPages
+from tenure._effects.replay.order import Order
 from tenure._runtime.loop import IOThread
 from tenure.v1 import job_pb2
 

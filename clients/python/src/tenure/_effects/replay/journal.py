@@ -20,7 +20,7 @@ from collections.abc import Container, Iterable, Iterator
 from dataclasses import dataclass, field
 from enum import IntEnum, StrEnum
 
-from tenure._replay.trails import Trail
+from tenure._effects.replay.trails import Trail
 
 __all__ = ["Entry", "Journal", "Outcome", "Owed", "Page"]
 
@@ -112,6 +112,7 @@ class Journal:
         self._by_place: dict[tuple[str, str], list[Entry]] = {}
         self._children: dict[str, list[Entry]] = {}  # by the id of each enclosing call
         self._reserved: Counter[tuple[str, int]] = Counter()
+        self._shared: set[str] = set()  # the groups of steps whose arguments do not say which item they are for
         self._unbound: list[Entry] = []
         self._unsaved: dict[Entry, None] = {}
         self._unsaved_effects: dict[str, int] = {}
@@ -163,6 +164,8 @@ class Journal:
         self._unclaimed.setdefault(entry.group, {})[entry] = None
         self._by_place.setdefault((entry.group, entry.after), []).append(entry)
         self._reserved[entry.group, entry.number] += entry.holds_number
+        if entry.bare or entry.number > 0:
+            self._shared.add(entry.group)
         for parent in filter(None, entry.inside.split("/")):
             self._children.setdefault(parent, []).append(entry)
 
@@ -194,9 +197,18 @@ class Journal:
             entry = self.find(group, earlier.place)
             if entry is not None:
                 return entry
-        free = [each for each in unclaimed if not _is_for_a_later_call(each, trail)]
+        is_shared = group in self._shared
+        free = [each for each in unclaimed if not (is_shared and _is_for_a_later_call(each, trail))]
         predecessor = trail.place.partition("/")[0]
         return min(free, key=lambda each: (each.task != trail.task, each.predecessor != predecessor), default=None)
+
+    def follows_other_step(self, entry: Entry, trail: Trail) -> bool:
+        """Return whether a call now follows another one of several identical steps than it did."""
+        recorded = self.entries.get(entry.predecessor)
+        present = self.entries.get(trail.place.partition("/")[0])
+        if recorded is None or present is None:
+            return False
+        return recorded.group == present.group and recorded.number != present.number
 
     def claim(self, entry: Entry) -> None:
         del self._unclaimed[entry.group][entry]

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from tenure._connection.session import GET_STEP, SAVE_STEP, Kind
-from tenure._replay.journal import Entry, Outcome, Owed, Page
+from tenure._effects.replay.journal import Entry, Outcome, Owed, Page
 from tenure.v1 import job_pb2
 
 __all__ = ["JournalPages"]
