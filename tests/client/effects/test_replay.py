@@ -354,6 +354,23 @@ async def test_retried_item_takes_no_later_items_password(start, style, mail):
     assert len(set(accounts)) == len(USERS)
 
 
+async def test_password_of_an_item_that_left_the_list_is_not_mailed(start, style, mail):
+    mail.faults = {"bob": [429]}
+    new_password = style.step(lambda: uuid.uuid4().hex, name="new_password")
+    create = style.effect(lambda user, password: None, name="create", key="user")
+    send = style.effect(lambda user, password: mail.send(user), name="send", key="user")
+
+    async def handler(run):
+        for user in [each for each in USERS if each not in mail.received]:
+            password = await new_password()
+            await create(user, password)
+            await send(user, password)
+
+    async with start(handler) as job:
+        assert "identical call" in (await job.doubt()).error
+    assert mail.received == ["ann"]
+
+
 # ---- lost answers, and what Tenure cannot know -------------------------------------------------------------------
 
 

@@ -19,12 +19,12 @@ from tenure._effects.definitions import Caller, Definition, Identity, Key
 from tenure._effects.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
 from tenure._effects.effects import FINGERPRINT_DIGITS, Effect, bind
 from tenure._effects.idempotency import InDoubt, effect_options
+from tenure._effects.replay.trails import find_trail
 from tenure._effects.state import RunState, has_active_runs
 from tenure._effects.steps import Step
 from tenure._effects.turns import Turn
 from tenure._effects.unawaited import as_coroutine_function
 from tenure._metering.notices import warn_once
-from tenure._replay.trails import find_trail
 from tenure.dedup import Classify, ErrorOutcome
 from tenure.run import current, state_of
 

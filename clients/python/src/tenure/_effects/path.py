@@ -37,7 +37,7 @@ from tenure._compat.sidecars import Feature
 from tenure._effects.calls import Call, call_id
 from tenure._effects.definitions import is_current
 from tenure._effects.drivers import IN_LOOP, IN_THREAD, Driver
-from tenure._replay.journal import Owed
+from tenure._effects.replay.journal import Owed
 from tenure._runtime.spawned import runs_alone
 from tenure.v1 import dedup_pb2, job_pb2
 from tenure.v1.dedup_pb2 import RECORD_STATE_COMPLETED, RECORD_STATE_IN_PROGRESS, RECORD_STATE_RETRYABLE, Record
@@ -45,6 +45,7 @@ from tenure.v1.dedup_pb2 import RECORD_STATE_COMPLETED, RECORD_STATE_IN_PROGRESS
 __all__ = ["Admission", "Path"]
 
 AFTER_LOSS = "a step has lost its result"
+AFTER_SWAP = "a step has got the result of another, identical call"
 AFTER_RETRY = "a call whose error the handler had caught was tried again"
 
 POLL_S = 0.05
@@ -93,6 +94,7 @@ class Path:
         self.with_other_arguments: set[str] = set()  # call ids
         # True if new work may have taken the identical step of a later item. Only that item's effects can show it.
         self.may_have_swapped_steps = False
+        self.has_swapped_steps = False  # as when the first item of a list has left it
         self.has_queued_outcomes = False  # The order of replays must never cause a hold, so they count as work.
         self.handler_thread: threading.Thread | None = None
 
@@ -174,6 +176,8 @@ class Path:
             return ""
         if self._follows_loss(record):
             return AFTER_LOSS
+        if self.has_swapped_steps:
+            return AFTER_SWAP
         was_equal = self.owed.get(call_id(call.key)) == Owed.ARGUMENTS
         return AFTER_RETRY if was_equal and self.may_have_swapped_steps else ""
 

@@ -31,12 +31,12 @@ from tenure._effects.definitions import Caller
 from tenure._effects.doubts import list_records
 from tenure._effects.drivers import Driver
 from tenure._effects.path import Admission, Path
+from tenure._effects.replay.journal_pages import JournalPages
+from tenure._effects.replay.state import Replay
+from tenure._effects.replay.trails import start_trail
 from tenure._effects.unawaited import Unawaited
 from tenure._metering.account import Account
 from tenure._names import file_name
-from tenure._replay.journal_pages import JournalPages
-from tenure._replay.replay import Replay
-from tenure._replay.trails import start_trail
 from tenure.v1 import dedup_pb2, job_pb2, session_pb2
 
 __all__ = ["RunState", "has_active_runs", "owner_of"]

@@ -14,11 +14,11 @@ from tenure._codec.exceptions import decode_error, encode_error
 from tenure._effects.calls import Call, Numbers, call_id, current_call
 from tenure._effects.drivers import IN_THREAD, Driver
 from tenure._effects.records import hold_path
+from tenure._effects.replay.journal import Entry, Outcome
+from tenure._effects.replay.order import Position, Rank
+from tenure._effects.replay.trails import current_trail, find_trail
 from tenure._effects.state import RunState
 from tenure._effects.tracebacks import identify_error, list_causes
-from tenure._replay.journal import Entry, Outcome
-from tenure._replay.order import Position, Rank
-from tenure._replay.trails import current_trail, find_trail
 
 __all__ = ["Turn"]
 
@@ -77,6 +77,7 @@ class Turn:
                 entry = journal.add(self._group)
             else:
                 journal.claim(entry)
+                self._run.path.has_swapped_steps |= journal.follows_other_step(entry, self._trail)
             self.entry = entry
             self._is_retry = entry.outcome == Outcome.RETRY
             self._is_recorded = entry.outcome not in (Outcome.OPEN, Outcome.RETRY)

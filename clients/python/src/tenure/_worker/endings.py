@@ -17,10 +17,10 @@ from tenure._effects.calls import Call, call_id
 from tenure._effects.drivers import IN_LOOP
 from tenure._effects.path import Admission
 from tenure._effects.records import begin_record, hold_path
+from tenure._effects.replay.journal import Entry, Owed
+from tenure._effects.replay.state import Replay
 from tenure._effects.state import RunState
 from tenure._effects.tracebacks import identify_error
-from tenure._replay.journal import Entry, Owed
-from tenure._replay.replay import Replay
 from tenure._worker.handler_errors import is_deferred, unwrap
 from tenure.v1 import job_pb2
 
