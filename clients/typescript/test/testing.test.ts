@@ -3,8 +3,20 @@ import { once } from "node:events";
 import { test } from "node:test";
 import { setImmediate as turn } from "node:timers/promises";
 import { z } from "zod";
-import { Agent, InvalidArgument, NotNow, OverBudget, Permanent, Retry, type Run, RunEnded } from "../src/index.js";
-import { runHandler } from "../src/testing/index.js";
+import { JobSpecSchema } from "../src/generated/tenure/v1/job_pb.js";
+import {
+  Agent,
+  effect,
+  InvalidArgument,
+  NotNow,
+  OverBudget,
+  Permanent,
+  Retry,
+  type Run,
+  RunEnded,
+} from "../src/index.js";
+import { fakeJobs, runHandler } from "../src/testing/index.js";
+import { ACCEPTED } from "../src/testing/options.js";
 
 const JOB = { owner: "team-a", runbookUrl: "https://wiki.example/report" };
 
@@ -127,6 +139,45 @@ test("a run is invalid after its handler has returned, and its cost is reported"
 test("the signal aborts after the timeout, also without an interrupt", async () => {
   const handler = (run: Run) => once(run.signal, "abort").then(() => run.throwIfEnded());
   assert.match((await runHandler(handler, { timeout: "300ms" })).error, /timeout|not started/);
+});
+
+test("every job option is classified", () => {
+  assert.deepEqual(ACCEPTED, new Set(JobSpecSchema.fields.map(({ name }) => name)), "see src/testing/options.ts");
+});
+
+test("an option is rejected only where it would change the outcome", async (t) => {
+  const agent = new Agent("reporter");
+  t.after(() => agent.close());
+  const placed = agent.job("placed", { ...JOB, limits: ["model"], budget: "team", priority: 5 }, () => {});
+  assert.equal((await runHandler(placed)).state, "succeeded");
+  await assert.rejects(runHandler(agent.job("trial", { ...JOB, mode: "shadow" }, () => {})), /shadow mode/);
+  const late = agent.job("late", { ...JOB, schedule: "@hourly", startingDeadline: "1m" }, () => {
+    throw new NotNow({ after: "5m" });
+  });
+  assert.equal((await runHandler(late)).state, "deferred");
+  await assert.rejects(runHandler(late, { attempts: 2 }), /startingDeadline/);
+});
+
+test("fakeJobs uses the job's attempts, and rejects a trigger of a paused job", async (t) => {
+  const agent = new Agent("reporter");
+  t.after(() => agent.close());
+  const report = agent.job("report", { ...JOB, attemptsMax: 2, pauseAfterFailures: 1 }, (run) => {
+    throw new Error(`attempt ${run.attempt}`);
+  });
+  using _jobs = fakeJobs(agent, { report });
+  await assert.rejects(agent.waitForResult(await agent.triggerJob("report")), /attempt 2/);
+  await assert.rejects(agent.triggerJob("report"), /pauseAfterFailures/);
+});
+
+test("the occurrences of fakeJobs share effects with job scope", async (t) => {
+  const agent = new Agent("reporter");
+  t.after(() => agent.close());
+  const paid: number[] = [];
+  const pay = effect("pay", (invoice: number) => paid.push(invoice), { key: (invoice) => invoice, scope: "job" });
+  using _jobs = fakeJobs(agent, { drain: () => pay(7), other: () => pay(7) });
+  const results = [];
+  for (const job of ["drain", "drain", "other"]) results.push(await agent.waitForResult(await agent.triggerJob(job)));
+  assert.deepEqual(results, [1, 1, 2]);
 });
 
 test("bad arguments name their remedy", async () => {

@@ -789,3 +789,60 @@ async def test_testing_run_predicts_real_cluster_outcome(
     tenure.Agent("shop").job(name, zone="Asia/Tokyo", **options, **JOB)(handler)
     assert (await testing.run(handler, attempts=3)).state == for_run
     assert zones == [("Asia/Tokyo", timedelta(hours=9))] * 2
+
+
+# ---- caught errors and job scope -------------------------------------------------------------------------------
+
+
+async def test_retry_of_a_success_makes_the_effects_not_done(client: tenure.Client, name: str) -> None:
+    sent: list[str] = []
+
+    @tenure.effect
+    async def send(to: str) -> None:
+        if to == "ann" and not sent:
+            raise tenure.NotDone("mailbox full")
+        sent.append(to)
+
+    @client.job(name)
+    async def handler(run: tenure.Run) -> None:
+        for to in ("ann", "bob"):
+            with suppress(tenure.NotDone):
+                await send(to)
+
+    await client.apply_job(name, **JOB, attempts_max=1)
+    async with working(client):
+        await client.trigger_job(name)
+        first = await outcome(client, name)
+        assert (first.state, first.reason, first.can_retry) == ("succeeded", "effects_not_done: 1", True)
+        await client.retry_job(first)
+        last = await outcome(client, name)
+    assert (last.state, last.reason, last.can_retry, sent) == ("succeeded", "", False, ["bob", "ann"])
+
+
+@pytest.mark.parametrize("has_lookup", [False, True])
+async def test_job_scope_spans_occurrences(client: tenure.Client, name: str, has_lookup: bool) -> None:
+    paid: list[str] = []
+    seen: list[str] = []
+    options: Any = {"in_doubt": lambda invoice: "found"} if has_lookup else {}
+
+    @tenure.effect(key="invoice", scope="job", **options)
+    async def pay(invoice: str) -> str:
+        paid.append(invoice)
+        if invoice == "b":
+            raise TimeoutError
+        return invoice
+
+    @client.job(name)
+    async def handler(run: tenure.Run) -> None:
+        for invoice in "abc":
+            try:
+                seen.append(await pay(invoice))
+            except tenure.RecordInProgress as error:
+                seen.append(error.facts["cause"])
+
+    await client.apply_job(name, **JOB, attempts_max=1)
+    async with working(client):
+        for state in ("failed" if has_lookup else "unknown", "succeeded"):
+            await client.trigger_job(name)
+            assert (await outcome(client, name)).state == state
+    assert (paid, seen) == (["a", "b", "c"], ["a", "a", "found" if has_lookup else "doubt", "c"])

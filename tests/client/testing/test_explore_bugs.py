@@ -13,6 +13,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 import tenure
 from tenure.testing import Exploration, explore
+from tenure.testing._explore.scenario import FAULTS
 
 CUSTOMERS = ["ann", "bob", "cy"]
 
@@ -177,4 +178,5 @@ def test_explore_finds_order_queue_bugs(bug: str, found: dict[str, list[str]]) -
             await run.once("ship", item, ship, key=str(number))
             orders.pop(number, None)
 
-    assert kinds(explore(fulfill, effects={"parcel": parcels}, state=[orders])) == found
+    faults = set(FAULTS) - {"next_occurrence"}  # `run.once` has no job scope
+    assert kinds(explore(fulfill, effects={"parcel": parcels}, state=[orders], faults=faults)) == found

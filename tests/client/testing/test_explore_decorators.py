@@ -92,10 +92,13 @@ def test_a_correct_concurrent_handler_passes(outbox: list[Any], slots: int) -> N
     explore(handler, effects={"email": outbox}, interruptions=2, limit=60).assert_ok()
 
 
-@pytest.mark.parametrize(("key", "found"), [(None, {"held"}), ("to", set())])
+@pytest.mark.parametrize(
+    ("options", "found"), [({}, {"held", "twice"}), ({"key": "to"}, {"twice"}), ({"key": "to", "scope": "job"}, set())]
+)
 @pytest.mark.gate
-def test_shrinking_list_needs_effect_key(outbox: list[Any], key: str | None, found: set[str]) -> None:
-    send, waiting = sender(outbox, key=key), list(CUSTOMERS)
+def test_shrinking_list_needs_key_and_job_scope(outbox: list[Any], options: Any, found: set[str]) -> None:
+    send = sender(outbox, **options)
+    waiting = list(CUSTOMERS)
 
     def handler(run: tenure.SyncRun) -> None:
         for customer in list(waiting):
@@ -195,11 +198,9 @@ def test_explore_checks_error_handling_inside_effect(
     assert ("raise tenure.NotDone" in str(result)) == (found == {"held"})
 
 
-@pytest.mark.parametrize(("key", "found"), [(None, {"held"}), ("to", set())])
+@pytest.mark.parametrize("key", [None, "to"])
 @pytest.mark.gate
-def test_continuing_past_rejected_effect_is_safe_only_with_effect_key(
-    outbox: list[Any], key: str | None, found: set[str]
-) -> None:
+def test_batch_that_collects_failures_passes(outbox: list[Any], key: str | None) -> None:
     send = sender(outbox, key=key)
 
     def handler(run: tenure.SyncRun) -> None:
@@ -211,7 +212,7 @@ def test_continuing_past_rejected_effect_is_safe_only_with_effect_key(
         if waiting:
             raise RuntimeError("some are left")
 
-    assert kinds(explore(handler, effects={"email": outbox})) == found
+    explore(handler, effects={"email": outbox}).assert_ok()
 
 
 @pytest.mark.parametrize("decorated", [False, True])

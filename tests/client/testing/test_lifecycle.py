@@ -1,10 +1,9 @@
-"""One table of reports and outcomes, for the three test doubles and a real sidecar."""
+"""The shared table of handlers and outcomes, for the three test doubles and a real sidecar."""
 
 from __future__ import annotations
 
-import asyncio
 import uuid
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Iterator
 from contextlib import AsyncExitStack, nullcontext, suppress
 from dataclasses import dataclass, field
 from typing import Any
@@ -13,106 +12,13 @@ import grpc.aio
 import pytest
 import tenure
 from tenure import testing
-from tenure.testing.cluster import present
-from tenure.v1 import session_pb2, session_pb2_grpc
+from tenure.v1 import approval_pb2, approval_pb2_grpc, session_pb2, session_pb2_grpc
 
 from tests.client.sidecar_helpers import working
+from tests.client.testing.lifecycle_table import TABLE, Receiver, Row, scripted
 from tests.client.testing.test_contract import JOB, outcome
 from tests.support import sidecars
 from tests.support.waiting import eventually
-
-ONCE: dict[str, Any] = {"delivery": "at_most_once"}
-BRIEF: dict[str, Any] = {"run_timeout": 3}
-RAISED: dict[str, Callable[[], Exception]] = {
-    "fail": lambda: ValueError("no"),
-    "refuse": lambda: tenure.Permanent("no"),
-    "defer": lambda: tenure.NotNow("busy", after=0.01),
-    "defer_untouched": lambda: tenure.NotNow("busy", after=0.01, nothing_done=True),
-    "disconnect": lambda: tenure.Unavailable("no response"),  # reported like a worker that was stopped
-    "mimic_timeout": lambda: tenure.Retry("cancelled: timeout"),
-}
-
-
-@dataclass(frozen=True)
-class Row:
-    """``script`` has the actions of each attempt that must start. The other fields describe the occurrence's end."""
-
-    script: str
-    state: str
-    reason: str = ""
-    options: dict[str, Any] = field(default_factory=dict)
-    held: bool = False
-
-    def __str__(self) -> str:
-        return " ".join([self.script, *map(str, self.options.values())])
-
-    @property
-    def attempts(self) -> int:
-        return len(self.script.split())
-
-    @property
-    def fault(self) -> str:
-        """The action that the handler cannot perform itself, if any."""
-        return next((each for each in ("kill", "crash") if each in self.script), "")
-
-
-TABLE = [
-    Row("return", "succeeded"),
-    Row("fail return", "succeeded"),
-    Row("fail fail fail", "failed", "attempts used up"),
-    Row("fail fail", "failed", "attempts used up", {"attempts_max": 2}),
-    Row("refuse", "failed", "not retryable"),
-    Row("fail", "failed", "no retries of failures", {"retry_on_failure": False}),
-    Row("fail", "failed", "at most once", ONCE),
-    Row("defer return", "succeeded", "", {"attempts_max": 1}),
-    Row("defer", "unknown", "at most once: deferred", ONCE, held=True),
-    Row("defer", "unknown", "at most once: deferred", {**ONCE, "on_holder_loss": "skip"}),
-    Row("defer_untouched return", "succeeded", "", ONCE),
-    Row("disconnect fail return", "succeeded", "", {"attempts_max": 2}),
-    Row("disconnect", "unknown", "at most once: stopped", ONCE, held=True),
-    Row("hang return", "succeeded", "", {**BRIEF, "retry_on_failure": False}),
-    Row("hang", "failed", "timeout", {**BRIEF, "retry_on_timeout": False}),
-    Row("hang+refuse return", "succeeded", "", BRIEF),
-    Row("hang+return", "succeeded", "after_interrupt:timeout", BRIEF),
-    Row("mimic_timeout return", "succeeded", "", {"retry_on_timeout": False}),
-    Row("doubt+return", "unknown", "effect_in_doubt", held=True),
-    Row("doubt+refuse", "unknown", "effect_in_doubt", held=True),
-    Row("doubt+defer return", "unknown", "effect_in_doubt", held=True),
-    Row("kill", "cancelled", "killed"),
-    Row("kill+return", "succeeded", "after_interrupt:killed"),
-    Row("doubt+kill", "unknown", "effect_in_doubt: cancelled", held=True),
-    Row("doubt+kill+return", "unknown", "effect_in_doubt: cancelled", held=True),
-    Row("crash return", "succeeded", "", {"attempts_max": 1}),
-    Row("crash", "unknown", "holder_lost", {"on_holder_loss": "skip"}),
-    Row("crash", "unknown", "holder_lost", {"on_holder_loss": "hold_for_person"}, held=True),
-    Row("crash", "unknown", "holder_lost", ONCE, held=True),
-    Row("doubt+crash", "unknown", "holder_lost", {"on_holder_loss": "skip"}, held=True),
-]
-
-
-def scripted(row: Row, inject: Callable[[tenure.Run], Awaitable[object]]) -> Any:
-    """Return a handler that follows the row's script. ``inject`` kills or crashes its run."""
-
-    async def time_out() -> None:
-        raise TimeoutError
-
-    async def handler(run: tenure.Run) -> None:
-        actions = row.script.split()[run.attempt - 1].split("+")
-        for position, action in enumerate(actions, 1):
-            if action in RAISED:
-                raise RAISED[action]()
-            if action == "doubt":
-                with suppress(TimeoutError):
-                    await run.once("email", [], time_out)
-            elif action != "return":
-                with suppress(asyncio.CancelledError) if position < len(actions) else nullcontext():
-                    if action != "hang":
-                        await inject(run)
-                    elif cluster := present():
-                        cluster.advance(60)
-                    await asyncio.Event().wait()
-
-    return handler
 
 
 @pytest.fixture(scope="module")
@@ -126,6 +32,7 @@ def real() -> Iterator[sidecars.Process]:
 @pytest.mark.gate
 async def test_cluster_outcomes_match_lifecycle_table(row: Row, backend: str, request: pytest.FixtureRequest) -> None:
     name = f"n{uuid.uuid4().hex[:12]}"
+    receiver = Receiver()
     waiting: list[tenure.Run] = []
 
     async def inject(run: tenure.Run) -> None:
@@ -133,7 +40,7 @@ async def test_cluster_outcomes_match_lifecycle_table(row: Row, backend: str, re
 
     async def start_worker() -> None:
         worker = await stack.enter_async_context(tenure.connect(cluster.address))
-        worker.job(name)(scripted(row, inject))
+        worker.job(name)(scripted(row, inject, receiver))
         await stack.enter_async_context(working(worker, finish_timeout=0))
 
     async with AsyncExitStack() as stack:
@@ -148,8 +55,27 @@ async def test_cluster_outcomes_match_lifecycle_table(row: Row, backend: str, re
         elif row.fault == "crash":
             await close_session(cluster.address, waiting[0].session_id)
             await start_worker()
+        elif backend == "real" and "ask=" in row.script and row.attempts > 1:
+            await approve(cluster.address, name)
         ended = await outcome(client, name)
     assert (ended.state, ended.reason, ended.held, ended.attempt) == (row.state, row.reason, row.held, row.attempts)
+    assert receiver.sent == row.sent
+
+
+async def approve(address: str, job: str) -> None:
+    async with grpc.aio.insecure_channel(address) as channel:
+        stub = approval_pb2_grpc.ApprovalServiceStub(channel)
+
+        async def list_requests() -> list[approval_pb2.Approval]:
+            request = approval_pb2.ListApprovalsRequest(tenant="default", job=job)
+            return list((await stub.ListApprovals(request, timeout=30)).approvals)
+
+        await eventually(list_requests)
+        (asked,) = await list_requests()
+        decision = approval_pb2.DecideApprovalRequest(
+            tenant="default", approval_id=asked.approval_id, decision="DECISION_APPROVE", actor="test", reason="test"
+        )
+        await stub.DecideApproval(decision, timeout=30)
 
 
 async def close_session(address: str, session_id: str) -> None:
@@ -161,19 +87,22 @@ async def close_session(address: str, session_id: str) -> None:
 
 @pytest.mark.parametrize("row", TABLE, ids=str)
 async def test_run_helper_outcomes_match_lifecycle_table(row: Row) -> None:
-    handler = scripted(row, lambda run: run.checkpoint("here"))
+    receiver = Receiver()
+    handler = scripted(row, lambda run: run.checkpoint("here"), receiver)
     tenure.Agent("shop").job("test", **JOB, **row.options)(handler)
     faults: Any = {f"{row.fault}_after": 1} if row.fault else {}
     # `run` counts every attempt against its limit, and calls an error that has used them all "retrying".
     used_up = row.reason == "attempts used up"
-    ended = await testing.run(handler, attempts=row.attempts if used_up else 9, **faults)
+    ended = await testing.run(handler, attempts=row.attempts - row.replays if used_up or row.replays else 9, **faults)
     names = {"cancelled": "stopped", "unknown": "held" if row.held else "crashed"}
     assert (ended.state, ended.attempts) == ("retrying" if used_up else names.get(row.state, row.state), row.attempts)
+    assert (receiver.sent, ended.spent.tokens) == (row.sent, row.tokens)
 
 
 @dataclass
 class Scenario:
     attempts: int = 0
+    receiver: Receiver = field(default_factory=Receiver)
     struck: bool = False  # the fault has struck where the script has it
 
 
@@ -181,11 +110,7 @@ class NotStruck(Exception):
     """Leaves the script in a scenario that has its fault elsewhere."""
 
 
-# `explore` takes no job option except the number of attempts, and always gives an attempt an hour of simulated time.
-EXPLORED = [row for row in TABLE if row.options.keys() <= {"attempts_max", "run_timeout"}]
-
-
-@pytest.mark.parametrize("row", EXPLORED, ids=str)
+@pytest.mark.parametrize("row", TABLE, ids=str)
 @pytest.mark.gate
 def test_explore_attempt_counts_match_lifecycle_table(row: Row) -> None:
     outbox: list[str] = []
@@ -201,11 +126,14 @@ def test_explore_attempt_counts_match_lifecycle_table(row: Row) -> None:
         scenarios[-1].attempts = run.attempt
         if run.attempt <= row.attempts:
             with suppress(NotStruck):
-                await scripted(row, inject)(run)
+                await scripted(row, inject, scenarios[-1].receiver)(run)
         outbox.append("ann")
 
+    tenure.Agent("shop").job("test", **JOB, **row.options)(handler)
+    # The simulated operator settles the doubt of an effect that was tried, and leaves every other hold.
+    is_settled = row.reason == "effect_in_doubt" and not row.sent
     fails = pytest.raises(AssertionError, match="fails without any interruption")
-    with fails if row.state == "failed" else nullcontext():
+    with nullcontext() if row.state == "succeeded" or row.fault or is_settled else fails:
         testing.explore(
             handler,
             effects={"email": outbox},
@@ -215,7 +143,7 @@ def test_explore_attempt_counts_match_lifecycle_table(row: Row) -> None:
         )
     matching = [each for each in scenarios if each.struck] if row.fault else scenarios[:1]
     # The simulated operator resolves a doubt right after the attempt that caused it, and so continues the occurrence.
-    continued = row.reason == "effect_in_doubt" and "doubt" in row.script.split()[-1]
+    continued = is_settled and row.attempts == 1
     assert {each.attempts for each in matching} == {row.attempts + continued}
 
 

@@ -18,6 +18,7 @@ import { RunCap } from "./run-cap.js";
 import type { Store } from "./store.js";
 
 const TIMEOUT_MS = 3_600_000n;
+const RESTARTS_MAX = 25;
 
 export class History {
   /** The latest run. It carries the checkpoint and the decisions to the next one. */
@@ -26,6 +27,9 @@ export class History {
   startedAt = 0;
   outcome?: Outcome;
   readonly cap: RunCap;
+  /** The sum of the delays that deferrals have asked for. */
+  deferredMs = 0n;
+  #restartsInARow = 0;
 
   constructor(
     readonly store: Store,
@@ -82,7 +86,10 @@ export class History {
       inDoubt: this.inDoubt.length > 0,
       overCap: this.cap.reached,
       capIsSpent: this.cap.error !== "",
+      mayRestart: this.#restartsInARow < RESTARTS_MAX,
     });
+    this.#restartsInARow = this.outcome === "replayed" ? this.#restartsInARow + 1 : 0;
+    if (end.case === "failRun" && end.value.notNow) this.deferredMs += end.value.retryAfterMs;
     return this.outcome;
   }
 

@@ -21,6 +21,7 @@ import { type Job, Worker } from "../worker/worker.js";
 import { History } from "./history.js";
 import type { End, Outcome } from "./lifecycle.js";
 import { type Crashes, MemoryCluster } from "./memory.js";
+import { checkCanRun, checkCanTrigger, checkStartingDeadline } from "./options.js";
 import { Store } from "./store.js";
 import { connectTriggers } from "./triggers.js";
 
@@ -106,6 +107,7 @@ export async function runHandler<Payload>(
 function createHistory<Payload>(store: Store, handler: Handler<Payload>, options: RunHandlerOptions<Payload>): History {
   const known = registered.get(handler);
   const spec = known?.definition ? toJobSpec(known.name, known.definition) : create(JobSpecSchema);
+  checkCanRun(spec);
   if (options.timeout !== undefined) spec.timeoutMs = BigInt(toMs(options.timeout, "timeout"));
   return new History(store, spec, {
     job: options.job ?? known?.name.replace(/\*$/, "test") ?? "test",
@@ -128,6 +130,7 @@ async function runAttempts<Payload>(
   let uncounted = 0;
   let failures = 0;
   while (uncounted <= UNCOUNTED_MAX) {
+    checkStartingDeadline(history);
     let thrown: unknown;
     const watched: Handler<Payload> = async (run) => {
       try {
@@ -187,10 +190,17 @@ function checkCrashesHappened({ counts }: MemoryCluster, crashes: Crashes, resul
  */
 export function fakeJobs(agent: Agent, handlers: Record<string, Handler<never>>): Disposable {
   const store = new Store();
+  const triggered: History[] = [];
   const connection = connectTriggers((job, payload) => {
     const handler = Object.hasOwn(handlers, job) ? handlers[job] : undefined;
     if (!handler) throw new NotFound(`fakeJobs has no handler for job ${job}`, { reason: "JOB_NOT_FOUND" });
     const history = createHistory(store, handler, { job, payload });
+    history.run.sequence = BigInt(triggered.length + 1);
+    checkCanTrigger(
+      history.spec,
+      triggered.filter((each) => each.run.job === job),
+    );
+    triggered.push(history);
     const attemptsMax = history.spec.retry?.attemptsMax ?? ATTEMPTS_DEFAULT;
     const attempts = Math.max(attemptsMax, ATTEMPTS_DEFAULT); // This also ends a handler that always defers.
     return runAttempts(handler, history, { attempts }, attemptsMax).then(({ state, result, notKept, error }) => ({

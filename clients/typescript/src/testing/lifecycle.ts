@@ -16,6 +16,8 @@ export interface Attempt {
   readonly overCap: boolean;
   /** True if nothing of that cap is left. */
   readonly capIsSpent: boolean;
+  /** False after too many attempts in a row that only replayed errors. */
+  readonly mayRestart: boolean;
 }
 
 /**
@@ -45,9 +47,9 @@ export function decideOutcome(spec: JobSpec, attempt: Attempt): Outcome {
     return failure.notNow ? "deferred" : "stopped";
   }
   if (inDoubt) return "held";
+  if (failure.replayedErrors && attempt.mayRestart && !timedOut) return "replayed";
   if (atMostOnce || capIsSpent) return "failed";
   if (timedOut) return spec.retry?.onTimeout === false ? "failed" : "retrying";
   if (failure.actions.length) return "asked";
-  if (failure.replayedErrors) return "replayed";
   return failure.retryable && !failure.notNow && spec.retry?.onFailure !== false ? "retrying" : "failed";
 }

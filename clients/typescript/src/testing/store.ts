@@ -22,6 +22,8 @@ interface Progress {
   readonly effects: Map<string, RecordMessage>;
   readonly steps: Map<string, Step>;
   readonly pages: Map<string, Uint8Array>;
+  /** The time of the first page, on which all later effects depend. */
+  journalSince?: bigint;
 }
 
 const OUTCOMES: Partial<Record<RecordState, BeginOutcome>> = {
@@ -30,6 +32,8 @@ const OUTCOMES: Partial<Record<RecordState, BeginOutcome>> = {
   [RecordState.FAILED]: BeginOutcome.FAILED,
   [RecordState.UNKNOWN]: BeginOutcome.UNKNOWN,
 };
+
+const PRECEDENCE = [RecordState.COMPLETED, RecordState.UNKNOWN, RecordState.IN_PROGRESS, RecordState.FAILED];
 
 /** An occurrence is identified by its idempotency key. */
 export class Store {
@@ -56,20 +60,23 @@ export class Store {
       if (known.state === RecordState.IN_PROGRESS || known.state === RecordState.UNKNOWN) known.runToken = run.token;
       return answerWith(known);
     }
-    const other = placement?.jobScope ? this.findInJob(run, key) : undefined;
+    const others = placement?.jobScope ? this.#listInJob(run, key) : [];
+    const [other] = PRECEDENCE.flatMap((state) => others.filter((each) => each.state === state));
     if (other?.state === RecordState.UNKNOWN) {
       const message = `the effect is in doubt in another occurrence of job ${run.job}`;
-      throw new RecordInProgress(message, { reason: "EFFECT_CLAIMED" });
+      throw new RecordInProgress(message, { reason: "EFFECT_CLAIMED", facts: { cause: "doubt" } });
     }
     if (other) return answerWith(other);
     if (peek) throw new NotFound("no occurrence of the job has made this effect", { reason: "RECORD_NOT_FOUND" });
+    // The numbers continue after another occurrence's try that may have happened, so that the client calls its lookup.
+    const unclear = others.filter((each) => each.ownerLoss !== OwnerLossPolicy.UNKNOWN && !each.rejected);
     const record = create(RecordSchema, {
       key,
       name,
       detail,
       ownerLoss,
       placement: structuredClone(placement),
-      attempt: (known?.attempt ?? 0) + 1,
+      attempt: Math.max(known?.attempt ?? 0, ...unclear.map((each) => each.attempt)) + 1,
       state: RecordState.IN_PROGRESS,
       begunMs: ++this.#revision,
       cleared: known?.cleared && !placement?.standsFor,
@@ -78,19 +85,18 @@ export class Store {
       sequence: run.sequence,
       runToken: run.token,
     });
+    if (known?.placement?.afterLoss) requireOnPath(record, true);
     effects.set(key, record);
     return { outcome: BeginOutcome.NEW, record };
   }
 
-  /** Returns the record with which another occurrence of the run's job has claimed the same effect. */
-  findInJob(run: RunMessage, key: string): RecordMessage | undefined {
+  /** Returns the records that the job's other occurrences have for the same effect. */
+  #listInJob(run: RunMessage, key: string): RecordMessage[] {
     const suffix = key.slice(run.idempotencyKey.length);
-    for (const [occurrence, { effects }] of this.#occurrences) {
-      const record = effects.get(occurrence + suffix);
-      if (!record || record.key === key || record.job !== run.job) continue;
-      if (record.state !== RecordState.RETRYABLE) return record;
-    }
-    return undefined;
+    const records = [...this.#occurrences].flatMap(
+      ([occurrence, { effects }]) => effects.get(occurrence + suffix) ?? [],
+    );
+    return records.filter((each) => each.key !== key && each.job === run.job);
   }
 
   finish(record: RecordMessage, state: RecordState, outcome: { result?: Uint8Array; error?: string } = {}): void {
@@ -116,11 +122,12 @@ export class Store {
   resolve(record: RecordMessage, state: RecordState, given: { result?: Uint8Array; newPath?: boolean } = {}): void {
     const { standsFor = "", wholePath = false } = record.placement ?? {};
     record.rejected = false;
+    record.resolved = true;
     if (wholePath) record.cleared = state !== RecordState.FAILED;
     else if (standsFor && state === RecordState.RETRYABLE) record.cleared = given.newPath ?? false;
     const earlier = [...this.#occurrences.values()].map((each) => each.effects.get(standsFor)).find(Boolean);
     const isSameWork = state === RecordState.COMPLETED && earlier?.state === state && !given.result?.length;
-    this.finish(record, state, isSameWork ? earlier : given);
+    this.finish(record, state, isSameWork && !wholePath ? earlier : given);
   }
 
   /** Applies the policy for a lost owner to the occurrence's running effects. */
@@ -136,12 +143,13 @@ export class Store {
     return steps.get(key) ?? { result: pages.get(key) };
   }
 
-  /** Saves a step or a page of the journal. The first stored result is kept. */
+  /** Saves a step or a page of the journal. The first stored result of a step is kept. */
   saveStep(run: RunMessage, { key, result, notStored, journalPage }: SaveStepRequest): void {
     const { steps, pages } = this.of(run.idempotencyKey);
     if (journalPage) {
       if (journalPage === 1 && Buffer.compare(pages.get(key) ?? new Uint8Array(), result)) pages.clear();
-      if (!pages.has(key)) pages.set(key, result);
+      pages.set(key, result);
+      this.of(run.idempotencyKey).journalSince ??= ++this.#revision;
       return;
     }
     const before = steps.get(key);
@@ -152,24 +160,21 @@ export class Store {
 
   /** Removes an occurrence's steps and its journal, as a cluster does that needs their space. */
   evictSteps(occurrence: string): void {
-    const { steps, pages, effects } = this.of(occurrence);
-    if (!steps.size && !pages.size) return;
-    for (const record of effects.values()) {
-      requireOnPath(record, pages.size > 0 || [...steps.values()].some((step) => step.savedMs < record.endedRevision));
-    }
-    steps.clear();
-    pages.clear();
+    const progress = this.of(occurrence);
+    const times = [...progress.steps.values()].map((step) => step.savedMs).concat(progress.journalSince ?? []);
+    const [first] = times.sort((a, b) => Number(a - b));
+    if (first) requireEffectsAfter(progress, first);
+    progress.steps.clear();
+    progress.pages.clear();
+    progress.journalSince = undefined;
   }
 
   /** Removes a step and those that were saved after it, as `job retry --from-step` does. */
   dropSteps(occurrence: string, firstKey: string): void {
-    const { steps, effects } = this.of(occurrence);
-    const first = (steps.get(firstKey) as Step).savedMs;
-    for (const [key, step] of steps) if (step.savedMs >= first) steps.delete(key);
-    for (const record of effects.values()) {
-      const follows = first < record.endedRevision;
-      if (follows || record.placement?.inside || !record.placement?.keyDefinition) requireOnPath(record, follows);
-    }
+    const progress = this.of(occurrence);
+    const first = (progress.steps.get(firstKey) as Step).savedMs;
+    requireEffectsAfter(progress, first);
+    for (const [key, step] of progress.steps) if (step.savedMs >= first) progress.steps.delete(key);
   }
 
   saveCheckpoint(run: RunMessage, state: Uint8Array): void {
@@ -181,6 +186,14 @@ export class Store {
 function answerWith(record: RecordMessage): Begun {
   const hasNoResult = record.state === RecordState.COMPLETED && record.error;
   return { outcome: hasNoResult ? BeginOutcome.FAILED : OUTCOMES[record.state], record };
+}
+
+function requireEffectsAfter({ effects, steps }: Progress, lostMs: bigint): void {
+  for (const record of effects.values()) {
+    const mayBeInsideStep = Boolean(record.placement?.inside) && steps.size > 0;
+    const afterLoss = mayBeInsideStep || !record.endedRevision || record.endedRevision > lostMs;
+    if (afterLoss || !record.placement?.keyDefinition) requireOnPath(record, afterLoss);
+  }
 }
 
 /** Makes later attempts reach an effect, as if it were decorated and had no key. */

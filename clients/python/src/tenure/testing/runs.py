@@ -24,6 +24,7 @@ from tenure.run import Run, SyncRun, encode_value
 from tenure.testing._fake.checks import UNSUPPORTED, Rejected, check_job_name
 from tenure.testing._fake.history import History, first_run
 from tenure.testing._fake.lifecycle import CANCELLED, FAILED, RETRYING, SUCCEEDED
+from tenure.testing._fake.options import check_can_run, check_starting_deadline
 from tenure.testing._fake.specs import check_spec, time_zone
 from tenure.testing.cluster import cluster as new_cluster
 from tenure.testing.cluster import present
@@ -151,6 +152,7 @@ def spec_of(handler: Callable[[Any], Any], given: Given) -> job_pb2.JobSpec:
     if found:
         spec.CopyFrom(found[0])
         check_spec(spec, "spec")
+        check_can_run(spec)
     if "zone" in given:
         time_zone(given["zone"])
         spec.schedule.zone = given["zone"]
@@ -250,6 +252,7 @@ class _Case:
                     "the handler keeps asking for approvals. Do its arguments change each time?"
                 )
                 break
+            check_starting_deadline(self.spec, history.attempts)
             self.raised = None
             # Clear the holds on rate limits. A real cluster would start this attempt only after they had expired.
             sidecar.limit_holds.clear()

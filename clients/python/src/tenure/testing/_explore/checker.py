@@ -1,4 +1,4 @@
-"""Compares the real-world effects of each scenario with those of runs that were not interrupted."""
+"""Compares the real-world effects of each scenario with those of undisturbed runs that got the same answers."""
 
 from __future__ import annotations
 
@@ -9,12 +9,21 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
+from tenure.testing._explore.references import References
 from tenure.testing._explore.result import Problem
-from tenure.testing._explore.scenario import Event, Finding, Scenario
+from tenure.testing._explore.scenario import Event, Finding, Plan, Scenario
 from tenure.testing._explore.world import Call
 
 FIELD_DEPTH_MAX = 4
 FULL_STORY_LINES_MAX = 12
+USE_JOB_SCOPE = (
+    "An effect happens once for each occurrence. To make it once for each item, give every effect of the item "
+    '@tenure.effect(key=..., scope="job").'
+)
+FALL_BACK_WITH_CARE = (
+    "Put @tenure.effect or @tenure.step on each call, and fall back only after a clear rejection. "
+    "After a timeout, the first call may have happened."
+)
 
 Keys = Mapping[str, Callable[..., object]]
 
@@ -52,6 +61,7 @@ class Expectation:
         self.name, self._key = name, key
         self._fields_of = functools.cache(lambda event: dict(_fields(event.value)))
         runs = [scenario.events[name] for scenario in baselines]
+        self._runs = runs
         self._example = runs[0]
         self.fixed_count = len({len(events) for events in runs}) == 1
         self._paths: list[str] | None = None
@@ -89,6 +99,30 @@ class Expectation:
         fields = self._fields_of(event)
         return tuple(fields.items() if self._paths is None else map(fields.get, self._paths))
 
+    def find_repeat(self, scenario: Scenario) -> Finding | None:
+        """Return an instance that has happened too often, in a scenario that may rightly have other instances."""
+        groups: dict[object, list[Event]] = {}
+        for event in scenario.events[self.name]:
+            groups.setdefault(self._identify_fully(event), []).append(event)
+        for instance, group in groups.items():
+            if len(group) > max(self._most_by_full_identity[instance], 1):
+                return Finding("twice", self.name, f"{group[0]} happened {_times(len(group))}.", group)
+        return None
+
+    def _identify_fully(self, event: Event) -> object:
+        if self._key is not None or not self.fixed_count:
+            return self._identify(event)
+        return tuple(field for field in self._fields_of(event).items() if field[0] not in self._varying_paths)
+
+    @functools.cached_property
+    def _varying_paths(self) -> set[str]:
+        seen = [{field for event in events for field in self._fields_of(event).items()} for events in self._runs]
+        return {path for fields in seen for path, _ in fields ^ seen[0]}
+
+    @functools.cached_property
+    def _most_by_full_identity(self) -> Counter[object]:
+        return functools.reduce(operator.or_, (Counter(map(self._identify_fully, events)) for events in self._runs))
+
     def check(self, scenario: Scenario) -> Iterator[Finding]:
         events, total = scenario.events[self.name], len(self._example)
         groups: dict[object, list[Event]] = {}
@@ -120,29 +154,63 @@ class Checker:
     """Finds the problems in all scenarios, and reports each with the shortest sequence of events that shows it."""
 
     def __init__(
-        self, baselines: Sequence[Scenario], scenarios: Sequence[Scenario], keys: Keys, may_repeat: Collection[str]
+        self, references: References, scenarios: Sequence[Scenario], keys: Keys, may_repeat: Collection[str]
     ) -> None:
+        self._references = references
+        self._scenarios = scenarios
+        self._keys = keys
         self._may_repeat = may_repeat
-        self._expectations = [Expectation(name, keys.get(name), baselines, scenarios) for name in baselines[0].events]
-        self.failing = 0
+        followers: dict[Plan, list[Scenario]] = {plan: [] for plan in references.runs}
+        for scenario in scenarios:
+            followers[references.list_plans(scenario)[0]].append(scenario)
+        self._expectations = {plan: self._expect(runs, followers[plan]) for plan, runs in references.runs.items()}
+        self.failing: list[Scenario] = []
         self._found: dict[tuple[str, str, str], list[tuple[Scenario, Finding]]] = {}
         for scenario in scenarios:
-            findings = self._check(scenario)
-            self.failing += bool(findings)
-            for finding in findings:
-                self._found.setdefault((finding.kind, finding.effect, finding.hint), []).append((scenario, finding))
+            self.add(scenario, self._check(scenario))
+
+    def _expect(self, runs: Sequence[Scenario], others: Sequence[Scenario]) -> list[Expectation]:
+        return [Expectation(name, self._keys.get(name), runs, others) for name in runs[0].events]
+
+    def add(self, scenario: Scenario, findings: Sequence[Finding]) -> None:
+        if findings:
+            self.failing.append(scenario)
+        for finding in findings:
+            self._found.setdefault((finding.kind, finding.effect, finding.hint), []).append((scenario, finding))
 
     def _check(self, scenario: Scenario) -> list[Finding]:
-        findings = list(scenario.findings.values())
-        # Report missing effects only if the scenario should have completed. After a kill, missing effects are normal.
-        # After a partial effect or a hold, reporting them would duplicate that finding.
-        complete = scenario.ending != "killed" and not findings
-        for finding in itertools.chain.from_iterable(each.check(scenario) for each in self._expectations):
-            if complete if finding.kind == "never" else finding.effect not in self._may_repeat:
-                findings.append(finding)
+        candidates = [self._expectations[plan] for plan in self._references.list_plans(scenario)]
+        if self._references.has_own_fallback(scenario):
+            differences = self._find_repeats(scenario, candidates[0])
+        else:
+            differences = min((self._compare(scenario, each) for each in candidates), key=bool)
+        if len(self._expectations) > 1:
+            differences = [
+                each._replace(hint=FALL_BACK_WITH_CARE) if each.kind == "twice" else each for each in differences
+            ]
+        findings = [*scenario.findings.values(), *differences]
         if scenario.ending == "failed" and not findings:
             findings.append(Finding("never", "", "The occurrence never succeeded."))
         return findings
+
+    def _compare(self, scenario: Scenario, expectations: Sequence[Expectation]) -> list[Finding]:
+        # Report missing effects only if the scenario should have completed. After a kill, missing effects are normal.
+        # After a partial effect or a hold, reporting them would duplicate that finding.
+        complete = scenario.ending != "stopped" and not scenario.findings
+        findings = itertools.chain.from_iterable(each.check(scenario) for each in expectations)
+        return [
+            each for each in findings if (complete if each.kind == "never" else each.effect not in self._may_repeat)
+        ]
+
+    def _find_repeats(self, scenario: Scenario, expectations: Sequence[Expectation]) -> list[Finding]:
+        repeats = (each.find_repeat(scenario) for each in expectations if each.name not in self._may_repeat)
+        return [each for each in repeats if each is not None]
+
+    def compare_overlaps(self, in_sequence: Sequence[Scenario], overlaps: Sequence[Scenario]) -> list[list[Finding]]:
+        """Return, for each pair of overlapping occurrences, the effects that two in sequence do not repeat."""
+        expectations = self._expect(in_sequence, ())
+        repeats = (self._find_repeats(each, expectations) for each in overlaps)
+        return [[each._replace(hint=USE_JOB_SCOPE) for each in findings] for findings in repeats]
 
     def problems(self) -> tuple[Problem, ...]:
         problems = []
@@ -153,11 +221,17 @@ class Checker:
         return tuple(sorted(problems, key=lambda problem: len(problem.story)))
 
     def notes(self) -> tuple[str, ...]:
-        return tuple(
+        notices: dict[tuple[int, str], str] = {}
+        for scenario in (*self._references.baselines, *self._scenarios):
+            when = "after an interruption, " if scenario.plan else ""
+            for about, text in scenario.notices.items():
+                notices.setdefault(about, f"Note: {when}{text}.")
+        unchecked = (
             f"Note: the number of {each.name} effects varies without any interruption, so lost ones were not detected."
-            for each in self._expectations
+            for each in self._expectations[()]
             if not each.fixed_count
         )
+        return (*notices.values(), *unchecked)
 
 
 def _length(scenario: Scenario, finding: Finding) -> tuple[int, int, int]:

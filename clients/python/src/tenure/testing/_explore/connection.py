@@ -14,12 +14,14 @@ from typing import Any, TypeVar
 
 from tenure import clock
 from tenure._connection.session import Kind
+from tenure._effects.calls import current_call
 from tenure._runtime import forks
 from tenure.testing._explore.scenario import Crash, Finding, Scenario, shorten
 from tenure.testing._fake.checks import Rejected
 from tenure.testing._fake.lifecycle import Report
+from tenure.testing._fake.run_caps import RunCap
 from tenure.testing._fake.store import Store
-from tenure.v1 import dedup_pb2, job_pb2
+from tenure.v1 import budget_pb2, dedup_pb2, job_pb2
 
 T = TypeVar("T")
 
@@ -28,6 +30,12 @@ CALL_TIMEOUT_S = 10.0
 THREAD_TURN_S = 1.0
 RECORD_POLL_S = 0.05
 LET_REJECTIONS_PASS = "Let the rejection leave the effect, or raise your own error `from` it, or raise tenure.NotDone."
+FALLBACK_LIMIT = (
+    "This is the limit of replaying caught errors. A call gets a new outcome if its doubt is settled, or if the "
+    "handler keeps failing or deferring by itself, so its fallback can happen as well. Fall back only after a clear "
+    "rejection, and put the call and its fallback into one @tenure.step."
+)
+STORE_ANSWERS = "Let each step return a value that can be stored, and raise errors that hold only plain data."
 
 _STATE_TEXTS = {
     dedup_pb2.RECORD_STATE_COMPLETED: "done, without a result",
@@ -87,6 +95,7 @@ class MemoryConnection:
         self.session: Any = SimpleNamespace(id="explore", clock=clock.now, validity=validity, ended=None)
         # The request with which the client reported the end of the attempt.
         self.report: Report | None = None
+        self.cap = RunCap()
         self._store = store
         self._scenario = scenario
         self._page_key = re.compile(rf"{re.escape(run.idempotency_key)}-journal-\d{{1,9}}")
@@ -175,6 +184,11 @@ class MemoryConnection:
         except Rejected as rejected:
             raise rejected.for_caller() from None
 
+    def _extend_share(self, request: budget_pb2.ExtendShareRequest) -> budget_pb2.ExtendShareResponse:
+        self._scenario.poll()
+        refused_by, explanation = self.cap.extend(self._run.share, request)
+        return budget_pb2.ExtendShareResponse(share=self._run.share, refused_by=refused_by, explanation=explanation)
+
     def _checkpoint_run(self, request: job_pb2.CheckpointRunRequest) -> job_pb2.CheckpointRunResponse:
         label = f"checkpoint {shorten(request.state.decode(errors='replace'))}"
         self._scenario.reach("before checkpoint", f"before {label} is saved")
@@ -186,6 +200,8 @@ class MemoryConnection:
     def _get_step(self, request: job_pb2.GetStepRequest) -> job_pb2.GetStepResponse:
         step = self._store.get_step(self._run, request.key)
         if not step.HasField("result"):
+            if (call := current_call.get()) is not None:
+                self._scenario.calls.add((call.name, request.key, ""))
             self._scenario.reach("before step", "before the next step", ("crash", "deferral", "shutdown", "kill"))
         else:
             self._scenario.poll()
@@ -206,17 +222,21 @@ class MemoryConnection:
         begin = functools.partial(self._store.begin, request, self._run.tenant, self.session.id, self._run)
         record = self._store.find(request.key)
         is_known = record is not None and record.state != dedup_pb2.RECORD_STATE_RETRYABLE
-        is_claimed = request.placement.job_scope and self._store.find_in_job(self._run, request.key)
+        scope = self._store.scope
+        is_claimed = request.placement.job_scope and (
+            scope.find_answer(self._run, request.key) or scope.find_claim(self._run, request.key)
+        )
         if is_known or is_claimed or request.peek:
             self._scenario.poll()
             return begin()
         label = f"effect {_label(request.name, request.detail)}"
+        if request.placement.whole_path:
+            return begin()
+        self._scenario.calls.add((request.name, request.key, request.placement.arguments))
         self._scenario.reach("before effect", f"before {label}", ("crash", "deferral", "shutdown"))
         response = begin()
         self._scenario.begin_effect(request.key, request.name, label)
-        if request.placement.whole_path:
-            self._scenario.path_hold = (request.name, self.io_thread.blocking)
-        elif request.placement.stands_for:
+        if request.placement.stands_for:
             self._report_path_hold(request, label)
         self._scenario.reach("inside effect", f"at the start of {label}")
         return response
@@ -226,6 +246,15 @@ class MemoryConnection:
         summary = f"{label} is held, because the attempt has not reached the earlier {earlier.label}."
         self._scenario.report(Finding("held", request.name, summary, earlier.events))
         self._scenario.path_hold = (request.name, self.io_thread.blocking)
+
+    def _report_whole_path_hold(self, hold: dedup_pb2.Record) -> None:
+        about = self._store.find(hold.placement.stands_for)
+        has_happened = about is not None and about.state == dedup_pb2.RECORD_STATE_COMPLETED
+        follows_loss = about is not None and about.placement.after_loss
+        hint = FALLBACK_LIMIT if has_happened and not follows_loss else STORE_ANSWERS
+        self._scenario.report(Finding("held", hold.name, f"The occurrence is held: {hold.error}.", hint=hint))
+        self._scenario.add_sentence("Tenure holds the occurrence for review.", essential=True)
+        self._scenario.path_hold = (hold.name, False)
 
     def _complete_record(self, request: dedup_pb2.CompleteRecordRequest) -> dedup_pb2.CompleteRecordResponse:
         self._scenario.poll()
@@ -243,8 +272,12 @@ class MemoryConnection:
 
     def _fail_record(self, request: dedup_pb2.FailRecordRequest) -> dedup_pb2.FailRecordResponse:
         self._scenario.poll()
-        record, effect = self._store.records[request.key], self._scenario.latest_calls[request.key]
+        record = self._store.records[request.key]
         self._store.fail(record, request)
+        if record.placement.whole_path:
+            self._report_whole_path_hold(record)
+            return dedup_pb2.FailRecordResponse()
+        effect = self._scenario.latest_calls[request.key]
         effect.running = False
         rejected = effect.rejected and not (effect.events or self._scenario.stopped_by)
         if record.state == dedup_pb2.RECORD_STATE_UNKNOWN and record.placement.decorated and rejected:

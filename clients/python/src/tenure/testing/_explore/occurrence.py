@@ -1,6 +1,7 @@
 """Runs the attempts of one occurrence as the cluster would.
 
-A simulated operator resolves each effect that is in doubt according to what really happened.
+A simulated operator resolves each effect that is in doubt according to what really happened. The job's next
+occurrence can run while the first one waits for that person.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, cast
+from typing import Any, Literal, cast
 
 from tenure import errors
 from tenure._connection import causes
@@ -29,7 +30,8 @@ from tenure.testing._explore.connection import MemoryConnection
 from tenure.testing._explore.loop import SimulationLoop
 from tenure.testing._explore.scenario import Crash, EffectCall, Fault, Finding, Scenario, shorten
 from tenure.testing._fake.history import History
-from tenure.testing._fake.lifecycle import RETRYING, SUCCEEDED, TIMEOUT, Attempt, Report
+from tenure.testing._fake.lifecycle import RETRYING, SUCCEEDED, TIMEOUT, Attempt, Report, decide_outcome
+from tenure.testing._fake.options import check_starting_deadline
 from tenure.testing._fake.store import Store
 from tenure.v1 import dedup_pb2, job_pb2, session_pb2
 
@@ -38,13 +40,16 @@ from tenure.v1 import dedup_pb2, job_pb2, session_pb2
 RUNS_MAX = 100
 GRACE_MS = 10_000
 
+NextOccurrence = Literal["never", "afterwards", "during_wait"]
+
 
 @dataclass(frozen=True)
 class Job:
-    """The handler and its settings. ``template`` has the fields that all attempts share."""
+    """The handler and its settings. A template has the fields that all attempts of an occurrence share."""
 
     handler: Callable[[Any], Any]
     template: job_pb2.Run
+    next_template: job_pb2.Run
     spec: job_pb2.JobSpec
     # True if the operator settles effects without their results, as the command that Tenure prints does.
     omits_results: bool
@@ -73,50 +78,99 @@ class Occurrence:
         self._job, self._scenario, self._loop = job, scenario, loop
         self._store, self._quiet_s = Store(now_ms=itertools.count(1).__next__), quiet_s
         self._history = History(self._store, job.spec, job.template)
+        # If two occurrences run, each sees one day, so that the clock does not tell an overlap from a sequence.
+        self._fixed_day: int | None = None
+        self._next_token = itertools.count(1).__next__
         self._task: asyncio.Future[Any] | None = None
 
-    def play(self) -> None:
+    def play(self, next_occurrence: NextOccurrence = "never") -> None:
         """Run attempts until the occurrence ends, and set the scenario's ``ending``."""
-        scenario, store, history = self._scenario, self._store, self._history
-        self._loop.observe, self._loop.in_thread = scenario.observe, self._watch_thread
-        for number in range(1, RUNS_MAX + 1):
-            scenario.add_sentence(f"Attempt {number} starts.", essential=True)
-            with scenario.tripwire.watch_thread():
-                report = contextvars.copy_context().run(self._attempt, number)
-            for record in store.records.values():
-                store.lose_owner(record)
-            last = history.end_attempt(report)
-            last.exempt = scenario.rejected
-            scenario.end_attempt()
-            self._narrate_report(last)
+        self._loop.observe = self._scenario.observe
+        self._loop.in_thread = self._watch_thread
+        self._fixed_day = None if next_occurrence == "never" else 0
+        ending = self._run_attempts(runs_next=next_occurrence == "during_wait")
+        if next_occurrence == "afterwards" and ending == "succeeded":
+            ending = self._run_next_occurrence("The job's next occurrence is due.")
+        self._scenario.ending = ending
+
+    def _run_next_occurrence(self, sentence: str) -> str:
+        self._scenario.add_sentence(sentence, essential=True)
+        following = copy.copy(self)  # It shares the store and the fencing tokens.
+        following._history = History(self._store, self._job.spec, self._job.next_template)
+        following._fixed_day = 1
+        return following._run_attempts(runs_next=False)
+
+    def _run_attempts(self, *, runs_next: bool) -> str:
+        scenario = self._scenario
+        history = self._history
+        for _ in range(RUNS_MAX):
+            last = self._run_attempt()
             if scenario.path_hold is not None:
-                scenario.ending = "held"
-                return
-            for record in store.effects_in_doubt(history.run.idempotency_key):
+                return "held"
+            doubts = self._store.effects_in_doubt(history.run.idempotency_key)
+            if (doubts or last.waits) and not scenario.pending and scenario.first_wait is None:
+                scenario.first_wait = (len(scenario.effects), *map(len, scenario.events.values()))
+                if runs_next:
+                    self._run_next_occurrence("The occurrence waits for a person, and the job's next one is due.")
+                    scenario.add_sentence("The first occurrence gets its answer.", essential=True)
+            for record in doubts:
                 self._resolve_doubt(record)
             history.continue_if_resolved()
             if history.outcome.state != RETRYING:
                 break
+        return self._end()
+
+    def _run_attempt(self) -> Attempt:
+        scenario = self._scenario
+        history = self._history
+        check_starting_deadline(history.spec, history.attempts)
+        history.cap.start_attempt(history.spec)
+        scenario.add_sentence(f"Attempt {len(history.attempts) + 1} starts.", essential=True)
+        with scenario.tripwire.watch_thread():
+            report = contextvars.copy_context().run(self._attempt, self._next_token())
+        for record in self._store.records.values():
+            self._store.lose_owner(record)
+        last = history.end_attempt(report)
+        last.exempt = scenario.rejected
+        scenario.failures += not (last.waits or isinstance(report, job_pb2.CompleteRunRequest))
+        scenario.end_attempt()
+        self._narrate_report(last)
+        return last
+
+    def _end(self) -> str:
+        """Return the ending. After "stopped", missing effects are what an operator or the job's options asked for."""
+        history = self._history
+        last = history.attempts[-1]
+        outcome = history.outcome
         if last.cause == causes.KILLED:
-            scenario.ending = "killed"
-        elif history.outcome.state == SUCCEEDED:
-            scenario.ending = "succeeded"
-        else:
-            scenario.ending = "failed"
-            scenario.add_sentence("The occurrence fails. No further attempt follows.", essential=True)
+            return "stopped"
+        if outcome.state == SUCCEEDED:
+            return "succeeded"
+        defaults = job_pb2.JobSpec(retry=job_pb2.RetryPolicy(attempts_max=history.spec.retry.attempts_max))
+        could_continue = decide_outcome(defaults, history.attempts).state == RETRYING
+        if outcome.state != RETRYING and (could_continue or last.over_cap or last.cap_error):
+            sentence = f"The job's options allow no further attempt ({outcome.reason})."
+            self._scenario.add_sentence(sentence, essential=True)
+            return "stopped"
+        self._scenario.add_sentence("The occurrence fails. No further attempt follows.", essential=True)
+        return "failed"
 
     def _narrate_report(self, attempt: Attempt) -> None:
         report = attempt.report
         if isinstance(report, job_pb2.CompleteRunRequest):
             ending = "." if attempt.in_doubt else ", and the occurrence succeeds."
             self._scenario.add_sentence(f"The handler returns{ending}", essential=True)
+        elif attempt.only_replayed:
+            self._scenario.add_sentence("It only replays caught errors, so those are tried again.", essential=True)
         elif attempt.waits:
             self._scenario.add_sentence(f"The run {shorten(attempt.failure.error)}, and gets it.", essential=True)
         elif isinstance(report, job_pb2.FailRunRequest) and not (report.not_now or report.worker_stopped):
             self._scenario.add_sentence(f"The attempt fails: {shorten(report.error)}", essential=True)
 
     def _resolve_doubt(self, record: dedup_pb2.Record) -> None:
-        effect = self._scenario.latest_calls[record.key]
+        tries = [each for each in self._scenario.effects if each.key == record.key]
+        effect = next((each for each in reversed(tries) if each.events), tries[-1])
+        record.resolved = True
         similar = [each for each in self._job.reference if each.key == effect.key]
         similar = similar or [each for each in self._job.reference if each.name == effect.name]
         expected = min((len(each.events) for each in similar), default=0)
@@ -138,16 +192,18 @@ class Occurrence:
 
     # ---- one attempt -------------------------------------------------------------------------------------------
 
-    def _attempt(self, number: int) -> Report | None:
+    def _attempt(self, token: int) -> Report | None:
         """Run one attempt. Return the report that the client sends to the cluster, or None after a crash."""
-        scenario, store, message = self._scenario, self._store, self._history.start_attempt(number)
+        scenario, store, message = self._scenario, self._store, self._history.start_attempt(token)
         connection = MemoryConnection(store, scenario, message, self._quiet_s)
+        connection.cap = self._history.cap
         view = Run(cast("Any", connection), connection.session, copy.deepcopy(message))
         run = state_of(view)
         run.stop = lambda: self._in_loop(self._cancel_handler)
         scenario.stop, self._task = lambda fault: self._stop(run, fault), None
         run.callers = _Callers(store, scenario)
-        wall_clock.ahead_s.set((number - 1) * wall_clock.BETWEEN_ATTEMPTS_S)
+        day = token - 1 if self._fixed_day is None else self._fixed_day
+        wall_clock.ahead_s.set(day * wall_clock.BETWEEN_ATTEMPTS_S)
         SpawnTracker().enter()
         enter(view if is_async(self._job.handler) else SyncRun.of(view))
         try:
@@ -160,6 +216,9 @@ class Occurrence:
                 connection.io_thread.run(lambda: Reports(cast("Any", connection)).report_outcome(run, outcome))
         finally:
             run.end()
+        for (notice, key), text in run.calls.notices.items():
+            record = store.records.get(key) or store.scope.find_answer(message, key)
+            scenario.notices.setdefault((notice, record.name if record else key), text)
         return connection.report
 
     def _run_handler(self, run: RunState) -> Future[Any]:

@@ -51,7 +51,7 @@ class Exploration:
     seed: int | None
     """The seed used to sample scenarios, or None if every interruption point was tried."""
     notes: tuple[str, ...] = ()
-    """Notes about checks that could not be made."""
+    """The merged calls, the keyed effects that a replay skipped or changed, and the checks that could not be made."""
 
     @property
     def twice(self) -> list[str]:

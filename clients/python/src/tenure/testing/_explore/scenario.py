@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import threading
 from collections import Counter
@@ -11,13 +12,16 @@ from dataclasses import dataclass, field
 from http.client import IncompleteRead
 from typing import Any, Literal, NamedTuple, get_args
 
+from tenure._effects.calls import current_call
 from tenure._stored_response import ErrorResponse, StoredResponse
 from tenure.run import NotNow
 from tenure.testing._explore.result import ProblemKind
 from tenure.testing._explore.tripwire import Tripwire
 from tenure.testing._explore.world import Call, World
 
-Fault = Literal["crash", "timeout", "deferral", "shutdown", "kill", "rejection", "unreadable", "missing_result"]
+Fault = Literal[
+    "crash", "timeout", "deferral", "shutdown", "kill", "rejection", "unreadable", "missing_result", "next_occurrence"
+]
 FAULTS: tuple[Fault, ...] = get_args(Fault)
 CRASH: tuple[Fault, ...] = ("crash",)
 TEXT_MAX = 80
@@ -46,6 +50,9 @@ class Point(NamedTuple):
     fault: Fault
     site: str
     visit: int
+
+
+Plan = tuple[Point, ...]
 
 
 @dataclass(eq=False)
@@ -119,7 +126,7 @@ class Scenario:
     def __init__(
         self,
         world: World,
-        plan: tuple[Point, ...],
+        plan: Plan,
         may_repeat: Collection[str],
         timeout_error: Callable[[], BaseException],
     ) -> None:
@@ -134,6 +141,12 @@ class Scenario:
         self.findings: dict[tuple[str, str], Finding] = {}
         # If an attempt has left the recorded path: the effect that was held, and whether it waited in a thread.
         self.path_hold: tuple[str, bool] | None = None
+        self.answers: list[bool] = []  # for each injected fault: whether a handler may answer it with a fallback
+        self.calls: set[tuple[str, str, str]] = set()  # the name, key and arguments of each step and effect tried
+        self.failures = 0  # the number of attempts that have neither succeeded nor asked for an approval
+        self.notices: dict[tuple[int, str], str] = {}  # the first of each kind, for each effect's name
+        # How much had happened when the occurrence first waited for a person, after the last planned fault.
+        self.first_wait: tuple[int, ...] | None = None
         self.ending = ""
         self.error: BaseException | None = None
         self.tripwire = Tripwire(world.lists, self.before_call, self._after_user_call)
@@ -151,6 +164,14 @@ class Scenario:
     @property
     def crashed(self) -> bool:
         return self.stopped_by == "crash"
+
+    @functools.cached_property
+    def work(self) -> Counter[tuple[str, str]]:
+        """The numbers of different calls and of real-world effects by name, once the scenario has ended."""
+        work = Counter(("call", name) for name, _, _ in self.calls)
+        for name, events in self.events.items():
+            work["event", name] = bool(events) if name in self._may_repeat else len(events)
+        return work
 
     def add_sentence(self, text: str, *, essential: bool = False) -> None:
         self.story.append(Line(text, essential))
@@ -194,6 +215,8 @@ class Scenario:
         if not self.pending or self.pending[0][1:] != (site, visit) or self.pending[0].fault not in faults:
             return
         fault = self.pending.pop(0).fault
+        is_harmless = fault in ("timeout", "unreadable") and site.partition(":")[2] in self._may_repeat
+        self.answers.append(is_harmless or fault in ("rejection", "deferral"))
         self._arm()
         self.add_sentence(_SENTENCES[fault].format(where), essential=True)
         if fault == "timeout":
@@ -206,7 +229,10 @@ class Scenario:
                 effect.rejected = True
             raise ErrorResponse(StoredResponse(429, b""))
         if fault == "deferral":
-            raise NotNow("simulated deferral")
+            deferral = NotNow("simulated deferral")
+            if site != "after checkpoint" and (call := current_call.get()) is not None:
+                call.own_error = deferral  # A real one comes from the call's function, so a replay raises it again.
+            raise deferral
         self.stopped_by = fault
         if fault == "crash":
             self._at_crash = self._world.snapshot()

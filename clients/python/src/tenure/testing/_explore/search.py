@@ -17,12 +17,14 @@ from tenure.jobs import wall_ms
 from tenure.testing._explore import wall_clock
 from tenure.testing._explore.checker import Checker, Keys, format_story
 from tenure.testing._explore.loop import SimulationLoop
-from tenure.testing._explore.occurrence import Job, Occurrence
+from tenure.testing._explore.occurrence import Job, NextOccurrence, Occurrence
+from tenure.testing._explore.references import References
 from tenure.testing._explore.result import Exploration
-from tenure.testing._explore.scenario import FAULTS, Fault, Point, Scenario
+from tenure.testing._explore.scenario import FAULTS, Fault, Plan, Scenario
 from tenure.testing._explore.world import Container, World
+from tenure.testing._fake.checks import DAY_MS
 from tenure.testing._fake.history import first_run
-from tenure.testing._fake.specs import HOUR_MS
+from tenure.testing._fake.specs import shortest_gap_ms
 from tenure.testing.runs import DUE_WALL_MS, call_in_thread, spec_of
 from tenure.v1 import job_pb2
 
@@ -32,6 +34,7 @@ CONFIRMING_BASELINES = 24
 # How long a new effect waits for other tasks to replay (`Connection.replay_quiet_s`). A hold after the hurried wait is
 # confirmed with a longer one. That costs real time in a thread, but not in the simulated event loop.
 HURRIED_S, IN_THREAD_S = (0.002, 0.002), (0.05, 1.0)
+NEXT_OCCURRENCE_FAILS = "Note: the job's next occurrence fails without any interruption, so it was not checked."
 
 
 def _timeout_error() -> BaseException:
@@ -65,6 +68,9 @@ def explore(
 
     This function needs no cluster. Do not await it, even for an async handler. The handler runs hundreds of times, so
     give it fakes and never real services. Each attempt sees a wall clock that is a day, an hour and a minute later.
+
+    Each scenario must end like an undisturbed run with the same answers, so a fallback after a rejection is correct.
+    The job's next occurrence also runs while the first one waits for a person.
 
     Args:
         handler: The job's handler.
@@ -101,17 +107,26 @@ def explore(
     due_ms = DUE_WALL_MS if due is None else wall_ms("due", due)
     overrides = {"job": job, "payload": payload, "zone": zone}
     given: Any = {name: value for name, value in overrides.items() if value is not None}
-    template = first_run(job, spec_of(handler, given), due_ms)
-    template.idempotency_key, template.remaining_ms = f"explore-{due_ms}", HOUR_MS
-    # This makes the client look up each step before running it, which provides an interruption point.
-    template.may_have_steps = True
+    spec = spec_of(handler, given)
+    spec.retry.attempts_max = attempts
+    gap_ms = shortest_gap_ms(spec.schedule)
+    if payload is not None and gap_ms is None:  # The next trigger would have a payload that only the test knows.
+        faults = [each for each in faults if each != "next_occurrence"]
     world = World(effects, state, setup)
-    policy = job_pb2.JobSpec(retry=job_pb2.RetryPolicy(attempts_max=attempts))
-    explored = Job(handler, template, policy, "missing_result" in faults)
+    next_template = _template(job, spec, due_ms + (gap_ms or DAY_MS))
+    explored = Job(handler, _template(job, spec, due_ms), next_template, spec, "missing_result" in faults)
     search = _Search(explored, world, keys or {}, may_repeat, faults, timeout_error)
     if asyncio._get_running_loop() is None:
         return search.run(interruptions, limit, seed)
     return call_in_thread(search.run, interruptions, limit, seed)
+
+
+def _template(job: str, spec: job_pb2.JobSpec, due_ms: int) -> job_pb2.Run:
+    template = first_run(job, spec, due_ms)
+    template.idempotency_key = f"explore-{due_ms}"
+    # This makes the client look up each step before running it, which provides an interruption point.
+    template.may_have_steps = True
+    return template
 
 
 def _check_names(argument: str, names: Collection[str], known: Collection[str]) -> None:
@@ -141,8 +156,13 @@ class _Search:
     faults: Collection[Fault]
     timeout_error: Callable[[], BaseException]
     loop: SimulationLoop = field(default_factory=SimulationLoop)
-    baselines: list[Scenario] = field(default_factory=list)
+    references: References = field(default_factory=References)
+    notes: list[str] = field(default_factory=list)
     confirmed_holds: set[str] = field(default_factory=set)
+
+    @property
+    def baselines(self) -> list[Scenario]:
+        return self.references.baselines
 
     def run(self, interruptions: int, limit: int, seed: int) -> Exploration:
         with closing(self.loop), self.world.intercept_mocks(), wall_clock.movable():
@@ -155,12 +175,60 @@ class _Search:
                 scenarios, sampled = self._interrupt(interruptions, limit, random.Random(seed))
                 if not scenarios:
                     raise AssertionError(f"the handler has no point for these faults: {', '.join(self.faults)}")
-                checker = Checker(self.baselines, scenarios, self.keys, self.may_repeat)
-                if checker.failing:
-                    self._add_baselines(CONFIRMING_BASELINES)
-                    checker = Checker(self.baselines, scenarios, self.keys, self.may_repeat)
+                checker = self._check(scenarios)
+                count = len(scenarios) + self._check_next_occurrence(checker, scenarios)
         used_seed = seed if sampled else None
-        return Exploration(checker.problems(), len(scenarios), checker.failing, used_seed, checker.notes())
+        return Exploration(checker.problems(), count, len(checker.failing), used_seed, (*checker.notes(), *self.notes))
+
+    def _check(self, scenarios: list[Scenario]) -> Checker:
+        checker = Checker(self.references, scenarios, self.keys, self.may_repeat)
+        if not checker.failing:
+            return checker
+        self._add_baselines(CONFIRMING_BASELINES)
+        plans = dict.fromkeys(plan for each in checker.failing for plan in self.references.list_plans(each) if plan)
+        for plan in plans:
+            self._repeat_fallback(plan, CONFIRMING_BASELINES)
+        return Checker(self.references, scenarios, self.keys, self.may_repeat)
+
+    def _repeat_fallback(self, plan: Plan, count: int) -> None:
+        for _ in range(count):
+            self.references.add_if_fallback(self._play(plan))
+
+    def _check_next_occurrence(self, checker: Checker, scenarios: list[Scenario]) -> int:
+        """Run the next occurrence at each point where a correct scenario waits for a person. Return their number."""
+        failing = set(checker.failing)
+        plans: dict[object, Plan] = {}
+        for each in (self.baselines[0], *scenarios):
+            if each.first_wait and each.ending == "succeeded" and not any(each.answers) and each not in failing:
+                plans.setdefault(each.first_wait, each.plan)
+        if "next_occurrence" not in self.faults or not plans:
+            return 0
+        in_sequence = self._play_in_sequence(BASELINES)
+        if not in_sequence:
+            self.notes.append(NEXT_OCCURRENCE_FAILS)
+            return 0
+        if all(map(self._repeats_all_effects, in_sequence)):
+            return 0
+        overlaps = [self._play(plan, "during_wait") for plan in plans.values()]
+        if any(checker.compare_overlaps(in_sequence, overlaps)):
+            in_sequence += self._play_in_sequence(CONFIRMING_BASELINES)
+            for scenario, findings in zip(overlaps, checker.compare_overlaps(in_sequence, overlaps), strict=True):
+                checker.add(scenario, findings)
+        return len(overlaps)
+
+    def _repeats_all_effects(self, pair: Scenario) -> bool:
+        """Return whether the second of two undisturbed occurrences makes each effect of the first again."""
+        first = self.job.template.idempotency_key
+        second = self.job.next_template.idempotency_key
+        return all(key.replace(first, second, 1) in pair.latest_calls for key in pair.latest_calls)
+
+    def _play_in_sequence(self, count: int) -> list[Scenario]:
+        """Run pairs of undisturbed occurrences. Return none if the test's fakes or assertions allow only one."""
+        try:
+            pairs = [self._play((), "afterwards") for _ in range(count)]
+        except (AssertionError, ExceptionGroup):
+            return []
+        return pairs if all(each.ending == "succeeded" for each in pairs) else []
 
     def _add_baselines(self, count: int) -> None:
         for _ in range(count):
@@ -189,7 +257,7 @@ class _Search:
         """Run the scenarios that have interruptions. Return them, and whether they are only a random sample."""
         scenarios: list[Scenario] = []
         previous, sampled = self.baselines, False
-        for _ in range(interruptions):
+        for level in range(1, max(interruptions, 2) + 1):
             extended = ((*each.plan, point) for each in previous for point in each.further)
             plans = list(dict.fromkeys(plan for plan in extended if plan[-1].fault in self.faults))
             if len(plans) > limit:
@@ -199,21 +267,28 @@ class _Search:
             # reach the planned point.
             previous = [scenario for scenario in played if not scenario.pending]
             scenarios += previous
+            if level < max(interruptions, 2):
+                fallbacks = [each for each in previous if self.references.add_if_fallback(each)]
+                for each in fallbacks:
+                    self._repeat_fallback(each.plan, BASELINES - 1)
+                if level == interruptions:  # A run that has taken a fallback has not been interrupted yet.
+                    previous = fallbacks
         return scenarios, sampled
 
-    def _play(self, plan: tuple[Point, ...]) -> Scenario:
-        scenario = self._play_once(plan, HURRIED_S)
+    def _play(self, plan: Plan, next_occurrence: NextOccurrence = "never") -> Scenario:
+        scenario = self._play_once(plan, HURRIED_S, next_occurrence)
         if scenario.path_hold is not None and scenario.path_hold[0] not in self.confirmed_holds:
-            scenario = self._play_once(plan, IN_THREAD_S if scenario.path_hold[1] else Connection.replay_quiet_s)
+            quiet_s = IN_THREAD_S if scenario.path_hold[1] else Connection.replay_quiet_s
+            scenario = self._play_once(plan, quiet_s, next_occurrence)
             if scenario.path_hold is not None:
                 self.confirmed_holds.add(scenario.path_hold[0])
         return scenario
 
-    def _play_once(self, plan: tuple[Point, ...], quiet_s: tuple[float, float]) -> Scenario:
+    def _play_once(self, plan: Plan, quiet_s: tuple[float, float], next_occurrence: NextOccurrence) -> Scenario:
         self.world.reset()
         scenario = self.world.observer = Scenario(self.world, plan, self.may_repeat, self.timeout_error)
         try:
-            Occurrence(self.job, scenario, self.loop, quiet_s).play()
+            Occurrence(self.job, scenario, self.loop, quiet_s).play(next_occurrence)
         except (AssertionError, ExceptionGroup) as error:
             error.add_note("\n".join(["It happened in this scenario:", *format_story(scenario)]))
             raise

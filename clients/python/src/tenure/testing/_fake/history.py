@@ -12,12 +12,13 @@ from hashlib import blake2b
 from typing import Any
 
 from tenure.testing._fake.checks import FEATURE_LEVEL
-from tenure.testing._fake.lifecycle import SUCCEEDED, Attempt, Outcome, Report, decide_outcome
+from tenure.testing._fake.lifecycle import RETRYING, SUCCEEDED, Attempt, Outcome, Report, decide_outcome
 from tenure.testing._fake.run_caps import RunCap
 from tenure.testing._fake.specs import HOUR_MS, time_zone
 from tenure.testing._fake.store import Store
 from tenure.v1 import dedup_pb2, job_pb2
 
+RESTARTS_MAX = 25
 _NOT_DONE = (dedup_pb2.RECORD_STATE_RETRYABLE, dedup_pb2.RECORD_STATE_FAILED)
 
 
@@ -52,7 +53,6 @@ class History:
     deadline: float = float("inf")  # of the latest run, on `tenure.clock`
     approve: Callable[[str, Any], object] = lambda _function, _arguments: True
     requests: list[tuple[str, Any]] = field(default_factory=list)  # the function and arguments of each approval request
-    _with_job_scope: set[str] = field(default_factory=set)  # the record keys of such requests
 
     @property
     def outcome(self) -> Outcome:
@@ -74,20 +74,27 @@ class History:
         if report is not None and report.HasField("spent"):
             self.cap.count(report.spent, final=True)
         last, key = self.attempts[-1], self.run.idempotency_key
-        effects = self.store.effects(key)
+        effects = [each for each in self.store.effects(key) if not each.placement.whole_path]
         last.report, last.cause = report, self.run.interrupt_cause
         last.over_cap, last.cap_error = self.cap.reached, self.cap.error
         last.in_doubt = bool(self.store.effects_in_doubt(key))
+        recent = self.attempts[-RESTARTS_MAX - 1 : -1]
+        last.may_restart = sum(each.only_replayed for each in recent) < RESTARTS_MAX
         last.not_done = self._count_not_done()
         last.progress = (self.run.checkpoint_revision, len(self.store.steps.get(key, ())), len(effects))
-        for action in last.failure.actions if last.waits else ():
+        may_ask = last.waits and self.spec.delivery != job_pb2.DELIVERY_AT_MOST_ONCE
+        for action in last.failure.actions if may_ask else ():
             self.requests.append((action.function, json.loads(action.arguments)))
             approved = bool(self.approve(*self.requests[-1]))
             self.run.decisions.add(
                 key=action.key, approved=approved, actor="" if approved else "test", effect=action.effect
             )
             if action.job_scope:
-                self._with_job_scope.add(action.effect)
+                self.store.scope.requested.add(action.effect)
+        outcome = self.outcome
+        standing = self.store.scope.occurrences[key]
+        standing.is_open = outcome.state == RETRYING or outcome.held
+        standing.can_continue = outcome.state != SUCCEEDED or last.not_done > 0
         return last
 
     def _count_not_done(self) -> int:
@@ -95,10 +102,8 @@ class History:
         # A hold that was never tried does not count.
         left = {each.key for each in effects if each.state in _NOT_DONE and not each.placement.stands_for}
         approved = {each.effect for each in self.run.decisions if each.approved and each.effect}
-        left |= approved - self.store.records.keys()
-        scoped = self._with_job_scope | {each.key for each in effects if each.placement.job_scope}
-        elsewhere = filter(None, (self.store.find_in_job(self.run, key) for key in left & scoped))
-        return len(left) - sum(each.state == dedup_pb2.RECORD_STATE_COMPLETED for each in elsewhere)
+        left |= approved - {each.key for each in effects if each.state not in _NOT_DONE}
+        return sum(not self.store.scope.is_taken_over(self.run, key) for key in left)
 
     def retry(self) -> None:
         """Give an occurrence that has ended all its attempts again, as ``job retry`` does."""

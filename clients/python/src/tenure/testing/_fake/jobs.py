@@ -24,6 +24,7 @@ from tenure.testing._fake.checks import (
 )
 from tenure.testing._fake.history import History, first_run
 from tenure.testing._fake.lifecycle import CANCELLED, FAILED, OVER_CAP, RETRYING, SUCCEEDED, Outcome, Report
+from tenure.testing._fake.options import check_can_trigger
 from tenure.testing._fake.runs import FakeRuns
 from tenure.testing._fake.sessions import Session, until
 from tenure.testing._fake.specs import check_spec, shortest_gap_ms
@@ -33,10 +34,6 @@ from tenure.v1 import dedup_pb2, job_pb2
 log = logging.getLogger("tenure.testing")
 
 NO_SCHEDULES = "schedules never fire in the fake cluster. Use tenure.testing.run(), or tenure.testing.sidecar()"
-# These options decide whether and where an occurrence starts, and the fake does not model them.
-_UNSUPPORTED_OPTIONS = (
-    "selector", "canary", "limits", "budget", "approval", "pause_after_failures", "on_failure", "on_recovery",
-)  # fmt: skip
 PENDING, RUNNING = job_pb2.OCCURRENCE_STATE_PENDING, job_pb2.OCCURRENCE_STATE_RUNNING
 _QUEUED = (PENDING, RETRYING)
 _UNFINISHED = (*_QUEUED, RUNNING)
@@ -220,7 +217,7 @@ class FakeJobs(FakeRuns):
         if spec.delivery == job_pb2.DELIVERY_AT_MOST_ONCE and occurrence.attempt and not request.repeat_at_most_once:
             raise _not_retryable("at_most_once", "the job is at-most-once, so a retry must be confirmed")
         if not request.dry_run:
-            _check_supported(spec)
+            check_can_trigger(spec)
             each.history.retry()
             each.history.spec = spec
             each.backing_off = False
@@ -261,7 +258,7 @@ class FakeJobs(FakeRuns):
     def _trigger(self, tenant: str, request: Any) -> job_pb2.Occurrence:
         name, spec = request.name, self._spec(request.name)
         check_sizes(request, payload=65_536)
-        _check_supported(spec)
+        check_can_trigger(spec)
         if (switch := self._strongest_switch(name)) is not None:
             raise unsupported_error("despite_pause") if request.despite_pause else self._switched_off_error(switch)
         run = first_run(name, spec, self.wall_ms(), len(self._triggered) + 1)
@@ -357,11 +354,3 @@ def _not_retryable(cause: str, message: str) -> Exception:
 
 def _is_scheduled(spec: job_pb2.JobSpec) -> bool:
     return spec.schedule.WhichOneof("kind") not in (None, "manual")
-
-
-def _check_supported(spec: job_pb2.JobSpec) -> None:
-    options = [field.name for field, _ in spec.ListFields() if field.name in _UNSUPPORTED_OPTIONS]
-    if spec.mode == job_pb2.JOB_MODE_SHADOW:
-        options.append("shadow mode")
-    if options:
-        raise unsupported_error(f"triggering a job with {', '.join(options)}")

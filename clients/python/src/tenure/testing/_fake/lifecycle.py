@@ -1,8 +1,8 @@
 """The outcome of an attempt, in all test doubles.
 
-The client installs without the sidecar, so these rules restate those of ``sidecar/core/jobs``. A table of reports and
-outcomes in the tests keeps the two equal. The doubles have no jitter, no starting deadline, and no limit on the number
-of lost workers.
+The client installs without the sidecar, so these rules restate those of ``sidecar/core/jobs``. The table in
+``clients/conformance/lifecycle.json`` keeps the two equal. The doubles have no jitter, no starting deadline, and no
+limit on the number of lost workers.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ Report = job_pb2.CompleteRunRequest | job_pb2.FailRunRequest | job_pb2.Acknowled
 OVER_CAP, TIMEOUT = "over_cap", "timeout"
 DELAY_MIN_MS, POLL_MIN_MS, BACKOFF_MAX_MS = 1_000, 5_000, 60_000
 DOUBLINGS_MAX = 64
+_CANNOT_ASK = "an at-most-once job cannot continue after a decision; set its delivery to at_least_once and retry"
 _SKIP, _HOLD = job_pb2.HOLDER_LOSS_POLICY_SKIP, job_pb2.HOLDER_LOSS_POLICY_HOLD_FOR_PERSON
 _CHOSEN_BY_HANDLER = (job_pb2.DELAY_SOURCE_UNSPECIFIED, job_pb2.DELAY_SOURCE_HANDLER)
 
@@ -38,6 +39,7 @@ class Attempt:
     progress: object = None  # changes with each new step, effect or checkpoint
     over_cap: bool = False  # the job's own cap denied the attempt a larger allowance
     cap_error: str = ""  # the error for the occurrence, if nothing of the cap is left
+    may_restart: bool = True  # False after too many attempts in a row that only replayed errors
     exempt: bool = False  # a failure does not count against ``attempts_max``
 
     @property
@@ -61,7 +63,7 @@ class Attempt:
     @property
     def only_replayed(self) -> bool:
         """True if the attempt has replayed caught errors, which the next one tries again."""
-        return self.failure.replayed_errors and not self.cause and not self.has_doubts
+        return self.failure.replayed_errors and self.may_restart and not self.cause and not self.has_doubts
 
     @property
     def is_counted(self) -> bool:
@@ -90,7 +92,9 @@ def decide_outcome(spec: job_pb2.JobSpec, attempts: Sequence[Attempt]) -> Outcom
         return _after_disturbance(spec, attempts)
     if last.has_doubts:
         return _after_doubts(spec, last)
-    if last.waits and not _at_most_once(spec):
+    if last.waits and _at_most_once(spec):
+        return Outcome(FAILED, f"approval_not_requested: {_CANNOT_ASK}")
+    if last.waits:
         return Outcome(RETRYING)  # The doubles decide each request at once.
     if last.only_replayed:
         return Outcome(RETRYING)

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from tenure.testing._fake.checks import DAY_MS, conflict, not_found
+from tenure.testing._fake.job_scope import JobScope, Standing
 from tenure.v1 import dedup_pb2, job_pb2
 from tenure.v1.dedup_pb2 import (
     RECORD_STATE_COMPLETED,
@@ -39,6 +40,8 @@ class Store:
         self.occurrence_of: dict[str, str] = {}  # by the record key of an effect
         self.pages: dict[str, dict[str, bytes]] = {}  # of the journals, by occurrence and then by key
         self._step_revisions: dict[tuple[str, str], int] = {}
+        self._journal_revisions: dict[str, int] = {}  # of the first page that each occurrence has saved
+        self.scope = JobScope(self.records)
         self._now_ms = now_ms
         self._on_finished = on_finished
         self._next_revision = itertools.count(1).__next__  # orders the steps, the ends of effects and the checkpoints
@@ -57,22 +60,28 @@ class Store:
         record = self.find(request.key)
         if record is not None and record.fingerprint != request.fingerprint:
             raise conflict("RECORD_MISMATCH", "the key was already used with a different payload")
+        if run is not None and request.placement.job_scope:
+            for each in filter(None, (record, *self.scope.list_records(run, request.key))):
+                each.placement.job_scope = True
         if record is not None and record.state != RECORD_STATE_RETRYABLE:
             if run is not None and record.job and record.state in (RECORD_STATE_IN_PROGRESS, RECORD_STATE_UNKNOWN):
                 record.run_token = run.token
             return _answer_with(record)
-        if run is not None and request.placement.job_scope and (other := self.find_in_job(run, request.key)):
-            if other.state == RECORD_STATE_UNKNOWN:
-                raise conflict("EFFECT_CLAIMED", f"the effect is in doubt in another occurrence of job {run.job}")
-            return _answer_with(other)
+        tries_elsewhere = 0
+        if run is not None and request.placement.job_scope:
+            if claim := self.scope.find_claim(run, request.key):
+                raise claim
+            if other := self.scope.find_answer(run, request.key):
+                return _answer_with(other)
+            tries_elsewhere = self.scope.count_unclear_tries(run, request.key)
         if request.peek:
-            raise not_found("RECORD_NOT_FOUND", "no occurrence of the job has made this effect")
+            raise not_found("RECORD_NOT_FOUND", "no occurrence of the job has an outcome for this effect")
         before = record or Record()
         record = self.records[request.key] = Record(
             tenant=tenant,
             key=request.key,
             state=RECORD_STATE_IN_PROGRESS,
-            attempt=before.attempt + 1,
+            attempt=max(before.attempt, tries_elsewhere) + 1,
             fingerprint=request.fingerprint,
             owner_session_id=session_id,
             owner_loss=request.owner_loss or dedup_pb2.OWNER_LOSS_POLICY_RETRY,
@@ -86,20 +95,11 @@ class Store:
         if run is not None:
             if request.placement.ListFields():
                 record.placement.CopyFrom(request.placement)
+            if before.placement.after_loss:
+                _require_on_path(record, after_loss=True)
             record.job, record.due_wall_ms, record.sequence = run.job, run.due_wall_ms, run.sequence
             record.run_token, self.occurrence_of[record.key] = run.token, run.idempotency_key
         return dedup_pb2.BeginRecordResponse(outcome=dedup_pb2.BEGIN_OUTCOME_NEW, record=record)
-
-    def find_in_job(self, run: job_pb2.Run, key: str) -> Record | None:
-        """Return the record with which another occurrence of the run's job has claimed the same effect."""
-        suffix = key.removeprefix(run.idempotency_key)
-        for occurrence in dict.fromkeys(self.occurrence_of.values()):
-            record = self.records.get(occurrence + suffix)
-            if record is None or record.key == key or (record.tenant, record.job) != (run.tenant, run.job):
-                continue
-            if record.state != RECORD_STATE_RETRYABLE:
-                return record
-        return None
 
     def finish(self, record: Record, state: Any, result: bytes = b"", error: str = "") -> None:
         if record.job and record.state == RECORD_STATE_IN_PROGRESS:
@@ -122,11 +122,12 @@ class Store:
         """Give a record the outcome that an operator has chosen."""
         state = _RESOLVED[request.resolution]
         record.rejected = False
+        record.resolved = True
         if record.placement.whole_path:
             record.cleared = state != RECORD_STATE_FAILED
         elif record.placement.stands_for and state == RECORD_STATE_RETRYABLE:
             record.cleared = request.new_path
-        if state != RECORD_STATE_COMPLETED:
+        if state != RECORD_STATE_COMPLETED or record.placement.whole_path:
             self.finish(record, state, error=request.error)
             return
         earlier = self.records.get(record.placement.stands_for)
@@ -152,12 +153,13 @@ class Store:
         return self.steps.get(run.idempotency_key, {}).get(key, job_pb2.GetStepResponse())
 
     def save_step(self, run: job_pb2.Run, request: job_pb2.SaveStepRequest) -> None:
-        """Save a step or a page of the journal. The first stored result is kept."""
+        """Save a step or a page of the journal. The first stored result of a step is kept."""
         if request.journal_page:
             pages = self.pages.setdefault(run.idempotency_key, {})
             if request.journal_page == 1 and pages.get(request.key) != request.result:
                 pages.clear()
-            pages.setdefault(request.key, request.result)
+            pages[request.key] = request.result
+            self._journal_revisions.setdefault(run.idempotency_key, self._next_revision())
             return
         steps = self.steps.setdefault(run.idempotency_key, {})
         step = steps.setdefault(request.key, job_pb2.GetStepResponse(position=len(steps)))
@@ -168,22 +170,27 @@ class Store:
 
     def evict_steps(self, occurrence: str) -> None:
         """Remove an occurrence's steps and its journal, as a cluster does that needs their space."""
-        had_pages = self.pages.pop(occurrence, None)
-        steps = self.steps.pop(occurrence, {})
-        revisions = [self._step_revisions[occurrence, key] for key in steps]
-        for record in self.effects(occurrence) if steps or had_pages else ():
-            _require_on_path(record, after_loss=bool(had_pages) or min(revisions) < record.ended_revision)
+        revisions = [self._step_revisions[occurrence, key] for key in self.steps.get(occurrence, ())]
+        if self.pages.pop(occurrence, None):
+            revisions.append(self._journal_revisions.pop(occurrence))
+        if revisions:
+            self._require_effects_after(occurrence, min(revisions))
+        self.steps.pop(occurrence, None)
 
     def drop_steps(self, occurrence: str, first_key: str) -> None:
         """Remove a step and those that were saved after it, as ``job retry --from-step`` does."""
         first = self._step_revisions[occurrence, first_key]
+        self._require_effects_after(occurrence, first)
         steps = self.steps[occurrence]
         for key in [key for key in steps if self._step_revisions[occurrence, key] >= first]:
             del steps[key]
+
+    def _require_effects_after(self, occurrence: str, lost_revision: int) -> None:
         for record in self.effects(occurrence):
-            follows = first < record.ended_revision
-            if follows or record.placement.inside or not record.placement.key_definition:
-                _require_on_path(record, after_loss=follows)
+            may_be_inside_step = bool(record.placement.inside and self.steps.get(occurrence))
+            after_loss = may_be_inside_step or not 0 < record.ended_revision < lost_revision
+            if after_loss or not record.placement.key_definition:
+                _require_on_path(record, after_loss=after_loss)
 
     def save_checkpoint(self, run: job_pb2.Run, state: bytes) -> None:
         if run.interrupted:
@@ -193,6 +200,7 @@ class Store:
 
     def announce_progress(self, run: job_pb2.Run) -> None:
         """Set the fields that tell a new run about the steps and effects of earlier attempts."""
+        self.scope.occurrences[run.idempotency_key] = Standing(run)
         effects = self.effects(run.idempotency_key)
         run.may_have_steps |= run.idempotency_key in self.steps or run.idempotency_key in self.pages
         run.has_effects |= bool(effects)

@@ -1,0 +1,50 @@
+"""Chooses the undisturbed runs with which a scenario is compared.
+
+Rules
+  * A rejection, a deferral and the failure of a call that may repeat are *answers*. A handler may catch them.
+  * A run with only answers is undisturbed if it needs no additional attempt. It has taken a *fallback* if it makes a
+    call that runs without those answers do not make. A handler that merely skips the failed work has lost it.
+  * A scenario that is interrupted after a fallback must end like that run, or like one whose call has not failed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from tenure.testing._explore.scenario import Plan, Scenario
+
+
+class References:
+    def __init__(self) -> None:
+        # The undisturbed runs by their plan. All but the empty plan lead to a fallback.
+        self.runs: dict[Plan, list[Scenario]] = {(): []}
+
+    @property
+    def baselines(self) -> list[Scenario]:
+        return self.runs[()]
+
+    def list_plans(self, scenario: Scenario) -> list[Plan]:
+        """Return the plans of the runs whose answers the scenario has got before its last fault, longest first."""
+        prefixes = (scenario.plan[:length] for length in reversed(range(len(scenario.plan))))
+        return [plan for plan in prefixes if plan in self.runs]
+
+    def add_if_fallback(self, scenario: Scenario) -> bool:
+        """Keep the scenario as a reference, and return True, if it is undisturbed and has taken another fallback."""
+        if scenario.ending != "succeeded" or scenario.findings or scenario.pending or not all(scenario.answers):
+            return False
+        runs = self.runs[self.list_plans(scenario)[0]]
+        if scenario.failures > max(each.failures for each in runs) or not _does_more(scenario, runs):
+            return False
+        self.runs.setdefault(scenario.plan, []).append(scenario)
+        return True
+
+    def has_own_fallback(self, scenario: Scenario) -> bool:
+        """Return whether the scenario has taken a fallback for an answer that none of its references has got."""
+        plan = self.list_plans(scenario)[0]
+        has_new_answer = any(scenario.answers[len(plan) :])
+        may_fall_back = scenario.plan in self.runs or (len(self.runs) > 1 and len(scenario.plan) > 1)
+        return may_fall_back and has_new_answer and _does_more(scenario, self.runs[plan])
+
+
+def _does_more(scenario: Scenario, runs: Sequence[Scenario]) -> bool:
+    return any(count > max(each.work[what] for each in runs) for what, count in scenario.work.items())

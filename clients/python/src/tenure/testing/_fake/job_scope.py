@@ -1,0 +1,87 @@
+"""Effects with job scope in the test doubles: what the other occurrences of a job have done or requested."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from tenure.testing._fake.checks import Rejected, conflict
+from tenure.v1 import dedup_pb2, job_pb2
+from tenure.v1.dedup_pb2 import Record
+
+_PRECEDENCE = (
+    dedup_pb2.RECORD_STATE_COMPLETED,
+    dedup_pb2.RECORD_STATE_UNKNOWN,
+    dedup_pb2.RECORD_STATE_IN_PROGRESS,
+    dedup_pb2.RECORD_STATE_FAILED,
+)
+_CLAIMS = {
+    "doubt": "its outcome is in doubt",
+    "approval": "it has requested the approval",
+    "rejection": "its request for approval was rejected",
+}
+
+
+@dataclass
+class Standing:
+    """The latest run of an occurrence, and whether another can follow."""
+
+    run: job_pb2.Run
+    is_open: bool = True  # unfinished or held
+    can_continue: bool = True  # also true if an operator can retry it
+
+
+class JobScope:
+    def __init__(self, records: Mapping[str, Record]) -> None:
+        self._records = records
+        self.occurrences: dict[str, Standing] = {}  # by idempotency key
+        self.requested: set[str] = set()  # the record keys of the approval requests with job scope
+
+    def find_answer(self, run: job_pb2.Run, key: str) -> Record | None:
+        """Return the record of another occurrence that keeps this one from trying the effect."""
+        found = (each for each in self.list_records(run, key) if each.state in _PRECEDENCE)
+        return min(found, key=lambda each: _PRECEDENCE.index(each.state), default=None)
+
+    def find_claim(self, run: job_pb2.Run, key: str) -> Rejected | None:
+        """Return the error for a call whose effect needs a person in another occurrence."""
+        if answer := self.find_answer(run, key):
+            return _claimed("doubt") if answer.state == dedup_pb2.RECORD_STATE_UNKNOWN else None
+        if any(each.effect == key for each in run.decisions):
+            return None
+        for other, other_key in self._list_others(run, key):
+            decision = next((each for each in reversed(other.run.decisions) if each.effect == other_key), None)
+            if decision is None:
+                continue
+            if other.is_open or (not decision.approved and other_key in self.requested):
+                return _claimed("approval" if decision.approved else "rejection")
+        return None
+
+    def count_unclear_tries(self, run: job_pb2.Run, key: str) -> int:
+        """Return the number after which a new try continues, so that the client calls the effect's lookup."""
+        with_lookup = (
+            each for each in self.list_records(run, key) if each.owner_loss == dedup_pb2.OWNER_LOSS_POLICY_RETRY
+        )
+        return max((each.attempt for each in with_lookup if not each.rejected), default=0)
+
+    def is_taken_over(self, run: job_pb2.Run, key: str) -> bool:
+        other = self.find_answer(run, key)
+        return other is not None and other.placement.job_scope and other.state != dedup_pb2.RECORD_STATE_FAILED
+
+    def list_records(self, run: job_pb2.Run, key: str) -> list[Record]:
+        """Return the other occurrences' records of an effect. A deploy may add job scope to one that can continue."""
+        found = ((other, self._records.get(other_key)) for other, other_key in self._list_others(run, key))
+        return [record for other, record in found if record and (record.placement.job_scope or other.can_continue)]
+
+    def _list_others(self, run: job_pb2.Run, key: str) -> list[tuple[Standing, str]]:
+        """Return the job's other occurrences, each with its key for the same effect."""
+        suffix = key.removeprefix(run.idempotency_key)
+        return [
+            (other, occurrence + suffix)
+            for occurrence, other in self.occurrences.items()
+            if occurrence != run.idempotency_key and (other.run.tenant, other.run.job) == (run.tenant, run.job)
+        ]
+
+
+def _claimed(cause: str) -> Rejected:
+    message = f"another occurrence of the job has claimed the effect: {_CLAIMS[cause]}"
+    return conflict("EFFECT_CLAIMED", message, cause=cause)
