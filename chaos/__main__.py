@@ -14,6 +14,7 @@ COMMANDS = {
     "sim": ("simulate whole clusters in virtual time, one run per seed", "chaos.sim.campaign"),
     "live": ("run real sidecars under load and faults, and check the results", "chaos.live.command"),
     "emails": ("check that an agent emails 200 customers exactly once under faults", "chaos.emails.command"),
+    "handlers": ("check that generated handlers end as undisturbed runs would", "chaos.handlers.command"),
     "check": ("check saved histories", "chaos.checking.command"),
     "mutants": ("check that the simulator catches each mutant (deliberate bug)", "chaos.sim.hunt"),
     "smoke": ("run the example agents under faults (about two minutes)", "chaos.live.command"),

@@ -1,0 +1,1 @@
+"""Generates handlers, interrupts them, and checks that each ends as an undisturbed run would."""

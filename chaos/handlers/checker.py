@@ -1,0 +1,166 @@
+"""Judges the history of one occurrence by the property of replay.
+
+However an occurrence ends, the receivers got nothing beyond what an undisturbed run with the same answers would send.
+If it succeeds, they got all of that. It needs a person only if an outcome is really unknown, or if its record, its code
+or its inputs changed.
+"""
+
+from __future__ import annotations
+
+from typing import Literal, NamedTuple
+
+from chaos.handlers.events import ERRORS, Event
+from chaos.handlers.trees import APPROVAL_ABOVE, ITEMS, Case, Effect, walk
+from chaos.handlers.undisturbed import is_explained
+
+LOSSES = ("evicted", "dropped", "unstorable")
+
+
+class Verdict(NamedTuple):
+    kind: Literal["right", "limit", "needless hold", "no recovery", "violation"]
+    reason: str
+
+    @property
+    def is_finding(self) -> bool:
+        return self.kind not in ("right", "limit")
+
+
+def judge(case: Case, events: list[Event]) -> Verdict:
+    return _Checker(case, events).judge()
+
+
+class _Checker:
+    def __init__(self, case: Case, events: list[Event]) -> None:
+        self._case = case
+        self._events = events
+        self._last = events[-1]
+        self._received = self._select("received")
+        self._effects = {(each.function, str(each.label)): each for each in walk(case.body) if isinstance(each, Effect)}
+
+    def _select(self, *kinds: str) -> list[Event]:
+        return [each for each in self._events if each.kind in kinds]
+
+    def _find_node(self, event: Event) -> Effect:
+        return self._effects[event.function, event.site.rstrip(ITEMS)]
+
+    def _identify(self, event: Event) -> tuple[str, ...]:
+        return event.call[:2] if "keyed" in event.function else event.call
+
+    def _amount_of(self, event: Event) -> int:
+        return self._find_node(event).amount_in(event.attempt)
+
+    def judge(self) -> Verdict:
+        if len(set(map(self._identify, self._received))) < len(self._received):
+            return Verdict("violation", "an effect arrived twice")
+        if problem := self._check_approvals():
+            return Verdict("violation", problem)
+        if self._last.kind == "stuck":
+            return Verdict("no recovery", "it keeps failing after the last fault")
+        if not is_explained(self._case, self._events, self._received, exactly=self._last.kind == "succeeded"):
+            return self._judge_difference()
+        if not all(map(self._was_unknown, self._select("settled"))):
+            return Verdict("needless hold", "an effect with a known outcome was in doubt")
+        return self._judge_hold() if self._last.kind == "held" else Verdict("right", self._last.kind)
+
+    def _judge_difference(self) -> Verdict:
+        is_silent = self._last.kind == "succeeded" and "notice" not in self._last.answer
+        how = "in silence" if is_silent else "named" if self._last.kind == "succeeded" else self._last.kind
+        if cause := self._find_limit():
+            return Verdict("violation" if is_silent else "limit", f"a second path after {cause}, {how}")
+        what = (
+            "an effect is missing"
+            if is_explained(self._case, self._events, self._received)
+            else "no undisturbed run sends this"
+        )
+        return Verdict("violation", ", ".join(filter(None, [what, self._find_change(), how])))
+
+    def _judge_hold(self) -> Verdict:
+        if self._select(*LOSSES) or self._has_other_amount():
+            return Verdict("right", f"held {self._find_change()}")
+        if cause := self._find_limit():
+            return Verdict("limit", f"held before a second path after {cause}")
+        return Verdict("needless hold", f"held {self._find_change() or 'although nothing has changed'}")
+
+    def _find_change(self) -> str:
+        if self._select(*LOSSES):
+            return "after a lost step"
+        if self._has_other_amount():
+            return "after a decided amount has changed"
+        return "after the list has shrunk" if self._select("shrunk") else ""
+
+    def _has_other_amount(self) -> bool:
+        decisions = self._select("approved", "denied")
+        return any(self._amount_of(each) != self._find_node(each).amount_in(self._last.attempt) for each in decisions)
+
+    def _check_approvals(self) -> str:
+        approved: set[object] = set()
+        denied: set[object] = set()
+        for event in self._select("approved", "denied", "received"):
+            call = (event.call, self._amount_of(event))
+            if event.kind == "approved":
+                approved.add(call)
+            elif event.kind == "denied":
+                denied.add(self._identify(event))
+            elif call not in approved and self._amount_of(event) > APPROVAL_ABOVE:
+                return "an effect arrived without its approval"
+            elif call not in approved and self._identify(event) in denied:
+                return "a rejected effect arrived with other arguments"
+        decided = {self._identify(each): each.kind for each in self._select("approved", "denied", "received")}
+        is_plain = self._last.kind == "succeeded" and "effects_not_done" not in self._last.answer
+        unsent = {key for key, kind in decided.items() if kind == "approved"} - set(map(self._identify, self._received))
+        return "a plain success lacks an approved effect" if is_plain and unsent else ""
+
+    def _was_unknown(self, settled: Event) -> bool:
+        # Tenure cannot know what else the function of an outer effect has done before it raised.
+        unclear = ERRORS if settled.function == "outer_effect" else ("lose", "time_out")
+        earlier = self._events[: self._events.index(settled)]
+        return any(
+            each.kind == "killed" or (each.call[:2] == settled.call[:2] and each.answer.startswith(unclear))
+            for each in earlier
+        )
+
+    # ---- the limit: a caught error that has to be tried again ------------------------------------------------------
+
+    def _find_limit(self) -> str:
+        """Return why an error was rightly tried again, if effects that were right until then had depended on it."""
+        retried: dict[str, str] = {}
+        permitted: dict[Event, str] = {}
+        for attempt in range(1, self._last.attempt + 1):
+            events = [each for each in self._events if each.attempt == attempt]
+            answers = {each.answer for each in events if each.kind == "saw"}
+            sites = {each.site for each in events if each.kind in ("saw", "received", "shrunk")}
+            gone = {
+                error.answer: why
+                for error, why in permitted.items()
+                if error.site in sites and error.answer not in answers
+            }
+            if new := [why for answer, why in gone.items() if answer not in retried]:
+                retried |= gone
+                before = [each for each in self._received if each.attempt < attempt]
+                if not is_explained(self._case, self._events, before, without=retried):
+                    return new[0] if is_explained(self._case, self._events, before) else ""
+            permitted |= self._permit_retries(events)
+        return ""
+
+    def _permit_retries(self, events: list[Event]) -> dict[Event, str]:
+        """Return the errors that may be tried again after the attempt with these events, each with the reason."""
+        if not events:
+            return {}
+        errors = [
+            each for each in self._select("saw") if each.answer.startswith(ERRORS) and each.attempt <= events[0].attempt
+        ]
+        if any(each.kind == "retried" and each.answer == "succeeded" for each in events):
+            return dict.fromkeys(errors, "the retry of a success")
+        ending = next((each.answer for each in events if each.kind == "ended"), "")
+        fresh = {each.answer for each in events if each.kind == "answered"}
+        settled = {each.call[:2] for each in events if each.kind == "settled"}
+        has_progressed = any(each.kind == "received" for each in events)
+        permitted: dict[Event, str] = {}
+        for error in errors:
+            if error.call[:2] in settled:
+                permitted[error] = "a settled doubt"
+            elif error.answer == ending:
+                permitted[error] = "the error that ended an attempt"
+            elif ending in ("own", "batch", "denied") and not has_progressed and error.answer not in fresh:
+                permitted[error] = "a replay without progress"
+        return permitted

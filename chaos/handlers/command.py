@@ -1,0 +1,122 @@
+"""``python -m chaos handlers``: plays one generated handler for each seed, and prints a shrunk example of each finding."""
+
+from __future__ import annotations
+
+import argparse
+import gc
+import logging
+from collections import defaultdict
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, ExitStack, nullcontext
+from random import Random
+from typing import NamedTuple
+
+from chaos.handlers import in_node, on_sidecar
+from chaos.handlers.checker import Verdict, judge
+from chaos.handlers.events import Event
+from chaos.handlers.generator import generate
+from chaos.handlers.in_memory import play_async, play_sync
+from chaos.handlers.listing import format_case, format_history
+from chaos.handlers.mutants import MUTANTS
+from chaos.handlers.shrink import shrink
+from chaos.handlers.trees import Case
+
+Play = Callable[[Case], list[Event]]
+
+HANDLERS_PER_NEEDLESS_HOLD = 1_000
+SEEDS_SHOWN = 8
+
+
+class Form(NamedTuple):
+    start: Callable[[], AbstractContextManager[Play]]
+    at_once: int = 1  # above 1 if its handlers wait in real time
+
+
+FORMS = {
+    "async": Form(lambda: nullcontext(play_async)),
+    "sync": Form(lambda: nullcontext(play_sync), 4),
+    "typescript": Form(in_node.start),
+    "sidecar": Form(on_sidecar.start, 32),
+}
+
+
+class Result(NamedTuple):
+    case: Case
+    events: list[Event]
+    verdict: Verdict
+
+    def __str__(self) -> str:
+        return "\n".join([": ".join(self.verdict), format_case(self.case), format_history(self.events)])
+
+
+def check(play: Play, case: Case) -> Result:
+    events = play(case)
+    return Result(case, events, judge(case, events))
+
+
+def minimize(play: Play, found: Result) -> Result:
+    """Keep the history of each smaller case, because threads may not repeat it."""
+    smallest = found
+
+    def still_fails(case: Case) -> bool:
+        nonlocal smallest
+        result = check(play, case)
+        if result.verdict == found.verdict:
+            smallest = result
+        return smallest is result
+
+    shrink(found.case, still_fails)
+    return smallest
+
+
+def run_campaign(name: str, seeds: range, examples: int) -> bool:
+    """Print the verdicts of one form, and return whether it has passed."""
+    by_verdict: defaultdict[Verdict, list[int]] = defaultdict(list)
+    findings: dict[int, Result] = {}
+    with ExitStack() as stack:
+        play = stack.enter_context(FORMS[name].start())
+        pool = ThreadPoolExecutor(FORMS[name].at_once)
+        stack.callback(pool.shutdown, cancel_futures=True)
+        for seed, result in zip(seeds, pool.map(lambda seed: check(play, generate(Random(seed))), seeds), strict=True):
+            by_verdict[result.verdict].append(seed)
+            if len(seeds) == 1:
+                print(result)
+            if result.verdict.is_finding and len(by_verdict[result.verdict]) <= examples:
+                findings[seed] = result
+        print(f"{name}: {len(seeds):,} handlers")
+        for verdict, found in sorted(by_verdict.items()):
+            shown = "" if verdict.kind == "right" else f" (seeds {', '.join(map(str, found[:SEEDS_SHOWN]))})"
+            print(f"{len(found):8,}  {verdict.kind}: {verdict.reason}{shown}", flush=True)
+        for seed, result in zip(findings, pool.map(lambda each: minimize(play, each), findings.values()), strict=True):
+            print(f"\npython -m chaos handlers --form {name} --seeds {seed}\n{result}", flush=True)
+    holds = sum(len(found) for verdict, found in by_verdict.items() if verdict.kind == "needless hold")
+    is_wrong = any(verdict.kind in ("violation", "no recovery") for verdict in by_verdict)
+    return not is_wrong and holds * HANDLERS_PER_NEEDLESS_HOLD < len(seeds)
+
+
+def _parse_seeds(text: str) -> range:
+    first, _, last = text.partition("-")
+    if not (first.isdecimal() and (last or first).isdecimal() and int(first) <= int(last or first)):
+        raise argparse.ArgumentTypeError("write one seed, or a range such as 0-999")
+    return range(int(first), int(last or first) + 1)
+
+
+def main(arguments: list[str]) -> int:
+    parser = argparse.ArgumentParser(
+        prog="python -m chaos handlers", description="Check the replay of generated handlers."
+    )
+    parser.add_argument("--form", nargs="+", choices=FORMS, default=["async", "sync"], help="default: async sync")
+    parser.add_argument("--seeds", type=_parse_seeds, default="0-499", help="one seed or a range (default: 0-499)")
+    parser.add_argument("--examples", type=int, default=1, help="how many findings of each kind to shrink (default: 1)")
+    parser.add_argument("--mutant", choices=MUTANTS, help="remove one rule from the Python engine")
+    options = parser.parse_args(arguments)
+    with ExitStack() as stack:
+        gc.freeze()  # Each full collection would scan all the imported modules.
+        stack.callback(gc.unfreeze)
+        logging.disable()  # The planned faults would fill the log.
+        stack.callback(logging.disable, logging.NOTSET)
+        if options.mutant:
+            stack.enter_context(MUTANTS[options.mutant]())
+        passed = [run_campaign(name, options.seeds, options.examples) for name in options.form]
+    return 0 if all(passed) else 1

@@ -1,0 +1,48 @@
+"""The history of one occurrence, as the receivers, the handler and the operator have seen it."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+
+Kind = Literal[
+    # The services. An answer is unique, and starts with its fault if it is an error.
+    "answered",
+    "received",
+    "unstorable",
+    "shrunk",
+    "killed",
+    # The handler: the outcome of a call, and its own.
+    "saw",
+    "ended",
+    # The operator.
+    "settled",
+    "approved",
+    "denied",
+    "evicted",
+    "dropped",
+    "retried",
+    # The last event. Its answer is the explanation of a hold, or what Tenure has said about a success.
+    "succeeded",
+    "failed",
+    "held",
+    "stuck",
+]
+
+# The errors that every `except` of a generated handler catches, and all errors. Tenure's own are "other".
+EXPECTED_ERRORS = ("reject", "denied", "batch")
+ERRORS = (*EXPECTED_ERRORS, "defer", "lose", "time_out", "other")
+
+
+class Event(msgspec.Struct, frozen=True):
+    attempt: int
+    kind: Kind
+    function: str = ""
+    site: str = ""
+    value: str = ""
+    answer: str = ""
+
+    @property
+    def call(self) -> tuple[str, str, str]:
+        return self.function, self.site, self.value

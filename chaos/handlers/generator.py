@@ -1,0 +1,188 @@
+"""Draws a case from a source of random numbers, which is a seed or Hypothesis."""
+
+from __future__ import annotations
+
+import itertools
+from random import Random
+from typing import NamedTuple, get_args
+
+from msgspec.structs import replace
+
+from chaos.handlers.trees import (
+    Block,
+    Branch,
+    Case,
+    Each,
+    Effect,
+    Ending,
+    Fallback,
+    Fault,
+    Mode,
+    Nested,
+    Node,
+    Retry,
+    Step,
+)
+
+DEPTH_MAX = 3
+LOOPS_MAX = 2
+# A case stops growing at one of these numbers of calls. Small cases find more bugs in a second.
+SIZES = (2, 3, 3, 4, 4, 6, 10)
+STEP_FAULTS: tuple[Fault, ...] = (*["reject"] * 6, "defer", "defer", "time_out", "kill_after", "unstorable")
+EFFECT_FAULTS: tuple[Fault, ...] = (*["reject"] * 6, "defer", "defer", "lose", "time_out", "kill_before", "kill_after")
+AMOUNTS = ((240,), (240,), (240, 95), (240, 9000), (240, 240, 95), (95, 240))
+
+
+def generate(random: Random) -> Case:
+    return follow_rules(_Generator(random).draw_case())
+
+
+class _Position(NamedTuple):
+    depth: int = 0
+    loops: int = 0
+    copies: int = 1
+    is_caught: bool = False
+
+
+class _Generator:
+    def __init__(self, random: Random) -> None:
+        self._random = random
+        self._next_label = itertools.count(1).__next__
+        self._calls = 0
+        self._size = random.choice(SIZES)
+        # Each case has its own mix, because some bugs show only if all effects have keys, or all steps are identical.
+        self._keyed = random.choice((0, 50, 100))
+        self._identical = random.choice((0, 40, 80))
+        self._approvals = random.choice((0, 0, 0, 40))
+        self._changes = random.choice((0, 0, 0, 50))
+
+    def _chance(self, percent: int) -> bool:
+        return self._random.randrange(100) >= 100 - percent
+
+    def draw_case(self) -> Case:
+        random = self._random
+        body = self._draw_block(_Position())
+        return Case(
+            body=(*body, *self._draw_effects(_Position())) if self._chance(50) else body,
+            endings=tuple(random.choice(get_args(Ending)) for _ in range(random.choice((0, 0, 1, 1, 1, 2)))),
+            kills=tuple(random.randint(1, 40) for _ in range(random.choice((0, 0, 1, 2)))),
+            losses=tuple(random.choice((0, 0, 1, 2, 3)) for _ in range(random.choice((0, 0, 0, 0, 1, 2)))),
+            retries_success=self._chance(15),
+            timing=random.randrange(100),
+        )
+
+    def _draw_block(self, at: _Position, at_least: int = 1) -> Block:
+        nodes: list[Node] = []
+        for _ in range(self._random.randint(at_least, at_least + 2)):
+            has_capacity = self._calls < self._size
+            if has_capacity and at.depth < DEPTH_MAX and self._chance(25 if at.depth else 75):
+                nodes.append(self._draw_compound(at._replace(depth=at.depth + 1)))
+            elif has_capacity or not nodes or self._chance(30):
+                nodes += self._draw_effects(at) if self._chance(65 if nodes else 35) else [self._draw_step(at)]
+        return tuple(nodes)
+
+    def _draw_compound(self, at: _Position) -> Node:
+        kind = self._random.choice((Fallback, Fallback, Fallback, Branch, Retry, Nested, Each, Each, Each, Each))
+        caught = at._replace(is_caught=True)
+        if kind is Each and at.loops < LOOPS_MAX and 2 * at.copies <= self._size:
+            return self._draw_each(at)
+        if kind is Branch:
+            return Branch(self._draw_block(at), self._draw_block(at, 0), on_item=at.loops > 0 and self._chance(50))
+        if kind is Retry:
+            return Retry(self._draw_block(caught), catches_all=self._chance(40))
+        if kind is Nested:
+            return Nested(self._next_label(), self._draw_block(at), is_effect=self._chance(30))
+        return Fallback(self._draw_block(caught), self._draw_block(at, 0), catches_all=self._chance(40))
+
+    def _draw_each(self, at: _Position) -> Each:
+        mode = self._random.choice(("loop", "loop", "gather", "as_completed", *get_args(Mode)))
+        count = 3 if mode in ("pool", "workers") or self._chance(25) else 2
+        collects = self._chance(30)
+        inside = _Position(at.depth, at.loops + 1, at.copies * count, at.is_caught or collects)
+        body = self._draw_block(inside)
+        other = self._draw_effects(inside) if mode == "as_completed" else ()
+        return Each(
+            body=(*body, *self._draw_effects(inside)) if not other and isinstance(body[-1], Step) else body,
+            other=other,
+            mode=mode,
+            count=count,
+            collects=collects,
+            catches_all=self._chance(40),
+            raises_early=self._chance(50),
+            anonymous=self._chance(25),
+            shrinks=self._chance(self._changes),
+        )
+
+    def _draw_faults(self, at: _Position, choices: tuple[Fault, ...]) -> tuple[Fault, ...]:
+        if not self._chance(45 if at.is_caught else 20):
+            return ()
+        return tuple(self._random.choice(choices) for _ in range(self._random.choice((1, 1, 1, 2))))
+
+    def _draw_victim(self, at: _Position) -> str:
+        return self._random.choice(("a", "a", "b", "b", "" if at.loops == 1 else "ab")) if at.loops else ""
+
+    def _draw_step(self, at: _Position) -> Step:
+        self._calls += at.copies
+        return Step(
+            label=self._next_label(),
+            faults=self._draw_faults(at, STEP_FAULTS),
+            victim=self._draw_victim(at),
+            takes_value=self._chance(50),
+            identical=self._chance(self._identical),
+        )
+
+    def _draw_effects(self, at: _Position) -> Block:
+        """Return one effect, or two functions with equal arguments."""
+        self._calls += at.copies
+        asks = self._chance(self._approvals)
+        effect = Effect(
+            label=self._next_label(),
+            faults=self._draw_faults(at, EFFECT_FAULTS),
+            victim=self._draw_victim(at),
+            takes_value=self._chance(75),
+            keyed=self._chance(self._keyed),
+            has_lookup=self._chance(15),
+            gives_value=self._chance(20),
+            reworded=self._chance(self._changes),
+            amounts=self._random.choice(AMOUNTS) if asks else (),
+            denied=self._random.choice(((), (), (240,), (95, 240, 9000))) if asks else (),
+            is_method=asks and self._chance(30),
+        )
+        if not self._chance(30 if asks else 8):
+            return (effect,)
+        self._calls += at.copies
+        return effect, replace(effect, verb="mail", faults=self._draw_faults(at, EFFECT_FAULTS))
+
+
+def follow_rules(case: Case) -> Case:
+    """Correct the choices that break a documented rule for handlers, so that each finding is Tenure's fault."""
+    return replace(case, body=tuple(_correct(node, ()) for node in case.body))
+
+
+def _correct(node: Node, around: tuple[Node, ...]) -> Node:
+    is_repeated = any(isinstance(each, Retry) for each in around)
+    needs_key = any(isinstance(each, Each) and each.shrinks for each in around)
+    match node:
+        case Step():
+            return replace(node, takes_value=node.takes_value and not node.identical)
+        case Effect():
+            keyed = node.keyed or needs_key or node.reworded or node.is_method or len(node.amounts) > 1
+            # One attempt must not use a key with two values, and no approval lasts if each attempt rewords the call.
+            takes_value = node.takes_value and not (keyed and is_repeated)
+            return replace(node, keyed=keyed, takes_value=takes_value, reworded=node.reworded and not node.amounts)
+        case Nested():
+            node = replace(node, is_effect=node.is_effect and not needs_key)
+        case Each():
+            is_ranked = node.mode == "as_completed"
+            ends_with_effect = bool(node.body) and isinstance(node.body[-1], Effect)
+            # Tasks must not outlive the call or the try that has started them.
+            must_wait = is_repeated or needs_key or any(isinstance(each, Nested) for each in around)
+            node = replace(
+                node,
+                other=node.other if is_ranked else (),
+                shrinks=node.shrinks and ends_with_effect and not (is_ranked or is_repeated),
+                raises_early=node.raises_early and not must_wait,
+            )
+    blocks = {name: getattr(node, name) for name in ("body", "other") if hasattr(node, name)}
+    inside = (*around, node)
+    return replace(node, **{name: tuple(_correct(each, inside) for each in block) for name, block in blocks.items()})

@@ -1,0 +1,190 @@
+"""An occurrence of a Python handler on the double of `tenure.testing.explore`."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import copy
+import itertools
+import json
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import closing, suppress
+from typing import Any, cast
+
+from tenure import errors
+from tenure._connection import causes
+from tenure._connection.connection import Connection
+from tenure._effects.drivers import run_blocking
+from tenure._runtime.spawned import SpawnTracker
+from tenure._worker.reports import Reports
+from tenure.run import Run, SyncRun, enter, state_of
+from tenure.testing._explore.connection import MemoryConnection
+from tenure.testing._explore.loop import SimulationLoop
+from tenure.testing._explore.scenario import Crash
+from tenure.testing._fake.history import History, first_run
+from tenure.testing._fake.lifecycle import FAILED, SUCCEEDED, Report
+from tenure.testing._fake.store import Store
+from tenure.v1 import dedup_pb2, job_pb2
+
+from chaos.handlers.events import Event, Kind
+from chaos.handlers.interpreter import TICK_S, Interpreter
+from chaos.handlers.on_call import Question, Status, attend
+from chaos.handlers.services import Process, Services
+from chaos.handlers.trees import Case, Each, walk
+
+SPEC = job_pb2.JobSpec(retry=job_pb2.RetryPolicy(attempts_max=1))
+# The quiet periods of a replay, which a handler waits out by polling. In a thread, that takes real time.
+QUIET_IN_LOOP_S = (0.1, 0.5)
+QUIET_IN_THREADS_S = (0.02, 1.0)
+QUIET_ALONE_S = (0.0001, 0.0001)
+PATH_NOTICES = (job_pb2.CALL_NOTICE_SKIPPED, job_pb2.CALL_NOTICE_OTHER_ARGUMENTS)
+
+
+def play_async(case: Case) -> list[Event]:
+    with closing(SimulationLoop()) as loop:
+        return attend(case, _Occurrence(case, loop))
+
+
+def play_sync(case: Case) -> list[Event]:
+    return attend(case, _Occurrence(case, None))
+
+
+def has_tasks(case: Case) -> bool:
+    return any(isinstance(node, Each) and node.mode != "loop" for node in walk(case.body))
+
+
+def describe_doubt(record: dedup_pb2.Record) -> Question:
+    hold = (record.error or "the attempt has left its path") if record.placement.stands_for else ""
+    return Question(record.key, record.name, record.detail, hold)
+
+
+def build_resolution(receipt: str | None) -> dedup_pb2.ResolveRecordRequest:
+    if receipt is None:
+        return dedup_pb2.ResolveRecordRequest(resolution=dedup_pb2.RESOLUTION_RETRY)
+    return dedup_pb2.ResolveRecordRequest(
+        resolution=dedup_pb2.RESOLUTION_COMPLETED, result=json.dumps(receipt).encode()
+    )
+
+
+class _Connection(MemoryConnection):
+    """Takes its faults from a case and not from a scenario, and lets the effects of threads overlap."""
+
+    process: Process
+
+    def too_late(self) -> bool:
+        return self.process.is_dead
+
+    async def call(self, kind: Any, request: Callable[[], Any], *, accept: Any = None, **_: Any) -> Any:
+        message = request()
+        is_read = kind.field == "get_step"
+        pass_moment = self.process.check_alive if is_read else self.process.pass_moment
+        with self.process.lock:
+            pass_moment()
+            response = self._apply(kind.field, message)
+            if self.report is None:
+                pass_moment()
+        value = response if accept is None else accept(self.session, response)
+        if not self.io_thread.blocking:
+            # Responses take different times, as they do if one needs a commit and another does not.
+            await asyncio.sleep(self.process.count_ticks(getattr(message, "key", "")) // 2 * TICK_S / 2)
+        return value
+
+    def _apply(self, operation: str, request: Any) -> Any:
+        store = self._store
+        match operation:
+            case "get_step":
+                return store.get_step(self._run, request.key)
+            case "begin_record":
+                return store.begin(request, self._run.tenant, self.session.id, self._run)
+            case "save_step":
+                store.save_step(self._run, request)
+            case "complete_record":
+                store.finish(store.records[request.key], dedup_pb2.RECORD_STATE_COMPLETED, request.result)
+            case "fail_record":
+                store.fail(store.records[request.key], request)
+            case _:
+                self.report = request
+        return None
+
+
+class _Occurrence:
+    def __init__(self, case: Case, loop: SimulationLoop | None) -> None:
+        self._services = Services(case)
+        self.events = self._services.events
+        self._loop = loop
+        self._quiet_s = QUIET_IN_LOOP_S if loop else QUIET_IN_THREADS_S if has_tasks(case) else QUIET_ALONE_S
+        self._store = Store(now_ms=itertools.count(1).__next__)
+        self._history = History(self._store, SPEC, first_run("generated", SPEC, 0))
+        self._key = self._history.run.idempotency_key
+        self._has_notice = False
+
+    def advance(self) -> Status:
+        report = contextvars.Context().run(self._attempt)
+        for record in self._store.records.values():
+            self._store.lose_owner(record)
+        last = self._history.end_attempt(report)
+        outcome = self._history.outcome
+        return Status(
+            state="succeeded" if outcome.state == SUCCEEDED else "failed" if outcome.state == FAILED else "continues",
+            attempt=self._services.attempts,
+            doubts=[describe_doubt(each) for each in self._store.effects_in_doubt(self._key) if outcome.held],
+            requests=[Question(each.key, each.function, each.arguments) for each in last.failure.actions if last.waits],
+            has_effects_not_done=last.not_done > 0,
+            has_notice=self._has_notice,
+        )
+
+    def settle(self, key: str, receipt: str | None) -> None:
+        self._store.resolve(self._store.records[key], build_resolution(receipt))
+        self._history.continue_if_resolved()
+
+    def decide(self, key: str, approved: bool) -> None:
+        # The double has approved the request at once.
+        decision = next(each for each in self._history.run.decisions if each.key == key)
+        decision.approved = approved
+        decision.actor = "" if approved else "operator"
+
+    def retry(self, loss: int | None) -> Kind | None:
+        self._history.retry()
+        steps = list(self._store.steps.get(self._key, ()))
+        if loss == 0 and (steps or self._store.pages.get(self._key)):
+            self._store.evict_steps(self._key)
+            return "evicted"
+        if loss and steps:
+            self._store.drop_steps(self._key, steps[(loss - 1) % len(steps)])
+            return "dropped"
+        return None
+
+    def _attempt(self) -> Report | None:
+        message = self._history.start_attempt(self._services.attempts + 1)
+        memory = _Connection(self._store, cast("Any", None), message, self._quiet_s)
+        connection = cast("Connection", memory)
+        view = Run(connection, memory.session, copy.deepcopy(message))
+        run = state_of(view)
+        memory.process = Process(self._services, lambda: run.cancel(causes.LOST))
+        tracker = SpawnTracker()
+        tracker.enter()
+        outcome: Any = Future()
+
+        async def handle() -> None:
+            enter(view if self._loop else SyncRun.of(view))
+            try:
+                await Interpreter(memory.process, is_sync=self._loop is None).handle()
+                outcome.set_result(None)
+            except (Exception, Crash, errors.AwaitingApproval, asyncio.CancelledError) as error:
+                outcome.set_exception(error)
+
+        if self._loop is None:
+            run_blocking(handle())
+        else:
+            tracker.set_loop(self._loop)
+            run.stop = cast("Callable[[], None]", self._loop.cancel_tasks)
+            self._loop.create_task(handle())
+            while unfinished := asyncio.all_tasks(self._loop):
+                self._loop.run_until_complete(asyncio.gather(*unfinished, return_exceptions=True))
+        with suppress(Crash):
+            memory.process.check_alive()
+            memory.io_thread.run(lambda: Reports(connection).report_outcome(run, outcome))
+        self._has_notice = any(notice in PATH_NOTICES for notice, _ in run.calls.notices)
+        run.end()
+        return memory.report

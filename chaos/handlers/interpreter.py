@@ -1,0 +1,310 @@
+"""Runs a tree as a Python handler, with the real decorators.
+
+Both forms share one interpreter. In the sync form its coroutines never suspend, and each task is a thread of a pool.
+clients/typescript/test/handlers/interpreter.ts is the third form.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import functools
+import time
+from collections.abc import Awaitable, Callable, Coroutine
+from contextvars import ContextVar
+from typing import Any
+
+import tenure
+from tenure._effects.drivers import run_blocking
+
+from chaos.handlers.events import EXPECTED_ERRORS
+from chaos.handlers.services import ERROR_TYPES, Process
+from chaos.handlers.trees import (
+    APPROVAL_ABOVE,
+    ITEMS,
+    POOL_SIZE,
+    TRIES,
+    Block,
+    Branch,
+    Each,
+    Effect,
+    Fallback,
+    Nested,
+    Node,
+    Retry,
+    Step,
+    checksum,
+    join,
+)
+
+TICK_S = 0.003
+THREAD_TICK_S = 0.0005
+
+# The body and the lookup of the call that is being made. As arguments, they would tell identical steps apart.
+_body: ContextVar[Callable[[], Coroutine[Any, Any, Any]]] = ContextVar("body")
+_lookup: ContextVar[Callable[[], str | None]] = ContextVar("lookup")
+
+Work = Callable[[str], Coroutine[Any, Any, str]]
+
+
+class BatchFailed(Exception):
+    pass
+
+
+class Account:
+    def __init__(self, amount: int) -> None:
+        self.amount = amount
+
+
+def _define_functions(is_sync: bool) -> tuple[Callable[..., Any], ...]:
+    """Return a function without parameters, one with them, and a method."""
+
+    def bare() -> Any:
+        return run_blocking(_body.get()())
+
+    def plain(site: str, value: str, amount: int = 0, wording: int = 0) -> Any:
+        return run_blocking(_body.get()())
+
+    def method(self: Account, site: str, value: str, wording: int) -> Any:
+        return run_blocking(_body.get()())
+
+    async def async_bare() -> Any:
+        return await _body.get()()
+
+    async def async_plain(site: str, value: str, amount: int = 0, wording: int = 0) -> Any:
+        return await _body.get()()
+
+    async def async_method(self: Account, site: str, value: str, wording: int) -> Any:
+        return await _body.get()()
+
+    return (bare, plain, method) if is_sync else (async_bare, async_plain, async_method)
+
+
+@functools.cache
+def _decorate(name: str, is_sync: bool) -> Callable[..., Any]:
+    bare, plain, method = _define_functions(is_sync)
+    if name in ("sample", "ask", "outer_step"):
+        return tenure.step(bare if name == "sample" else plain, name=name)
+
+    def adapt(function: Callable[..., Any]) -> Callable[..., Any]:
+        async def in_loop(*arguments: Any) -> Any:
+            return function(*arguments)
+
+        return function if is_sync else in_loop
+
+    def is_high(*arguments: Any) -> bool:
+        return bool((arguments[0].amount if "method" in name else arguments[2]) > APPROVAL_ABOVE)
+
+    return tenure.effect(
+        method if "method" in name else plain,
+        name=name,
+        key="site" if "keyed" in name else None,
+        in_doubt=adapt(lambda *_: _lookup.get()()) if "lookup" in name else "raise",
+        approval=adapt(is_high) if "asks" in name else False,
+    )
+
+
+def _describe(error: Exception) -> str:
+    """Return an error's data. A replay must therefore bring back both its type and its data."""
+    if isinstance(error, tenure.errors.ApprovalRejected):
+        return "denied"
+    return str(error) if type(error) in (BatchFailed, *ERROR_TYPES.values()) else "other"
+
+
+def _catch(node: Fallback | Retry | Each, error: Exception) -> str:
+    if not node.catches_all and not _describe(error).startswith(EXPECTED_ERRORS):
+        raise error
+    return _describe(error)
+
+
+class Interpreter:
+    def __init__(self, process: Process, *, is_sync: bool) -> None:
+        self._process = process
+        self._is_sync = is_sync
+        self._has_threads = False
+        self._tasks: list[asyncio.Task[str]] = []
+
+    async def handle(self) -> None:
+        try:
+            await self._run_block(self._process.case.body, "", "")
+            while unfinished := [each for each in self._tasks if not each.done()]:
+                await asyncio.wait(unfinished)
+            self._process.end()
+        except Exception as error:
+            self._process.note("ended", value=type(error).__name__, answer=_describe(error))
+            raise
+        self._process.note("ended")
+
+    async def _run_block(self, block: Block, items: str, value: str) -> str:
+        for node in block:
+            value = await self._run(node, items, value)
+        return value
+
+    async def _run(self, node: Node, items: str, value: str) -> str:
+        match node:
+            case Step():
+                return await self._run_step(node, f"{node.label}{items}", value if node.takes_value else "")
+            case Effect():
+                receipt = await self._run_effect(node, f"{node.label}{items}", value if node.takes_value else "")
+                return receipt if node.gives_value else value
+            case Nested():
+                return await self._run_nested(node, items, value)
+            case Branch():
+                is_taken = items.endswith("a") if node.on_item else checksum(value) % 2 == 0
+                return await self._run_block(node.body if is_taken else node.other, items, value)
+            case Fallback():
+                try:
+                    return await self._run_block(node.body, items, value)
+                except Exception as error:  # noqa: BLE001
+                    return await self._run_block(node.other, items, f"after-{_catch(node, error)}")
+            case Retry():
+                for _ in range(TRIES - 1):
+                    try:
+                        return await self._run_block(node.body, items, value)
+                    except Exception as error:  # noqa: BLE001
+                        _catch(node, error)
+                return await self._run_block(node.body, items, value)
+            case Each():
+                return await self._run_each(node, items, value)
+
+    # ---- calls -----------------------------------------------------------------------------------------------------
+
+    async def _run_step(self, node: Step, site: str, value: str) -> str:
+        function = "sample" if node.identical else "ask"
+        _body.set(lambda: self._request(node, function, site, value))
+        return await self._call(function, site, value, () if node.identical else (site, value))
+
+    async def _run_effect(self, node: Effect, site: str, value: str) -> str:
+        amount = node.amount_in(self._process.attempt)
+        wording = self._process.attempt if node.reworded else 0
+        _body.set(lambda: self._request(node, node.function, site, value))
+        _lookup.set(lambda: self._process.find_receipt(node, site, value))
+        arguments = (Account(amount), site, value, wording) if node.is_method else (site, value, amount, wording)
+        return await self._call(node.function, site, value, arguments)
+
+    async def _run_nested(self, node: Nested, items: str, value: str) -> str:
+        site = f"{node.label}{items}"
+        _body.set(lambda: self._run_block(node.body, items, value))
+        return await self._call("outer_effect" if node.is_effect else "outer_step", site, value, (site, value))
+
+    async def _call(self, function: str, site: str, value: str, arguments: tuple[object, ...]) -> str:
+        self._process.check_alive()
+        try:
+            called = _decorate(function, self._is_sync)(*arguments)
+            result = called if self._is_sync else await called
+        except Exception as error:
+            self._process.note("saw", function, site, value, _describe(error))
+            raise
+        answer = str(result() if callable(result) else result)
+        self._process.note("saw", function, site, value, answer)
+        return answer
+
+    async def _request(self, node: Step | Effect, function: str, site: str, value: str) -> object:
+        ticks = self._process.count_ticks(site)
+        if not self._is_sync:
+            await asyncio.sleep(ticks * TICK_S)
+        elif self._has_threads:
+            time.sleep(ticks * THREAD_TICK_S)
+        answer, fault = self._process.request(node, function, site, value)
+        return (lambda: answer) if fault == "unstorable" else answer
+
+    # ---- loops and tasks -------------------------------------------------------------------------------------------
+
+    async def _run_each(self, node: Each, items: str, value: str) -> str:
+        results: dict[str, str] = {}
+        failures: list[str] = []
+        ranked: list[str] = []
+
+        async def work(item: str) -> str:
+            try:
+                results[item] = await self._run_block(node.body, item, value)
+            except Exception as error:
+                if not node.collects:
+                    raise
+                failures.append(_catch(node, error))
+            return item
+
+        async def consume(item: str) -> None:
+            if node.other and item in results:
+                ranked.append(item)
+                await self._run_block(node.other, item, join([f"rank{len(ranked)}", results[item]]))
+
+        todo = [items + each for each in ITEMS[: node.count] if not self._has_left_list(node, items + each)]
+        if node.mode == "loop" or not todo:
+            for item in todo:
+                await work(item)
+        else:
+            await (self._run_threads if self._is_sync else self._run_tasks)(node, todo, work, consume)
+        if failures:
+            raise BatchFailed("denied" if "denied" in failures else "batch")
+        return value if node.shrinks else join(results[item] for item in todo)
+
+    def _has_left_list(self, node: Each, item: str) -> bool:
+        last = node.body[-1] if node.shrinks else None
+        if not isinstance(last, Effect) or not self._process.find_receipt(last, f"{last.label}{item}"):
+            return False
+        self._process.note("shrunk", last.function, f"{last.label}{item}")
+        return True
+
+    async def _run_threads(
+        self, node: Each, todo: list[str], work: Work, consume: Callable[[str], Awaitable[None]]
+    ) -> None:
+        def work_on(item: str) -> str:
+            return run_blocking(work(item))
+
+        def submit(item: str) -> concurrent.futures.Future[str]:
+            return pool.submit(lambda: work_on(item)) if node.anonymous else pool.submit(work_on, item)
+
+        self._has_threads = True
+        with concurrent.futures.ThreadPoolExecutor(
+            POOL_SIZE if node.mode in ("pool", "workers") else len(todo)
+        ) as pool:
+            futures = [submit(item) for item in todo]
+            for future in concurrent.futures.as_completed(futures) if node.mode == "as_completed" else futures:
+                await consume(future.result())
+
+    async def _run_tasks(
+        self, node: Each, todo: list[str], work: Work, consume: Callable[[str], Awaitable[None]]
+    ) -> None:
+        tasks = [asyncio.create_task(each) for each in self._list_coroutines(node, todo, work)]
+        self._tasks += tasks
+        try:
+            if node.mode == "as_completed":
+                await _consume_as_completed(tasks, consume)
+            else:
+                await asyncio.gather(*tasks)
+        except Exception:
+            if not node.raises_early:
+                await asyncio.wait(tasks)
+            raise
+
+    def _list_coroutines(self, node: Each, todo: list[str], work: Work) -> list[Coroutine[Any, Any, str]]:
+        slots = asyncio.Semaphore(POOL_SIZE if node.mode == "pool" else len(todo))
+        queue = iter(todo)
+
+        async def work_on(item: str) -> str:
+            async with slots:
+                return await work(item)
+
+        def enclose(item: str) -> Coroutine[Any, Any, str]:
+            async def anonymous() -> str:
+                return await work_on(item)
+
+            return anonymous()
+
+        async def drain() -> str:
+            for item in queue:
+                await work(item)
+            return ""
+
+        if node.mode == "workers":
+            return [drain() for _ in range(POOL_SIZE)]
+        if node.anonymous:
+            return [enclose(item) for item in todo]
+        # Given coroutines, `as_completed` starts them in the order of a set. This order varies too, but has a seed.
+        return [work_on(item) for item in (sorted(todo, key=self._process.count_ticks) if node.other else todo)]
+
+
+async def _consume_as_completed(tasks: list[asyncio.Task[str]], consume: Callable[[str], Awaitable[None]]) -> None:
+    for finished in asyncio.as_completed(tasks):
+        await consume(await finished)

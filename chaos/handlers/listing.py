@@ -1,0 +1,101 @@
+"""Prints a case as pseudocode, and its history as one line for each attempt."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator
+
+from chaos.handlers.events import Event
+from chaos.handlers.trees import (
+    ITEMS,
+    TRIES,
+    Block,
+    Branch,
+    Case,
+    Data,
+    Each,
+    Effect,
+    Fallback,
+    Nested,
+    Node,
+    Retry,
+    Step,
+    list_defaults,
+)
+
+# The other fields are printed in a comment, if they are set.
+IN_CODE = {
+    "body",
+    "other",
+    "verb",
+    "keyed",
+    "has_lookup",
+    "is_method",
+    "takes_value",
+    "gives_value",
+    "identical",
+    "is_effect",
+    "on_item",
+    "mode",
+    "count",
+}
+
+
+def format_case(case: Case) -> str:
+    return "\n".join([f"def handler():{_comment(case)}", *_format_block(case.body)])
+
+
+def _comment(data: Data) -> str:
+    chosen = [
+        name for name, default in list_defaults(type(data)) if name not in IN_CODE and getattr(data, name) != default
+    ]
+    words = [name if getattr(data, name) is True else f"{name}={getattr(data, name)}" for name in chosen]
+    return "  # " + " ".join(words).replace("'", "").replace(",)", ")") if words else ""
+
+
+def _format_block(block: Block) -> Iterator[str]:
+    if not block:
+        yield "    pass"
+    for node in block:
+        lines = [_format_head(node) + _comment(node)]
+        if not isinstance(node, Step | Effect):
+            lines += _format_block(node.body)
+        if isinstance(node, Fallback) or (isinstance(node, Branch | Each) and node.other):
+            lines.append({Fallback: "except as v:", Branch: "else:", Each: "then, with v = rank + result:"}[type(node)])
+            lines += _format_block(node.other)
+        yield from (f"    {line}" for line in lines)
+
+
+def _format_head(node: Node) -> str:
+    match node:
+        case Step(identical=True):
+            return f"v = sample()  # at {node.label}"
+        case Step():
+            return f"v = ask({node.label}{', v' * node.takes_value})"
+        case Effect():
+            return f"{'v = ' * node.gives_value}{node.function}({node.label}{', v' * node.takes_value})"
+        case Nested():
+            return f"inside outer_{'effect' if node.is_effect else 'step'}({node.label}, v):"
+        case Branch():
+            return "if item == a:" if node.on_item else "if is_even(v):"
+        case Fallback():
+            return "try:"
+        case Retry():
+            return f"try up to {TRIES} times:"
+        case Each():
+            return f"for item in {node.mode}({', '.join(ITEMS[: node.count])}):"
+
+
+def format_history(events: list[Event]) -> str:
+    """Leave out what other events imply, so that "saw" remains only for what Tenure has answered."""
+    fresh = {(each.attempt, each.site, each.answer) for each in events if each.kind == "answered"}
+    receipts = {each.answer for each in events if each.kind == "received"}
+    shown = [each for each in events if each.kind != "saw" or (each.attempt, each.site, each.answer) not in fresh]
+    shown = [each for each in shown if each.kind != "answered" or each.answer not in receipts]
+    attempts = itertools.groupby(shown, lambda each: each.attempt)
+    return "\n".join(f"{attempt}: {'; '.join(map(_format_event, group))}" for attempt, group in attempts)
+
+
+def _format_event(event: Event) -> str:
+    call = f"{event.function}({', '.join(filter(None, event.call[1:]))})" if event.function else event.value
+    return " ".join(filter(None, ["RECEIVED" if event.kind == "received" else event.kind, call, event.answer]))

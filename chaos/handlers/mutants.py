@@ -1,0 +1,56 @@
+"""Mutants of the Python engine. Each removes one rule of replay, and the generator must notice that."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from typing import Any
+from unittest import mock
+
+from tenure._effects import approvals
+from tenure._effects.path import Path
+from tenure._effects.turns import Turn
+from tenure._effects.replay.order import Order
+
+
+def forget_caught_errors() -> AbstractContextManager[object]:
+    return mock.patch.object(Turn, "_must_try_again", lambda _: True)
+
+
+@contextmanager
+def replay_in_any_order() -> Iterator[None]:
+    with mock.patch.object(Order, "expect", lambda *_: None), mock.patch.object(Order, "_wait", mock.AsyncMock()):
+        yield
+
+
+def number_identical_steps_by_arrival() -> AbstractContextManager[object]:
+    def take_number(turn: Turn, numbers: Any, step: str) -> int:
+        turn.has_number = True
+        return int(numbers.take(step, 0, lambda _: False))
+
+    return mock.patch.object(Turn, "take_number", take_number)
+
+
+def let_keys_excuse_lost_steps() -> AbstractContextManager[object]:
+    return mock.patch.object(Path, "_follows_loss", lambda *_: False)
+
+
+def forget_decisions_about_other_arguments() -> AbstractContextManager[object]:
+    return mock.patch.object(approvals.Approval, "_answers", lambda _: [])
+
+
+def approve_without_self() -> AbstractContextManager[object]:
+    return mock.patch.object(approvals, "public_attributes", lambda _: {})
+
+
+MUTANTS: dict[str, Callable[[], AbstractContextManager[object]]] = {
+    each.__name__.replace("_", "-"): each
+    for each in (
+        forget_caught_errors,
+        replay_in_any_order,
+        number_identical_steps_by_arrival,
+        let_keys_excuse_lost_steps,
+        forget_decisions_about_other_arguments,
+        approve_without_self,
+    )
+}

@@ -1,0 +1,119 @@
+"""A truthful operator, who takes one occurrence to its end. A hold of the path ends it, because no answer is true."""
+
+from __future__ import annotations
+
+import re
+from typing import Literal, Protocol
+
+import msgspec
+
+from chaos.handlers.events import Event, Kind
+from chaos.handlers.services import find_receipt
+from chaos.handlers.trees import ITEMS, Case, Effect, walk
+
+# An occurrence will never recover if this many attempts in a row have asked no service and no approver.
+IDLE_ATTEMPTS_MAX = 10
+ATTEMPTS_MAX = 100
+
+
+class Question(msgspec.Struct):
+    """An effect in doubt or an approval request, as Tenure shows it."""
+
+    key: str
+    function: str
+    shown: str
+    hold: str = ""  # the explanation, if the attempt has left its path
+
+
+class Status(msgspec.Struct):
+    state: Literal["continues", "succeeded", "failed"]
+    attempt: int
+    doubts: list[Question] = []
+    requests: list[Question] = []
+    has_effects_not_done: bool = False
+    has_notice: bool = False  # of an effect that was skipped, or called with other arguments
+
+
+class Occurrence(Protocol):
+    """An occurrence of a job that allows one attempt, so that the operator sees each failure."""
+
+    events: list[Event]
+
+    def advance(self) -> Status:
+        """Run at least one attempt."""
+
+    def settle(self, key: str, receipt: str | None) -> None: ...
+
+    def decide(self, key: str, approved: bool) -> None: ...
+
+    def retry(self, loss: int | None) -> Kind | None:
+        """Retry after one of `Case.losses`, and return what has happened to the steps."""
+
+
+def attend(case: Case, occurrence: Occurrence) -> list[Event]:
+    """Return the history of the occurrence."""
+    operator = _Operator(case, occurrence)
+    while (ending := operator.respond(occurrence.advance())) is None:
+        pass
+    return sorted([*occurrence.events, ending], key=lambda each: each.attempt)
+
+
+class _Operator:
+    def __init__(self, case: Case, occurrence: Occurrence) -> None:
+        self._occurrence = occurrence
+        self._events = occurrence.events
+        self._effects = {(each.function, str(each.label)): each for each in walk(case.body) if isinstance(each, Effect)}
+        self._losses = iter(case.losses)
+        self._retries_success = case.retries_success
+
+    def respond(self, status: Status) -> Event | None:
+        """Do what the occurrence needs, or return its last event."""
+        attempt = status.attempt
+        if hold := next((each.hold for each in status.doubts if each.hold), ""):
+            return Event(attempt, "held", answer=hold)
+        if status.state == "succeeded" and not (status.has_effects_not_done and self._retries_success):
+            said = {"effects_not_done": status.has_effects_not_done, "notice": status.has_notice}
+            return Event(attempt, "succeeded", answer=" ".join(word for word, is_said in said.items() if is_said))
+        endings = [each.answer for each in self._events if each.kind == "ended"]
+        if status.state == "failed" and endings[-1:] == ["denied"]:
+            return Event(attempt, "failed")
+        active = (each.attempt for each in self._events if each.kind in ("answered", "killed", "approved", "denied"))
+        if attempt >= min(max(active, default=0) + IDLE_ATTEMPTS_MAX, ATTEMPTS_MAX):
+            return Event(attempt, "stuck")
+        for doubt in status.doubts:
+            self._settle(attempt, doubt)
+        for request in status.requests:
+            self._decide(attempt, request)
+        if status.state != "continues":
+            self._retry(status)
+        return None
+
+    def _settle(self, attempt: int, doubt: Question) -> None:
+        site, value = _read_call(doubt)
+        # An outer effect only makes other calls, which have their own records.
+        node = self._effects.get((doubt.function, site.rstrip(ITEMS)))
+        receipt = None if node is None else find_receipt(self._events, node, site, value)
+        self._events.append(Event(attempt, "settled", doubt.function, site, value, receipt or "not done"))
+        self._occurrence.settle(doubt.key, receipt)
+
+    def _decide(self, attempt: int, request: Question) -> None:
+        site, value = _read_call(request)
+        node = self._effects[request.function, site.rstrip(ITEMS)]
+        amount = node.amount_in(attempt)
+        approved = amount not in node.denied
+        self._events.append(
+            Event(attempt, "approved" if approved else "denied", node.function, site, value, f"${amount}")
+        )
+        self._occurrence.decide(request.key, approved)
+
+    def _retry(self, status: Status) -> None:
+        self._retries_success &= status.state != "succeeded"
+        if lost := self._occurrence.retry(next(self._losses, None) if status.state == "failed" else None):
+            self._events.append(Event(status.attempt, lost))
+        self._events.append(Event(status.attempt, "retried", answer=status.state))
+
+
+def _read_call(question: Question) -> tuple[str, str]:
+    """Return the site and the value from a summary of the arguments, or only the site from a key."""
+    fields = dict(re.findall(r"""(site|value)\W{1,3}?["']([\w+-]*)["']""", question.shown))
+    return fields.get("site", question.shown.strip('"')), fields.get("value", "")

@@ -1,0 +1,175 @@
+"""Occurrences of async handlers on one real sidecar. Each has its own job, client and session.
+
+A kill closes the session from outside. The sidecar evicts only when its whole store is full, which would disturb the
+other occurrences, so the operator drops all steps instead.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+from uuid import uuid4
+
+import grpc
+import tenure
+import tenure.testing
+from tenure.testing._explore.scenario import Crash
+from tenure.v1 import (
+    approval_pb2,
+    approval_pb2_grpc,
+    dedup_pb2,
+    dedup_pb2_grpc,
+    job_pb2,
+    job_pb2_grpc,
+    session_pb2,
+    session_pb2_grpc,
+    story_pb2,
+    story_pb2_grpc,
+)
+
+from chaos.handlers.events import Event, Kind
+from chaos.handlers.in_memory import PATH_NOTICES, build_resolution, describe_doubt
+from chaos.handlers.interpreter import Interpreter
+from chaos.handlers.on_call import Question, Status, attend
+from chaos.handlers.services import Process, Services
+from chaos.handlers.trees import Case
+
+POLL_MS = 1_000
+TIMEOUT_S = 60
+ATTEMPT_TIMEOUT_S = 300
+# A busy machine must not add faults that the history lacks.
+SESSION_TTL_MS = 60_000
+# A call makes about two writes, which is what `Case.kills` counts on a double.
+MOMENTS_PER_CALL = 4
+
+
+@contextmanager
+def start() -> Iterator[Callable[[Case], list[Event]]]:
+    next_number = itertools.count().__next__
+    with tenure.testing.sidecar() as sidecar, grpc.insecure_channel(sidecar.address) as channel:
+        yield lambda case: asyncio.run(_play(case, f"generated-{next_number()}", sidecar.address, channel))
+
+
+async def _play(case: Case, job: str, address: str, channel: grpc.Channel) -> list[Event]:
+    services = Services(case)
+    async with tenure.connect(address, ttl_ms=SESSION_TTL_MS, timeout=TIMEOUT_S, connect_timeout=TIMEOUT_S) as client:
+        await client.apply_job(
+            job, owner="chaos", runbook_url="https://example.com/runbook", attempts_max=1, retry_initial=0.1
+        )
+
+        def close_session() -> None:
+            request = session_pb2.CloseSessionRequest(
+                tenant="default", session_id=client.session_id, request_id=uuid4().hex
+            )
+            session_pb2_grpc.SessionServiceStub(channel).CloseSession(request, TIMEOUT_S)
+
+        @client.job(job)
+        async def handle(_: tenure.Run) -> None:
+            try:
+                await Interpreter(_Process(services, close_session), is_sync=False).handle()
+            except Crash:
+                raise asyncio.CancelledError from None
+
+        stop = asyncio.Event()
+        serving = asyncio.create_task(client.work(stop=stop))
+        try:
+            return await asyncio.to_thread(lambda: attend(case, _Occurrence(services, job, channel)))
+        finally:
+            stop.set()
+            await serving
+
+
+class _Process(Process):
+    def note(self, kind: Kind, function: str = "", site: str = "", value: str = "", answer: str = "") -> None:
+        for _ in range(MOMENTS_PER_CALL if kind == "saw" else 0):
+            self.pass_moment()
+        super().note(kind, function, site, value, answer)
+
+
+def _sign() -> dict[str, Any]:
+    return {"actor": "operator", "reason": "checked", "request_id": uuid4().hex}
+
+
+class _Occurrence:
+    def __init__(self, services: Services, job: str, channel: grpc.Channel) -> None:
+        self.events = services.events
+        self._services = services
+        self._jobs = job_pb2_grpc.JobServiceStub(channel)
+        self._records = dedup_pb2_grpc.DedupServiceStub(channel)
+        self._approvals = approval_pb2_grpc.ApprovalServiceStub(channel)
+        self._stories = story_pb2_grpc.StoryServiceStub(channel)
+        first = self._jobs.TriggerJob(
+            job_pb2.TriggerJobRequest(tenant="default", name=job, **_sign()), TIMEOUT_S
+        ).occurrence
+        self._which: dict[str, Any] = {
+            "tenant": "default",
+            "job": job,
+            "due_wall_ms": first.due_wall_ms,
+            "sequence": first.sequence,
+        }
+        self._doubts: dict[str, dedup_pb2.Record] = {}
+
+    def advance(self) -> Status:
+        before = self._services.attempts
+        deadline = time.monotonic() + ATTEMPT_TIMEOUT_S
+        while True:
+            found = self._jobs.GetOccurrence(job_pb2.GetOccurrenceRequest(**self._which, wait_ms=POLL_MS), TIMEOUT_S)
+            status = self._describe(found.occurrence)
+            if status != Status("continues", before):
+                return status
+            if time.monotonic() > deadline or found.occurrence.held:
+                raise RuntimeError(f"{self._which['job']} does not continue: {found.explanation}")
+
+    def _describe(self, occurrence: job_pb2.Occurrence) -> Status:
+        status = Status("continues", 0)
+        if occurrence.state == job_pb2.OCCURRENCE_STATE_SUCCEEDED:
+            periods = self._read_story().story.periods
+            calls = (call for period in periods if period.attempt == occurrence.attempt for call in period.calls)
+            status.state = "succeeded"
+            status.has_effects_not_done = "effects_not_done" in occurrence.reason
+            status.has_notice = any(call.notice in PATH_NOTICES for call in calls)
+        elif occurrence.state == job_pb2.OCCURRENCE_STATE_FAILED:
+            status.state = "failed"
+        elif occurrence.held:
+            request = dedup_pb2.ListRecordsRequest(
+                tenant="default", prefix=occurrence.idempotency_key, state=dedup_pb2.RECORD_STATE_UNKNOWN
+            )
+            self._doubts = {each.key: each for each in self._records.ListRecords(request, TIMEOUT_S).records}
+            status.doubts = [describe_doubt(each) for each in self._doubts.values()]
+        elif occurrence.state != job_pb2.OCCURRENCE_STATE_RUNNING:
+            listed = self._approvals.ListApprovals(
+                approval_pb2.ListApprovalsRequest(tenant="default", job=occurrence.job), TIMEOUT_S
+            )
+            status.requests = [Question(each.approval_id, each.function, each.arguments) for each in listed.approvals]
+        status.attempt = self._services.attempts  # An attempt may have run since the occurrence was read.
+        return status
+
+    def _read_story(self) -> story_pb2.GetStoryResponse:
+        return self._stories.GetStory(story_pb2.GetStoryRequest(**self._which), TIMEOUT_S)
+
+    def settle(self, key: str, receipt: str | None) -> None:
+        request = dedup_pb2.ResolveRecordRequest(
+            tenant="default", key=key, attempt=self._doubts[key].attempt, **_sign()
+        )
+        request.MergeFrom(build_resolution(receipt))
+        self._records.ResolveRecord(request, TIMEOUT_S)
+
+    def decide(self, key: str, approved: bool) -> None:
+        decision = job_pb2.DECISION_APPROVE if approved else job_pb2.DECISION_REJECT
+        self._approvals.DecideApproval(
+            approval_pb2.DecideApprovalRequest(tenant="default", approval_id=key, decision=decision, **_sign()),
+            TIMEOUT_S,
+        )
+
+    def retry(self, loss: int | None) -> Kind | None:
+        request = job_pb2.RetryOccurrenceRequest(**self._which, **_sign())
+        if loss is not None:
+            entries = self._read_story().occurrence.progress.entries
+            steps = [each.key for each in entries if each.kind == job_pb2.PROGRESS_KIND_STEP]
+            request.drop_from_step = steps[max(loss - 1, 0) % len(steps)] if steps else ""
+        self._jobs.RetryOccurrence(request, TIMEOUT_S)
+        return "dropped" if request.drop_from_step else None

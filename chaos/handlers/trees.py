@@ -1,0 +1,137 @@
+"""A handler and its faults as data, which every interpreter reads as JSON.
+
+A block passes one text, the *value*, from node to node. A *site* is a node's label followed by the items of the loops
+around it, such as ``3ab``. The default of each field is its simplest choice, which shrinking relies on.
+"""
+
+from __future__ import annotations
+
+import functools
+import zlib
+from collections.abc import Iterable, Iterator
+from typing import Literal
+
+import msgspec
+
+# "lose" and "kill_after" strike after the receiver has acted. "time_out" looks like "lose", but nothing has arrived.
+Fault = Literal["", "reject", "defer", "lose", "time_out", "kill_before", "kill_after", "unstorable"]
+Ending = Literal["defer", "fail", "kill"]
+Mode = Literal["loop", "gather", "as_completed", "pool", "workers"]
+
+ITEMS = "abc"
+POOL_SIZE = 2
+TRIES = 2
+APPROVAL_ABOVE = 100
+VALUE_MAX = 24
+
+
+class Data(msgspec.Struct, frozen=True, tag=str.lower, tag_field="kind"):
+    pass
+
+
+class Call(Data, frozen=True):
+    label: int
+    faults: tuple[Fault, ...] = ()  # one for each time that the function runs at a site
+    victim: str = ""  # the faults strike only at the sites that end with this
+    takes_value: bool = False
+
+
+class Step(Call, frozen=True):
+    """Replaces the value with an answer that no other call gets."""
+
+    identical: bool = False  # it has no arguments
+
+
+class Effect(Call, frozen=True):
+    verb: Literal["pay", "mail"] = "pay"
+    keyed: bool = False
+    has_lookup: bool = False
+    gives_value: bool = False
+    reworded: bool = False  # one argument differs in every attempt
+    amounts: tuple[int, ...] = ()  # for each attempt, and the last one stays. A high amount needs an approval.
+    denied: tuple[int, ...] = ()  # the amounts that the approver rejects
+    is_method: bool = False  # the amount is an attribute of `self`
+
+    @property
+    def function(self) -> str:
+        options = {"keyed": self.keyed, "lookup": self.has_lookup, "asks": self.amounts, "method": self.is_method}
+        return "_".join([self.verb, *(name for name, is_set in options.items() if is_set)])
+
+    def amount_in(self, attempt: int) -> int:
+        return self.amounts[min(attempt, len(self.amounts)) - 1] if self.amounts else 0
+
+
+class Nested(Data, frozen=True):
+    """A step or an effect whose function is a block."""
+
+    label: int
+    body: Block = ()
+    is_effect: bool = False
+
+
+class Branch(Data, frozen=True):
+    body: Block = ()
+    other: Block = ()
+    on_item: bool = False  # it tests for the first item, and not for an even value
+
+
+class Fallback(Data, frozen=True):
+    """Runs ``other`` if ``body`` raises, with the error's data as the value."""
+
+    body: Block = ()
+    other: Block = ()
+    catches_all: bool = False  # also deferrals, timeouts and Tenure's own errors
+
+
+class Retry(Data, frozen=True):
+    body: Block = ()
+    catches_all: bool = False
+
+
+class Each(Data, frozen=True):
+    """Runs ``body`` for each item. With "as_completed", ``other`` then gets each result with its rank."""
+
+    body: Block = ()
+    other: Block = ()
+    mode: Mode = "loop"
+    count: int = 2
+    collects: bool = False  # it is a batch, which catches the failures of its items and raises at its end
+    catches_all: bool = False
+    raises_early: bool = False  # an error does not wait for the other tasks
+    anonymous: bool = False  # a task finds its item in a closure, and has no arguments
+    shrinks: bool = False  # the list is no step, and lacks the items whose last effect has arrived
+
+
+Node = Step | Effect | Nested | Branch | Fallback | Retry | Each
+Block = tuple[Node, ...]
+
+
+class Case(Data, frozen=True):
+    body: Block = ()
+    endings: tuple[Ending, ...] = ()  # one for each time that the handler is about to return
+    kills: tuple[int, ...] = ()  # counts the moments before and after each write to a double
+    losses: tuple[int, ...] = ()  # for each failure: 0 evicts all steps, and n drops those from the n-th
+    retries_success: bool = False  # the operator retries a success with effects not done, once
+    timing: int = 0  # seeds the durations of calls
+
+
+@functools.cache
+def list_defaults(kind: type[Data]) -> list[tuple[str, object]]:
+    return [(each.name, each.default) for each in msgspec.structs.fields(kind) if not each.required]
+
+
+def walk(block: Block) -> Iterator[Node]:
+    for node in block:
+        yield node
+        yield from walk(getattr(node, "body", ()))
+        yield from walk(getattr(node, "other", ()))
+
+
+def checksum(text: str) -> int:
+    return zlib.adler32(text.encode()) * 40_503 % 65_521
+
+
+def join(values: Iterable[str]) -> str:
+    """Combine values into one that is short enough for an effect's summary, which the operator reads."""
+    text = "+".join(values)
+    return text if len(text) <= VALUE_MAX else f"sum{checksum(text)}"

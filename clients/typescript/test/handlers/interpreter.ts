@@ -1,0 +1,244 @@
+/** Runs a tree as a TypeScript handler, with the real `step` and `effect`. See chaos/handlers/interpreter.py. */
+
+import { AsyncLocalStorage } from "node:async_hooks";
+import { setTimeout as sleep } from "node:timers/promises";
+import { ApprovalRejected, effect, NotNow, step } from "../../src/index.js";
+import { type Process, Rejection, Timeout } from "./services.js";
+import {
+  APPROVAL_ABOVE,
+  checksum,
+  type Each,
+  type Effect,
+  functionOf,
+  ITEMS,
+  join,
+  type Node,
+  POOL_SIZE,
+  type Step,
+  TRIES,
+} from "./trees.js";
+
+export const TICK_MS = 4;
+
+interface Input {
+  site: string;
+  value: string;
+  amount?: number;
+  wording?: number;
+}
+interface Behaviour {
+  body: () => Promise<unknown>;
+  lookup?: () => string | undefined;
+}
+type Wrapped = (this: Account | undefined, input: Input) => Promise<unknown>;
+type Work = (item: string) => Promise<string>;
+
+class BatchFailed extends Error {}
+
+class Account {
+  constructor(readonly amount: number) {}
+}
+
+/** As an argument, the behaviour of a call would tell identical steps apart. */
+const behaviour = new AsyncLocalStorage<Behaviour>();
+const perform = (_input: Input) => behaviour.getStore()?.body();
+const functions: Record<string, Wrapped> = {
+  sample: step("sample", () => behaviour.getStore()?.body()),
+  ask: step("ask", perform),
+  outer_step: step("outer_step", perform),
+};
+
+function isHigh(this: Account | undefined, input: Input): boolean {
+  return (this?.amount ?? input.amount ?? 0) > APPROVAL_ABOVE;
+}
+
+function findFunction(name: string): Wrapped {
+  functions[name] ??= effect<[Input], unknown, Account | undefined>(name, perform, {
+    key: name.includes("keyed") ? "site" : undefined,
+    inDoubt: name.includes("lookup") ? () => behaviour.getStore()?.lookup?.() : "throw",
+    approval: name.includes("asks") && isHigh,
+  });
+  return functions[name];
+}
+
+/** Returns an error's data. A replay must therefore bring back both its class and its data. */
+function describe(error: unknown): string {
+  if (error instanceof ApprovalRejected) return "denied";
+  const isKnown = [BatchFailed, Rejection, NotNow, Timeout].some((each) => error instanceof each);
+  return isKnown ? (error as Error).message : "other";
+}
+
+function catchError(node: { catches_all: boolean }, error: unknown): string {
+  if (!node.catches_all && !/^(reject|denied|batch)/.test(describe(error))) throw error;
+  return describe(error);
+}
+
+export class Interpreter {
+  readonly #tasks: Promise<unknown>[] = [];
+
+  constructor(private readonly process: Process) {}
+
+  async handle(): Promise<void> {
+    try {
+      await this.#runBlock(this.process.services.plan.body, "", "");
+      for (const task of this.#tasks) await task;
+      await this.process.end();
+    } catch (error) {
+      this.process.note("ended", { value: (error as Error).constructor.name, answer: describe(error) });
+      throw error;
+    }
+    this.process.note("ended");
+  }
+
+  async #runBlock(block: Node[], items: string, first: string): Promise<string> {
+    let value = first;
+    for (const node of block) value = await this.#run(node, items, value);
+    return value;
+  }
+
+  async #run(node: Node, items: string, value: string): Promise<string> {
+    switch (node.kind) {
+      case "step": {
+        const input = { site: node.label + items, value: node.takes_value ? value : "" };
+        return this.#call(functionOf(node), input, { body: () => this.#request(node, input) });
+      }
+      case "effect": {
+        const receipt = await this.#runEffect(node, node.label + items, node.takes_value ? value : "");
+        return node.gives_value ? receipt : value;
+      }
+      case "nested": {
+        const body = () => this.#runBlock(node.body, items, value);
+        return this.#call(
+          node.is_effect ? "outer_effect" : "outer_step",
+          { site: node.label + items, value },
+          { body },
+        );
+      }
+      case "branch": {
+        const isTaken = node.on_item ? items.endsWith("a") : checksum(value) % 2 === 0;
+        return this.#runBlock(isTaken ? node.body : node.other, items, value);
+      }
+      case "fallback":
+        try {
+          return await this.#runBlock(node.body, items, value);
+        } catch (error) {
+          return this.#runBlock(node.other, items, `after-${catchError(node, error)}`);
+        }
+      case "retry":
+        for (let tries = 1; tries < TRIES; tries++) {
+          try {
+            return await this.#runBlock(node.body, items, value);
+          } catch (error) {
+            catchError(node, error);
+          }
+        }
+        return this.#runBlock(node.body, items, value);
+      case "each":
+        return this.#runEach(node, items, value);
+    }
+  }
+
+  #runEffect(node: Effect, site: string, value: string): Promise<string> {
+    const { attempt } = this.process;
+    const amount = node.amounts[attempt - 1] ?? node.amounts.at(-1) ?? 0;
+    const input = { site, value, amount: node.is_method ? 0 : amount, wording: node.reworded ? attempt : 0 };
+    const body = () => this.#request(node, input);
+    const lookup = () => this.process.findReceipt(node, site, value);
+    return this.#call(functionOf(node), input, { body, lookup }, node.is_method ? new Account(amount) : undefined);
+  }
+
+  async #call(name: string, input: Input, given: Behaviour, self?: Account): Promise<string> {
+    const call = { function: name, site: input.site, value: input.value };
+    try {
+      const result = await behaviour.run(given, () => findFunction(name).call(self, input));
+      const answer = String(typeof result === "function" ? result() : result);
+      this.process.note("saw", { ...call, answer });
+      return answer;
+    } catch (error) {
+      this.process.note("saw", { ...call, answer: describe(error) });
+      throw error;
+    }
+  }
+
+  async #request(node: Step | Effect, { site, value }: Input): Promise<unknown> {
+    await sleep(this.process.countTicks(site) * TICK_MS);
+    return this.process.request(node, site, value);
+  }
+
+  async #runEach(node: Each, items: string, value: string): Promise<string> {
+    const results = new Map<string, string>();
+    const failures: string[] = [];
+    let rank = 0;
+    const work: Work = async (item) => {
+      try {
+        results.set(item, await this.#runBlock(node.body, item, value));
+      } catch (error) {
+        if (!node.collects) throw error;
+        failures.push(catchError(node, error));
+      }
+      return item;
+    };
+    const consume = async (item: string): Promise<void> => {
+      if (results.has(item)) await this.#runBlock(node.other, item, join([`rank${++rank}`, results.get(item)]));
+    };
+    const all = ITEMS.slice(0, node.count).map((each) => items + each);
+    const todo = all.filter((item) => !this.#hasLeftList(node, item));
+    if (node.mode === "loop") for (const item of todo) await work(item);
+    else await this.#awaitTasks(node, startTasks(node, todo, work), consume);
+    if (failures.length) throw new BatchFailed(failures.includes("denied") ? "denied" : "batch");
+    return node.shrinks ? value : join(todo.map((item) => results.get(item)));
+  }
+
+  #hasLeftList(node: Each, item: string): boolean {
+    const last = node.body.at(-1);
+    if (!node.shrinks || last?.kind !== "effect" || !this.process.findReceipt(last, last.label + item)) return false;
+    this.process.note("shrunk", { function: functionOf(last), site: last.label + item });
+    return true;
+  }
+
+  async #awaitTasks(node: Each, tasks: Promise<string>[], consume: (item: string) => Promise<void>): Promise<void> {
+    const settled = Promise.allSettled(tasks);
+    this.#tasks.push(settled);
+    try {
+      if (node.mode === "as_completed") for (const next of asCompleted(tasks)) await consume(await (await next).task);
+      else await Promise.all(tasks);
+    } catch (error) {
+      if (!node.raises_early) await settled;
+      throw error;
+    }
+  }
+}
+
+function startTasks(node: Each, todo: string[], work: Work): Promise<string>[] {
+  if (node.mode === "pool") return todo.map(limit(work));
+  if (node.mode !== "workers") return todo.map(work);
+  const queue = todo.values();
+  return Array.from({ length: POOL_SIZE }, async () => {
+    for (const item of queue) await work(item);
+    return "";
+  });
+}
+
+/** Puts a semaphore around `work`. */
+function limit(work: Work): Work {
+  const waiting: (() => void)[] = [];
+  let started = 0;
+  return async (item) => {
+    if (++started > POOL_SIZE) await new Promise<void>((resolve) => waiting.push(resolve));
+    try {
+      return await work(item);
+    } finally {
+      waiting.shift()?.();
+    }
+  };
+}
+
+/** Returns promises of the tasks, in the order in which those end. */
+function asCompleted<T>(tasks: Promise<T>[]): Promise<{ task: Promise<T> }>[] {
+  const waiting: ((ended: { task: Promise<T> }) => void)[] = [];
+  for (const task of tasks) {
+    const onEnd = () => waiting.shift()?.({ task });
+    task.then(onEnd, onEnd);
+  }
+  return tasks.map(() => new Promise((resolve) => waiting.push(resolve)));
+}

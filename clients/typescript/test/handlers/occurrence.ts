@@ -1,0 +1,120 @@
+/** An occurrence of a generated handler on the double, with the methods that chaos/handlers/on_call.py needs. */
+
+import { setTimeout as sleep } from "node:timers/promises";
+import type { Session } from "../../src/connection/types.js";
+import { RecordState } from "../../src/generated/tenure/v1/dedup_pb.js";
+import { type ActionRequest, CallNotice, type ReportCallsRequest } from "../../src/generated/tenure/v1/job_pb.js";
+import { History } from "../../src/testing/history.js";
+import { MemoryCluster } from "../../src/testing/memory.js";
+import { Store } from "../../src/testing/store.js";
+import { Worker } from "../../src/worker/worker.js";
+import { Interpreter, TICK_MS } from "./interpreter.js";
+import { Process, Services } from "./services.js";
+import type { Case } from "./trees.js";
+import { runInVirtualTime } from "./virtual-time.js";
+
+const KEY = "generated";
+const GRACE_MS = 10_000;
+const WRITES = ["saveStep", "beginRecord", "completeRecord", "failRecord"];
+const REPORTS = ["completeRun", "failRun"];
+const PATH_NOTICES = [CallNotice.SKIPPED, CallNotice.OTHER_ARGUMENTS];
+const STATES: Record<string, string> = { succeeded: "succeeded", failed: "failed", retrying: "failed" };
+const silent = { info() {}, warn() {}, error() {} };
+
+export class Occurrence {
+  readonly #history = new History(new Store(), undefined, { idempotencyKey: KEY });
+  readonly #services: Services;
+  #requests: ActionRequest[] = [];
+  #hasNotice = false;
+
+  constructor(plan: Case) {
+    this.#services = new Services(plan);
+  }
+
+  async advance(): Promise<object> {
+    await runInVirtualTime(this.#attempt());
+    const { outcome, run, inDoubt } = this.#history;
+    return {
+      state: STATES[outcome ?? ""] ?? "continues",
+      attempt: run.attempt,
+      doubts: (outcome === "held" ? inDoubt : []).map(({ key, name, detail, placement, error }) => {
+        return {
+          key,
+          function: name,
+          shown: detail,
+          hold: placement?.standsFor ? error || "the attempt has left its path" : "",
+        };
+      }),
+      requests: this.#requests.map((each) => ({ key: each.key, function: each.function, shown: each.arguments })),
+      has_effects_not_done: this.#hasEffectsNotDone(),
+      has_notice: this.#hasNotice,
+      events: this.#services.events.filter((each) => each.attempt === run.attempt),
+    };
+  }
+
+  settle(key: string, receipt: string | null): void {
+    const { store, inDoubt } = this.#history;
+    for (const record of inDoubt.filter((each) => each.key === key)) {
+      if (receipt === null) store.resolve(record, RecordState.RETRYABLE);
+      else store.resolve(record, RecordState.COMPLETED, { result: Buffer.from(JSON.stringify(receipt)) });
+    }
+  }
+
+  decide(key: string, approved: boolean): void {
+    for (const request of this.#requests) if (request.key === key) this.#history.decide(request, approved);
+  }
+
+  retry(loss: number | null): string | undefined {
+    const { store } = this.#history;
+    const { steps, pages } = store.of(KEY);
+    this.#history.retry();
+    if (loss === 0 && steps.size + pages.size > 0) {
+      store.evictSteps(KEY);
+      return "evicted";
+    }
+    const first = loss && [...steps.keys()][(loss - 1) % steps.size];
+    if (!first) return undefined;
+    store.dropSteps(KEY, first);
+    return "dropped";
+  }
+
+  #hasEffectsNotDone(): boolean {
+    const { effects, run } = this.#history;
+    const isUnused = run.decisions.some((each) => each.approved && effects.every(({ key }) => key !== each.effect));
+    return isUnused || effects.some((each) => each.state === RecordState.RETRYABLE);
+  }
+
+  async #attempt(): Promise<void> {
+    const history = this.#history;
+    const cluster = new MemoryCluster(history);
+    const run = history.startAttempt();
+    const connection = cluster.connect(run, (end) => {
+      history.store.loseOwner(KEY);
+      const outcome = history.endAttempt(end);
+      this.#requests = outcome === "asked" && end.case === "failRun" ? end.value.actions : [];
+      if (end.case === "crash") worker.abortAll(0);
+      else worker.stop();
+    });
+    const process = new Process(this.#services, run.attempt, cluster.crash);
+    const handler = () => new Interpreter(process).handle();
+    const worker = new Worker(connection, new Map([[run.job, { handler }]]), 1, silent);
+    this.#hasNotice = false;
+    this.#intercept(await connection.session(), process);
+    await worker.serve(GRACE_MS);
+    await connection.close();
+  }
+
+  /** Adds kills and delays to the operations of a session, and reads the notices that it reports. */
+  #intercept(session: Session, process: Process): void {
+    const call = session.call as (name: string, request: object) => Promise<unknown>;
+    const intercepted = async (name: string, request: { key?: string } & Partial<ReportCallsRequest>) => {
+      this.#hasNotice ||= request.calls?.some((each) => PATH_NOTICES.includes(each.notice)) ?? false;
+      if (WRITES.includes(name) || REPORTS.includes(name)) await process.passMoment();
+      const response = await call(name, request);
+      if (WRITES.includes(name)) await process.passMoment();
+      if (request.key && process.countTicks(request.key) > 1) await sleep(TICK_MS / 2);
+      return response;
+    };
+    Object.assign(session, { call: intercepted });
+  }
+}

@@ -1,0 +1,85 @@
+/** A generated handler and its faults. chaos/handlers/trees.py explains the fields. */
+
+export interface Call {
+  label: number;
+  faults: string[];
+  victim: string;
+  takes_value: boolean;
+}
+
+export interface Step extends Call {
+  kind: "step";
+  identical: boolean;
+}
+
+export interface Effect extends Call {
+  kind: "effect";
+  verb: string;
+  keyed: boolean;
+  has_lookup: boolean;
+  gives_value: boolean;
+  reworded: boolean;
+  amounts: number[];
+  is_method: boolean;
+}
+
+export interface Each {
+  kind: "each";
+  body: Node[];
+  other: Node[];
+  mode: "loop" | "gather" | "as_completed" | "pool" | "workers";
+  count: number;
+  collects: boolean;
+  catches_all: boolean;
+  raises_early: boolean;
+  shrinks: boolean;
+}
+
+export type Node =
+  | Step
+  | Effect
+  | Each
+  | { kind: "nested"; label: number; body: Node[]; is_effect: boolean }
+  | { kind: "branch"; body: Node[]; other: Node[]; on_item: boolean }
+  | { kind: "fallback"; body: Node[]; other: Node[]; catches_all: boolean }
+  | { kind: "retry"; body: Node[]; catches_all: boolean };
+
+export interface Case {
+  body: Node[];
+  endings: string[];
+  kills: number[];
+  timing: number;
+}
+
+export const ITEMS = ["a", "b", "c"];
+export const POOL_SIZE = 2;
+export const TRIES = 2;
+export const APPROVAL_ABOVE = 100;
+const VALUE_MAX = 24;
+const ADLER_MODULUS = 65_521;
+
+export function functionOf(node: Step | Effect): string {
+  if (node.kind === "step") return node.identical ? "sample" : "ask";
+  const options = [
+    node.keyed && "keyed",
+    node.has_lookup && "lookup",
+    node.amounts.length && "asks",
+    node.is_method && "method",
+  ];
+  return [node.verb, ...options.filter(Boolean)].join("_");
+}
+
+export function checksum(text: string): number {
+  let low = 1;
+  let high = 0;
+  for (const byte of Buffer.from(text)) {
+    low = (low + byte) % ADLER_MODULUS;
+    high = (high + low) % ADLER_MODULUS;
+  }
+  return ((high * 65_536 + low) * 40_503) % ADLER_MODULUS;
+}
+
+export function join(values: (string | undefined)[]): string {
+  const text = values.join("+");
+  return text.length <= VALUE_MAX ? text : `sum${checksum(text)}`;
+}
