@@ -82,6 +82,10 @@ class Effect:
         call = self._call
         try:
             value = await self._replay_or_perform(driver, check)
+        except errors.ApprovalRejected as error:
+            if error.actor:  # A fallback may rest on it, even if a replay comes with other arguments.
+                call.own_error = error
+            raise
         finally:
             if call.is_in_doubt:
                 state.doubts[call.key] = call.name

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import sys
 import threading
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
@@ -155,6 +156,7 @@ class Turn:
         self._opened_at = self._run.session.clock()
         with replay.lock:
             self.entry.call = call_id(call.key)
+            self.entry.handling = sys.exception() is not None
             self.entry.inside = call.inside
             replay.has_retried |= self._is_retry
             replay.open_turns += 1

@@ -89,7 +89,10 @@ def _release_errors(run: RunState, error: BaseException) -> bool:
     is_from_a_call = any(each.call not in around_replayed for each in ending & uncaught)
     is_held = any(call_id(key) not in around_replayed for key in run.doubts)
     is_own_failure = not (is_from_a_call or is_held or _is_stop(run, error, ending))
-    caught = replayed - uncaught - set(overcome)
+    caught = replayed - uncaught - (set(overcome) - ending)
+    if not caught and run.message.retries and not is_deferred(error):
+        # A batch whose items start with the same step looks like a retry loop. It needs an operator's retry.
+        caught = {each for each in replayed - uncaught if each.bare}
     # New effects can shrink the work list, so only an attempt without progress shows which calls are owed.
     released = set() if _has_progressed(run) else caught if is_own_failure else caught & ending
     journal.release((each for each in uncaught if each.has_failed), Owed.BESIDE)

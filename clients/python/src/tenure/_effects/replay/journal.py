@@ -57,6 +57,7 @@ class Entry:
     inside: str = ""  # as in `Placement`
     after: str = ""  # the `Trail.place` at which it was called
     task: str = ""  # the `Trail.task`
+    handling: bool = False  # True if it was called in an `except` block
     bare: bool = False  # True for a step without arguments
     # The last run that reached the call, and that run's count of events when the call started and ended.
     token: int = 0
@@ -198,9 +199,28 @@ class Journal:
             if entry is not None:
                 return entry
         is_shared = group in self._shared
-        free = [each for each in unclaimed if not (is_shared and _is_for_a_later_call(each, trail))]
+        free = [each for each in unclaimed if not (is_shared and self._is_for_a_later_call(each, trail))]
         predecessor = trail.place.partition("/")[0]
         return min(free, key=lambda each: (each.task != trail.task, each.predecessor != predecessor), default=None)
+
+    def _is_for_a_later_call(self, entry: Entry, trail: Trail) -> bool:
+        """Return whether a call is new work after a released error, which must not take the result of a later item."""
+        if entry.owed < (Owed.BESIDE if trail.is_retry else Owed.CALL):
+            return False
+        before = self._find_before_fallback(entry)
+        has_followed_fallback = before is not None and before.label != entry.predecessor
+        if before is not None and has_followed_fallback and entry.task == trail.task:
+            return before.token != self.token
+        return trail.is_retry or entry.predecessor != trail.place.partition("/")[0]
+
+    def _find_before_fallback(self, entry: Entry) -> Entry | None:
+        """Return the call before an entry, apart from those of `except` blocks that have ended in between."""
+        before = self.entries.get(entry.predecessor)
+        for _ in range(LOOK_BACK_MAX):
+            if before is None or not before.handling or entry.handling:
+                break
+            before = self.entries.get(before.predecessor)
+        return before
 
     def follows_other_step(self, entry: Entry, trail: Trail) -> bool:
         """Return whether a call now follows another one of several identical steps than it did."""
@@ -291,7 +311,7 @@ class Journal:
     def _is_next_try(self, entry: Entry, later: Entry) -> bool:
         if later.token == entry.token and later.started < entry.ended:
             return False
-        if not entry.bare or later.predecessor == entry.label:
+        if not entry.bare or self._find_before_fallback(later) is entry:
             return True
         # Without arguments, only the call before a step shows whether it is for the same item.
         before_first = self.entries.get(entry.predecessor)
@@ -328,10 +348,3 @@ def _mark_for_retry(entry: Entry) -> None:
     entry.error = ""
     entry.bound = False
     entry.doubt = False
-
-
-def _is_for_a_later_call(entry: Entry, trail: Trail) -> bool:
-    """Return whether a call is new work after a released error, which must not take the result of a later item."""
-    if trail.is_retry:
-        return entry.owed > Owed.NO
-    return entry.owed >= Owed.CALL and entry.predecessor != trail.place.partition("/")[0]
