@@ -114,6 +114,25 @@ async def test_handlers_own_timeout_happens_again(address, mail):
     assert mail.received == ["apology"]
 
 
+async def test_result_that_came_too_late_stays_too_late(address, mail):
+    gave_up = threading.Event()
+    ask = tenure.step(lambda: gave_up.wait(60) and "answer")
+    send = tenure.effect(mail.send, key="to")
+
+    def handler(run):
+        with concurrent.futures.ThreadPoolExecutor(1) as pool:
+            try:
+                send(pool.submit(ask).result(timeout=1))
+            except TimeoutError:
+                send("apology")
+                gave_up.set()
+        fail_first(run)
+
+    async with triggered(address, handler) as job:
+        await job.reaches("SUCCEEDED")
+    assert mail.received == ["apology"]
+
+
 @pytest.mark.parametrize("ending", ["own", "first", "last", "group"])
 @pytest.mark.parametrize(("key", "shrinks"), [(None, False), ("to", False), ("to", True)])
 async def test_batch_recovers_in_its_second_counted_attempt(start, style, mail, key, shrinks, ending):

@@ -79,6 +79,7 @@ Derive = Callable[[Any, tuple[object, ...]], object]
 OnRequestEnd = Callable[[object], None]
 OnRequest = Callable[[SentRequest], OnRequestEnd | None]
 
+_OWN_WAITS = "tenure._effects.drivers"
 _SYNCHRONIZING = {f"asyncio.{name}" for name in ("locks", "queues", "taskgroups", "tasks", "threads")}
 
 _wrapping = threading.Lock()
@@ -307,12 +308,14 @@ def task_context(task: asyncio.Task[Any]) -> Context | None:
 
 
 def task_arguments(task: asyncio.Task[Any]) -> list[object]:
-    """Return the arguments of the coroutine that a task runs."""
+    """Return the arguments of the coroutine that a task runs, or else the texts that it has captured."""
     frame = getattr(task.get_coro(), "cr_frame", None) if enabled("inspection") else None
     if frame is None:
         return []
     found = inspect.getargvalues(frame)
-    return [found.locals.get(name) for name in (*found.args, found.varargs, found.keywords) if name]
+    arguments = [found.locals.get(name) for name in (*found.args, found.varargs, found.keywords) if name]
+    captured = [found.locals.get(name) for name in frame.f_code.co_freevars]
+    return arguments or [each for each in captured if isinstance(each, str)]
 
 
 def waits_for_tasks(task: asyncio.Task[Any]) -> bool:
@@ -327,6 +330,10 @@ def waits_for_tasks(task: asyncio.Task[Any]) -> bool:
     while (frame := getattr(awaited, "cr_frame", None)) is not None:
         module = frame.f_globals.get("__name__", "")
         function = frame.f_code.co_name
+        if module == _OWN_WAITS and function == "wait":
+            return True
+        if module == "asyncio.tasks" and function == "wait" and frame.f_locals.get("timeout") is not None:
+            return False
         if module.startswith("anyio.") and function != "__aexit__":
             return False  # anyio waits for sockets with events.
         awaited = awaited.cr_await
@@ -336,6 +343,7 @@ def waits_for_tasks(task: asyncio.Task[Any]) -> bool:
 class ThreadState(Enum):
     RUNNING = auto()
     WAITING = auto()  # for another thread
+    TIMED = auto()  # It waits for a result, but continues without it after a timeout.
     FREE = auto()  # It has ended, or is idle in its pool.
 
 
@@ -354,6 +362,9 @@ def _thread_state(frame: FrameType | None) -> ThreadState:
         return ThreadState.FREE
     if module != "threading" or function not in ("wait", "join", "_wait_for_tstate_lock"):
         return ThreadState.RUNNING
+    is_for_result = frame.f_back is not None and frame.f_back.f_code.co_qualname == "Future.result"
+    if is_for_result and frame.f_locals.get("timeout") is not None:
+        return ThreadState.TIMED
     # `Thread.start` waits too, but continues by itself.
     caller = frame.f_back and frame.f_back.f_back
     is_starting = caller is not None and caller.f_code.co_qualname == "Thread.start"
@@ -366,7 +377,8 @@ def find_in_callers(candidates: list[type]) -> type | None:
     while frame is not None:
         if not frame.f_globals.get("__name__", "").startswith("tenure."):
             for each in candidates:
-                if frame.f_locals.get(each.__name__) is each:
+                variable: object = frame.f_locals.get(each.__name__)
+                if variable is each:
                     return each
         frame = frame.f_back
     return None

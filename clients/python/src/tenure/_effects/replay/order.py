@@ -193,7 +193,7 @@ class Order:
         states = thread_states(self.threads.copy())
         if driver is IN_THREAD:
             states[threading.get_ident()] = ThreadState.WAITING
-        if ThreadState.RUNNING in states.values():
+        if {ThreadState.RUNNING, ThreadState.TIMED} & set(states.values()):
             return True
         # A pool may also run a function that has not made its first call yet.
         handler = self._path.handler_thread and self._path.handler_thread.ident
