@@ -88,7 +88,7 @@ class Effect:
             raise
         finally:
             if call.is_in_doubt:
-                state.doubts[call.key] = call.name
+                state.doubts[call.key] = call
         state.finished_effects.add(call.key)
         state.replay.has_new_effect |= call.has_begun
         self._turn.bind_earlier_errors()
@@ -175,9 +175,15 @@ class Effect:
         if has_outcome or call.key in state.doubts or call.key in state.finished_effects:
             return
         has_no_key = bool(call.arguments) and not call.key_definition
-        if has_no_key and call.name in list(state.doubts.values()):
+        if has_no_key and any(map(self._may_retry, list(state.doubts.values()))):
             state.stop_effects(f"a call of {call.name} is in doubt, and without key= the next may be the same work")
         state.check_not_stopped(call)
+
+    def _may_retry(self, doubt: Call) -> bool:
+        """Return whether this call may be a retry loop's next try of a doubt, as opposed to a batch's next item."""
+        own = self._call.arguments.split(".")[:-1]  # The last digest is that of ``self``.
+        shares_argument = not set(own).isdisjoint(doubt.arguments.split("."))
+        return doubt.name == self._call.name and (shares_argument or self._state.has_repeated_step_since_doubt)
 
     async def _check_approval(self, driver: Driver, is_late: bool) -> None:
         if self._approval is not None:

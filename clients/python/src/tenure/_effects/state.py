@@ -89,7 +89,8 @@ class RunState:
         self.path = Path(message, list_effects, connection.replay_quiet_s)
         pages = JournalPages(message, functools.partial(_ask_until_answered, connection, session, message))
         self.replay = Replay(message, connection.io_thread, self.path, pages, connection.replay_quiet_s[1])
-        self.doubts: dict[str, str] = {}  # the names of the effects that this attempt has left in doubt, by key
+        self.doubts: dict[str, Call] = {}  # the effects that this attempt has left in doubt, by key
+        self.has_repeated_step_since_doubt = False
         self.finished_effects: set[str] = set()  # keys
         self.why_no_effects = ""
         self.unawaited = Unawaited()
@@ -190,7 +191,7 @@ class RunState:
             del _active[key]
         self.unawaited.close()
         self.calls.close()
-        for each in (self.callers, self.open_effects, self.root.rejections, self.unstored_turns):
+        for each in (self.callers, self.doubts, self.open_effects, self.root.rejections, self.unstored_turns):
             each.clear()
 
     # ---- steps and effects -----------------------------------------------------------------------------------------

@@ -56,7 +56,7 @@ class Turn:
         except errors.TenureError as error:
             raise self._run.reject(error) from None
         if driver is IN_THREAD and asyncio._get_running_loop() is None:
-            self._replay.order.threads.add(threading.get_ident())
+            self._replay.order.threads.update(self._trail.submitters, [threading.get_ident()])
         # The key of any other call is its own, so no task can have a better claim.
         has_rivals = self._is_decorated and self._journal.is_concurrent and not self._is_in_loop
         if not self._claim(may_guess=not has_rivals):
@@ -101,6 +101,7 @@ class Turn:
                 entry.number = numbers.take(step, entry.number, is_reserved)
                 self.has_number = True
             self._journal.needs_saving |= entry.number > 0
+            self._run.has_repeated_step_since_doubt |= entry.number > 0 and bool(self._run.doubts)
             if entry.bare or entry.number > 0 or (entry.owed and self._is_guess):
                 self._run.path.may_have_swapped_steps = True
         return entry.number
@@ -240,7 +241,7 @@ class Turn:
             return
         with self._run.path.blocked(call):
             await order.take_turn(
-                driver, self._position, record, self._patience, self._trail.submitter, self._turns_before
+                driver, self._position, record, self._patience, self._trail.submitters, self._turns_before
             )
 
     def _patience(self) -> float:

@@ -350,10 +350,10 @@ class ThreadState(Enum):
 def thread_states(thread_ids: set[int]) -> dict[int, ThreadState]:
     frames = sys._current_frames() if thread_ids and enabled("inspection") else {}
     frames.pop(threading.get_ident(), None)  # This frame would refer to itself.
-    return {each: _thread_state(frames.get(each)) for each in thread_ids}
+    return {each: _thread_state(frames.get(each), frames) for each in thread_ids}
 
 
-def _thread_state(frame: FrameType | None) -> ThreadState:
+def _thread_state(frame: FrameType | None, frames: Mapping[int, FrameType]) -> ThreadState:
     if frame is None:
         return ThreadState.FREE
     module = frame.f_globals.get("__name__")
@@ -361,6 +361,8 @@ def _thread_state(frame: FrameType | None) -> ThreadState:
     if module == "concurrent.futures.thread" and function == "_worker":
         return ThreadState.FREE
     if module != "threading" or function not in ("wait", "join", "_wait_for_tstate_lock"):
+        return ThreadState.RUNNING
+    if _is_waking(frame, frames):
         return ThreadState.RUNNING
     is_for_result = frame.f_back is not None and frame.f_back.f_code.co_qualname == "Future.result"
     if is_for_result and frame.f_locals.get("timeout") is not None:
@@ -388,6 +390,16 @@ def list_instances(cls: type | None) -> list[Any]:
     if cls is None or not enabled("inspection"):
         return []
     return [each for each in gc.get_objects() if issubclass(type(each), cls)]
+
+
+def _is_waking(frame: FrameType, frames: Mapping[int, FrameType]) -> bool:
+    """Return whether a thread's wait is over or about to be, although the thread has not run since."""
+    awaited = frame.f_locals.get("self")
+    if isinstance(awaited, threading.Thread):
+        other = frames.get(awaited.ident or 0)
+        is_ending = other is None or other.f_code.co_name in ("_worker", "run", "_bootstrap_inner", "_delete")
+        return is_ending and awaited is not threading.current_thread()
+    return frame.f_locals.get("waiter") not in list(getattr(awaited, "_waiters", ()))
 
 
 def current_line(thread_id: int) -> str:

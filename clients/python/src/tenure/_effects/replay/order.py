@@ -39,7 +39,8 @@ HANDOVER_ITERATIONS = 16
 # A thread that does not come to rest is busy with plain code. These limit one wait for it, and all such waits of a run.
 HANDOVER_S = 0.1
 HANDOVERS_S = 2.0
-# A thread that was just woken still seems to wait, so threads must seem so for this long.
+HANDOVER_USUAL_S = 0.002  # This much of each wait does not count.
+# A pool may be about to start its next function, so threads must seem idle for this long.
 THREADS_IDLE_S = 0.25
 
 
@@ -69,7 +70,7 @@ class Order:
         self._loading = 0
         self._moves = 0
         self._polls = 0
-        self._last_thread = 0
+        self._last_threads: tuple[int, ...] = ()  # those that the last outcome may have set in motion
         self._handovers_s = HANDOVERS_S
         self.threads: set[int] = set()  # those that have made calls outside an event loop
         self.turns = 0
@@ -106,7 +107,7 @@ class Order:
         position: Position,
         act: Callable[[], object],
         remaining: Callable[[], float],
-        submitter: int = 0,
+        submitters: tuple[int, ...] = (),
         since: int = -1,
     ) -> None:
         """Call ``act`` when an outcome's turn has come. ``since`` is the value of `turns` when its call started."""
@@ -120,7 +121,7 @@ class Order:
                 await self._wait(driver, waiter, remaining)
                 turns = self.turns
                 if driver is IN_THREAD:
-                    await self._let_threads_rest(driver, {self._last_thread, submitter})
+                    await self._let_threads_rest(driver, {*self._last_threads, *submitters})
                 elif since != turns:
                     await _let_tasks_run()
                 if turns == self.turns:
@@ -129,7 +130,7 @@ class Order:
         finally:
             with self._lock:
                 self.turns += 1
-                self._last_thread = threading.get_ident() if driver is IN_THREAD else 0
+                self._last_threads = (threading.get_ident(), *submitters)
                 self._queue.remove(waiter)
                 self._path.has_queued_outcomes = bool(self._queue)
                 self._wake()
@@ -209,7 +210,7 @@ class Order:
                 return
             await driver.wait(Future(), POLL_MIN_S)
             waited += POLL_MIN_S
-        self._handovers_s -= max(waited - POLL_MIN_S, 0.0)
+        self._handovers_s -= max(waited - HANDOVER_USUAL_S, 0.0)
 
     def _wake(self) -> None:
         self._moves += 1

@@ -37,7 +37,7 @@ class Trail:
     owner: ref[object] | None  # the asyncio task, or None in a thread
     before: Trail | None = None
     is_retry: bool = False  # True after a call that an earlier attempt saw fail
-    submitter: int = 0  # the id of the thread that gave this task to a pool
+    submitters: tuple[int, ...] = ()  # the ids of the threads that gave this task and its parents to pools
     submitted: Counter[str] | None = None
 
     def walk_back(self) -> Iterator[Trail]:
@@ -47,7 +47,7 @@ class Trail:
             each = each.before
 
     def advance(self, place: str, *, is_retry: bool = False) -> Trail:
-        return Trail(place, self.task, self.owner, self, self.is_retry or is_retry, self.submitter)
+        return Trail(place, self.task, self.owner, self, self.is_retry or is_retry, self.submitters)
 
     def branch(self, name: str, owner: ref[object] | None) -> Trail:
         return Trail(f"{self.place}/{name}", f"{self.task}{name}/", owner, self, self.is_retry)
@@ -82,7 +82,8 @@ def _branch_for_pool(trail: Trail, arguments: Sequence[object]) -> Trail:
     trail.submitted = trail.submitted or Counter()
     trail.submitted[name] += 1
     branch = trail.branch(f"{name}-{trail.submitted[name]}", None)
-    branch.submitter = threading.get_ident()
+    if asyncio._get_running_loop() is None:
+        branch.submitters = (*trail.submitters, threading.get_ident())
     return branch
 
 
