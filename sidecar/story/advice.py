@@ -127,8 +127,8 @@ def _advise_repair(occurrence: Occurrence, job: Job, story: story_pb2.Story) -> 
         first = f"{SETTLE}. Then retry."
     elif Why.OVER_CAP in (reason.why, reason.detail):
         first = "Raise the job's max_cost_micros or max_tokens, then retry."
-        if not occurrence.HasField("in_doubt"):
-            first += " If an unconfirmed cost stopped it and has been settled, a retry is enough."
+        if reasons.without_advice(occurrence.error) != occurrence.error and not occurrence.HasField("in_doubt"):
+            first = "The unconfirmed cost that stopped it has been settled. Retry it."
     elif reason.why is Why.OVER_BUDGET:
         first = "Raise the budget, then retry."
     elif reason.why is Why.TIMEOUT:

@@ -86,8 +86,7 @@ def _resolve_command(tenant: str, key: str, attempt: int, flags: str, as_: str, 
 
 
 def give_up_command(occurrence: job_pb2.Occurrence, flags: str) -> str:
-    which = _select(occurrence)
-    return f"tenure job resolve {which} --attempt {occurrence.attempt} --as failed --reason 'not continued'{flags}"
+    return f"{_start_resolving(occurrence)} --as failed --reason 'not continued'{flags}"
 
 
 def whole_path_lines(occurrence: job_pb2.Occurrence, key: str, attempt: int, flags: str) -> list[str]:
@@ -200,7 +199,7 @@ def outcome_lines(occurrence: job_pb2.Occurrence, job: job_pb2.Job, flags: str) 
     if reasons.parse(occurrence.reason).why is Why.IN_DOUBT:
         return [f"{label('then')}{_after_settling(occurrence, job)}"]
     heading = label("then" if occurrence.progress.effects_in_doubt else "do")
-    start = f"tenure job resolve {_select(occurrence)} --attempt {occurrence.attempt}"
+    start = _start_resolving(occurrence)
     why, reason = _CONTINUABLE.get(occurrence.reason, ("", "checked that it is safe to continue"))
     ends = ["  To give it up:", give_up_command(occurrence, flags)]
     may_have_run = occurrence.restored or reasons.parse(occurrence.reason).why in (Why.RECORD_UNKNOWN, Why.REPEAT)
@@ -271,6 +270,10 @@ def _after_settling(occurrence: job_pb2.Occurrence, job: job_pb2.Job) -> str:
     if is_at_most_once(job):
         return f"{start} stays held, because the job is at_most_once. The command then prints how to continue it."
     return f"{start} continues by itself{', unless a switch stops the job' if job.switch_id else ''}."
+
+
+def _start_resolving(occurrence: job_pb2.Occurrence) -> str:
+    return f"tenure job resolve {_select(occurrence)} --attempt {occurrence.attempt}"
 
 
 def _select(occurrence: job_pb2.Occurrence) -> str:

@@ -123,11 +123,13 @@ async function listLaterEffects(rows) {
 export function retryGroup(group, reload) {
   const confirmations = h('div', { class: 'fields' })
   let rows = null
+  let laterEffects = null
   const choose = values => rows.filter(row => row.canRetry && (!row.repeats || values.repeat) && (!row.restored || values.restored))
   confirmAction({
     question: `Retry ${pluralize(Number(group.count), 'job')} of ${group.example.tenant}?`, submitLabel: 'Retry all', reload, fields: [confirmations],
     preview: async values => {
       rows ??= await listOccurrences(group)
+      laterEffects ??= await listLaterEffects(rows.filter(row => row.canRetry))
       const count = flag => rows.filter(row => row.canRetry && row[flag]).length
       if (!confirmations.children.length) confirmations.append(...[
         count('repeats') && checkbox('repeat', `Include ${pluralize(count('repeats'), 'occurrence')} of at-most-once jobs`),
@@ -140,7 +142,7 @@ export function retryGroup(group, reload) {
         `Each keeps its ${SAME_WORK}`,
         lossNote(chosen),
         chosen.some(row => row.progress?.effects > 0) && FALLBACK_LIMIT,
-        ...await listLaterEffects(chosen),
+        ...laterEffects,
         paused > 0 && `${paused} of them will stay queued until their pause ends.`,
         blocked.length > 0 && `${pluralize(blocked.length, 'occurrence')} cannot be retried. For ${blocked[0].job}, ${blocked[0].whyNoRetry}.`,
         values.repeat && warning(`an at_most_once job is included. ${AT_MOST_ONCE}`),

@@ -77,6 +77,9 @@ async def test_whole_path_hold_has_two_working_commands(terminal, mail, answer, 
         await terminal.paste(hold["commands"][answer].removeprefix("tenure "))
         await job.reaches(outcome)
         text = await explain(terminal, job)
+        if answer == "give_up":  # Giving up accepts nothing, so a retry is held again.
+            await terminal.paste(printed(text, "job retry"))
+            await job.reaches("UNKNOWN")
     assert "dedup resolve" not in text and "in doubt" not in text and "not done" not in text
     assert mail.received == ["ann"]
 

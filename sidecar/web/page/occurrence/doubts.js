@@ -44,6 +44,8 @@ function describeAnswer(entry, happened, newPath) {
 
 function settleEffect(row, entry, happened, newPath, reload) {
   const [statement, consequence] = describeAnswer(entry, happened, newPath), asksResult = happened && !entry.standsFor
+  // Leaving a field refreshes the preview. A request at that moment would swallow the click on Settle.
+  const laterEffects = row.held && warnOfLaterEffects(row)
   confirmAction({
     question: `Confirm that ${describe(entry)} ${statement}`, submitLabel: 'Settle', reload,
     fields: asksResult ? [field(`Result that the handler receives, as JSON${entry.lacksResult ? '' : ' (optional)'}`, h('input', { name: 'result', required: entry.lacksResult, placeholder: '{"id": "…"}', autocomplete: 'off' }))] : [],
@@ -53,7 +55,7 @@ function settleEffect(row, entry, happened, newPath, reload) {
       } catch (error) {
         throw new Error('The result is not valid JSON. Put a text in double quotes.', { cause: error })
       }
-      return [row.held && await warnOfLaterEffects(row), consequence,
+      return [await laterEffects, consequence,
         entry.standsFor && !newPath && !isTurn(entry) && 'This answer covers only these arguments. If they change in every attempt, compute them in a step first.',
         asksResult && !result && 'Without a result, the handler gets None (null in TypeScript), and fails if it needs one. You can add it later.',
         entry.standsFor && row.restored && 'The new call may have run after the backup that this cluster was restored from.', 'This cannot be undone.']
