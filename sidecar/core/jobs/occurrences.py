@@ -53,7 +53,6 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Container, Iterable
-from hashlib import blake2b
 from typing import Any, Protocol
 
 from msgspec.structs import replace
@@ -61,7 +60,7 @@ from msgspec.structs import replace
 from sidecar.core.coordination.commands import SwitchMode
 from sidecar.core.coordination.records import RecordState
 from sidecar.core.coordination.switches import WORDS, Switch, Switches, switched_off
-from sidecar.core.jobs import deferrals, protection, reasons
+from sidecar.core.jobs import deferrals, protection, reasons, trigger_payloads
 from sidecar.core.jobs.commands import BackfillJob, SetClusterName, SettleDue, TriggerJob
 from sidecar.core.jobs.interfaces import JobListener, start_checks
 from sidecar.core.jobs.jobs import Job, job_not_found, revision_mismatch
@@ -199,7 +198,8 @@ class Occurrences(OccurrenceTable):
 
     def trigger(self, command: TriggerJob) -> OccurrenceCreated | Rejected:
         if command.key and (record := self._records.find(command.tenant, command.key)):
-            if record.triggered is None or record.fingerprint != _fingerprint(command):
+            is_same = trigger_payloads.matches(self._context, command.payload, record.fingerprint)
+            if record.triggered is None or not is_same:
                 message = f"job {command.name} was already triggered with this key and another payload"
                 return reject(Reason.RECORD_MISMATCH, f"{message}: send the same payload, or use a new key")
             *_, due_ms, sequence = record.triggered
@@ -218,7 +218,8 @@ class Occurrences(OccurrenceTable):
         due_ms, sequence = self._context.stamp.wall_ms, self._context.revision + 1
         if command.key and refusal is None:
             created = (job.tenant, job.name, due_ms, sequence)
-            refusal = self._records.add_trigger_key(command.key, _fingerprint(command), created)
+            fingerprint = trigger_payloads.fingerprint(self._context, command.payload)
+            refusal = self._records.add_trigger_key(command.key, fingerprint, created)
         if refusal is not None:
             return refusal
         self._create(
@@ -882,10 +883,6 @@ class Occurrences(OccurrenceTable):
 
     def emit(self, kind: Kind, row: Occurrence, **facts: Any) -> int:
         return self._context.emit(kind, row.tenant, row.job, due_ms=row.due_ms, sequence=row.sequence, **facts)
-
-
-def _fingerprint(command: TriggerJob) -> bytes:
-    return b"" if command.payload is None else blake2b(command.payload, digest_size=16).digest()
 
 
 def _stopped_by(switch: Switch) -> str:

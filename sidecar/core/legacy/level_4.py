@@ -11,6 +11,7 @@ Features that level 4 lacks
   * RESOLVED_CALLS: if an operator resolves an occurrence as succeeded, its reported calls give way like those of a
     success only on nodes that have loaded a snapshot since.
   * RETRIED_SUCCESSES: every success drops its payload, checkpoint, step results and decisions, and cannot be retried.
+  * UNORDERED_PAYLOADS: a repeated trigger needs the same bytes. That stays so for these keys after the upgrade.
 """
 
 from __future__ import annotations

@@ -97,7 +97,7 @@ class Order(pydantic.BaseModel):
         ssl.SSLError(1, "broken"),
         subprocess.CalledProcessError(3, ["ls"], b"out"),
         smtplib.SMTPRecipientsRefused({"ann": (550, b"unknown")}),
-        error_of(lambda: b"\xff".decode()),
+        error_of(b"\xff".decode),
         error_of(lambda: json.loads("{")),
         error_of(lambda: sys.missing),
         error_of(lambda: Decimal("x")),

@@ -30,6 +30,15 @@ async def asked(job):
     return await job.client.list_approvals(job.name)
 
 
+def without_self(mail):
+    """Return ``mail.send`` as a function. An approval of the method would also bind the list of received emails."""
+
+    def send(to):
+        return mail.send(to)
+
+    return send
+
+
 async def approve_all(job):
     found = await asked(job)
     for request in found:
@@ -91,7 +100,7 @@ async def test_other_arguments_need_a_new_approval(start, style, mail):
 
 
 async def test_rejection_is_replayed_after_its_fallback(start, style, mail):
-    refund = style.effect(lambda to: mail.send(to), name="refund", approval=True)
+    refund = style.effect(without_self(mail), name="refund", approval=True)
     apologize = style.effect(mail.send, name="sorry")
     seen = []
 
@@ -239,7 +248,7 @@ async def test_task_group_finishes_begun_effects(address, mail):
 
 
 async def test_waiting_frees_the_slot_and_survives_a_deploy(address, mail):
-    refund = tenure.effect(lambda to: mail.send(to), name="refund", approval=lambda to: to == "ann")
+    refund = tenure.effect(without_self(mail), name="refund", approval=lambda to: to == "ann")
 
     def handler(run):
         refund(run.payload.decode() or "ann")
@@ -346,7 +355,7 @@ async def test_decided_effect_asks_below_its_threshold(start, style, mail, appro
 
 async def test_rejection_is_replayed_after_other_arguments_happened(start, style, mail):
     refund = style.effect(lambda to, usd: mail.send(usd), name="refund", key="to", approval=True)
-    inform = style.effect(lambda text: mail.send(text), name="inform")
+    inform = style.effect(mail.send, name="inform")
 
     async def handler(run):
         text = "full"

@@ -63,6 +63,8 @@ def _encode(error: Exception) -> str:
 def _check_message(error: Exception, stored: str, encoder: ErrorEncoder, secrets: set[str]) -> None:
     """Raise if the rebuilt error has another message, which shows that it has state that was not stored."""
     classes, records = json.loads(stored)
+    for record in records:  # Restoring them takes time, and does not affect the message.
+        record.pop("outcomes", None)
     rebuilt = ErrorDecoder(classes, records, encoder.error_classes).build(0)
     length = CUT_MESSAGE_COMPARED if encoder.has_cut else None
     if _comparable_message(rebuilt, secrets)[:length] != _comparable_message(error, secrets)[:length]:
