@@ -15,6 +15,9 @@ CHAOS ?= regression
 # Seeds and profiles of `make sim`.
 SEEDS ?= 0-9
 PROFILE ?= all
+# Seeds and forms of `make sim-handlers`.
+HANDLERS ?= 0-1999
+FORMS ?= async sync typescript
 
 .DEFAULT_GOAL := help
 # No target whose name has only letters and hyphens is a file.
@@ -253,6 +256,10 @@ sim: $(VENV)/.dev  ## a short simulation (SEEDS=0-99 PROFILE=all)
 
 sim-mutants: $(VENV)/.dev  ## inject known bugs, one at a time; the simulation must find each
 	@$(BIN)/python -m chaos mutants
+
+sim-handlers: $(VENV)/.dev $(TS_PACKAGES)  ## generated handlers under faults must end as undisturbed runs would; needs Node 20 (HANDLERS=0-999 FORMS=sidecar)
+	@$(if $(filter typescript,$(FORMS)),cd $(TS) && npm run --silent pretest)
+	@$(BIN)/python -m chaos handlers --form $(FORMS) --seeds $(HANDLERS)
 
 chaos: $(VENV)/.run  ## real sidecars under load and faults, about two minutes, with a report (CHAOS="leader-lost ...")
 	@$(BIN)/python -m chaos live $(CHAOS)

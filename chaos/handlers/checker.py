@@ -7,10 +7,13 @@ or its inputs changed.
 
 from __future__ import annotations
 
+import re
+import string
+from collections.abc import Iterator
 from typing import Literal, NamedTuple
 
 from chaos.handlers.events import ERRORS, Event
-from chaos.handlers.trees import APPROVAL_ABOVE, ITEMS, Case, Effect, walk
+from chaos.handlers.trees import APPROVAL_ABOVE, ITEMS, Case, Effect, Nested, Step, walk
 from chaos.handlers.undisturbed import is_explained
 
 LOSSES = ("evicted", "dropped", "unstorable")
@@ -137,10 +140,25 @@ class _Checker:
             if new := [why for answer, why in gone.items() if answer not in retried]:
                 retried |= gone
                 before = [each for each in self._received if each.attempt < attempt]
-                if not is_explained(self._case, self._events, before, without=retried):
+                if not is_explained(
+                    self._case, self._events, before, without={*retried, *self._list_outdated(attempt)}
+                ):
                     return new[0] if is_explained(self._case, self._events, before) else ""
             permitted |= self._permit_retries(events)
         return ""
+
+    def _list_outdated(self, attempt: int) -> Iterator[str]:
+        """Yield the earlier answers inside an outer call that has had other arguments since. That is another call."""
+        earlier = [each for each in self._select("saw") if each.attempt < attempt]
+        calls = {each.call for each in earlier}
+        sites = {each.site for each in earlier}
+        changed = {each.site for each in self._select("saw") if each.call not in calls and each.site in sites}
+        for node in walk(self._case.body):
+            if isinstance(node, Nested):
+                items = [site.lstrip(string.digits) for site in changed if site.rstrip(ITEMS) == str(node.label)]
+                steps = [each for each in walk(node.body) if isinstance(each, Step)]
+                inside = "|".join(f"{step.label}{item}[{ITEMS}]*" for step in steps for item in items)
+                yield from (each.answer for each in earlier if re.fullmatch(inside, each.site))
 
     def _permit_retries(self, events: list[Event]) -> dict[Event, str]:
         """Return the errors that may be tried again after the attempt with these events, each with the reason."""

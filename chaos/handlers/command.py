@@ -1,4 +1,4 @@
-"""``python -m chaos handlers``: plays one generated handler for each seed, and prints a shrunk example of each finding."""
+"""``python -m chaos handlers``: plays one generated handler for each seed, and shrinks what it finds."""
 
 from __future__ import annotations
 

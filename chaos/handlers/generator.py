@@ -99,7 +99,10 @@ class _Generator:
         count = 3 if mode in ("pool", "workers") or self._chance(25) else 2
         collects = self._chance(30)
         inside = _Position(at.depth, at.loops + 1, at.copies * count, at.is_caught or collects)
-        body = self._draw_block(inside)
+        body: Block = ()
+        if self._chance(self._identical // 2):  # Tasks then reach an identical step in another order in each attempt.
+            body = tuple(replace(self._draw_step(inside), identical=each) for each in (False, True))
+        body += self._draw_effects(inside) if body and self._chance(60) else self._draw_block(inside)
         other = self._draw_effects(inside) if mode == "as_completed" else ()
         return Each(
             body=(*body, *self._draw_effects(inside)) if not other and isinstance(body[-1], Step) else body,
@@ -159,6 +162,17 @@ def follow_rules(case: Case) -> Case:
     return replace(case, body=tuple(_correct(node, ()) for node in case.body))
 
 
+def _always_calls(block: Block) -> bool:
+    def calls(node: Node) -> bool:
+        if isinstance(node, Step | Effect | Nested):
+            return True
+        if isinstance(node, Branch):
+            return _always_calls(node.body) and _always_calls(node.other)
+        return _always_calls(node.body) and not (isinstance(node, Each) and node.shrinks)
+
+    return any(map(calls, block))
+
+
 def _correct(node: Node, around: tuple[Node, ...]) -> Node:
     is_repeated = any(isinstance(each, Retry) for each in around)
     needs_key = any(isinstance(each, Each) and each.shrinks for each in around)
@@ -179,7 +193,8 @@ def _correct(node: Node, around: tuple[Node, ...]) -> Node:
             must_wait = is_repeated or needs_key or any(isinstance(each, Nested) for each in around)
             node = replace(
                 node,
-                other=node.other if is_ranked else (),
+                # Only chance decides the rank of a task that makes no call.
+                other=node.other if is_ranked and _always_calls(node.body) else (),
                 shrinks=node.shrinks and ends_with_effect and not (is_ranked or is_repeated),
                 raises_early=node.raises_early and not must_wait,
             )

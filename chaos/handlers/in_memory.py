@@ -171,7 +171,7 @@ class _Occurrence:
             try:
                 await Interpreter(memory.process, is_sync=self._loop is None).handle()
                 outcome.set_result(None)
-            except (Exception, Crash, errors.AwaitingApproval, asyncio.CancelledError) as error:
+            except (Exception, Crash, errors.AwaitingApproval, asyncio.CancelledError) as error:  # noqa: BLE001
                 outcome.set_exception(error)
 
         if self._loop is None:

@@ -204,7 +204,7 @@ class Interpreter:
         if not self._is_sync:
             await asyncio.sleep(ticks * TICK_S)
         elif self._has_threads:
-            time.sleep(ticks * THREAD_TICK_S)
+            time.sleep(ticks * THREAD_TICK_S)  # noqa: ASYNC251  this form has no event loop
         answer, fault = self._process.request(node, function, site, value)
         return (lambda: answer) if fault == "unstorable" else answer
 

@@ -9,8 +9,8 @@ from unittest import mock
 
 from tenure._effects import approvals
 from tenure._effects.path import Path
-from tenure._effects.turns import Turn
 from tenure._effects.replay.order import Order
+from tenure._effects.turns import Turn
 
 
 def forget_caught_errors() -> AbstractContextManager[object]:

@@ -75,7 +75,9 @@ class _Operator:
             said = {"effects_not_done": status.has_effects_not_done, "notice": status.has_notice}
             return Event(attempt, "succeeded", answer=" ".join(word for word, is_said in said.items() if is_said))
         endings = [each.answer for each in self._events if each.kind == "ended"]
-        if status.state == "failed" and endings[-1:] == ["denied"]:
+        # A denial never ends. The handler's own error about it puts an outer effect in doubt in every attempt.
+        has_failed = status.state == "failed" or {each.function for each in status.doubts} == {"outer_effect"}
+        if has_failed and endings[-1:] == ["denied"]:
             return Event(attempt, "failed")
         active = (each.attempt for each in self._events if each.kind in ("answered", "killed", "approved", "denied"))
         if attempt >= min(max(active, default=0) + IDLE_ATTEMPTS_MAX, ATTEMPTS_MAX):

@@ -56,6 +56,7 @@ def start() -> Iterator[Callable[[Case], list[Event]]]:
 
 async def _play(case: Case, job: str, address: str, channel: grpc.Channel) -> list[Event]:
     services = Services(case)
+    asyncio.get_running_loop().set_exception_handler(lambda *_: None)  # Nobody awaits the tasks of a killed attempt.
     async with tenure.connect(address, ttl_ms=SESSION_TTL_MS, timeout=TIMEOUT_S, connect_timeout=TIMEOUT_S) as client:
         await client.apply_job(
             job, owner="chaos", runbook_url="https://example.com/runbook", attempts_max=1, retry_initial=0.1

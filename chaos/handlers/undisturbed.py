@@ -131,7 +131,8 @@ class _Search:
         for answer in answers:
             after = state._replace(used=state.used | {answer})
             yield after._replace(error=answer) if answer.startswith(ERRORS) else after._replace(value=answer)
-        if not self._exactly and all(each.startswith(ERRORS) for each in answers):
+        may_be_unasked = self._has_other_list or not self._exactly
+        if may_be_unasked and all(each.startswith(ERRORS) for each in answers):
             yield state._replace(value=UNKNOWN)
 
     def _run_effect(self, node: Effect, items: str, state: _State) -> Iterator[_State]:

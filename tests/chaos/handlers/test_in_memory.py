@@ -1,0 +1,44 @@
+"""Seeded samples of generated handlers on the Python engine. None depends on real time."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from chaos.handlers.command import Play, check, minimize
+from chaos.handlers.generator import generate
+from chaos.handlers.in_memory import has_tasks, play_async, play_sync
+from chaos.handlers.trees import Case
+
+
+def assert_no_finding(play: Play, case: Case) -> None:
+    result = check(play, case)
+    assert not result.verdict.is_finding, str(minimize(play, result))
+
+
+@settings(max_examples=40)
+@given(st.randoms(use_true_random=False).map(generate))
+def test_drawn_handlers_end_as_undisturbed(case: Case) -> None:
+    result = check(play_async, case)
+    assert not result.verdict.is_finding, str(result)
+
+
+@pytest.mark.parametrize("first", range(0, 150, 30))
+def test_async_handlers_end_as_undisturbed(first: int) -> None:
+    for seed in range(first, first + 30):
+        assert_no_finding(play_async, generate(Random(seed)))
+
+
+def test_sync_handlers_end_as_undisturbed() -> None:
+    for seed in range(150, 250):
+        case = generate(Random(seed))
+        if not has_tasks(case):  # Threads wait in real time, so they run in the simulation lane.
+            assert_no_finding(play_sync, case)
+
+
+def test_seed_repeats_its_history() -> None:
+    for seed in range(10):
+        assert play_async(generate(Random(seed))) == play_async(generate(Random(seed)))
