@@ -60,7 +60,7 @@ export class ApprovalRejected extends TenureError {}
 export class OverBudget extends TenureError {}
 /** The effect is in doubt: an earlier try may have happened. */
 export class RecordUnknown extends TenureError {}
-/** Another call with this idempotency key is running. */
+/** Another call with this idempotency key is running, or another occurrence needs a person for this effect. */
 export class RecordInProgress extends TenureError {}
 /** An earlier call with this idempotency key failed permanently. */
 export class RecordFailed extends TenureError {}

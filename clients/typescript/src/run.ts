@@ -3,9 +3,9 @@
 import { type CommandOptions, type CommandResult, runCommand } from "./command.js";
 import type { Account, Reservation, ReserveOptions } from "./costs/account.js";
 import type { Cost } from "./costs/amounts.js";
-import type { Journal } from "./effects/journal.js";
 import { runKey } from "./effects/keys.js";
 import { type OnceOptions, runOnce } from "./effects/once.js";
+import type { RunState } from "./effects/state.js";
 import { runStep, type StepOptions } from "./effects/steps.js";
 import { decodeValue, encodeValue, VALUE_BYTES_MAX } from "./effects/values.js";
 import { InvalidArgument, RunEnded, SessionLost } from "./errors.js";
@@ -41,11 +41,11 @@ export class Run<Payload = unknown> {
   readonly #attempt: Attempt;
   readonly #account: Account;
   readonly #calls: Calls;
-  readonly #journal: Journal;
+  readonly #state: RunState;
   #checkpoint: Uint8Array;
 
   /** Only the agent creates runs. In tests, use `runHandler` of "tenure/testing". */
-  constructor(attempt: Attempt, account: Account, calls: Calls, journal: Journal, payload: Payload) {
+  constructor(attempt: Attempt, account: Account, calls: Calls, state: RunState, payload: Payload) {
     const { message } = attempt;
     this.id = message.runId;
     this.tenant = message.tenant;
@@ -61,7 +61,7 @@ export class Run<Payload = unknown> {
     this.#attempt = attempt;
     this.#account = account;
     this.#calls = calls;
-    this.#journal = journal;
+    this.#state = state;
     this.#checkpoint = message.checkpoint;
   }
 
@@ -91,7 +91,7 @@ export class Run<Payload = unknown> {
    * The name and the input, or `key`, identify the step, so an identical call gets the first result. Prefer `step`.
    */
   step<I, T>(name: string, input: I, fn: (input: I) => T | Promise<T>, options?: StepOptions): Promise<T> {
-    const work = () => runStep(this.#journal, name, input, fn, options);
+    const work = () => runStep(this.#state, name, input, fn, options);
     return this.#calls.start(`run.step(${String(name)})`, work);
   }
 
@@ -102,13 +102,13 @@ export class Run<Payload = unknown> {
    * Prefer `effect`, which is also safe after an unknown error and a change of the code.
    */
   once<I, T>(name: string, input: I, fn: (input: I) => T | Promise<T>, options?: OnceOptions<I, T>): Promise<T> {
-    const work = () => runOnce(this.#journal, name, input, fn, options);
+    const work = () => runOnce(this.#state, name, input, fn, options);
     return this.#calls.start(`run.once(${String(name)})`, work);
   }
 
   /** The last state that this or an earlier attempt has stored with `checkpoint`, or undefined. */
   get lastCheckpoint(): unknown {
-    this.#journal.path.checkpointLoaded = true;
+    this.#state.path.checkpointLoaded = true;
     return this.#checkpoint.length ? decodeValue(this.#checkpoint) : undefined;
   }
 
@@ -116,6 +116,7 @@ export class Run<Payload = unknown> {
   checkpoint(state: unknown): Promise<void> {
     const { session, label } = this.#attempt;
     const save = async (): Promise<void> => {
+      this.#state.throwIfStopped("run.checkpoint");
       const data = encodeValue(state, "state");
       if (data.length > VALUE_BYTES_MAX) {
         const message = `the state has ${data.length} bytes; at most ${VALUE_BYTES_MAX} are stored`;
@@ -127,6 +128,7 @@ export class Run<Payload = unknown> {
         if (!(cause instanceof SessionLost)) throw cause;
         throw new RunEnded(`${label} must stop: ${cause.message}`, { reason: cause.reason, cause });
       }
+      this.#state.replay.hasNewCheckpoint = Buffer.compare(data, this.#attempt.message.checkpoint) !== 0;
       this.#checkpoint = data;
       this.#account.checkpointed();
     };
@@ -141,7 +143,7 @@ export class Run<Payload = unknown> {
   command(argv: readonly string[], options: CommandOptions = {}): Promise<CommandResult> {
     const work = () =>
       runCommand(this.#attempt, argv, options).catch((error) => {
-        if (error instanceof RunEnded) this.#journal.reject(error, error); // The handler may catch it and return.
+        if (error instanceof RunEnded) this.#state.reject(error, error); // The handler may catch it and return.
         throw error;
       });
     return this.#calls.start("run.command", work, "command");

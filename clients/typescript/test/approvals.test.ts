@@ -60,6 +60,38 @@ describe("on a sidecar", { concurrency: true }, () => {
     assert.equal(new Set((await requestsOf(job.name)).map((each) => each.id)).size, names.length);
   });
 
+  test("a smaller amount asks again after a rejection", async (t) => {
+    const { mail } = await setUp(t);
+    const pay = effect("pay", mail.send, { key: () => "order", approval: (usd) => Number(usd) > 100 });
+    const job = await start(t, sidecar, (run) => pay(run.attempt === 1 ? "240" : "95"));
+    for (const usd of ['"240"', '"95"']) {
+      const [request = assert.fail()] = await requestsOf(job.name);
+      assert.equal(request.arguments, usd);
+      await operator.decideApproval(request, { approve: false });
+    }
+    assert.deepEqual([(await job.ended()).state, mail.accepted], ["failed", []]);
+  });
+
+  test("an approval binds the data of this", async (t) => {
+    const { mail, pay } = await setUp(t);
+    const job = await start(t, sidecar, (run) =>
+      pay.call({ usd: run.attempt === 1 ? 10 : 9000, apiKey: run.id }, "ann"),
+    );
+    for (const usd of [10, 9000]) {
+      const [request = assert.fail()] = await requestsOf(job.name);
+      assert.deepEqual([JSON.parse(request.arguments), mail.accepted], [{ this: { usd }, arguments: "ann" }, []]);
+      await operator.decideApproval(request, { approve: true });
+    }
+    assert.deepEqual([(await job.ended()).state, mail.accepted], ["succeeded", ["ann"]]);
+  });
+
+  test("an approved call that is skipped shows in the outcome", async (t) => {
+    const { pay } = await setUp(t);
+    const job = await start(t, sidecar, (run) => run.attempt === 1 && pay("ann"));
+    for (const request of await requestsOf(job.name)) await operator.decideApproval(request, { approve: true });
+    assert.equal((await job.ended()).reason, "effects_not_done: 1");
+  });
+
   test("waiting lets begun effects finish, and causes no doubt", async (t) => {
     const { mail, send } = await setUp(t);
     const seen = new Set<string>();
@@ -110,6 +142,12 @@ describe("in memory", { concurrency: true }, () => {
     const pay = effect("pay", mail.send, { approval: true, key: () => "order" });
     const ended = await runHandler((run) => pay(run.attempt === 1 ? "10" : "99"));
     assert.deepEqual([ended.approvalRequests.map(([, input]) => input), mail.accepted], [["10", "99"], ["99"]]);
+  });
+
+  test("an object that keeps changing stops asking", async (t) => {
+    const { pay } = await setUp(t);
+    const ended = await runHandler((run) => pay.call({ at: run.attempt }, "ann"));
+    assert.deepEqual([ended.state, ended.approvalRequests.length], ["failed", 3]);
   });
 
   test("a rejection outlasts the option", async (t) => {

@@ -45,6 +45,16 @@ async function watch(t: TestContext, handler: Handler) {
 }
 
 describe("call reports", { concurrency: 4 }, () => {
+  test("passwords in positions, URLs and pairs are masked", async (t) => {
+    const login = step("login", (_url: string, _headers: string[][], _password: string) =>
+      Promise.reject(new Permanent()),
+    );
+    const job = await watch(t, () => login("pg://app:s3cret@db", [["Authorization", "s3cret"]], "s3cret"));
+    const [[call] = []] = await job.finished();
+    const masked = '["pg://app:***@db",[["Authorization","***"]],"***"]';
+    assert.deepEqual([call?.detail, call?.arguments], [masked, masked]);
+  });
+
   test("a retry shows reused calls without cost", async (t) => {
     const send = effect("send", (await startMailServer(t)).send);
     const fields: object[] = [];

@@ -1,15 +1,13 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
-import { after, before, describe, type TestContext, test } from "node:test";
+import { after, before, describe, test } from "node:test";
 import { timedOut } from "../src/connection/failures.js";
 import type { FromThread } from "../src/connection/messages.js";
 import { definitions } from "../src/effects/path.js";
-import { DedupService, RecordState, Resolution } from "../src/generated/tenure/v1/dedup_pb.js";
 import { effect, type Handler, NotNow, Permanent, Retry, type Run, step } from "../src/index.js";
 import { runHandler } from "../src/testing/index.js";
 import { currentRun } from "../src/worker/current.js";
-import { connect } from "./support/connections.js";
-import { outcome, start, startMailServer } from "./support/occurrences.js";
+import { outcome, settle, start, startMailServer } from "./support/occurrences.js";
 import { eventually, type Sidecar, startSidecar } from "./support/sidecar.js";
 
 const CUSTOMERS = ["ann", "bob", "eve", "ida", "joe", "max"];
@@ -48,24 +46,6 @@ const DEPLOYS: Record<string, [Release, Release]> = {
   "a move to run.once": [plain, viaOnce],
 };
 
-/** Settles the only effect in doubt of a job, as an operator does. */
-async function settle(t: TestContext, job: string, as: "completed" | "retry" | "new-path"): Promise<void> {
-  const { connection } = connect(t, sidecar.operatorAddress);
-  const { records } = await connection.unary(DedupService.method.listRecords, { state: RecordState.UNKNOWN });
-  const [held, ...others] = records.filter((record) => record.job === job);
-  assert.deepEqual(others, []);
-  const resolution = as === "completed" ? Resolution.COMPLETED : Resolution.RETRY;
-  const request = {
-    key: held?.key,
-    attempt: 1,
-    resolution,
-    newPath: as === "new-path",
-    actor: "tests",
-    reason: "checked",
-  };
-  await connection.unary(DedupService.method.resolveRecord, request);
-}
-
 /** Makes the run's next `beginRecord` time out just before its response arrives. */
 function leaveBeforeBeginReturns(): void {
   type Receiver = { receive(message: FromThread): void };
@@ -96,7 +76,7 @@ describe("changed code", { concurrency: 6 }, () => {
           lines.join("\n"),
           /has not reached the earlier effect \S+ \(.*ann.*, so \S+ \(.*(ann|7).* did not start/,
         );
-        await settle(t, name, as);
+        await settle(t, sidecar, name, as);
         const expected = as === "new-path" ? ["ann", "ann", "receipt"] : ["ann", "receipt"];
         assert.deepEqual([(await ended()).state, accepted], ["succeeded", expected]);
       });
@@ -113,7 +93,7 @@ describe("changed code", { concurrency: 6 }, () => {
     };
     const { name, ended } = await start(t, sidecar, handler, SHORT);
     assert.deepEqual([(await ended()).held, accepted], [true, ["ann"]]);
-    await settle(t, name, "completed");
+    await settle(t, sidecar, name, "completed");
     assert.deepEqual([(await ended()).state, accepted], ["succeeded", ["ann"]]);
   });
 
@@ -126,7 +106,7 @@ describe("changed code", { concurrency: 6 }, () => {
     };
     const { name, ended } = await start(t, sidecar, handler, SHORT);
     assert.deepEqual([(await ended()).held, accepted], [true, CUSTOMERS]);
-    await settle(t, name, "new-path");
+    await settle(t, sidecar, name, "new-path");
     assert.deepEqual([(await ended()).state, accepted], ["succeeded", [...CUSTOMERS, ...CUSTOMERS]]);
   });
 
@@ -134,19 +114,18 @@ describe("changed code", { concurrency: 6 }, () => {
     const { accepted, send } = await startMailServer(t);
     const email = effect("email", (to: string, _cents: number, _at: number) => send(to));
     const handler: Handler = async (run) => {
-      for (const to of run.attempt === 1 ? ["bob"] : ["ann", "bob"]) await email(to, 900, run.attempt);
+      for (const to of run.attempt === 1 ? ["bob"] : ["ann", "bob"]) await email(to, 900, Math.min(run.attempt, 2));
       if (run.attempt === 1) throw new Retry();
     };
     const { name, ended } = await start(t, sidecar, handler, SHORT);
-    // Ann's email has a new identity in each attempt, so the last attempt meets it as an earlier effect.
-    for (const as of ["retry", "completed", "completed"] as const) {
+    for (const as of ["retry", "completed"] as const) {
       assert.ok((await ended()).held);
-      await settle(t, name, as);
+      await settle(t, sidecar, name, as);
     }
     assert.deepEqual([(await ended()).state, accepted], ["succeeded", ["bob", "ann"]]);
   });
 
-  test("a settled hold covers a changing argument", async (t) => {
+  test("a settled hold covers no other arguments", async (t) => {
     const { accepted, send } = await startMailServer(t);
     const email = effect("email", (to: string, _at: number) => send(to));
     const handler: Handler = async (run) => {
@@ -156,8 +135,8 @@ describe("changed code", { concurrency: 6 }, () => {
     };
     const { name, ended } = await start(t, sidecar, handler, SHORT);
     assert.ok((await ended()).held);
-    await settle(t, name, "completed");
-    assert.deepEqual([(await ended()).state, accepted], ["succeeded", ["ann", "bob"]]);
+    await settle(t, sidecar, name, "completed");
+    assert.deepEqual([(await ended()).held, accepted], [true, ["ann"]]);
   });
 
   for (const [part, limit] of [

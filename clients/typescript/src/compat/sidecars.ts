@@ -11,6 +11,9 @@ const LEVELS = {
   callReports: 4,
   costCauses: 4,
   resultTypes: 4,
+  journal: 5,
+  jobScope: 5,
+  notices: 5,
 };
 
 export const LATEST_LEVEL = Math.max(...Object.values(LEVELS));
@@ -37,8 +40,8 @@ export function sendWithFallback<T>(send: (request: object) => Promise<T>, reque
   );
 }
 
-export function effectsNotEnabled(quotedName: string, level: number): TenureError {
-  const problem = `effect ${quotedName} needs feature level ${LEVELS.paths}, and the cluster has ${level}`;
+export function effectsNotEnabled(quotedName: string, level: number, feature: "paths" | "jobScope"): TenureError {
+  const problem = `effect ${quotedName} needs feature level ${LEVELS[feature]}, and the cluster has ${level}`;
   const message = `${problem}. \`tenure cluster upgrade\` shows how to finish the upgrade`;
   return new TenureError(message, { reason: "NOT_ENABLED_YET" });
 }

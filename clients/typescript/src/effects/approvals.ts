@@ -7,11 +7,13 @@
 
 import { isDate, isMap, isSet, isUint8Array } from "node:util/types";
 import { invalid, wrongValue } from "../arguments.js";
+import { supports } from "../compat/sidecars.js";
 import { ApprovalRejected, RunEnded } from "../errors.js";
 import type { ActionDecision, ActionRequest } from "../generated/tenure/v1/job_pb.js";
 import type { RunContext } from "../worker/context.js";
 import { quoted, shorten } from "./descriptions.js";
-import { writeJson } from "./json.js";
+import { publicData } from "./instances.js";
+import { isPlainObject, writeJson } from "./json.js";
 import { callId, digest, identify } from "./keys.js";
 import type { Path } from "./path.js";
 import type { RequestLog } from "./requests.js";
@@ -19,17 +21,21 @@ import type { RequestLog } from "./requests.js";
 /** The limits of one report. A later attempt files the requests beyond them. */
 const REQUESTS_MAX = 1_000;
 const BYTES_MAX = 800_000;
+/** How often a person is asked about one call whose object keeps changing. */
+const CHANGES_MAX = 3;
 
 /** The cause with which a waiting run is aborted. */
 export const WAITING = "it waits for an approval";
 
-export type Action = Pick<ActionRequest, "key" | "function" | "arguments">;
+export type Action = Pick<ActionRequest, "key" | "function" | "arguments"> & { effect?: string; jobScope?: boolean };
 
 export interface Approval {
   isNeeded: () => unknown;
   /** The arguments that a decision is about, and their form for the approver. */
   values: unknown[];
   shown: unknown;
+  /** The object that the effect is called on. */
+  self: unknown;
 }
 
 /** One call of an effect, and the ids of the calls that enclose it. */
@@ -37,6 +43,7 @@ interface Site {
   name: string;
   key: string;
   inside: readonly string[];
+  hasJobScope: boolean;
 }
 
 export function isWaiting(error: unknown): boolean {
@@ -63,6 +70,22 @@ export class Approvals {
     return isLate && this.requests.size > 0 && !site.inside.some((id) => this.#isActing(id));
   }
 
+  /** Throws if exactly this call was rejected, even if other arguments were approved later. */
+  throwIfRejected(site: Site, approval: Approval): void {
+    if (this.context.message.decisions.every((each) => each.approved)) return;
+    let decision: ActionDecision | undefined;
+    try {
+      decision = this.#findDecision(describe(site, approval));
+    } catch {} // Nobody can have seen these arguments.
+    if (decision && !decision.approved) throw rejection(site.name, decision);
+  }
+
+  #findDecision({ action, argumentsKey }: Described): ActionDecision | undefined {
+    // A decision without its effect is from release 0.4.0, which bound only the arguments.
+    const isOlder = (each: ActionDecision) => !each.effect && each.key === argumentsKey;
+    return this.context.message.decisions.find((each) => each.key === action.key || isOlder(each));
+  }
+
   /** Ends the attempt, once its other calls have finished or wait too. */
   async wait({ name, key, inside }: Site): Promise<never> {
     const ids = [...inside, callId(key)];
@@ -86,35 +109,45 @@ export class Approvals {
     }
   }
 
+  /** Returns whether the function of an effect with one of these ids is running. */
+  hasBegun(ids: readonly string[]): boolean {
+    return ids.some((id) => this.#begun.has(id));
+  }
+
   #isActing(id: string): boolean {
     return this.#begun.has(id) && !this.#waiting.has(id);
   }
 
   /** Returns true if the call needs a decision, and notes its request. Throws if it was rejected. */
-  async #ask({ name, key, inside }: Site, { isNeeded, values, shown }: Approval): Promise<boolean> {
-    const needed = await isNeeded();
-    if (typeof needed !== "boolean") throw wrongValue("the result of the approval function", "true or false", needed);
-    let action: Action;
+  async #ask(site: Site, approval: Approval): Promise<boolean> {
+    const { name, key, inside } = site;
+    const { decisions } = this.context.message;
+    const answer = await approval.isNeeded();
+    if (typeof answer !== "boolean") throw wrongValue("the result of the approval function", "true or false", answer);
+    // Otherwise a smaller amount in the next attempt would get around a person's decision.
+    const needed = answer || decisions.some((each) => each.effect === key && (each.approved || each.actor));
+    let described: Described;
     try {
-      const exact = identify(values, `remove what an approver of ${quoted(name)} cannot be shown`, "arguments");
-      action = {
-        key: digest([key, exact]),
-        function: shorten(name, 128),
-        arguments: writeJson(shown, "arguments", { replace: asJson }),
-      };
+      described = describe(site, approval);
     } catch (error) {
       if (needed) throw error;
       return false;
     }
-    const decision = this.context.message.decisions.find((each) => each.key === action.key);
+    const { action } = described;
+    const decision = this.#findDecision(described);
     if (decision && !decision.approved) throw rejection(name, decision);
     if (decision || !needed) return false;
+    if (decisions.filter((each) => each.key.startsWith(described.fieldsKey)).length >= CHANGES_MAX) {
+      const problem = `${quoted(name)} needs a new approval in every attempt, because the fields of its object change`;
+      throw invalid("approval", `${problem}. Compute them in a step, or make them private`);
+    }
+    if (supports(this.context.message, "jobScope")) Object.assign(action, { effect: key, jobScope: site.hasJobScope });
     const acted = inside.map((id) => this.#begun.get(id)).find((each) => each?.log.hasWritten);
     if (acted) {
       const problem = `${quoted(name)} needs an approval, but ${quoted(acted.name)} has already acted, and would repeat that`;
       throw invalid("approval", `${problem}. Put its request or command into an effect or a step of its own`);
     }
-    const bytes = Buffer.byteLength(Object.values(action).join("")) + 16; // with the framing of the fields
+    const bytes = Buffer.byteLength(Object.values(action).join("")) + 24; // with the framing of the fields
     if (bytes > BYTES_MAX) {
       const problem = `the arguments of ${quoted(name)} have ${bytes} bytes, and an approver can be shown ${BYTES_MAX}`;
       throw invalid("approval", `${problem}. Pass a reference to the data`);
@@ -125,6 +158,27 @@ export class Approvals {
     }
     return true;
   }
+}
+
+interface Described {
+  action: Action;
+  /** Identifies the call without its object, and with only the names of that object's fields. */
+  argumentsKey: string;
+  fieldsKey: string;
+}
+
+function describe({ name, key }: Site, { values, shown, self }: Approval): Described {
+  const exact = identify(values, `remove what an approver of ${quoted(name)} cannot be shown`, "arguments");
+  const data = publicData(self);
+  const argumentsKey = digest([key, exact]);
+  const fieldsKey = digest([argumentsKey, Object.keys(data ?? {}).sort()]);
+  const named = isPlainObject(shown) && !("this" in shown) ? shown : { arguments: shown };
+  const action = {
+    key: data ? fieldsKey + digest(data) : argumentsKey,
+    function: shorten(name, 128),
+    arguments: writeJson(data ? { this: data, ...named } : shown, "arguments", { replace: asJson }),
+  };
+  return { action, argumentsKey, fieldsKey };
 }
 
 /** Converts the plain data that JSON lacks, without shortening or masking any part of it. */

@@ -1,6 +1,6 @@
 /** `step` and `effect`, which wrap an ordinary function. See docs/reference/steps-and-effects.md. */
 
-import { checkOptions, invalid, wrongValue } from "../arguments.js";
+import { checkChoice, checkOptions, invalid, wrongValue } from "../arguments.js";
 import { TenureError } from "../errors.js";
 import { warnOnce } from "../log.js";
 import { Run } from "../run.js";
@@ -8,15 +8,18 @@ import { activeRuns, currentRun } from "../worker/current.js";
 import { captureSite } from "../worker/stacks.js";
 import { checkFunction, checkName } from "./checks.js";
 import { describeCall, quoted } from "./descriptions.js";
-import type { Call, Journal, Maker } from "./journal.js";
+import { digestArguments } from "./instances.js";
 import { isPlainObject, typeName } from "./json.js";
 import { checkIdentity, decoratedEffectSuffix, fingerprint, looseFingerprint } from "./keys.js";
 import { checkInDoubt, performEffect } from "./once.js";
 import { addDefinition } from "./path.js";
+import { findSecretParameters, MASK } from "./secrets.js";
+import type { Call, Maker, RunState } from "./state.js";
 import { performNumberedStep } from "./steps.js";
 
 /** Matches the start of a function without default or rest parameters. */
 const FIXED_PARAMETERS = /^[\w\s$]*(\([\w\s$,:{}[\]]*\)|=>)/;
+const RUN = { $name: "Run" };
 
 /** The functions that `step` and `effect` have returned. An adapter does not wrap them again. */
 export const wrappers = new WeakSet<object>();
@@ -46,12 +49,18 @@ export interface EffectOptions<A extends unknown[] = never, T = unknown, This = 
    * the decision. A rejection or an expiry throws `ApprovalRejected`.
    */
   approval?: boolean | ((this: This, ...args: A) => boolean | PromiseLike<boolean>);
+  /**
+   * With "job", the effect happens once for each `key` across all occurrences of the job. While another occurrence has
+   * it in doubt or waits for its approval, the call throws `RecordInProgress`. Catch that to skip the item.
+   */
+  scope?: "occurrence" | "job";
 }
 
 /**
  * Wraps a function that is expensive but safe to repeat, such as a model call. Later attempts get the stored result.
  *
- * Every call counts, so the third identical call is a third step. Outside a run, it just calls `fn`.
+ * Every call counts, so the third identical call is a third step. If the handler catches an error and then starts an
+ * effect, later attempts get that error too. Outside a run, it just calls `fn`.
  */
 export function step<A extends unknown[], T, This = unknown>(
   name: string,
@@ -59,8 +68,13 @@ export function step<A extends unknown[], T, This = unknown>(
   options: NoInference<KeyOptions<A, This>> = {},
 ): (this: This, ...args: A) => Promise<Awaited<T>> {
   checkOptions(options, "step", { key: "any" });
-  return wrap("step", name, fn, options, (journal, call, { key, values }) =>
-    performNumberedStep(journal, call, key === undefined ? ["arguments", values] : ["key", key]),
+  return wrap("step", name, fn, options, (state, call, { key, values }) =>
+    performNumberedStep(
+      state,
+      call,
+      key === undefined ? ["arguments", values] : ["key", key],
+      key === undefined && values.every((each) => each === RUN),
+    ),
   );
 }
 
@@ -74,7 +88,11 @@ export function effect<A extends unknown[], T, This = unknown>(
   fn: (this: This, ...args: A) => T,
   options: NoInference<EffectOptions<A, Awaited<T>, This>> = {},
 ): (this: This, ...args: A) => Promise<Awaited<T>> {
-  checkOptions(options, "effect", { key: "any", inDoubt: "any", approval: "any" });
+  checkOptions(options, "effect", { key: "any", inDoubt: "any", approval: "any", scope: "string" });
+  checkChoice(options.scope, "scope", ["occurrence", "job"]);
+  if (options.scope === "job" && options.key === undefined) {
+    throw invalid("key", 'scope: "job" needs a key, which names the work across occurrences, such as key: "invoice"');
+  }
   const { approval = false } = options;
   if (typeof approval !== "boolean" && typeof approval !== "function") {
     throw wrongValue("approval", "true, false or a function of the effect's arguments", approval);
@@ -82,17 +100,24 @@ export function effect<A extends unknown[], T, This = unknown>(
   const inDoubt = checkInDoubt(options.inDoubt);
   const source = typeof options.key === "function" ? String(options.key) : [options.key].flat();
   const definition = options.key === undefined ? "" : fingerprint(source).toString("hex", 0, 8);
-  const wrapped = wrap("effect", name, fn, options, (journal, call, { key, values, shown, self, args }) =>
-    performEffect(journal, call, decoratedEffectSuffix(name, values, key), {
+  const wrapped = wrap("effect", name, fn, options, (state, call, { key, values, shown, self, args }) =>
+    performEffect(state, call, decoratedEffectSuffix(name, values, key), {
       policy: { decorated: true, repeat: inDoubt !== "throw" },
       lookup: typeof inDoubt === "function" ? () => inDoubt.apply(self, args) : undefined,
       // A rejection still counts after a deploy has removed the option.
       approval:
-        approval || journal.context.message.decisions.length
-          ? { isNeeded: () => (typeof approval === "boolean" ? approval : approval.apply(self, args)), values, shown }
+        approval || state.context.message.decisions.length
+          ? {
+              isNeeded: () => (typeof approval === "boolean" ? approval : approval.apply(self, args)),
+              values,
+              shown,
+              self,
+            }
           : undefined,
       arguments: key === undefined ? "" : looseFingerprint(values),
       keyDefinition: definition + shapeOf(key),
+      digests: digestArguments(values, self),
+      hasJobScope: options.scope === "job",
     }),
   );
   if (definition) addDefinition(`${definition}/${name}`);
@@ -107,7 +132,7 @@ interface Invocation<A, This> {
   args: A;
   /** The arguments that identify the call, unless it has a key. */
   values: unknown[];
-  /** The arguments for people to read. */
+  /** The exact arguments, for an approver to read. */
   shown: unknown;
   key: unknown;
 }
@@ -117,7 +142,7 @@ function wrap<A extends unknown[], T, This>(
   name: string,
   fn: (this: This, ...args: A) => T,
   options: KeyOptions<A, This>,
-  perform: (journal: Journal, call: Call<Awaited<T>>, invocation: Invocation<A, This>) => Promise<Awaited<T>>,
+  perform: (state: RunState, call: Call<Awaited<T>>, invocation: Invocation<A, This>) => Promise<Awaited<T>>,
 ): (this: This, ...args: A) => Promise<Awaited<T>> {
   checkFunction(fn, `${kind}(name, fn)`);
   checkName(name, `${kind}(name, fn)`);
@@ -129,40 +154,45 @@ function wrap<A extends unknown[], T, This>(
   // `map` and agent frameworks pass further arguments. Those that the function cannot see do not identify a call.
   const source = Function.prototype.toString.call(fn);
   const visible = FIXED_PARAMETERS.test(source) && !/\barguments\b|\[native code]/.test(source) ? fn.length : undefined;
+  const secrets = findSecretParameters(source);
 
-  async function start(journal: Journal, self: This, args: A): Promise<Awaited<T>> {
+  async function start(state: RunState, self: This, args: A): Promise<Awaited<T>> {
     const seen = args.slice(0, args.slice(0, visible).findLastIndex((each) => each !== undefined) + 1);
     const values = seen.map(standIn);
-    const listed = values.filter((_, index) => !toolContexts.has(seen[index] as object));
-    const shown = listed.length === 1 ? listed[0] : listed;
+    const list = (all: unknown[]): unknown => {
+      const listed = all.filter((_, index) => !toolContexts.has(seen[index] as object));
+      return listed.length === 1 ? listed[0] : listed;
+    };
+    const shown = list(values);
+    const masked = list(values.map((each, index) => (secrets.has(index) ? MASK : each)));
     let key: unknown;
     try {
       key = keyOf?.(self, args);
       if (keyOf) checkIdentity(key, `change the key of ${label}`, "key");
       else checkIdentity(values, `pass { key } to identify the calls of ${label}`, "arguments");
     } catch (error) {
-      journal.reject(Symbol(), error);
+      state.reject(Symbol(), error);
       throw error;
     }
-    const description = describeCall(name, shown, key);
+    const description = describeCall(name, masked, key);
     // `fn` starts later than the call, and sees the live arguments. An effect may also change them itself.
     const current = () => `${name}/${looseFingerprint(keyOf ? [keyOf(self, args)] : values)}`;
     const identity = current();
     const reject = (how: string): never => {
       const problem = `${label} was not called, because its arguments identify it and ${how}`;
       const error = invalid("key", `${problem}. Pass a copy, or a key that does not change`);
-      journal.reject(Symbol(), error);
+      state.reject(Symbol(), error);
       throw error;
     };
     const check = () => void (current() === identity || reject("have changed since the call"));
-    if (journal.mutated.has(identity)) reject("an earlier call has changed them to these, so it may be the same call");
+    if (state.mutated.has(identity)) reject("an earlier call has changed them to these, so it may be the same call");
     const work = async (): Promise<Awaited<T>> => {
       if (kind === "step") check();
       try {
         return await fn.apply(self, args);
       } finally {
         try {
-          if (kind === "effect" && current() !== identity) journal.mutated.add(current());
+          if (kind === "effect" && current() !== identity) state.mutated.add(current());
         } catch {} // The function has removed its key.
       }
     };
@@ -171,13 +201,14 @@ function wrap<A extends unknown[], T, This>(
     const call = {
       name,
       description,
-      shown: { input: shown, site: captureSite() },
+      shown: { input: masked, site: captureSite() },
       decorated: true,
+      isWrapped: true,
       maker,
       work,
       check,
     };
-    return perform(journal, call, { self, args, values, shown, key });
+    return perform(state, call, { self, args, values, shown, key });
   }
 
   async function outsideRun(self: This, args: A): Promise<Awaited<T>> {
@@ -197,7 +228,7 @@ function wrap<A extends unknown[], T, This>(
   function wrapped(this: This, ...args: A): Promise<Awaited<T>> {
     const run = currentRun.getStore();
     if (!run) return outsideRun(this, args);
-    return run.calls.start(`${kind}(${name})`, () => start(run.journal, this, args), kind);
+    return run.calls.start(`${kind}(${name})`, () => start(run.state, this, args), kind);
   }
   wrappers.add(wrapped);
   return Object.defineProperties(wrapped, { name: { value: fn.name || name }, length: { value: fn.length } });
@@ -205,7 +236,7 @@ function wrap<A extends unknown[], T, This>(
 
 /** Returns the value that stands for an argument in the identity of a call. */
 function standIn(argument: unknown): unknown {
-  if (argument instanceof Run || argument instanceof AbortSignal) return { $name: "Run" };
+  if (argument instanceof Run || argument instanceof AbortSignal) return RUN;
   return toolContexts.has(argument as object) ? { $loop: toolContexts.get(argument as object) } : argument;
 }
 

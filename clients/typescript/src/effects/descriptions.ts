@@ -1,12 +1,12 @@
 /** Short texts that describe steps, effects and their errors to operators. */
 
 import { escapeAscii, isPlainObject, typeName } from "./json.js";
+import { isSecretName, MASK, maskPairs, maskText } from "./secrets.js";
 
 /** The most that the cluster accepts for an error, and for the reason why a result is not stored. */
 export const ERROR_BYTES_MAX = 4_096;
 export const NOT_STORED_BYTES_MAX = 256;
 const ARGUMENTS_BYTES_MAX = 4_096;
-const SECRET = /passw|secret|token|auth|credential|cookie|api.?key|private.?key/i;
 const TEXT_SHOWN_MAX = 80;
 const ITEMS_SHOWN_MAX = 12;
 
@@ -30,7 +30,7 @@ export function errorText(error: unknown): string {
 
 /** Returns a call's name, and its key or else its shortened input with secrets masked. */
 export function describeCall(name: string, input: unknown, key: unknown): { name: string; detail: string } {
-  const summary = typeof key === "string" ? key : summarize(key ?? input ?? "", 3);
+  const summary = typeof key === "string" ? maskText(key) : summarize(key ?? input ?? "", 3);
   const text = typeof summary === "string" ? summary : JSON.stringify(summary);
   return { name: shorten(name, 128), detail: text === "{}" || text === "[]" ? "" : shorten(text, 256) };
 }
@@ -53,13 +53,16 @@ function summarize(value: unknown, depth: number, length = TEXT_SHOWN_MAX, more 
   const inner = (item: unknown): unknown => summarize(item, depth - 1, length, more);
   const first = <T>(all: T[], rest: T): T[] =>
     all.slice(0, ITEMS_SHOWN_MAX).concat(more && all.length > ITEMS_SHOWN_MAX ? [rest] : []);
-  if (depth && Array.isArray(value)) return first(value, more).map(inner);
+  if (depth && Array.isArray(value)) return first([...maskPairs(value, isSecretName)], more).map(inner);
   if (depth && isPlainObject(value)) {
     const shown = first(Object.entries(value), [more, more]);
-    return Object.fromEntries(shown.map(([key, item]) => [key, SECRET.test(key) ? "***" : inner(item)]));
+    return Object.fromEntries(shown.map(([key, item]) => [key, isSecretName(key) ? MASK : inner(item)]));
   }
   if (value instanceof Date) return value.toJSON();
   // Show only the type of any other object, because its text may contain credentials.
-  const text = typeof value === "string" || typeof value === "bigint" ? String(value) : `<${typeName(value)}>`;
+  const text =
+    typeof value === "string" || typeof value === "bigint"
+      ? maskText(String(value).slice(0, length + ARGUMENTS_BYTES_MAX))
+      : `<${typeName(value)}>`;
   return text.length <= length ? text : `${text.slice(0, length)}...`;
 }

@@ -96,12 +96,12 @@ export function callId(key: string): string {
   return createHash("sha256").update(key).digest("hex").slice(0, 16);
 }
 
-/** Returns a fingerprint of any arguments. A part that is not plain data counts by its type. */
-export function looseFingerprint(args: unknown[]): string {
+/** Returns a fingerprint of any arguments. A part that is not plain data counts by its type, or as `convert` says. */
+export function looseFingerprint(args: unknown[], convert: (part: unknown) => unknown = typeName): string {
   const replace = (item: unknown): unknown => {
     const value = comparable(item);
     const isData = Array.isArray(value) || isPlainObject(value) || !/^(object|function|symbol)$/.test(typeof value);
-    return isData ? value : typeName(value);
+    return isData ? value : convert(value);
   };
   try {
     return callId(writeJson(args, "arguments", { canonical: true, replace }));

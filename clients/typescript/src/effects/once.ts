@@ -1,20 +1,30 @@
 /** Effects that happen once across all attempts at an occurrence. See docs/reference/steps-and-effects.md. */
 
+import { isMap, isSet } from "node:util/types";
 import { checkChoice, checkOptions, invalid } from "../arguments.js";
 import { effectsNotEnabled, supports } from "../compat/sidecars.js";
-import { BeginOutcome, type BeginRecordResponse, OwnerLossPolicy } from "../generated/tenure/v1/dedup_pb.js";
-import { CallKind, CallState } from "../generated/tenure/v1/job_pb.js";
+import { ApprovalRejected, RecordInProgress, RecordUnknown, TenureError } from "../errors.js";
+import {
+  BeginOutcome,
+  type BeginRecordResponse,
+  OwnerLossPolicy,
+  RecordState,
+} from "../generated/tenure/v1/dedup_pb.js";
+import { CallKind, CallNotice, CallState } from "../generated/tenure/v1/job_pb.js";
 import { warnOnce } from "../log.js";
 import { throwAsRunEnded } from "../worker/context.js";
 import { captureSite } from "../worker/stacks.js";
 import type { Approval } from "./approvals.js";
 import { checkFunction, checkName, ERROR_RULES } from "./checks.js";
 import { describeCall, quoted } from "./descriptions.js";
-import type { Call, Journal, Own } from "./journal.js";
+import { holdPath } from "./holds.js";
+import { isPlainObject } from "./json.js";
 import { callId, effectSuffix, looseFingerprint, runKey } from "./keys.js";
-import { type Admission, holdError } from "./path.js";
+import { type Admission, type Effect, holdError, show } from "./path.js";
 import { ANSWER_MS, Attempt, checkPolicy, type ErrorRules, type Policy, replay } from "./records.js";
 import { RequestLog } from "./requests.js";
+import type { Call, Own, RunState } from "./state.js";
+import { Turn } from "./turns.js";
 
 const USAGE = "run.once(name, input, fn)";
 /** The wait for another attempt is split, so that the end of the run is noticed without abandoning a request. */
@@ -39,6 +49,9 @@ interface Rules<T> {
   /** The fingerprint of the arguments, if a key identifies the effect. */
   arguments: string;
   keyDefinition: string;
+  /** As `Placement.arguments`. */
+  digests?: string;
+  hasJobScope?: boolean;
 }
 
 export function checkInDoubt<Choice>(inDoubt: Choice | undefined): Choice | "throw" {
@@ -47,7 +60,7 @@ export function checkInDoubt<Choice>(inDoubt: Choice | undefined): Choice | "thr
 }
 
 export async function runOnce<I, T>(
-  journal: Journal,
+  state: RunState,
   name: string,
   input: I,
   fn: (input: I) => T | PromiseLike<T>,
@@ -62,7 +75,7 @@ export async function runOnce<I, T>(
   const description = describeCall(name, input, options.key);
   const shown = { input, site: captureSite() };
   const call = { name, description, shown, decorated: false, maker: [fn], work: () => fn(input) } as const;
-  return performEffect(journal, call, effectSuffix(name, input, options.key), {
+  return performEffect(state, call, effectSuffix(name, input, options.key), {
     policy,
     lookup: typeof inDoubt === "function" ? () => inDoubt(input) : undefined,
     arguments: options.key === undefined ? "" : looseFingerprint([input]),
@@ -70,121 +83,279 @@ export async function runOnce<I, T>(
   });
 }
 
-export function performEffect<T>(journal: Journal, call: Call<T>, suffix: string, rules: Rules<T>): Promise<T> {
-  const { context, path, approvals } = journal;
-  const { session, message, log } = context;
-  const { policy, lookup } = rules;
-  const key = runKey(message, suffix);
-  const { inside } = journal.scope;
-  const hasPaths = supports(message, "paths");
-  const site = { name: call.name, key, inside };
+export async function performEffect<T>(state: RunState, call: Call<T>, suffix: string, rules: Rules<T>): Promise<T> {
+  const key = runKey(state.context.message, suffix);
+  const turn = new Turn(state, call, key);
+  await turn.enter();
+  return state.watch(call, CallKind.EFFECT, key, turn, (own) =>
+    new EffectCall(state, call, rules, key, turn, own).run(),
+  );
+}
 
-  async function begin(key: string, standsFor = ""): Promise<BeginRecordResponse> {
-    // A later attempt repeats a step that was not stored, so it must reach this effect, whatever its form or key.
-    const [decorated, keyDefinition] = path.stepNotStored ? [true, ""] : [call.decorated, rules.keyDefinition];
-    const request = {
+class EffectCall<T> {
+  readonly #effect: Effect & { hasJobScope: boolean };
+
+  constructor(
+    private readonly state: RunState,
+    private readonly call: Call<T>,
+    private readonly rules: Rules<T>,
+    private readonly key: string,
+    private readonly turn: Turn,
+    private readonly own: Own,
+  ) {
+    this.#effect = {
+      ...call.description,
       key,
-      ownerLoss: policy.repeat && !standsFor ? OwnerLossPolicy.RETRY : OwnerLossPolicy.UNKNOWN,
-      waitMs: BigInt(WAIT_MS),
-      ...(supports(message, "effectNames") && call.description),
-      ...(hasPaths && { placement: { decorated, keyDefinition, inside: inside.join("/"), standsFor } }),
+      decorated: call.decorated,
+      inside: state.scope.inside,
+      keyDefinition: rules.keyDefinition,
+      digests: rules.digests ?? "",
+      isRetry: turn.trail.isRetry,
+      hasJobScope: rules.hasJobScope ?? false,
     };
-    for (;;) {
-      context.throwIfEnded();
-      const begun = await session
-        .call("beginRecord", request, { timeoutMs: WAIT_MS + ANSWER_MS })
-        .catch(throwAsRunEnded);
-      if (begun.outcome !== BeginOutcome.IN_PROGRESS) return begun;
+  }
+
+  async run(): Promise<T> {
+    const { state, key } = this;
+    this.#checkCall();
+    const running = { error: `${quoted(this.call.name)} still runs`, inside: this.#effect.inside };
+    state.doubts.set(key, running);
+    try {
+      const value = await this.#replayOrPerform();
+      state.finished.add(key);
+      this.turn.bindEarlierErrors();
+      return value;
+    } catch (error) {
+      // A fallback may rest on a person's rejection, even if a replay comes with other arguments.
+      if (error instanceof ApprovalRejected && error.facts.actor) this.turn.ownErrors.add(error);
+      throw error;
+    } finally {
+      if (state.doubts.get(key) === running) state.doubts.delete(key);
     }
   }
 
-  async function happen(own: Own): Promise<T> {
-    if (call.decorated && !hasPaths) throw effectsNotEnabled(quoted(call.name), message.featureLevel);
+  #checkCall(): void {
+    const { state, call, key } = this;
+    const { message } = state.context;
+    const { inside, hasJobScope } = this.#effect;
+    const name = quoted(call.name);
+    if (inside.some((id) => state.abandoned.has(id))) {
+      throw invalid("fn", `effect ${name} has not started, because its tool has already failed`);
+    }
+    const feature = hasJobScope ? "jobScope" : "paths";
+    if (call.decorated && !supports(message, feature)) throw effectsNotEnabled(name, message.featureLevel, feature);
     if (inside.includes(callId(key))) {
-      throw invalid(
-        "key",
-        `effect ${quoted(call.name)} calls itself, and would wait forever. Give the calls other keys`,
-      );
+      throw invalid("key", `effect ${name} calls itself, and would wait forever. Give the calls other keys`);
     }
-    journal.claim(call, key);
-    const { keyDefinition, approval } = rules;
-    const mustWait = (isLate = true) =>
-      approvals.mustWait(site, approval && { ...approval, isNeeded: () => own(approval.isNeeded) }, isLate);
+    state.claim(call, key);
+  }
+
+  async #replayOrPerform(): Promise<T> {
+    const { key, rules } = this;
+    const { context, path, approvals, replay } = this.state;
+    if (rules.approval) approvals.throwIfRejected(this.#effect, rules.approval);
+    await this.#compareArguments();
+    const elsewhere = await this.#findInJob();
+    if (elsewhere) return this.#replay(elsewhere);
+    this.#throwIfStopped();
     // Ask before the record is begun, so that a crash cannot leave in doubt what was never approved.
-    if ((approval || approvals.requests.size) && (await path.isNew(key)) && (await mustWait()))
-      await approvals.wait(site);
-    const admitted =
-      rules.admission ??
-      (await path.admit({ ...call.description, decorated: call.decorated, key, inside, keyDefinition }));
+    const mayWait = rules.approval || approvals.requests.size;
+    if (mayWait && (await path.isNew(key)) && (await this.#mustWait(true))) await this.#wait();
+    const { hold, standsFor } = rules.admission ?? (await path.admit(this.#effect));
     const isLate = approvals.requests.size > 0; // An effect that is begun before the first request may continue.
-    const begun = await path.begin(admitted.key, begin(admitted.key, admitted.standsFor));
-    const { record } = begun;
-    if (begun.outcome !== BeginOutcome.NEW || !record) return replayed(admitted.key, begun);
-    const attempt = new Attempt(session, log, { key: admitted.key, attempt: record.attempt });
-    if (admitted.hold) {
-      await attempt.fail(admitted.hold, "held");
-      throw holdError(admitted.hold);
-    }
-    if (message.hasEffects && record.attempt === 1 && !path.applies) {
-      const risk = `run.once(${quoted(call.name)}) is new in a later attempt, and repeats an effect if the code has changed`;
-      warnOnce(log, `new ${call.name}`, `${risk}. A function wrapped in effect() is held in that case`);
-    }
-    journal.arguments.set(key, rules.arguments);
-    const mayHaveHappened = policy.repeat && (record.attempt > 1 || message.restored);
-    attempt.untried = hasPaths && !mayHaveHappened;
-    let waits: boolean;
+    const earlier = path.findRecord(key);
+    const isStored = earlier?.state === RecordState.COMPLETED;
+    replay.journal.noteEffect(callId(key));
+    if (!hold && !isStored) await replay.save();
+    const begun = await (isStored ? replay.order.loading(this.#begin()) : this.#begin(standsFor));
+    if (isStored) this.turn.noteStored(earlier.endedMs, earlier.endedRevision);
+    if (begun.outcome !== BeginOutcome.NEW || !begun.record) return this.#replay(begun);
+    const attempt = new Attempt(context.session, context.log, { key, attempt: begun.record.attempt });
+    return hold ? this.#hold(attempt, hold) : this.#start(attempt, isLate);
+  }
+
+  async #compareArguments(): Promise<void> {
+    const { state, key, turn } = this;
+    if (!state.path.hasOtherArguments(this.#effect)) return;
+    const cause = state.path.whyArgumentsMatter(key, state.replay.journal.followsOtherStep(turn.entry, turn.trail));
+    const problem = `the effect ${show(this.#effect)} is now called with other arguments than when it happened`;
+    if (cause) throw await holdPath(state, this.#effect, `${cause}, and ${problem}`);
+    state.path.withOtherArguments.add(callId(key));
+    state.notices.add(CallNotice.OTHER_ARGUMENTS, this.#effect);
+  }
+
+  /** Returns the outcome that another occurrence has, before this one would ask a person or be held for it. */
+  async #findInJob(): Promise<BeginRecordResponse | undefined> {
+    const { context, path } = this.state;
+    const mayNeedAPerson = this.rules.approval || context.message.hasEffects;
+    if (!this.#effect.hasJobScope || !mayNeedAPerson || !(await path.isNew(this.key))) return undefined;
     try {
-      if (lookup && mayHaveHappened) {
-        // Each lookup encloses its own steps. Otherwise it would replay the answer from before the last try.
-        const look = () => journal.enter(key, () => journal.enter(`${key}/lookup/${record.attempt}`, lookup));
-        const found = await own(() => new RequestLog().observe(look));
-        if (found !== undefined && found !== null) {
-          path.replayed.add(callId(key));
-          return attempt.keep(found, policy);
-        }
-        attempt.untried = hasPaths;
+      return await this.#begin("", true);
+    } catch (error) {
+      if (error instanceof TenureError && error.reason === "RECORD_NOT_FOUND") return undefined;
+      throw error;
+    }
+  }
+
+  /** Keeps a new effect from starting if the handler may have taken a doubt for a failure. */
+  #throwIfStopped(): void {
+    const { state, call, key } = this;
+    const earlier = state.path.findRecord(key);
+    if ((earlier && earlier.state !== RecordState.RETRYABLE) || state.inDoubt.has(key) || state.finished.has(key))
+      return;
+    if (call.isWrapped && !this.rules.keyDefinition && [...state.inDoubt.values()].includes(call.name)) {
+      state.stopEffects(`a call of ${call.name} is in doubt, and without a key the next may be the same work`);
+    }
+    state.throwIfStopped(show(this.#effect));
+  }
+
+  #mustWait(isLate: boolean): Promise<boolean> {
+    const { approval } = this.rules;
+    const watched = approval && { ...approval, isNeeded: () => this.own(approval.isNeeded) };
+    return this.state.approvals.mustWait(this.#effect, watched, isLate);
+  }
+
+  #wait(): Promise<never> {
+    this.turn.bindEarlierErrors();
+    return this.state.approvals.wait(this.#effect);
+  }
+
+  /** Begins the record. If another attempt still runs the effect, waits for its outcome. */
+  async #begin(standsFor = "", peek = false): Promise<BeginRecordResponse> {
+    const { context, path } = this.state;
+    const { session, message } = context;
+    const { key, decorated, keyDefinition, inside, digests, hasJobScope } = this.#effect;
+    const placement = {
+      // A later attempt repeats a step that was not stored, so it must reach this effect, whatever its form or key.
+      ...(path.stepNotStored ? { decorated: true } : { decorated, keyDefinition }),
+      ...(supports(message, "journal") && { arguments: digests, afterLoss: path.stepNotStored, jobScope: hasJobScope }),
+      inside: inside.join("/"),
+      standsFor,
+    };
+    const request = {
+      key,
+      peek,
+      ownerLoss: this.rules.policy.repeat && !standsFor ? OwnerLossPolicy.RETRY : OwnerLossPolicy.UNKNOWN,
+      waitMs: BigInt(WAIT_MS),
+      ...(supports(message, "effectNames") && this.call.description),
+      ...(supports(message, "paths") && { placement }),
+    };
+    try {
+      for (;;) {
+        context.throwIfEnded();
+        const begun = await session.call("beginRecord", request, { timeoutMs: WAIT_MS + ANSWER_MS });
+        if (begun.outcome !== BeginOutcome.IN_PROGRESS) return begun;
       }
-      waits = await mustWait(isLate);
+    } catch (error) {
+      if (!(error instanceof RecordInProgress)) throwAsRunEnded(error);
+      this.turn.ownErrors.add(error); // This is the call's answer, so the handler may skip the item.
+      path.noteNotBegun(key);
+      throw error;
+    }
+  }
+
+  async #hold(attempt: Attempt, why: string): Promise<never> {
+    await attempt.fail(why, "held");
+    this.state.stopEffects(why);
+    throw holdError(why);
+  }
+
+  /** Performs the effect, unless a lookup finds it or a check at the last moment stops it. */
+  async #start(attempt: Attempt, isLate: boolean): Promise<T> {
+    const { state, call, key, rules } = this;
+    const { context, path } = state;
+    const { message } = context;
+    const giveUp = async (error: unknown): Promise<never> => {
+      await attempt.fail("the caller gave up before it began", "notDone");
+      throw error;
+    };
+    if (message.hasEffects && attempt.id.attempt === 1 && !path.applies) {
+      const risk = `run.once(${quoted(call.name)}) is new in a later attempt, and repeats an effect if the code has changed`;
+      warnOnce(context.log, `new ${call.name}`, `${risk}. A function wrapped in effect() is held in that case`);
+    }
+    state.arguments.set(key, rules.arguments);
+    const mayHaveHappened = rules.policy.repeat && (attempt.id.attempt > 1 || message.restored);
+    const found = mayHaveHappened ? await this.#lookUp(attempt.id.attempt).catch(giveUp) : undefined;
+    if (call.decorated && isNoAnswer(found)) {
+      const problem = `the lookup of ${show(this.#effect)} has returned ${found === false ? found : "an empty collection"}`;
+      const remedy = "Return its result, or undefined if it has not happened";
+      return this.#hold(attempt, `${problem}, which does not say whether the effect has happened. ${remedy}`);
+    }
+    if (found !== undefined && found !== null) {
+      path.replayed.add(callId(key));
+      state.replay.hasNewEffect = true;
+      return attempt.keep(found, rules.policy);
+    }
+    attempt.untried = supports(message, "paths") && (!mayHaveHappened || rules.lookup !== undefined);
+    const waits = await this.#mustWait(isLate).catch(giveUp);
+    try {
       call.check?.();
       context.throwIfEnded(); // the process may have been frozen while it waited
     } catch (error) {
-      await attempt.fail("the caller gave up before it began", "notDone");
-      throw error;
+      return giveUp(error);
     }
-    if (waits) await attempt.fail("the run waits for an approval", "notDone").then(() => approvals.wait(site));
+    if (waits) await attempt.fail("the run waits for an approval", "notDone").then(() => this.#wait());
+    return this.#perform(attempt);
+  }
+
+  /** Returns the result of an earlier try, or nothing if the effect has not happened. */
+  async #lookUp(number: number): Promise<T | null | undefined> {
+    const { state, key } = this;
+    const { lookup } = this.rules;
+    if (!lookup) return undefined;
+    // Each lookup encloses its own steps. Otherwise it would replay the answer from before the last try.
+    const look = () => state.enter(key, () => state.enter(`${key}/lookup/${number}`, lookup), this.turn);
+    const found = await this.own(() => new RequestLog().observe(look));
+    // If a person has answered for the last try, asking again would never end.
+    const earlier = state.path.findRecord(key);
+    const wasSettled = earlier?.resolved && earlier.attempt === number - 1;
+    return wasSettled && isNoAnswer(found) ? undefined : found;
+  }
+
+  async #perform(attempt: Attempt): Promise<T> {
+    const { state, call, key, turn } = this;
+    const work = () => state.approvals.enclose(this.#effect, attempt.requests, () => state.enter(key, call.work, turn));
     try {
-      const work = () => approvals.enclose(site, attempt.requests, () => journal.enter(key, call.work));
-      const value = await own(() => attempt.perform(work, policy));
-      if (attempt.returnedFailure) context.callLog.current.fail(attempt.returnedFailure);
+      const value = await this.own(() => attempt.perform(work, this.rules.policy));
+      if (attempt.returnedFailure) state.context.callLog.current.fail(attempt.returnedFailure);
+      else state.replay.hasNewEffect = true;
       return value;
     } catch (error) {
-      if (attempt.isUncertain) journal.doubts.set(key, { error, inside });
+      if (attempt.isUncertain) state.doubts.set(key, { error, inside: this.#effect.inside });
+      throw error;
+    } finally {
+      turn.isInDoubt = attempt.isInDoubt;
+      if (attempt.isInDoubt) state.inDoubt.set(key, call.name);
+    }
+  }
+
+  #replay(begun: BeginRecordResponse): T {
+    const { state, call, key, rules } = this;
+    const { message, callLog } = state.context;
+    state.path.replayed.add(callId(key));
+    if (call.shown) callLog.current.state = CallState.REUSED;
+    let result: T;
+    try {
+      result = replay(key, begun) as T;
+    } catch (error) {
+      // An undisturbed run never gets the doubt of an earlier attempt, and a handler that catches it may turn to a
+      // fallback. After a restore, each new effect is put in doubt anyway, and a person can settle them together.
+      const isEarlierDoubt = error instanceof RecordUnknown && !state.inDoubt.has(key) && !message.restored;
+      if (call.decorated && isEarlierDoubt) state.stopEffects(`the effect ${show(this.#effect)} is in doubt`);
       throw error;
     }
-  }
-
-  function replayed(recordKey: string, begun: BeginRecordResponse): T {
-    path.replayed.add(callId(key));
-    if (call.shown) context.callLog.current.state = CallState.REUSED;
-    const result = replay(recordKey, begun) as T;
-    const first = journal.arguments.get(key) ?? rules.arguments;
-    journal.arguments.set(key, first);
-    if (first !== rules.arguments) {
-      journal.conflict(call, "one key and different arguments", "Add what tells the calls apart to the key");
-    }
+    const first = state.arguments.get(key);
+    if (first === undefined) state.arguments.set(key, rules.arguments);
+    else if (first !== rules.arguments) {
+      state.conflict(call, "one key and different arguments", "Add what tells the calls apart to the key");
+    } else if (call.isWrapped) state.notices.add(CallNotice.MERGED, this.#effect);
     return result;
   }
+}
 
-  return journal.watch(call, CallKind.EFFECT, key, async (own) => {
-    if (inside.some((id) => journal.abandoned.has(id))) {
-      throw invalid("fn", `effect ${quoted(call.name)} has not started, because its tool has already failed`);
-    }
-    const running = { error: `${quoted(call.name)} still runs`, inside };
-    journal.doubts.set(key, running);
-    try {
-      return await happen(own);
-    } finally {
-      if (journal.doubts.get(key) === running) journal.doubts.delete(key);
-    }
-  });
+/** Returns whether a lookup's value may mean either "not found" or the effect's result. */
+function isNoAnswer(found: unknown): boolean {
+  if (isSet(found) || isMap(found)) return found.size === 0;
+  if (Array.isArray(found)) return found.length === 0;
+  return found === false || (isPlainObject(found) && Object.keys(found).length === 0);
 }

@@ -6,11 +6,12 @@
 import { setTimeout as delay } from "node:timers/promises";
 import { RecordUnknown } from "../errors.js";
 import { DedupService, OwnerLossPolicy, type Record, RecordState } from "../generated/tenure/v1/dedup_pb.js";
-import { type GetStepResponse, OccurrenceOrigin } from "../generated/tenure/v1/job_pb.js";
+import { OccurrenceOrigin } from "../generated/tenure/v1/job_pb.js";
+import { Owed } from "../replay/entries.js";
+import { forgetClasses } from "../replay/error-classes.js";
 import type { RunContext } from "../worker/context.js";
 import { callId } from "./keys.js";
 import { persistInRun } from "./records.js";
-import { ReplayOrder } from "./replays.js";
 
 /** JavaScript does not show whether other tasks can still make progress, so a new effect waits this long for them. */
 const QUIET_MS = 15_000;
@@ -19,6 +20,9 @@ export const TOGETHER_MS = 250;
 const POLL_MS = 50;
 /** The time that a run keeps for reporting that it waits for an approval. */
 const REPORT_MS = 5_000;
+const AFTER_LOSS = "a step has lost its result";
+const AFTER_RETRY = "a call whose error the handler had caught was tried again";
+const AFTER_SWAP = "a task may have the result of another task's identical step";
 
 /** "SOURCE/NAME" for each effect with a key that this process has defined. A key's definition starts with its source. */
 export const definitions = new Set<string>();
@@ -33,21 +37,24 @@ export function addDefinition(definition: string): void {
 /** Forgets what older code has defined, because a reload may have renamed it. This can only cause more holds. */
 export function forgetDefinitions(): void {
   for (const each of definitions) if (!newest.has(each)) definitions.delete(each);
+  forgetClasses();
 }
 
 type Described = Pick<Record, "name" | "detail">;
 
-interface Effect extends Described {
+export interface Effect extends Described {
   key: string;
   decorated: boolean;
   inside: readonly string[];
   keyDefinition: string;
+  /** As `Placement.arguments`. */
+  digests: string;
+  /** As in `Trail`. */
+  isRetry: boolean;
 }
 
-/** The record that a call may begin. With `hold`, it is put in doubt with that text, and the effect is not tried. */
-export type Admission = { key: string; hold?: string; standsFor?: string };
-
-const ANY_EFFECT: Effect = { key: "", name: "", detail: "", decorated: true, inside: [], keyDefinition: "" };
+/** With `hold`, a call's record is put in doubt with that text, and the effect is not tried. */
+export type Admission = { hold?: string; standsFor?: string };
 
 export class Path {
   /** True once a step could not be stored. Later attempts must then reach the effects that follow. */
@@ -55,7 +62,17 @@ export class Path {
   checkpointLoaded = false;
   /** The ids of the calls that were answered without their functions. */
   readonly replayed = new Set<string>();
-  readonly #order = new ReplayOrder();
+  /** These two hold the ids of calls. */
+  readonly owed = new Map<string, Owed>();
+  readonly withOtherArguments = new Set<string>();
+  /** True if new work may have taken the identical step of a later item. Only that item's effects can show it. */
+  mayHaveSwappedSteps = false;
+  /** The order of replays must never cause a hold, so they count as work. */
+  hasQueuedOutcomes = false;
+  readonly #admitted = new Set<string>();
+  /** The keys of the earlier effects, by their ids. */
+  #keys = new Map<string, string>();
+  #clearedToken = 0n;
   readonly #reached = new Set<string>();
   /** The ids of the calls that are open, and of those that wait here or enclose one that does, with their counts. */
   readonly #open = new Map<string, number>();
@@ -90,33 +107,109 @@ export class Path {
     this.#blockers.clear();
   }
 
-  /** Loads a step. If it has a stored result, returns when its turn has come. */
-  loadStep(load: () => Promise<Partial<GetStepResponse>>): Promise<Partial<GetStepResponse>> {
-    if (!this.context.message.hasPath) return load();
-    return this.#order.load(this.#list().then(load), ({ result, savedMs = 0n, position = 0n }) =>
-      result && this.#keepsOrder() ? [savedMs, position] : undefined,
-    );
+  /** Reaches a call whose error is thrown again, and the calls that it had made, by their ids. */
+  noteFailure(ids: string[]): void {
+    for (const key of ids.flatMap((id) => this.#keys.get(id) ?? [])) this.#reached.add(key);
   }
 
-  /** Awaits the begin of a record. If that replays an earlier effect, returns when its turn has come. */
-  begin<T>(key: string, beginning: Promise<T>): Promise<T> {
+  /** Lets a later call of this effect count as new, because this one has left no record. */
+  noteNotBegun(key: string): void {
+    this.#admitted.delete(key);
+  }
+
+  /** Keeps waiting calls from counting as work that may still reach an effect. */
+  blocked(ids: readonly string[], waiting: Promise<void>): Promise<void> {
+    count(this.#blocked, ids, 1);
+    return waiting.finally(() => count(this.#blocked, ids, -1));
+  }
+
+  /** Returns the last run's token for each effect that may have happened, by its id. */
+  async listHappened(): Promise<Map<string, number>> {
+    if (this.context.message.hasEffects) await this.#list();
+    const records = [...this.#earlier.values()].filter(mayHaveHappened);
+    return new Map(records.map((each) => [callId(each.key), Number(each.runToken)]));
+  }
+
+  findRecord(key: string): Record | undefined {
+    return this.#earlier.get(key);
+  }
+
+  isInDoubt(key: string): boolean {
+    const state = this.#earlier.get(key)?.state;
+    return state === RecordState.IN_PROGRESS || state === RecordState.UNKNOWN;
+  }
+
+  /** Returns whether an operator has accepted a new path since the run with this token. */
+  isCleared(token: bigint): boolean {
+    return token < this.#clearedToken;
+  }
+
+  /** Returns whether a call has other arguments than its effect had. Older records have none. */
+  hasOtherArguments({ key, digests }: Effect): boolean {
     const record = this.#earlier.get(key);
-    if (record?.state !== RecordState.COMPLETED || !this.#keepsOrder()) return beginning;
-    return this.#order.load(beginning, () => [record.endedMs, record.endedRevision]);
+    if (!digests || !record?.placement?.arguments) return false;
+    return mayHaveHappened(record) && record.placement.arguments !== digests;
+  }
+
+  /** Returns why a key does not excuse a call's other arguments, or "". */
+  whyArgumentsMatter(key: string, followsOtherStep: boolean): string {
+    const record = this.#earlier.get(key);
+    if (!record || this.isCleared(record.runToken)) return "";
+    if (this.#followsLoss(record)) return AFTER_LOSS;
+    if (this.mayHaveSwappedSteps && this.#owes(record) === Owed.ARGUMENTS) return AFTER_RETRY;
+    return followsOtherStep ? AFTER_SWAP : "";
+  }
+
+  /** Returns the decorated effects that may have happened, and that the attempt has not reached. */
+  listSkipped(): Record[] {
+    return this.#listPossible().filter((each) => each.placement?.decorated && !this.#isReached(each));
+  }
+
+  /** Returns the skipped effects whose outcome only another call would have found out. */
+  listAbandoned(): Record[] {
+    return this.listSkipped().filter((each) => each.state === RecordState.RETRYABLE && !each.fingerprint.length);
+  }
+
+  /** Returns a skipped effect without which the attempt must not succeed. */
+  findMissing(): { record: Record; why: string } | undefined {
+    const record = this.listSkipped().find((each) => this.#owes(each) >= Owed.CALL || this.#followsLoss(each));
+    if (!record) return undefined;
+    const cause = this.#owes(record) >= Owed.CALL ? AFTER_RETRY : AFTER_LOSS;
+    return {
+      record,
+      why: `${cause}, and the handler has returned without reaching the earlier effect ${show(record)}`,
+    };
+  }
+
+  /** Returns whether a hold of the whole path is the first open one, so that one answer covers the occurrence. */
+  claimHold(why: string): boolean {
+    if (this.#hold) return false;
+    this.#hold = why;
+    return ![...this.#earlier.values()].some((each) => each.placement?.wholePath && each.state === RecordState.UNKNOWN);
+  }
+
+  #owes({ key }: Record): Owed {
+    return this.owed.get(callId(key)) ?? Owed.NO;
+  }
+
+  #followsLoss({ placement, begunMs }: Record): boolean {
+    return placement?.afterLoss || begunMs >= this.#lostStepMs;
   }
 
   /** Returns whether the effect has certainly not happened, as far as the earlier attempts have recorded. */
   async isNew(key: string): Promise<boolean> {
-    if (this.context.message.hasEffects) await this.#order.load(this.#list(), () => undefined);
+    if (this.context.message.hasEffects) await this.#list();
     const record = this.#earlier.get(key);
-    return !this.#reached.has(key) && (!record || (record.state === RecordState.RETRYABLE && !mayHaveHappened(record)));
+    return (
+      !this.#admitted.has(key) && (!record || (record.state === RecordState.RETRYABLE && !mayHaveHappened(record)))
+    );
   }
 
   /** Waits until the calls other than `ids` have finished or wait too. A step that does not move is given up. */
   windDown(ids: string[], isActing: () => boolean): Promise<void> {
     const remainingMs = this.context.remainingMs();
     return this.#block(ids, Math.max(remainingMs / 2, remainingMs - REPORT_MS), isActing, (quietMs) => {
-      return quietMs >= (this.#isWorking() ? this.#quietMs : TOGETHER_MS);
+      return quietMs >= (this.isWorking() ? this.quietMs : TOGETHER_MS);
     });
   }
 
@@ -136,35 +229,29 @@ export class Path {
     if (!effect) return undefined;
     const problem = `${show(turn)} has no stored response, and this attempt has not reached the effect ${show(effect)}`;
     this.#hold = `${problem}. The model was not asked, because it may choose the same work in another form. Accept the new path to ask it`;
-    return { key: turn.key, hold: this.#hold, standsFor: effect.key };
+    return { hold: this.#hold, standsFor: effect.key };
   }
 
   /** Reaches an effect. If it is new, waits until it may start, or decides to hold the occurrence. */
   async admit(effect: Effect): Promise<Admission> {
     const { key } = effect;
+    this.#admitted.add(key);
     this.#reached.add(key);
     if (effect.decorated && !this.#decorated) this.#blockers.clear();
     this.#decorated ||= effect.decorated;
-    if (!this.applies || !this.context.message.hasEffects) return { key };
-    await this.#order.load(this.#list(), () => undefined);
+    if (!this.applies || !this.context.message.hasEffects) return {};
+    await this.#list();
     const own = this.#earlier.get(key);
     if (own && own.state !== RecordState.RETRYABLE) return this.#reach(own);
     await this.#waitForReplays(effect);
     const unreached = [...this.#unreached(effect)];
-    if (!unreached.length) return { key };
-    const holds = [...this.#earlier.values()].filter(
-      (each) => each.placement?.standsFor && !this.#reached.has(each.key),
-    );
-    const settled = holds.find((hold) => covers(hold, effect, unreached));
-    if (settled) this.#reach(settled);
-    if (settled) return { key: settled.state === RecordState.COMPLETED ? settled.key : key };
+    if (!unreached.length) return {};
     if (this.#hold) throw holdError(`${show(effect)} did not start either: ${this.#hold}`);
-    const likeness = (record: Record) => (record.name === effect.name ? 1_000 : 0) + commonParts(record, effect).length;
-    const earlier = unreached.reduce((best, each) => (likeness(each) > likeness(best) ? each : best));
+    const earlier = unreached.reduce((best, each) => (likeness(each, effect) > likeness(best, effect) ? each : best));
     const missing = unreached.length > 1 ? `${unreached.length} earlier effects, such as` : "the earlier effect";
     const problem = `this attempt has not reached ${missing} ${show(earlier)}, so ${show(effect)} did not start`;
     this.#hold = `${problem}. It may be the same work in another form`;
-    return { key, hold: this.#hold, standsFor: earlier.key };
+    return { hold: this.#hold, standsFor: earlier.key };
   }
 
   /** Reaches a record, and the effect that it stands for. */
@@ -174,14 +261,14 @@ export class Path {
       this.#reached.add(placement.standsFor);
       this.replayed.add(callId(placement.standsFor));
     } else if (placement?.standsFor && state === RecordState.UNKNOWN) this.#hold ||= error;
-    return { key };
+    return {};
   }
 
   async #waitForReplays(effect: Effect): Promise<void> {
     const isOver = (quietMs: number) =>
-      quietMs >= this.#quietMs || !!this.#hold || !!this.#unreached(effect).next().done;
+      quietMs >= this.quietMs || !!this.#hold || !!this.#unreached(effect).next().done;
     const ids = [...effect.inside, callId(effect.key)];
-    await this.#block(ids, this.context.remainingMs() / 2, () => this.#isWorking(), isOver);
+    await this.#block(ids, this.context.remainingMs() / 2, () => this.isWorking(), isOver);
     this.context.throwIfEnded();
   }
 
@@ -197,48 +284,48 @@ export class Path {
     count(this.#blocked, ids, 1);
     for (; left > 0 && this.context.valid && !isOver(quiet); left -= POLL_MS) {
       await delay(POLL_MS);
-      quiet = moves !== this.#moves || isBusy() ? 0 : quiet + POLL_MS;
+      quiet = moves !== this.#moves || this.hasQueuedOutcomes || isBusy() ? 0 : quiet + POLL_MS;
       moves = this.#moves;
     }
     count(this.#blocked, ids, -1);
   }
 
-  #isWorking(): boolean {
+  isWorking(): boolean {
     for (const id of this.#open.keys()) if (!this.#blocked.has(id)) return true;
     return false;
   }
 
-  get #quietMs(): number {
+  get quietMs(): number {
     return this.context.connection.quietMs ?? QUIET_MS;
-  }
-
-  #keepsOrder(): boolean {
-    return this.context.message.hasPath && !this.#unreached(ANY_EFFECT).next().done;
   }
 
   /** Yields the earlier effects that the attempt must still reach before `effect` may start. */
   *#unreached(effect: Effect): Generator<Record> {
     const [own, ownId] = [this.#earlier.get(effect.key), callId(effect.key)];
     const passed = own && !own.rejected ? own.runToken : 0n;
-    const kind = `${effect.keyDefinition}/${effect.name}`;
+    const triedMs = own && !own.placement?.standsFor ? own.begunMs : 0n;
+    // After a loss, the effects before this one have to show that the handler still has the same answers.
+    const cameFirst = (each: Record) => each.endedMs > 0n && each.endedMs <= triedMs && this.#followsLoss(each);
+    const kind = `${effect.isRetry}/${effect.keyDefinition}/${effect.name}`;
     const blockers = this.#blockers.get(kind) ?? this.#listBlockers(effect);
     this.#blockers.set(kind, blockers);
     for (const record of blockers) {
       if (this.#isReached(record)) blockers.delete(record);
-      else if (record.runToken > passed && !record.placement?.inside.includes(ownId)) yield record;
+      else if ((record.runToken > passed || cameFirst(record)) && !record.placement?.inside.includes(ownId))
+        yield record;
     }
   }
 
   #listBlockers(effect: Effect): Set<Record> {
-    return new Set(this.#listPossible().filter((each) => !this.#isKnownByKey(each, effect)));
+    const excused = effect.isRetry ? Owed.BESIDE : Owed.CALL;
+    return new Set(
+      this.#listPossible().filter((each) => this.#owes(each) < excused && !this.#isKnownByKey(each, effect)),
+    );
   }
 
   /** Returns the effects that may have happened, and that no operator has cleared. */
   #listPossible(): Record[] {
-    const records = [...this.#earlier.values()];
-    const cleared = records.filter((each) => each.cleared);
-    const later = records.filter((each) => cleared.every(({ runToken }) => each.runToken >= runToken));
-    return later.filter(mayHaveHappened);
+    return [...this.#earlier.values()].filter((each) => !this.isCleared(each.runToken) && mayHaveHappened(each));
   }
 
   /** Returns whether the present code would give the record's work the same key, so that it cannot be repeated. */
@@ -266,6 +353,9 @@ export class Path {
       return page.records.filter(isOwn).concat(page.nextPageToken ? await list(page.nextPageToken) : []);
     };
     this.#listing ??= list("").then((records) => {
+      for (const { cleared, runToken } of records)
+        if (cleared && runToken > this.#clearedToken) this.#clearedToken = runToken;
+      this.#keys = new Map(records.map(({ key }) => [callId(key), key]));
       this.#earlier = new Map(records.sort((a, b) => Number(a.begunMs - b.begunMs)).map((each) => [each.key, each]));
     });
     return this.#listing;
@@ -276,7 +366,7 @@ export function holdError(text: string): RecordUnknown {
   return new RecordUnknown(`${text}. \`tenure explain\` shows how to settle that`, { reason: "RECORD_UNKNOWN" });
 }
 
-function count(counts: Map<string, number>, ids: string[], change: number): void {
+function count(counts: Map<string, number>, ids: readonly string[], change: number): void {
   for (const id of ids) if (!counts.set(id, (counts.get(id) ?? 0) + change).get(id)) counts.delete(id);
 }
 
@@ -285,22 +375,10 @@ function mayHaveHappened({ state, ownerLoss, rejected, placement }: Record): boo
   return state !== RecordState.FAILED && !placement?.standsFor;
 }
 
-/**
- * Returns whether a settled hold was this call, whose arguments change in every attempt as a clock's would.
- * The call must resemble the hold, and must share nothing with an unreached effect that the hold does not also share.
- */
-function covers(hold: Record, effect: Effect, unreached: Record[]): boolean {
-  const [own, held, others] = [parts(effect), parts(hold), new Set(unreached.flatMap(parts))];
-  if (hold.name !== effect.name || own.some((part) => others.has(part) && !held.includes(part))) return false;
-  if (hold.state === RecordState.COMPLETED) {
-    const earlier = unreached.find(({ key }) => key === hold.placement?.standsFor);
-    return !!earlier && commonParts(hold, earlier).every((part) => own.includes(part));
-  }
-  const passed = hold.state === RecordState.RETRYABLE && unreached.every(({ runToken }) => runToken <= hold.runToken);
-  return passed && own.some((part) => held.includes(part) && !others.has(part));
+function likeness({ name, placement }: Record, effect: Effect): number {
+  const own = effect.digests.split(".");
+  const common = placement?.arguments.split(".").filter((each, at) => each === own[at]) ?? [];
+  return (name === effect.name ? 1_000 : 0) + common.length;
 }
 
-const show = ({ name, detail }: Described): string => (detail ? `${name} (${detail})` : name);
-/** Returns the summaries of a call's arguments. */
-const parts = ({ detail }: Described): string[] => detail.replace(/[[\]{} ]/g, "").split(",");
-const commonParts = (one: Described, other: Described) => parts(one).filter((part) => parts(other).includes(part));
+export const show = ({ name, detail }: Described): string => (detail ? `${name} (${detail})` : name);

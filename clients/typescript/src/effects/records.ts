@@ -109,6 +109,8 @@ export class Attempt {
   untried = false;
   /** True if the attempt has failed, and the work may have happened. */
   isUncertain = false;
+  /** True if a person must also settle that. */
+  isInDoubt = false;
   /** Set if the work has returned a failed response, which its caller gets as a value. */
   returnedFailure: unknown;
   readonly requests = new RequestLog();
@@ -116,7 +118,7 @@ export class Attempt {
   constructor(
     private readonly session: Session,
     private readonly log: Logger,
-    private readonly id: { key: string; attempt: number },
+    readonly id: { key: string; attempt: number },
   ) {}
 
   /** Calls `work` and records its outcome. Returns or throws what `work` did, even if the recording fails. */
@@ -134,6 +136,11 @@ export class Attempt {
       await end(error);
       requests.disown(error);
       throw error;
+    }
+    if (requests.mayHaveRepeated) {
+      this.log.warn(
+        `${this} repeated a request whose outcome is unknown, so it may have happened twice. Turn off retries`,
+      );
     }
     // Programs rely on `run.once` and `idempotent` to store a rejection that a further try would meet again.
     if (!failure || (failure.status && failure.status < 500 && failure.status !== 429)) return this.keep(value, policy);
@@ -177,6 +184,7 @@ export class Attempt {
     const request = { ...this.id, error, retryable: outcome === "notDone" };
     const send = (fields: object) => persist(this.session, () => this.session.call("failRecord", fields));
     const rejected = request.retryable && certain && this.untried;
+    this.isInDoubt = inDoubt;
     this.isUncertain = inDoubt || (request.retryable && !rejected);
     try {
       await sendWithFallback(send, request, { inDoubt, rejected });

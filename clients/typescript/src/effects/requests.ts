@@ -7,21 +7,28 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import { subscribe } from "node:diagnostics_channel";
 import { type EventEmitter, errorMonitor } from "node:events";
 import { classifyError, isErrorStatus, outcomeOfStatus } from "./outcomes.js";
+import { identityOf, isIdempotent, type Kind, kindOf, type Outgoing } from "./request-kinds.js";
 
 interface Message {
-  request: EventEmitter & { method: string };
+  request: EventEmitter & Outgoing;
   response: { statusCode: number; headers: unknown };
   error: unknown;
 }
 
 interface Request {
-  readonly writes: boolean;
+  readonly kind: Kind;
+  readonly method: string;
+  readonly identity: string;
+  readonly isIdempotent: boolean;
   /** Any failure after a followed redirect is in doubt. */
   readonly redirected: boolean;
   /** 0 without an answer. */
   status: number;
   /** True after a clear rejection or a failure to connect. */
   rejected: boolean;
+  hasEnded: boolean;
+  /** The equal requests that started after this one had failed. */
+  readonly repeats: Request[];
 }
 
 /** A function that returns after one of these statuses has usually found that its work was done already. */
@@ -43,23 +50,50 @@ export class RequestLog {
   /** True if a request, also of a nested call, has neither succeeded nor got what `run.once` takes for a rejection. */
   get hasDoubt(): boolean {
     const settled = ({ status, rejected }: Request) => rejected || status === 503 || (status > 0 && status < 300);
-    return this.all.some((each) => each.redirected || !settled(each)) || this.#inner.some((log) => log.hasDoubt);
+    return this.#deciding.some((each) => each.redirected || !settled(each)) || this.#inner.some((log) => log.hasDoubt);
   }
 
   /** True if a request that is more than a read was not clearly rejected, or if a command was started. */
   get hasWritten(): boolean {
-    return this.#hasCommand || this.all.some((each) => each.writes && (!each.rejected || each.redirected));
+    return this.#hasCommand || this.all.some((each) => each.kind === "write" && (!each.rejected || each.redirected));
   }
 
   get allRejected(): boolean {
-    return !this.#hasCommand && this.all.every((each) => each.rejected && !each.redirected);
+    return !this.#hasCommand && this.#deciding.every((each) => each.rejected && !each.redirected);
   }
 
-  /** The last request that was to change something, if no request has succeeded. */
+  /** True if a request was more than a read, and no read decides in its place. */
+  get hasTriedToAct(): boolean {
+    return this.#deciding.length
+      ? this.#deciding[0]?.kind === "write"
+      : this.all.length > 0 && !this.all.some(hasSucceeded);
+  }
+
+  /** The last request that was to change something, if none has succeeded. */
   get failedWrite(): Request | undefined {
-    if (this.all.some(({ status }) => status && (!isErrorStatus(status) || ALREADY_DONE.includes(status))))
-      return undefined;
-    return this.all.findLast((each) => each.writes);
+    const requests = this.#deciding.length ? this.#deciding : this.all;
+    if (requests.some((each) => hasSucceeded(each) || ALREADY_DONE.includes(each.status))) return undefined;
+    return requests.findLast((each) => each.kind !== "read");
+  }
+
+  /** A write with an unknown outcome, of which no repeat has succeeded. */
+  get unconfirmedWrite(): Request | undefined {
+    return this.all.find((each) => isUnknownWrite(each) && !this.#isConfirmed(each));
+  }
+
+  get mayHaveRepeated(): boolean {
+    return this.all.some((each) => isUnknownWrite(each) && !each.isIdempotent && this.#isConfirmed(each));
+  }
+
+  /** The writes, or else the reads, because some services act on a GET. */
+  get #deciding(): Request[] {
+    const writes = this.all.filter((each) => each.kind === "write");
+    return writes.length ? writes : this.all.filter((each) => each.kind === "read");
+  }
+
+  #isConfirmed(write: Request): boolean {
+    const isGone = ({ method, status }: Request) => method === "DELETE" && (status === 404 || status === 410);
+    return write.repeats.some((each) => hasSucceeded(each) || isGone(each));
   }
 
   observe<T>(work: () => T): T {
@@ -84,14 +118,28 @@ export class RequestLog {
     const on = (name: string, listener: (message: Message) => void): void =>
       subscribe(name, (message) => listener(message as Message));
     const settle = (request: object, status: number, rejected: boolean): void => {
-      Object.assign(observed.get(request) ?? {}, { status, rejected });
+      Object.assign(observed.get(request) ?? {}, { status, rejected, hasEnded: true });
       observed.delete(request);
     };
     const started = ({ request }: Message): void => {
       const all = current.getStore()?.all;
-      if (!all) return;
+      const kind = all && kindOf(request);
+      if (!all || !kind || kind === "telemetry") return;
       const redirected = all.some(({ status }) => status === 307 || status === 308);
-      const entry = { writes: !/^(GET|HEAD|OPTIONS)$/.test(request.method), redirected, status: 0, rejected: false };
+      const entry: Request = {
+        kind,
+        method: request.method,
+        identity: identityOf(request),
+        isIdempotent: isIdempotent(request),
+        redirected,
+        status: 0,
+        rejected: false,
+        hasEnded: false,
+        repeats: [],
+      };
+      for (const earlier of all.filter(isUnknownWrite)) {
+        if (earlier.hasEnded && earlier.identity && earlier.identity === entry.identity) earlier.repeats.push(entry);
+      }
       all.push(entry);
       observed.set(request, entry);
       request.once?.(errorMonitor, (error) => settle(request, 0, classifyError(error) === "notDone"));
@@ -106,3 +154,6 @@ export class RequestLog {
     on("undici:request:error", ({ request, error }) => settle(request, 0, classifyError(error) === "notDone"));
   }
 }
+
+const hasSucceeded = ({ status }: Request): boolean => status > 0 && !isErrorStatus(status);
+const isUnknownWrite = (each: Request): boolean => each.kind === "write" && !each.rejected && !hasSucceeded(each);

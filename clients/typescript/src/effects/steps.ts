@@ -10,11 +10,12 @@ import type { RunContext } from "../worker/context.js";
 import { captureSite } from "../worker/stacks.js";
 import { checkFunction, checkName } from "./checks.js";
 import { describeCall, errorText, NOT_STORED_BYTES_MAX, quoted, shorten } from "./descriptions.js";
-import type { Call, Journal, Maker, Own } from "./journal.js";
 import { callId, numberedStepSuffix, runKey, stepSuffix } from "./keys.js";
 import { isUnanswered, persistInRun } from "./records.js";
 import { RequestLog } from "./requests.js";
 import { readResult, storeResult } from "./results.js";
+import type { Call, Maker, Own, RunState } from "./state.js";
+import { Turn } from "./turns.js";
 
 const USAGE = "run.step(name, input, fn)";
 
@@ -24,7 +25,7 @@ export interface StepOptions {
 }
 
 export async function runStep<I, T>(
-  journal: Journal,
+  state: RunState,
   name: string,
   input: I,
   fn: (input: I) => T | PromiseLike<T>,
@@ -33,57 +34,76 @@ export async function runStep<I, T>(
   checkFunction(fn, USAGE);
   checkName(name, USAGE);
   checkOptions(options, "run.step", { key: "any" });
-  const key = runKey(journal.context.message, stepSuffix(name, input, options.key));
+  const key = runKey(state.context.message, stepSuffix(name, input, options.key));
   const description = describeCall(name, input, options.key);
   const shown = { input, site: captureSite() };
   const call = { name, description, shown, decorated: false, maker: [fn], work: () => fn(input) } as const;
-  return performStep(journal, call, key, ([first] = [undefined]) => {
+  return performStep(state, call, key, ([first] = [undefined]) => {
     if (!first) return;
     if (first !== fn && input === undefined && (options.key ?? null) === null) {
       const problem = `step ${quoted(name)} was called again with another function, and would return the first result`;
       throw invalid("key", `${problem}. Pass the values that it uses as input, ${USAGE}, or pass { key }`);
     }
     const risk = `run.step(${quoted(name)}) was called again with the same input, and returns the first result`;
-    warnOnce(journal.context.log, `again ${name}`, `${risk}. Every call of a function wrapped in step() counts`);
+    warnOnce(state.context.log, `again ${name}`, `${risk}. Every call of a function wrapped in step() counts`);
   });
 }
 
-/** Performs a call as the lowest-numbered step of its kind that is free within the enclosing call. */
-export async function performNumberedStep<T>(journal: Journal, call: Call<T>, identity: unknown): Promise<T> {
-  const { inside, taken } = journal.scope;
+/** Performs a call as its recorded step, or else as the first free step of its kind within the enclosing call. */
+export async function performNumberedStep<T>(
+  state: RunState,
+  call: Call<T>,
+  identity: unknown,
+  isBare: boolean,
+): Promise<T> {
+  const { inside, taken } = state.scope;
   const keyOf = (number: number): string =>
-    runKey(journal.context.message, numberedStepSuffix(call.name, identity, inside.at(-1) ?? "", number));
+    runKey(state.context.message, numberedStepSuffix(call.name, identity, inside.at(-1) ?? "", number));
   const kind = keyOf(0);
   const numbers = taken.get(kind) ?? new Set();
-  let number = 0;
-  while (numbers.has(number)) number++;
-  taken.set(kind, numbers.add(number));
+  taken.set(kind, numbers);
+  const turn = new Turn(state, call, kind);
+  await turn.enter(true);
+  turn.entry.bare = isBare;
+  const hasNumber = turn.takeNumber(numbers);
+  const { number } = turn.entry;
   try {
-    return await performStep(journal, call, number ? keyOf(number) : kind, () => journal.claim(call, kind));
+    return await performInTurn(state, call, number ? keyOf(number) : kind, turn, () => state.claim(call, kind));
   } catch (error) {
-    numbers.delete(number);
+    if (hasNumber) numbers.delete(number);
     throw error;
   }
 }
 
-/** `check` gets the maker of the call that has stored or replayed this step earlier in the attempt, and may throw. */
-export function performStep<T>(journal: Journal, call: Call<T>, key: string, check?: (first?: Maker) => void) {
-  const { context, path, steps } = journal;
+/** Gets the maker of the call that has stored or replayed a step earlier in the attempt, and may throw. */
+type Check = (first?: Maker) => void;
+
+export async function performStep<T>(state: RunState, call: Call<T>, key: string, check?: Check): Promise<T> {
+  const turn = call.shown && new Turn(state, call, key);
+  await turn?.enter();
+  return performInTurn(state, call, key, turn, check);
+}
+
+function performInTurn<T>(state: RunState, call: Call<T>, key: string, turn?: Turn, check?: Check): Promise<T> {
+  const { context, path, steps, replay } = state;
   const { message, log } = context;
   const name = quoted(call.name);
-  const step = steps.get(key) ?? { turn: Promise.resolve() };
+  const step = steps.get(key) ?? { ended: Promise.resolve() };
   steps.set(key, step);
 
   async function loadOrCall(own: Own): Promise<T> {
     check?.(step.first);
     const mayBeStored = message.mayHaveSteps || !supports(message, "steps") || step.first;
-    const { result, savedMs } = mayBeStored
-      ? await path.loadStep(() => persistInRun(context, () => load(context, key)))
-      : {};
+    const {
+      result,
+      savedMs = 0n,
+      position = 0n,
+    } = mayBeStored ? await replay.order.loading(persistInRun(context, () => load(context, key))) : {};
     try {
       if (result) {
         const value = remember(readResult(result) as T);
         path.replayed.add(callId(key));
+        turn?.noteStored(savedMs, position);
         if (call.shown) context.callLog.current.state = CallState.REUSED;
         return value;
       }
@@ -91,17 +111,20 @@ export function performStep<T>(journal: Journal, call: Call<T>, key: string, che
       log.warn(`the result of step ${name} cannot be read, so it runs again: ${quoted(errorText(error))}`);
     }
     if (savedMs) path.noteStepLost(savedMs);
-    await call.onMissing?.(savedMs ?? 0n);
+    await call.onMissing?.(savedMs);
+    if (replay.outdated.size) state.throwIfStopped(name);
+    if (turn?.mayBeConfused) await replay.save();
     context.throwIfEnded();
     const started = performance.now();
-    const value = await own(() => new RequestLog().observe(() => journal.enter(key, call.work)));
-    journal.throwIfRejected(key); // A replay of this step would skip the call that was rejected.
+    const value = await own(() => new RequestLog().observe(() => state.enter(key, call.work, turn)));
+    state.throwIfRejected(key); // A replay of this step would skip the call that was rejected.
     if (call.keeps?.(value) === false) return value;
     const stored = storeResult(value, "step", call.decorated);
     const fields = { key, ...call.description, durationMs: BigInt(Math.round(performance.now() - started)) };
     let whyNot = stored.bytes ? "" : stored.whyNot;
     if (stored.bytes) {
       whyNot = await save(context, { ...fields, result: stored.bytes });
+      replay.hasNewStep ||= !whyNot && !savedMs;
       if (!whyNot) return remember(stored.value);
     }
     path.stepNotStored = true;
@@ -115,12 +138,14 @@ export function performStep<T>(journal: Journal, call: Call<T>, key: string, che
     return value;
   }
 
-  const result = step.turn.then(() => journal.watch(call, CallKind.STEP, key, loadOrCall));
-  step.turn = result.then(
-    () => {},
-    () => {},
-  );
-  return result;
+  return state.watch(call, CallKind.STEP, key, turn, (own) => {
+    const result = step.ended.then(() => loadOrCall(own));
+    step.ended = result.then(
+      () => {},
+      () => {},
+    );
+    return result;
+  });
 }
 
 function load(context: RunContext, key: string): Promise<Partial<GetStepResponse>> {

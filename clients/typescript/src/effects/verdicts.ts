@@ -7,7 +7,7 @@ import { errorText } from "./descriptions.js";
 import { classifyError, type ErrorOutcome, errorResponse, get, mayHideRetries } from "./outcomes.js";
 import type { RequestLog } from "./requests.js";
 
-/** Stands for a result that shows a failure, or that was returned although every request had failed. */
+/** Stands for a result that shows a failure, or that was returned although a write had failed. */
 export class ResponseError extends Error {
   /** `classifyError` knows this name, and classifies the error by its status. */
   override name = "ResponseError";
@@ -31,7 +31,8 @@ export class ResponseError extends Error {
 
 /** A tool of an agent loop may report a clear rejection to the model as its result. */
 export function failureIn(result: unknown, requests: RequestLog, isTool = false): ResponseError | undefined {
-  const status = errorResponse(result) ?? (isTool && !requests.hasWritten ? undefined : requests.failedWrite?.status);
+  const failed = requests.unconfirmedWrite ?? (isTool && !requests.hasWritten ? undefined : requests.failedWrite);
+  const status = errorResponse(result) ?? failed?.status;
   return status === undefined ? undefined : new ResponseError(result, status);
 }
 
@@ -46,10 +47,11 @@ export function isTurnedBack(error: unknown, requests: RequestLog, isTool = fals
 /** Returns whether the call that threw `error` is certain to have had no effect. */
 export function provesNotDone(error: unknown, requests: RequestLog): boolean {
   if (error instanceof NotDone) return !requests.foreign.has(error);
+  const cause = get(error, "cause");
+  if (cause instanceof NotDone && !requests.foreign.has(cause) && requests.allRejected) return true;
   if (!requests.allRejected || (error instanceof ResponseError && !error.reported)) return false;
   // `fetch` does not throw for a status, so an observed rejection usually comes with an error of the function's own.
-  if (requests.all.some((each) => each.writes))
-    return error instanceof ResponseError || classifyError(error) !== "inDoubt";
+  if (requests.hasTriedToAct) return error instanceof ResponseError || classifyError(error) !== "inDoubt";
   return classifyError(error, true) === "notDone" && !(requests.all.length === 0 && mayHideRetries(error));
 }
 

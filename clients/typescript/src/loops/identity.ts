@@ -8,10 +8,10 @@
 import { setTimeout as delay } from "node:timers/promises";
 import { invalid } from "../arguments.js";
 import { describeCall, quoted } from "../effects/descriptions.js";
-import type { Journal } from "../effects/journal.js";
 import { isPlainObject } from "../effects/json.js";
 import { digest, runKey } from "../effects/keys.js";
 import { TOGETHER_MS } from "../effects/path.js";
+import type { RunState } from "../effects/state.js";
 import { performStep } from "../effects/steps.js";
 import { Run } from "../run.js";
 
@@ -52,7 +52,7 @@ export class Numbering {
   #loaded: Promise<void> | undefined;
 
   constructor(
-    private readonly journal: Journal,
+    private readonly state: RunState,
     private readonly identity: string,
     private readonly agent: string,
   ) {}
@@ -100,7 +100,7 @@ export class Numbering {
 
   /** Returns the stored prompt of a place. If there is none, stores `prompt` unless it is empty. */
   #step(number: number, prompt = ""): Promise<string> {
-    const { journal, agent: name } = this;
+    const { state, agent: name } = this;
     const description = describeCall(name, undefined, "start");
     const call = {
       name,
@@ -110,6 +110,6 @@ export class Numbering {
       work: () => prompt,
       keeps: Boolean,
     } as const;
-    return performStep<string>(journal, call, runKey(journal.context.message, `loop-${this.identity}-${number}`));
+    return performStep<string>(state, call, runKey(state.context.message, `loop-${this.identity}-${number}`));
   }
 }

@@ -8,9 +8,9 @@
 
 import { toolContexts } from "../effects/decorators.js";
 import { describeCall, quoted } from "../effects/descriptions.js";
-import type { Scope } from "../effects/journal.js";
 import { digest, identify, runKey } from "../effects/keys.js";
 import { performEffect } from "../effects/once.js";
+import type { Scope } from "../effects/state.js";
 import { performStep } from "../effects/steps.js";
 import { CallKind } from "../generated/tenure/v1/job_pb.js";
 import { type CurrentRun, currentRun } from "../worker/current.js";
@@ -39,11 +39,11 @@ export class Loop {
     subject: unknown,
     private readonly hasKey: boolean,
   ) {
-    this.#scope = run.journal.scope;
+    this.#scope = run.state.scope;
     const own = identify(subject, `change the key of agent ${quoted(agent)}`, "key");
     const identity = digest([agent, own, this.#scope.inside.at(-1) ?? ""]);
     const loops = numberings.get(this.#scope) ?? new Map<string, Numbering>();
-    this.#numbering = loops.get(identity) ?? new Numbering(run.journal, identity, agent);
+    this.#numbering = loops.get(identity) ?? new Numbering(run.state, identity, agent);
     numberings.set(this.#scope, loops.set(identity, this.#numbering));
   }
 
@@ -54,15 +54,15 @@ export class Loop {
 
   /** Frees the loop's number, so that trying it again replays it. With `error`, the run cannot succeed until then. */
   fail(error?: unknown): void {
-    const { journal } = this.run;
+    const { state } = this.run;
     if (this.#place && this.#holdsPlace) this.#place.isTaken = false;
     this.#holdsPlace = false;
-    if (error) journal.resume(this.#scope, () => journal.reject(this.#place?.key ?? Symbol(), this.#stop ?? error));
+    if (error) state.resume(this.#scope, () => state.reject(this.#place?.key ?? Symbol(), this.#stop ?? error));
   }
 
   /** Returns the next turn's stored response, or calls `ask` and stores its result. */
   turn<T>(systemPrompt: string, ask: () => Promise<T>): Promise<T> {
-    const { journal, context } = this.run;
+    const { state, context } = this.run;
     return this.#enter("step", systemPrompt, async (place) => {
       const suffix = `turn-${digest([place.key, this.#turn, this.#branch])}`;
       const key = runKey(context.message, suffix);
@@ -73,13 +73,13 @@ export class Loop {
         if (place.unstored.has(key)) return;
         // The hold has its own key. Otherwise its record, once settled, would be loaded as the turn's response.
         const hold = { ...description, key: runKey(context.message, `${suffix}-lost`) };
-        const admission = !this.#hasAsked && (await journal.path.findLostTurn(hold, place.key, lostMs));
-        if (admission) await performEffect(journal, call, `${suffix}-lost`, { ...HOLD, admission });
+        const admission = !this.#hasAsked && (await state.path.findLostTurn(hold, place.key, lostMs));
+        if (admission) await performEffect(state, call, `${suffix}-lost`, { ...HOLD, admission });
         this.#hasAsked = true;
       };
-      journal.forget(place.key);
-      const recorded = await performStep(journal, { ...call, onMissing, shown: { kind: CallKind.MODEL } }, key);
-      if (!journal.steps.get(key)?.first) place.unstored.set(key, recorded);
+      state.forget(place.key);
+      const recorded = await performStep(state, { ...call, onMissing, shown: { kind: CallKind.MODEL } }, key);
+      if (!state.steps.get(key)?.first) place.unstored.set(key, recorded);
       [this.#turn, this.#branch] = [this.#turn + 1, recorded[0]];
       return recorded[1];
     });
@@ -89,22 +89,22 @@ export class Loop {
   tool(systemPrompt: string, call: ToolCall): Promise<unknown> {
     return this.#enter("effect", systemPrompt, ({ key }) => {
       toolContexts.set(call.context, key);
-      return performTool(this.run.journal, digest([key, this.#turn, call.index, call.name, call.input]), call);
+      return performTool(this.run.state, digest([key, this.#turn, call.index, call.name, call.input]), call);
     });
   }
 
   async #enter<T>(kind: "step" | "effect", systemPrompt: string, work: (place: Place) => Promise<T>): Promise<T> {
-    const { journal, calls } = this.run;
+    const { state, calls } = this.run;
     const inLoop = async (): Promise<T> => {
       this.#taking ??= this.#numbering.take(this.hasKey ? "" : systemPrompt);
       const place = await this.#taking;
       [this.#place, this.#holdsPlace, place.isTaken] = [place, true, true];
-      return journal.enter(place.key, () => work(place));
+      return state.enter(place.key, () => work(place));
     };
     this.check();
     try {
       const start = () => calls.start(`the loop of ${this.agent}`, inLoop, kind);
-      return await currentRun.run(this.run, () => journal.resume(this.#scope, start));
+      return await currentRun.run(this.run, () => state.resume(this.#scope, start));
     } catch (error) {
       this.#stop ??= kind === "effect" ? error : findStop(error);
       this.fail(this.#stop);

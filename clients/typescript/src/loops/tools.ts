@@ -6,11 +6,11 @@
  */
 
 import { describeCall, errorText, quoted } from "../effects/descriptions.js";
-import type { Journal } from "../effects/journal.js";
 import { isPlainObject } from "../effects/json.js";
 import { callId, runKey } from "../effects/keys.js";
 import { performEffect } from "../effects/once.js";
 import { storeResult } from "../effects/results.js";
+import type { RunState } from "../effects/state.js";
 import { performStep } from "../effects/steps.js";
 import { ApprovalRejected, RecordFailed, RecordUnknown, ResultNotKept, TenureError } from "../errors.js";
 import { CallKind } from "../generated/tenure/v1/job_pb.js";
@@ -48,13 +48,9 @@ export function findStop(error: unknown): unknown {
 }
 
 /** Returns the tool's result or a `Told`. Whatever it throws must end the loop. */
-export function performTool(
-  journal: Journal,
-  which: string,
-  { name, input, kind, invoke }: ToolCall,
-): Promise<unknown> {
-  const { callLog } = journal.context;
-  const key = runKey(journal.context.message, `tool-${which}`);
+export function performTool(state: RunState, which: string, { name, input, kind, invoke }: ToolCall): Promise<unknown> {
+  const { callLog } = state.context;
+  const key = runKey(state.context.message, `tool-${which}`);
   const call = {
     name,
     description: describeCall(name, input, undefined),
@@ -65,9 +61,9 @@ export function performTool(
 
   /** The tool's own effect is the only one that may still run, and only around the caller. */
   function throwIfStopped(): void {
-    journal.throwIfRejected(key);
-    for (const [other, { error, inside }] of journal.doubts) {
-      if (!inside.includes(callId(key)) || journal.scope.inside.includes(callId(other))) continue;
+    state.throwIfRejected(key);
+    for (const [other, { error, inside }] of state.doubts) {
+      if (!inside.includes(callId(key)) || state.scope.inside.includes(callId(other))) continue;
       const message = `the tool ${quoted(name)} may have acted, so its loop stops: ${errorText(error)}`;
       throw findStop(error) ?? new RecordUnknown(message, { reason: "RECORD_UNKNOWN", cause: error });
     }
@@ -76,10 +72,10 @@ export function performTool(
   function tell(error: unknown): Told {
     callLog.current.fail(error);
     throwIfStopped();
-    journal.context.throwIfEnded(); // The error may only say that the run's signal has aborted.
+    state.context.throwIfEnded(); // The error may only say that the run's signal has aborted.
     const stop = findStop(error);
     if (stop) throw stop;
-    journal.abandoned.add(callId(key));
+    state.abandoned.add(callId(key));
     return {
       $told:
         error instanceof Error
@@ -96,12 +92,12 @@ export function performTool(
 
   function work(): Promise<unknown> {
     callLog.current.isWrapper = kind !== "step";
-    const done = kind === "effect" ? performEffect(journal, { ...call, work: act }, `${name}/${which}`, RULES) : act();
+    const done = kind === "effect" ? performEffect(state, { ...call, work: act }, `${name}/${which}`, RULES) : act();
     return done.catch(tell);
   }
 
   const shown = { input, kind: kind === "effect" ? CallKind.EFFECT : CallKind.STEP };
-  return performStep(journal, { ...call, shown, work, keeps: (value) => kind === "step" || isTold(value) }, key);
+  return performStep(state, { ...call, shown, work, keeps: (value) => kind === "step" || isTold(value) }, key);
 }
 
 /** Returns whether `error` is an effect's final answer: a person has rejected it, or it has failed for good. */

@@ -12,7 +12,7 @@ import { AMOUNT_MAX, type Amount } from "../costs/amounts.js";
 import { isWaiting } from "../effects/approvals.js";
 import { describeArguments, errorText, shorten } from "../effects/descriptions.js";
 import { Indefinite, RunEnded, Unavailable } from "../errors.js";
-import { CallKind, CallState } from "../generated/tenure/v1/job_pb.js";
+import { CallKind, CallNotice, CallState } from "../generated/tenure/v1/job_pb.js";
 import type { RunContext } from "./context.js";
 import { currentRun } from "./current.js";
 import { isDeferred } from "./failures.js";
@@ -38,6 +38,7 @@ export interface Shown {
 export class Entry {
   number = 0;
   state = CallState.RUNNING;
+  notice = CallNotice.UNSPECIFIED;
   endedAt: number | undefined;
   failure = { error: "", arguments: "", traceback: "" };
   readonly cost: Amount = { micros: 0, tokens: 0 };
@@ -181,7 +182,8 @@ export class CallLog {
     const size = Buffer.byteLength(name + detail + key + Object.values(entry.failure).join("")) + CALL_OVERHEAD_BYTES;
     this.#unsentBytes += size - (this.#unsent.get(entry) ?? 0);
     this.#unsent.delete(entry);
-    for (const [oldest, bytes] of this.#unsentBytes > UNSENT_BYTES_MAX ? this.#unsent : []) {
+    const piledUp = this.#unsentBytes > UNSENT_BYTES_MAX ? [...this.#unsent] : [];
+    for (const [oldest, bytes] of piledUp.sort(([a], [b]) => Math.sign(a.notice) - Math.sign(b.notice))) {
       if (this.#unsentBytes <= UNSENT_BYTES_MAX * 0.9) break;
       this.#unsent.delete(oldest);
       this.#unsentBytes -= bytes;
@@ -280,6 +282,7 @@ export class CallLog {
       offsetMs: BigInt(Math.round(startedAt - this.#handler.startedAt)),
       durationMs: BigInt(Math.round(endedAt - startedAt)),
       cost: cost.micros || cost.tokens ? { usdMicros: BigInt(cost.micros), tokens: BigInt(cost.tokens) } : undefined,
+      notice: entry.notice,
       fatal: entry === this.#fatal,
     };
   }

@@ -2,7 +2,7 @@
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import type { Account } from "../costs/account.js";
-import type { Journal } from "../effects/journal.js";
+import type { RunState } from "../effects/state.js";
 import type { Entry } from "./call-log.js";
 import type { Calls } from "./calls.js";
 import type { RunContext } from "./context.js";
@@ -11,7 +11,7 @@ export interface CurrentRun {
   context: RunContext;
   account: Account;
   calls: Calls;
-  journal: Journal;
+  state: RunState;
   /** The innermost reported call. */
   entry?: Entry;
 }

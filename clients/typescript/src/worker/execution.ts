@@ -9,13 +9,15 @@ import { once } from "node:events";
 import { setImmediate as turn } from "node:timers/promises";
 import { Account } from "../costs/account.js";
 import { WAITING } from "../effects/approvals.js";
-import { Journal } from "../effects/journal.js";
+import { RunState } from "../effects/state.js";
 import { decodeValue } from "../effects/values.js";
 import { warnOnce } from "../log.js";
+import { startTrail } from "../replay/trails.js";
 import { type Handler, Run } from "../run.js";
 import type { Attempt } from "./attempt.js";
 import { Calls } from "./calls.js";
 import { activeRuns, currentRun } from "./current.js";
+import { checkSuccess, closeJournal } from "./endings.js";
 import { describe, unwrap } from "./failures.js";
 import { NotNow, Permanent, Retry } from "./outcomes.js";
 import { Report } from "./report.js";
@@ -37,13 +39,14 @@ type Outcome = { value: unknown } | { error: unknown };
 export async function execute(attempt: Attempt, served: Served | undefined): Promise<void> {
   const account = new Account(attempt);
   const report = new Report(attempt, account);
-  const journal = new Journal(attempt, account);
-  const outcome = served && (await callHandler(attempt, account, journal, served));
+  const state = new RunState(attempt, account);
+  const outcome = served && (await callHandler(attempt, account, state, served));
   if (!outcome) account.release({}, { micros: 0, tokens: 0 }); // Otherwise its whole allowance would count as spent.
   if (outcome && "error" in outcome && attempt.expired && !attempt.signal.aborted && !isChosen(outcome.error)) {
     // The local deadline is earlier than the cluster's. Wait for the interrupt, so that this counts as a timeout.
     await once(attempt.signal, "abort");
   }
+  const isUncounted = outcome && (await closeJournal(state, "error" in outcome ? outcome : undefined));
   attempt.end();
   if (outcome && "error" in outcome) attempt.callLog.blame(outcome.error, attempt.cause === WAITING);
   if (attempt.lost) {
@@ -51,8 +54,9 @@ export async function execute(attempt: Attempt, served: Served | undefined): Pro
     attempt.log.warn(`${attempt.label} ${how}; it had already been lost: ${attempt.cause}`);
     void account.settleLost();
   } else if (!outcome) await report.notStarted(served !== undefined);
-  else if (journal.approvals.requests.size && !attempt.interrupted)
-    await report.waiting([...journal.approvals.requests.values()]);
+  else if (state.approvals.requests.size && !attempt.interrupted)
+    await report.waiting([...state.approvals.requests.values()]);
+  else if (isUncounted && !attempt.interrupted) await report.replayed();
   else if ("value" in outcome) await report.success(outcome.value);
   else await report.failure(outcome.error);
   attempt.callLog.close();
@@ -62,7 +66,7 @@ export async function execute(attempt: Attempt, served: Served | undefined): Pro
 async function callHandler(
   attempt: Attempt,
   account: Account,
-  journal: Journal,
+  state: RunState,
   served: Served,
 ): Promise<Outcome | undefined> {
   const { message, log, label } = attempt;
@@ -77,15 +81,16 @@ async function callHandler(
   }
   await attempt.confirm();
   if (!attempt.valid) return undefined;
-  const run = new Run(attempt, account, calls, journal, payload as never);
+  const run = new Run(attempt, account, calls, state, payload as never);
   const work = async (): Promise<unknown> => {
     let value: unknown;
     try {
-      value = await served.handler(run);
+      value = await startTrail(() => served.handler(run));
     } catch (error) {
-      const canLeave = () => !attempt.interrupted && !calls.hasCommand && !journal.approvals.requests.size;
+      state.replay.handlerEnded = state.replay.journal.events;
+      const canLeave = () => !attempt.interrupted && !calls.hasCommand && !state.approvals.requests.size;
       await waitForCalls(attempt, () => error instanceof Permanent && canLeave());
-      if (journal.onlyReplayed && unwrap(error).every((each) => each instanceof NotNow)) {
+      if (state.onlyReplayed && !state.replay.replayed.size && unwrap(error).every((each) => each instanceof NotNow)) {
         const problem = `${label} has only replayed steps, and is deferred again`;
         warnOnce(log, `poll ${run.job}`, `${problem}. A step keeps its first result, so poll with a plain function`);
       }
@@ -93,12 +98,13 @@ async function callHandler(
     }
     calls.returned();
     await waitForCalls(attempt, () => !calls.unfinished);
-    for (const { description, kind, state, error } of calls.unawaited) {
-      const failed = state === "failed" ? `, which has failed: ${JSON.stringify(describe(error))}` : "";
+    for (const { description, kind, state: progress, error } of calls.unawaited) {
+      const failed = progress === "failed" ? `, which has failed: ${JSON.stringify(describe(error))}` : "";
       log.warn(`${label} did not await ${JSON.stringify(description)}${failed}. Write \`await\` before it`);
       if (failed && kind !== "checkpoint") throw error;
     }
-    journal.throwIfRejected();
+    state.throwIfRejected();
+    await checkSuccess(state);
     return value;
   };
   attempt.working = true;
@@ -106,7 +112,7 @@ async function callHandler(
   log.info(`${label} starts: attempt ${run.attempt}, due ${run.due.toISOString()}`);
   try {
     return {
-      value: await currentRun.run({ context: attempt, account, calls, journal }, () => inSpan(attempt, run, work)),
+      value: await currentRun.run({ context: attempt, account, calls, state }, () => inSpan(attempt, run, work)),
     };
   } catch (error) {
     return { error };

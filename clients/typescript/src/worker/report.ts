@@ -46,6 +46,7 @@ interface Failure {
   nothingDone?: boolean;
   delaySource?: DelaySource;
   actions?: Action[];
+  replayedErrors?: boolean;
 }
 
 interface Fields extends Failure, CostReport {
@@ -111,6 +112,11 @@ export class Report {
       { error, retryable: true, actions },
       `waits for the approval of ${JSON.stringify(names)}`,
     );
+  }
+
+  replayed(): Promise<void> {
+    const error = "replayed the errors that an earlier attempt had caught";
+    return this.#send("failRun", { error, retryable: true, replayedErrors: true }, error);
   }
 
   /** Returns a run without using up an attempt. Only a deliberate interrupt cancels its occurrence. */

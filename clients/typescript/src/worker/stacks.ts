@@ -2,6 +2,7 @@
 
 import { dirname, sep } from "node:path";
 import { shorten } from "../effects/descriptions.js";
+import { callId } from "../effects/keys.js";
 import { Calls } from "./calls.js";
 
 const [STACK_BYTES_MAX, LINE_BYTES_MAX, MESSAGE_LINES_MAX, CAUSES_MAX] = [8_192, 1_024, 5, 100];
@@ -18,6 +19,15 @@ export function captureSite(): Site {
   const site = {};
   Error.captureStackTrace(site, Calls.prototype.start);
   return site;
+}
+
+/** Returns "LINE.STACK": a digest of the line that has made a call, and one of the frames since the last `await`. */
+export function digestSite(site: Site | undefined): string {
+  const frames = String(site?.stack).split("\n").slice(2); // without the heading and the wrapper
+  const own = frames
+    .filter((line) => !/at async |node:/.test(line))
+    .map((line) => line.slice(line.lastIndexOf(sep) + 1));
+  return [own[0], own].map((each) => callId(String(each)).slice(0, 6)).join(".");
 }
 
 /** Returns an error, the members of an `AggregateError` and their causes, outermost first. */

@@ -1,12 +1,14 @@
 /** One occurrence on a real sidecar, and a mail server that counts what it accepts. */
 
+import assert from "node:assert/strict";
 import { once } from "node:events";
 import { createServer } from "node:http";
 import type { AddressInfo } from "node:net";
 import { text } from "node:stream/consumers";
 import type { TestContext } from "node:test";
+import { DedupService, RecordState, Resolution } from "../../src/generated/tenure/v1/dedup_pb.js";
 import { Agent, type Handler, type JobOptions, type Occurrence, type ServeOptions } from "../../src/index.js";
-import { PATIENT } from "./connections.js";
+import { connect, PATIENT } from "./connections.js";
 import { eventually, type Sidecar } from "./sidecar.js";
 
 export const JOB = { owner: "team-a", runbookUrl: "https://wiki.example/a", retryInitial: "100ms" };
@@ -74,4 +76,27 @@ export async function start(
 export async function outcome(t: TestContext, sidecar: Sidecar, handler: Handler): Promise<string> {
   const { held, state } = await (await start(t, sidecar, handler)).ended();
   return held ? "held" : state;
+}
+
+/** Settles the only effect in doubt of a job, as an operator does. */
+export async function settle(
+  t: TestContext,
+  sidecar: Sidecar,
+  job: string,
+  as: "completed" | "retry" | "new-path",
+): Promise<void> {
+  const { connection } = connect(t, sidecar.operatorAddress);
+  const { records } = await connection.unary(DedupService.method.listRecords, { state: RecordState.UNKNOWN });
+  const [held, ...others] = records.filter((record) => record.job === job);
+  assert.deepEqual(others, []);
+  const resolution = as === "completed" ? Resolution.COMPLETED : Resolution.RETRY;
+  const request = {
+    key: held?.key,
+    attempt: held?.attempt,
+    resolution,
+    newPath: as === "new-path",
+    actor: "tests",
+    reason: "checked",
+  };
+  await connection.unary(DedupService.method.resolveRecord, request);
 }

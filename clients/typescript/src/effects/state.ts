@@ -3,15 +3,18 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import { invalid } from "../arguments.js";
 import type { Account } from "../costs/account.js";
-import { ApprovalRejected, InvalidArgument, RecordFailed } from "../errors.js";
+import { ApprovalRejected, InvalidArgument, RecordFailed, RecordUnknown } from "../errors.js";
 import type { CallKind } from "../generated/tenure/v1/job_pb.js";
 import { warnOnce } from "../log.js";
+import { Replay } from "../replay/state.js";
 import type { Shown } from "../worker/call-log.js";
 import type { RunContext } from "../worker/context.js";
 import { Approvals } from "./approvals.js";
 import { quoted } from "./descriptions.js";
 import { callId } from "./keys.js";
+import { Notices } from "./notices.js";
 import { Path } from "./path.js";
+import type { Turn } from "./turns.js";
 
 const DEPTH_MAX = 60;
 
@@ -25,6 +28,8 @@ export interface Call<T> {
   readonly description: { name: string; detail: string };
   /** True for `step()` and `effect()`, and false for `run.step` and `run.once`. */
   readonly decorated: boolean;
+  /** True if the user has wrapped the function. The calls of an agent loop are only `decorated`. */
+  readonly isWrapped?: boolean;
   /** How the call is reported, beyond its description. Tenure's own steps lack it, and are not reported. */
   readonly shown?: Partial<Shown>;
   readonly maker: Maker;
@@ -42,7 +47,9 @@ export type Own = <R>(code: () => R | PromiseLike<R>) => Promise<R>;
 
 /** The handler, or one invocation of a step's or an effect's function. */
 export interface Scope {
-  readonly journal: Journal;
+  readonly state: RunState;
+  /** The innermost enclosing call that has an entry in the journal. */
+  readonly turn?: Turn | undefined;
   /** The ids of the enclosing calls, outermost first. */
   readonly inside: readonly string[];
   /** For each kind of identical steps, the numbers of those that are running or have returned. */
@@ -57,21 +64,28 @@ interface Failure {
 
 const scopes = new AsyncLocalStorage<Scope>();
 
-export class Journal {
+export class RunState {
   readonly path: Path;
   readonly approvals: Approvals;
+  readonly replay: Replay;
+  readonly notices: Notices;
+  /** The names of the effects that this attempt has put in doubt, by their keys. */
+  readonly inDoubt = new Map<string, string>();
+  /** The keys of the effects that have returned. */
+  readonly finished = new Set<string>();
   /** The ids of the tool calls whose errors the model was told. It may try their work again. */
   readonly abandoned = new Set<string>();
   /** The effects that still run, or have failed and may have happened. A tool that ends around one stops its loop. */
   readonly doubts = new Map<string, Failure>();
   /** For each step, the end of its latest call, and who has stored or replayed it. Calls of one step take turns. */
-  readonly steps = new Map<string, { turn: Promise<unknown>; first?: Maker }>();
+  readonly steps = new Map<string, { ended: Promise<unknown>; first?: Maker }>();
   /** For each effect, the fingerprint of the arguments that it was done with. */
   readonly arguments = new Map<string, string>();
   /** The identities that effects have given their own arguments by changing them. */
   readonly mutated = new Set<string>();
   #worked = false;
-  readonly #root: Scope = { journal: this, inside: [], taken: new Map() };
+  #whyNoEffects = "";
+  readonly #root: Scope = { state: this, inside: [], taken: new Map() };
   readonly #makers = new Map<string, Maker>();
   readonly #rejected = new Map<unknown, Failure>();
 
@@ -81,6 +95,8 @@ export class Journal {
   ) {
     this.path = new Path(context);
     this.approvals = new Approvals(context, this.path);
+    this.replay = new Replay(context, this.path);
+    this.notices = new Notices(context);
   }
 
   /** True if steps were replayed, and the function of no step or effect was called. */
@@ -90,14 +106,14 @@ export class Journal {
 
   get scope(): Scope {
     const scope = scopes.getStore();
-    return scope?.journal === this ? scope : this.#root;
+    return scope?.state === this ? scope : this.#root;
   }
 
   /** Calls a user's function inside the call with this key. */
-  enter<T>(key: string, work: () => T): T {
+  enter<T>(key: string, work: () => T, turn = this.scope.turn): T {
     this.#worked = true;
     const inside = [...this.scope.inside, callId(key)].slice(0, DEPTH_MAX);
-    return scopes.run({ journal: this, inside, taken: new Map() }, work);
+    return scopes.run({ state: this, turn, inside, taken: new Map() }, work);
   }
 
   /** Calls `work` in an earlier scope. A framework's callbacks may run in the context of another task. */
@@ -127,9 +143,15 @@ export class Journal {
   }
 
   /** Runs a call, and remembers if it was rejected or aborted, until the same call is made again. */
-  async watch<T>(call: Call<T>, kind: CallKind, key: string, work: (own: Own) => Promise<T>): Promise<T> {
+  async watch<T>(
+    call: Call<T>,
+    kind: CallKind,
+    key: string,
+    turn: Turn | undefined,
+    work: (own: Own) => Promise<T>,
+  ): Promise<T> {
     const { decorated, description, shown } = call;
-    const errors = new Set<unknown>();
+    const errors = turn?.ownErrors ?? new Set<unknown>();
     const own: Own = async (code) => {
       try {
         return await code();
@@ -138,10 +160,11 @@ export class Journal {
         throw error;
       }
     };
-    const start = async (): Promise<T> => {
+    const perform = async (): Promise<T> => {
       this.context.throwIfEnded();
-      return await this.account.saving(key, () => this.path.during(key, () => work(own)));
+      return await this.account.saving(key, () => work(own));
     };
+    const start = () => this.path.during(key, () => (turn ? turn.run(key, perform) : perform()));
     this.forget(key);
     try {
       return await (shown ? this.context.callLog.record({ kind, key, ...description, ...shown }, start) : start());
@@ -169,8 +192,25 @@ export class Journal {
     this.doubts.delete(key);
   }
 
-  /** Throws the first rejection that still stands: of the whole attempt, or of the calls inside the one with `key`. */
+  /** Returns the first rejection that still stands: of the whole attempt, or of the calls inside the one with `key`. */
+  findRejection(key?: string): Failure | undefined {
+    for (const each of this.#rejected.values()) if (!key || each.inside.includes(callId(key))) return each;
+    return undefined;
+  }
+
   throwIfRejected(key?: string): void {
-    for (const { error, inside } of this.#rejected.values()) if (!key || inside.includes(callId(key))) throw error;
+    const rejection = this.findRejection(key);
+    if (rejection) throw rejection.error;
+  }
+
+  /** Lets no further effect start, because the handler gets an error that an undisturbed run would not get. */
+  stopEffects(why: string): void {
+    this.#whyNoEffects ||= why;
+  }
+
+  /** Throws after `stopEffects`. An effect that has begun may finish, with the calls inside it. */
+  throwIfStopped(what: string): void {
+    if (!this.#whyNoEffects || this.approvals.hasBegun(this.scope.inside)) return;
+    throw new RecordUnknown(`${what} has not started, because ${this.#whyNoEffects}`, { reason: "RECORD_UNKNOWN" });
   }
 }

@@ -1,0 +1,64 @@
+/** Reads the data of the object on which an effect is called, and of arguments that are not plain data. */
+
+import { isDate, isMap, isModuleNamespaceObject, isSet, isUint8Array } from "node:util/types";
+import { isPlainObject } from "./json.js";
+import { looseFingerprint } from "./keys.js";
+import { isCredentialName, maskText } from "./secrets.js";
+
+const DIGESTS_MAX = 8;
+const DIGEST_DIGITS = 12;
+
+/** Returns the public plain data of `this`, without credentials, or undefined if it has none. */
+export function publicData(self: unknown): Record<string, unknown> | undefined {
+  return isSubject(self) ? dataFields(self, [self]) : undefined;
+}
+
+/** Returns `Placement.arguments`: a digest of each of the first arguments, and one of `this` and the rest. */
+export function digestArguments(values: unknown[], self: unknown): string {
+  const [first] = values;
+  const named =
+    values.length === 1 && isPlainObject(first) && Object.entries(first).filter(([, each]) => each !== undefined);
+  const parts = named ? named.sort(([a], [b]) => (a < b ? -1 : 1)).map(([, each]) => each) : values;
+  const digests = parts.map((each) => looseFingerprint([each], simpleFields));
+  const rest = looseFingerprint([digests.slice(DIGESTS_MAX), simpleFields(self)]);
+  return [...digests.slice(0, DIGESTS_MAX), rest].map((each) => each.slice(0, DIGEST_DIGITS)).join(".");
+}
+
+/** A module, or the definition of a framework's tool, only holds the function. */
+function isSubject(self: unknown): self is object {
+  if (typeof self !== "object" || self === null || self === globalThis || isModuleNamespaceObject(self)) return false;
+  return !("__esModule" in self) && !(isPlainObject(self) && "inputSchema" in self);
+}
+
+const isPublic = (name: string): boolean => name === "_id" || !(name.startsWith("_") || isCredentialName(name));
+
+function simpleFields(value: unknown): object {
+  const fields = isSubject(value) ? Object.entries(value) : [];
+  return Object.fromEntries(fields.filter(([name, each]) => !name.startsWith("_") && Object(each) !== each));
+}
+
+function dataFields(value: object, enclosing: object[]): Record<string, unknown> | undefined {
+  const fields = Object.entries(value)
+    .filter(([name]) => isPublic(name))
+    .map(([name, each]) => [name, asData(each, enclosing)])
+    .filter(([, each]) => each !== undefined);
+  return fields.length ? Object.fromEntries(fields) : undefined;
+}
+
+/** An instance with methods may be a client, whose state differs in every attempt. */
+function asData(value: unknown, enclosing: object[]): unknown {
+  if (typeof value === "string") return maskText(value);
+  if (typeof value === "function" || typeof value === "symbol") return undefined;
+  if (typeof value !== "object" || value === null || isDate(value) || isUint8Array(value)) return value;
+  if (enclosing.includes(value)) return undefined;
+  const inner = [...enclosing, value];
+  if (isMap(value))
+    return asData(
+      [...value].filter(([name]) => isPublic(String(name))),
+      inner,
+    );
+  if (Array.isArray(value) || isSet(value)) return [...value].map((each) => asData(each, inner));
+  const prototype = Object.getPrototypeOf(value);
+  const isRecord = isPlainObject(value) || (isPlainObject(prototype) && Reflect.ownKeys(prototype).length === 1);
+  return isRecord ? dataFields(value, inner) : undefined;
+}

@@ -1,0 +1,264 @@
+/** Takes one call of a step or an effect through the journal: finds its entry, and replays or records its outcome. */
+
+import { now } from "../clock.js";
+import { ApprovalRejected, RecordFailed, RecordUnknown } from "../errors.js";
+import { type Entry, hasFailed, holdsNumber, isNewWork, type Outcome } from "../replay/entries.js";
+import { decodeError, encodeError, type Rebuilt } from "../replay/exceptions.js";
+import type { Journal } from "../replay/journal.js";
+import { type Position, positionOf, Rank } from "../replay/order.js";
+import type { Replay } from "../replay/state.js";
+import { Trail } from "../replay/trails.js";
+import { digestSite, listCauses } from "../worker/stacks.js";
+import { holdPath } from "./holds.js";
+import { callId } from "./keys.js";
+import { holdError, show } from "./path.js";
+import type { Call, RunState, Scope } from "./state.js";
+
+type Ending<T> = { value: T } | { error: unknown };
+
+/** Create this before the call's first `await`. Only the calls of `step` and `effect` have their errors recorded. */
+export class Turn {
+  readonly trail: Trail;
+  entry!: Entry;
+  /** The errors that are the call's own answer, as opposed to Tenure's rejections of it. */
+  readonly ownErrors = new Set<unknown>();
+  /** True if this call has left its effect in doubt. */
+  isInDoubt = false;
+  readonly #replay: Replay;
+  readonly #journal: Journal;
+  readonly #scope: Scope;
+  readonly #group: string;
+  readonly #ancestors: Turn[];
+  #key: string;
+  #position: Position = [Rank.NEW];
+  #children: Entry[] = [];
+  #rebuilt: Rebuilt | undefined;
+  #started = 0;
+  #lastInnerStart = 0;
+  #isRecorded = false;
+  #ownsNumber = false;
+  #replaysError = false;
+
+  /** `identity` is equal for identical calls. */
+  constructor(
+    private readonly state: RunState,
+    private readonly call: Call<unknown>,
+    identity: string,
+  ) {
+    this.#replay = state.replay;
+    this.#journal = state.replay.journal;
+    this.#scope = state.scope;
+    this.#key = identity;
+    this.#group = callId(identity);
+    const parent = this.#scope.turn;
+    this.#ancestors = parent ? [parent, ...parent.#ancestors] : [];
+    this.trail = new Trail(this.#scope, parent?.trail, digestSite(call.shown?.site));
+  }
+
+  /** Finds the call's entry, or adds one. A call `hasRivals` if another task may have a better claim to an entry. */
+  async enter(hasRivals = false): Promise<void> {
+    const journal = this.#journal;
+    await this.#replay.load().catch((error) => {
+      this.state.reject(this.#key, error);
+      throw error;
+    });
+    const exact = journal.find(this.#group, this.trail);
+    if (!exact && hasRivals && journal.isConcurrent && journal.guess(this.#group, this.trail)) {
+      const turn = this.#replay.order.turn([Rank.GUESS], journal.findNearby(this.#group, this.trail));
+      await this.state.path.blocked(this.#scope.inside, turn);
+    }
+    this.#claim(exact ?? journal.guess(this.#group, this.trail));
+    this.#open();
+    if (hasFailed(this.entry)) this.#rebuildError();
+  }
+
+  #claim(recorded: Entry | undefined): void {
+    const entry = recorded ?? this.#journal.add(this.#group);
+    if (recorded) {
+      this.#journal.claim(recorded);
+      this.#replay.order.noteClaimed(recorded);
+    }
+    this.entry = entry;
+    this.trail.entry = entry;
+    this.trail.isRetry ||= entry.outcome === "retry";
+    this.#replay.hasRetried ||= entry.outcome === "retry";
+    this.#isRecorded = !isNewWork(entry);
+    this.#ownsNumber = recorded !== undefined && holdsNumber(entry);
+    this.#position = this.#isRecorded ? positionOf(entry) : this.#newPosition;
+    this.#started = this.#journal.start(entry, this.trail);
+  }
+
+  /** New work inside a recorded call must not wait for the outcomes that wait for that call. */
+  get #newPosition(): Position {
+    const [parent] = this.#ancestors;
+    return parent ? parent.#position : [Rank.NEW];
+  }
+
+  #open(): void {
+    const { entry, trail } = this;
+    let overlapMs = 0;
+    for (const [other, startedAt] of this.#replay.open) {
+      if (this.#ancestors.some((each) => each.entry === other)) continue;
+      overlapMs = Math.ceil(now() - startedAt);
+      this.#journal.isConcurrent = true;
+      break;
+    }
+    this.#journal.needsSaving ||= this.#journal.isConcurrent;
+    this.#replay.open.set(entry, now());
+    entry.late_ms = trail.isLate ? entry.late_ms || overlapMs || 1 : 0;
+    entry.inside = this.#scope.inside.join("/");
+    for (const each of this.#ancestors) each.#lastInnerStart = this.#started;
+  }
+
+  /** Decides whether the recorded error is thrown again, or the call is made after all. */
+  #rebuildError(): void {
+    const { entry, state } = this;
+    if (this.#isStillInDoubt) return;
+    this.#rebuilt = decodeError(entry.error, state, (part) => {
+      const why = `the handler uses ${part} of an earlier attempt's error of ${show(this.call.description)}, which is not stored`;
+      void state.context.track(holdPath(state, { ...this.call.description, key: this.#key }, why));
+      return holdError(why);
+    });
+    const isAllowed = this.#isOutdated || state.path.isCleared(BigInt(entry.failed_token));
+    // An attempt that throws an outdated error is stopped, which would leave an enclosing effect in doubt.
+    const wouldStopEffect = this.#isOutdated && state.approvals.hasBegun(this.#scope.inside);
+    if (!wouldStopEffect && !(isAllowed && !this.#rebuilt?.isComplete)) return;
+    this.#replay.order.forget(entry);
+    this.#position = this.#newPosition;
+    this.#isRecorded = false;
+    entry.outcome = "open";
+  }
+
+  /** Such a call is made, because the cluster must learn that this run has skipped the effect. */
+  get #isStillInDoubt(): boolean {
+    return this.entry.doubt && this.state.path.isInDoubt(this.#key);
+  }
+
+  /** True if an operator has settled the recorded error since, or has retried the success that had it. */
+  get #isOutdated(): boolean {
+    const wasRetried = this.entry.failed_token <= this.state.context.message.succeededToken;
+    return this.entry.doubt || (wasRetried && !this.#replay.overcome.has(this.entry));
+  }
+
+  /** Numbers the call among the identical calls of its step. Returns false for a replayed error, which needs none. */
+  takeNumber(taken: Set<number>): boolean {
+    const { entry } = this;
+    if (hasFailed(entry)) return false;
+    const isFree = (number: number) => !taken.has(number) && !this.#journal.isReserved(this.#group, number);
+    if (!this.#ownsNumber || taken.has(entry.number)) {
+      entry.number = 0;
+      while (!isFree(entry.number)) entry.number++;
+    }
+    taken.add(entry.number);
+    this.#journal.needsSaving ||= entry.number > 0;
+    if (entry.bare || entry.number > 0) this.state.path.mayHaveSwappedSteps = true;
+    return true;
+  }
+
+  /** True if other tasks are likely to make an identical call, so only the journal tells whose result it is. */
+  get mayBeConfused(): boolean {
+    return this.#journal.isConcurrent && (this.entry.bare || this.entry.number > 0);
+  }
+
+  /** Returns or throws the call's outcome, when its turn has come. `work` loads its result or performs it. */
+  async run<T>(key: string, work: () => Promise<T>): Promise<T> {
+    const { entry, state } = this;
+    const { order } = this.#replay;
+    this.#key = key;
+    entry.call = callId(key);
+    const working = hasFailed(entry) && !this.#isStillInDoubt ? this.#failAgain() : work();
+    const ending: Ending<T> = await working.then(
+      (value) => ({ value }),
+      (error) => ({ error }),
+    );
+    const outcome = this.#replaysError ? entry.outcome : this.#classify(ending);
+    const isNewError = outcome === "error" && !this.#replaysError && this.#replay.isOn;
+    const encoded = isNewError && "error" in ending ? await encodeError(ending.error) : "";
+    if (!this.#replaysError) for (const child of this.#journal.listChildren(entry)) order.forget(child);
+    await state.path.blocked([...this.#scope.inside, entry.call], order.turn(this.#position));
+    // A recorded outcome stays if this attempt was cut short.
+    if (!this.#isRecorded || outcome !== "open") this.#record(ending, outcome, encoded);
+    order.forget(entry);
+    this.#replay.open.delete(entry);
+    this.trail.end();
+    if ("error" in ending) throw ending.error;
+    return ending.value;
+  }
+
+  /** Records that the call has a stored result from that time, so that its function does not run. */
+  noteStored(savedMs: bigint, sequence: bigint): void {
+    if (this.#position[0] === Rank.NEW) this.#position = [Rank.STORED, Number(savedMs), Number(sequence)];
+    this.#passChildren();
+  }
+
+  /** Records that the call has happened or has asked a person, so the errors that led to it must stay. */
+  bindEarlierErrors(): void {
+    this.#journal.bind(this.#started);
+  }
+
+  #passChildren(): void {
+    this.#children = this.#journal.listChildren(this.entry);
+    for (const child of this.#children) {
+      this.#journal.claim(child);
+      this.#replay.order.forget(child);
+    }
+  }
+
+  async #failAgain(): Promise<never> {
+    const { state, entry } = this;
+    const about = { ...this.call.description, key: this.#key };
+    state.context.throwIfEnded();
+    if (!this.#rebuilt) {
+      const why = `an earlier attempt caught an error of ${show(about)} and continued, and that error cannot be rebuilt`;
+      throw await holdPath(state, about, why);
+    }
+    this.#passChildren();
+    this.#replaysError = true;
+    state.path.noteFailure([entry, ...this.#children].map((each) => each.call));
+    this.#replay.replayed.add(entry);
+    if (this.#isOutdated) this.#replay.outdated.add(entry);
+    this.ownErrors.add(this.#rebuilt.error);
+    throw this.#rebuilt.error;
+  }
+
+  #classify(ending: Ending<unknown>): Outcome {
+    if (!("error" in ending)) return "result";
+    const { error } = ending;
+    const isStoredAnswer = error instanceof RecordFailed || error instanceof ApprovalRejected;
+    if (!this.ownErrors.has(error)) return isStoredAnswer ? "result" : "open";
+    return this.call.isWrapped && this.state.context.valid && !this.state.findRejection(this.#key) ? "error" : "open";
+  }
+
+  #record(ending: Ending<unknown>, outcome: Outcome, encoded: string): void {
+    const { entry, state } = this;
+    if (!this.#replaysError) {
+      entry.outcome = outcome;
+      entry.error = encoded;
+      entry.bound = false;
+      entry.doubt = hasFailed(entry) && this.isInDoubt;
+      entry.failed_token = hasFailed(entry) ? this.#journal.token : 0;
+    }
+    entry.task = this.trail.task; // That call may have had no entry yet when this one started.
+    for (const child of this.#children) {
+      this.#journal.end(child, this.#started);
+      this.#journal.noteEffect(child.call);
+    }
+    this.#journal.end(entry, this.#started);
+    if (!("error" in ending)) return;
+    if (outcome === "error") this.#absorbInnerErrors(ending.error);
+    this.#replay.thrown.set(ending.error, [...(this.#replay.thrown.get(ending.error) ?? []), entry]);
+    if (!this.#replay.outdated.has(entry)) return;
+    // This attempt only finds out which calls follow the error. The next one gets the call's real outcome.
+    const why = `the next attempt continues after ${show(this.call.description)}`;
+    state.stopEffects(why);
+    state.reject(Symbol(), new RecordUnknown(why, { reason: "RECORD_UNKNOWN" }));
+  }
+
+  /** Lets this call's error stand for those that have ended its function, so that they are tried again with it. */
+  #absorbInnerErrors(error: unknown): void {
+    for (const inner of listCauses(error).flatMap((each) => this.#replay.thrown.get(each) ?? [])) {
+      const isLast = inner.inside.includes(this.entry.call) && inner.ended > this.#lastInnerStart;
+      if (hasFailed(inner) && isLast && inner.started > this.#started) this.#journal.discardError(inner);
+    }
+  }
+}

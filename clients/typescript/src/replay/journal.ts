@@ -1,0 +1,292 @@
+/**
+ * The journal of an occurrence: what its handler has seen, beyond the results of its steps and effects. That is the
+ * errors that it caught, the order of concurrent calls, and which task got which of several identical steps.
+ *
+ * An error is *bound* once an effect that may have happened, or a request for approval, has followed it. Only a bound
+ * error is thrown again. To *release* it lets its call be tried again. The calls that followed it are then *owed*.
+ * Each attempt records its own order, and the entries that it has not reached stay behind. This file has no clock or I/O.
+ */
+
+import { type Entry, hasFailed, holdsNumber, isNewWork, newEntry, Owed, type Page } from "./entries.js";
+import type { Trail } from "./trails.js";
+
+export class Journal {
+  readonly entries = new Map<string, Entry>();
+  /** The entries of earlier attempts, in order, each with a copy that this attempt does not change. */
+  readonly recorded = new Map<Entry, Readonly<Entry>>();
+  lastPage: Page | undefined;
+  isConcurrent = false;
+  isUncounted = false;
+  /** True if a replay would need one of the unsaved changes. Most sequential handlers never write a page. */
+  needsSaving = false;
+  /** Counts the starts and ends of this attempt's calls. */
+  events = 0;
+  /** The unclaimed entries: by group, by group and predecessor, by group and number, and by each enclosing call. */
+  readonly #unclaimed = new Map<string, Set<Entry>>();
+  /** The groups of steps whose arguments do not say which item they are for. */
+  readonly #shared = new Set<string>();
+  readonly #unbound = new Set<Entry>();
+  readonly #unsaved = new Set<Entry>();
+  #unsavedEffects: Record<string, number> = {};
+
+  constructor(readonly token: number) {}
+
+  /** Reads the pages. `happened` has the last run's token for each effect that may have happened, by its id. */
+  restore(pages: Page[], happened: Map<string, number>): void {
+    this.lastPage = pages.at(-1);
+    if (!this.lastPage) return;
+    this.isConcurrent = this.lastPage.concurrent;
+    this.needsSaving = true;
+    const latest = new Map(pages.flatMap((page) => page.entries).map((entry) => [entry.label, entry]));
+    for (const entry of inOrder(latest.values(), "ended")) this.entries.set(entry.label, entry);
+    this.#bindRecorded(pages, this.lastPage.token, happened);
+    this.#dropUnboundTries();
+    for (const entry of this.entries.values()) {
+      if (hasFailed(entry) && !entry.bound) markForRetry(entry);
+      if (entry.bare || entry.number > 0) this.#shared.add(entry.group);
+      this.recorded.set(entry, { ...entry });
+      this.#unsaved.add(entry);
+    }
+    for (const entry of inOrder(this.entries.values(), "started")) {
+      for (const index of indexesOf(entry)) this.#unclaimed.set(index, this.#list(index).add(entry));
+    }
+  }
+
+  #bindRecorded(pages: Page[], writer: number, happened: Map<string, number>): void {
+    const reached = new Map(pages.flatMap((page) => (page.token === writer ? Object.entries(page.effects) : [])));
+    const effects = [...reached].filter(([call]) => happened.has(call));
+    // Two are enough, because an error is compared with all effects but one.
+    const latest = effects.sort((a, b) => a[1] - b[1]).slice(-2);
+    for (const entry of [...this.entries.values()].filter(hasFailed)) {
+      if ((happened.get(entry.call) ?? 0) > writer && !entry.doubt) {
+        entry.bound = false; // A worker that keeps no journal has tried it again.
+      } else if (entry.token === writer) {
+        entry.bound ||= latest.some(([call, at]) => at > entry.ended && !(entry.doubt && call === entry.call));
+      }
+    }
+  }
+
+  /** Gives the first try of a retry loop the stored result, if nothing depends on the tries that failed. */
+  #dropUnboundTries(): void {
+    const heirs = new Map<string, string>();
+    for (const [entry, success] of this.findOvercome()) {
+      if (entry.bound) continue;
+      success.after = entry.after;
+      success.task = entry.task;
+      success.site = entry.site;
+      success.late_ms = entry.late_ms;
+      if (success.token === entry.token) success.started = entry.started;
+      heirs.set(entry.label, success.label);
+      this.entries.delete(entry.label);
+    }
+    for (const entry of this.entries.values()) entry.task = heirs.get(entry.task) ?? entry.task;
+  }
+
+  /** Returns, in order, the recorded calls that an unchanged handler makes without any new outcome. */
+  listExpected(): Entry[] {
+    const behindNewWork = new Set<string>();
+    const unexpected = new Set<string>();
+    for (const entry of inOrder(this.recorded.keys(), "started")) {
+      if (behindNewWork.has(entry.after) || unexpected.has(entry.task)) unexpected.add(entry.label);
+      if (isNewWork(entry) || unexpected.has(entry.label)) behindNewWork.add(entry.label);
+    }
+    return [...this.recorded.keys()].filter((each) => !unexpected.has(each.label));
+  }
+
+  /** Returns the first unclaimed entry that was called at this place. */
+  find(group: string, trail: Trail): Entry | undefined {
+    const entries = this.#list(`${group}@${trail.after}`);
+    const fits = (each: Entry) => each.site === trail.site || !this.#isOwedToAnItem(each, trail);
+    for (const entry of entries) if (entry.task === trail.task && fits(entry)) return entry;
+    // Tasks that start together keep their order if the work list loses some of them.
+    return trail.isLate ? undefined : [...entries].find((each) => !each.late_ms && fits(each));
+  }
+
+  /** Returns the entry of a call whose task has gained calls since, or has waited for another task than before. */
+  findNearby(group: string, trail: Trail): Entry | undefined {
+    if (!this.#list(group).size) return undefined;
+    const fits = (each: Entry) => each.site === trail.site || !this.#isOwedToAnItem(each, trail);
+    for (const earlier of trail.walkBack()) {
+      for (const entry of this.#list(`${group}@${earlier.after}`)) if (fits(entry)) return entry;
+    }
+    return [...this.#list(group)].find((each) => each.task === trail.task && fits(each));
+  }
+
+  /** Returns the most likely entry for a call whose place has changed, with the code or with the work list. */
+  guess(group: string, trail: Trail): Entry | undefined {
+    // An item's first call may have followed a fallback. If it followed the same line as this call, it is another item's.
+    const startsItem = (each: Entry) =>
+      each.site === trail.site && this.entries.get(each.after)?.site !== trail.before?.site;
+    const isFree = (each: Entry) => !this.#isOwedToAnItem(each, trail) || startsItem(each);
+    return this.findNearby(group, trail) ?? [...this.#list(group)].find(isFree);
+  }
+
+  /** Returns whether the call may be new work after a released error, which must not take the result of a later item. */
+  #isOwedToAnItem(entry: Entry, trail: Trail): boolean {
+    return this.#shared.has(entry.group) && entry.owed >= (trail.isRetry ? Owed.BESIDE : Owed.CALL);
+  }
+
+  claim(entry: Entry): void {
+    for (const index of indexesOf(entry)) this.#list(index).delete(entry);
+  }
+
+  isUnclaimed(entry: Entry): boolean {
+    return this.#list(entry.group).has(entry);
+  }
+
+  /** Returns whether a step's number belongs to a recorded call that has not come yet. */
+  isReserved(group: string, number: number): boolean {
+    return this.#list(`${group}#${number}`).size > 0;
+  }
+
+  /** Returns the unclaimed entries inside a call. */
+  listChildren(parent: Entry): Entry[] {
+    const children = inOrder(this.#list(`>${parent.call}`), "ended");
+    // The later ones belong to its next try.
+    return hasFailed(parent) ? children.filter((each) => compare(each, parent, "ended") < 0) : children;
+  }
+
+  /** Returns whether the calls that have led to this one are as recorded, except for which identical step it got. */
+  followsOtherStep(entry: Entry, trail: Trail): boolean {
+    let then = this.recorded.get(entry);
+    for (const { entry: now } of trail.walkBack()) {
+      if (!then || then.group !== now?.group) return false;
+      if (then.number !== now.number && then.outcome === "result") return true;
+      const before = this.entries.get(then.after.replace(">", ""));
+      then = before && this.recorded.get(before);
+    }
+    return false;
+  }
+
+  add(group: string): Entry {
+    const entry = newEntry(`${this.token}.${++this.events}`, group);
+    this.entries.set(entry.label, entry);
+    return entry;
+  }
+
+  /** Records where a call starts, and returns the count of events. A recorded outcome keeps its rank for now. */
+  start(entry: Entry, trail: Trail): number {
+    entry.after = trail.after;
+    entry.task = trail.task;
+    entry.site = trail.site;
+    if (!isNewWork(entry)) return ++this.events;
+    entry.outcome = "open";
+    this.end(entry);
+    return entry.started;
+  }
+
+  /** Records that the handler gets the entry's outcome now. */
+  end(entry: Entry, started = 0): void {
+    entry.token = this.token;
+    entry.ended = ++this.events;
+    entry.started = started || entry.ended;
+    entry.owed = Owed.NO;
+    this.#unsaved.add(entry);
+    if (hasFailed(entry) && !entry.bound) this.#unbound.add(entry);
+    this.needsSaving ||= this.isConcurrent || entry.number > 0;
+  }
+
+  /** Records that the attempt has come to an effect. */
+  noteEffect(call: string): void {
+    if (!this.#unbound.size) return;
+    this.#unsavedEffects[call] = ++this.events;
+    this.needsSaving = true;
+  }
+
+  /** Binds the errors that the handler got before this count of events. */
+  bind(before: number): void {
+    for (const entry of this.#unbound) {
+      if (entry.ended >= before) return;
+      entry.bound = true;
+      this.#unbound.delete(entry);
+      this.#unsaved.add(entry);
+      this.needsSaving = true;
+    }
+  }
+
+  /** Returns the entries that this attempt has reached, in order. */
+  listOwn(): Entry[] {
+    return inOrder(this.entries.values(), "ended").filter((each) => each.token === this.token);
+  }
+
+  /** Returns the failed tries that the handler itself has repeated until they succeeded, each with that success. */
+  findOvercome(): Map<Entry, Entry> {
+    const overcome = new Map<Entry, Entry>();
+    const nextTries = new Map<string, Entry>();
+    for (const entry of inOrder(this.entries.values(), "ended").reverse()) {
+      const later = nextTries.get(`${entry.group}@${entry.label}`) ?? nextTries.get(entry.group);
+      nextTries.set(entry.group, entry).set(`${entry.group}@${entry.after}`, entry);
+      if (!later || !hasFailed(entry) || entry.doubt || !this.#isNextTry(entry, later)) continue;
+      if (later.outcome === "result" || overcome.has(later)) overcome.set(entry, overcome.get(later) ?? later);
+    }
+    return overcome;
+  }
+
+  #isNextTry(entry: Entry, later: Entry): boolean {
+    if (later.token === entry.token && later.started < entry.ended) return false;
+    if (later.after === entry.label) return true;
+    if (!entry.bare) return true;
+    // Without arguments, only the call before a step shows whether it is for the same item.
+    const before = this.entries.get(entry.after);
+    return before !== undefined && before.group === this.entries.get(later.after)?.group && !this.isConcurrent;
+  }
+
+  /** Lets the next attempt try these calls again, and makes it owe the calls that have followed them. */
+  release(errors: Iterable<Entry>, owed: Owed, withOtherArguments?: Set<string>): void {
+    const released = new Set(errors);
+    const own = this.listOwn();
+    const first = own.findIndex((each) => released.has(each));
+    for (const entry of first < 0 ? [] : own.slice(first)) {
+      const most = withOtherArguments?.has(entry.call) ? Owed.CALL : owed;
+      if (released.has(entry)) markForRetry(entry);
+      else entry.owed = Math.max(entry.owed, Math.min(owed, most));
+      this.#unsaved.add(entry);
+    }
+  }
+
+  discardError(entry: Entry): void {
+    markForRetry(entry);
+    this.#unbound.delete(entry);
+    this.#unsaved.add(entry);
+  }
+
+  /** Returns the unsaved changes. An attempt's first page has the whole journal. */
+  takePage(): Page {
+    const page = {
+      token: this.token,
+      concurrent: this.isConcurrent,
+      uncounted: this.isUncounted,
+      effects: this.#unsavedEffects,
+      entries: [...this.#unsaved],
+    };
+    this.#unsaved.clear();
+    this.#unsavedEffects = {};
+    this.needsSaving = false;
+    return page;
+  }
+
+  #list(index: string): Set<Entry> {
+    return this.#unclaimed.get(index) ?? new Set();
+  }
+}
+
+function indexesOf(entry: Entry): string[] {
+  const { group, after, number, inside } = entry;
+  const parents = inside ? inside.split("/").map((id) => `>${id}`) : [];
+  return [group, `${group}@${after}`, ...parents, ...(holdsNumber(entry) ? [`${group}#${number}`] : [])];
+}
+
+function compare(one: Entry, other: Entry, event: "started" | "ended"): number {
+  return other.token - one.token || one[event] - other[event];
+}
+
+function inOrder(entries: Iterable<Entry>, event: "started" | "ended"): Entry[] {
+  return [...entries].sort((one, other) => compare(one, other, event));
+}
+
+function markForRetry(entry: Entry): void {
+  entry.outcome = "retry";
+  entry.error = "";
+  entry.bound = false;
+  entry.doubt = false;
+}

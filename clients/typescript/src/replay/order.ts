@@ -1,0 +1,174 @@
+/**
+ * Hands outcomes to the handler, one in each turn of the event loop, and recorded ones in their recorded order.
+ * Otherwise another task would win a race or a semaphore, and the handler would do something else with the same results.
+ *
+ * An outcome waits for the recorded events before it, and a new outcome for all of them. The start of a call after a
+ * plain `await` is such an event, so a timeout that has won a race wins it again. The code or the work list may have
+ * changed, so a recorded call may never come. Only one that followed a plain `await` gets a whole quiet period.
+ */
+
+import { setTimeout as delay, setImmediate as turn } from "node:timers/promises";
+import { type Path, TOGETHER_MS } from "../effects/path.js";
+import type { RunContext } from "../worker/context.js";
+import { type Entry, isNewWork } from "./entries.js";
+import type { Journal } from "./journal.js";
+
+const POLL_MS = 5;
+
+export enum Rank {
+  JOURNAL,
+  /** A result without an entry, which goes by the time of its commit. */
+  STORED,
+  /** A call that takes an entry only if no other task comes for it. */
+  GUESS,
+  NEW,
+}
+
+export type Position = readonly [Rank, number?, number?];
+
+interface Waiter {
+  position: Position;
+  release: () => void;
+  /** The entry that a guess is almost certain to take. */
+  wants: Entry | undefined;
+}
+
+interface Expected {
+  entry: Entry;
+  position: Position;
+  isStart: boolean;
+}
+
+export function positionOf(entry: Entry, event: "started" | "ended" = "ended"): Position {
+  return [Rank.JOURNAL, -entry.token, entry[event]];
+}
+
+export class Order {
+  readonly #queue: Waiter[] = [];
+  /** The last one comes first. */
+  readonly #expected: Expected[] = [];
+  /** The entries that have ended, or will not come. */
+  readonly #forgotten = new Set<Entry>();
+  /** The first recorded outcome that is now new work. The calls after it may be waiting for that work. */
+  #firstRetry: Position = [Rank.NEW];
+  #loading = 0;
+  #isServing = false;
+  /** Counts polls instead of reading a clock, so that a frozen process does not use up its quiet period. */
+  #quietMs = 0;
+  #hasMissed = false;
+  #wake = (): void => {};
+
+  constructor(
+    private readonly context: RunContext,
+    private readonly path: Path,
+    private readonly journal: Journal,
+  ) {}
+
+  expect(entries: Entry[]): void {
+    for (const entry of entries) {
+      if (entry.late_ms) this.#expected.push({ entry, position: positionOf(entry, "started"), isStart: true });
+      if (!isNewWork(entry)) this.#expected.push({ entry, position: positionOf(entry), isStart: false });
+    }
+    this.#expected.sort((a, b) => compare(b.position, a.position));
+    const retried = entries.find((each) => isNewWork(each) && each.ended > each.started);
+    if (retried) this.#firstRetry = positionOf(retried);
+  }
+
+  forget(entry: Entry): void {
+    this.#forgotten.add(entry);
+  }
+
+  /** Notes that a recorded call has come. The calls that its context had started before it were left out. */
+  noteClaimed(entry: Entry): void {
+    for (const earlier of this.#listMissing(this.journal.entries.get(entry.task))) this.forget(earlier);
+    this.#quietMs = 0;
+    this.#wake();
+  }
+
+  /** Encloses a read whose result may belong ahead of the outcomes that already wait. */
+  loading<T>(read: Promise<T>): Promise<T> {
+    this.#loading++;
+    return read.finally(() => {
+      this.#loading--;
+      this.#wake();
+    });
+  }
+
+  /** Resolves when the turn of this position has come. */
+  turn(position: Position, wants?: Entry): Promise<void> {
+    return new Promise((release) => {
+      const before = this.#queue.findLastIndex((each) => compare(each.position, position) <= 0);
+      this.#queue.splice(before + 1, 0, { position, release, wants });
+      this.path.hasQueuedOutcomes = true;
+      this.#wake();
+      if (!this.#isServing) void this.#serve();
+    });
+  }
+
+  async #serve(): Promise<void> {
+    this.#isServing = true;
+    while (this.#queue.length) {
+      await turn();
+      const next = this.#choose();
+      if (next) {
+        this.#queue.splice(this.#queue.indexOf(next), 1);
+        this.#quietMs = 0;
+        next.release();
+      } else {
+        const woken = new Promise<number>((resolve) => (this.#wake = () => resolve(0)));
+        const waitedMs = await Promise.race([woken, delay(POLL_MS, POLL_MS)]);
+        this.#quietMs += waitedMs;
+      }
+    }
+    this.#isServing = false;
+    this.path.hasQueuedOutcomes = false;
+  }
+
+  /** Returns the waiter whose turn has come, and gives up the calls that are overdue. */
+  #choose(): Waiter | undefined {
+    const first = this.#queue[0];
+    if (!first || !this.context.valid) return first;
+    if (this.#loading && (first.position[0] !== Rank.NEW || this.journal.recorded.size)) return undefined;
+    for (; ; this.#expected.pop()) {
+      const next = this.#expected.at(-1);
+      if (!next || compare(next.position, first.position) >= 0) return first;
+      const { entry, isStart } = next;
+      if (this.#forgotten.has(entry) || (isStart && !this.journal.isUnclaimed(entry))) continue;
+      const patienceMs = Math.min(this.#patienceMs(entry), this.context.remainingMs() / 3);
+      if (this.#quietMs < patienceMs) return undefined;
+      this.#hasMissed = true;
+      const guess = this.#queue.find((each) => each.wants === entry);
+      if (guess) return guess;
+      if (patienceMs >= this.path.quietMs) this.#expected.length = 0;
+      this.forget(entry);
+    }
+  }
+
+  #patienceMs(entry: Entry): number {
+    const { quietMs } = this.path;
+    const missing = this.#listMissing(entry).at(-1);
+    // The call has come, and runs again because its result is lost.
+    if (!missing) return this.path.isWorking() ? quietMs : 0;
+    const previous = this.journal.entries.get(missing.task);
+    if (previous && this.journal.isUnclaimed(previous)) return 0;
+    const followsRetry = compare(positionOf(missing, "started"), this.#firstRetry) > 0;
+    if (missing.late_ms && !followsRetry) return missing.late_ms + quietMs;
+    if (missing.late_ms) return missing.late_ms + Math.min(TOGETHER_MS, quietMs / 2);
+    // An `await` that a cache had answered at once can take a moment in a new process.
+    return this.#hasMissed || followsRetry ? 0 : Math.min(TOGETHER_MS, quietMs / 2);
+  }
+
+  /** Returns a call that may still come, and those that would have to start before it. */
+  #listMissing(entry: Entry | undefined): Entry[] {
+    const missing = new Set<Entry>();
+    for (let each = entry; each && !missing.has(each); each = this.journal.entries.get(each.task)) {
+      if (!this.journal.isUnclaimed(each) || this.#forgotten.has(each)) break;
+      missing.add(each);
+    }
+    return [...missing];
+  }
+}
+
+function compare(one: Position, other: Position): number {
+  return one[0] - other[0] || (one[1] ?? 0) - (other[1] ?? 0) || (one[2] ?? 0) - (other[2] ?? 0);
+}

@@ -1,0 +1,45 @@
+import assert from "node:assert/strict";
+import { after, before, describe, test } from "node:test";
+import { effect } from "../src/index.js";
+import { outcome, startMailServer } from "./support/occurrences.js";
+import { type Sidecar, startSidecar } from "./support/sidecar.js";
+
+let sidecar: Sidecar;
+before(async () => {
+  sidecar = await startSidecar();
+});
+after(() => sidecar.stop());
+
+const OTHERS: Record<string, (url: string) => Promise<unknown>> = {
+  "a read": (url) => fetch(url),
+  "a login": (url) => fetch(`${url}/oauth/token`, { method: "POST" }),
+  "an export of spans": (url) => fetch(`${url}/v1/traces`, { method: "POST" }),
+};
+
+describe("the requests of an effect", { concurrency: 4 }, () => {
+  for (const [name, other] of Object.entries(OTHERS)) {
+    test(`${name} confirms no write`, async (t) => {
+      const { url, post } = await startMailServer(t, { refund: [504] });
+      const refund = effect("refund", () =>
+        post("refund")
+          .then(() => other(url))
+          .then(() => "done"),
+      );
+      assert.equal(await outcome(t, sidecar, refund), "held");
+    });
+
+    test(`${name} hides no rejection`, async (t) => {
+      const { url, send, accepted } = await startMailServer(t, { refund: [429] });
+      const refund = effect("refund", () => other(url).then(() => send("refund")));
+      assert.deepEqual([await outcome(t, sidecar, refund), accepted.filter(Boolean)], ["succeeded", ["refund"]]);
+    });
+  }
+
+  for (const [next, expected] of Object.entries({ refund: "succeeded", "another write": "held" })) {
+    test(`a lost refund and then ${next} is ${expected}`, async (t) => {
+      const { send } = await startMailServer(t, { refund: ["reset"] });
+      const refund = effect("refund", () => send("refund").catch(() => send(next)));
+      assert.equal(await outcome(t, sidecar, refund), expected);
+    });
+  }
+});
