@@ -168,7 +168,8 @@ class Turn:
                 self._journal.is_concurrent |= overlaps or bool(self._trail.task)
             self._journal.needs_saving |= self._journal.is_concurrent
             if not overlaps and "/" in self._trail.place:
-                replay.fresh_starts.append(self._started)
+                replay.last_fresh_start = self._started
+            replay.last_starts[self._trail.lineage[-1]] = self._started
 
     def note_stored(self, saved_ms: int, sequence: int) -> None:
         """Record that the call has a stored result from that time, so that its function does not run."""
@@ -218,7 +219,7 @@ class Turn:
     def _note_replayed(self, call: Call) -> None:
         self._replays_error = True
         self._run.path.note_failure(call, {each.call for each in self._children})
-        self._replay.replayed.append(self.entry)
+        self._replay.replayed[self.entry] = call.name
         if self._is_outdated():
             self._replay.outdated.append(self.entry)
 
@@ -263,6 +264,7 @@ class Turn:
             self._journal.end(entry, self._started)
             if error is not None:
                 self._replay.raised.setdefault(identify_error(error), []).append(entry)
+                self._replay.lineages[entry] = self._trail.lineage
         if self._replays_error and self._is_outdated():
             # This attempt only finds out which calls follow the error. The next one gets the call's real outcome.
             self._run.stop_effects(f"the next attempt continues after {call}")

@@ -94,7 +94,9 @@ def _release_errors(run: RunState, error: BaseException) -> bool:
         # A batch whose items start with the same step looks like a retry loop. It needs an operator's retry.
         caught = {each for each in replayed - uncaught if each.bare}
     # New effects can shrink the work list, so only an attempt without progress shows which calls are owed.
-    released = set() if _has_progressed(run) else caught if is_own_failure else caught & ending
+    released = set() if _has_progressed(run) else caught & ending
+    if is_own_failure and not _has_progressed(run):
+        released = _choose_released(replay, caught, ending)
     journal.release((each for each in uncaught if each.has_failed), Owed.BESIDE)
     journal.release(released, Owed.ARGUMENTS, run.path.with_other_arguments)
     if journal.last_page.uncounted and new_errors:
@@ -129,26 +131,24 @@ def _find_ending(replay: Replay, error: BaseException) -> set[Entry]:
 
 def _list_uncaught(replay: Replay, ending: set[Entry]) -> set[Entry]:
     """Return the errors that no call can have depended on, among those that ended the handler or came after that."""
-    own = replay.journal.list_own()
-    last_starts: dict[str, int] = {}  # of each task
-    predecessors = {each.predecessor for each in own}
-    for entry in sorted(own, key=lambda each: each.started):
-        last_starts[entry.task] = entry.started
-    last_fresh_start = max(replay.fresh_starts, default=0)
+    predecessors = {each.predecessor for each in replay.journal.list_own()}
 
     def is_followed(entry: Entry) -> bool:
-        above = [last_starts.get(task, 0) for task in _with_parents(entry.task)]
-        return entry.label in predecessors or max(*above, last_fresh_start) > entry.ended
+        above = [replay.last_starts.get(task, 0) for task in replay.lineages[entry]]
+        return entry.label in predecessors or max(*above, replay.last_fresh_start) > entry.ended
 
     uncaught = {each for each in ending if not is_followed(each)}
     if not uncaught:
         return uncaught
     first = min(each.ended for each in uncaught)
-    return uncaught | {each for each in own if each.has_failed and each.ended > first and not is_followed(each)}
+    later = [each for each in replay.lineages if each.has_failed and each.ended > first]
+    return uncaught | {each for each in later if not is_followed(each)}
 
 
-def _with_parents(task: str) -> list[str]:
-    return ["", *(task[: at + 1] for at, character in enumerate(task) if character == "/")]
+def _choose_released(replay: Replay, caught: set[Entry], ending: set[Entry]) -> set[Entry]:
+    """Return the errors to try again. A handler that raises one of them has said which function it is about."""
+    names = {replay.replayed[each] for each in caught & ending}
+    return {each for each in caught if not names or replay.replayed[each] in names}
 
 
 def _is_stop(run: RunState, error: BaseException, ending: set[Entry]) -> bool:

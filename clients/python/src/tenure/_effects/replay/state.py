@@ -44,9 +44,11 @@ class Replay:
         self.overcome: set[Entry] = set()
         # The remaining facts decide what the end of the attempt means for its errors (endings.py).
         self.raised: dict[object, list[Entry]] = {}  # by `identify_error`
-        self.replayed: list[Entry] = []  # the errors that were raised again
+        self.replayed: dict[Entry, str] = {}  # the errors that were raised again, with the names of their functions
         self.outdated: list[Entry] = []  # those of them that an operator has settled or retried
-        self.fresh_starts: list[int] = []  # when a new task made its first call while no other call was open
+        self.lineages: dict[Entry, tuple[object, ...]] = {}  # the `Trail.lineage` of each call that has raised
+        self.last_starts: dict[object, int] = {}  # when each task has started its last call
+        self.last_fresh_start = 0  # when a new task made its first call while no other call was open
         self.has_new_step = False
         self.has_new_effect = False
         self.has_retried = False

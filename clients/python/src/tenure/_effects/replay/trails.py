@@ -38,6 +38,7 @@ class Trail:
     before: Trail | None = None
     is_retry: bool = False  # True after a call that an earlier attempt saw fail
     submitters: tuple[int, ...] = ()  # the ids of the threads that gave this task and its parents to pools
+    lineage: tuple[object, ...] = (None,)  # like ``task``, but it also differs between tasks with equal arguments
     submitted: Counter[str] | None = None
 
     def walk_back(self) -> Iterator[Trail]:
@@ -47,10 +48,11 @@ class Trail:
             each = each.before
 
     def advance(self, place: str, *, is_retry: bool = False) -> Trail:
-        return Trail(place, self.task, self.owner, self, self.is_retry or is_retry, self.submitters)
+        return Trail(place, self.task, self.owner, self, self.is_retry or is_retry, self.submitters, self.lineage)
 
     def branch(self, name: str, owner: ref[object] | None) -> Trail:
-        return Trail(f"{self.place}/{name}", f"{self.task}{name}/", owner, self, self.is_retry)
+        lineage = (*self.lineage, object())
+        return Trail(f"{self.place}/{name}", f"{self.task}{name}/", owner, self, self.is_retry, lineage=lineage)
 
 
 current_trail: ContextVar[Trail | None] = ContextVar("tenure_trail", default=None)
