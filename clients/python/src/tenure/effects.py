@@ -71,12 +71,16 @@ def step(function: Any = None, /, *, name: str | None = None, key: Key = None) -
             message = f"step {definition.name!r} was not called, because {difference}"
             raise run.reject(errors.InvalidArgument(message, facts={"field": "key"}))
         numbers = (parent or run.root).numbers
-        turn = await Turn(run, same, is_decorated=True).enter(driver)
+
+        def key_of(number: int) -> str:
+            return run.key(f"step-{digest_step(definition.name, source, identity.serialized, inside, number)[:32]}")
+
+        first_key = key_of(0)
+        turn = await Turn(run, first_key, is_decorated=True).enter(driver)
         turn.entry.bare = identity.which == []
         number = turn.take_number(numbers, same)
         try:
-            which = digest_step(definition.name, source, identity.serialized, inside, number)
-            call = Call(run.key(f"step-{which[:32]}"), definition.name, identity.detail)
+            call = Call(key_of(number) if number else first_key, definition.name, identity.detail)
             made = Step(run, call, functools.partial(function, *args, **kwargs))
             made.turn = turn
             return await made.run(driver)
