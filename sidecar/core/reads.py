@@ -387,9 +387,9 @@ class Reads:
     def unused_approvals(self, row: Occurrence) -> list[Action]:
         """Return one approval for each approved effect that was never tried, here or by another occurrence."""
         not_done = self._context.part(RunEnds).find_not_done(row)
-        tried = {each.key for each in self.effects_of(row) if each.effect and not each.effect.placement.stands_for}
+        tried = {each.key: not each.effect.placement.stands_for for each in self.effects_of(row) if each.effect}
         approved = {each.effect: each for each in self._actions.decisions(row) if each.approved}
-        return [action for key, action in approved.items() if key in not_done and key not in tried]
+        return [action for key, action in approved.items() if key in not_done and not tried.get(key)]
 
     def stood_for(self, record: Record) -> Record | None:
         """Return the earlier effect that a held effect may repeat."""

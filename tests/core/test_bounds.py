@@ -128,6 +128,7 @@ def test_command_and_result_tags_are_stable() -> None:
     assert results == {
         "Done": 1, "Rejected": 2, "SessionOpened": 10, "SessionsRenewed": 11, "SessionAttached": 12,
         "LeaseGranted": 20, "LeaseQueued": 21, "LeaseTransferred": 22, "RecordBegun": 30, "RecordCompleted": 31,
+        "RecordShared": 32,
         "JobsApplied": 40, "JobRolledBack": 41, "OccurrenceCreated": 42, "Backfilled": 43, "JobDeleted": 44,
         "PauseOverridden": 45, "StepsDropped": 46, "TriggerRepeated": 47,
         "RunClaimed": 50, "RunFailed": 51, "SwitchIsSet": 60, "LimitQueued": 61, "AllowanceExtended": 62,

@@ -8,7 +8,7 @@ import pytest
 from tenure.v1 import cluster_pb2, dedup_pb2, job_pb2
 
 from sidecar.consensus.versions import VoterVersion
-from sidecar.core.kernel.levels import RELEASES
+from sidecar.core.kernel.levels import LEVEL, RELEASES
 from tests.cli.agent import Agent
 from tests.services.api import DEADLINE_S, agent, open_session, refused
 from tests.services.cluster import Cluster, Stubs
@@ -32,7 +32,7 @@ async def start_run(stubs: Stubs) -> tuple[Agent, job_pb2.Run, dict[str, Any]]:
 
 @pytest.fixture
 async def stubs(cluster: Cluster) -> Stubs:
-    await eventually(lambda: machine(cluster).level >= 4)
+    await eventually(lambda: machine(cluster).level == LEVEL)
     return cluster.stubs()
 
 
@@ -64,7 +64,7 @@ async def test_records_and_runs_report_the_path(stubs: Stubs, cluster: Cluster) 
     assert 0 < listed.ended_revision <= now.checkpoint_revision
     assert now.has_effects and now.has_path and now.restored
     await one.complete(run)
-    assert (await explain(stubs, "mail")).explanation.endswith("left rejected or failed effects undone (1)")
+    assert (await explain(stubs, "mail")).explanation.endswith("left effects undone (1)")
 
 
 async def test_steps_report_their_time_and_position(stubs: Stubs) -> None:
@@ -81,7 +81,7 @@ async def test_steps_report_their_time_and_position(stubs: Stubs) -> None:
     assert [(step.saved_ms >= run.started_ms, step.position) for step in steps] == [(True, 0), (True, 1), (False, 0)]
 
 
-@pytest.mark.parametrize("field", ["key_definition", "inside", "stands_for"])
+@pytest.mark.parametrize("field", ["key_definition", "inside", "stands_for", "arguments"])
 async def test_overlong_effect_placement_field_is_named_in_error(stubs: Stubs, field: str) -> None:
     _, _, effect = await start_run(stubs)
     request = dedup_pb2.BeginRecordRequest(**effect)

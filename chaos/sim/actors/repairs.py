@@ -12,7 +12,7 @@ import grpc.aio
 from google.protobuf.message import Message
 from tenure.v1 import dedup_pb2, dedup_pb2_grpc, job_pb2, job_pb2_grpc, switch_pb2, switch_pb2_grpc
 
-from chaos.sim.checkers.effects import SCHEDULED, TRIGGERED, EffectsChecker, Work
+from chaos.sim.checkers.effects import PAYMENTS, SCHEDULED, TRIGGERED, EffectsChecker, Work
 from chaos.sim.nodes.sidecar import TENANT
 from chaos.sim.profiles import SECOND
 from chaos.sim.world.loops import running
@@ -26,6 +26,8 @@ _STUBS = {
     switch_pb2.DESCRIPTOR: switch_pb2_grpc.SwitchServiceStub,
 }
 _BY: dict[str, Any] = {"actor": "operator", "reason": "sim"}
+# The effects whose identity depends on a draft or on the release, so that a new path may repeat them.
+_UNSTABLE = ("post", "ticket", "file")
 
 
 class Repairer:
@@ -132,12 +134,26 @@ class Repairer:
         listing = dedup_pb2.ListRecordsRequest(tenant=TENANT, state=dedup_pb2.RECORD_STATE_UNKNOWN)
         records = (await self._call(listing)).records
         for record in sorted(records, key=lambda each: bool(each.placement.stands_for)):
-            happened = self._effects.has_received(Work.of(record.job, record.due_wall_ms, record.sequence), record.name)
+            work = Work.of(record.job, record.due_wall_ms, record.sequence)
+            if record.placement.whole_path and self._may_repeat_work(work):
+                continue
+            happened = self._effects.has_received(work, record.name)
+            happened |= record.name in PAYMENTS and self._effects.is_paid(work)
             request = dedup_pb2.ResolveRecordRequest(tenant=TENANT, key=record.key, attempt=record.attempt, **_BY)
             request.resolution = dedup_pb2.RESOLUTION_COMPLETED if happened else dedup_pb2.RESOLUTION_RETRY
             await self._call(request)
             what = "changed call" if record.placement.stands_for else "doubt"
-            self._world.reach(f"{what} settled as {'done' if happened else 'not done'}")
+            settled = f"{what} settled as {'done' if happened else 'not done'}"
+            self._world.reach("new path accepted" if record.placement.whole_path else settled)
+
+    def _may_repeat_work(self, work: Work) -> bool:
+        return any(self._effects.has_received(work, name) for name in _UNSTABLE)
+
+    def _is_given_up(self, row: job_pb2.Occurrence) -> bool:
+        # A rejected call whose arguments have changed since stays undone, however often the success is retried.
+        if row.state == job_pb2.OCCURRENCE_STATE_SUCCEEDED:
+            return self._world.calm
+        return row.reason.startswith("resolved by") and row.state == job_pb2.OCCURRENCE_STATE_FAILED
 
     async def _choose_step(self, row: job_pb2.Occurrence) -> str:
         request = job_pb2.ExplainOccurrenceRequest(tenant=TENANT, job=row.job, due_wall_ms=row.due_wall_ms)
@@ -148,6 +164,7 @@ class Repairer:
     async def _retry(self) -> None:
         world = self._world
         rows = (await self._call(job_pb2.ListOccurrencesRequest(tenant=TENANT, page_size=1_000))).occurrences
+        rows = [row for row in rows if not self._is_given_up(row)]
         left = (row for row in rows if row.state < job_pb2.OCCURRENCE_STATE_SUCCEEDED or row.held or row.can_retry)
         self.unfinished = [Work.of(row.job, row.due_wall_ms, row.sequence) for row in left]
         self.rounds += 1
@@ -168,6 +185,10 @@ class Repairer:
                     done = job_pb2.OCCURRENCE_RESOLUTION_SUCCEEDED
                     await self._call(job_pb2.ResolveOccurrenceRequest(attempt=row.attempt, resolution=done, **which))
                     world.reach("hold resolved after another occurrence's success")
+                elif row.held and row.progress.path_holds and self._may_repeat_work(work):
+                    failed = job_pb2.OCCURRENCE_RESOLUTION_FAILED
+                    await self._call(job_pb2.ResolveOccurrenceRequest(attempt=row.attempt, resolution=failed, **which))
+                    world.reach("new path declined")
                 elif row.held and "has left the history" in row.why_no_retry:
                     # Only a backfill that may repeat work could continue it, so the operator gives it up.
                     failed = job_pb2.OCCURRENCE_RESOLUTION_FAILED

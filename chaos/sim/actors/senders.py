@@ -99,6 +99,15 @@ class Sender(Client):
                 if name in ("charge", "file") or work.number % 3:
                     raise
                 world.reach("handler caught a doubt")
+        await self._settle_invoice(work)
+
+    async def _settle_invoice(self, work: Work) -> None:
+        try:
+            await (self.pay if work.invoice % 2 else self.transfer)(work.invoice)
+        except tenure.RecordInProgress:
+            self._world.reach("claimed payment skipped")
+        else:
+            self._effects.on_payment_returned(self.name, work)
 
     @tenure.step(key="name")
     async def draft(self, name: str) -> str:
@@ -134,6 +143,18 @@ class Sender(Client):
     async def file(self, name: str, text: str, release: int) -> str:
         await self._send(name)
         return ""
+
+    @tenure.effect(name="pay", key="invoice", scope="job")
+    async def pay(self, invoice: int) -> None:
+        await self._send("pay")
+
+    async def _find_transfer(self, invoice: int) -> int | None:
+        return invoice if self._effects.is_paid(_current_work()) else None
+
+    @tenure.effect(name="transfer", key="invoice", scope="job", in_doubt=_find_transfer)
+    async def transfer(self, invoice: int) -> int:
+        await self._send("transfer")
+        return invoice
 
     async def _send(self, name: str) -> None:
         world, program, run = self._world, self.program, current.get().run_id

@@ -20,6 +20,7 @@ from sidecar.core.machine import Machine
 
 SCHEDULED, TRIGGERED = "news", "orders"
 EFFECTS = ("mail", "post", "charge", "file", "ticket")
+PAYMENTS = ("pay", "transfer")  # the effects with job scope
 _ACCEPTS = ("trigger", "backfill", "retry")
 
 K = TypeVar("K")
@@ -46,6 +47,11 @@ class Work(NamedTuple):
         first, distance = self.number % len(EFFECTS), 1 + self.number % (len(EFFECTS) - 1)
         return EFFECTS[first], EFFECTS[(first + distance) % len(EFFECTS)]
 
+    @property
+    def invoice(self) -> int:
+        """The item that this work shares with the job's other work of about the same time."""
+        return self.due_ms // 3_000
+
     def __str__(self) -> str:
         return f"{self.job} {self.due_ms}" + (f" #{self.sequence}" if self.sequence else "")
 
@@ -61,12 +67,15 @@ class EffectsChecker:
         self._not_stored: set[tuple[str, str]] = set()  # runs and steps, whose result the client reported as dropped
         self._unrecorded: set[Work] = set()  # work with effects that a restore has erased from the cluster
         self._stored_at_loss: dict[str, frozenset[tuple[Work, str]]] = {}  # run of a lost cluster -> its steps
+        self._ever_paid: set[tuple[str, int]] = set()  # jobs and invoices
         # Each of these tables holds the log index from which its fact is true.
         self._received: dict[tuple[Work, str], int] = {}
+        self._paid: dict[tuple[str, int], int] = {}
         self._started: dict[Work, int] = {}
-        self._succeeded: dict[Work, int] = {}
         # These tables hold each change of their fact, so that a restore can undo it.
         self._stored: _Changes[tuple[Work, str]] = _Changes()  # the cluster must have the result of this step
+        self._succeeded: _Changes[Work] = _Changes()
+        self._left_effects: _Changes[Work] = _Changes()  # its last success had effects not done, so it may be retried
         self._owed: _Changes[Work] = _Changes()  # the work was accepted, and must succeed or be held
 
     def _violation(self, kind: str, who: str, text: str) -> None:
@@ -93,7 +102,7 @@ class EffectsChecker:
             self._runs[event.run] = work
             self._active_runs.add(event.run)
             self._started.setdefault(work, self._index)
-            if work in self._succeeded:
+            if self.has_succeeded(work):
                 self._violation("ran-after-success", host, f"{work} gets run {event.run}")
         elif event.kind is Kind.RUN_ENDED:
             self._active_runs.discard(event.run)
@@ -103,6 +112,9 @@ class EffectsChecker:
         elif event.kind in (Kind.OCCURRENCE_CREATED, Kind.OCCURRENCE_RESOLVED) and event.cause in _ACCEPTS:
             self._world.reach(f"accepted: {event.cause}")
             self._owed.set(work, self._index, True)
+            if event.cause == "retry" and self._left_effects.holds(work):
+                self._world.reach("success with effects not done retried")
+                self._succeeded.set(work, self._index, False)
         elif event.kind is Kind.OCCURRENCE_RESOLVED and event.cause == "failed":
             self._owed.set(work, self._index, False)  # The operator has given it up.
 
@@ -113,7 +125,8 @@ class EffectsChecker:
         if outcome == "succeeded" or (has_failed and work.job == SCHEDULED):
             self._owed.set(work, self._index, False)
         if outcome == "succeeded":
-            self._succeeded.setdefault(work, self._index)
+            self._succeeded.set(work, self._index, True)
+            self._left_effects.set(work, self._index, "effects_not_done" in reason)
             if missing := [name for name in work.effects if not self.has_received(work, name)]:
                 self._violation("effect-never", host, f"{work} has succeeded without {missing}")
 
@@ -144,8 +157,11 @@ class EffectsChecker:
         self._index = index
         self._active_runs.clear()
         self._unrecorded |= {work for (work, _), since in self._received.items() if since >= index}
+        self._paid = _until(self._paid, index - 1)  # A new occurrence may repeat what the backup lacks.
         self._received = dict.fromkeys(self._received, 0)
-        self._started, self._succeeded = _until(self._started, index), _until(self._succeeded, index)
+        self._started = _until(self._started, index)
+        self._succeeded.undo_after(index)
+        self._left_effects.undo_after(index)
         self._stored_at_loss = dict.fromkeys(self._runs, frozenset(self._stored.list_true())) | self._stored_at_loss
         self._stored.undo_after(index)
         self._owed.undo_after(index)
@@ -156,7 +172,7 @@ class EffectsChecker:
 
     def has_succeeded(self, work: Work) -> bool:
         """Return whether the log of the present cluster has a success of this work."""
-        return work in self._succeeded
+        return self._succeeded.holds(work)
 
     # ---- effects
 
@@ -173,11 +189,30 @@ class EffectsChecker:
     def receive(self, agent: str, run: str, name: str) -> None:
         work = self._runs[run]
         self._world.note(agent, f"the receiver gets {name} of {work}")
+        if name in PAYMENTS:
+            self._pay(agent, run, work)
         if self.has_received(work, name):
             self._violation("effect-twice", agent, f"the receiver gets {name} of {work} again")
         self._received[work, name] = self._index
         if run not in self._active_runs:  # The agent has not yet noticed that its cluster is lost.
             self._unrecorded.add(work)
+
+    def _pay(self, agent: str, run: str, work: Work) -> None:
+        self._ever_paid.add((work.job, work.invoice))
+        if run not in self._active_runs:
+            return
+        if (work.job, work.invoice) in self._paid:
+            self._violation("effect-twice", agent, f"{work} pays invoice {work.invoice} again")
+        self._paid[work.job, work.invoice] = self._index
+
+    def on_payment_returned(self, agent: str, work: Work) -> None:
+        if not self.is_paid(work):
+            self._violation("effect-never", agent, f"{work} takes the unpaid invoice {work.invoice} for paid")
+        elif not any(self.has_received(work, name) for name in PAYMENTS):
+            self._world.reach("payment of another occurrence reused")
+
+    def is_paid(self, work: Work) -> bool:
+        return (work.job, work.invoice) in self._ever_paid
 
     def has_received(self, work: Work, name: str) -> bool:
         return (work, name) in self._received
@@ -202,7 +237,7 @@ class EffectsChecker:
     # ---- the end
 
     def check_end(self, held: Iterable[Work]) -> None:
-        if dropped := sorted(set(self._owed.list_true()).difference(held, self._succeeded)):
+        if dropped := sorted(set(self._owed.list_true()).difference(held, self._succeeded.list_true())):
             self._violation("accepted-dropped", "world", f"neither done nor held: {', '.join(map(str, dropped))}")
 
 

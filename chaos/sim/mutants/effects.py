@@ -12,13 +12,14 @@ from tenure._effects.state import RunState
 
 from chaos.sim.mutants.registry import Patches, register_mutant
 from sidecar.core.coordination.commands import BeginRecord
-from sidecar.core.coordination.records import Record, Records
+from sidecar.core.coordination.records import Record, Records, RecordState
 from sidecar.core.coordination.step_space import Need
 from sidecar.core.jobs import occurrence_table
 from sidecar.core.jobs.occurrence_rows import Occurrence
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.repeats import Repeats
 from sidecar.core.jobs.restored import Restoration
+from sidecar.core.jobs.runs import job_scope
 from sidecar.core.jobs.runs.progress import Progress
 from sidecar.core.jobs.runs.rows import Run
 
@@ -84,6 +85,22 @@ def evict_the_steps_of_unfinished_work() -> Patches:
     """Let a full step store evict the results of occurrences that are queued or running."""
     need_of = occurrence_table._need_of
     yield occurrence_table, "_need_of", lambda row: Need.RETRY if need_of(row) is Need.RUN else need_of(row)
+
+
+# ---- job scope -------------------------------------------------------------------------------------------------------
+
+
+@register_mutant("effects", breaks="effect-twice")
+def ignore_another_occurrences_doubt() -> Patches:
+    """Begin an effect with job scope although another occurrence has it in doubt."""
+    yield job_scope, "_PRECEDENCE", tuple(each for each in job_scope._PRECEDENCE if each is not RecordState.UNKNOWN)
+
+
+@register_mutant("effects", breaks="effect-twice")
+def skip_the_lookup_after_another_occurrence() -> Patches:
+    """Number an effect with job scope as a first try, although another occurrence's try may have happened."""
+    begin = Records.begin
+    yield Records, "begin", lambda self, command, earlier_tries=0: begin(self, command)
 
 
 # ---- the client ------------------------------------------------------------------------------------------------------

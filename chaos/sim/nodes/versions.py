@@ -127,6 +127,12 @@ class _MachineProxy:
     def steps_of(self, row: Occurrence | Run) -> Any:
         return self._target.steps_of(self._from_current(row)) if self.level >= 3 else {}
 
+    def journal_of(self, row: Run) -> Any:
+        return self._target.journal_of(self._from_current(row)) if self.level >= 5 else {}
+
+    def has_records(self, row: Run) -> Any:
+        return self._target.has_records(self._from_current(row)) if self.level >= 5 else self.effect_counts(row)[0] > 0
+
     def effect_counts(self, row: Occurrence | Run) -> Any:
         return self._target.effect_counts(self._from_current(row)) if self.level >= 3 else (0, 0)
 
@@ -139,7 +145,7 @@ class _MachineProxy:
         return self.level >= 3 and self._target.is_restored(self._from_current(row))
 
     def decisions(self, row: Run) -> Any:
-        return self._target.decisions(self._from_current(row)) if self.level >= 4 else []
+        return self._to_current(self._target.decisions(self._from_current(row))) if self.level >= 4 else []
 
     def has_path(self, row: Occurrence | Run) -> Any:
         return self.level >= 4 and self._target.has_path(self._from_current(row))

@@ -70,8 +70,8 @@ class Gates(Part, StartChecks):
     def ask(self, row: Occurrence, job: Job, requests: list[ActionRequest]) -> str:
         return self._actions.ask(row, job, requests)
 
-    def approved_effects(self, row: Occurrence) -> set[str]:
-        return {each.effect for each in self._actions.decisions(row) if each.approved and each.effect}
+    def approved_effects(self, row: Occurrence) -> list[str]:
+        return [each.effect for each in self._actions.decisions(row) if each.approved and each.effect]
 
     def find_claim(self, row: Occurrence, key: str) -> Rejected | None:
         return self._actions.claims.find(row, key)

@@ -42,7 +42,7 @@ class StartChecks(ABC):
         """Set the occurrence aside until these requests are decided. Return why that is impossible, or ""."""
 
     @abstractmethod
-    def approved_effects(self, row: Occurrence) -> set[str]:
+    def approved_effects(self, row: Occurrence) -> list[str]:
         """Return the record keys of the effects that a person has approved for the occurrence."""
 
     @abstractmethod

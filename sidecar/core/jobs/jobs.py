@@ -575,7 +575,7 @@ class Jobs(Part):
         self.table[key] = job
 
     def count(self, key: Key, outcome: str, count: int) -> None:
-        """Add ``count`` to the job's counter for an outcome. Resolving an unknown outcome passes a negative count."""
+        """Add ``count`` to the job's counter for an outcome. Withdrawing an outcome passes a negative count."""
         job = self.table.get(key)
         if job is not None:
             total: int = getattr(job, outcome)

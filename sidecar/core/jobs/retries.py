@@ -63,7 +63,7 @@ class Retries(Part):
         if isinstance(row, Rejected):
             return row
         key = (row.tenant, row.job)
-        if row.state is OccurrenceState.UNKNOWN:
+        if row.state in (OccurrenceState.UNKNOWN, OccurrenceState.SUCCEEDED):  # so that it succeeds only once
             self._jobs.count(key, row.state.name.lower(), -1)
         step = self._steps.of(progress_key(row)).get(command.drop_from_step)
         dropped, name = (self._steps.drop_since(step), step.name or step.key) if step else (0, "")

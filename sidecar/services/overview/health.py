@@ -19,7 +19,7 @@ from sidecar.core.machine import Machine
 from sidecar.core.wiring import CLUSTER_ACTOR
 from sidecar.scheduling.expected import expected_ms
 from sidecar.services.translate.job_views import Views
-from sidecar.text.reasons import describe, in_words
+from sidecar.text.reasons import LEFT_PATH, describe, in_words
 
 # An occurrence that has waited longer than this is late.
 LATE_MS = 60_000
@@ -78,7 +78,7 @@ class HealthCheck:
     def assess(self, job: Job) -> JobHealth:
         waiting = self._machine.first_waiting(job.tenant, job.name)
         health = (
-            _check_held(job, self._machine.longest_held(job.tenant, job.name))
+            _check_held(self._machine, job, self._machine.longest_held(job.tenant, job.name))
             or self._check_switch(job, waiting)
             or self._check_budget_exists(job, waiting)
             or self._check_last_outcome(job)
@@ -187,11 +187,13 @@ class HealthCheck:
         return (row for row in newest if row.state in ENDED and row.state not in _NEUTRAL_STATES)
 
 
-def _check_held(job: Job, held: Occurrence | None) -> JobHealth | None:
+def _check_held(machine: Machine, job: Job, held: Occurrence | None) -> JobHealth | None:
     if held is None:
         return None
     condition, cause = JobCondition.JOB_CONDITION_HELD, JobCause.JOB_CAUSE_HELD
-    return JobHealth(job, condition, cause, held, held.ended_wall_ms, _describe_reason(held))
+    has_left_path = 0 < machine.count_path_holds(held) == machine.effect_counts(held)[1]
+    detail = LEFT_PATH if has_left_path else _describe_reason(held)
+    return JobHealth(job, condition, cause, held, held.ended_wall_ms, detail)
 
 
 def _describe_failure(job: Job, last: Occurrence, since_ms: int, triggers: FailedTriggers) -> JobHealth:

@@ -260,7 +260,9 @@ class Overviews(Resource):
     def _describe_default_outcome(self, health: JobHealth) -> str:
         job, about = health.job, health.about
         if health.condition == JobCondition.JOB_CONDITION_HELD:
-            if about is not None and self._machine.effect_counts(about)[1]:
+            if about is not None and (doubts := self._machine.effect_counts(about)[1]):
+                if doubts == self._machine.count_path_holds(about):
+                    return "it stays held until an operator accepts the new path or gives it up"
                 return "it stays held until its effects in doubt are settled; later occurrences still run"
             return "it stays held until an operator retries or resolves it"
         if health.failed_triggers.total:

@@ -79,7 +79,10 @@ def test_operator_retries_a_partial_success():
     world = ReplayWorld()
     token = world.holder["token"]
     succeed_partly(world)
-    assert world.retry(Author(identity="bot", role=Role.AGENT, address="")).reason is Reason.OCCURRENCE_PROTECTED
+    assert (
+        world.retry(Author(identity="bot", role=Role.AGENT, address="", call="RetryOccurrence")).reason
+        is Reason.OCCURRENCE_PROTECTED
+    )
     pause = world.switch(c.SwitchMode.PAUSE)
     world.retry()
     assert world.row.parked
@@ -89,6 +92,7 @@ def test_operator_retries_a_partial_success():
     world.perform("pay")
     world.complete()
     assert (world.row.reason, world.row.payload, world.pages) == ("", None, [])
+    assert world.machine.job("t", "j").succeeded == 1
     assert world.retry().reason is Reason.OCCURRENCE_NOT_RETRYABLE
 
 

@@ -48,6 +48,7 @@ RELEASES = {
 # Reasons that occur in no recorded log.
 UNRECORDED = {
     Reason.RUN_ACTIVE,
+    Reason.EFFECT_CLAIMED,
     Reason.APPROVAL_NOT_FOUND,
     Reason.APPROVAL_PROTECTED,
     Reason.APPROVAL_TARGET_MISMATCH,

@@ -27,5 +27,6 @@ class Action(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fals
     job_scope: Annotated[bool, Since(Feature.JOB_SCOPE)] = False
 
     def closed(self) -> Action:
-        """Return the request as one that nobody has decided in time. At level 4, that has no function either."""
+        """Return the request as one that nobody has decided in time."""
+        # Without BOUND_APPROVALS, a request names no effect, and its decision keeps no function.
         return replace(self, question=None, function=self.function if self.effect else "", arguments="")

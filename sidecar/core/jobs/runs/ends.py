@@ -145,18 +145,18 @@ class RunEnds(JobListener):
             row = replace(row, resumable=True, succeeded_token=run.token)
         return Done(revision=self._end_occurrence(run, row, OccurrenceState.SUCCEEDED, reason, result=result))
 
-    def find_not_done(self, row: Occurrence) -> set[str]:
+    def find_not_done(self, row: Occurrence) -> dict[str, None]:
         """Return the record keys of the effects that a success would leave undone."""
         effects = self._records.effects(progress_key(row)) if self._context.has(Feature.RECORDED_PATHS) else ()
-        left = start_checks(self._context).approved_effects(row)
+        left = dict.fromkeys(start_checks(self._context).approved_effects(row))
         for record in effects:
             assert record.effect is not None
             if record.state not in (RecordState.RETRYABLE, RecordState.FAILED):
-                left.discard(record.key)
+                left.pop(record.key, None)
             # A hold that was never tried does not count. The handler may have made that call with other arguments.
             elif not record.effect.placement.stands_for:
-                left.add(record.key)
-        return {key for key in left if not self._scope.is_taken_over(progress_key(row), key)}
+                left[record.key] = None
+        return {key: None for key in left if not self._scope.is_taken_over(progress_key(row), key)}
 
     def fail(self, command: FailRun) -> RunFailed | Rejected:
         run = self._runs.held_by(command)

@@ -2623,7 +2623,9 @@ class TriggerJobOnceRequest(_message.Message):
     reason: _builtins.str
     request_id: _builtins.str
     payload: _builtins.bytes
-    """A repeat must have the same bytes, or it fails with RECORD_MISMATCH. Defaults to the job's current payload."""
+    """A repeat must have the same bytes, or it fails with RECORD_MISMATCH. Defaults to the job's current payload.
+    From feature level 5 on, a JSON object or array may differ in its spacing and in the order of its keys.
+    """
     despite_pause: _builtins.bool
     traceparent: _builtins.str
     key: _builtins.str

@@ -2581,6 +2581,7 @@ export type TriggerJobOnceRequest = Message<"tenure.v1.TriggerJobOnceRequest"> &
 
   /**
    * A repeat must have the same bytes, or it fails with RECORD_MISMATCH. Defaults to the job's current payload.
+   * From feature level 5 on, a JSON object or array may differ in its spacing and in the order of its keys.
    *
    * @generated from field: optional bytes payload = 6;
    */

@@ -1,0 +1,92 @@
+"""A worker whose jobs stop halfway in its "first" version, and finish in its "second". It prints each effect.
+
+It runs as a file, with the client of the release in its path.
+"""
+
+import asyncio
+import os
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import tenure
+
+IS_FIRST = sys.argv[-1] == "first"
+
+
+def report(what: str) -> None:
+    print(what, flush=True)
+
+
+def stop_halfway() -> None:
+    if IS_FIRST:
+        raise tenure.Permanent("the second version continues here")
+
+
+@tenure.step
+async def draft() -> str:
+    report("draft")
+    return "Hello"
+
+
+@tenure.effect(key="to")
+async def mail(to: str, text: str) -> None:
+    report(f"mail-{to}")
+
+
+@tenure.effect
+async def post(text: str) -> None:
+    report(f"post-{text}")
+
+
+@tenure.effect(key="order", approval=True)
+async def refund(order: str, cents: int) -> None:
+    report(f"refund-{order}")
+
+
+@tenure.effect
+async def decline() -> None:
+    raise tenure.NotDone("declined")
+
+
+async def unchanged(run: tenure.Run) -> None:
+    text = await draft()
+    await asyncio.gather(mail("ann", text), post(text))
+    stop_halfway()
+    await post("Bye")
+
+
+async def reworded(run: tenure.Run) -> None:
+    await mail("bob", "Hello" if IS_FIRST else "Good morning")
+    stop_halfway()
+    await mail("cy", "Good morning")
+
+
+async def shrunk(run: tenure.Run) -> None:
+    for to in ("di", "ed") if IS_FIRST else ("ed",):
+        await mail(to, "Hello")
+        stop_halfway()
+
+
+async def approved(run: tenure.Run) -> None:
+    await mail("flo", "Hello")
+    await refund("a1", 500)
+
+
+async def caught(run: tenure.Run) -> None:
+    with suppress(tenure.NotDone):
+        await decline()
+    await mail("gus", "Hello")
+    stop_halfway()
+
+
+async def main() -> None:
+    async with tenure.connect(sys.argv[1]) as client:
+        for handler in (unchanged, reworded, shrunk, approved, caught):
+            client.job(handler.__name__)(handler)
+        await client.work()
+
+
+if __name__ == "__main__":
+    assert str(Path(tenure.__file__).parent) == os.environ["CLIENT_FOLDER"], tenure.__file__
+    asyncio.run(main())
