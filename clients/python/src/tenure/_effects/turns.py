@@ -153,6 +153,8 @@ class Turn:
         replay = self._replay
         call.is_retry = self._is_retry or self._trail.is_retry
         call.has_turn = True
+        if replay.order.in_use == self._trail.place:
+            replay.order.in_use = ""
         self._turns_before = replay.order.turns
         self._opened_at = self._run.session.clock()
         with replay.lock:
@@ -251,6 +253,7 @@ class Turn:
     def _record(self, call: Call, error: BaseException | None) -> None:
         entry = self.entry
         self._replay.order.forget(self._journal.positions.get(entry))
+        self._replay.order.in_use = entry.label
         outcome = entry.outcome if self._replays_error else self._classify(call, error)
         was_cut_short = not self._replays_error and outcome in (Outcome.OPEN, Outcome.CANCELLED)
         if self._is_recorded and was_cut_short:
@@ -259,8 +262,7 @@ class Turn:
             if not self._replays_error:
                 self._describe(call, outcome, error)
             for child in self._children:
-                self._journal.end(child)
-                self._journal.note_effect(child.call)
+                self._journal.end_child(child, entry)
             self._journal.end(entry, self._started)
             if error is not None:
                 self._replay.raised.setdefault(identify_error(error), []).append(entry)

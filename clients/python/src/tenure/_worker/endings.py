@@ -61,6 +61,7 @@ async def close_journal(run: RunState, error: BaseException | None) -> bool:
         return False
     with replay.lock:
         is_uncounted = error is not None and _release_errors(run, error)
+        _release_inside_doubts(run)
         replay.journal.is_uncounted = is_uncounted
         replay.journal.needs_saving |= replay.has_pages
         may_continue = error is not None or any(each.has_failed for each in replay.journal.entries.values())
@@ -68,6 +69,14 @@ async def close_journal(run: RunState, error: BaseException | None) -> bool:
         return may_continue and await replay.save(IN_LOOP) and is_uncounted
     except errors.TenureError:
         return False  # The saved pages still cover every effect, as they do after a crash.
+
+
+def _release_inside_doubts(run: RunState) -> None:
+    """Release the errors with which an effect's function has failed again. A person decides whether it runs again."""
+    doubts = set(map(call_id, run.doubts))
+    inside = {each for each in run.replay.replayed if each.has_failed and doubts & set(each.inside.split("/"))}
+    if inside and not _has_progressed(run):
+        run.replay.journal.release(inside - run.replay.overcome, Owed.CALL)
 
 
 def _release_errors(run: RunState, error: BaseException) -> bool:
@@ -87,8 +96,7 @@ def _release_errors(run: RunState, error: BaseException) -> bool:
     new_errors = {each for entries in replay.raised.values() for each in entries if each not in replayed}
     new_errors = {each for each in new_errors if each.call not in around_replayed}
     is_from_a_call = any(each.call not in around_replayed for each in ending & uncaught)
-    is_held = any(call_id(key) not in around_replayed for key in run.doubts)
-    is_own_failure = not (is_from_a_call or is_held or _is_stop(run, error, ending))
+    is_own_failure = not (is_from_a_call or run.doubts or _is_stop(run, error, ending))
     caught = replayed - uncaught - (set(overcome) - ending)
     if not caught and run.message.retries and not is_deferred(error):
         # A batch whose items start with the same step looks like a retry loop. It needs an operator's retry.

@@ -276,6 +276,14 @@ class Journal:
             self._unbound.append(entry)
         self.needs_saving |= self.is_concurrent or entry.number > 0
 
+    def end_child(self, child: Entry, parent: Entry) -> None:
+        """Move a call along with the replayed one that encloses it."""
+        owed = child.owed
+        self.end(child)
+        self.note_effect(child.call)
+        if parent.has_failed:  # Its function may still run again.
+            child.owed = owed
+
     def note_effect(self, call: str) -> None:
         """Record that the attempt has come to an effect."""
         if self._unbound:

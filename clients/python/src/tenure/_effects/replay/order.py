@@ -74,6 +74,7 @@ class Order:
         self._handovers_s = HANDOVERS_S
         self.threads: set[int] = set()  # those that have made calls outside an event loop
         self.turns = 0
+        self.in_use = ""  # the label of the last outcome, until its task makes its next call
 
     def expect(self, positions: Iterable[int]) -> None:
         self._expected = OrderedDict.fromkeys(positions)
@@ -95,7 +96,9 @@ class Order:
         finally:
             with self._lock:
                 self._loading -= 1
-                self._wake()
+                self._moves += 1
+                if not self._loading:
+                    self._wake()
 
     @property
     def is_idle(self) -> bool:
@@ -122,7 +125,7 @@ class Order:
                 turns = self.turns
                 if driver is IN_THREAD:
                     await self._let_threads_rest(driver, {*self._last_threads, *submitters})
-                elif since != turns:
+                elif since != turns and self.in_use:
                     await _let_tasks_run()
                 if turns == self.turns:
                     break
@@ -168,7 +171,9 @@ class Order:
             idle = idle + pause if is_stuck and not has_moved else 0.0
 
     def _has_earlier(self, waiter: _Waiter) -> bool:
-        if self._loading and waiter.position[0] != Rank.NEW:
+        rank = waiter.position[0]
+        has_known_place = rank == Rank.NEW or (rank == Rank.JOURNAL and waiter.position[1] in self._expected)
+        if self._loading and not has_known_place:
             return True
         return self._expects_before(waiter.position)
 
