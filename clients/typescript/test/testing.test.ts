@@ -180,6 +180,16 @@ test("the occurrences of fakeJobs share effects with job scope", async (t) => {
   assert.deepEqual(results, [1, 1, 2]);
 });
 
+test("a repeated trigger of fakeJobs may reorder its payload", async (t) => {
+  const agent = new Agent("reporter");
+  t.after(() => agent.close());
+  using _jobs = fakeJobs(agent, { report: () => {} });
+  const trigger = (payload: string) => agent.triggerJob("report", { key: "a", payload: Buffer.from(payload) });
+  await agent.waitForResult(await trigger('{"a":1,"b":2}'));
+  assert.equal((await trigger('{"b": 2, "a": 1}')).repeated, true);
+  await assert.rejects(trigger('{"a":2,"b":1}'), /another payload/);
+});
+
 test("bad arguments name their remedy", async () => {
   const agent = new Agent("reporter");
   const job = agent.job.bind(agent) as (...args: unknown[]) => unknown;

@@ -65,6 +65,14 @@ def rejected(kind: type[tenure.TenureError], reason: str) -> Iterator[None]:
 # ---- triggers with keys, and results ---------------------------------------------------------------------------
 
 
+async def test_repeated_key_may_reorder_its_payload(client: tenure.Client, name: str) -> None:
+    await client.apply_job(name, **JOB)
+    await client.trigger_job(name, key="a", payload='{"a":1,"b":2}')
+    assert (await client.trigger_job(name, key="a", payload='{"b": 2, "a": 1}')).repeated
+    with rejected(tenure.RecordMismatch, "RECORD_MISMATCH"):
+        await client.trigger_job(name, key="a", payload='{"a":true,"b":2}')
+
+
 async def test_repeated_key_starts_one_occurrence(
     address: str, client: tenure.Client, other: tenure.Client, name: str
 ) -> None:

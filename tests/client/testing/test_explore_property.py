@@ -228,6 +228,28 @@ def test_second_card_after_a_decline_passes(declines: int) -> None:
     explore(handler, effects={"charge": charges}, state=[declined]).assert_ok()
 
 
+@pytest.mark.parametrize("is_replayed", [True, False])
+def test_fake_that_declines_once_is_another_answer(shop: Shop, is_replayed: bool) -> None:
+    answers = ["declined"]
+    invoice = shop.effect("invoice", key="item")
+
+    def charge(order: int) -> None:
+        if answers:
+            raise tenure.NotDone(answers.pop())
+        shop.effects["card"].append(order)
+
+    card = tenure.effect(charge) if is_replayed else tenure.once(charge)
+
+    def handler(run: tenure.SyncRun) -> None:
+        try:
+            card(7)
+        except tenure.NotDone:
+            invoice(7)
+
+    result = explore(handler, effects=shop.effects, state=[answers])
+    assert bool(result) == is_replayed, result
+
+
 def test_trigger_payload_is_not_sent_again(shop: Shop) -> None:
     card = shop.effect("card")
     paid: set[int] = set()

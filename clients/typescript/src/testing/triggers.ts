@@ -4,6 +4,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { isDeepStrictEqual } from "node:util";
 import { create } from "@bufbuild/protobuf";
 import type { CallOptions, Connection } from "../connection/types.js";
+import { readJson } from "../effects/json.js";
 import { InvalidArgument, NotFound, RecordMismatch } from "../errors.js";
 import {
   type GetOccurrenceRequest,
@@ -18,6 +19,16 @@ import {
 export type Start = (job: string, payload: Uint8Array | undefined) => Promise<Partial<Occurrence>>;
 type Entry = { occurrence: Occurrence; key?: string; payload?: Uint8Array; ended: Promise<unknown> };
 
+/** Returns a form that ignores the spacing and the order of keys in a JSON object or array. */
+function comparable(payload?: Uint8Array): unknown {
+  try {
+    const value = readJson(new TextDecoder("utf-8", { fatal: true }).decode(payload));
+    return value && typeof value === "object" ? value : payload;
+  } catch {
+    return payload;
+  }
+}
+
 /** Returns a connection that answers only the calls of `triggerJob` and `waitForResult`. */
 export function connectTriggers(start: Start): Connection {
   const entries: Entry[] = [];
@@ -28,7 +39,7 @@ export function connectTriggers(start: Start): Connection {
       throw new InvalidArgument("key must have 1 to 512 bytes, not only white space", { reason: "KEY_INVALID" });
     }
     const first = key === undefined ? undefined : byKey(job, key);
-    if (first && !isDeepStrictEqual(first.payload, payload)) {
+    if (first && !isDeepStrictEqual(comparable(first.payload), comparable(payload))) {
       throw new RecordMismatch(`job ${job} was triggered with this key and another payload`, {
         reason: "RECORD_MISMATCH",
       });

@@ -180,7 +180,7 @@ class Checker:
 
     def _check(self, scenario: Scenario) -> list[Finding]:
         candidates = [self._expectations[plan] for plan in self._references.list_plans(scenario)]
-        if self._references.has_own_fallback(scenario):
+        if self._references.has_own_fallback(scenario) or self._references.has_changed_answer(scenario):
             differences = self._find_repeats(scenario, candidates[0])
         else:
             differences = min((self._compare(scenario, each) for each in candidates), key=bool)

@@ -16,7 +16,7 @@ from tenure import clock
 from tenure._connection.session import Kind
 from tenure._effects.calls import current_call
 from tenure._runtime import forks
-from tenure.testing._explore.scenario import Crash, Finding, Scenario, shorten
+from tenure.testing._explore.scenario import CallId, Crash, Finding, Scenario, shorten
 from tenure.testing._fake.checks import Rejected
 from tenure.testing._fake.lifecycle import Report
 from tenure.testing._fake.run_caps import RunCap
@@ -201,7 +201,7 @@ class MemoryConnection:
         step = self._store.get_step(self._run, request.key)
         if not step.HasField("result"):
             if (call := current_call.get()) is not None:
-                self._scenario.calls.add((call.name, request.key, ""))
+                self._scenario.note_try(CallId(call.name, request.key))
             self._scenario.reach("before step", "before the next step", ("crash", "deferral", "shutdown", "kill"))
         else:
             self._scenario.poll()
@@ -211,6 +211,7 @@ class MemoryConnection:
         label = _label(request.name, request.detail)
         self._scenario.reach("inside step", f"inside step {label}, before its result is saved")
         self._store.save_step(self._run, request)
+        self._scenario.finished.add(CallId(request.name, request.key))
         if request.not_stored:
             self._scenario.add_sentence(f"Step {label} finishes, but its result cannot be saved.", essential=True)
         else:
@@ -232,7 +233,7 @@ class MemoryConnection:
         label = f"effect {_label(request.name, request.detail)}"
         if request.placement.whole_path:
             return begin()
-        self._scenario.calls.add((request.name, request.key, request.placement.arguments))
+        self._scenario.note_try(CallId(request.name, request.key, request.placement.arguments))
         self._scenario.reach("before effect", f"before {label}", ("crash", "deferral", "shutdown"))
         response = begin()
         self._scenario.begin_effect(request.key, request.name, label)
@@ -260,6 +261,7 @@ class MemoryConnection:
         self._scenario.poll()
         record, effect = self._store.records[request.key], self._scenario.latest_calls[request.key]
         effect.result = request.result
+        self._scenario.finished.add(CallId(record.name, record.key, record.placement.arguments))
         # Add an interruption point before the call is recorded, but only if the call had no real-world effects.
         # Otherwise an equivalent point already follows its last effect.
         if not effect.events:

@@ -5,6 +5,8 @@ Rules
   * A run with only answers is undisturbed if it needs no additional attempt. It has taken a *fallback* if it makes a
     call that runs without those answers do not make. A handler that merely skips the failed work has lost it.
   * A scenario that is interrupted after a fallback must end like that run, or like one whose call has not failed.
+  * The test's own fake may fail once, and succeed when a later attempt calls it again. If nothing has happened in
+    between, the scenario has simply got another answer.
 """
 
 from __future__ import annotations
@@ -37,6 +39,16 @@ class References:
             return False
         self.runs.setdefault(scenario.plan, []).append(scenario)
         return True
+
+    def has_changed_answer(self, scenario: Scenario) -> bool:
+        """Return whether a call that the undisturbed runs give up was tried again before anything depended on that."""
+        repeated = (call for call, tries in scenario.tries.items() if len(tries) > 1 and tries[0] == tries[-1])
+        for call in repeated:
+            has_acted = any(each.key == call.key and each.events for each in scenario.effects)
+            is_given_up = all(call in each.tries and call not in each.finished for each in self.baselines)
+            if is_given_up and (has_acted or call in scenario.finished):
+                return True
+        return False
 
     def has_own_fallback(self, scenario: Scenario) -> bool:
         """Return whether the scenario has taken a fallback for an answer that none of its references has got."""

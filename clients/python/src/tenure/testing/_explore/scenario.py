@@ -55,6 +55,12 @@ class Point(NamedTuple):
 Plan = tuple[Point, ...]
 
 
+class CallId(NamedTuple):
+    name: str
+    key: str
+    arguments: str = ""  # their digests, for an effect
+
+
 @dataclass(eq=False)
 class EffectCall:
     """One call of an effect's function."""
@@ -142,7 +148,9 @@ class Scenario:
         # If an attempt has left the recorded path: the effect that was held, and whether it waited in a thread.
         self.path_hold: tuple[str, bool] | None = None
         self.answers: list[bool] = []  # for each injected fault: whether a handler may answer it with a fallback
-        self.calls: set[tuple[str, str, str]] = set()  # the name, key and arguments of each step and effect tried
+        # For each try of a step or an effect: how many real-world effects that must not repeat had happened by then.
+        self.tries: dict[CallId, list[int]] = {}
+        self.finished: set[CallId] = set()
         self.failures = 0  # the number of attempts that have neither succeeded nor asked for an approval
         self.notices: dict[tuple[int, str], str] = {}  # the first of each kind, for each effect's name
         # How much had happened when the occurrence first waited for a person, after the last planned fault.
@@ -168,10 +176,15 @@ class Scenario:
     @functools.cached_property
     def work(self) -> Counter[tuple[str, str]]:
         """The numbers of different calls and of real-world effects by name, once the scenario has ended."""
-        work = Counter(("call", name) for name, _, _ in self.calls)
+        work = Counter(("call", call.name) for call in self.tries)
         for name, events in self.events.items():
             work["event", name] = bool(events) if name in self._may_repeat else len(events)
         return work
+
+    def note_try(self, call: CallId) -> None:
+        self.poll()
+        happened = sum(len(events) for name, events in self.events.items() if name not in self._may_repeat)
+        self.tries.setdefault(call, []).append(happened)
 
     def add_sentence(self, text: str, *, essential: bool = False) -> None:
         self.story.append(Line(text, essential))

@@ -199,7 +199,8 @@ class _Search:
         failing = set(checker.failing)
         plans: dict[object, Plan] = {}
         for each in (self.baselines[0], *scenarios):
-            if each.first_wait and each.ending == "succeeded" and not any(each.answers) and each not in failing:
+            has_other_answers = any(each.answers) or self.references.has_changed_answer(each)
+            if each.first_wait and each.ending == "succeeded" and not has_other_answers and each not in failing:
                 plans.setdefault(each.first_wait, each.plan)
         if "next_occurrence" not in self.faults or not plans:
             return 0

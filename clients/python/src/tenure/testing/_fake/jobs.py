@@ -7,6 +7,7 @@ Schedules are validated but never fire.
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 from contextlib import suppress
 from dataclasses import dataclass
@@ -238,7 +239,7 @@ class FakeJobs(FakeRuns):
             request.payload = self._spec(request.name).payload if payload is None else payload
             self._keys[key] = (payload, self._trigger(request.tenant, request))
         first_payload, occurrence = self._keys[key]
-        if payload != first_payload:
+        if _comparable(payload) != _comparable(first_payload):
             raise conflict("RECORD_MISMATCH", f"job {request.name} was triggered with this key and another payload")
         return job_pb2.TriggerJobOnceResponse(occurrence=self._describe_occurrence(occurrence), repeated=repeated)
 
@@ -350,6 +351,15 @@ class FakeJobs(FakeRuns):
 
 def _not_retryable(cause: str, message: str) -> Exception:
     return conflict("OCCURRENCE_NOT_RETRYABLE", message, cause=cause)
+
+
+def _comparable(payload: bytes | None) -> object:
+    """Return a form that ignores the spacing and the order of keys in a JSON object or array."""
+    with suppress(ValueError, RecursionError):
+        value = json.loads((payload or b"").decode(), parse_int=str.encode, parse_float=str.encode)
+        if isinstance(value, dict | list):
+            return value
+    return payload
 
 
 def _is_scheduled(spec: job_pb2.JobSpec) -> bool:
