@@ -44,7 +44,7 @@ NOT_FREE_TEXT = words("""
 # Fields that the viewers of the same tenant may read.
 NOT_SECRET = words("""
     name job jobs key lease_name actor reason request_id source owner runbook_url description labels label value values
-    agent version host metadata limits budget parent stands_for function
+    agent version host metadata limits budget parent stands_for function effect
 """)
 # The client sends a provider's error as the reason for a hold.
 SECRET_DESPITE_NAME = words("HoldLimitRequest.reason")
