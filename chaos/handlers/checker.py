@@ -7,13 +7,14 @@ or its inputs changed.
 
 from __future__ import annotations
 
+import itertools
 import re
 import string
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from typing import Literal, NamedTuple
 
 from chaos.handlers.events import ERRORS, Event
-from chaos.handlers.trees import APPROVAL_ABOVE, ITEMS, Case, Effect, Nested, Step, walk
+from chaos.handlers.trees import APPROVAL_ABOVE, ITEMS, Case, Effect, Nested, Retry, Step, walk
 from chaos.handlers.undisturbed import is_explained
 
 LOSSES = ("evicted", "dropped", "unstorable")
@@ -140,9 +141,8 @@ class _Checker:
             if new := [why for answer, why in gone.items() if answer not in retried]:
                 retried |= gone
                 before = [each for each in self._received if each.attempt < attempt]
-                if not is_explained(
-                    self._case, self._events, before, without={*retried, *self._list_outdated(attempt)}
-                ):
+                void = {*retried, *self._list_outdated(attempt), *self._list_later_tries(attempt, retried)}
+                if not is_explained(self._case, self._events, before, without=void):
                     return new[0] if is_explained(self._case, self._events, before) else ""
             permitted |= self._permit_retries(events)
         return ""
@@ -160,6 +160,16 @@ class _Checker:
                 inside = "|".join(f"{step.label}{item}[{ITEMS}]*" for step in steps for item in items)
                 yield from (each.answer for each in earlier if re.fullmatch(inside, each.site))
 
+    def _list_later_tries(self, attempt: int, retried: Container[str]) -> Iterator[str]:
+        """Yield the answers that a retry loop got after a retried error, if it no longer comes to those tries."""
+        still_seen = {each.answer for each in self._select("saw") if each.attempt == attempt}
+        for node in walk(self._case.body):
+            if isinstance(node, Retry):
+                labels = {str(each.label) for each in walk(node.body) if isinstance(each, Step | Effect)}
+                inside = (each for each in self._select("answered") if each.site.rstrip(ITEMS) in labels)
+                later = itertools.dropwhile(lambda each: each.answer not in retried, inside)
+                yield from (each.answer for each in later if each.attempt < attempt and each.answer not in still_seen)
+
     def _permit_retries(self, events: list[Event]) -> dict[Event, str]:
         """Return the errors that may be tried again after the attempt with these events, each with the reason."""
         if not events:
@@ -172,10 +182,11 @@ class _Checker:
         ending = next((each.answer for each in events if each.kind == "ended"), "")
         fresh = {each.answer for each in events if each.kind == "answered"}
         settled = {each.call[:2] for each in events if each.kind == "settled"}
+        doubted = {each.answer for each in errors if each.call[:2] in settled}
         has_progressed = any(each.kind == "received" for each in events)
         permitted: dict[Event, str] = {}
         for error in errors:
-            if error.call[:2] in settled:
+            if error.answer in doubted:
                 permitted[error] = "a settled doubt"
             elif error.answer == ending:
                 permitted[error] = "the error that ended an attempt"

@@ -28,8 +28,9 @@ DEPTH_MAX = 3
 LOOPS_MAX = 2
 # A case stops growing at one of these numbers of calls. Small cases find more bugs in a second.
 SIZES = (2, 3, 3, 4, 4, 6, 10)
-STEP_FAULTS: tuple[Fault, ...] = (*["reject"] * 6, "defer", "defer", "time_out", "kill_after", "unstorable")
-EFFECT_FAULTS: tuple[Fault, ...] = (*["reject"] * 6, "defer", "defer", "lose", "time_out", "kill_before", "kill_after")
+REJECTIONS: tuple[Fault, ...] = ("reject",) * 6
+STEP_FAULTS: tuple[Fault, ...] = (*REJECTIONS, "defer", "defer", "time_out", "kill_after", "unstorable")
+EFFECT_FAULTS: tuple[Fault, ...] = (*REJECTIONS, "defer", "defer", "lose", "time_out", "kill_before", "kill_after")
 AMOUNTS = ((240,), (240,), (240, 95), (240, 9000), (240, 240, 95), (95, 240))
 
 
