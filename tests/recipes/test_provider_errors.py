@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 from tenure import providers
+from tenure._codec.exceptions import decode_error, encode_error
 from tenure._providers.errors import classify
 
 QUESTION: Any = [{"role": "user", "content": "hi"}]
@@ -314,6 +315,9 @@ def test_an_error_defers_the_run_only_if_waiting_helps(server: Server, client: s
     assert server.requests, raised.value
     deferral = providers.not_now(raised.value)
     assert (None if deferral is None else deferral.after) == expected, repr(raised.value)
+    replayed = decode_error(encode_error(raised.value))
+    assert isinstance(replayed, type(raised.value))
+    assert classify(replayed) == classify(raised.value)
     if deferral is not None:
         verdict = classify(raised.value)
         assert verdict is not None and verdict.provider.find_limit(["db", "model"]) == "model"

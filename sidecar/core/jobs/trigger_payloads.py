@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-import json
-import re
 from hashlib import blake2b
 from itertools import accumulate
-from operator import itemgetter
+
+import msgspec
 
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.levels import Feature
 
 # Deeper JSON is compared by its bytes. The parser's own limit depends on the stack, so it differs between nodes.
 DEPTH_MAX = 50
-_ALL_BUT_BRACKETS = re.compile(rb'"(?:[^"\\]++|\\.)*+"?|[^"\[\]{}]++', re.DOTALL)
+_NO_BRACKETS = bytes(each for each in range(256) if each not in b"[]{}")
+# Fractions stay as they were written, so that rounding cannot make two amounts equal.
+_DECODER = msgspec.json.Decoder(float_hook=msgspec.Raw)
 
 
 def fingerprint(context: Context, payload: bytes | None) -> bytes:
@@ -22,7 +23,7 @@ def fingerprint(context: Context, payload: bytes | None) -> bytes:
 
 
 def matches(context: Context, payload: bytes | None, stored: bytes) -> bool:
-    """A key from before feature level 5 has the hash of the bytes."""
+    """A key from before UNORDERED_PAYLOADS has the hash of the bytes."""
     return stored in (_hash_bytes(payload), fingerprint(context, payload))
 
 
@@ -32,18 +33,16 @@ def _hash_bytes(payload: bytes | None) -> bytes:
 
 def _canonical_json(payload: bytes) -> bytes | None:
     """Return a form that is equal for equal JSON objects or arrays, or None for any other payload."""
-    depths = accumulate(1 if each in b"[{" else -1 for each in _ALL_BUT_BRACKETS.sub(b"", payload))
-    if not 0 < max(depths, default=0) <= DEPTH_MAX:
+    if not 0 < _depth_of(payload) <= DEPTH_MAX:
         return None
     try:
-        # Numbers stay as they were written, so that rounding cannot make two amounts equal.
-        value = json.loads(
-            payload.decode(), object_pairs_hook=_sort_pairs, parse_int=str.encode, parse_float=str.encode
-        )
-    except ValueError:
+        return msgspec.json.encode(_DECODER.decode(payload), order="sorted")
+    except (msgspec.DecodeError, ValueError):
         return None
-    return ascii(value).encode()
 
 
-def _sort_pairs(pairs: list[tuple[str, object]]) -> object:
-    return tuple(sorted(pairs, key=itemgetter(0)))
+def _depth_of(payload: bytes) -> int:
+    unescaped = payload.replace(b"\\\\", b"").replace(b'\\"', b"")
+    outside_strings = b"".join(unescaped.split(b'"')[::2])
+    brackets = outside_strings.translate(None, _NO_BRACKETS)
+    return max(accumulate(1 if each in b"[{" else -1 for each in brackets), default=0)

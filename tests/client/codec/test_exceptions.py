@@ -154,6 +154,13 @@ def test_local_class_is_that_of_the_replaying_run():
     assert decode_error(stored) is None
 
 
+def test_class_named_like_its_base_keeps_all_bases():
+    stored = encode_error(type("Declined", (Declined, TimeoutError), {"__module__": __name__})("visa"))
+    assert type(decode_error(stored)).__bases__ == (Declined, TimeoutError)
+    gc.collect()
+    assert type(decode_error(stored)).__bases__ == (Declined, TimeoutError)
+
+
 def test_claimed_effect_is_proof_that_nothing_happened():
     detail = error_pb2.ErrorDetail(reason="EFFECT_CLAIMED", outcome=error_pb2.OUTCOME_DEFINITE)
     error = replayed(errors.from_detail(grpc.StatusCode.FAILED_PRECONDITION.value[0], "claimed", detail))

@@ -10,7 +10,7 @@ from typing import Any
 from tenure._codec.loaded_classes import Reference, find_loaded, reference_to
 from tenure._runtime.host_process import find_in_callers, list_instances
 
-__all__ = ["find_error_class", "import_library", "is_library"]
+__all__ = ["find_error_class", "import_library", "is_library", "reference_to_error"]
 
 # Stored data can cause an import only of these packages. A replay skips the call that would have loaded them.
 _LIBRARIES = {
@@ -31,9 +31,21 @@ def import_library(module: str) -> None:
             importlib.import_module(module)
 
 
+def reference_to_error(cls: type) -> Reference:
+    """Name a class. One that has taken the name of a base class, as those of pydantic-ai do, also lists its bases."""
+    reference = reference_to(cls)
+    if reference not in map(reference_to, cls.__mro__[1:]) or reference == vars(cls).get(_COMBINED):
+        return reference
+    return (*reference, *map(reference_to_error, cls.__bases__))
+
+
 def find_error_class(reference: Reference) -> Any:
     """Return the class of an error. Raises LookupError if this process does not have it."""
-    module, name = reference
+    module, name, *bases = reference
+    import_library(module)
+    if bases:
+        definitions = _list_definitions(reference)
+        return definitions[0] if definitions else _combine(reference, list(map(find_error_class, bases)))
     named = find_loaded(module, name)
     if isinstance(named, type) and issubclass(named, BaseException):
         return named
@@ -65,10 +77,11 @@ def _list_definitions(reference: Reference) -> list[type]:
         subclasses: list[type] = type.__subclasses__(cls)
         classes += [each for each in subclasses if each.__base__ is cls or each not in classes]
     named = (each for each in dict.fromkeys(reversed(classes)) if each.__qualname__ == reference[1])
-    return [each for each in named if reference_to(each) == reference and _COMBINED not in vars(each)]
+    return [each for each in named if reference_to_error(each) == reference and _COMBINED not in vars(each)]
 
 
 def _combine(reference: Reference, bases: list[type]) -> type:
     """Return a class that an ``except`` clause for any of the bases catches."""
-    module, name = reference
-    return type(name.rpartition(".")[2], tuple(bases), {"__module__": module, "__qualname__": name, _COMBINED: True})
+    module, name = reference[:2]
+    members = {"__module__": module, "__qualname__": name, _COMBINED: reference}
+    return type(name.rpartition(".")[2], tuple(bases), members)

@@ -6,17 +6,18 @@ import json
 import re
 from contextlib import suppress
 from enum import Enum, auto
+from types import SimpleNamespace
 from typing import Any
 
 from tenure._codec import object_state
+from tenure._codec.credentials import MASK, is_credential, mask_text, name_of_pair
 from tenure._codec.encoder import Encoder, Unbounded, Unsupported
-from tenure._codec.error_classes import is_library
+from tenure._codec.error_classes import is_library, reference_to_error
 from tenure._codec.error_decoder import Omitted
 from tenure._codec.error_state import read_parts, read_state
 from tenure._codec.library_objects import find_form
 from tenure._codec.loaded_classes import Reference, reference_to
 from tenure._codec.standard_types import base_of
-from tenure._credentials import MASK, is_credential, mask_text, name_of_pair
 from tenure._providers.error_outcomes import list_outcomes
 from tenure._providers.errors import framework_origin
 from tenure._stored_response import summarize_response
@@ -79,7 +80,7 @@ class ErrorEncoder(Encoder):
         return self._numbers[id(error)]
 
     def _record(self, error: BaseException, *, is_cause: bool) -> dict[str, Any]:
-        reference = reference_to(type(error))
+        reference = reference_to_error(type(error))
         self.error_classes[reference] = type(error)
         self._message = str(error)
         self._may_omit = is_cause or is_library(reference[0])
@@ -109,9 +110,12 @@ class ErrorEncoder(Encoder):
         try:
             return super()._encode(self._clean(value), form, key)
         except (Unsupported, Unbounded):
+            del self._path[depth:]
+            if name == "response" and hasattr(value, "status_code"):  # An SDK's own response may hold a stream.
+                head = SimpleNamespace(status_code=value.status_code, headers=getattr(value, "headers", {}))
+                return self._encode(head, "", None)
             if not (self._may_omit or object_state.holds_access(value)):
                 raise
-            del self._path[depth:]
             return self._omit(value)
         finally:
             self._content = content

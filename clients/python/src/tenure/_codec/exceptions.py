@@ -10,9 +10,9 @@ import json
 import logging
 import re
 
+from tenure._codec.credentials import MASK, mask_text
 from tenure._codec.error_decoder import ErrorDecoder
 from tenure._codec.error_encoder import ErrorEncoder
-from tenure._credentials import MASK, mask_text
 
 __all__ = ["decode_error", "encode_error"]
 

@@ -17,7 +17,7 @@ from types import NoneType
 from typing import Any
 
 from tenure import errors
-from tenure._credentials import MASK, is_credential, mask_text, name_of_pair
+from tenure._codec.credentials import MASK, is_credential, mask_text, name_of_pair
 from tenure.fingerprint import canonical_text, dump_canonical, fingerprint, hash_text
 
 __all__ = [

@@ -12,8 +12,8 @@ from contextlib import suppress
 from types import FunctionType, ModuleType
 from typing import Any
 
+from tenure._codec.credentials import MASK, is_credential, mask_text, name_of_pair
 from tenure._codec.object_state import Layout
-from tenure._credentials import MASK, is_credential, mask_text, name_of_pair
 from tenure._effects.arguments import digest, fields_of
 
 __all__ = ["plain_data", "public_attributes"]
