@@ -105,8 +105,8 @@ class Effect:
         # Ask before the record is begun, so that a crash cannot leave in doubt what was never approved.
         if (self._approval is not None or state.requests) and await state.path.is_new(driver, call):
             await self._check_approval(driver, is_late=True)
+        is_late = bool(state.requests)  # An effect that has come this far before the first request may continue.
         admission = await state.admit(driver, call)
-        is_late = bool(state.requests)  # An effect whose record is begun before the first request may continue.
         earlier = state.path.find_record(admission.key)
         is_stored = earlier is not None and earlier.state == dedup_pb2.RECORD_STATE_COMPLETED
         with state.replay.order.loading() if is_stored else nullcontext():
