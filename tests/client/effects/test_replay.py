@@ -133,6 +133,48 @@ async def test_result_that_came_too_late_stays_too_late(address, mail):
     assert mail.received == ["apology"]
 
 
+async def test_result_that_came_during_the_fallback_stays_too_late(address, mail):
+    gave_up = asyncio.Event()
+    tasks = []
+
+    @tenure.step
+    async def ask():
+        await gave_up.wait()
+
+    @tenure.effect(key="to")
+    async def send(to):
+        gave_up.set()
+        await tasks[-1]
+        mail.send(to)
+
+    async def handler(run):
+        tasks.append(asyncio.create_task(ask()))
+        done, _ = await asyncio.wait(tasks[-1:], timeout=0.5)
+        await send("answer" if done else "apology")
+        fail_first(run)
+
+    async with triggered(address, handler) as job:
+        await job.reaches("SUCCEEDED")
+    assert mail.received == ["apology"]
+
+
+async def test_error_that_is_raised_again_releases_no_other(start, style, mail):
+    mail.faults = {"visa": [429], "receipt": [429]}
+    send = style.effect(mail.send, key="to")
+
+    async def handler(run):
+        await charge_either(send)
+        try:
+            await send("receipt")
+        except OSError:
+            await send("alert")
+            raise
+
+    async with start(handler) as job:
+        assert "alert" in (await job.doubt()).error
+    assert mail.received == ["amex", "alert", "receipt"]
+
+
 @pytest.mark.parametrize("ending", ["own", "first", "last", "group"])
 @pytest.mark.parametrize(("key", "shrinks"), [(None, False), ("to", False), ("to", True)])
 async def test_batch_recovers_in_its_second_counted_attempt(start, style, mail, key, shrinks, ending):

@@ -84,6 +84,7 @@ class Turn:
             self._is_recorded = entry.outcome not in (Outcome.OPEN, Outcome.RETRY)
             self._owns_number = entry in journal.positions and entry.holds_number
             self._started = journal.start(entry, self._trail)
+        self._replay.order.forget(journal.start_positions.get(entry))
         if self._is_recorded:
             self._position = (Rank.JOURNAL, journal.positions[entry])
         return True
@@ -188,6 +189,7 @@ class Turn:
         with self._replay.lock:
             self._children += self._journal.pass_children(self.entry.call, self.entry)
         for child in self._children:
+            self._replay.order.forget(self._journal.start_positions[child])
             self._replay.order.forget(self._journal.positions[child])
 
     async def _fail_again(self, driver: Driver, call: Call) -> None:

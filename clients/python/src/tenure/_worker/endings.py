@@ -155,6 +155,10 @@ def _list_uncaught(replay: Replay, ending: set[Entry]) -> set[Entry]:
 
 def _choose_released(replay: Replay, caught: set[Entry], ending: set[Entry]) -> set[Entry]:
     """Return the errors to try again. A handler that raises one of them has said which function it is about."""
+    own = replay.journal.list_own()
+    last_outside_except = next((each for each in reversed(own) if each in ending or not each.handling), None)
+    if last_outside_except in caught & ending and last_outside_except is not own[-1]:
+        return caught & ending  # An `except` block has reported this error, and raised it again.
     names = {replay.replayed[each] for each in caught & ending}
     return {each for each in caught if not names or replay.replayed[each] in names}
 

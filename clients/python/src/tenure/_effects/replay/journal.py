@@ -102,7 +102,9 @@ class Journal:
     def __init__(self, token: int) -> None:
         self.token = token
         self.entries: dict[str, Entry] = {}
-        self.positions: dict[Entry, int] = {}  # of the entries that earlier attempts have recorded
+        # Where the calls of earlier attempts have ended and started, in one order.
+        self.positions: dict[Entry, int] = {}
+        self.start_positions: dict[Entry, int] = {}
         self.last_page = Page()
         self.is_concurrent = False
         self.is_uncounted = False
@@ -132,13 +134,20 @@ class Journal:
         self.entries = {entry.label: entry for entry in in_order}
         self._bind_recorded(pages, happened)
         self._drop_unbound_tries()
-        for position, entry in enumerate(self.entries.values()):
+        self._number_events()
+        for entry in self.entries.values():
             if entry.has_failed and not entry.bound:
                 _mark_for_retry(entry)
-            self.positions[entry] = position
             self._unsaved[entry] = None
         for entry in sorted(self.entries.values(), key=lambda entry: (-entry.token, entry.started)):
             self._index(entry)
+
+    def _number_events(self) -> None:
+        starts = [(each.started, each, self.start_positions) for each in self.entries.values()]
+        ends = [(each.ended, each, self.positions) for each in self.entries.values()]
+        events = sorted(starts + ends, key=lambda event: (-event[1].token, event[0]))
+        for position, (_, entry, positions) in enumerate(events):
+            positions[entry] = position
 
     def _bind_recorded(self, pages: list[Page], happened: dict[str, int]) -> None:
         writer = self.last_page.token
@@ -179,6 +188,16 @@ class Journal:
                 behind_new_work.add(entry.label)
             elif entry.outcome != Outcome.CANCELLED:
                 yield entry
+
+    def list_expected_positions(self) -> list[int]:
+        """Return the positions of those outcomes, and of the starts that follow them.
+
+        A start counts, because a handler may stop waiting for a slow call and start a fallback before that call ends.
+        """
+        outcomes = list(self.list_expected())
+        unexpected = self.entries.keys() - {each.label for each in outcomes}
+        starts = [at for each, at in self.start_positions.items() if each.predecessor not in unexpected]
+        return sorted(starts + [self.positions[each] for each in outcomes])
 
     # ---- finding the entry of a call -----------------------------------------------------------------------------
 

@@ -77,7 +77,7 @@ class Replay:
             self.expected = list(journal.list_expected())
             self.overcome = set(journal.find_overcome())
             if journal.is_concurrent:
-                self.order.expect(journal.positions[each] for each in self.expected)
+                self.order.expect(journal.list_expected_positions())
         self._is_loaded = True
 
     async def save(self, driver: Driver) -> bool:
