@@ -133,7 +133,8 @@ async def test_result_that_came_too_late_stays_too_late(address, mail):
     assert mail.received == ["apology"]
 
 
-async def test_result_that_came_during_the_fallback_stays_too_late(address, mail):
+@pytest.mark.parametrize("form", ["wait", "as_completed"])
+async def test_result_that_came_during_the_fallback_stays_too_late(address, mail, form):
     gave_up = asyncio.Event()
     tasks = []
 
@@ -149,8 +150,15 @@ async def test_result_that_came_during_the_fallback_stays_too_late(address, mail
 
     async def handler(run):
         tasks.append(asyncio.create_task(ask()))
-        done, _ = await asyncio.wait(tasks[-1:], timeout=0.5)
-        await send("answer" if done else "apology")
+        if form == "wait":
+            done, _ = await asyncio.wait(tasks[-1:], timeout=0.5)
+            await send("answer" if done else "apology")
+        else:
+            try:
+                await next(asyncio.as_completed(tasks[-1:], timeout=0.5))
+                await send("answer")
+            except TimeoutError:
+                await send("apology")
         fail_first(run)
 
     async with triggered(address, handler) as job:
@@ -247,6 +255,25 @@ async def test_retry_of_a_success_does_what_was_not_done(start, style, mail, key
     assert mail.received == ["bob", "eve", "ann"]
 
 
+async def test_other_answer_after_a_release_is_held(start, style, mail):
+    ask = style.step(lambda model: model if mail.received or model == "small" else 1 / 0, name="ask")
+    send = style.effect(lambda to, code: mail.send(to), name="send", key="to")
+
+    async def handler(run):
+        try:
+            code = await ask("large")
+        except ZeroDivisionError:
+            code = await ask("small")
+        await send("create", code)
+        if run.attempt < 3:
+            raise ValueError("not yet")
+        await send("mail", code)
+
+    async with start(handler) as job:
+        assert "other arguments" in (await job.doubt()).error
+    assert mail.received == ["create"]
+
+
 # ---- doubts ------------------------------------------------------------------------------------------------------
 
 
@@ -265,6 +292,24 @@ async def test_earlier_attempts_doubt_starts_no_fallback(start, style, mail):
         await job.settle(happened=True)
         await job.reaches("SUCCEEDED")
     assert mail.received == ["visa"]
+
+
+async def test_doubt_that_did_not_happen_keeps_its_fallback(start, style, mail):
+    tries = []
+
+    @style.effect(key="to")
+    def charge(to):
+        tries.append(to)
+        if to == "visa":
+            raise TimeoutError
+
+    async def handler(run):
+        await charge_either(charge)
+
+    async with start(handler) as job:
+        await job.settle(happened=False)
+        assert (await job.reaches("SUCCEEDED")).reason == "effects_not_done: 1"
+    assert tries == ["visa", "amex"]
 
 
 async def test_retry_loop_sends_no_second_draft_after_a_doubt(start, style, mail):

@@ -81,3 +81,17 @@ async def test_only_one_occurrence_asks_for_approval(start, style, mail):
         await job.client.trigger_job(job.name)
         await wait_for_successes(job, 3)
     assert mail.received == ["a"]
+
+
+async def test_other_arguments_in_a_later_occurrence_are_named(start, style, mail, caplog):
+    create = style.effect(lambda to, password: mail.send(to), name="create", key="to", scope="job")
+
+    async def handler(run):
+        await create("ann", run.token)
+
+    async with start(handler) as job:
+        await wait_for_successes(job, 1)
+        await job.client.trigger_job(job.name)
+        await wait_for_successes(job, 2)
+    assert mail.received == ["ann"]
+    assert "create (ann) has already happened with other arguments" in caplog.text

@@ -58,6 +58,7 @@ class Effect:
         self._state, self._call, self._caller = run, call, caller
         self._idempotency, self._function, self._lookup = idempotency, function, lookup
         self._approval = approval
+        self._recorded_arguments = ""  # With job scope, they can be those of another occurrence.
         self.arguments: object = None  # for the report of a failure
 
     async def run(self, driver: Driver, check: Callable[[], None] = lambda: None) -> Any:
@@ -203,6 +204,7 @@ class Effect:
             detail=self._call.detail if described else "",
             admission=admission,
             peek=peek,
+            on_record=self._note_record,
         )
         try:
             begun = await beginning
@@ -219,6 +221,9 @@ class Effect:
             state.open_effects.difference_update([each for each in list(state.open_effects) if each not in unreported])
             state.open_effects.add(attempt)
         return begun
+
+    def _note_record(self, record: dedup_pb2.Record) -> None:
+        self._recorded_arguments = record.placement.arguments
 
     async def _look_up(self, driver: Driver, attempt: AttemptState) -> Any:
         """Return the result of an earlier try, or None if the effect has not happened."""
@@ -265,6 +270,8 @@ class Effect:
                 "distinguishes them, or raises an error",
                 call.name,
             )
+        if finished and call.has_job_scope and self._recorded_arguments not in ("", call.arguments):
+            state.calls.notice(job_pb2.CALL_NOTICE_OTHER_ARGUMENTS, call.name, call.detail, call.key)
         if finished and call.arguments and is_repeat:
             state.calls.notice(job_pb2.CALL_NOTICE_MERGED, call.name, call.detail, call.key)
         try:

@@ -92,8 +92,6 @@ class Path:
         self._admitted: set[str] = set()  # keys
         self.owed: dict[str, Owed] = {}  # by call id
         self.with_other_arguments: set[str] = set()  # call ids
-        # True if new work may have taken the identical step of a later item. Only that item's effects can show it.
-        self.may_have_swapped_steps = False
         self.has_swapped_steps = False  # as when the first item of a list has left it
         self.has_queued_outcomes = False  # The order of replays must never cause a hold, so they count as work.
         self.handler_thread: threading.Thread | None = None
@@ -179,7 +177,7 @@ class Path:
         if self.has_swapped_steps:
             return AFTER_SWAP
         was_equal = self.owed.get(call_id(call.key)) == Owed.ARGUMENTS
-        return AFTER_RETRY if was_equal and self.may_have_swapped_steps else ""
+        return AFTER_RETRY if was_equal else ""
 
     def list_skipped(self) -> list[Record]:
         """Return the decorated effects that may have happened, and that the attempt has not reached."""

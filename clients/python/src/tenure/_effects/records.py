@@ -82,6 +82,7 @@ async def begin_record(
     detail: str = "",
     admission: Admission | None = None,
     peek: bool = False,
+    on_record: Callable[[dedup_pb2.Record], None] = lambda _: None,
 ) -> BeginResult:
     """Implement `Client.begin`. ``name`` and ``detail`` describe an effect of a run to operators.
 
@@ -126,6 +127,7 @@ async def begin_record(
         )
 
     def accept(session: Session, response: dedup_pb2.BeginRecordResponse) -> BeginResult:
+        on_record(response.record)
         return begin_result(connection, session, key, owner, response)
 
     def undo(result: BeginResult | None) -> None:

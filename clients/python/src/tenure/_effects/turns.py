@@ -69,7 +69,6 @@ class Turn:
         journal = self._journal
         with self._replay.lock:
             entry = journal.find(self._group, self._trail.place)
-            self._is_guess = entry is None
             if entry is None:
                 entry = journal.guess(self._group, self._trail)
                 if entry is not None and not may_guess:
@@ -103,8 +102,6 @@ class Turn:
                 self.has_number = True
             self._journal.needs_saving |= entry.number > 0
             self._run.has_repeated_step_since_doubt |= entry.number > 0 and bool(self._run.doubts)
-            if entry.bare or entry.number > 0 or (entry.owed and self._is_guess):
-                self._run.path.may_have_swapped_steps = True
         return entry.number
 
     @property
@@ -161,6 +158,7 @@ class Turn:
         with replay.lock:
             self.entry.call = call_id(call.key)
             self.entry.handling = sys.exception() is not None
+            self.entry.timed_out = isinstance(sys.exception(), TimeoutError)
             self.entry.inside = call.inside
             replay.has_retried |= self._is_retry
             replay.open_turns += 1
@@ -204,7 +202,10 @@ class Turn:
             return await self._await_cancellation(driver, call)
         error = decode_error(entry.error)
         if error is None:
-            why = f"an earlier attempt caught an error of {call} and continued, and that error cannot be rebuilt"
+            why = (
+                f"an earlier attempt caught an error of {call} and continued, and that error cannot be rebuilt. "
+                "Its class must be imported before the call, and its data must be storable"
+            )
             raise await hold_path(run, driver, call, why)
         self._pass_children()
         self._note_replayed(call)

@@ -34,6 +34,7 @@ import socket
 import stat
 import sys
 import threading
+import traceback
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import suppress
@@ -364,8 +365,7 @@ def _thread_state(frame: FrameType | None, frames: Mapping[int, FrameType]) -> T
         return ThreadState.RUNNING
     if _is_waking(frame, frames):
         return ThreadState.RUNNING
-    is_for_result = frame.f_back is not None and frame.f_back.f_code.co_qualname == "Future.result"
-    if is_for_result and frame.f_locals.get("timeout") is not None:
+    if frame.f_locals.get("timeout") is not None and _is_users_wait_for_futures(frame):
         return ThreadState.TIMED
     # `Thread.start` waits too, but continues by itself.
     caller = frame.f_back and frame.f_back.f_back
@@ -390,6 +390,12 @@ def list_instances(cls: type | None) -> list[Any]:
     if cls is None or not enabled("inspection"):
         return []
     return [each for each in gc.get_objects() if issubclass(type(each), cls)]
+
+
+def _is_users_wait_for_futures(frame: FrameType) -> bool:
+    modules = (str(each.f_globals.get("__name__")) for each, _ in traceback.walk_stack(frame))
+    callers = (each for each in modules if each != "threading")
+    return next(callers, "") == "concurrent.futures._base" and not next(callers, "").startswith("tenure.")
 
 
 def _is_waking(frame: FrameType, frames: Mapping[int, FrameType]) -> bool:

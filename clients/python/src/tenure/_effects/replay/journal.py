@@ -58,6 +58,7 @@ class Entry:
     after: str = ""  # the `Trail.place` at which it was called
     task: str = ""  # the `Trail.task`
     handling: bool = False  # True if it was called in an `except` block
+    timed_out: bool = False  # True if that block handles a timeout
     bare: bool = False  # True for a step without arguments
     # The last run that reached the call, and that run's count of events when the call started and ended.
     token: int = 0
@@ -133,6 +134,7 @@ class Journal:
         in_order = sorted(latest.values(), key=lambda entry: (-entry.token, entry.ended))
         self.entries = {entry.label: entry for entry in in_order}
         self._bind_recorded(pages, happened)
+        self._keep_replaced_doubts(happened)
         self._drop_unbound_tries()
         self._number_events()
         for entry in self.entries.values():
@@ -162,6 +164,18 @@ class Journal:
             elif entry.token == writer:
                 others = [at for at, call in latest if not (entry.doubt and call == entry.call)]
                 entry.bound |= any(at > entry.ended for at in others)
+
+    def _keep_replaced_doubts(self, happened: dict[str, int]) -> None:
+        """Treat a doubt that did not happen like a rejection, if its `except` block has made an effect in its place."""
+        fallbacks: dict[str, Entry] = {}  # for each call in an `except` block, the call before that block
+        for entry in self.entries.values():
+            before = self.entries.get(entry.predecessor)
+            if before is None or not entry.handling:
+                continue
+            failed = before if before.doubt else fallbacks.get(before.label, before)
+            fallbacks[entry.label] = failed
+            if entry.call in happened and failed.call not in happened:
+                failed.doubt = False
 
     def _drop_unbound_tries(self) -> None:
         """Give the first try of a retry loop the stored result, if nothing depends on the tries that failed."""
@@ -198,6 +212,13 @@ class Journal:
         unexpected = self.entries.keys() - {each.label for each in outcomes}
         starts = [at for each, at in self.start_positions.items() if each.predecessor not in unexpected]
         return sorted(starts + [self.positions[each] for each in outcomes])
+
+    def list_timed_positions(self) -> Iterator[int]:
+        """Yield the starts that a timer of the handler has caused, and not the error of a call."""
+        for entry, position in self.start_positions.items():
+            before = self.entries.get(entry.predecessor)
+            if entry.timed_out and not (before is not None and (before.has_failed or before.timed_out)):
+                yield position
 
     # ---- finding the entry of a call -----------------------------------------------------------------------------
 

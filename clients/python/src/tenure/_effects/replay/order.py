@@ -67,6 +67,7 @@ class Order:
         self._lock = threading.RLock()
         self._queue: list[_Waiter] = []
         self._expected: OrderedDict[int, None] = OrderedDict()  # positions in the journal
+        self._timed: set[int] = set()
         self._loading = 0
         self._moves = 0
         self._polls = 0
@@ -76,7 +77,9 @@ class Order:
         self.turns = 0
         self.in_use = ""  # the label of the last outcome, until its task makes its next call
 
-    def expect(self, positions: Iterable[int]) -> None:
+    def expect(self, positions: Iterable[int], timed: Iterable[int]) -> None:
+        """Set what is to come. A timer leads to the positions in ``timed``, even while all tasks seem to wait."""
+        self._timed = set(timed)
         self._expected = OrderedDict.fromkeys(positions)
 
     def forget(self, position: int | None) -> None:
@@ -187,7 +190,9 @@ class Order:
 
     async def _is_stuck(self, driver: Driver) -> bool:
         """Return whether no other task of the handler can run."""
-        if self._can_others_run(driver):
+        with self._lock:
+            awaits_timer = next(iter(self._expected), None) in self._timed
+        if awaits_timer or self._can_others_run(driver):
             return False
         if driver is not IN_THREAD:
             await _let_tasks_run()  # A callback may be about to wake a task.

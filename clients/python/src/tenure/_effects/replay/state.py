@@ -77,7 +77,7 @@ class Replay:
             self.expected = list(journal.list_expected())
             self.overcome = set(journal.find_overcome())
             if journal.is_concurrent:
-                self.order.expect(journal.list_expected_positions())
+                self.order.expect(journal.list_expected_positions(), journal.list_timed_positions())
         self._is_loaded = True
 
     async def save(self, driver: Driver) -> bool:
