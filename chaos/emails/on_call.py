@@ -1,7 +1,8 @@
 """The scripted operator. It sees only the output of ``tenure explain`` and the mail server's log.
 
 For each email whose outcome is unknown, the operator checks the log. It then runs the matching command that ``explain``
-printed, unchanged. It does the same for an email that is held because a deploy has changed it.
+printed, unchanged. It does the same for an email that is held because a deploy has changed it. It accepts a
+new path only if a replica cannot rebuild an error that one in the other language has caught.
 
 Tenure also holds an occurrence for review when too many of its agents were lost. The operator resumes such an
 occurrence with the printed ``tenure job retry`` command. The operator resumes no other held occurrence, because Tenure
@@ -25,6 +26,8 @@ from chaos.emails.shell import Shell
 CUSTOMER = re.compile(r"[\w-]+@example\.\w+")
 HEADING = re.compile(r"\s*(new call|in doubt) ")
 COMMAND = re.compile(r"\s*(tenure dedup resolve .* --as (completed|retry)\b.*)")
+ACCEPT_PATH = re.compile(r"tenure dedup resolve .* --as new-path\b.*")
+NOT_REBUILT = re.compile(r"cannot\s+be\s+rebuilt")
 RETRY_OCCURRENCE = re.compile(r"tenure job retry .*")
 CRASH_LOOP = "its worker was stopped or lost)"
 FINAL_STATES = ("succeeded", "failed", "cancelled", "missed", "skipped")
@@ -70,7 +73,7 @@ async def follow_advice(shell: Shell, advice: list[Advice], has_delivered: Calla
 
 
 class Operator:
-    def __init__(self, shell: Shell, has_delivered: Callable[[str], bool], eager: bool) -> None:
+    def __init__(self, shell: Shell, has_delivered: Callable[[str], bool], eager: bool, is_mixed: bool = False) -> None:
         """Create an operator.
 
         By default, the operator resolves unknown outcomes only when the occurrence is held for review. An ``eager``
@@ -80,6 +83,7 @@ class Operator:
         self.changed_paths: set[str] = set()  # the recipients of the emails that were held as changed
         self.restarts = 0
         self.explanation = ""
+        self._is_mixed = is_mixed
         self._shell, self._has_delivered, self._eager = shell, has_delivered, eager
 
     @property
@@ -107,6 +111,8 @@ class Operator:
         self.changed_paths.update(each.customer for each in changed)
         await follow_advice(self._shell, changed, self._has_delivered)
         self.settled += await follow_advice(self._shell, doubts, self._has_delivered)
+        if self._is_mixed and NOT_REBUILT.search(output) and (printed := ACCEPT_PATH.search(output)):
+            await self._shell.run(printed[0])
         why = output.partition("\nwhy ")[2].partition("\n")[0]
         if not advice and CRASH_LOOP in why and (printed := RETRY_OCCURRENCE.search(output)):
             command = printed[0].replace("'...'", "'agents are back'")

@@ -34,7 +34,7 @@ async def run_scenario(
     receipts, announces = None, languages == "python" and not without
     with folder.log("operator").open("w") as transcript:
         shell = Shell(fleet.addresses, transcript)
-        operator = Operator(shell, servers.has_delivered, eager)
+        operator = Operator(shell, servers.has_delivered, eager, is_mixed=languages == "mixed")
         flags = [f"--without={without}"] if without else []
         flags += [f"--editor={EDITOR}"] if announces else []
         async with servers.listening(), receipt_servers.listening(), fleet.running([*servers.agent_arguments, *flags]):

@@ -106,6 +106,12 @@ describe("a caught error", { concurrency: 4 }, () => {
     assert.deepEqual([state, attempt, accepted.sort().join("")], ["succeeded", 2, "abcdefg"]);
   });
 
+  test("a retry loop may build an equal object", async (t) => {
+    const { accepted, email } = await mailer(t, { ann: [429] });
+    const send = () => email.call({ from: "shop" }, "ann");
+    assert.deepEqual([await outcome(t, sidecar, () => send().catch(send)), accepted], ["succeeded", ["ann"]]);
+  });
+
   test("a repeated fallback is held", async (t) => {
     const { email } = await mailer(t, { visa: [429] });
     const state = await outcome(t, sidecar, async (run) => {
@@ -121,7 +127,7 @@ describe("a caught error", { concurrency: 4 }, () => {
       for (const to of USERS) await email(to).catch(() => {});
     });
     await ended();
-await sidecar.cli("job", "retry", name, "--yes", "--reason", "test");
+    await sidecar.cli("job", "retry", name, "--state", "not-done", "--yes", "--reason", "test");
     assert.deepEqual([(await ended()).state, accepted], ["succeeded", ["bob", "eve", "ann"]]);
   });
 
@@ -149,8 +155,8 @@ await sidecar.cli("job", "retry", name, "--yes", "--reason", "test");
 
   test("a doubt blocks the function's unkeyed calls", async (t) => {
     const { accepted, send } = await mailer(t, { Hello: [504] });
-    const email = effect("email", send);
-    const state = await outcome(t, sidecar, () => email("Hello").catch(() => email("Hi")));
+    const email = effect("email", (_to: string, text: string) => send(text));
+    const state = await outcome(t, sidecar, () => email("ann", "Hello").catch(() => email("ann", "Hi")));
     assert.deepEqual([state, accepted], ["held", ["Hello"]]);
   });
 
@@ -219,6 +225,20 @@ describe("order and identical steps", { concurrency: 4 }, () => {
     };
     const { state } = await (await start(t, sidecar, handler, { runTimeout: "1h" })).ended();
     assert.deepEqual([state, accepted.sort()], ["succeeded", USERS]);
+  });
+
+  test("a retried step takes no other task's result", async (t) => {
+    let calls = 0;
+    const sample = step("sample", () => (++calls === 1 ? assert.fail() : calls));
+    const pause = step("pause", () => 0);
+    const seen: unknown[] = [];
+    await outcome(t, sidecar, async (run) => {
+      const [, second] = await Promise.allSettled([sample(), sample()]);
+      await pause();
+      seen.push([second, await sample()]);
+      await failOnce(run);
+    });
+    assert.deepEqual(seen, Array(2).fill([{ status: "fulfilled", value: 2 }, 3]));
   });
 
   test("a race has the same winner", async (t) => {

@@ -41,7 +41,7 @@ test("only one occurrence asks for an approval", async (t) => {
   await eventually(() => lines.some((line) => line.includes("waits for the approval")));
   assert.deepEqual(await runNext(agent, name), ["skipped", "sent b"]);
   const [request] = await agent.listApprovals(name);
-await sidecar.cli("approval", "approve", request?.id ?? "", "--reason", "test");
+  await sidecar.cli("approval", "approve", request?.id ?? "", "--reason", "test");
   await eventually(() => lines.filter((line) => line.includes("has succeeded")).length === 2);
   assert.deepEqual(
     [await runNext(agent, name), accepted],

@@ -147,7 +147,7 @@ class EffectCall<T> {
     if (inside.includes(callId(key))) {
       throw invalid("key", `effect ${name} calls itself, and would wait forever. Give the calls other keys`);
     }
-    state.claim(call, key);
+    state.claim(call, key, this.rules.keyDefinition !== "");
   }
 
   async #replayOrPerform(): Promise<T> {
@@ -203,10 +203,21 @@ class EffectCall<T> {
     const earlier = state.path.findRecord(key);
     if ((earlier && earlier.state !== RecordState.RETRYABLE) || state.inDoubt.has(key) || state.finished.has(key))
       return;
-    if (call.isWrapped && !this.rules.keyDefinition && [...state.inDoubt.values()].includes(call.name)) {
+    if (
+      call.isWrapped &&
+      !this.rules.keyDefinition &&
+      [...state.inDoubt.values()].some((each) => this.#mayRetry(each))
+    ) {
       state.stopEffects(`a call of ${call.name} is in doubt, and without a key the next may be the same work`);
     }
     state.throwIfStopped(show(this.#effect));
+  }
+
+  /** Returns whether this call may be a retry loop's next try of a doubt, as opposed to a batch's next item. */
+  #mayRetry(doubt: Effect): boolean {
+    const own = this.#effect.digests.split(".").slice(0, -1); // The last digest is that of `this`.
+    const sharesArgument = own.some((each) => doubt.digests.includes(each));
+    return doubt.name === this.#effect.name && (sharesArgument || this.state.hasRepeatedStepSinceDoubt);
   }
 
   #mustWait(isLate: boolean): Promise<boolean> {
@@ -325,7 +336,7 @@ class EffectCall<T> {
       throw error;
     } finally {
       turn.isInDoubt = attempt.isInDoubt;
-      if (attempt.isInDoubt) state.inDoubt.set(key, call.name);
+      if (attempt.isInDoubt) state.inDoubt.set(key, this.#effect);
     }
   }
 

@@ -1,6 +1,7 @@
 /** What one attempt knows about its own steps and effects: how they nest, who has made them, and which were rejected. */
 
 import { AsyncLocalStorage } from "node:async_hooks";
+import { isDeepStrictEqual } from "node:util";
 import { invalid } from "../arguments.js";
 import type { Account } from "../costs/account.js";
 import { ApprovalRejected, InvalidArgument, RecordFailed, RecordUnknown } from "../errors.js";
@@ -11,9 +12,10 @@ import type { Shown } from "../worker/call-log.js";
 import type { RunContext } from "../worker/context.js";
 import { Approvals } from "./approvals.js";
 import { quoted } from "./descriptions.js";
+import { publicData } from "./instances.js";
 import { callId } from "./keys.js";
 import { Notices } from "./notices.js";
-import { Path } from "./path.js";
+import { type Effect, Path } from "./path.js";
 import type { Turn } from "./turns.js";
 
 const DEPTH_MAX = 60;
@@ -69,8 +71,9 @@ export class RunState {
   readonly approvals: Approvals;
   readonly replay: Replay;
   readonly notices: Notices;
-  /** The names of the effects that this attempt has put in doubt, by their keys. */
-  readonly inDoubt = new Map<string, string>();
+  /** The effects that this attempt has put in doubt, by their keys. */
+  readonly inDoubt = new Map<string, Effect>();
+  hasRepeatedStepSinceDoubt = false;
   /** The keys of the effects that have returned. */
   readonly finished = new Set<string>();
   /** The ids of the tool calls whose errors the model was told. It may try their work again. */
@@ -121,8 +124,8 @@ export class RunState {
     return scopes.run(scope, work);
   }
 
-  /** Objects if another function or object has made the same call in this attempt. */
-  claim(call: Call<unknown>, identity: string): void {
+  /** Objects if another function or object has made the same call in this attempt. A key excuses an equal copy. */
+  claim(call: Call<unknown>, identity: string, hasKey = false): void {
     const [fn, self] = this.#makers.get(identity) ?? call.maker;
     this.#makers.set(identity, [fn, self]);
     if (fn !== call.maker[0]) {
@@ -131,7 +134,7 @@ export class RunState {
         "two functions",
         "Wrap a function once, outside of loops, and pass what differs as arguments",
       );
-    } else if (self !== call.maker[1]) {
+    } else if (self !== call.maker[1] && !(hasKey && publicData(self) && isDeepStrictEqual(self, call.maker[1]))) {
       this.conflict(call, "two objects", "Pass what tells them apart as an argument, or return it from { key }");
     }
   }

@@ -63,14 +63,12 @@ export async function performNumberedStep<T>(
   const numbers = taken.get(kind) ?? new Set();
   taken.set(kind, numbers);
   const turn = new Turn(state, call, kind);
-  await turn.enter(true);
-  turn.entry.bare = isBare;
-  const hasNumber = turn.takeNumber(numbers);
+  await turn.enter({ taken: numbers, isBare });
   const { number } = turn.entry;
   try {
     return await performInTurn(state, call, number ? keyOf(number) : kind, turn, () => state.claim(call, kind));
   } catch (error) {
-    if (hasNumber) numbers.delete(number);
+    if (turn.hasNumber) numbers.delete(number);
     throw error;
   }
 }

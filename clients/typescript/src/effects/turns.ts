@@ -24,6 +24,7 @@ export class Turn {
   readonly ownErrors = new Set<unknown>();
   /** True if this call has left its effect in doubt. */
   isInDoubt = false;
+  hasNumber = false;
   readonly #replay: Replay;
   readonly #journal: Journal;
   readonly #scope: Scope;
@@ -55,21 +56,25 @@ export class Turn {
     this.trail = new Trail(this.#scope, parent?.trail, digestSite(call.shown?.site));
   }
 
-  /** Finds the call's entry, or adds one. A call `hasRivals` if another task may have a better claim to an entry. */
-  async enter(hasRivals = false): Promise<void> {
+  /** Finds the call's entry, or adds one. A numbered step passes `numbering`. */
+  async enter(numbering?: { taken: Set<number>; isBare: boolean }): Promise<void> {
     const journal = this.#journal;
     await this.#replay.load().catch((error) => {
       this.state.reject(this.#key, error);
       throw error;
     });
     const exact = journal.find(this.#group, this.trail);
-    if (!exact && hasRivals && journal.isConcurrent && journal.guess(this.#group, this.trail)) {
+    // Another task may have a better claim to the entry of an identical step.
+    if (!exact && numbering && journal.isConcurrent && journal.guess(this.#group, this.trail)) {
       const turn = this.#replay.order.turn([Rank.GUESS], journal.findNearby(this.#group, this.trail));
       await this.state.path.blocked(this.#scope.inside, turn);
     }
     this.#claim(exact ?? journal.guess(this.#group, this.trail));
     this.#open();
     if (hasFailed(this.entry)) this.#rebuildError();
+    this.entry.bare = numbering?.isBare ?? false;
+    // The claim has ended the number's reservation, so no other call may come in between. A replayed error needs none.
+    if (numbering && !hasFailed(this.entry)) this.#takeNumber(numbering.taken);
   }
 
   #claim(recorded: Entry | undefined): void {
@@ -140,19 +145,19 @@ export class Turn {
     return this.entry.doubt || (wasRetried && !this.#replay.overcome.has(this.entry));
   }
 
-  /** Numbers the call among the identical calls of its step. Returns false for a replayed error, which needs none. */
-  takeNumber(taken: Set<number>): boolean {
+  /** Numbers the call among the identical calls of its step. */
+  #takeNumber(taken: Set<number>): void {
     const { entry } = this;
-    if (hasFailed(entry)) return false;
     const isFree = (number: number) => !taken.has(number) && !this.#journal.isReserved(this.#group, number);
     if (!this.#ownsNumber || taken.has(entry.number)) {
       entry.number = 0;
       while (!isFree(entry.number)) entry.number++;
     }
     taken.add(entry.number);
+    this.state.hasRepeatedStepSinceDoubt ||= entry.number > 0 && this.state.inDoubt.size > 0;
     this.#journal.needsSaving ||= entry.number > 0;
     if (entry.bare || entry.number > 0) this.state.path.mayHaveSwappedSteps = true;
-    return true;
+    this.hasNumber = true;
   }
 
   /** True if other tasks are likely to make an identical call, so only the journal tells whose result it is. */
@@ -215,7 +220,7 @@ export class Turn {
     this.#passChildren();
     this.#replaysError = true;
     state.path.noteFailure([entry, ...this.#children].map((each) => each.call));
-    this.#replay.replayed.add(entry);
+    this.#replay.replayed.set(entry, this.call.name);
     if (this.#isOutdated) this.#replay.outdated.add(entry);
     this.ownErrors.add(this.#rebuilt.error);
     throw this.#rebuilt.error;
@@ -239,10 +244,7 @@ export class Turn {
       entry.failed_token = hasFailed(entry) ? this.#journal.token : 0;
     }
     entry.task = this.trail.task; // That call may have had no entry yet when this one started.
-    for (const child of this.#children) {
-      this.#journal.end(child, this.#started);
-      this.#journal.noteEffect(child.call);
-    }
+    for (const child of this.#children) this.#journal.endChild(child, entry);
     this.#journal.end(entry, this.#started);
     if (!("error" in ending)) return;
     if (outcome === "error") this.#absorbInnerErrors(ending.error);

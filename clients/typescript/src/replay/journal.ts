@@ -186,6 +186,14 @@ export class Journal {
     this.needsSaving ||= this.isConcurrent || entry.number > 0;
   }
 
+  /** Moves a call along with the replayed one that encloses it. */
+  endChild(child: Entry, parent: Entry): void {
+    const { owed } = child;
+    this.end(child);
+    this.noteEffect(child.call);
+    if (hasFailed(parent)) child.owed = owed; // Its function may still run again.
+  }
+
   /** Records that the attempt has come to an effect. */
   noteEffect(call: string): void {
     if (!this.#unbound.size) return;

@@ -39,6 +39,7 @@ export async function closeJournal(state: RunState, failure: { error: unknown } 
   const { journal } = replay;
   if (!replay.isOn || state.context.remainingMs() <= 0) return false;
   journal.isUncounted = failure !== undefined && releaseErrors(state, failure.error);
+  releaseInsideDoubts(state);
   journal.needsSaving ||= replay.hasPages && journal.entries.size > 0;
   if (!failure && ![...journal.entries.values()].some(hasFailed)) return false;
   // If this fails, the saved pages still cover every effect, as they do after a crash.
@@ -57,18 +58,17 @@ function releaseErrors(state: RunState, error: unknown): boolean {
   const uncaught = listUncaught(replay, ending);
   const overcome = journal.findOvercome();
   // A step that collects the failures of the calls inside it is like a handler that does.
-  const aroundReplayed = new Set([...replay.replayed].flatMap((each) => each.inside.split("/")));
+  const aroundReplayed = new Set([...replay.replayed.keys()].flatMap((each) => each.inside.split("/")));
   const isNew = (each: Entry) => !replay.replayed.has(each) && !aroundReplayed.has(each.call);
   const isFromACall = ending.some((each) => uncaught.has(each) && !aroundReplayed.has(each.call));
-  const isHeld = [...state.inDoubt.keys()].some((key) => !aroundReplayed.has(callId(key)));
-  const isOwnFailure = !isFromACall && !isHeld && !isStop(state, error, ending);
-  const replayed = [...replay.replayed].filter((each) => !uncaught.has(each));
+  const isOwnFailure = !isFromACall && !state.inDoubt.size && !isStop(state, error, ending);
+  const replayed = [...replay.replayed.keys()].filter((each) => !uncaught.has(each));
   let caught = replayed.filter((each) => !overcome.has(each) || ending.includes(each));
   // A batch whose items start with the same step looks like a retry loop. It needs an operator's retry.
   if (!caught.length && state.context.message.retries && !isDeferred(error))
     caught = replayed.filter((each) => each.bare);
   // New effects can shrink the work list, so only an attempt without progress shows which calls are owed.
-  const released = hasProgressed(replay) ? [] : caught.filter((each) => isOwnFailure || ending.includes(each));
+  const released = hasProgressed(replay) ? [] : chooseReleased(replay, caught, ending, isOwnFailure);
   journal.release([...uncaught].filter(hasFailed), Owed.BESIDE);
   journal.release(released, Owed.ARGUMENTS, path.withOtherArguments);
   const followsUncounted = journal.lastPage?.uncounted ?? false;
@@ -77,6 +77,21 @@ function releaseErrors(state: RunState, error: unknown): boolean {
   if (released.length || ending.some((each) => replay.replayed.has(each))) return true;
   // A batch may have recovered from its last failures, which no effect had followed, and not yet tried the others.
   return isOwnFailure && caught.length > 0 && replay.hasRetried && !isDeferred(error) && !followsUncounted;
+}
+
+/** Returns the errors to try again. A handler that throws one of them has said which function it is about. */
+function chooseReleased(replay: Replay, caught: Entry[], ending: Entry[], isOwnFailure: boolean): Entry[] {
+  const thrown = caught.filter((each) => ending.includes(each));
+  const names = new Set(thrown.map((each) => replay.replayed.get(each)));
+  return isOwnFailure ? caught.filter((each) => !names.size || names.has(replay.replayed.get(each))) : thrown;
+}
+
+/** Releases the errors with which an effect's function has failed again. A person decides whether it runs again. */
+function releaseInsideDoubts({ replay, inDoubt }: RunState): void {
+  const doubts = new Set([...inDoubt.keys()].map(callId));
+  const inside = [...replay.replayed.keys()].filter((each) => each.inside.split("/").some((id) => doubts.has(id)));
+  const errors = inside.filter((each) => hasFailed(each) && !replay.overcome.has(each));
+  if (errors.length && !hasProgressed(replay)) replay.journal.release(errors, Owed.CALL);
 }
 
 /** Returns the errors that no call can have depended on, among those that ended the handler or came after that. */

@@ -46,8 +46,9 @@ export async function execute(attempt: Attempt, served: Served | undefined): Pro
     // The local deadline is earlier than the cluster's. Wait for the interrupt, so that this counts as a timeout.
     await once(attempt.signal, "abort");
   }
-  const isUncounted = outcome && (await closeJournal(state, "error" in outcome ? outcome : undefined));
-  attempt.end();
+  const closing = outcome && closeJournal(state, "error" in outcome ? outcome : undefined);
+  attempt.end(); // A task that the handler has left behind must not start a call during that save.
+  const isUncounted = await closing;
   if (outcome && "error" in outcome) attempt.callLog.blame(outcome.error, attempt.cause === WAITING);
   if (attempt.lost) {
     const how = !outcome ? "was not started" : "value" in outcome ? "finished anyway" : "has stopped";
