@@ -8,9 +8,8 @@ or its inputs changed.
 from __future__ import annotations
 
 import itertools
-import re
 import string
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterable, Iterator
 from typing import Literal, NamedTuple
 
 from chaos.handlers.events import ERRORS, Event
@@ -153,12 +152,17 @@ class _Checker:
         calls = {each.call for each in earlier}
         sites = {each.site for each in earlier}
         changed = {each.site for each in self._select("saw") if each.call not in calls and each.site in sites}
-        for node in walk(self._case.body):
-            if isinstance(node, Nested):
-                items = [site.lstrip(string.digits) for site in changed if site.rstrip(ITEMS) == str(node.label)]
-                steps = [each for each in walk(node.body) if isinstance(each, Step)]
-                inside = "|".join(f"{step.label}{item}[{ITEMS}]*" for step in steps for item in items)
-                yield from (each.answer for each in earlier if re.fullmatch(inside, each.site))
+        steps = (each for each in earlier if each.function in ("ask", "sample"))
+        yield from (each.answer for each in steps if self._is_inside(each.site, changed))
+
+    def _is_inside(self, site: str, outer_sites: Iterable[str]) -> bool:
+        labels = {
+            each.rstrip(ITEMS)
+            for each in outer_sites
+            if site.lstrip(string.digits).startswith(each.lstrip(string.digits))
+        }
+        outer = tuple(each for each in walk(self._case.body) if isinstance(each, Nested) and str(each.label) in labels)
+        return any(isinstance(each, Step | Effect) and str(each.label) == site.rstrip(ITEMS) for each in walk(outer))
 
     def _list_later_tries(self, attempt: int, retried: Container[str]) -> Iterator[str]:
         """Yield the answers that a retry loop got after a retried error, if it no longer comes to those tries."""
@@ -182,7 +186,8 @@ class _Checker:
         ending = next((each.answer for each in events if each.kind == "ended"), "")
         fresh = {each.answer for each in events if each.kind == "answered"}
         settled = {each.call[:2] for each in events if each.kind == "settled"}
-        doubted = {each.answer for each in errors if each.call[:2] in settled}
+        outer = [site for function, site in settled if function == "outer_effect"]
+        doubted = {each.answer for each in errors if each.call[:2] in settled or self._is_inside(each.site, outer)}
         has_progressed = any(each.kind == "received" for each in events)
         permitted: dict[Event, str] = {}
         for error in errors:

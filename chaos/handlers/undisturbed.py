@@ -145,7 +145,7 @@ class _Search:
             yield state._replace(error="denied")
         if key in state.doubts:
             yield state._replace(error="other")
-        for answer in self._answers[key]:
+        for answer in () if (key, receipt) in state.done else self._answers[key]:
             if answer.startswith(ERRORS) and answer not in state.used:
                 after = sent if answer.startswith("lose") else state
                 doubts = state.doubts | {key} if answer.startswith(("lose", "time_out")) else state.doubts
