@@ -128,7 +128,7 @@ class _Occurrence:
     def _describe(self, occurrence: job_pb2.Occurrence) -> Status:
         status = Status("continues", 0)
         if occurrence.state == job_pb2.OCCURRENCE_STATE_SUCCEEDED:
-            periods = self._read_story().story.periods
+            periods = self._stories.GetStory(story_pb2.GetStoryRequest(**self._which), TIMEOUT_S).story.periods
             calls = (call for period in periods if period.attempt == occurrence.attempt for call in period.calls)
             status.state = "succeeded"
             status.has_effects_not_done = "effects_not_done" in occurrence.reason
@@ -149,9 +149,6 @@ class _Occurrence:
         status.attempt = self._services.attempts  # An attempt may have run since the occurrence was read.
         return status
 
-    def _read_story(self) -> story_pb2.GetStoryResponse:
-        return self._stories.GetStory(story_pb2.GetStoryRequest(**self._which), TIMEOUT_S)
-
     def settle(self, key: str, receipt: str | None) -> None:
         request = dedup_pb2.ResolveRecordRequest(
             tenant="default", key=key, attempt=self._doubts[key].attempt, **_sign()
@@ -169,7 +166,8 @@ class _Occurrence:
     def retry(self, loss: int | None) -> Kind | None:
         request = job_pb2.RetryOccurrenceRequest(**self._which, **_sign())
         if loss is not None:
-            entries = self._read_story().occurrence.progress.entries
+            due = job_pb2.ExplainOccurrenceRequest(tenant="default", job=request.job, due_wall_ms=request.due_wall_ms)
+            entries = self._jobs.ExplainOccurrence(due, TIMEOUT_S).occurrences[0].progress.entries
             steps = [each.key for each in entries if each.kind == job_pb2.PROGRESS_KIND_STEP]
             request.drop_from_step = steps[max(loss - 1, 0) % len(steps)] if steps else ""
         self._jobs.RetryOccurrence(request, TIMEOUT_S)

@@ -15,3 +15,4 @@ def test_handlers_end_as_undisturbed_on_real_sidecar() -> None:
     with on_sidecar.start() as play, ThreadPoolExecutor(16) as pool:
         results = list(pool.map(lambda seed: check(play, generate(Random(seed))), range(32)))
     assert [str(each) for each in results if each.verdict.is_finding] == []
+    assert {"killed", "dropped", "settled", "approved"} <= {event.kind for each in results for event in each.events}
