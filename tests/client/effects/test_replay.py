@@ -167,7 +167,7 @@ async def test_result_that_came_during_the_fallback_stays_too_late(address, mail
 
 
 async def test_error_that_is_raised_again_releases_no_other(start, style, mail):
-    mail.faults = {"visa": [429], "receipt": [429]}
+    mail.faults = {"visa": [429], "receipt": [429, 429]}
     send = style.effect(mail.send, key="to")
 
     async def handler(run):

@@ -155,8 +155,9 @@ async def begin_record(
 
 async def hold_path(run: RunState, driver: Driver, about: Call, why: str) -> errors.RecordUnknown:
     """Hold the occurrence until a person lets it leave its recorded path. Return the error for the handler."""
+    is_first = run.path.claim_hold(why)
     run.stop_effects(why)
-    if run.path.claim_hold(why):
+    if is_first:
         key = run.key(f"path-{run.token}")
         admission = Admission(key, dedup_pb2.Placement(decorated=True, stands_for=about.key, whole_path=True), why)
         begin = functools.partial(begin_record, run.connection, key, name=about.name, detail=about.detail)

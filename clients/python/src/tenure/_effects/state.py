@@ -218,6 +218,7 @@ class RunState:
     def stop_effects(self, why: str) -> None:
         """Let no further effect start, because the handler gets an error that an undisturbed run would not get."""
         self.why_no_effects = self.why_no_effects or why
+        self.path.claim_hold(why)  # The handler now leaves its path for a known reason, which needs no second hold.
 
     def check_not_stopped(self, call: Call) -> None:
         """Raise after `stop_effects`. An effect that has begun may finish, with the calls inside it."""

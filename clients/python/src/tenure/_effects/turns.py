@@ -25,6 +25,8 @@ __all__ = ["Turn"]
 
 # A call that the handler had cancelled waits to be cancelled again: for twice as long as then, plus this many seconds.
 CANCEL_MARGIN_S = 1.0
+# A call that starts this long after the last outcome was caused by something else, such as a timeout.
+REACTION_S = 0.05
 
 
 class Turn:
@@ -145,6 +147,7 @@ class Turn:
             current_trail.set(self._trail.advance(self.entry.label, is_retry=self._is_retry))
             with self._replay.lock:
                 self._replay.open_turns -= 1
+                self._replay.open_below.subtract(self._trail.lineage[:-1])
         return value
 
     def _open(self, call: Call) -> None:
@@ -158,7 +161,9 @@ class Turn:
         with replay.lock:
             self.entry.call = call_id(call.key)
             self.entry.handling = sys.exception() is not None
-            self.entry.timed_out = isinstance(sys.exception(), TimeoutError)
+            is_unprompted = self._opened_at - replay.last_outcome_at > REACTION_S
+            self.entry.timed_out |= is_unprompted and replay.open_below[self._trail.lineage[-1]] > 0
+            replay.open_below.update(self._trail.lineage[:-1])
             self.entry.inside = call.inside
             replay.has_retried |= self._is_retry
             replay.open_turns += 1
@@ -257,6 +262,7 @@ class Turn:
         entry = self.entry
         self._replay.order.forget(self._journal.positions.get(entry))
         self._replay.order.in_use = entry.label
+        self._replay.last_outcome_at = self._run.session.clock()
         outcome = entry.outcome if self._replays_error else self._classify(call, error)
         was_cut_short = not self._replays_error and outcome in (Outcome.OPEN, Outcome.CANCELLED)
         if self._is_recorded and was_cut_short:

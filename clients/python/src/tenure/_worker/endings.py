@@ -96,6 +96,7 @@ def _release_errors(run: RunState, error: BaseException) -> bool:
     new_errors = {each for entries in replay.raised.values() for each in entries if each not in replayed}
     new_errors = {each for each in new_errors if each.call not in around_replayed}
     is_from_a_call = any(each.call not in around_replayed for each in ending & uncaught)
+    is_from_a_call |= _is_raised_again(replay, ending)
     is_own_failure = not (is_from_a_call or run.doubts or _is_stop(run, error, ending))
     caught = replayed - uncaught - (set(overcome) - ending)
     if not caught and run.message.retries and not is_deferred(error):
@@ -153,12 +154,15 @@ def _list_uncaught(replay: Replay, ending: set[Entry]) -> set[Entry]:
     return uncaught | {each for each in later if not is_followed(each)}
 
 
+def _is_raised_again(replay: Replay, ending: set[Entry]) -> bool:
+    """Return whether an `except` block has made its calls, for example to report the error, and then let it pass."""
+    own = replay.journal.list_own()
+    before_block = next((each for each in reversed(own) if each in ending or not each.handling), None)
+    return before_block in ending and before_block is not own[-1]
+
+
 def _choose_released(replay: Replay, caught: set[Entry], ending: set[Entry]) -> set[Entry]:
     """Return the errors to try again. A handler that raises one of them has said which function it is about."""
-    own = replay.journal.list_own()
-    last_outside_except = next((each for each in reversed(own) if each in ending or not each.handling), None)
-    if last_outside_except in caught & ending and last_outside_except is not own[-1]:
-        return caught & ending  # An `except` block has reported this error, and raised it again.
     names = {replay.replayed[each] for each in caught & ending}
     return {each for each in caught if not names or replay.replayed[each] in names}
 

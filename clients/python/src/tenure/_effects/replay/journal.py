@@ -58,7 +58,7 @@ class Entry:
     after: str = ""  # the `Trail.place` at which it was called
     task: str = ""  # the `Trail.task`
     handling: bool = False  # True if it was called in an `except` block
-    timed_out: bool = False  # True if that block handles a timeout
+    timed_out: bool = False  # True if its task had stopped waiting for the tasks that it started
     bare: bool = False  # True for a step without arguments
     # The last run that reached the call, and that run's count of events when the call started and ended.
     token: int = 0
@@ -143,6 +143,9 @@ class Journal:
             self._unsaved[entry] = None
         for entry in sorted(self.entries.values(), key=lambda entry: (-entry.token, entry.started)):
             self._index(entry)
+        # A replay that was cut short has moved only some entries, so ties go by the order of the first calls.
+        for tied in self._by_place.values():
+            tied.sort(key=lambda entry: [int(part) for part in entry.label.split(".")])
 
     def _number_events(self) -> None:
         starts = [(each.started, each, self.start_positions) for each in self.entries.values()]
@@ -213,13 +216,6 @@ class Journal:
         starts = [at for each, at in self.start_positions.items() if each.predecessor not in unexpected]
         return sorted(starts + [self.positions[each] for each in outcomes])
 
-    def list_timed_positions(self) -> Iterator[int]:
-        """Yield the starts that a timer of the handler has caused, and not the error of a call."""
-        for entry, position in self.start_positions.items():
-            before = self.entries.get(entry.predecessor)
-            if entry.timed_out and not (before is not None and (before.has_failed or before.timed_out)):
-                yield position
-
     # ---- finding the entry of a call -----------------------------------------------------------------------------
 
     def find(self, group: str, place: str) -> Entry | None:
@@ -251,6 +247,8 @@ class Journal:
         has_followed_fallback = before is not None and before.label != entry.predecessor
         if before is not None and has_followed_fallback and entry.task == trail.task:
             return before.token != self.token
+        if before is not None and before.token == self.token and not trail.is_retry:
+            return False  # Another worker has taken the next item, while the first one tries its call again.
         return trail.is_retry or entry.predecessor != trail.place.partition("/")[0]
 
     def _find_before_fallback(self, entry: Entry) -> Entry | None:
@@ -372,6 +370,7 @@ class Journal:
         for entry in itertools.dropwhile(lambda each: each not in released, self.list_own()):
             if entry in released:
                 _mark_for_retry(entry)
+                entry.owed = max(entry.owed, Owed.BESIDE)
             elif entry.call in with_other_arguments:
                 entry.owed = max(entry.owed, min(owed, Owed.CALL))
             else:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 
@@ -39,6 +40,8 @@ class Replay:
         self._io_in_threads = threading.Lock()
         self._io = asyncio.Lock()
         self.open_turns = 0
+        self.open_below: Counter[object] = Counter()  # for each task, the open calls of the tasks that it has started
+        self.last_outcome_at = 0.0
         # What the journal said when it was loaded.
         self.expected: list[Entry] = []
         self.overcome: set[Entry] = set()
@@ -77,7 +80,8 @@ class Replay:
             self.expected = list(journal.list_expected())
             self.overcome = set(journal.find_overcome())
             if journal.is_concurrent:
-                self.order.expect(journal.list_expected_positions(), journal.list_timed_positions())
+                timed = (at for entry, at in journal.start_positions.items() if entry.timed_out)
+                self.order.expect(journal.list_expected_positions(), timed)
         self._is_loaded = True
 
     async def save(self, driver: Driver) -> bool:
