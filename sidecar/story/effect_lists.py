@@ -17,7 +17,8 @@ _NOTICES = {
     ),
     job_pb2.CALL_NOTICE_OTHER_ARGUMENTS: (
         "{} had already happened with other arguments",
-        "The receiver got only the earlier arguments. If they must not change, compute them in a step.",
+        "The receiver got only the earlier arguments. If they must not change, compute them in a step. "
+        "With job scope, return them from the effect.",
     ),
     job_pb2.CALL_NOTICE_SKIPPED: (
         "The last attempt skipped {} that an earlier attempt had made",
