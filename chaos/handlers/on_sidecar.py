@@ -168,7 +168,8 @@ class _Occurrence:
         if loss is not None:
             due = job_pb2.ExplainOccurrenceRequest(tenant="default", job=request.job, due_wall_ms=request.due_wall_ms)
             entries = self._jobs.ExplainOccurrence(due, TIMEOUT_S).occurrences[0].progress.entries
-            steps = [each.key for each in entries if each.kind == job_pb2.PROGRESS_KIND_STEP]
+            stored = [each for each in entries if each.state == job_pb2.PROGRESS_STATE_DONE]
+            steps = [each.key for each in stored if each.kind == job_pb2.PROGRESS_KIND_STEP]
             request.drop_from_step = steps[max(loss - 1, 0) % len(steps)] if steps else ""
         self._jobs.RetryOccurrence(request, TIMEOUT_S)
         return "dropped" if request.drop_from_step else None

@@ -43,6 +43,7 @@ function sleep(delayMs: number, value?: unknown, { signal }: { signal?: AbortSig
 
 Object.assign(globalThis, {
   setTimeout: (callback: () => void, delayMs = 1) => new Timer(callback, delayMs),
+  setInterval: () => undefined, // The worker's only interval just keeps its process alive.
   clearTimeout: (timer: Timer) => pending.delete(timer),
 });
 Object.assign(timers, { setTimeout: sleep });
