@@ -205,6 +205,23 @@ async def test_batch_recovers_in_its_second_counted_attempt(start, style, mail, 
     assert sorted(mail.received) == list(USERS)
 
 
+async def test_failing_batch_leaves_an_earlier_fallback_alone(start, style, mail):
+    mail.faults = {"visa": [429], "bob": [429, 429]}
+    send = style.effect(mail.send, key="to")
+
+    async def handler(run):
+        await charge_either(send)
+        for to in USERS:
+            with contextlib.suppress(OSError):
+                await send(to)
+        if "bob" not in mail.received:
+            raise ValueError("some failed")
+
+    async with start(handler) as job:
+        await job.reaches("SUCCEEDED")
+    assert mail.received == ["amex", "ann", "eve", "bob"]
+
+
 async def test_batch_that_keeps_failing_uses_up_its_attempts(start, style, mail):
     mail.faults = {"ann": [429] * 10}
     send = style.effect(mail.send)

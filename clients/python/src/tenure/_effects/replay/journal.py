@@ -170,15 +170,18 @@ class Journal:
 
     def _keep_replaced_doubts(self, happened: dict[str, int]) -> None:
         """Treat a doubt that did not happen like a rejection, if its `except` block has made an effect in its place."""
-        fallbacks: dict[str, Entry] = {}  # for each call in an `except` block, the call before that block
-        for entry in self.entries.values():
-            before = self.entries.get(entry.predecessor)
-            if before is None or not entry.handling:
-                continue
-            failed = before if before.doubt else fallbacks.get(before.label, before)
-            fallbacks[entry.label] = failed
-            if entry.call in happened and failed.call not in happened:
+        for fallback, failed in self.find_fallbacks(self.entries.values()).items():
+            if fallback.call in happened and failed.call not in happened:
                 failed.doubt = False
+
+    def find_fallbacks(self, in_order: Iterable[Entry]) -> dict[Entry, Entry]:
+        """Return the calls that were made in an `except` block, each with the last call that had failed before it."""
+        fallbacks: dict[Entry, Entry] = {}
+        for entry in in_order:
+            before = self.entries.get(entry.predecessor)
+            if before is not None and entry.handling:
+                fallbacks[entry] = before if before.has_failed else fallbacks.get(before, before)
+        return fallbacks
 
     def _drop_unbound_tries(self) -> None:
         """Give the first try of a retry loop the stored result, if nothing depends on the tries that failed."""
