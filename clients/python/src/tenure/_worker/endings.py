@@ -105,7 +105,7 @@ def _release_errors(run: RunState, error: BaseException) -> bool:
     # New effects can shrink the work list, so only an attempt without progress shows which calls are owed.
     released = set() if _has_progressed(run) else caught & ending
     if is_own_failure and not _has_progressed(run):
-        released = _choose_released(replay, caught, ending, new_errors)
+        released = _choose_released(run, caught, ending, new_errors)
     journal.release((each for each in uncaught if each.has_failed), Owed.BESIDE)
     journal.release(released, Owed.ARGUMENTS, run.path.with_other_arguments)
     if journal.last_page.uncounted and new_errors:
@@ -161,15 +161,17 @@ def _is_raised_again(replay: Replay, ending: set[Entry]) -> bool:
     return before_block in ending and before_block is not own[-1]
 
 
-def _choose_released(replay: Replay, caught: set[Entry], ending: set[Entry], new_errors: set[Entry]) -> set[Entry]:
+def _choose_released(run: RunState, caught: set[Entry], ending: set[Entry], new_errors: set[Entry]) -> set[Entry]:
     """Return the errors to try again. A handler that raises one of them has said which function it is about."""
+    replay = run.replay
     names = {replay.replayed[each] for each in caught & ending}
     if names:
         return {each for each in caught if replay.replayed[each] in names}
     # An error that has a fallback comes last, because any other is more likely to be why the handler fails.
     replaced = set(replay.journal.find_fallbacks(replay.journal.list_own()).values())
     others = {each for each in (caught | new_errors) - replaced if each.has_failed}
-    return caught & others if others else caught
+    # The others may fail forever without being the cause, so an operator's retry includes it.
+    return caught & others if others and not run.message.retries else caught
 
 
 def _is_stop(run: RunState, error: BaseException, ending: set[Entry]) -> bool:
