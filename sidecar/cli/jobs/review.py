@@ -112,6 +112,7 @@ def settle_lines(tenant: str, key: str, attempt: int, flags: str) -> list[str]:
         commands["happened"],
         "  If it did not happen:",
         commands["not_happened"],
+        "  If a fallback has replaced it, settle it as failed instead.",
     ]
 
 

@@ -39,7 +39,7 @@ function describeAnswer(entry, happened, newPath) {
   if (standsFor && happened) return [`is the same work as ${describe(standsFor)}`, 'The new call is skipped, and returns the result of the earlier call.']
   if (standsFor) return ['is new work', 'The next attempt performs only this call. The next new call is held again, unless the earlier ones are reached.']
   if (happened) return ['happened', 'The effect is recorded as done, and is not repeated.']
-  return ['did not happen', 'The next attempt performs the effect. If it did happen after all, it will happen twice.']
+  return ['did not happen', 'The next attempt performs the effect. If it did happen after all, it will happen twice. If a fallback has replaced it, settle it as failed with the CLI instead.']
 }
 
 function settleEffect(row, entry, happened, newPath, reload) {

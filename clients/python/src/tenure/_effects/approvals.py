@@ -93,7 +93,7 @@ class Approval:
         if failure := cancelled or error:
             raise failure
         if answer is None:
-            message = "the approval function of %s has returned None, which means no approval. Return True or False"
+            message = "the approval function of %s has returned None, so nobody is asked. Return True or False"
             warn_once(message, self._call.name)
         return bool(answer)
 
