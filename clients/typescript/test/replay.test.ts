@@ -97,6 +97,16 @@ describe("a caught error", { concurrency: 4 }, () => {
     assert.deepEqual([state, accepted.sort()], ["succeeded", USERS]);
   });
 
+  test("a batch inside a step recovers", async (t) => {
+    const { accepted, email } = await mailer(t, { bob: [429] });
+    const batch = step("batch", async () => {
+      let failures = 0;
+      for (const to of USERS) await email(to).catch(() => failures++);
+      assert.equal(failures, 0);
+    });
+    assert.deepEqual([await outcome(t, sidecar, batch), accepted.sort()], ["succeeded", USERS]);
+  });
+
   test("a pool retries all its uncaught errors together", async (t) => {
     const { accepted, send } = await mailer(t, { a: [429], c: [429], e: [429] });
     const email = effect("email", send);
@@ -110,6 +120,25 @@ describe("a caught error", { concurrency: 4 }, () => {
     const { accepted, email } = await mailer(t, { ann: [429] });
     const send = () => email.call({ from: "shop" }, "ann");
     assert.deepEqual([await outcome(t, sidecar, () => send().catch(send)), accepted], ["succeeded", ["ann"]]);
+  });
+
+  test("an alert before a rethrow keeps the fallback", async (t) => {
+    const { accepted, email } = await mailer(t, { visa: [429], receipt: [429, 429] });
+    const state = await outcome(t, sidecar, async () => {
+      await email("visa").catch(() => email("amex"));
+      await email("receipt").catch((error) => email("alert").then(() => Promise.reject(error)));
+    });
+    assert.deepEqual([state, accepted], ["held", ["amex", "alert", "receipt"]]);
+  });
+
+  test("a retried step that changes arguments is held", async (t) => {
+    const ask = step("ask", (run: Run) => (run.attempt > 1 ? "large" : assert.fail()));
+    const create = effect("create", (_code: string) => {}, { key: () => "ann" });
+    const state = await outcome(t, sidecar, async (run) => {
+      await create(await ask(run).catch(() => "small"));
+      if (run.attempt < 3) throw new NotNow({ after: 1 });
+    });
+    assert.equal(state, "held");
   });
 
   test("a repeated fallback is held", async (t) => {

@@ -52,6 +52,14 @@ test("only one occurrence asks for an approval", async (t) => {
   );
 });
 
+test("other arguments in a later occurrence are named", async (t) => {
+  const pay = effect("pay", (_invoice: string, _note: string) => {}, SCOPED);
+  const { agent, name, lines, ended } = await start(t, sidecar, (run) => pay("a", run.id));
+  await ended();
+  await runNext(agent, name);
+  assert.match(lines.join("\n"), /other arguments/);
+});
+
 test("a scope needs a key and a known name", () => {
   assert.throws(() => effect("pay", () => {}, { scope: "job" }), /needs a key/);
   assert.throws(() => effect("pay", () => {}, { scope: "fleet" as never }), /occurrence.*job/);

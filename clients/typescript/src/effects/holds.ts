@@ -19,9 +19,10 @@ interface Subject {
 export async function holdPath(state: RunState, about: Subject, why: string): Promise<RecordUnknown> {
   const { context } = state;
   const error = holdError(why);
+  const isFirst = state.path.claimHold(why);
   state.stopEffects(why);
   state.reject(Symbol(), error);
-  if (state.path.claimHold(why)) {
+  if (isFirst) {
     const key = runKey(context.message, `path-${context.message.token}`);
     const placement = { decorated: true, standsFor: about.key, wholePath: true };
     await putInDoubt(context, { ...about, key, placement }, why);

@@ -161,8 +161,8 @@ class EffectCall<T> {
     // Ask before the record is begun, so that a crash cannot leave in doubt what was never approved.
     const mayWait = rules.approval || approvals.requests.size;
     if (mayWait && (await path.isNew(key)) && (await this.#mustWait(true))) await this.#wait();
+    const isLate = approvals.requests.size > 0; // An effect that has come this far before a request may continue.
     const { hold, standsFor } = rules.admission ?? (await path.admit(this.#effect));
-    const isLate = approvals.requests.size > 0; // An effect that is begun before the first request may continue.
     const earlier = path.findRecord(key);
     const isStored = earlier?.state === RecordState.COMPLETED;
     replay.journal.noteEffect(callId(key));
@@ -355,6 +355,8 @@ class EffectCall<T> {
       if (call.decorated && isEarlierDoubt) state.stopEffects(`the effect ${show(this.#effect)} is in doubt`);
       throw error;
     }
+    const recorded = rules.hasJobScope && begun.record?.placement?.arguments;
+    if (recorded && recorded !== rules.digests) state.notices.add(CallNotice.OTHER_ARGUMENTS, this.#effect);
     const first = state.arguments.get(key);
     if (first === undefined) state.arguments.set(key, rules.arguments);
     else if (first !== rules.arguments) {

@@ -65,8 +65,6 @@ export class Path {
   /** These two hold the ids of calls. */
   readonly owed = new Map<string, Owed>();
   readonly withOtherArguments = new Set<string>();
-  /** True if new work may have taken the identical step of a later item. Only that item's effects can show it. */
-  mayHaveSwappedSteps = false;
   /** The order of replays must never cause a hold, so they count as work. */
   hasQueuedOutcomes = false;
   readonly #admitted = new Set<string>();
@@ -156,7 +154,7 @@ export class Path {
     const record = this.#earlier.get(key);
     if (!record || this.isCleared(record.runToken)) return "";
     if (this.#followsLoss(record)) return AFTER_LOSS;
-    if (this.mayHaveSwappedSteps && this.#owes(record) === Owed.ARGUMENTS) return AFTER_RETRY;
+    if (this.#owes(record) === Owed.ARGUMENTS) return AFTER_RETRY;
     return followsOtherStep ? AFTER_SWAP : "";
   }
 

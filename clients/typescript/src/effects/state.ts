@@ -209,6 +209,7 @@ export class RunState {
   /** Lets no further effect start, because the handler gets an error that an undisturbed run would not get. */
   stopEffects(why: string): void {
     this.#whyNoEffects ||= why;
+    this.path.claimHold(why); // The handler now leaves its path for a known reason, which needs no second hold.
   }
 
   /** Throws after `stopEffects`. An effect that has begun may finish, with the calls inside it. */

@@ -53,7 +53,7 @@ export class Turn {
     this.#group = callId(identity);
     const parent = this.#scope.turn;
     this.#ancestors = parent ? [parent, ...parent.#ancestors] : [];
-    this.trail = new Trail(this.#scope, parent?.trail, digestSite(call.shown?.site));
+    this.trail = new Trail(this.#scope, parent?.trail, digestSite(call.name, call.shown?.site));
   }
 
   /** Finds the call's entry, or adds one. A numbered step passes `numbering`. */
@@ -85,7 +85,7 @@ export class Turn {
     }
     this.entry = entry;
     this.trail.entry = entry;
-    this.trail.isRetry ||= entry.outcome === "retry";
+    this.trail.isRetry ||= entry.retried;
     this.#replay.hasRetried ||= entry.outcome === "retry";
     this.#isRecorded = !isNewWork(entry);
     this.#ownsNumber = recorded !== undefined && holdsNumber(entry);
@@ -156,7 +156,6 @@ export class Turn {
     taken.add(entry.number);
     this.state.hasRepeatedStepSinceDoubt ||= entry.number > 0 && this.state.inDoubt.size > 0;
     this.#journal.needsSaving ||= entry.number > 0;
-    if (entry.bare || entry.number > 0) this.state.path.mayHaveSwappedSteps = true;
     this.hasNumber = true;
   }
 
@@ -215,12 +214,12 @@ export class Turn {
     state.context.throwIfEnded();
     if (!this.#rebuilt) {
       const why = `an earlier attempt caught an error of ${show(about)} and continued, and that error cannot be rebuilt`;
-      throw await holdPath(state, about, why);
+      throw await holdPath(state, about, `${why}. Its class must extend Error, and be loaded once before the call`);
     }
     this.#passChildren();
     this.#replaysError = true;
     state.path.noteFailure([entry, ...this.#children].map((each) => each.call));
-    this.#replay.replayed.set(entry, this.call.name);
+    this.#replay.replayed.add(entry);
     if (this.#isOutdated) this.#replay.outdated.add(entry);
     this.ownErrors.add(this.#rebuilt.error);
     throw this.#rebuilt.error;

@@ -47,7 +47,8 @@ export class Journal {
       this.recorded.set(entry, { ...entry });
       this.#unsaved.add(entry);
     }
-    for (const entry of inOrder(this.entries.values(), "started")) {
+    // A replay that was cut short has moved only some entries, so ties go by the order of the first calls.
+    for (const entry of [...this.entries.values()].sort(compareLabels)) {
       for (const index of indexesOf(entry)) this.#unclaimed.set(index, this.#list(index).add(entry));
     }
   }
@@ -96,6 +97,8 @@ export class Journal {
   /** Returns the first unclaimed entry that was called at this place. */
   find(group: string, trail: Trail): Entry | undefined {
     const entries = this.#list(`${group}@${trail.after}`);
+    // A try that a retry loop no longer needs has the same predecessor as the call after the loop.
+    for (const entry of entries) if (entry.task === trail.task && entry.site === trail.site) return entry;
     const fits = (each: Entry) => each.site === trail.site || !this.#isOwedToAnItem(each, trail);
     for (const entry of entries) if (entry.task === trail.task && fits(entry)) return entry;
     // Tasks that start together keep their order if the work list loses some of them.
@@ -117,12 +120,15 @@ export class Journal {
     // An item's first call may have followed a fallback. If it followed the same line as this call, it is another item's.
     const startsItem = (each: Entry) =>
       each.site === trail.site && this.entries.get(each.after)?.site !== trail.before?.site;
-    const isFree = (each: Entry) => !this.#isOwedToAnItem(each, trail) || startsItem(each);
+    // Another worker takes the next item, while the first one tries its call again.
+    const isTakenOver = (each: Entry) => !trail.isRetry && this.entries.get(each.after)?.token === this.token;
+    const isFree = (each: Entry) => !this.#isOwedToAnItem(each, trail) || startsItem(each) || isTakenOver(each);
     return this.findNearby(group, trail) ?? [...this.#list(group)].find(isFree);
   }
 
   /** Returns whether the call may be new work after a released error, which must not take the result of a later item. */
   #isOwedToAnItem(entry: Entry, trail: Trail): boolean {
+    if (entry.outcome === "retry" && entry.after === trail.after) return false;
     return this.#shared.has(entry.group) && entry.owed >= (trail.isRetry ? Owed.BESIDE : Owed.CALL);
   }
 
@@ -247,7 +253,7 @@ export class Journal {
     for (const entry of first < 0 ? [] : own.slice(first)) {
       const most = withOtherArguments?.has(entry.call) ? Owed.CALL : owed;
       if (released.has(entry)) markForRetry(entry);
-      else entry.owed = Math.max(entry.owed, Math.min(owed, most));
+      entry.owed = Math.max(entry.owed, released.has(entry) ? Owed.BESIDE : Math.min(owed, most));
       this.#unsaved.add(entry);
     }
   }
@@ -288,12 +294,18 @@ function compare(one: Entry, other: Entry, event: "started" | "ended"): number {
   return other.token - one.token || one[event] - other[event];
 }
 
+function compareLabels(one: Entry, other: Entry): number {
+  const part = ({ label }: Entry, at: number) => Number(label.split(".")[at]);
+  return part(one, 0) - part(other, 0) || part(one, 1) - part(other, 1);
+}
+
 function inOrder(entries: Iterable<Entry>, event: "started" | "ended"): Entry[] {
   return [...entries].sort((one, other) => compare(one, other, event));
 }
 
 function markForRetry(entry: Entry): void {
   entry.outcome = "retry";
+  entry.retried = true;
   entry.error = "";
   entry.bound = false;
   entry.doubt = false;

@@ -20,8 +20,8 @@ export class Replay {
   overcome = new Map<Entry, Entry>();
   /** This and the remaining facts decide what the end of the attempt means for its errors (endings.ts). */
   readonly thrown = new Map<unknown, Entry[]>();
-  /** The errors that were thrown again, with their functions' names, and those that were settled or retried since. */
-  readonly replayed = new Map<Entry, string>();
+  /** The errors that were thrown again, and those that were settled or retried since. */
+  readonly replayed = new Set<Entry>();
   readonly outdated = new Set<Entry>();
   /** The count of events when the handler threw. Its other tasks continue after that. */
   handlerEnded = Number.POSITIVE_INFINITY;

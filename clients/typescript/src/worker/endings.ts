@@ -58,17 +58,18 @@ function releaseErrors(state: RunState, error: unknown): boolean {
   const uncaught = listUncaught(replay, ending);
   const overcome = journal.findOvercome();
   // A step that collects the failures of the calls inside it is like a handler that does.
-  const aroundReplayed = new Set([...replay.replayed.keys()].flatMap((each) => each.inside.split("/")));
+  const aroundReplayed = new Set([...replay.replayed].flatMap((each) => each.inside.split("/")));
   const isNew = (each: Entry) => !replay.replayed.has(each) && !aroundReplayed.has(each.call);
-  const isFromACall = ending.some((each) => uncaught.has(each) && !aroundReplayed.has(each.call));
+  const passedOn = ending.filter((each) => !aroundReplayed.has(each.call));
+  const isFromACall = passedOn.some((each) => uncaught.has(each));
   const isOwnFailure = !isFromACall && !state.inDoubt.size && !isStop(state, error, ending);
-  const replayed = [...replay.replayed.keys()].filter((each) => !uncaught.has(each));
+  const replayed = [...replay.replayed].filter((each) => !uncaught.has(each));
   let caught = replayed.filter((each) => !overcome.has(each) || ending.includes(each));
   // A batch whose items start with the same step looks like a retry loop. It needs an operator's retry.
   if (!caught.length && state.context.message.retries && !isDeferred(error))
     caught = replayed.filter((each) => each.bare);
   // New effects can shrink the work list, so only an attempt without progress shows which calls are owed.
-  const released = hasProgressed(replay) ? [] : chooseReleased(replay, caught, ending, isOwnFailure);
+  const released = hasProgressed(replay) ? [] : chooseReleased(caught, isOwnFailure ? passedOn : ending, isOwnFailure);
   journal.release([...uncaught].filter(hasFailed), Owed.BESIDE);
   journal.release(released, Owed.ARGUMENTS, path.withOtherArguments);
   const followsUncounted = journal.lastPage?.uncounted ?? false;
@@ -79,17 +80,16 @@ function releaseErrors(state: RunState, error: unknown): boolean {
   return isOwnFailure && caught.length > 0 && replay.hasRetried && !isDeferred(error) && !followsUncounted;
 }
 
-/** Returns the errors to try again. A handler that throws one of them has said which function it is about. */
-function chooseReleased(replay: Replay, caught: Entry[], ending: Entry[], isOwnFailure: boolean): Entry[] {
-  const thrown = caught.filter((each) => ending.includes(each));
-  const names = new Set(thrown.map((each) => replay.replayed.get(each)));
-  return isOwnFailure ? caught.filter((each) => !names.size || names.has(replay.replayed.get(each))) : thrown;
+/** Returns the errors to try again. A handler that throws a call's error has said which place it is about. */
+function chooseReleased(caught: Entry[], ending: Entry[], isOwnFailure: boolean): Entry[] {
+  const lines = new Set(ending.filter(hasFailed).map(lineOf));
+  return caught.filter((each) => (isOwnFailure ? !lines.size || lines.has(lineOf(each)) : ending.includes(each)));
 }
 
 /** Releases the errors with which an effect's function has failed again. A person decides whether it runs again. */
 function releaseInsideDoubts({ replay, inDoubt }: RunState): void {
   const doubts = new Set([...inDoubt.keys()].map(callId));
-  const inside = [...replay.replayed.keys()].filter((each) => each.inside.split("/").some((id) => doubts.has(id)));
+  const inside = [...replay.replayed].filter((each) => each.inside.split("/").some((id) => doubts.has(id)));
   const errors = inside.filter((each) => hasFailed(each) && !replay.overcome.has(each));
   if (errors.length && !hasProgressed(replay)) replay.journal.release(errors, Owed.CALL);
 }
@@ -101,7 +101,6 @@ function listUncaught(replay: Replay, ending: Entry[]): Set<Entry> {
   const lastStart = awaited.reduce((latest, each) => Math.max(latest, each.started), 0);
   const uncaught = new Set(ending.filter((each) => each.ended > lastStart));
   // `Promise.all` drops the errors of its other tasks unseen. They come from the same line, and lead to the same calls.
-  const lineOf = (each: Entry) => each.site.split(".")[0];
   const labels = new Set([...uncaught].map((each) => each.label));
   const lines = new Set([...uncaught].map(lineOf));
   const nextSites = new Set(own.filter((each) => labels.has(each.after)).map((each) => each.site));
@@ -124,3 +123,5 @@ function hasProgressed(replay: Replay): boolean {
   const lastRun = replay.journal.lastPage?.token;
   return replay.hasNewStep && !replay.expected.some((each) => each.token === lastRun && !isNewWork(each));
 }
+
+const lineOf = (each: Entry) => each.site.split(".")[0];

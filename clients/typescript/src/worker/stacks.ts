@@ -21,13 +21,13 @@ export function captureSite(): Site {
   return site;
 }
 
-/** Returns "LINE.STACK": a digest of the line that has made a call, and one of the frames since the last `await`. */
-export function digestSite(site: Site | undefined): string {
+/** Returns "LINE.STACK": a digest of the line that has called `name`, and one of the frames since the last `await`. */
+export function digestSite(name: string, site: Site | undefined): string {
   const frames = String(site?.stack).split("\n").slice(2); // without the heading and the wrapper
   const own = frames
     .filter((line) => !/at async |node:/.test(line))
     .map((line) => line.slice(line.lastIndexOf(sep) + 1));
-  return [own[0], own].map((each) => callId(String(each)).slice(0, 6)).join(".");
+  return [own[0], own].map((each) => callId(`${name} ${each}`).slice(0, 6)).join(".");
 }
 
 /** Returns an error, the members of an `AggregateError` and their causes, outermost first. */
