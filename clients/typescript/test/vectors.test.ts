@@ -58,9 +58,9 @@ test("the keys of wrapped functions equal Python's", async (t) => {
         .map((call) => call.arguments[1] as { key: string; placement?: { keyDefinition: string } });
       assert.deepEqual(
         sent.map((each) => each.key),
-        [...steps, suffix].map((each) => run.key(each)),
+        [...steps, "journal-1", suffix].map((each) => run.key(each)),
       );
-      assert.equal(sent[2]?.placement?.keyDefinition, key_definition);
+      assert.equal(sent[3]?.placement?.keyDefinition, key_definition);
     });
     assert.deepEqual([state, thrown], ["succeeded", undefined]);
   }

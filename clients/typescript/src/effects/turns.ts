@@ -85,7 +85,7 @@ export class Turn {
     }
     this.entry = entry;
     this.trail.entry = entry;
-    this.trail.isRetry ||= entry.retried;
+    this.trail.isRetry ||= entry.outcome === "retry";
     this.#replay.hasRetried ||= entry.outcome === "retry";
     this.#isRecorded = !isNewWork(entry);
     this.#ownsNumber = recorded !== undefined && holdsNumber(entry);

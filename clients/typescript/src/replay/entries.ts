@@ -57,8 +57,6 @@ export function newEntry(label: string, group: string) {
     failed_token: 0,
     /** True if the failure left the effect in doubt. */
     doubt: false,
-    /** True once an error of the call was given up for another try. */
-    retried: false,
     bound: false,
     owed: Owed.NO,
   };

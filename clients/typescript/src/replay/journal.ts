@@ -305,7 +305,6 @@ function inOrder(entries: Iterable<Entry>, event: "started" | "ended"): Entry[] 
 
 function markForRetry(entry: Entry): void {
   entry.outcome = "retry";
-  entry.retried = true;
   entry.error = "";
   entry.bound = false;
   entry.doubt = false;
