@@ -166,13 +166,15 @@ class _Checker:
 
     def _list_later_tries(self, attempt: int, retried: Container[str]) -> Iterator[str]:
         """Yield the answers that a retry loop got after a retried error, if it no longer comes to those tries."""
-        still_seen = {each.answer for each in self._select("saw") if each.attempt == attempt}
+        earlier = [each for each in self._select("saw") if each.attempt < attempt]
+        still_seen = {(each.site, each.answer) for each in self._select("saw") if each.attempt == attempt}
         for node in walk(self._case.body):
             if isinstance(node, Retry):
                 labels = {str(each.label) for each in walk(node.body) if isinstance(each, Step | Effect)}
-                inside = (each for each in self._select("answered") if each.site.rstrip(ITEMS) in labels)
-                later = itertools.dropwhile(lambda each: each.answer not in retried, inside)
-                yield from (each.answer for each in later if each.attempt < attempt and each.answer not in still_seen)
+                inside = (each for each in earlier if each.site.rstrip(ITEMS) in labels)
+                for _, events in itertools.groupby(inside, lambda each: each.attempt):
+                    later = itertools.dropwhile(lambda each: each.answer not in retried, events)
+                    yield from (each.answer for each in later if (each.site, each.answer) not in still_seen)
 
     def _permit_retries(self, events: list[Event]) -> dict[Event, str]:
         """Return the errors that may be tried again after the attempt with these events, each with the reason."""

@@ -74,10 +74,7 @@ class _Operator:
         if status.state == "succeeded" and not (status.has_effects_not_done and self._retries_success):
             said = {"effects_not_done": status.has_effects_not_done, "notice": status.has_notice}
             return Event(attempt, "succeeded", answer=" ".join(word for word, is_said in said.items() if is_said))
-        endings = [each.answer for each in self._events if each.kind == "ended"]
-        # A denial never ends. The handler's own error about it puts an outer effect in doubt in every attempt.
-        has_failed = status.state == "failed" or {each.function for each in status.doubts} == {"outer_effect"}
-        if has_failed and endings[-1:] == ["denied"]:
+        if self._fails_by_denial(status):
             return Event(attempt, "failed")
         active = (each.attempt for each in self._events if each.kind in ("answered", "killed", "approved", "denied"))
         if attempt >= min(max(active, default=0) + IDLE_ATTEMPTS_MAX, ATTEMPTS_MAX):
@@ -89,6 +86,14 @@ class _Operator:
         if status.state != "continues":
             self._retry(status)
         return None
+
+    def _fails_by_denial(self, status: Status) -> bool:
+        """A denial never ends. The handler's own error about it even puts an outer effect in doubt in every attempt."""
+        denials = [each for each in self._events if each.attempt == status.attempt and each.answer == "denied"]
+        if status.state == "failed":
+            return any(each.kind == "ended" for each in denials)
+        outer_calls = {each.call for each in denials if each.function == "outer_effect"}
+        return any((each.function, *_read_call(each)) in outer_calls for each in status.doubts)
 
     def _settle(self, attempt: int, doubt: Question) -> None:
         site, value = _read_call(doubt)
