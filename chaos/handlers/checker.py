@@ -13,7 +13,7 @@ from collections.abc import Container, Iterable, Iterator
 from typing import Literal, NamedTuple
 
 from chaos.handlers.events import ERRORS, Event
-from chaos.handlers.trees import APPROVAL_ABOVE, ITEMS, Case, Effect, Nested, Retry, Step, walk
+from chaos.handlers.trees import APPROVAL_ABOVE, ITEMS, Block, Case, Each, Effect, Nested, Retry, Step, walk
 from chaos.handlers.undisturbed import is_explained
 
 LOSSES = ("evicted", "dropped", "unstorable")
@@ -143,8 +143,24 @@ class _Checker:
                 void = {*retried, *self._list_outdated(attempt), *self._list_later_tries(attempt, retried)}
                 if not is_explained(self._case, self._events, before, without=void):
                     return new[0] if is_explained(self._case, self._events, before) else ""
+                sites = {each.site for each in permitted if each.answer in gone}
+                if self._has_decided_a_rank(sites, before):
+                    return f"{new[0]}, which changed the order"
             permitted |= self._permit_retries(events)
         return ""
+
+    def _has_decided_a_rank(self, sites: set[str], received: list[Event]) -> bool:
+        """Return whether an effect has used the rank of a task that failed at these sites. A new try ends later."""
+
+        def list_items(block: Block, among: Iterable[str]) -> tuple[str, ...]:
+            labels = {str(each.label) for each in walk(block) if isinstance(each, Step | Effect)}
+            return tuple(site.lstrip(string.digits) for site in among if site.rstrip(ITEMS) in labels)
+
+        ranked = [each.site for each in received if each.value]
+        loops = (each for each in walk(self._case.body) if isinstance(each, Each))
+        return any(
+            item.startswith(list_items(each.other, ranked)) for each in loops for item in list_items(each.body, sites)
+        )
 
     def _list_outdated(self, attempt: int) -> Iterator[str]:
         """Yield the earlier answers inside an outer call that has had other arguments since. That is another call."""

@@ -64,6 +64,10 @@ def _catches(node: Fallback | Retry | Each, state: _State) -> bool:
     return bool(state.error) and (node.catches_all or state.error.startswith(EXPECTED_ERRORS))
 
 
+def _starts_with_unread_step(block: Block) -> bool:
+    return len(block) > 1 and isinstance(block[0], Step) and isinstance(block[1], Step) and not block[1].takes_value
+
+
 class _Search:
     def __init__(self, events: list[Event], required: Iterable[Event], exactly: bool, without: Collection[str]) -> None:
         self._exactly = exactly
@@ -89,7 +93,9 @@ class _Search:
             return
         share = set() if may_repeat else self._find_share(block[0], items)
         seen: set[_State] = set()
-        for after in [state] if state.error else self._run(block[0], items, state, may_repeat):
+        for end in [state] if state.error else self._run(block[0], items, state, may_repeat):
+            # Telling the answers apart that nothing reads would multiply the states.
+            after = state if _starts_with_unread_step(block) and not end.error else end
             if after not in seen and share <= dict(after.done).keys():
                 seen.add(after)
                 yield from self.run_block(block[1:], items, after, may_repeat)
@@ -119,7 +125,7 @@ class _Search:
                     caught = end._replace(value=f"after-{end.error}", error="")
                     yield from self.run_block(node.other, items, caught, may_repeat) if _catches(node, end) else [end]
             case Retry():
-                yield from self._run_tries(node, items, state, TRIES)
+                yield from self._run_tries(node, items, state, may_repeat, TRIES)
             case Each():
                 yield from self._run_items(node, items, state, may_repeat, {})
 
@@ -165,10 +171,12 @@ class _Search:
                 else end._replace(done=end.done | {(key, end.value)})
             )
 
-    def _run_tries(self, node: Retry, items: str, state: _State, tries: int) -> Iterator[_State]:
-        for end in self.run_block(node.body, items, state, True):
+    def _run_tries(self, node: Retry, items: str, state: _State, may_repeat: bool, tries: int) -> Iterator[_State]:
+        for end in self.run_block(node.body, items, state, may_repeat or tries > 1):
             if tries > 1 and _catches(node, end):
-                yield from self._run_tries(node, items, end._replace(value=state.value, error=""), tries - 1)
+                yield from self._run_tries(
+                    node, items, end._replace(value=state.value, error=""), may_repeat, tries - 1
+                )
             else:
                 yield end
 
