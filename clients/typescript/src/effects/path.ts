@@ -316,9 +316,8 @@ export class Path {
 
   #listBlockers(effect: Effect): Set<Record> {
     const excused = effect.isRetry ? Owed.BESIDE : Owed.CALL;
-    return new Set(
-      this.#listPossible().filter((each) => this.#owes(each) < excused && !this.#isKnownByKey(each, effect)),
-    );
+    const isExcused = (each: Record) => this.#owes(each) >= excused && !this.#followsLoss(each);
+    return new Set(this.#listPossible().filter((each) => !isExcused(each) && !this.#isKnownByKey(each, effect)));
   }
 
   /** Returns the effects that may have happened, and that no operator has cleared. */

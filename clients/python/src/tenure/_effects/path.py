@@ -389,7 +389,8 @@ class Path:
 
         def blocks(record: Record) -> bool:
             is_behind_retry = self.owed.get(call_id(record.key), Owed.NO) >= excused
-            return not is_behind_retry and not self._is_known_by_key(record, call)
+            is_excused = is_behind_retry and not self._follows_loss(record)
+            return not is_excused and not self._is_known_by_key(record, call)
 
         return deque(filter(blocks, self._list_possible(earlier)))
 

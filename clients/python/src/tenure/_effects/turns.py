@@ -15,7 +15,7 @@ from tenure._codec.exceptions import decode_error, encode_error
 from tenure._effects.calls import Call, Numbers, call_id, current_call
 from tenure._effects.drivers import IN_THREAD, Driver
 from tenure._effects.records import hold_path
-from tenure._effects.replay.journal import Entry, Outcome
+from tenure._effects.replay.journal import Entry, Outcome, Owed
 from tenure._effects.replay.order import Position, Rank
 from tenure._effects.replay.trails import current_trail, find_trail
 from tenure._effects.state import RunState
@@ -212,6 +212,8 @@ class Turn:
                 "Its class must be imported before the call, and its data must be storable"
             )
             raise await hold_path(run, driver, call, why)
+        if isinstance(error, errors.ApprovalRejected) and entry.owed >= Owed.CALL:
+            return self._try_again()  # A retry may have changed the arguments. If not, the decision still rejects it.
         self._pass_children()
         self._note_replayed(call)
         call.own_error = error
