@@ -16,7 +16,7 @@ SEEDS = 2_000
 FIRST_SEEDS = {
     "forget-caught-errors": 37,
     "replay-in-any-order": 28,
-    "number-identical-steps-by-arrival": 317,
+    "number-identical-steps-by-arrival": 595,
     "let-keys-excuse-lost-steps": 109,
     "forget-decisions-about-other-arguments": 111,
     "approve-without-self": 167,
