@@ -127,7 +127,8 @@ class EffectCall<T> {
       return value;
     } catch (error) {
       // A fallback may rest on a person's rejection, even if a replay comes with other arguments.
-      if (error instanceof ApprovalRejected && error.facts.actor) this.turn.ownErrors.add(error);
+      const isDecision = error instanceof ApprovalRejected && error.facts.actor;
+      if (isDecision && !this.state.hasStoppedEffects) this.turn.ownErrors.add(error);
       throw error;
     } finally {
       if (state.doubts.get(key) === running) state.doubts.delete(key);

@@ -64,6 +64,8 @@ export class Path {
   readonly replayed = new Set<string>();
   /** These two hold the ids of calls. */
   readonly owed = new Map<string, Owed>();
+  /** The call ids of `Journal.leftOut`. */
+  readonly leftOut = new Set<string>();
   readonly withOtherArguments = new Set<string>();
   /** The order of replays must never cause a hold, so they count as work. */
   hasQueuedOutcomes = false;
@@ -334,6 +336,7 @@ export class Path {
   }
 
   #isReached({ key, state, placement, endedRevision }: Record): boolean {
+    if (this.leftOut.size && this.leftOut.has(callId(key))) return this.#reached.has(key);
     if (this.#reached.has(key) || placement?.inside.split("/").some((id) => this.replayed.has(id))) return true;
     const revision = this.checkpointLoaded ? this.context.message.checkpointRevision : 0n;
     return revision > 0n && state !== RecordState.IN_PROGRESS && endedRevision <= revision;

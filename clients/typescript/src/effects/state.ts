@@ -212,6 +212,10 @@ export class RunState {
     this.path.claimHold(why); // The handler now leaves its path for a known reason, which needs no second hold.
   }
 
+  get hasStoppedEffects(): boolean {
+    return Boolean(this.#whyNoEffects);
+  }
+
   /** Throws after `stopEffects`. An effect that has begun may finish, with the calls inside it. */
   throwIfStopped(what: string): void {
     if (!this.#whyNoEffects || this.approvals.hasBegun(this.scope.inside)) return;

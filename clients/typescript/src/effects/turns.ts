@@ -2,7 +2,7 @@
 
 import { now } from "../clock.js";
 import { ApprovalRejected, RecordFailed, RecordUnknown } from "../errors.js";
-import { type Entry, hasFailed, holdsNumber, isNewWork, type Outcome } from "../replay/entries.js";
+import { type Entry, hasFailed, holdsNumber, isNewWork, type Outcome, Owed } from "../replay/entries.js";
 import { decodeError, encodeError, type Rebuilt } from "../replay/exceptions.js";
 import type { Journal } from "../replay/journal.js";
 import { type Position, positionOf, Rank } from "../replay/order.js";
@@ -127,7 +127,9 @@ export class Turn {
     const isAllowed = this.#isOutdated || state.path.isCleared(BigInt(entry.failed_token));
     // An attempt that throws an outdated error is stopped, which would leave an enclosing effect in doubt.
     const wouldStopEffect = this.#isOutdated && state.approvals.hasBegun(this.#scope.inside);
-    if (!wouldStopEffect && !(isAllowed && !this.#rebuilt?.isComplete)) return;
+    // A retry may have changed the arguments. If not, the decision still rejects the call.
+    const mayAskAgain = this.#rebuilt?.error instanceof ApprovalRejected && entry.owed >= Owed.CALL;
+    if (!wouldStopEffect && !mayAskAgain && !(isAllowed && !this.#rebuilt?.isComplete)) return;
     this.#replay.order.forget(entry);
     this.#position = this.#newPosition;
     this.#isRecorded = false;
@@ -244,7 +246,9 @@ export class Turn {
     }
     entry.task = this.trail.task; // That call may have had no entry yet when this one started.
     for (const child of this.#children) this.#journal.endChild(child, entry);
+    const { owed } = entry;
     this.#journal.end(entry, this.#started);
+    if (state.hasStoppedEffects) entry.owed = owed; // A stopped attempt takes branches that the next one does not.
     if (!("error" in ending)) return;
     if (outcome === "error") this.#absorbInnerErrors(ending.error);
     this.#replay.thrown.set(ending.error, [...(this.#replay.thrown.get(ending.error) ?? []), entry]);

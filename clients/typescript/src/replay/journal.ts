@@ -11,6 +11,8 @@ import { type Entry, hasFailed, holdsNumber, isNewWork, newEntry, Owed, type Pag
 import type { Trail } from "./trails.js";
 
 export class Journal {
+  /** The owed calls inside a call that has since succeeded without them. Replaying it does not reach them. */
+  readonly leftOut = new Set<Entry>();
   readonly entries = new Map<string, Entry>();
   /** The entries of earlier attempts, in order, each with a copy that this attempt does not change. */
   readonly recorded = new Map<Entry, Readonly<Entry>>();
@@ -50,6 +52,11 @@ export class Journal {
     // A replay that was cut short has moved only some entries, so ties go by the order of the first calls.
     for (const entry of [...this.entries.values()].sort(compareLabels)) {
       for (const index of indexesOf(entry)) this.#unclaimed.set(index, this.#list(index).add(entry));
+    }
+    for (const parent of [...this.entries.values()].filter((each) => each.outcome === "result")) {
+      for (const child of this.#list(`>${parent.call}`)) {
+        if (child.owed >= Owed.CALL && child.token < parent.token) this.leftOut.add(child);
+      }
     }
   }
 
@@ -147,7 +154,7 @@ export class Journal {
 
   /** Returns the unclaimed entries inside a call. */
   listChildren(parent: Entry): Entry[] {
-    const children = inOrder(this.#list(`>${parent.call}`), "ended");
+    const children = inOrder(this.#list(`>${parent.call}`), "ended").filter((each) => !this.leftOut.has(each));
     // The later ones belong to its next try.
     return hasFailed(parent) ? children.filter((each) => compare(each, parent, "ended") < 0) : children;
   }

@@ -71,6 +71,7 @@ export class Replay {
     for (const { call, owed } of journal.recorded.keys()) {
       if (owed) path.owed.set(call, Math.max(owed, path.owed.get(call) ?? Owed.NO));
     }
+    for (const { call } of journal.leftOut) path.leftOut.add(call);
     this.expected = journal.listExpected();
     this.overcome = journal.findOvercome();
     if (journal.isConcurrent) this.order.expect(this.expected);

@@ -84,7 +84,8 @@ class Effect:
         try:
             value = await self._replay_or_perform(driver, check)
         except errors.ApprovalRejected as error:
-            if error.actor:  # A fallback may rest on it, even if a replay comes with other arguments.
+            # A fallback may rest on it, even if a replay comes with other arguments. A stopped attempt starts none.
+            if error.actor and not state.why_no_effects:
                 call.own_error = error
             raise
         finally:

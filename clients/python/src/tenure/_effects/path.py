@@ -91,6 +91,7 @@ class Path:
         self._keys: dict[str, str] = {}  # of the earlier effects, by their ids
         self._admitted: set[str] = set()  # keys
         self.owed: dict[str, Owed] = {}  # by call id
+        self.left_out: set[str] = set()  # the call ids of `Journal.left_out`
         self.with_other_arguments: set[str] = set()  # call ids
         self.has_swapped_steps = False  # as when the first item of a list has left it
         self.has_queued_outcomes = False  # The order of replays must never cause a hold, so they count as work.
@@ -409,6 +410,8 @@ class Path:
         )
 
     def _is_reached(self, record: Record) -> bool:
+        if self.left_out and call_id(record.key) in self.left_out:
+            return record.key in self._reached
         finished = record.state != RECORD_STATE_IN_PROGRESS
         return (
             record.key in self._reached

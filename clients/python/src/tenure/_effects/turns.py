@@ -274,7 +274,10 @@ class Turn:
                 self._describe(call, outcome, error)
             for child in self._children:
                 self._journal.end_child(child, entry)
+            owed = entry.owed
             self._journal.end(entry, self._started)
+            if self._run.why_no_effects:  # A stopped attempt takes branches that the next one does not.
+                entry.owed = owed
             if error is not None:
                 self._replay.raised.setdefault(identify_error(error), []).append(entry)
                 self._replay.lineages[entry] = self._trail.lineage

@@ -106,6 +106,8 @@ class Journal:
         # Where the calls of earlier attempts have ended and started, in one order.
         self.positions: dict[Entry, int] = {}
         self.start_positions: dict[Entry, int] = {}
+        # The owed calls inside a call that has since succeeded without them. Replaying it does not reach them.
+        self.left_out: set[Entry] = set()
         self.last_page = Page()
         self.is_concurrent = False
         self.is_uncounted = False
@@ -143,6 +145,9 @@ class Journal:
             self._unsaved[entry] = None
         for entry in sorted(self.entries.values(), key=lambda entry: (-entry.token, entry.started)):
             self._index(entry)
+        for parent in (each for each in self.entries.values() if each.outcome == Outcome.RESULT):
+            children = self._children.get(parent.call, ())
+            self.left_out.update(each for each in children if each.owed >= Owed.CALL and each.token < parent.token)
         # A replay that was cut short has moved only some entries, so ties go by the order of the first calls.
         for tied in self._by_place.values():
             tied.sort(key=lambda entry: [int(part) for part in entry.label.split(".")])
@@ -283,6 +288,7 @@ class Journal:
     def pass_children(self, call: str, parent: Entry) -> list[Entry]:
         """Claim and return the entries inside a call that is replayed, because its function does not run."""
         children = [each for each in self._children.get(call, ()) if each in self._unclaimed[each.group]]
+        children = [each for each in children if each not in self.left_out]
         if parent.has_failed:  # The later ones belong to its next try.
             children = [each for each in children if self.positions[each] < self.positions[parent]]
         for entry in children:

@@ -77,6 +77,7 @@ class Replay:
             for entry in journal.positions:
                 if entry.owed:
                     self._path.owed[entry.call] = max(entry.owed, self._path.owed.get(entry.call, Owed.NO))
+            self._path.left_out = {each.call for each in journal.left_out}
             self.expected = list(journal.list_expected())
             self.overcome = set(journal.find_overcome())
             if journal.is_concurrent:
