@@ -69,7 +69,10 @@ function releaseErrors(state: RunState, error: unknown): boolean {
   if (!caught.length && state.context.message.retries && !isDeferred(error))
     caught = replayed.filter((each) => each.bare);
   // New effects can shrink the work list, so only an attempt without progress shows which calls are owed.
-  const released = hasProgressed(replay) ? [] : chooseReleased(caught, isOwnFailure ? passedOn : ending, isOwnFailure);
+  const chosen = isOwnFailure
+    ? chooseReleased(replay, caught, passedOn)
+    : caught.filter((each) => ending.includes(each));
+  const released = hasProgressed(replay) ? [] : chosen;
   journal.release([...uncaught].filter(hasFailed), Owed.BESIDE);
   journal.release(released, Owed.ARGUMENTS, path.withOtherArguments);
   const followsUncounted = journal.lastPage?.uncounted ?? false;
@@ -81,9 +84,19 @@ function releaseErrors(state: RunState, error: unknown): boolean {
 }
 
 /** Returns the errors to try again. A handler that throws a call's error has said which place it is about. */
-function chooseReleased(caught: Entry[], ending: Entry[], isOwnFailure: boolean): Entry[] {
-  const lines = new Set(ending.filter(hasFailed).map(lineOf));
-  return caught.filter((each) => (isOwnFailure ? !lines.size || lines.has(lineOf(each)) : ending.includes(each)));
+function chooseReleased(replay: Replay, caught: Entry[], ending: Entry[]): Entry[] {
+  const thrown = ending.filter(hasFailed);
+  return thrown.length ? listAlike(replay, caught, thrown) : caught;
+}
+
+/** Returns the errors that come from the same lines as the thrown ones, and have led to no other calls than those. */
+function listAlike(replay: Replay, errors: Entry[], thrown: Entry[]): Entry[] {
+  const own = replay.journal.listOwn();
+  const labels = new Set(thrown.map((each) => each.label));
+  const lines = new Set(thrown.map(lineOf));
+  const nextSites = new Set(own.filter((each) => labels.has(each.after)).map((each) => each.site));
+  const handled = new Set(own.filter((each) => !nextSites.has(each.site)).map((each) => each.after));
+  return errors.filter((each) => lines.has(lineOf(each)) && !handled.has(each.label));
 }
 
 /** Releases the errors with which an effect's function has failed again. A person decides whether it runs again. */
@@ -99,16 +112,10 @@ function listUncaught(replay: Replay, ending: Entry[]): Set<Entry> {
   const own = replay.journal.listOwn();
   const awaited = own.filter((each) => each.ended <= replay.handlerEnded);
   const lastStart = awaited.reduce((latest, each) => Math.max(latest, each.started), 0);
-  const uncaught = new Set(ending.filter((each) => each.ended > lastStart));
-  // `Promise.all` drops the errors of its other tasks unseen. They come from the same line, and lead to the same calls.
-  const labels = new Set([...uncaught].map((each) => each.label));
-  const lines = new Set([...uncaught].map(lineOf));
-  const nextSites = new Set(own.filter((each) => labels.has(each.after)).map((each) => each.site));
-  const handled = new Set(own.filter((each) => !nextSites.has(each.site)).map((each) => each.after));
-  for (const entry of own.filter((each) => hasFailed(each) && each.ended > lastStart)) {
-    if (lines.has(lineOf(entry)) && !handled.has(entry.label)) uncaught.add(entry);
-  }
-  return uncaught;
+  const uncaught = ending.filter((each) => each.ended > lastStart);
+  // `Promise.all` drops the errors of its other tasks unseen.
+  const later = own.filter((each) => hasFailed(each) && each.ended > lastStart);
+  return new Set([...uncaught, ...listAlike(replay, later, uncaught)]);
 }
 
 /** Returns whether Tenure has ended the attempt, and not the handler. */
