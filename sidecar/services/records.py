@@ -213,7 +213,9 @@ def _build_begin_response(
     """
     same = row is not None and row.attempt == result.attempt and row.fingerprint == command.fingerprint
     shown = _record_message(row, with_result=False) if row is not None and same else dedup_pb2.Record()
-    shown.tenant, shown.key, shown.attempt = command.tenant, _key_of(command, result), result.attempt
+    shown.tenant = command.tenant
+    shown.key = _key_of(command, result)
+    shown.attempt = result.attempt
     if not (result.outcome is BeginOutcome.FAILED and shown.state == dedup_pb2.RECORD_STATE_COMPLETED):
         shown.state = _STATE_OF[result.outcome]
     shown.owner_session_id = result.owner

@@ -333,7 +333,9 @@ class CallLog:
         if self._timer is not None:
             self._timer.cancel()
         with self.lock:
-            self.is_on, self._handler, self._fatal = False, None, None
+            self.is_on = False
+            self._handler = None
+            self._fatal = None
             for each in (self.running, self._unsent, self._raised, self._spared):
                 each.clear()
 

@@ -1,4 +1,4 @@
-"""What the calls of one attempt share in order to follow the journal, and the loading and saving of that journal."""
+"""Loads and saves the journal, and holds the state that the calls of one attempt share to follow it."""
 
 from __future__ import annotations
 

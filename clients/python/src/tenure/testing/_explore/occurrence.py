@@ -194,7 +194,9 @@ class Occurrence:
 
     def _attempt(self, token: int) -> Report | None:
         """Run one attempt. Return the report that the client sends to the cluster, or None after a crash."""
-        scenario, store, message = self._scenario, self._store, self._history.start_attempt(token)
+        scenario = self._scenario
+        store = self._store
+        message = self._history.start_attempt(token)
         connection = MemoryConnection(store, scenario, message, self._quiet_s)
         connection.cap = self._history.cap
         view = Run(cast("Any", connection), connection.session, copy.deepcopy(message))
