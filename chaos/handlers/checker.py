@@ -140,8 +140,11 @@ class _Checker:
             if new := [why for answer, why in gone.items() if answer not in retried]:
                 retried |= gone
                 before = [each for each in self._received if each.attempt < attempt]
-                void = {*retried, *self._list_outdated(attempt), *self._list_later_tries(attempt, retried)}
-                if not is_explained(self._case, self._events, before, without=void):
+                later_tries = set(self._list_later_tries(attempt, retried))
+                void = {*retried, *self._list_outdated(attempt), *later_tries}
+                still_seen = {each.answer for each in self._select("saw") if each.attempt == self._last.attempt}
+                has_left_a_try = any(each.answer in later_tries - still_seen for each in before)
+                if has_left_a_try or not is_explained(self._case, self._events, before, without=void):
                     return new[0] if is_explained(self._case, self._events, before) else ""
                 sites = {each.site for each in permitted if each.answer in gone}
                 if self._has_decided_a_rank(sites, before):

@@ -104,6 +104,17 @@ def _decorate(name: str, is_sync: bool) -> Callable[..., Any]:
     )
 
 
+@functools.cache
+def _define_caller(label: str) -> Callable[..., Any]:
+    """Return a function that makes the calls of one node, so that each node has its own line, as in a real handler."""
+
+    def call(function: Callable[..., Any], *arguments: object) -> Any:
+        return function(*arguments)
+
+    call.__code__ = call.__code__.replace(co_qualname=f"node_{label}")
+    return call
+
+
 def _describe(error: Exception) -> str:
     """Return an error's data. A replay must therefore bring back both its type and its data."""
     if isinstance(error, tenure.errors.ApprovalRejected):
@@ -190,7 +201,7 @@ class Interpreter:
     async def _call(self, function: str, site: str, value: str, arguments: tuple[object, ...]) -> str:
         self._process.check_alive()
         try:
-            called = _decorate(function, self._is_sync)(*arguments)
+            called = _define_caller(site.rstrip(ITEMS))(_decorate(function, self._is_sync), *arguments)
             result = called if self._is_sync else await called
         except Exception as error:
             self._process.note("saw", function, site, value, _describe(error))

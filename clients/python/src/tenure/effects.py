@@ -19,6 +19,7 @@ from tenure._effects.definitions import Caller, Definition, Identity, Key
 from tenure._effects.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
 from tenure._effects.effects import FINGERPRINT_DIGITS, Effect, bind
 from tenure._effects.idempotency import InDoubt, effect_options
+from tenure._effects.replay.sites import Site, find_site
 from tenure._effects.replay.trails import find_trail
 from tenure._effects.state import RunState, has_active_runs
 from tenure._effects.steps import Step
@@ -32,8 +33,8 @@ __all__ = ["InDoubt", "current", "effect", "once", "step"]
 
 F = TypeVar("F", bound=Callable[..., Any])
 Needed = bool | Callable[..., object]
-# Makes one call of a decorated function, given the run (if any), the driver and the arguments.
-Perform = Callable[[RunState | None, Driver, tuple[Any, ...], dict[str, Any]], Coroutine[Any, Any, Any]]
+# Makes one call of a decorated function, given the run (if any), the driver, the arguments and the site.
+Perform = Callable[[RunState | None, Driver, tuple[Any, ...], dict[str, Any], Site], Coroutine[Any, Any, Any]]
 
 _IN_THREADS = "In a handler, use a ThreadPoolExecutor, or start your own thread with contextvars.copy_context().run"
 
@@ -57,7 +58,9 @@ def step(function: Any = None, /, *, name: str | None = None, key: Key = None) -
         return _defer(function, functools.partial(step, name=name, key=key))
     definition = Definition(function, "step", name, key)
 
-    async def perform(run: RunState | None, driver: Driver, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    async def perform(
+        run: RunState | None, driver: Driver, args: tuple[Any, ...], kwargs: dict[str, Any], site: Site
+    ) -> Any:
         if run is None:
             if has_active_runs():
                 warn_once(
@@ -76,7 +79,7 @@ def step(function: Any = None, /, *, name: str | None = None, key: Key = None) -
             return run.key(f"step-{digest_step(definition.name, source, identity.serialized, inside, number)[:32]}")
 
         first_key = key_of(0)
-        turn = await Turn(run, first_key, is_decorated=True).enter(driver)
+        turn = await Turn(run, first_key, is_decorated=True, site=str(site)).enter(driver)
         turn.entry.bare = identity.which == []
         number = turn.take_number(numbers, same)
         try:
@@ -161,7 +164,9 @@ def effect(
     definition, options = Definition(function, "effect", name, key), effect_options(in_doubt, strict=True)
     adapted = functools.cache(lambda: options.of(function))  # Annotations may name classes that are defined later.
 
-    async def perform(run: RunState | None, driver: Driver, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    async def perform(
+        run: RunState | None, driver: Driver, args: tuple[Any, ...], kwargs: dict[str, Any], _: Site
+    ) -> Any:
         if run is None:
             raise _outside_a_run(definition.name, "tenure.effect")
         if not Feature.PATHS.is_in(run.message):
@@ -229,7 +234,9 @@ def once(
         return functools.partial(once, key=key, in_doubt=in_doubt, classify=classify, other_errors=other_errors)
     signature, name = inspect.signature(function), getattr(function, "__name__", "")
 
-    async def perform(run: RunState | None, driver: Driver, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    async def perform(
+        run: RunState | None, driver: Driver, args: tuple[Any, ...], kwargs: dict[str, Any], _: Site
+    ) -> Any:
         if run is None:
             raise _outside_a_run(name, "tenure.once")
         given = signature.bind(*args, **kwargs)
@@ -250,14 +257,15 @@ def _defer(method: Any, decorate: Callable[[Any], Any]) -> Any:
 def _wrap(function: Callable[..., Any], name: str, perform: Perform) -> Callable[..., Any]:
     @functools.wraps(function)
     def call_sync(*args: Any, **kwargs: Any) -> Any:
-        return run_blocking(perform(find_run(), IN_THREAD, args, kwargs))
+        return run_blocking(perform(find_run(), IN_THREAD, args, kwargs, find_site()))
 
-    async def start(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        return await perform(find_run(), IN_LOOP, args, kwargs)
+    async def start(args: tuple[Any, ...], kwargs: dict[str, Any], site: Site) -> Any:
+        return await perform(find_run(), IN_LOOP, args, kwargs, site)
 
     @functools.wraps(function)
     def call_async(*args: Any, **kwargs: Any) -> Any:
-        coroutine, run = start(args, kwargs), find_run()
+        coroutine = start(args, kwargs, find_site())
+        run = find_run()
         coroutine.__qualname__ = name  # type: ignore[attr-defined]
         if run is None:
             return coroutine

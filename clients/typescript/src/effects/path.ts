@@ -306,13 +306,17 @@ export class Path {
     const triedMs = own && !own.placement?.standsFor ? own.begunMs : 0n;
     // After a loss, the effects before this one have to show that the handler still has the same answers.
     const cameFirst = (each: Record) => each.endedMs > 0n && each.endedMs <= triedMs && this.#followsLoss(each);
+    // Two enclosing effects that are tried again would otherwise wait for the calls inside each other.
+    const runsAgain = (id: string) =>
+      this.#open.has(id) && this.#earlier.get(this.#keys.get(id) ?? "")?.state === RecordState.RETRYABLE;
+    const isAhead = ({ placement }: Record) =>
+      placement?.inside.split("/").some((id) => id === ownId || (triedMs > 0n && runsAgain(id)));
     const kind = `${effect.isRetry}/${effect.keyDefinition}/${effect.name}`;
     const blockers = this.#blockers.get(kind) ?? this.#listBlockers(effect);
     this.#blockers.set(kind, blockers);
     for (const record of blockers) {
       if (this.#isReached(record)) blockers.delete(record);
-      else if ((record.runToken > passed || cameFirst(record)) && !record.placement?.inside.includes(ownId))
-        yield record;
+      else if ((record.runToken > passed || cameFirst(record)) && !isAhead(record)) yield record;
     }
   }
 

@@ -90,6 +90,7 @@ class Path:
         self._cleared_token = 0
         self._keys: dict[str, str] = {}  # of the earlier effects, by their ids
         self._admitted: set[str] = set()  # keys
+        self._tried_again: set[str] = set()  # the call ids of the open effects that have had an earlier try
         self.owed: dict[str, Owed] = {}  # by call id
         self.left_out: set[str] = set()  # the call ids of `Journal.left_out`
         self.with_other_arguments: set[str] = set()  # call ids
@@ -110,6 +111,8 @@ class Path:
         with self._lock:
             call.is_open, self._moves = False, self._moves + 1
             self._working.discard(call)
+            if self._tried_again:
+                self._tried_again.discard(call_id(call.key))
 
     def find_open_effect(self, inside: Call, besides: Call | None) -> Call | None:
         effects = (each for each in list(self._working) if each.decorated and each is not besides)
@@ -247,6 +250,8 @@ class Path:
         record = earlier.get(call.key)
         if record is not None and record.state != RECORD_STATE_RETRYABLE:
             return Admission(self._reach(record), placement)
+        if record is not None:
+            self._tried_again.add(call_id(call.key))
         await self._wait_for_replays(driver, call, remaining)
         with self._lock:
             unreached = self._unreached(call)
@@ -376,13 +381,18 @@ class Path:
             came_first = own is not None and 0 < record.ended_ms <= own.begun_ms
             return record.run_token <= passed and not (was_tried and came_first and self._follows_loss(record))
 
+        def is_ahead(record: Record) -> bool:
+            # Two enclosing effects that are tried again would otherwise wait for the calls inside each other.
+            enclosing = record.placement.inside.split("/")
+            return own_id in enclosing or (was_tried and not self._tried_again.isdisjoint(enclosing))
+
         with self._lock:
             blockers = self._blockers.get(kind)
             if blockers is None:
                 blockers = self._blockers[kind] = self._list_blockers(call, self._earlier)
             while blockers and self._is_reached(blockers[0]):
                 blockers.popleft()
-            others = (each for each in blockers if not is_passed(each) and own_id not in each.placement.inside)
+            others = (each for each in blockers if not is_passed(each) and not is_ahead(each))
             return list(islice((each for each in others if not self._is_reached(each)), limit))
 
     def _list_blockers(self, call: Call, earlier: dict[str, Record]) -> deque[Record]:

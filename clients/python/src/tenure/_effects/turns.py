@@ -32,7 +32,8 @@ REACTION_S = 0.05
 class Turn:
     """``identity`` is equal for identical calls. Only the calls of the two decorators have their errors recorded."""
 
-    def __init__(self, run: RunState, identity: str, *, is_decorated: bool = False) -> None:
+    def __init__(self, run: RunState, identity: str, *, is_decorated: bool = False, site: str = "") -> None:
+        self._site = site
         self._run = run
         self._replay = run.replay
         self._journal = run.replay.journal
@@ -70,9 +71,10 @@ class Turn:
     def _claim(self, *, may_guess: bool) -> bool:
         journal = self._journal
         with self._replay.lock:
-            entry = journal.find(self._group, self._trail.place)
+            journal.note_site(self._site)
+            entry = journal.find(self._group, self._trail.place, self._site)
             if entry is None:
-                entry = journal.guess(self._group, self._trail)
+                entry = journal.guess(self._group, self._trail, self._site)
                 if entry is not None and not may_guess:
                     return False
             if entry is None:
@@ -81,6 +83,7 @@ class Turn:
                 journal.claim(entry)
                 self._run.path.has_swapped_steps |= journal.follows_other_step(entry, self._trail)
             self.entry = entry
+            entry.site = self._site
             self._is_retry = entry.outcome == Outcome.RETRY
             self._is_recorded = entry.outcome not in (Outcome.OPEN, Outcome.RETRY)
             self._owns_number = entry in journal.positions and entry.holds_number

@@ -20,6 +20,7 @@ from collections.abc import Container, Iterable, Iterator
 from dataclasses import dataclass, field
 from enum import IntEnum, StrEnum
 
+from tenure._effects.replay.sites import function_of
 from tenure._effects.replay.trails import Trail
 
 __all__ = ["Entry", "Journal", "Outcome", "Owed", "Page"]
@@ -57,6 +58,7 @@ class Entry:
     inside: str = ""  # as in `Placement`
     after: str = ""  # the `Trail.place` at which it was called
     task: str = ""  # the `Trail.task`
+    site: str = ""  # the `Site` of a step
     handling: bool = False  # True if it was called in an `except` block
     timed_out: bool = False  # True if its task had stopped waiting for the tasks that it started
     bare: bool = False  # True for a step without arguments
@@ -115,6 +117,7 @@ class Journal:
         self.needs_saving = False
         self._count_event = itertools.count(1).__next__
         self._unclaimed: dict[str, dict[Entry, None]] = {}  # by group
+        self._functions: set[str] = set()  # those that have called a step in this attempt
         self._by_place: dict[tuple[str, str], list[Entry]] = {}
         self._children: dict[str, list[Entry]] = {}  # by the id of each enclosing call
         self._reserved: Counter[tuple[str, int]] = Counter()
@@ -226,12 +229,22 @@ class Journal:
 
     # ---- finding the entry of a call -----------------------------------------------------------------------------
 
-    def find(self, group: str, place: str) -> Entry | None:
-        """Return the first unclaimed entry that was called at exactly this place."""
-        entries = self._by_place.get((group, place))
-        return entries[0] if entries else None
+    def note_site(self, site: str) -> None:
+        self._functions.add(function_of(site))
 
-    def guess(self, group: str, trail: Trail) -> Entry | None:
+    def find(self, group: str, place: str, site: str) -> Entry | None:
+        """Return the first unclaimed entry that was called at exactly this place."""
+        entries = self._by_place.get((group, place), ())
+        return next((each for each in entries if not self._is_owed_to_another_line(each, site)), None)
+
+    def _is_owed_to_another_line(self, entry: Entry, site: str) -> bool:
+        """Return whether an entry has followed an error, such as the next item's step, and the call its success."""
+        if entry.owed < Owed.CALL or entry.group not in self._shared:
+            return False
+        is_code_unchanged = function_of(entry.site) in self._functions
+        return is_code_unchanged and entry.site != site
+
+    def guess(self, group: str, trail: Trail, site: str) -> Entry | None:
         """Return the most likely entry for a call whose place has changed, with the code or with the work list."""
         unclaimed = self._unclaimed.get(group)
         if not unclaimed:
@@ -239,11 +252,12 @@ class Journal:
         for earlier in itertools.islice(trail.walk_back(), LOOK_BACK_MAX):
             if earlier.task != trail.task:
                 break
-            entry = self.find(group, earlier.place)
+            entry = self.find(group, earlier.place, site)
             if entry is not None:
                 return entry
         is_shared = group in self._shared
         free = [each for each in unclaimed if not (is_shared and self._is_for_a_later_call(each, trail))]
+        free = [each for each in free if not self._is_owed_to_another_line(each, site)]
         predecessor = trail.place.partition("/")[0]
         return min(free, key=lambda each: (each.task != trail.task, each.predecessor != predecessor), default=None)
 
