@@ -24,13 +24,23 @@ _NOTICES = {
         "The last attempt skipped {} that an earlier attempt had made",
         "Check that the rest of that work was done. If it is missing, make the work list a step.",
     ),
+    job_pb2.CALL_NOTICE_OTHER_PROMPT: (
+        "{} continued with recorded turns, although the prompt had changed",
+        "Check the result. If a prompt says whom or which day its loop is for, pass that as key= to the adapter.",
+    ),
+    job_pb2.CALL_NOTICE_STATE_NOT_RESTORED: (
+        "{} changed data that a replay does not restore",
+        "Check the result. Return that data from the call, or keep it in dependencies that the handler creates.",
+    ),
 }
+# What a notice is about, if not an effect.
+_NOUNS = {job_pb2.CALL_NOTICE_OTHER_PROMPT: "agent loop", job_pb2.CALL_NOTICE_STATE_NOT_RESTORED: "call"}
 
 
-def build_list(text: str, effects: Sequence[ListedEffect], advice: str) -> EffectList:
+def build_list(text: str, effects: Sequence[ListedEffect], advice: str, noun: str = "effect") -> EffectList:
     """Return a list of the first effects. Their number replaces the braces in ``text``."""
     return EffectList(
-        text=text.format(pluralize(len(effects), "effect")),
+        text=text.format(pluralize(len(effects), noun)),
         effects=effects[:LISTED_MAX],
         omitted=max(0, len(effects) - LISTED_MAX),
         advice=advice,
@@ -45,7 +55,7 @@ def list_notices(calls: Iterable[job_pb2.Call]) -> list[EffectList]:
         by_key = {call.key: call for call in noticed if call.notice == notice}
         effects = [ListedEffect(name=call.name, detail=call.detail) for call in by_key.values()]
         if effects:
-            lists.append(build_list(text, effects, advice))
+            lists.append(build_list(text, effects, advice, _NOUNS.get(notice, "effect")))
     return lists
 
 

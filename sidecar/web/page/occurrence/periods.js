@@ -8,7 +8,10 @@ import { clockTime, count, dollars, elapsed, number, renderTimes, unconfirmed } 
 const UNFOLDED_MAX = 30, LATEST = 6, FOLD_MIN = 3, FOLD_MAX = 100
 const SHAPES = { running: 'running', done: 'fine', reused: 'reused', failed: 'failing', unfinished: 'failing', 'in doubt': 'held', held: 'held', settled: 'fine' }
 
-const NOTICES = { CALL_NOTICE_MERGED: 'merged', CALL_NOTICE_OTHER_ARGUMENTS: 'changed', CALL_NOTICE_SKIPPED: 'skipped' }
+const NOTICES = {
+  CALL_NOTICE_MERGED: 'merged', CALL_NOTICE_OTHER_ARGUMENTS: 'changed', CALL_NOTICE_SKIPPED: 'skipped',
+  CALL_NOTICE_OTHER_PROMPT: 'changed', CALL_NOTICE_STATE_NOT_RESTORED: 'not restored',
+}
 
 const kindOf = call => word(call.kind, 'CALL_KIND_')
 export const stateOf = call => word(call.state, 'CALL_STATE_')

@@ -44,6 +44,21 @@ NOTICES = {
         "happened in an earlier attempt, and this attempt has skipped it. If the rest of that work is missing, make "
         "the work list a step"
     ),
+    job_pb2.CALL_NOTICE_OTHER_PROMPT: (
+        "continues its recorded turns, although its prompt has changed. If the prompt says whom or which day the loop "
+        "is for, pass that as key= to the adapter"
+    ),
+    job_pb2.CALL_NOTICE_STATE_NOT_RESTORED: (
+        "has changed data that a replay does not restore. Return that data, or keep it in dependencies that the "
+        "handler creates"
+    ),
+}
+# What a notice is about, if not an effect.
+NOTICE_SUBJECTS = {job_pb2.CALL_NOTICE_OTHER_PROMPT: "agent", job_pb2.CALL_NOTICE_STATE_NOT_RESTORED: "call"}
+# These notices are not about the present call, and get an entry of their own.
+NOTICE_KINDS = {
+    job_pb2.CALL_NOTICE_SKIPPED: job_pb2.CALL_KIND_EFFECT,
+    job_pb2.CALL_NOTICE_OTHER_PROMPT: job_pb2.CALL_KIND_STEP,
 }
 NOTICES_LOGGED_MAX = 20  # of each kind, in one attempt
 INTERVAL_S = 1.0
@@ -200,22 +215,23 @@ class CallLog:
             entry.end()
 
     def notice(self, notice: job_pb2.CallNotice.ValueType, name: str, detail: str, key: str) -> None:
-        """Name something about an effect that Tenure cannot judge, in the log and on the occurrence's page."""
+        """Name something about a call that Tenure cannot judge, in the log and on the occurrence's page."""
         if (notice, key) in self.notices:
             return
-        self.notices[notice, key] = f"effect {f'{name} ({detail})' if detail else name} {NOTICES[notice]}"
+        subject = NOTICE_SUBJECTS.get(notice, "effect")
+        self.notices[notice, key] = f"{subject} {f'{name} ({detail})' if detail else name} {NOTICES[notice]}"
         self._notice_counts[notice] += 1
         is_among_first = self._notice_counts[notice] <= NOTICES_LOGGED_MAX
         if is_among_first:
             log.warning("run %s of %s: %s", self.run.run_id, self.run.job, self.notices[notice, key])
         if not Feature.NOTICES.is_in(self.run):
             return
-        is_skipped = notice == job_pb2.CALL_NOTICE_SKIPPED
-        entry = self.start(job_pb2.CALL_KIND_EFFECT, name, detail, key) if is_skipped else self.current()
+        own_kind = NOTICE_KINDS.get(notice)
+        entry = self.start(own_kind, name, detail, key) if own_kind else self.current()
         entry.message.notice = notice
         if is_among_first:
             self._spared.add(entry)
-        if is_skipped:
+        if own_kind:
             entry.mark_reused()
             entry.end()
 

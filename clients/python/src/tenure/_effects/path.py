@@ -94,6 +94,8 @@ class Path:
         self.owed: dict[str, Owed] = {}  # by call id
         self.left_out: set[str] = set()  # the call ids of `Journal.left_out`
         self.with_other_arguments: set[str] = set()  # call ids
+        # For each run that has replaced a recorded loop (numbering.py), by its token: the name of the agent.
+        self.replaced_loops: dict[int, str] = {}
         self.has_swapped_steps = False  # as when the first item of a list has left it
         self.has_queued_outcomes = False  # The order of replays must never cause a hold, so they count as work.
         self.handler_thread: threading.Thread | None = None
@@ -163,6 +165,20 @@ class Path:
     def is_cleared(self, token: int) -> bool:
         """Return whether an operator has accepted a new path since the run with this token."""
         return token < self._cleared_token
+
+    def has_effect_outside(self, call: str, since_ms: int) -> bool:
+        """Return whether an effect has begun after that time, other than inside the call with this id."""
+        records = (self._earlier or {}).values()
+        return any(each.begun_ms > since_ms and call not in each.placement.inside for each in records)
+
+    def is_same_work_confirmed(self, token: int) -> bool:
+        """Return whether a person has said that a call of this run, or of a later one, was an effect from before it."""
+        for hold in (self._earlier or {}).values():
+            effect = self.find_record(hold.placement.stands_for)
+            is_confirmed = hold.state == RECORD_STATE_COMPLETED and not hold.cleared
+            if effect is not None and is_confirmed and effect.run_token < token <= hold.run_token:
+                return True
+        return False
 
     def has_other_arguments(self, call: Call) -> bool:
         """Return whether a call has other arguments than its effect had. Older records have none."""
@@ -260,8 +276,18 @@ class Path:
             if self._hold:
                 raise errors.RecordUnknown(f"{call} did not start either: {self._hold}", reason="RECORD_UNKNOWN")
             closest = max(unreached, key=lambda each: _likeness(call, each))
-            placement.stands_for, self._hold = closest.key, _explain(call, closest, len(unreached))
+            placement.stands_for = closest.key
+            self._hold = _explain(call, closest, len(unreached)) + self._explain_replaced_loop(closest)
             return Admission(call.key, placement, self._hold)
+
+    def _explain_replaced_loop(self, effect: Record) -> str:
+        agent = next((name for token, name in list(self.replaced_loops.items()) if effect.run_token < token), None)
+        if agent is None:
+            return ""
+        return (
+            f". The agent {agent!r} has another prompt than was recorded, so its loop has started again. If it is the "
+            "same work, settle this as completed, which continues the recorded loop. Pass key= to its adapter"
+        )
 
     def place(self, call: Call) -> dedup_pb2.Placement:
         placement = dedup_pb2.Placement(decorated=True, inside=call.inside)

@@ -47,6 +47,7 @@ class Step:
         self._state, self._call, self._function, self._keeps = run, call, function, keeps
         # When an earlier call saved the step, if its result is lost, and whether this call could not store its own.
         self.lost_ms, self.is_dropped = 0, False
+        self.saved_ms = 0  # when an earlier call saved the step, with or without its result
         self._key, self._message = call.key, run.message
         # How the call is reported. Tenure's own steps have no kind.
         self.kind: job_pb2.CallKind.ValueType | None = job_pb2.CALL_KIND_STEP
@@ -88,6 +89,7 @@ class Step:
             return MISSING
         with state.replay.order.loading():
             step = await driver.io(state.connection.io_thread, self._load)
+        self.saved_ms = step.saved_ms
         if step.HasField("result"):
             try:
                 value = codec.decode(step.result, return_hint(self._function.func))
@@ -148,6 +150,7 @@ class Step:
         log.warning("the result of step %r is not stored, so a later attempt repeats the step: %s", request.name, why)
         request.result, request.not_stored = b"", shorten(why, NOT_STORED_BYTES_MAX)
         self._state.path.note_step_not_stored()
+        self._state.replay.note_unreplayable(f"the result of {self._call} is not stored ({request.not_stored})")
         self.is_dropped = True
 
     # ---- on the I/O thread ---------------------------------------------------------------------------------------

@@ -29,7 +29,9 @@ from tenure._effects.effects import FINGERPRINT_DIGITS
 from tenure._effects.records import begin_record
 from tenure._effects.state import RunState
 from tenure._effects.steps import MISSING, Step
-from tenure._loops.identity import Numbering, Place, digest_prompt, digest_texts, plain_values
+from tenure._loops.identity import digest_texts, plain_values
+from tenure._loops.numbering import Numbering, Place
+from tenure._loops.prompts import Prompt
 from tenure._loops.tools import Kind, ToolCall, find_stop, tool_key
 from tenure.effects import find_run
 from tenure.v1 import job_pb2
@@ -89,6 +91,13 @@ class Loop:
         if self._stop is not None:
             raise self._stop
 
+    async def finish(self, driver: Driver) -> None:
+        """Record that the loop is over. An adapter calls this before the handler gets the loop's result."""
+        self.check()
+        if self._place is not None:
+            with self._inside(self._call.parent):
+                await self._numbering.finish(self._run, driver, self._place)
+
     def fail(self, error: BaseException) -> None:
         """Note an error of the loop. An adapter calls this if the framework itself raises."""
         # A framework may cancel one call, for example after a timeout, and continue.
@@ -113,11 +122,19 @@ class Loop:
     # ---- model calls -------------------------------------------------------------------------------------------------
 
     async def turn(
-        self, driver: Driver, ask: Callable[[], Any], prompt: str = "", tokens: Callable[[Any], int] = lambda _: 0
+        self,
+        driver: Driver,
+        ask: Callable[[], Any],
+        prompt: str = "",
+        tokens: Callable[[Any], int] = lambda _: 0,
+        *,
+        built: str = "",
+        is_agent_new: bool = False,
     ) -> Any:
         """Return the next turn's stored response, or call ``ask`` and store its result. ``prompt`` is the system's.
 
         ``tokens`` reads the model tokens of a response. They are shown if no meter has counted the turn.
+        `Prompt` describes the last two arguments.
         """
         run = self._run
 
@@ -130,7 +147,8 @@ class Loop:
                 entry.charge(0, 0 if entry.message.cost.tokens else max(tokens(response), 0))
             return [run.token, response]
 
-        await self._enter(driver, prompt)
+        await self._enter(driver, Prompt(prompt, built, is_agent_new))
+        self._numbering.has_turns = True
         with self._inside(self._call):
             assert self._place is not None
             self._place.is_taken = True
@@ -179,7 +197,7 @@ class Loop:
         """
         self._tools.add(done := Future[None]())
         try:
-            await self._enter(driver, "")
+            await self._enter(driver, Prompt())
             with self._inside(self._call):
                 which = digest([self._call.key, self._turn, index, name, arguments])
                 return await ToolCall(self._run, which, name, arguments, invoke, tell).run(driver, kind, self.fail)
@@ -194,7 +212,7 @@ class Loop:
 
     # ---- both --------------------------------------------------------------------------------------------------------
 
-    async def _enter(self, driver: Driver, prompt: str) -> None:
+    async def _enter(self, driver: Driver, prompt: Prompt) -> None:
         self.check()
         # Parallel tools can come first, if the loop continues a conversation. Only one of them may take a place.
         while self._place is None:
@@ -208,12 +226,15 @@ class Loop:
                 self._entering.clear()
                 mine.set_result(None)
 
-    async def _take(self, driver: Driver, prompt: str) -> Place:
-        self._name(
-            place := await self._numbering.take(
-                self._run, driver, "" if self._key is not None else digest_prompt(prompt)
-            )
-        )
+    async def _take(self, driver: Driver, prompt: Prompt) -> Place:
+        run = self._run
+        has_key = self._key is not None
+        siblings = list((self._call.parent or run.root).loops.values())
+        is_alone = not any(each.has_turns for each in siblings if each is not self._numbering)
+        place = await self._numbering.take(run, driver, None if has_key else prompt, is_alone=is_alone)
+        self._name(place)
+        if not has_key and place.has_changed(prompt):
+            run.calls.notice(job_pb2.CALL_NOTICE_OTHER_PROMPT, self._agent, "", self._call.key)
         return place
 
     async def _resume(self, driver: Driver) -> Place | None:
@@ -235,7 +256,7 @@ class Loop:
         return None
 
     def _name(self, place: Place) -> None:
-        self._call.key = digest([self._identity, place.number, place.prompt])[:32]
+        self._call.key = self._numbering.key_of(place)
         shown = {"loop": self._call.key[:FINGERPRINT_DIGITS], "key": self._key}
         self._call.loop = LoopScope(self._framework.answers, self._framework.contexts, shown)
 

@@ -22,6 +22,7 @@ from tenure._effects.replay.state import Replay
 from tenure._effects.state import RunState
 from tenure._effects.tracebacks import identify_error
 from tenure._worker.handler_errors import is_deferred, unwrap
+from tenure._worker.rehearsals import needs_rehearsal
 from tenure.v1 import job_pb2
 
 __all__ = ["check_success", "close_journal"]
@@ -60,7 +61,7 @@ async def close_journal(run: RunState, error: BaseException | None) -> bool:
     if not replay.is_on:
         return False
     with replay.lock:
-        is_uncounted = error is not None and _release_errors(run, error)
+        is_uncounted = needs_rehearsal(run) or (error is not None and _release_errors(run, error))
         _release_inside_doubts(run)
         replay.journal.is_uncounted = is_uncounted
         replay.journal.needs_saving |= replay.has_pages

@@ -45,6 +45,7 @@ from tenure._metering.notices import warn_once
 from tenure._providers.deferrals import delay_source, find_hold
 from tenure._worker.endings import check_success, close_journal
 from tenure._worker.handler_errors import is_deferral, unwrap
+from tenure._worker.rehearsals import choose_requests, explain_withheld
 from tenure.limits import limit_of, try_hold
 from tenure.run import Permanent, Retry, encode_value
 from tenure.v1 import job_pb2
@@ -88,8 +89,7 @@ class Reports:
         if not outcome.cancelled():
             run.calls.blame(outcome.exception() or run.root.rejection)
         if run.requests and not run.interrupted_by_sidecar:
-            await close_journal(run, errors.AwaitingApproval())
-            await self._report_waiting(run, list(run.requests.values()))
+            await self._report_requests(run)
             return
         if outcome.cancelled():
             await close_journal(run, asyncio.CancelledError())
@@ -106,7 +106,7 @@ class Reports:
             run.calls.blame(error)
         error = error or await check_success(run)
         if await close_journal(run, error):
-            await self._report_replayed(run)
+            await self._report_replayed(run, "replayed the errors that an earlier attempt had caught")
             return
         if error is None:
             await self._report_success(run, outcome.result())
@@ -155,14 +155,25 @@ class Reports:
                 log.error("the handler of run %s of %s failed", run.run_id, run.job, exc_info=error)
             await self.report_failure(run, errors.format_error(error) + suffix, disturbed=disturbed)
 
+    async def _report_requests(self, run: RunState) -> None:
+        requests = choose_requests(run)
+        is_rehearsed_next = await close_journal(run, errors.AwaitingApproval())
+        if requests:
+            await self._report_waiting(run, requests)
+        elif is_rehearsed_next:
+            await self._report_replayed(run, f"replays before it asks, because {run.replay.why_unreplayable}")
+        else:
+            log.error("run %s of %s: %s", run.run_id, run.job, explain_withheld(run))
+            await self.report_failure(run, explain_withheld(run))
+
     async def _report_waiting(self, run: RunState, actions: list[job_pb2.ActionRequest]) -> None:
         text = f"waits for the approval of {', '.join(dict.fromkeys(each.function for each in actions))}"
         request = job_pb2.FailRunRequest(run_id=run.run_id, token=run.token, retryable=True, actions=actions)
         request.error = shorten(text, ERROR_BYTES_MAX)
         await self._send(run, FAIL_RUN, request)
 
-    async def _report_replayed(self, run: RunState) -> None:
-        text = "replayed the errors that an earlier attempt had caught"
+    async def _report_replayed(self, run: RunState, text: str) -> None:
+        text = shorten(text, ERROR_BYTES_MAX)
         request = job_pb2.FailRunRequest(run_id=run.run_id, token=run.token, error=text, retryable=True)
         request.replayed_errors = True
         await self._send(run, FAIL_RUN, request)

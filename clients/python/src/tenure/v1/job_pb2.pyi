@@ -460,6 +460,10 @@ class _CallNoticeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_CallNotice
     """The effect had happened with the same key and other arguments."""
     CALL_NOTICE_SKIPPED: _CallNotice.ValueType  # 3
     """An earlier attempt made the effect, and this attempt succeeded without calling it."""
+    CALL_NOTICE_OTHER_PROMPT: _CallNotice.ValueType  # 4
+    """An agent loop has continued its recorded turns, although its prompt has another date or other input."""
+    CALL_NOTICE_STATE_NOT_RESTORED: _CallNotice.ValueType  # 5
+    """The call has changed data that a replay does not restore."""
 
 class CallNotice(_CallNotice, metaclass=_CallNoticeEnumTypeWrapper):
     """Something about an effect that is right in some handlers, and a mistake in others."""
@@ -471,6 +475,10 @@ CALL_NOTICE_OTHER_ARGUMENTS: CallNotice.ValueType  # 2
 """The effect had happened with the same key and other arguments."""
 CALL_NOTICE_SKIPPED: CallNotice.ValueType  # 3
 """An earlier attempt made the effect, and this attempt succeeded without calling it."""
+CALL_NOTICE_OTHER_PROMPT: CallNotice.ValueType  # 4
+"""An agent loop has continued its recorded turns, although its prompt has another date or other input."""
+CALL_NOTICE_STATE_NOT_RESTORED: CallNotice.ValueType  # 5
+"""The call has changed data that a replay does not restore."""
 Global___CallNotice: _TypeAlias = CallNotice  # noqa: Y015
 
 class _DelaySource:

@@ -99,6 +99,8 @@ class Page:
     # For each effect that the run came to after an error: the run's count of events at that time.
     effects: dict[str, int] = field(default_factory=dict)
     entries: list[Entry] = field(default_factory=list)
+    # The ids of the requests for approval that the run has withheld (_worker/rehearsals.py).
+    withheld: list[str] = field(default_factory=list)
 
 
 class Journal:
@@ -113,6 +115,7 @@ class Journal:
         self.last_page = Page()
         self.is_concurrent = False
         self.is_uncounted = False
+        self.withheld: list[str] = []
         # True if a replay would need one of the unsaved changes. Most sequential handlers never write a page.
         self.needs_saving = False
         self._count_event = itertools.count(1).__next__
@@ -407,6 +410,7 @@ class Journal:
     def take_page(self) -> Page:
         """Return the unsaved changes. An attempt's first page has the whole journal."""
         page = Page(self.token, self.is_concurrent, self.is_uncounted, self._unsaved_effects, list(self._unsaved))
+        page.withheld = self.withheld
         self._unsaved = {}
         self._unsaved_effects = {}
         self.needs_saving = False

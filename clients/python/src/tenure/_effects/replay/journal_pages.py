@@ -82,6 +82,7 @@ def _decode(data: bytes) -> Page:
     """Read a page, and ignore the fields that another client has added."""
     fields = json.loads(zlib.decompress(data))
     page = Page(fields["token"], fields["concurrent"], fields["uncounted"], fields["effects"])
+    page.withheld = fields.get("withheld", [])
     for stored in fields["entries"]:
         entry = Entry(**{name: value for name, value in stored.items() if name in _DEFAULTS})
         entry.outcome = Outcome(entry.outcome)

@@ -55,6 +55,11 @@ class Replay:
         self.has_new_step = False
         self.has_new_effect = False
         self.has_retried = False
+        self.why_unreplayable = ""
+
+    def note_unreplayable(self, why: str) -> None:
+        """Record that another attempt may not come to the same point. ``why`` names the call."""
+        self.why_unreplayable = self.why_unreplayable or why
 
     @property
     def has_pages(self) -> bool:
@@ -104,6 +109,7 @@ class Replay:
         except (errors.LimitReached, errors.TooLarge) as error:
             log.warning("caught errors and the order of calls are not stored, so a replay may be held: %s", error)
             self._is_full = True
+            self.note_unreplayable("caught errors and the order of calls are not stored")
             self._path.note_step_not_stored()
 
     async def _run_alone(self, driver: Driver, work: Callable[[], Awaitable[None]]) -> None:
