@@ -15,7 +15,7 @@ each method in `run_blocking`.
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -52,7 +52,15 @@ class Framework:
 class Loop:
     @classmethod
     def start(
-        cls, framework: Framework, agent: str, messages: Iterable[object], data: object = None, key: object = None
+        cls,
+        framework: Framework,
+        agent: str,
+        messages: Iterable[object],
+        data: object = None,
+        key: object = None,
+        *,
+        state: Mapping[str, object] | None = None,
+        counters: Mapping[str, object] | None = None,
     ) -> Loop | None:
         """Return a loop, or None outside a run. Call this in the context from which the agent was started.
 
@@ -85,6 +93,10 @@ class Loop:
         # response, and returns None if the conversation lacks it. Otherwise it returns the index, the name and the
         # arguments of each tool call that the framework may not make again.
         self.restored: Callable[[Any], Iterable[tuple[int, str, object]] | None] | None = None
+
+    def predates(self, value: object) -> bool:
+        """Return whether an object is known to have existed before this attempt."""
+        return False
 
     def check(self) -> None:
         """Raise the error that has stopped the loop. An adapter calls this before the framework returns a result."""
@@ -130,6 +142,7 @@ class Loop:
         *,
         built: str = "",
         is_agent_new: bool = False,
+        is_pending: Callable[[Any], bool] = lambda _: False,
     ) -> Any:
         """Return the next turn's stored response, or call ``ask`` and store its result. ``prompt`` is the system's.
 
@@ -161,6 +174,9 @@ class Loop:
         self._turn += 1
         return response
 
+    async def discard_pending(self, driver: Driver) -> None:
+        """Record that the pending response has failed, so that the next try of the loop asks for a new one."""
+
     def _next_turn(self) -> Call:
         which = digest([self._call.key, self._turn, self._branch])[:32]
         return Call(self._run.key(f"turn-{which}"), self._agent, f"turn {self._turn + 1}")
@@ -188,6 +204,8 @@ class Loop:
         kind: Kind,
         invoke: Callable[[], Any],
         tell: Callable[[Exception], Any],
+        *,
+        state: Mapping[str, object] | None = None,
     ) -> Any:
         """Return the result of a tool call of the last turn, or a `Told`.
 
