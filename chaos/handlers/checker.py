@@ -7,13 +7,27 @@ or its inputs changed.
 
 from __future__ import annotations
 
+import functools
 import itertools
 import string
 from collections.abc import Container, Iterable, Iterator
 from typing import Literal, NamedTuple
 
 from chaos.handlers.events import ERRORS, Event
-from chaos.handlers.trees import APPROVAL_ABOVE, ITEMS, Block, Case, Each, Effect, Nested, Retry, Step, walk
+from chaos.handlers.trees import (
+    APPROVAL_ABOVE,
+    ITEMS,
+    Agent,
+    Block,
+    Call,
+    Case,
+    Each,
+    Effect,
+    Nested,
+    Retry,
+    Turn,
+    walk,
+)
 from chaos.handlers.undisturbed import is_explained
 
 LOSSES = ("evicted", "dropped", "unstorable")
@@ -39,6 +53,9 @@ class _Checker:
         self._last = events[-1]
         self._received = self._select("received")
         self._effects = {(each.function, str(each.label)): each for each in walk(case.body) if isinstance(each, Effect)}
+        self._notices = {each.answer for each in self._select("noticed")}
+        self._unrestored = self._list_settled_sites() if "state" in self._notices else set()
+        self._is_explained = functools.partial(is_explained, case, events, unrestored=self._unrestored)
 
     def _select(self, *kinds: str) -> list[Event]:
         return [each for each in self._events if each.kind in kinds]
@@ -59,10 +76,17 @@ class _Checker:
             return Verdict("violation", problem)
         if self._last.kind == "stuck":
             return Verdict("no recovery", "it keeps failing after the last fault")
-        if not is_explained(self._case, self._events, self._received, exactly=self._last.kind == "succeeded"):
+        if verdict := self._check_turns():
+            return verdict
+        has_succeeded = self._last.kind == "succeeded"
+        if not self._is_explained(self._received, exactly=has_succeeded):
             return self._judge_difference()
+        if self._unrestored and not is_explained(self._case, self._events, self._received, exactly=has_succeeded):
+            return Verdict("limit", "the changes of a settled tool are missing, named")
         if not all(map(self._was_unknown, self._select("settled"))):
             return Verdict("needless hold", "an effect with a known outcome was in doubt")
+        if self._last.kind == "withheld" and not self._has_unknown_changes():
+            return Verdict("needless hold", "nobody was asked, although every result was stored")
         return self._judge_hold() if self._last.kind == "held" else Verdict("right", self._last.kind)
 
     def _judge_difference(self) -> Verdict:
@@ -70,11 +94,7 @@ class _Checker:
         how = "in silence" if is_silent else "named" if self._last.kind == "succeeded" else self._last.kind
         if cause := self._find_limit():
             return Verdict("violation" if is_silent else "limit", f"a second path after {cause}, {how}")
-        what = (
-            "an effect is missing"
-            if is_explained(self._case, self._events, self._received)
-            else "no undisturbed run sends this"
-        )
+        what = "an effect is missing" if self._is_explained(self._received) else "no undisturbed run sends this"
         return Verdict("violation", ", ".join(filter(None, [what, self._find_change(), how])))
 
     def _judge_hold(self) -> Verdict:
@@ -82,6 +102,8 @@ class _Checker:
             return Verdict("right", f"held {self._find_change()}")
         if cause := self._find_limit():
             return Verdict("limit", f"held before a second path after {cause}")
+        if self._has_unknown_changes():
+            return Verdict("limit", "held for the unknown changes of a tool")
         return Verdict("needless hold", f"held {self._find_change() or 'although nothing has changed'}")
 
     def _find_change(self) -> str:
@@ -122,6 +144,35 @@ class _Checker:
             for each in earlier
         )
 
+    # ---- agent loops -----------------------------------------------------------------------------------------------
+
+    def _list_settled_sites(self) -> set[str]:
+        """Return the sites of the effects whose result may have come from the operator or from a lookup."""
+        settled = {each.site for each in self._select("settled") if each.answer != "not done"}
+        return settled | {each.site for each in self._received if self._find_node(each).has_lookup}
+
+    def _has_unknown_changes(self) -> bool:
+        return bool(self._unrestored or self._select("overlapped"))
+
+    def _check_turns(self) -> Verdict | None:
+        """Find a loop with the turn of another item. Keys would hide that from the search, once a list has shrunk."""
+        turns = [each for each in self._select("answered", "saw") if each.function == Turn.function]
+        origins = {each.answer: each for each in turns if each.kind == "answered"}
+        taken = next((each for each in turns if origins.get(each.answer, each).site != each.site), None)
+        if taken is None:
+            return None
+        earlier = self._events[: self._events.index(taken)]
+        owner = self._find_agent(origins[taken.answer].site)
+        is_finished = any(each.kind == "finished" and each.site == owner for each in earlier)
+        if is_finished or "prompt" not in self._notices:
+            return Verdict("violation", "a loop got the turn of another")
+        return Verdict("limit", "an unfinished loop continued with another prompt, named")
+
+    def _find_agent(self, turn_site: str) -> str:
+        agents = (each for each in walk(self._case.body) if isinstance(each, Agent))
+        label = next(each.label for each in agents for turn in each.turns if str(turn.label) == turn_site.rstrip(ITEMS))
+        return f"{label}{turn_site.lstrip(string.digits)}"
+
     # ---- the limit: a caught error that has to be tried again ------------------------------------------------------
 
     def _find_limit(self) -> str:
@@ -144,8 +195,8 @@ class _Checker:
                 void = {*retried, *self._list_outdated(attempt), *later_tries}
                 still_seen = {each.answer for each in self._select("saw") if each.attempt == self._last.attempt}
                 has_left_a_try = any(each.answer in later_tries - still_seen for each in before)
-                if has_left_a_try or not is_explained(self._case, self._events, before, without=void):
-                    return new[0] if is_explained(self._case, self._events, before) else ""
+                if has_left_a_try or not self._is_explained(before, without=void):
+                    return new[0] if self._is_explained(before) else ""
                 sites = {each.site for each in permitted if each.answer in gone}
                 if self._has_decided_a_rank(sites, before):
                     return f"{new[0]}, which changed the order"
@@ -156,7 +207,7 @@ class _Checker:
         """Return whether an effect has used the rank of a task that failed at these sites. A new try ends later."""
 
         def list_items(block: Block, among: Iterable[str]) -> tuple[str, ...]:
-            labels = {str(each.label) for each in walk(block) if isinstance(each, Step | Effect)}
+            labels = {str(each.label) for each in walk(block) if isinstance(each, Call)}
             return tuple(site.lstrip(string.digits) for site in among if site.rstrip(ITEMS) in labels)
 
         ranked = [each.site for each in received if each.value]
@@ -171,7 +222,7 @@ class _Checker:
         calls = {each.call for each in earlier}
         sites = {each.site for each in earlier}
         changed = {each.site for each in self._select("saw") if each.call not in calls and each.site in sites}
-        steps = (each for each in earlier if each.function in ("ask", "sample"))
+        steps = (each for each in earlier if each.function in ("ask", "sample", "model"))
         yield from (each.answer for each in steps if self._is_inside(each.site, changed))
 
     def _is_inside(self, site: str, outer_sites: Iterable[str]) -> bool:
@@ -181,7 +232,7 @@ class _Checker:
             if site.lstrip(string.digits).startswith(each.lstrip(string.digits))
         }
         outer = tuple(each for each in walk(self._case.body) if isinstance(each, Nested) and str(each.label) in labels)
-        return any(isinstance(each, Step | Effect) and str(each.label) == site.rstrip(ITEMS) for each in walk(outer))
+        return any(isinstance(each, Call) and str(each.label) == site.rstrip(ITEMS) for each in walk(outer))
 
     def _list_later_tries(self, attempt: int, retried: Container[str]) -> Iterator[str]:
         """Yield the answers that a retry loop got after a retried error, if it no longer comes to those tries."""
@@ -189,7 +240,7 @@ class _Checker:
         still_seen = {(each.site, each.answer) for each in self._select("saw") if each.attempt == attempt}
         for node in walk(self._case.body):
             if isinstance(node, Retry):
-                labels = {str(each.label) for each in walk(node.body) if isinstance(each, Step | Effect)}
+                labels = {str(each.label) for each in walk(node.body) if isinstance(each, Call)}
                 inside = (each for each in earlier if each.site.rstrip(ITEMS) in labels)
                 for _, events in itertools.groupby(inside, lambda each: each.attempt):
                     later = itertools.dropwhile(lambda each: each.answer not in retried, events)

@@ -70,7 +70,7 @@ def minimize(play: Play, found: Result) -> Result:
     return smallest
 
 
-def run_campaign(name: str, seeds: range, examples: int) -> bool:
+def run_campaign(name: str, seeds: range, examples: int, *, with_loops: bool) -> bool:
     """Print the verdicts of one form, and return whether it has passed."""
     by_verdict: defaultdict[Verdict, list[int]] = defaultdict(list)
     findings: dict[int, Result] = {}
@@ -78,7 +78,8 @@ def run_campaign(name: str, seeds: range, examples: int) -> bool:
         play = stack.enter_context(FORMS[name].start())
         pool = ThreadPoolExecutor(FORMS[name].at_once)
         stack.callback(pool.shutdown, cancel_futures=True)
-        for seed, result in zip(seeds, pool.map(lambda seed: check(play, generate(Random(seed))), seeds), strict=True):
+        results = pool.map(lambda seed: check(play, generate(Random(seed), with_loops=with_loops)), seeds)
+        for seed, result in zip(seeds, results, strict=True):
             by_verdict[result.verdict].append(seed)
             if len(seeds) == 1:
                 print(result)
@@ -89,7 +90,10 @@ def run_campaign(name: str, seeds: range, examples: int) -> bool:
             shown = "" if verdict.kind == "right" else f" (seeds {', '.join(map(str, found[:SEEDS_SHOWN]))})"
             print(f"{len(found):8,}  {verdict.kind}: {verdict.reason}{shown}", flush=True)
         for seed, result in zip(findings, pool.map(lambda each: minimize(play, each), findings.values()), strict=True):
-            print(f"\npython -m chaos handlers --form {name} --seeds {seed}\n{result}", flush=True)
+            print(
+                f"\npython -m chaos handlers{' --loops' * with_loops} --form {name} --seeds {seed}\n{result}",
+                flush=True,
+            )
     holds = sum(len(found) for verdict, found in by_verdict.items() if verdict.kind == "needless hold")
     is_wrong = any(verdict.kind in ("violation", "no recovery") for verdict in by_verdict)
     return not is_wrong and holds * HANDLERS_PER_NEEDLESS_HOLD < len(seeds)
@@ -108,6 +112,7 @@ def main(arguments: list[str]) -> int:
     )
     parser.add_argument("--form", nargs="+", choices=FORMS, default=["async", "sync"], help="default: async sync")
     parser.add_argument("--seeds", type=_parse_seeds, default="0-499", help="one seed or a range (default: 0-499)")
+    parser.add_argument("--loops", action="store_true", help="give each handler agent loops with stateful tools")
     parser.add_argument("--examples", type=int, default=1, help="how many findings of each kind to shrink (default: 1)")
     parser.add_argument("--mutant", choices=MUTANTS, help="remove one rule from the Python engine")
     options = parser.parse_args(arguments)
@@ -118,5 +123,7 @@ def main(arguments: list[str]) -> int:
         stack.callback(logging.disable, logging.NOTSET)
         if options.mutant:
             stack.enter_context(MUTANTS[options.mutant]())
-        passed = [run_campaign(name, options.seeds, options.examples) for name in options.form]
+        passed = [
+            run_campaign(name, options.seeds, options.examples, with_loops=options.loops) for name in options.form
+        ]
     return 0 if all(passed) else 1

@@ -16,6 +16,10 @@ Kind = Literal[
     # The handler: the outcome of a call, and its own.
     "saw",
     "ended",
+    # An agent. It has read its state, whose sorted form is the value, has finished a loop, or runs tools in threads.
+    "read",
+    "finished",
+    "overlapped",
     # The operator.
     "settled",
     "approved",
@@ -23,10 +27,12 @@ Kind = Literal[
     "evicted",
     "dropped",
     "retried",
+    "noticed",  # its answer is "state" or "prompt"
     # The last event. Its answer is the explanation of a hold, or what Tenure has said about a success.
     "succeeded",
     "failed",
     "held",
+    "withheld",  # it has failed, and has asked nobody for the approval that it needs
     "stuck",
 ]
 

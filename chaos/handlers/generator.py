@@ -9,6 +9,7 @@ from typing import NamedTuple, get_args
 from msgspec.structs import replace
 
 from chaos.handlers.trees import (
+    Agent,
     Block,
     Branch,
     Case,
@@ -18,10 +19,14 @@ from chaos.handlers.trees import (
     Fallback,
     Fault,
     Mode,
+    Naming,
     Nested,
     Node,
     Retry,
     Step,
+    Tool,
+    Turn,
+    walk,
 )
 
 DEPTH_MAX = 3
@@ -34,8 +39,8 @@ EFFECT_FAULTS: tuple[Fault, ...] = (*REJECTIONS, "defer", "defer", "lose", "time
 AMOUNTS = ((240,), (240,), (240, 95), (240, 9000), (240, 240, 95), (95, 240))
 
 
-def generate(random: Random) -> Case:
-    return follow_rules(_Generator(random).draw_case())
+def generate(random: Random, *, with_loops: bool = False) -> Case:
+    return follow_rules((_AgentGenerator if with_loops else _Generator)(random).draw_case())
 
 
 class _Position(NamedTuple):
@@ -158,6 +163,56 @@ class _Generator:
         return effect, replace(effect, verb="mail", faults=self._draw_faults(at, EFFECT_FAULTS))
 
 
+class _AgentGenerator(_Generator):
+    """Adds agent loops. They have their own generator, so that each seed without them keeps its tree."""
+
+    def draw_case(self) -> Case:
+        case = super().draw_case()
+        while not any(isinstance(each, Agent) for each in walk(case.body)):
+            self._calls = 0
+            case = super().draw_case()
+        return case
+
+    def _draw_block(self, at: _Position, at_least: int = 1) -> Block:
+        if self._calls >= self._size or not self._chance(50 if at.depth else 35):
+            return super()._draw_block(at, at_least)
+        return self._draw_agent(at), *self._draw_effects(at)
+
+    def _draw_each(self, at: _Position) -> Each:
+        return replace(super()._draw_each(at), shrinks=self._chance(35))
+
+    def _draw_agent(self, at: _Position, *, is_inner: bool = False) -> Agent:
+        turns = self._random.choice((1, 1, 2) if is_inner or at.loops else (1, 2, 2, 3))
+        return Agent(
+            label=self._next_label(),
+            turns=tuple(self._draw_turn(at, may_delegate=not is_inner) for _ in range(turns)),
+            named_by=self._random.choice(("prompt", *get_args(Naming))),
+            shares_state=is_inner and self._chance(60),
+            keeps_order=self._chance(40),
+        )
+
+    def _draw_turn(self, at: _Position, *, may_delegate: bool) -> Turn:
+        self._calls += at.copies
+        tools = self._random.choice((0, 1, 1, 2) if at.loops or not may_delegate else (0, 1, 1, 2, 2, 3))
+        return Turn(
+            label=self._next_label(),
+            faults=self._draw_faults(at, STEP_FAULTS),
+            victim=self._draw_victim(at),
+            takes_value=True,
+            tools=tuple(self._draw_tool(at, may_delegate=may_delegate) for _ in range(tools)),
+            reads=self._chance(40),
+            ends_loop=self._chance(15),
+        )
+
+    def _draw_tool(self, at: _Position, *, may_delegate: bool) -> Tool:
+        if may_delegate and self._chance(15):
+            call: Node = self._draw_agent(at, is_inner=True)
+        else:
+            call = self._draw_effects(at)[0] if self._chance(50) else self._draw_step(at)
+        assert isinstance(call, Step | Effect | Agent)
+        return Tool(call, is_decorated=self._chance(55), writes_before=self._chance(30), writes_after=self._chance(65))
+
+
 def follow_rules(case: Case) -> Case:
     """Correct the choices that break a documented rule for handlers, so that each finding is Tenure's fault."""
     return replace(case, body=tuple(_correct(node, ()) for node in case.body))
@@ -167,6 +222,8 @@ def _always_calls(block: Block) -> bool:
     def calls(node: Node) -> bool:
         if isinstance(node, Step | Effect | Nested):
             return True
+        if isinstance(node, Agent):
+            return bool(node.turns)
         if isinstance(node, Branch):
             return _always_calls(node.body) and _always_calls(node.other)
         return _always_calls(node.body) and not (isinstance(node, Each) and node.shrinks)
@@ -185,6 +242,8 @@ def _correct(node: Node, around: tuple[Node, ...]) -> Node:
             # One attempt must not use a key with two values, and no approval lasts if each attempt rewords the call.
             takes_value = node.takes_value and not (keyed and is_repeated)
             return replace(node, keyed=keyed, takes_value=takes_value, reworded=node.reworded and not node.amounts)
+        case Agent():
+            return _correct_agent(replace(node, shares_state=False), is_repeated=is_repeated, needs_key=needs_key)
         case Nested():
             node = replace(node, is_effect=node.is_effect and not needs_key)
         case Each():
@@ -202,3 +261,26 @@ def _correct(node: Node, around: tuple[Node, ...]) -> Node:
     blocks = {name: getattr(node, name) for name in ("body", "other") if hasattr(node, name)}
     inside = (*around, node)
     return replace(node, **{name: tuple(_correct(each, inside) for each in block) for name, block in blocks.items()})
+
+
+def _correct_agent(node: Agent, *, is_repeated: bool, needs_key: bool) -> Agent:
+    def correct_tool(tool: Tool) -> Tool:
+        call = tool.call
+        if isinstance(call, Agent):
+            return replace(tool, call=_correct_agent(call, is_repeated=is_repeated, needs_key=needs_key))
+        # A loop that runs again gets other answers, and one attempt must not use a key with two values.
+        if isinstance(call, Step) or (needs_key and is_repeated):
+            faults = tuple(each for each in call.faults if each in STEP_FAULTS)
+            return replace(tool, call=Step(call.label, faults, call.victim, takes_value=True))
+        is_decorated = tool.is_decorated or needs_key
+        if is_repeated or not is_decorated:
+            call = Effect(call.label, call.faults, call.victim)
+        call = replace(call, takes_value=True, gives_value=True, keyed=call.keyed or needs_key)
+        return replace(tool, call=_correct(call, ()), is_decorated=is_decorated)
+
+    def correct_turn(turn: Turn) -> Turn:
+        # Timing decides what a sub-agent would read while its caller's other tools write.
+        reads = turn.reads and not node.shares_state
+        return replace(turn, takes_value=True, reads=reads, tools=tuple(map(correct_tool, turn.tools)))
+
+    return replace(node, turns=tuple(map(correct_turn, node.turns)))

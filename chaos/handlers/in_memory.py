@@ -31,7 +31,7 @@ from chaos.handlers.events import Event, Kind
 from chaos.handlers.interpreter import TICK_S, Interpreter
 from chaos.handlers.on_call import Question, Status, attend
 from chaos.handlers.services import Process, Services
-from chaos.handlers.trees import Case, Each, walk
+from chaos.handlers.trees import Case, Each, Turn, walk
 
 SPEC = job_pb2.JobSpec(retry=job_pb2.RetryPolicy(attempts_max=1))
 # The quiet periods of a replay, which a handler waits out by polling. In a thread, that takes real time.
@@ -39,6 +39,8 @@ QUIET_IN_LOOP_S = (0.1, 0.5)
 QUIET_IN_THREADS_S = (0.02, 1.0)
 QUIET_ALONE_S = (0.0001, 0.0001)
 PATH_NOTICES = (job_pb2.CALL_NOTICE_SKIPPED, job_pb2.CALL_NOTICE_OTHER_ARGUMENTS)
+LOOP_NOTICES = {job_pb2.CALL_NOTICE_STATE_NOT_RESTORED: "state", job_pb2.CALL_NOTICE_OTHER_PROMPT: "prompt"}
+WITHHELD = "nobody was asked to approve"
 
 
 def play_async(case: Case) -> list[Event]:
@@ -51,7 +53,8 @@ def play_sync(case: Case) -> list[Event]:
 
 
 def has_tasks(case: Case) -> bool:
-    return any(isinstance(node, Each) and node.mode != "loop" for node in walk(case.body))
+    has_parallel_tools = any(isinstance(node, Turn) and len(node.tools) > 1 for node in walk(case.body))
+    return has_parallel_tools or any(isinstance(node, Each) and node.mode != "loop" for node in walk(case.body))
 
 
 def describe_doubt(record: dedup_pb2.Record) -> Question:
@@ -117,7 +120,7 @@ class _Occurrence:
         self._store = Store(now_ms=itertools.count(1).__next__)
         self._history = History(self._store, SPEC, first_run("generated", SPEC, 0))
         self._key = self._history.run.idempotency_key
-        self._has_notice = False
+        self._notices: set[int] = set()
 
     def advance(self) -> Status:
         report = contextvars.Context().run(self._attempt)
@@ -131,7 +134,9 @@ class _Occurrence:
             doubts=[describe_doubt(each) for each in self._store.effects_in_doubt(self._key) if outcome.held],
             requests=[Question(each.key, each.function, each.arguments) for each in last.failure.actions if last.waits],
             has_effects_not_done=last.not_done > 0,
-            has_notice=self._has_notice,
+            has_notice=not self._notices.isdisjoint(PATH_NOTICES),
+            loop_notices=[name for notice, name in LOOP_NOTICES.items() if notice in self._notices],
+            is_withheld=outcome.state == FAILED and WITHHELD in last.failure.error,
         )
 
     def settle(self, key: str, receipt: str | None) -> None:
@@ -185,6 +190,6 @@ class _Occurrence:
         with suppress(Crash):
             memory.process.check_alive()
             memory.io_thread.run(lambda: Reports(connection).report_outcome(run, outcome))
-        self._has_notice = any(notice in PATH_NOTICES for notice, _ in run.calls.notices)
+        self._notices = {notice for notice, _ in run.calls.notices}
         run.end()
         return memory.report

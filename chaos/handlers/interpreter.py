@@ -17,13 +17,15 @@ from typing import Any
 import tenure
 from tenure._effects.drivers import run_blocking
 
+from chaos.handlers.agents import AgentRun, Body
 from chaos.handlers.events import EXPECTED_ERRORS
-from chaos.handlers.services import ERROR_TYPES, Process
+from chaos.handlers.services import BatchFailed, Process, describe_error, read_answer
 from chaos.handlers.trees import (
     APPROVAL_ABOVE,
     ITEMS,
     POOL_SIZE,
     TRIES,
+    Agent,
     Block,
     Branch,
     Each,
@@ -33,6 +35,7 @@ from chaos.handlers.trees import (
     Node,
     Retry,
     Step,
+    Turn,
     checksum,
     join,
 )
@@ -41,14 +44,10 @@ TICK_S = 0.003
 THREAD_TICK_S = 0.0005
 
 # The body and the lookup of the call that is being made. As arguments, they would tell identical steps apart.
-_body: ContextVar[Callable[[], Coroutine[Any, Any, Any]]] = ContextVar("body")
+_body: ContextVar[Body] = ContextVar("body")
 _lookup: ContextVar[Callable[[], str | None]] = ContextVar("lookup")
 
 Work = Callable[[str], Coroutine[Any, Any, str]]
-
-
-class BatchFailed(Exception):
-    pass
 
 
 class Account:
@@ -115,24 +114,17 @@ def _define_caller(label: str) -> Callable[..., Any]:
     return call
 
 
-def _describe(error: Exception) -> str:
-    """Return an error's data. A replay must therefore bring back both its type and its data."""
-    if isinstance(error, tenure.errors.ApprovalRejected):
-        return "denied"
-    return str(error) if type(error) in (BatchFailed, *ERROR_TYPES.values()) else "other"
-
-
 def _catch(node: Fallback | Retry | Each, error: Exception) -> str:
-    if not node.catches_all and not _describe(error).startswith(EXPECTED_ERRORS):
+    if not node.catches_all and not describe_error(error).startswith(EXPECTED_ERRORS):
         raise error
-    return _describe(error)
+    return describe_error(error)
 
 
 class Interpreter:
     def __init__(self, process: Process, *, is_sync: bool) -> None:
         self._process = process
-        self._is_sync = is_sync
-        self._has_threads = False
+        self.is_sync = is_sync
+        self.has_threads = False
         self._tasks: list[asyncio.Task[str]] = []
 
     async def handle(self) -> None:
@@ -142,7 +134,7 @@ class Interpreter:
                 await asyncio.wait(unfinished)
             self._process.end()
         except Exception as error:
-            self._process.note("ended", value=type(error).__name__, answer=_describe(error))
+            self._process.note("ended", value=type(error).__name__, answer=describe_error(error))
             raise
         self._process.note("ended")
 
@@ -154,12 +146,14 @@ class Interpreter:
     async def _run(self, node: Node, items: str, value: str) -> str:
         match node:
             case Step():
-                return await self._run_step(node, f"{node.label}{items}", value if node.takes_value else "")
+                return await self._run_call(node, items, value if node.takes_value else "")
             case Effect():
-                receipt = await self._run_effect(node, f"{node.label}{items}", value if node.takes_value else "")
+                receipt = await self._run_call(node, items, value if node.takes_value else "")
                 return receipt if node.gives_value else value
             case Nested():
-                return await self._run_nested(node, items, value)
+                return await self._run_call(node, items, value)
+            case Agent():
+                return await AgentRun(self._process, self, node, items).run(value)
             case Branch():
                 is_taken = items.endswith("a") if node.on_item else checksum(value) % 2 == 0
                 return await self._run_block(node.body if is_taken else node.other, items, value)
@@ -180,43 +174,45 @@ class Interpreter:
 
     # ---- calls -----------------------------------------------------------------------------------------------------
 
-    async def _run_step(self, node: Step, site: str, value: str) -> str:
-        function = "sample" if node.identical else "ask"
-        _body.set(lambda: self._request(node, function, site, value))
-        return await self._call(function, site, value, () if node.identical else (site, value))
-
-    async def _run_effect(self, node: Effect, site: str, value: str) -> str:
-        amount = node.amount_in(self._process.attempt)
-        wording = self._process.attempt if node.reworded else 0
-        _body.set(lambda: self._request(node, node.function, site, value))
-        _lookup.set(lambda: self._process.find_receipt(node, site, value))
-        arguments = (Account(amount), site, value, wording) if node.is_method else (site, value, amount, wording)
-        return await self._call(node.function, site, value, arguments)
-
-    async def _run_nested(self, node: Nested, items: str, value: str) -> str:
+    async def _run_call(self, node: Step | Effect | Nested, items: str, value: str) -> str:
         site = f"{node.label}{items}"
-        _body.set(lambda: self._run_block(node.body, items, value))
-        return await self._call("outer_effect" if node.is_effect else "outer_step", site, value, (site, value))
 
-    async def _call(self, function: str, site: str, value: str, arguments: tuple[object, ...]) -> str:
+        async def body() -> object:
+            if isinstance(node, Nested):
+                return await self._run_block(node.body, items, value)
+            return await self.request(node, site, value)
+
+        return await self.observe(node.function, site, value, lambda: self.call_decorated(node, site, value, body))
+
+    async def call_decorated(self, node: Step | Effect | Nested | Agent, site: str, value: str, body: Body) -> object:
+        arguments: tuple[object, ...] = () if node.function == "sample" else (site, value)
+        if isinstance(node, Effect):
+            amount = node.amount_in(self._process.attempt)
+            wording = self._process.attempt if node.reworded else 0
+            arguments = (Account(amount), site, value, wording) if node.is_method else (site, value, amount, wording)
+            _lookup.set(functools.partial(self._process.find_receipt, node, site, value))
+        _body.set(body)
+        called = _define_caller(str(node.label))(_decorate(node.function, self.is_sync), *arguments)
+        return called if self.is_sync else await called
+
+    async def observe(self, function: str, site: str, value: str, call: Body) -> str:
+        """Make a call, and note the outcome that the handler sees."""
         self._process.check_alive()
         try:
-            called = _define_caller(site.rstrip(ITEMS))(_decorate(function, self._is_sync), *arguments)
-            result = called if self._is_sync else await called
+            answer = read_answer(await call())
         except Exception as error:
-            self._process.note("saw", function, site, value, _describe(error))
+            self._process.note("saw", function, site, value, describe_error(error))
             raise
-        answer = str(result() if callable(result) else result)
         self._process.note("saw", function, site, value, answer)
         return answer
 
-    async def _request(self, node: Step | Effect, function: str, site: str, value: str) -> object:
+    async def request(self, node: Step | Effect | Turn, site: str, value: str) -> object:
         ticks = self._process.count_ticks(site)
-        if not self._is_sync:
+        if not self.is_sync:
             await asyncio.sleep(ticks * TICK_S)
-        elif self._has_threads:
+        elif self.has_threads:
             time.sleep(ticks * THREAD_TICK_S)  # noqa: ASYNC251  this form has no event loop
-        answer, fault = self._process.request(node, function, site, value)
+        answer, fault = self._process.request(node, node.function, site, value)
         return (lambda: answer) if fault == "unstorable" else answer
 
     # ---- loops and tasks -------------------------------------------------------------------------------------------
@@ -245,7 +241,7 @@ class Interpreter:
             for item in todo:
                 await work(item)
         else:
-            await (self._run_threads if self._is_sync else self._run_tasks)(node, todo, work, consume)
+            await (self._run_threads if self.is_sync else self._run_tasks)(node, todo, work, consume)
         if failures:
             raise BatchFailed("denied" if "denied" in failures else "batch")
         return value if node.shrinks else join(results[item] for item in todo)
@@ -266,7 +262,7 @@ class Interpreter:
         def submit(item: str) -> concurrent.futures.Future[str]:
             return pool.submit(lambda: work_on(item)) if node.anonymous else pool.submit(work_on, item)
 
-        self._has_threads = True
+        self.has_threads = True
         with concurrent.futures.ThreadPoolExecutor(
             POOL_SIZE if node.mode in ("pool", "workers") else len(todo)
         ) as pool:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from chaos.handlers.events import Event
 from chaos.handlers.trees import (
     ITEMS,
     TRIES,
-    Block,
+    Agent,
     Branch,
     Case,
     Data,
@@ -17,9 +17,10 @@ from chaos.handlers.trees import (
     Effect,
     Fallback,
     Nested,
-    Node,
     Retry,
     Step,
+    Tool,
+    Turn,
     list_defaults,
 )
 
@@ -27,6 +28,8 @@ from chaos.handlers.trees import (
 IN_CODE = {
     "body",
     "other",
+    "turns",
+    "tools",
     "verb",
     "keyed",
     "has_lookup",
@@ -53,20 +56,23 @@ def _comment(data: Data) -> str:
     return "  # " + " ".join(words).replace("'", "").replace(",)", ")") if words else ""
 
 
-def _format_block(block: Block) -> Iterator[str]:
+def _format_block(block: Sequence[Data]) -> Iterator[str]:
     if not block:
         yield "    pass"
     for node in block:
         lines = [_format_head(node) + _comment(node)]
-        if not isinstance(node, Step | Effect):
-            lines += _format_block(node.body)
+        if isinstance(node, Tool):
+            lines += _format_block([node.call])
+        for name in ("body", "turns", "tools"):
+            if hasattr(node, name):
+                lines += _format_block(getattr(node, name))
         if isinstance(node, Fallback) or (isinstance(node, Branch | Each) and node.other):
             lines.append({Fallback: "except as v:", Branch: "else:", Each: "then, with v = rank + result:"}[type(node)])
             lines += _format_block(node.other)
         yield from (f"    {line}" for line in lines)
 
 
-def _format_head(node: Node) -> str:
+def _format_head(node: Data) -> str:
     match node:
         case Step(identical=True):
             return f"v = sample()  # at {node.label}"
@@ -84,6 +90,12 @@ def _format_head(node: Node) -> str:
             return f"try up to {TRIES} times:"
         case Each():
             return f"for item in {node.mode}({', '.join(ITEMS[: node.count])}):"
+        case Agent():
+            return f"v = agent({node.label}, v):"
+        case Turn():
+            return f"v = model({node.label}, v), which calls:"
+        case _:
+            return "tool:"
 
 
 def format_history(events: list[Event]) -> str:

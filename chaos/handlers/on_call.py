@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 import re
+from collections.abc import Iterator
 from typing import Literal, Protocol
 
 import msgspec
@@ -32,6 +34,8 @@ class Status(msgspec.Struct):
     requests: list[Question] = []
     has_effects_not_done: bool = False
     has_notice: bool = False  # of an effect that was skipped, or called with other arguments
+    loop_notices: list[str] = []  # "state" or "prompt", if the occurrence has got such a notice
+    is_withheld: bool = False  # the attempt has failed because a replay may not come to its approval request
 
 
 class Occurrence(Protocol):
@@ -69,6 +73,7 @@ class _Operator:
     def respond(self, status: Status) -> Event | None:
         """Do what the occurrence needs, or return its last event."""
         attempt = status.attempt
+        self._events.extend(Event(attempt, "noticed", answer=each) for each in status.loop_notices)
         if hold := next((each.hold for each in status.doubts if each.hold), ""):
             return Event(attempt, "held", answer=hold)
         if status.state == "succeeded" and not (status.has_effects_not_done and self._retries_success):
@@ -76,6 +81,8 @@ class _Operator:
             return Event(attempt, "succeeded", answer=" ".join(word for word, is_said in said.items() if is_said))
         if self._fails_by_denial(status):
             return Event(attempt, "failed")
+        if status.is_withheld and not any(each.kind == "unstorable" for each in self._since_retry()):
+            return Event(attempt, "withheld")
         active = (each.attempt for each in self._events if each.kind in ("answered", "killed", "approved", "denied"))
         if attempt >= min(max(active, default=0) + IDLE_ATTEMPTS_MAX, ATTEMPTS_MAX):
             return Event(attempt, "stuck")
@@ -86,6 +93,10 @@ class _Operator:
         if status.state != "continues":
             self._retry(status)
         return None
+
+    def _since_retry(self) -> Iterator[Event]:
+        """Yield the events that may explain a failure. The operator retries after a result that was not stored."""
+        return itertools.takewhile(lambda each: each.kind != "retried", reversed(self._events))
 
     def _fails_by_denial(self, status: Status) -> bool:
         """A denial never ends. The handler's own error about it even puts an outer effect in doubt in every attempt."""

@@ -32,7 +32,7 @@ from tenure.v1 import (
 )
 
 from chaos.handlers.events import Event, Kind
-from chaos.handlers.in_memory import PATH_NOTICES, build_resolution, describe_doubt
+from chaos.handlers.in_memory import LOOP_NOTICES, PATH_NOTICES, WITHHELD, build_resolution, describe_doubt
 from chaos.handlers.interpreter import Interpreter
 from chaos.handlers.on_call import Question, Status, attend
 from chaos.handlers.services import Process, Services
@@ -120,21 +120,24 @@ class _Occurrence:
         while True:
             found = self._jobs.GetOccurrence(job_pb2.GetOccurrenceRequest(**self._which, wait_ms=POLL_MS), TIMEOUT_S)
             status = self._describe(found.occurrence)
-            if status != Status("continues", before):
+            if status != Status("continues", before, loop_notices=status.loop_notices):
                 return status
             if time.monotonic() > deadline or found.occurrence.held:
                 raise RuntimeError(f"{self._which['job']} does not continue: {found.explanation}")
 
     def _describe(self, occurrence: job_pb2.Occurrence) -> Status:
         status = Status("continues", 0)
+        periods = self._stories.GetStory(story_pb2.GetStoryRequest(**self._which), TIMEOUT_S).story.periods
+        notices = {call.notice for period in periods for call in period.calls}
+        status.loop_notices = [name for notice, name in LOOP_NOTICES.items() if notice in notices]
         if occurrence.state == job_pb2.OCCURRENCE_STATE_SUCCEEDED:
-            periods = self._stories.GetStory(story_pb2.GetStoryRequest(**self._which), TIMEOUT_S).story.periods
             calls = (call for period in periods if period.attempt == occurrence.attempt for call in period.calls)
             status.state = "succeeded"
             status.has_effects_not_done = "effects_not_done" in occurrence.reason
             status.has_notice = any(call.notice in PATH_NOTICES for call in calls)
         elif occurrence.state == job_pb2.OCCURRENCE_STATE_FAILED:
             status.state = "failed"
+            status.is_withheld = WITHHELD in occurrence.error
         elif occurrence.held:
             request = dedup_pb2.ListRecordsRequest(
                 tenant="default", prefix=occurrence.idempotency_key, state=dedup_pb2.RECORD_STATE_UNKNOWN

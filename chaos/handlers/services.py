@@ -18,7 +18,23 @@ class Rejection(tenure.NotDone):
     pass
 
 
+class BatchFailed(Exception):
+    pass
+
+
 ERROR_TYPES = {"reject": Rejection, "defer": tenure.NotNow, "lose": TimeoutError, "time_out": TimeoutError}
+
+
+def describe_error(error: Exception) -> str:
+    """Return an error's data. A replay must therefore bring back both its type and its data."""
+    if isinstance(error, tenure.errors.ApprovalRejected):
+        return "denied"
+    return str(error) if type(error) in (BatchFailed, *ERROR_TYPES.values()) else "other"
+
+
+def read_answer(result: object) -> str:
+    """Unwrap an answer that cannot be stored."""
+    return str(result() if callable(result) else result)
 
 
 class Services:

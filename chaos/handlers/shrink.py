@@ -8,7 +8,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from chaos.handlers.generator import follow_rules
-from chaos.handlers.trees import Case, Data, list_defaults
+from chaos.handlers.trees import Case, Data, Tool, list_defaults
 
 
 def shrink(case: Case, still_fails: Callable[[Case], bool]) -> Case:
@@ -35,6 +35,8 @@ def _simplify(value: Any) -> Iterator[Any]:
         chosen = {name: default for name, default in list_defaults(type(value)) if getattr(value, name) != default}
         yield from (replace(value, **{name: default}) for name, default in chosen.items())
         yield from (replace(value, **{name: simpler}) for name in chosen for simpler in _simplify(getattr(value, name)))
+        if isinstance(value, Tool):
+            yield from (replace(value, call=simpler) for simpler in _simplify(value.call))
     elif isinstance(value, tuple):
         for at, part in enumerate(value):
             for block in ((), getattr(part, "body", ()), getattr(part, "other", ())):

@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import zlib
 from collections.abc import Iterable, Iterator
-from typing import Literal
+from typing import ClassVar, Literal
 
 import msgspec
 
@@ -17,6 +17,7 @@ import msgspec
 Fault = Literal["", "reject", "defer", "lose", "time_out", "kill_before", "kill_after", "unstorable"]
 Ending = Literal["defer", "fail", "kill"]
 Mode = Literal["loop", "gather", "as_completed", "pool", "workers"]
+Naming = Literal["message", "key", "prompt", "state"]
 
 ITEMS = "abc"
 POOL_SIZE = 2
@@ -40,6 +41,10 @@ class Step(Call, frozen=True):
     """Replaces the value with an answer that no other call gets."""
 
     identical: bool = False  # it has no arguments
+
+    @property
+    def function(self) -> str:
+        return "sample" if self.identical else "ask"
 
 
 class Effect(Call, frozen=True):
@@ -67,6 +72,10 @@ class Nested(Data, frozen=True):
     label: int
     body: Block = ()
     is_effect: bool = False
+
+    @property
+    def function(self) -> str:
+        return "outer_effect" if self.is_effect else "outer_step"
 
 
 class Branch(Data, frozen=True):
@@ -102,7 +111,38 @@ class Each(Data, frozen=True):
     shrinks: bool = False  # the list is no step, and lacks the items whose last effect has arrived
 
 
-Node = Step | Effect | Nested | Branch | Fallback | Retry | Each
+class Tool(Data, frozen=True):
+    """A call that a model makes. The model is told its errors, unless they stop the loop."""
+
+    call: Step | Effect | Agent
+    is_decorated: bool = False
+    writes_before: bool = False  # it adds its site to the loop's state, and then waits for its answer
+    writes_after: bool = False  # it adds its answer to the loop's state
+
+
+class Turn(Call, frozen=True):
+    """A model call, whose answer goes to its parallel tools. The next value has that answer and their results."""
+
+    function: ClassVar[str] = "model"
+
+    tools: tuple[Tool, ...] = ()
+    reads: bool = False  # the tools also get the state
+    ends_loop: bool = False  # the next turn starts another loop with the same state, as in a conversation
+
+
+class Agent(Data, frozen=True):
+    """An agent loop. Its result has the value of its last turn, and the state unless that is its caller's."""
+
+    function: ClassVar[str] = "outer_step"  # if it is a tool
+
+    label: int
+    turns: tuple[Turn, ...] = ()
+    named_by: Naming = "message"  # the only place where the adapter sees the site
+    shares_state: bool = False  # it is a sub-agent that gets its caller's state
+    keeps_order: bool = False  # whoever reads its state sees the order of the changes
+
+
+Node = Step | Effect | Nested | Branch | Fallback | Retry | Each | Agent
 Block = tuple[Node, ...]
 
 
@@ -120,11 +160,13 @@ def list_defaults(kind: type[Data]) -> list[tuple[str, object]]:
     return [(each.name, each.default) for each in msgspec.structs.fields(kind) if not each.required]
 
 
-def walk(block: Block) -> Iterator[Node]:
-    for node in block:
+def walk(nodes: Iterable[Data]) -> Iterator[Data]:
+    for node in nodes:
         yield node
-        yield from walk(getattr(node, "body", ()))
-        yield from walk(getattr(node, "other", ()))
+        if isinstance(node, Tool):
+            yield from walk([node.call])
+        for name in ("body", "other", "turns", "tools"):
+            yield from walk(getattr(node, name, ()))
 
 
 def checksum(text: str) -> int:

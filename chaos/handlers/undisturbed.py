@@ -17,6 +17,7 @@ from chaos.handlers.trees import (
     ITEMS,
     POOL_SIZE,
     TRIES,
+    Agent,
     Block,
     Branch,
     Case,
@@ -27,6 +28,8 @@ from chaos.handlers.trees import (
     Node,
     Retry,
     Step,
+    Tool,
+    Turn,
     checksum,
     join,
     walk,
@@ -43,16 +46,24 @@ class _State(NamedTuple):
     used: frozenset[str] = frozenset()
     done: frozenset[tuple[Key, str]] = frozenset()  # the effects, with their results
     doubts: frozenset[Key] = frozenset()
+    notes: tuple[str, ...] = ()  # what the tools have written to the present agent's state
 
 
 def is_explained(
-    case: Case, events: list[Event], required: Iterable[Event], *, exactly: bool = False, without: Collection[str] = ()
+    case: Case,
+    events: list[Event],
+    required: Iterable[Event],
+    *,
+    exactly: bool = False,
+    without: Collection[str] = (),
+    unrestored: Collection[str] = (),
 ) -> bool:
     """Return whether an undisturbed run sends all of ``required``, with none of the answers in ``without``.
 
-    With ``exactly``, it must also succeed, and send nothing that has not arrived.
+    With ``exactly``, it must also succeed, and send nothing that has not arrived. The tools at the sites in
+    ``unrestored`` may lose their changes.
     """
-    search = _Search(events, required, exactly, without)
+    search = _Search(events, required, exactly, without, unrestored)
     return any(not (exactly and end.error) for end in search.run_block(case.body, "", _State(), False))
 
 
@@ -69,7 +80,16 @@ def _starts_with_unread_step(block: Block) -> bool:
 
 
 class _Search:
-    def __init__(self, events: list[Event], required: Iterable[Event], exactly: bool, without: Collection[str]) -> None:
+    def __init__(
+        self,
+        events: list[Event],
+        required: Iterable[Event],
+        exactly: bool,
+        without: Collection[str],
+        unrestored: Collection[str],
+    ) -> None:
+        self._unrestored = unrestored
+        self._reads = [each for each in events if each.kind == "read"]
         self._exactly = exactly
         self._has_other_list = any(each.kind == "shrunk" for each in events)
         self._required = [self._identify(*each.call) for each in required]
@@ -115,6 +135,8 @@ class _Search:
                 yield from self._run_outer_effect(node, items, state, may_repeat)
             case Nested():
                 yield from self.run_block(node.body, items, state, may_repeat)
+            case Agent():
+                yield from self._run_agent(node, items, state, may_repeat)
             case Branch():
                 is_taken = items.endswith("a") if node.on_item else checksum(state.value) % 2 == 0
                 yield from self.run_block(node.body if is_taken else node.other, items, state, may_repeat)
@@ -129,10 +151,10 @@ class _Search:
             case Each():
                 yield from self._run_items(node, items, state, may_repeat, {})
 
-    def _run_step(self, node: Step, items: str, state: _State) -> Iterator[_State]:
-        key = ("sample" if node.identical else "ask", f"{node.label}{items}", state.value if node.takes_value else "")
+    def _run_step(self, node: Step | Turn, items: str, state: _State) -> Iterator[_State]:
+        key = (node.function, f"{node.label}{items}", state.value if node.takes_value else "")
         # On another list, identical steps belong to other items. Only the keys of the effects count then.
-        is_shared = node.identical and self._has_other_list
+        is_shared = node.function == "sample" and self._has_other_list
         answers = [each for each in self._answers[key] if is_shared or each not in state.used]
         for answer in answers:
             after = state._replace(used=state.used | {answer})
@@ -214,3 +236,61 @@ class _Search:
             ranked = state._replace(value=_join([f"rank{rank}", end.value]))
             for after in self.run_block(node.other, order[0], ranked, may_repeat):
                 yield from self._collect(node, order[1:], after._replace(value=state.value), may_repeat, ends, rank + 1)
+
+    # ---- agent loops -----------------------------------------------------------------------------------------------
+
+    def _run_agent(self, node: Agent, items: str, state: _State, may_repeat: bool) -> Iterator[_State]:
+        start = state if node.shares_state else state._replace(notes=())
+        for last in self._run_turns(node.turns, items, start, may_repeat):
+            end = last._replace(used=state.used)  # A loop that is tried again gets the same answers.
+            if node.shares_state:
+                yield end
+            else:
+                yield from (each._replace(notes=state.notes) for each in self._read(end))
+
+    def _read(self, state: _State) -> Iterator[_State]:
+        """Add the notes to the value. Parallel tools may have written them in any order that an attempt has seen."""
+        content = _join([*sorted(state.notes), *sorted(set(state.notes)), str(len(state.notes))])
+        for seen in {each.answer for each in self._reads if each.value == content} or {UNKNOWN}:
+            yield state._replace(value=_join([state.value, seen]))
+
+    def _run_turns(self, turns: tuple[Turn, ...], items: str, state: _State, may_repeat: bool) -> Iterator[_State]:
+        if state.error or not turns:
+            yield state
+            return
+        turn = turns[0]
+        for asked in self._run_step(turn, items, state):
+            if asked.error:
+                yield asked
+                continue
+            for start in self._read(asked) if turn.reads else [asked]:
+                for end in self._run_tools(turn.tools, items, start, may_repeat, [asked]):
+                    yield from self._run_turns(turns[1:], items, end, may_repeat)
+
+    def _run_tools(
+        self, tools: tuple[Tool, ...], items: str, state: _State, may_repeat: bool, ends: list[_State]
+    ) -> Iterator[_State]:
+        if not tools:
+            errors = {each.error for each in ends if each.error}
+            yield from (state._replace(error=each) for each in errors)
+            if not errors:
+                yield state._replace(value=_join([each.value for each in ends]))
+            return
+        for end in self._run_tool(tools[0], items, state, may_repeat):
+            after = end._replace(value=state.value, error="")
+            yield from self._run_tools(tools[1:], items, after, may_repeat, [*ends, end])
+
+    def _run_tool(self, tool: Tool, items: str, state: _State, may_repeat: bool) -> Iterator[_State]:
+        site = f"{tool.call.label}{items}"
+        for end in self.run_block((tool.call,), items, state, may_repeat):
+            if end.error.startswith(("defer", "other")):
+                yield end
+            elif isinstance(tool.call, Effect) and end.error.startswith(("lose", "time_out")):
+                yield end._replace(error="other")
+            else:
+                before = [f"in{site}"] if tool.writes_before and end.error != "denied" else []
+                after = [end.value] if tool.writes_after and not end.error else []
+                told = end._replace(value=f"told-{end.error}", error="") if end.error else end
+                yield told._replace(notes=(*end.notes, *before, *after))
+                if site in self._unrestored:
+                    yield told
