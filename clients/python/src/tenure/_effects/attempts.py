@@ -60,6 +60,7 @@ class AttemptState:
         self.persistent = False
         # True if the cluster records the path of this effect's run, and true if an earlier try may have happened.
         self.on_path = self.may_repeat = False
+        self.why_not_kept = ""
 
     def __repr__(self) -> str:
         return f"<Attempt {self.number} at {self.key!r}>"
@@ -124,6 +125,7 @@ class AttemptState:
             # size limit. The success is then recorded without the result.
             except (errors.TooLarge, errors.LimitReached) as error:
                 why_not = unstorable(error)
+        self.why_not_kept = why_not
         await self._send(FAIL, self._failure(why_not, took_effect=True))
         log.warning("the result of attempt %d at %r is not kept: %s", self.number, self.key, why_not)
 

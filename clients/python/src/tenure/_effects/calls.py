@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
+from tenure._effects.changes.tracker import Root, Watch
 from tenure._effects.observed_requests import ObservedRequests
 from tenure._runtime.host_process import OnRequestEnd, pass_to_thread_pools, watch_requests
 from tenure._runtime.sent_requests import SentRequest
@@ -61,6 +62,8 @@ class LoopScope(NamedTuple):
     contexts: tuple[type, ...] = ()
     # The value that stands for a context among a call's arguments.
     stand_in: object = None
+    # The state of the loop and of those around it, outermost first.
+    roots: tuple[Root, ...] = ()
 
 
 class Call:
@@ -80,6 +83,9 @@ class Call:
         self.loops: dict[str, Any] = {}  # the numbering of the agent loops directly inside this call
         # True for a tool call of a loop, and for an effect whose function was called.
         self.is_tool = self.has_begun = False
+        self.is_model = False  # True for a model call of a loop
+        self.is_wrapper = False  # True for a tool call whose work is an inner step or effect
+        self.watch: Watch | None = None
         self.is_abandoned = False  # True for a tool call whose failure the model is told
         # The exception that the user's own function has raised, as opposed to an error of Tenure about this call.
         self.own_error: BaseException | None = None

@@ -17,6 +17,7 @@ import inspect
 import shlex
 from collections.abc import Callable, Sized
 from contextlib import nullcontext
+from dataclasses import replace
 from typing import Any, cast
 
 from tenure import errors
@@ -26,6 +27,7 @@ from tenure._effects.approvals import Approval
 from tenure._effects.arguments import NAME_BYTES_MAX, shorten
 from tenure._effects.attempts import AttemptState, current_owner
 from tenure._effects.calls import Call, call_id, current_call
+from tenure._effects.changes.stored import detach
 from tenure._effects.definitions import Caller
 from tenure._effects.drivers import Driver
 from tenure._effects.idempotency import Idempotency, keep, perform
@@ -59,6 +61,7 @@ class Effect:
         self._idempotency, self._function, self._lookup = idempotency, function, lookup
         self._approval = approval
         self._recorded_arguments = ""  # With job scope, they can be those of another occurrence.
+        self._was_settled = False
         self.arguments: object = None  # for the report of a failure
 
     async def run(self, driver: Driver, check: Callable[[], None] = lambda: None) -> Any:
@@ -102,7 +105,7 @@ class Effect:
             self._approval.check_not_rejected()
         await self._compare_arguments(driver)
         if call.has_job_scope and (elsewhere := await self._find_in_job(driver)) is not None:
-            return self._replay(elsewhere, Admission(call.key))
+            return self._replay(await self._load_changes(driver, elsewhere), Admission(call.key))
         self._check_not_stopped()
         # Ask before the record is begun, so that a crash cannot leave in doubt what was never approved.
         if (self._approval is not None or state.requests) and await state.path.is_new(driver, call):
@@ -111,19 +114,34 @@ class Effect:
         admission = await state.admit(driver, call)
         earlier = state.path.find_record(admission.key)
         is_stored = earlier is not None and earlier.state == dedup_pb2.RECORD_STATE_COMPLETED
+        if earlier is None or earlier.state == dedup_pb2.RECORD_STATE_RETRYABLE:
+            await self._turn.wait_for_state(driver, call)
         with state.replay.order.loading() if is_stored else nullcontext():
             begun = await driver.io(state.connection.io_thread, lambda: self._begin(admission), records.give_up)
         if earlier is not None and is_stored:
             self._turn.note_stored(earlier.ended_ms, earlier.ended_revision)
         if not isinstance(begun, Attempt):
-            return self._replay(begun, admission)
+            return self._replay(await self._load_changes(driver, begun), admission)
         attempt = state_of(begun)
         attempt.owner = current_owner()
         state.callers[call.key], state.did_work = self._caller, True
+        try:
+            return await self._perform(driver, attempt, check, is_late)
+        finally:
+            if attempt.why_not_kept:
+                state.replay.note_unreplayable(f"the result of {call} is not kept ({attempt.why_not_kept})")
+
+    async def _perform(self, driver: Driver, attempt: AttemptState, check: Callable[[], None], is_late: bool) -> Any:
+        state = self._state
+        call = self._call
+        changes = self._turn.changes
+        options = replace(self._idempotency, attach_changes=changes.attach_to) if call.watch else self._idempotency
         if (found := await self._look_up(driver, attempt)) is not None:
+            if not changes.has_changes:
+                changes.note_unknown()
             state.path.note_replay(call.key)
             state.replay.has_new_effect = True
-            return await keep(driver, self._idempotency, attempt, found)
+            return await keep(driver, options, attempt, found)
         try:
             await self._check_approval(driver, is_late)
             check()
@@ -133,13 +151,23 @@ class Effect:
         except BaseException:
             state.connection.io_thread.post(attempt.give_up)
             raise
-        if state.message.attempt > 1 and begun.number == 1 and not state.path.applies:
+        if state.message.attempt > 1 and attempt.number == 1 and not state.path.applies:
             warn_once(
                 "a later attempt has started a new effect with run.once or tenure.once. They do not notice if it "
                 "is an earlier effect with changed arguments, and would repeat it. @tenure.effect checks that"
             )
         call.has_begun = True
-        return await perform(driver, self._idempotency, attempt, self._function, call)
+        return await perform(driver, options, attempt, changes.watch(self._function), call)
+
+    async def _load_changes(self, driver: Driver, begun: Known) -> Known:
+        """Prepare to restore what the effect has changed in its loop's state. Return the outcome without that."""
+        if not isinstance(begun, Completed):
+            return begun
+        result, stored = detach(begun.result)
+        if stored is None and self._was_settled:
+            self._turn.changes.note_unknown()
+        await self._turn.changes.load_or_hold(driver, stored)
+        return replace(begun, result=result)
 
     async def _compare_arguments(self, driver: Driver) -> None:
         state = self._state
@@ -225,6 +253,7 @@ class Effect:
 
     def _note_record(self, record: dedup_pb2.Record) -> None:
         self._recorded_arguments = record.placement.arguments
+        self._was_settled = record.resolved
 
     async def _look_up(self, driver: Driver, attempt: AttemptState) -> Any:
         """Return the result of an earlier try, or None if the effect has not happened."""
@@ -232,7 +261,7 @@ class Effect:
             return None
         # Each lookup encloses its own steps. Otherwise it would replay the answer from before the last try.
         token = current_call.set(Call(f"{self._call.key}/lookup/{attempt.number}"))
-        found, self._call.own_error, cancelled = await driver.call(self._lookup)
+        found, self._call.own_error, cancelled = await driver.call(self._turn.changes.watch(self._lookup))
         current_call.reset(token)
         if failure := cancelled or self._call.own_error:
             text = "nobody could find out whether it has happened"

@@ -66,6 +66,8 @@ class Idempotency:
     strict: bool = False
     # True for the undecorated tool of an agent loop, which may report an error to the model as its result.
     is_tool: bool = False
+    # Adds what one call has changed in its loop's state to its stored result.
+    attach_changes: Callable[[bytes], bytes] | None = None
 
     def __post_init__(self) -> None:
         if self.other_errors not in ("in_doubt", "not_done"):
@@ -143,13 +145,14 @@ class Idempotency:
         result cannot be stored, the caller gets the original value, and the bytes are None.
         """
         try:
-            stored = self.serializer.dumps(value)
+            result = self.serializer.dumps(value)
+            stored = result if self.attach_changes is None else self.attach_changes(result)
             if len(stored) > RESULT_BYTES_MAX:
                 return value, None, unstorable(f"it has {len(stored)} bytes, more than {RESULT_BYTES_MAX}")
             # For a result in the tagged format (_codec/codec.py), return the original object instead of a decoded copy.
             # The two are equal, but only the original still has attributes that are not stored, such as an SDK's API
             # client.
-            return value if is_tagged(stored) else self.serializer.loads(stored), stored, ""
+            return value if is_tagged(result) else self.serializer.loads(result), stored, ""
         except Exception as error:  # noqa: BLE001  the effect has happened, so no serializer error may escape
             return value, None, unstorable(error)
 
@@ -181,6 +184,8 @@ class Idempotency:
                     "@tenure.effect would hold it for review",
                     type(error).__name__,
                 )
+        if outcome == "in_doubt" and self.is_tool and not stopped and call is not None and call.requests.has_only_reads:
+            text += ". If this tool only reads, mark it with @tenure.step"
         return Failure(text, in_doubt=True) if outcome == "in_doubt" else Failure(text, retryable=True, rejected=True)
 
     def _is_turned_back(self, error: BaseException, call: Call | None) -> bool:

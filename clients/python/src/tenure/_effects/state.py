@@ -27,6 +27,7 @@ from tenure._connection.connection import Connection
 from tenure._connection.session import Kind, Session
 from tenure._effects.call_log import CallLog
 from tenure._effects.calls import Call, call_id, current_call
+from tenure._effects.changes.tracker import Tracker
 from tenure._effects.definitions import Caller
 from tenure._effects.doubts import list_records
 from tenure._effects.drivers import Driver
@@ -89,6 +90,7 @@ class RunState:
         self.path = Path(message, list_effects, connection.replay_quiet_s)
         pages = JournalPages(message, functools.partial(_ask_until_answered, connection, session, message))
         self.replay = Replay(message, connection.io_thread, self.path, pages, connection.replay_quiet_s[1])
+        self.changes = Tracker(message.token)
         self.doubts: dict[str, Call] = {}  # the effects that this attempt has left in doubt, by key
         self.has_repeated_step_since_doubt = False
         self.finished_effects: set[str] = set()  # keys
@@ -191,6 +193,7 @@ class RunState:
             del _active[key]
         self.unawaited.close()
         self.calls.close()
+        self.changes.end()
         for each in (self.callers, self.doubts, self.open_effects, self.root.rejections, self.unstored_turns):
             each.clear()
 

@@ -23,6 +23,8 @@ from tenure._connection.session import GET_STEP, SAVE_STEP, Kind
 from tenure._effects.arguments import NAME_BYTES_MAX, shorten
 from tenure._effects.attempts import RESULT_BYTES_MAX
 from tenure._effects.calls import Call
+from tenure._effects.changes.step_arguments import StepArguments
+from tenure._effects.changes.stored import detach
 from tenure._effects.drivers import Driver
 from tenure._effects.serialization import return_hint
 from tenure._effects.state import RETRY_DELAY_S, UNANSWERED, RunState, persist
@@ -92,23 +94,33 @@ class Step:
         self.saved_ms = step.saved_ms
         if step.HasField("result"):
             try:
-                value = codec.decode(step.result, return_hint(self._function.func))
+                result, changes = detach(step.result)
+                value = codec.decode(result, return_hint(self._function.func))
             except Exception as error:  # noqa: BLE001  the code may have changed since; the step is safe to repeat
                 name = self._call.name
                 log.warning("the stored result of step %r cannot be read, so the step runs again: %s", name, error)
             else:
-                state.saved_steps.add(self._key)
-                state.replayed_step = True
-                state.path.note_replay(self._key)
-                if self.turn is not None:
-                    self.turn.note_stored(step.saved_ms, step.position)
-                return value
+                why = "" if self.turn is None else await self.turn.changes.load(driver, changes)
+                if not why:
+                    self._note_replayed(step)
+                    return value
+                log.warning("step %r runs again, to repeat what it has changed in %s", self._call.name, why)
         if step.saved_ms:
             self.lost_ms = step.saved_ms
             state.path.note_step_lost(step.saved_ms)
         return MISSING
 
+    def _note_replayed(self, step: job_pb2.GetStepResponse) -> None:
+        state = self._state
+        state.saved_steps.add(self._key)
+        state.replayed_step = True
+        state.path.note_replay(self._key)
+        if self.turn is not None:
+            self.turn.note_stored(step.saved_ms, step.position)
+
     async def _perform(self, driver: Driver) -> Any:
+        if self.turn is not None:
+            await self.turn.wait_for_state(driver, self._call)
         self._state.raise_if_cancelled()
         if self._state.has_raised_wait:
             self._state.check_not_waiting(self._call)
@@ -117,16 +129,22 @@ class Step:
         if self.turn is not None and self.turn.may_be_confused:
             await self._state.replay.save(driver)
         self._state.did_work, started = True, time.monotonic()
-        value, self._call.own_error, cancelled = await driver.call(self._function)
+        arguments = StepArguments(self._state, self._call, self._function)
+        function = self._function if self.turn is None else self.turn.changes.watch(self._function)
+        value, self._call.own_error, cancelled = await driver.call(function)
         if failure := self._call.own_error or self._call.rejection:
             raise cancelled or failure
         if cancelled is None and not self._keeps(value):
             return value
         request = self._request(value, started)
+        if not self.is_dropped:
+            arguments.warn_if_changed()
         # Finish saving even if the caller is cancelled, because the result was expensive to compute.
         _, error, cancelled_later = await driver.finish(self._state.connection.io_thread, lambda: self._save(request))
         if raised := cancelled_later or cancelled or error:
             raise raised
+        if self.turn is not None and self.turn.changes.depends_on_order:
+            await self._state.replay.save(driver)
         return value
 
     def _request(self, value: object, started: float) -> job_pb2.SaveStepRequest:
@@ -139,7 +157,8 @@ class Step:
             duration_ms=round((time.monotonic() - started) * 1000),
         )
         try:
-            request.result = codec.encode(value)
+            result = codec.encode(value)
+            request.result = result if self.turn is None else self.turn.changes.attach_to(result)
         except Exception as error:  # noqa: BLE001  the caller gets the value even if encoding it fails
             self._drop_result(request, errors.format_error(error))
         if len(request.result) > RESULT_BYTES_MAX:

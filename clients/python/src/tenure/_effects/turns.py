@@ -13,6 +13,8 @@ from typing import Any
 from tenure import errors
 from tenure._codec.exceptions import decode_error, encode_error
 from tenure._effects.calls import Call, Numbers, call_id, current_call
+from tenure._effects.changes.call_changes import CallChanges
+from tenure._effects.changes.stored import Stored
 from tenure._effects.drivers import IN_THREAD, Driver
 from tenure._effects.records import hold_path
 from tenure._effects.replay.journal import Entry, Outcome, Owed
@@ -30,7 +32,7 @@ REACTION_S = 0.05
 
 
 class Turn:
-    """``identity`` is equal for identical calls. Only the calls of the two decorators have their errors recorded."""
+    """``identity`` is equal for identical calls. The older forms have no errors recorded."""
 
     def __init__(self, run: RunState, identity: str, *, is_decorated: bool = False, site: str = "") -> None:
         self._site = site
@@ -48,7 +50,11 @@ class Turn:
         self._is_retry = False
         self._replays_error = False
         self._stored_error = ""
+        self._misfit = ""
         self.has_number = False
+        # A loop sets these for its own calls. A handler's timeout covers the whole loop, whose start replays quickly.
+        self.records_errors = is_decorated
+        self.timed_since: float | None = None
 
     # ---- before the call -----------------------------------------------------------------------------------------
 
@@ -125,12 +131,16 @@ class Turn:
         if self._is_outdated() and self._is_in_effect:
             return True
         is_allowed = self._is_outdated() or self._run.path.is_cleared(self.entry.failed_token)
+        if not self._is_decorated:  # A framework has tried the call again, or has told the model of the error.
+            is_allowed |= any(each.outcome == Outcome.RESULT for each in self._journal.list_unclaimed(self._group))
         return is_allowed and self.entry.outcome == Outcome.ERROR and decode_error(self.entry.error) is None
 
     # ---- the call ------------------------------------------------------------------------------------------------
 
     async def run(self, driver: Driver, call: Call, work: Callable[[], Awaitable[Any]]) -> Any:
         """Return or raise the call's outcome, when its turn has come. ``work`` loads its result or performs it."""
+        self.changes = CallChanges(self._run, call)
+        self.changes.open()
         self._open(call)
         current_trail.set(self._trail.advance(f">{self.entry.label}", is_retry=self._is_retry))
         try:
@@ -146,6 +156,7 @@ class Turn:
             self._record(call, error)
             raise
         finally:
+            self.changes.close()
             self._replay.order.forget(self._journal.positions.get(self.entry))
             current_trail.set(self._trail.advance(self.entry.label, is_retry=self._is_retry))
             with self._replay.lock:
@@ -179,6 +190,15 @@ class Turn:
             if not overlaps and "/" in self._trail.place:
                 replay.last_fresh_start = self._started
             replay.last_starts[self._trail.lineage[-1]] = self._started
+
+    async def wait_for_state(self, driver: Driver, call: Call) -> None:
+        """Let the calls that ended before this one restore their changes, which would overwrite its own."""
+        order = self._replay.order
+        if not self.changes.has_state or call.is_wrapper or order.is_idle or not self._run.message.may_have_steps:
+            return
+        if not self._journal.has_children(self.entry.call):  # Otherwise the others may wait for one of those.
+            with self._run.path.blocked(call):
+                await order.take_turn(driver, min(self._position, (Rank.GUESS,)), lambda: None, self._patience)
 
     def note_stored(self, saved_ms: int, sequence: int) -> None:
         """Record that the call has a stored result from that time, so that its function does not run."""
@@ -217,12 +237,18 @@ class Turn:
             raise await hold_path(run, driver, call, why)
         if isinstance(error, errors.ApprovalRejected) and entry.owed >= Owed.CALL:
             return self._try_again()  # A retry may have changed the arguments. If not, the decision still rejects it.
+        await self._load_changes(driver)
         self._pass_children()
         self._note_replayed(call)
         call.own_error = error
         raise error
 
+    async def _load_changes(self, driver: Driver) -> None:
+        if self.entry.changes:
+            await self.changes.load_or_hold(driver, Stored.decode(self.entry.changes))
+
     async def _await_cancellation(self, driver: Driver, call: Call) -> None:
+        await self._load_changes(driver)
         self._pass_children()
         try:
             await driver.wait(Future(), min(self.entry.duration_ms / 500 + CANCEL_MARGIN_S, self._patience()))
@@ -249,16 +275,18 @@ class Turn:
     async def _hand_over(self, driver: Driver, call: Call, error: Exception | None) -> None:
         order = self._replay.order
         is_new_error = error is not None and error is call.own_error and not self._replays_error
-        if error is not None and is_new_error and self._is_decorated and self._replay.is_on:
+        if error is not None and is_new_error and self.records_errors and self._replay.is_on:
             self._stored_error = encode_error(error)
         record = functools.partial(self._record, call, error)
         if order.is_idle and not self._journal.is_concurrent:
             record()
-            return
-        with self._run.path.blocked(call):
-            await order.take_turn(
-                driver, self._position, record, self._patience, self._trail.submitters, self._turns_before
-            )
+        else:
+            with self._run.path.blocked(call):
+                await order.take_turn(
+                    driver, self._position, record, self._patience, self._trail.submitters, self._turns_before
+                )
+        if self._misfit:
+            await self.changes.hold(driver, self._misfit)
 
     def _patience(self) -> float:
         return self._run.remaining() if self._run.valid else 0.0
@@ -272,6 +300,7 @@ class Turn:
         was_cut_short = not self._replays_error and outcome in (Outcome.OPEN, Outcome.CANCELLED)
         if self._is_recorded and was_cut_short:
             return
+        self._misfit = self.changes.restore()
         with self._replay.lock:
             if not self._replays_error:
                 self._describe(call, outcome, error)
@@ -293,8 +322,10 @@ class Turn:
         is_stored_answer = isinstance(error, errors.RecordFailed | errors.ApprovalRejected)
         if error is None or (is_stored_answer and error is not call.own_error):
             return Outcome.RESULT
-        if not self._is_decorated or call.rejection is not None or not self._run.valid:
+        if not self.records_errors or call.rejection is not None or not self._run.valid:
             return Outcome.OPEN
+        if not self._is_decorated and isinstance(error, (errors.RecordUnknown, *call.loop.answers)):
+            return Outcome.OPEN  # A hold is settled by a person, and an answer is the framework's own control flow.
         if isinstance(error, asyncio.CancelledError):
             return Outcome.CANCELLED
         return Outcome.ERROR if error is call.own_error else Outcome.OPEN
@@ -306,11 +337,12 @@ class Turn:
         entry.doubt = entry.has_failed and call.is_in_doubt
         entry.failed_token = self._run.token if entry.has_failed else 0
         entry.error = ""
+        entry.changes = self.changes.encode_for_error() if entry.has_failed else ""
         if outcome == Outcome.ERROR and error is not None:
             entry.error = self._stored_error
             self._absorb_inner_errors(error)
         if outcome == Outcome.CANCELLED:
-            entry.duration_ms = round((self._run.session.clock() - self._opened_at) * 1000)
+            entry.duration_ms = round((self._run.session.clock() - (self.timed_since or self._opened_at)) * 1000)
 
     def _absorb_inner_errors(self, error: BaseException) -> None:
         """Let this call's error stand for those that have ended its function, so that they are tried again with it."""

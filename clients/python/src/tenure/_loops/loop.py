@@ -5,6 +5,8 @@ Rules
     branch, so the later turns of the old one are not replayed.
   * If a turn is missing although effects have followed it, the occurrence is held.
   * A tool call is identified by its turn, its index, its name and its arguments. tools.py records it.
+  * What a tool changes in the loop's state is part of its result (_effects/changes).
+  * An error of the model or of a tool is journaled like a step's, so a replay comes to the same fallback.
   * A kill, a deferral, a doubt or any other error of Tenure *stops* the loop: every later call raises it too.
   * A tool's exception waits for the other running tools, because a framework would cancel them and leave them in doubt.
 
@@ -24,11 +26,15 @@ from typing import Any
 from tenure import errors
 from tenure._effects.arguments import digest
 from tenure._effects.calls import Call, LoopScope, call_id, current_call
+from tenure._effects.changes.sharing import predates
+from tenure._effects.changes.tracker import Root
 from tenure._effects.drivers import Driver, bind_work, call_either
 from tenure._effects.effects import FINGERPRINT_DIGITS
 from tenure._effects.records import begin_record
 from tenure._effects.state import RunState
 from tenure._effects.steps import MISSING, Step
+from tenure._effects.tracebacks import identify_error
+from tenure._effects.turns import Turn
 from tenure._loops.identity import digest_texts, plain_values
 from tenure._loops.numbering import Numbering, Place
 from tenure._loops.prompts import Prompt
@@ -66,6 +72,9 @@ class Loop:
 
         ``messages`` has the user's and the model's messages so far, as plain data without times or generated IDs.
         ``data`` is what the application passes to the tools. ``key`` stands for both.
+
+        ``state`` has the live objects whose changes are part of a tool's result, by stable names. So has ``counters``,
+        whose numbers a replay adds up, and which never cause a hold.
         """
         if (run := find_run()) is None:
             return None
@@ -74,7 +83,10 @@ class Loop:
         except (TypeError, ValueError, RecursionError) as error:
             message = f"the loop of agent {agent!r} cannot be identified ({error}). Pass a key= that returns plain data"
             raise run.reject(errors.UnsupportedType(message, facts={"field": "key"})) from None
-        return cls(run, framework, agent or "agent", subject, key)
+        loop = cls(run, framework, agent or "agent", subject, key)
+        loop._roots = loop._with_roots(state)
+        loop._roots = loop._with_roots(counters, is_counter=True)
+        return loop
 
     def __init__(self, run: RunState, framework: Framework, agent: str, subject: str, key: object) -> None:
         self._run, self._framework, self._agent, self._key = run, framework, agent, key
@@ -86,6 +98,9 @@ class Loop:
         )
         self._place: Place | None = None
         self._turn, self._branch, self._has_asked = 0, 0, False
+        self._roots = self._call.loop.roots
+        self._started_at = run.session.clock()
+        self._pending: Call | None = None  # the first turn of a response that is not final yet
         self._tools: set[Future[None]] = set()
         self._stop: BaseException | None = None
         self._entering: dict[None, Future[None]] = {}
@@ -96,7 +111,16 @@ class Loop:
 
     def predates(self, value: object) -> bool:
         """Return whether an object is known to have existed before this attempt."""
-        return False
+        return predates(self._run, value)
+
+    def _with_roots(self, state: Mapping[str, object] | None, *, is_counter: bool = False) -> tuple[Root, ...]:
+        """Return the loop's roots and further ones. Their names have the number of enclosing tools."""
+        depth = sum(each.is_tool for each in self._call.with_parents())
+        roots = list(self._roots)
+        for name, value in (state or {}).items():
+            if all(each.value is not value for each in roots):
+                roots.append(Root(f"{depth}:{name}", value, self._run.changes.identity, is_counter=is_counter))
+        return tuple(each for each in roots if each.first)
 
     def check(self) -> None:
         """Raise the error that has stopped the loop. An adapter calls this before the framework returns a result."""
@@ -115,6 +139,9 @@ class Loop:
         # A framework may cancel one call, for example after a timeout, and continue.
         if isinstance(stop := find_stop(error), Exception | errors.AwaitingApproval):
             self._stop = self._stop or stop
+            with self._run.replay.lock:  # The handler gets the stop in place of the error that the journal has.
+                raised = self._run.replay.raised
+                raised.setdefault(identify_error(stop), list(raised.get(identify_error(error), ())))
         if self._place is not None:
             self._place.is_taken = False
 
@@ -147,7 +174,7 @@ class Loop:
         """Return the next turn's stored response, or call ``ask`` and store its result. ``prompt`` is the system's.
 
         ``tokens`` reads the model tokens of a response. They are shown if no meter has counted the turn.
-        `Prompt` describes the last two arguments.
+        ``is_pending`` is True for a background response that later turns poll. `Prompt` describes the other options.
         """
         run = self._run
 
@@ -165,17 +192,48 @@ class Loop:
         with self._inside(self._call):
             assert self._place is not None
             self._place.is_taken = True
-            call = self._next_turn()
-            step = Step(run, call, bind_work(driver, decide))
-            step.kind, step.arguments = job_pb2.CALL_KIND_MODEL, None
-            self._branch, response = recorded = await step.run(driver)
+            while True:
+                call = self._next_turn()
+                step = await self._make_step(driver, call, decide)
+                self._branch, response = recorded = await step.run(driver)
+                self._pending = (self._pending or call) if is_pending(response) else None
+                if self._pending is not call or not await self._was_discarded(driver, call):
+                    break
+                self._pending = None
+                self._branch = int(call_id(call.key), 16)  # Any number that no run has as its token will do.
         if step.is_dropped:  # The handler may try the loop again in this attempt.
             run.unstored_turns[call.key] = recorded
         self._turn += 1
         return response
 
+    async def _make_step(self, driver: Driver, call: Call, decide: Callable[[], Any]) -> Step:
+        call.is_model = True
+        step = Step(self._run, call, bind_work(driver, decide))
+        step.kind = job_pb2.CALL_KIND_MODEL
+        step.arguments = None
+        step.turn = await Turn(self._run, call.key).enter(driver)
+        step.turn.records_errors = True
+        step.turn.timed_since = self._started_at
+        return step
+
     async def discard_pending(self, driver: Driver) -> None:
         """Record that the pending response has failed, so that the next try of the loop asks for a new one."""
+        if self._pending is not None:
+            await self._discard_step(self._pending).run(driver)
+
+    async def _was_discarded(self, driver: Driver, turn: Call) -> bool:
+        failed_turn = await self._discard_step(turn).load(driver)
+        if failed_turn is MISSING:
+            return False
+        with self._run.replay.lock:  # If an effect rests on the failure, the replay has to come to it again.
+            return not any(each.has_failed for each in self._run.replay.journal.list_unclaimed(failed_turn))
+
+    def _discard_step(self, turn: Call) -> Step:
+        """Return the step that says which later turn has found that a pending response has failed."""
+        call = Call(f"{turn.key}-failed", turn.name, turn.detail)
+        step = Step(self._run, call, functools.partial(call_id, self._next_turn().key))
+        step.kind = None
+        return step
 
     def _next_turn(self) -> Call:
         which = digest([self._call.key, self._turn, self._branch])[:32]
@@ -211,14 +269,15 @@ class Loop:
 
         ``arguments`` are the model's, as JSON data. ``invoke`` runs the tool, and raises the tool's own exceptions. It
         can also return a `Told`. ``tell`` gets an exception, and returns what the framework tells the model. It raises
-        if the framework would. Both return values that a step can store.
+        if the framework would. Both return values that a step can store. ``state`` adds to the loop's, for this call.
         """
         self._tools.add(done := Future[None]())
         try:
             await self._enter(driver, Prompt())
             with self._inside(self._call):
                 which = digest([self._call.key, self._turn, index, name, arguments])
-                return await ToolCall(self._run, which, name, arguments, invoke, tell).run(driver, kind, self.fail)
+                call = ToolCall(self._run, which, name, arguments, invoke, tell, self._with_roots(state))
+                return await call.run(driver, kind, self.fail, self._started_at)
         except (Exception, errors.AwaitingApproval):
             self._tools.discard(done)
             while (other := next(iter(list(self._tools)), None)) is not None and self._run.valid:
@@ -243,6 +302,12 @@ class Loop:
             finally:
                 self._entering.clear()
                 mine.set_result(None)
+
+    async def is_recorded_without_input(self, driver: Driver, prompt: Prompt) -> bool:
+        """Return whether a loop with this prompt is left to continue, and none of its identity has recorded input."""
+        with self._inside(self._call.parent):
+            free = await self._numbering.list_free(self._run, driver)
+        return not any(each.token for each in free) and any(each.prompt == prompt.digest_for_key() for each in free)
 
     async def _take(self, driver: Driver, prompt: Prompt) -> Place:
         run = self._run
@@ -276,7 +341,7 @@ class Loop:
     def _name(self, place: Place) -> None:
         self._call.key = self._numbering.key_of(place)
         shown = {"loop": self._call.key[:FINGERPRINT_DIGITS], "key": self._key}
-        self._call.loop = LoopScope(self._framework.answers, self._framework.contexts, shown)
+        self._call.loop = LoopScope(self._framework.answers, self._framework.contexts, shown, self._roots)
 
     @contextmanager
     def _inside(self, call: Call | None) -> Iterator[None]:

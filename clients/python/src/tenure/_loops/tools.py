@@ -19,12 +19,14 @@ from tenure import errors
 from tenure._compat.sidecars import Feature, effects_not_enabled
 from tenure._effects.arguments import summarize
 from tenure._effects.calls import Call, current_call
+from tenure._effects.changes.tracker import Root
 from tenure._effects.definitions import Caller
 from tenure._effects.drivers import Driver, bind_work, call_either
 from tenure._effects.effects import FINGERPRINT_DIGITS, Effect
 from tenure._effects.idempotency import TOOL_OPTIONS
 from tenure._effects.state import RunState
 from tenure._effects.steps import Step
+from tenure._effects.turns import Turn
 from tenure._worker.handler_errors import unwrap
 from tenure.run import Permanent, Retry
 from tenure.v1 import job_pb2
@@ -84,12 +86,18 @@ class ToolCall:
         arguments: object,
         invoke: Callable[[], Any],
         tell: Callable[[Exception], Any],
+        roots: tuple[Root, ...],
     ) -> None:
         self._state, self._which, self._invoke, self._tell = run, which[:FINGERPRINT_DIGITS], invoke, tell
         self._call = Call(tool_key(run, which), name, summarize(arguments))
         self._call.is_tool, self._arguments = True, arguments
+        self._call.loop = self._call.loop._replace(roots=roots)
 
-    async def run(self, driver: Driver, kind: Kind, on_stop: Callable[[BaseException], None]) -> Any:
+    async def run(self, driver: Driver, kind: Kind, on_stop: Callable[[BaseException], None], since: float) -> Any:
+        """Make the call. ``since`` is when its loop has started."""
+        if kind is Kind.STEP and await self._was_effect(driver):
+            kind = Kind.EFFECT
+
         async def answer() -> Any:
             self._state.calls.current().is_wrapper = kind is not Kind.STEP
             try:
@@ -110,8 +118,20 @@ class ToolCall:
         )
         step.kind = job_pb2.CALL_KIND_EFFECT if kind is Kind.EFFECT else job_pb2.CALL_KIND_STEP
         step.arguments = self._arguments
+        self._call.is_wrapper = kind is not Kind.STEP
+        step.turn = await Turn(self._state, self._call.key).enter(driver)
+        step.turn.records_errors = kind is not Kind.DECORATED
+        step.turn.timed_since = since
         value = await step.run(driver)
         return Told(value[TOLD]) if _is_told(value) else value
+
+    async def _was_effect(self, driver: Driver) -> bool:
+        """Return whether an earlier attempt, whose release did not know the tool as a step, has begun its effect."""
+        run = self._state
+        if not run.message.has_effects:
+            return False
+        effect = Call(run.key(f"{self._call.name}/{self._which}"))
+        return not await run.path.is_new(driver, effect) or run.path.find_record(effect.key) is not None
 
     async def _run_effect(self, driver: Driver) -> Any:
         run, name = self._state, self._call.name

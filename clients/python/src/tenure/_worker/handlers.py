@@ -14,6 +14,7 @@ from types import FunctionType
 from typing import Any
 
 from tenure import errors
+from tenure._effects.changes.sharing import note_older_objects
 from tenure._effects.serialization import yields
 from tenure._effects.state import RunState
 from tenure._names import normalize_name
@@ -255,6 +256,8 @@ async def _run_async(handler: Callable[[Run], Awaitable[Any]], run: Run) -> Any:
     state = state_of(run)
     try:
         enter(run)
+        if not state.started:  # A plain function may have returned the coroutine.
+            note_older_objects(state, handler)
         while deadlines.needs_confirmation(state):
             await state.connection.io_thread.run_async(lambda: deadlines.confirm(state))
         with in_span(run):
@@ -278,6 +281,7 @@ def _run_sync(handler: Handler, run: SyncRun) -> Any:
     state = state_of(run)
     try:
         enter(run)
+        note_older_objects(state, handler)
         while deadlines.needs_confirmation(state):
             state.connection.io_thread.run(lambda: deadlines.confirm(state))
         with in_span(run):

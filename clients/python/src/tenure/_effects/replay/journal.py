@@ -62,12 +62,15 @@ class Entry:
     handling: bool = False  # True if it was called in an `except` block
     timed_out: bool = False  # True if its task had stopped waiting for the tasks that it started
     bare: bool = False  # True for a step without arguments
+    request: bool = False  # True for a model request that a metered client records
+    answered: bool = False  # True once the handler has got the start of that request's response
     # The last run that reached the call, and that run's count of events when the call started and ended.
     token: int = 0
     started: int = 0
     ended: int = 0
     outcome: Outcome = Outcome.OPEN
     error: str = ""
+    changes: str = ""  # what a call that failed has changed in its loop's state
     failed_token: int = 0  # the run in which it failed
     duration_ms: int = 0  # until it was cancelled
     doubt: bool = False  # True if the failure left the effect in doubt
@@ -173,7 +176,9 @@ class Journal:
         for entry in self.entries.values():
             if not entry.has_failed:
                 continue
-            if happened.get(entry.call, 0) > writer and not entry.doubt:
+            if entry.request and entry.outcome == Outcome.ERROR:
+                entry.bound = False  # An error response is not stored.
+            elif happened.get(entry.call, 0) > writer and not entry.doubt:
                 entry.bound = False  # A worker that keeps no journal has tried it again.
             elif entry.token == writer:
                 others = [at for at, call in latest if not (entry.doubt and call == entry.call)]
@@ -302,6 +307,12 @@ class Journal:
         """Return whether a step's number belongs to a recorded call that has not come yet."""
         return self._reserved[group, number] > 0
 
+    def list_unclaimed(self, group: str) -> list[Entry]:
+        return list(self._unclaimed.get(group, ()))
+
+    def has_children(self, call: str) -> bool:
+        return call in self._children
+
     def pass_children(self, call: str, parent: Entry) -> list[Entry]:
         """Claim and return the entries inside a call that is replayed, because its function does not run."""
         children = [each for each in self._children.get(call, ()) if each in self._unclaimed[each.group]]
@@ -339,6 +350,11 @@ class Journal:
         if entry.has_failed and not entry.bound:
             self._unbound.append(entry)
         self.needs_saving |= self.is_concurrent or entry.number > 0
+
+    def amend(self, entry: Entry) -> None:
+        """Have a changed entry saved before the next effect."""
+        self._unsaved[entry] = None
+        self.needs_saving = True
 
     def end_child(self, child: Entry, parent: Entry) -> None:
         """Move a call along with the replayed one that encloses it."""
@@ -420,5 +436,6 @@ class Journal:
 def _mark_for_retry(entry: Entry) -> None:
     entry.outcome = Outcome.RETRY
     entry.error = ""
+    entry.changes = ""
     entry.bound = False
     entry.doubt = False
