@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
+import pydantic
 import pytest
 from tenure._codec import codec
 
@@ -216,3 +217,25 @@ def test_text_of_a_langchain_message_is_stored() -> None:
     stored = codec.decode(codec.encode(text))
     assert stored == "Hello"
     assert type(stored) is type(text)
+
+
+def test_stored_prompt_template_still_formats() -> None:
+    prompts = pytest.importorskip("langchain_core.prompts", reason="make test-frameworks")
+    template = prompts.ChatPromptTemplate([("system", "Help."), ("human", "{question}")])
+    assert codec.decode(codec.encode(template)).invoke("Why?") == template.invoke("Why?")
+
+
+def test_parsing_error_beside_an_answer_is_stored() -> None:
+    with pytest.raises(pydantic.ValidationError) as caught:
+        pydantic.TypeAdapter(int).validate_python("many")
+    stored = codec.decode(codec.encode({"raw": "many", "parsing_error": caught.value}))
+    assert stored["parsing_error"].errors() == caught.value.errors()
+
+
+def test_slack_response_is_stored_without_its_token() -> None:
+    web = pytest.importorskip("slack_sdk.web", reason="make test-frameworks")
+    request = {"client": web.WebClient("hunter2"), "http_verb": "POST", "api_url": "", "req_args": {"token": "hunter2"}}
+    response = web.SlackResponse(**request, data={"ts": "1"}, headers={"Set-Cookie": "hunter2"}, status_code=200)
+    stored = codec.encode(response)
+    assert b"hunter2" not in stored
+    assert codec.decode(stored)["ts"] == "1"

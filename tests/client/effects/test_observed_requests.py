@@ -153,6 +153,24 @@ async def test_model_is_told_of_rejections_but_not_of_doubts(form, status, state
     assert bank.requests == refunds
 
 
+@pytest.mark.parametrize("has_status", [True, False])
+async def test_failed_lookup_is_rejected_or_names_the_remedy(has_status):
+    async def find(context, words):
+        response = await with_requests("GET", shop.url)
+        if has_status:
+            response.raise_for_status()
+        if not response.ok:
+            raise LookupError("no such order")
+
+    async def handler(run):
+        await Agent(Async(), find, turns=2).run()
+
+    with serving(Http, "404", "200") as shop:
+        result = await testing.run(handler, attempts=2)
+    assert result.state == ("succeeded" if has_status else "held")
+    assert has_status or "@tenure.step" in str(result.error)
+
+
 @pytest.mark.process
 def test_requests_are_observed_after_a_cassette():
     program = """

@@ -14,11 +14,9 @@ from urllib.error import HTTPError
 import pydantic
 import pytest
 import tenure
-from fastmcp import Client, FastMCP
 from langchain.agents import AgentState, create_agent
 from langchain.agents import middleware as built_in
 from langchain.agents.structured_output import ProviderStrategy, ToolStrategy
-from langchain.mcp import MCPAdapter
 from langchain.tools import BaseTool, ToolException, ToolRuntime, tool
 from langchain_core.language_models import BaseChatModel
 from langchain_core.messages import AIMessage, AIMessageChunk, RemoveMessage, ToolMessage
@@ -241,9 +239,8 @@ async def test_agent_runs_on_the_fake_cluster(refund, done):
     assert len(done) == 1
 
 
-@pytest.mark.parametrize("found", [None, mock.Mock(__version__="1.6.0")], ids=["missing", "old"])
-def test_unusable_framework_names_the_extra(monkeypatch, found):
-    monkeypatch.setitem(sys.modules, "langchain", found)
+def test_missing_feature_names_the_remedy(monkeypatch):
+    monkeypatch.delattr("langchain.agents.middleware.types.ModelResponse")
     monkeypatch.delitem(sys.modules, TenureMiddleware.__module__)
     with pytest.raises(ImportError, match=r"pip install .langchain>="):
         importlib.import_module(TenureMiddleware.__module__)
@@ -381,14 +378,17 @@ async def test_error_handlers_tell_what_they_would(address, flag):
 
 
 async def test_mcp_timeout_holds(address):
-    server, model = FastMCP("shop"), Model(plan=["notify", "notify"])
+    adapter = pytest.importorskip("langchain.mcp").MCPAdapter
+    fastmcp = pytest.importorskip("fastmcp")
+    server = fastmcp.FastMCP("shop")
+    model = Model(plan=["notify", "notify"])
 
     @server.tool
     async def notify(note: str) -> str:
         await asyncio.Event().wait()
 
     async def handler(run):
-        await durable(model, await MCPAdapter(Client(server, timeout=1)).list_tools()).ainvoke(HELLO)
+        await durable(model, await adapter(fastmcp.Client(server, timeout=1)).list_tools()).ainvoke(HELLO)
 
     async with triggered(address, handler) as job:
         assert (await job.reaches("unknown")).held
@@ -454,13 +454,14 @@ def test_hand_built_graph_continues_after_crashes(done, is_async):
     testing.explore(handler, effects={"send": done}).assert_ok()
 
 
-async def test_generated_message_id_makes_a_new_step(address):
+async def test_only_given_message_ids_count(address):
     draft = tenure.step(lambda messages: uuid.uuid4().hex, name="draft")
     graph = StateGraph(MessagesState).add_node("draft", lambda state: {"messages": [draft(state["messages"])]})
     compiled = graph.add_edge(START, "draft").compile()
-    first, second = await twice(address, lambda: texts(compiled.invoke(HELLO)))
+    await replayed(address, lambda: texts(compiled.invoke(HELLO)))
+    given = [{"role": "user", "content": "", "id": each} for each in "12"]
+    first, second = await twice(address, lambda: texts(compiled.invoke({"messages": [given.pop()]})))
     assert first != second
-    await replayed(address, lambda: texts(compiled.invoke({"messages": [{"role": "user", "content": "", "id": "1"}]})))
 
 
 # ---- the user's own checkpointer -------------------------------------------------------------------------------------

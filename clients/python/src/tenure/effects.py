@@ -11,6 +11,7 @@ from typing import Any, Literal, TypeVar, overload
 from tenure import errors
 from tenure._compat.effects import once_effect
 from tenure._compat.forwarding import forward_old_names
+from tenure._compat.messages import choose_effect, choose_step
 from tenure._compat.sidecars import Feature, effects_not_enabled, scope_not_enabled
 from tenure._effects.approvals import Approval
 from tenure._effects.arguments import captured_by, digest_step
@@ -18,6 +19,7 @@ from tenure._effects.calls import Call, call_id, current_call
 from tenure._effects.definitions import Caller, Definition, Identity, Key
 from tenure._effects.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
 from tenure._effects.effects import FINGERPRINT_DIGITS, Effect, bind
+from tenure._effects.graphs.message_ids import MessageIds
 from tenure._effects.idempotency import InDoubt, effect_options
 from tenure._effects.replay.sites import Site, find_site
 from tenure._effects.replay.trails import find_trail
@@ -56,7 +58,7 @@ def step(function: Any = None, /, *, name: str | None = None, key: Key = None) -
     """
     if function is None or isinstance(function, staticmethod | classmethod):
         return _defer(function, functools.partial(step, name=name, key=key))
-    definition = Definition(function, "step", name, key)
+    declared = Definition(function, "step", name, key)
 
     async def perform(
         run: RunState | None, driver: Driver, args: tuple[Any, ...], kwargs: dict[str, Any], site: Site
@@ -64,9 +66,11 @@ def step(function: Any = None, /, *, name: str | None = None, key: Key = None) -
         if run is None:
             if has_active_runs():
                 warn_once(
-                    f"step %r was called outside a run, so its result is not stored. {_IN_THREADS}", definition.name
+                    f"step %r was called outside a run, so its result is not stored. {_IN_THREADS}", declared.name
                 )
             return function(*args, **kwargs) if driver is IN_THREAD else await function(*args, **kwargs)
+        definition = await choose_step(run, driver, declared, (args, kwargs))
+        ids = MessageIds((args, kwargs))
         identity, parent = _identify(run, definition, args, kwargs), current_call.get()
         source, inside = "key" if definition.has_key else "arguments", "" if parent is None else call_id(parent.key)
         same = f"{definition.name}/{identity.digest}/{inside}"
@@ -84,15 +88,15 @@ def step(function: Any = None, /, *, name: str | None = None, key: Key = None) -
         number = turn.take_number(numbers, same)
         try:
             call = Call(key_of(number) if number else first_key, definition.name, identity.detail)
-            made = Step(run, call, functools.partial(function, *args, **kwargs))
+            made = Step(run, call, functools.partial(ids.marking(function), *args, **kwargs))
             made.turn = turn
-            return await made.run(driver)
+            return ids.resolve(await made.run(driver))
         except BaseException:
             if turn.has_number:
                 numbers.release(same, number)
             raise
 
-    return _wrap(function, definition.name, perform)
+    return _wrap(function, declared.name, perform)
 
 
 @overload
@@ -161,18 +165,21 @@ def effect(
         return _defer(
             function, functools.partial(effect, name=name, key=key, in_doubt=in_doubt, approval=approval, scope=scope)
         )
-    definition, options = Definition(function, "effect", name, key), effect_options(in_doubt, strict=True)
+    declared = Definition(function, "effect", name, key)
+    options = effect_options(in_doubt, strict=True)
     adapted = functools.cache(lambda: options.of(function))  # Annotations may name classes that are defined later.
 
     async def perform(
         run: RunState | None, driver: Driver, args: tuple[Any, ...], kwargs: dict[str, Any], _: Site
     ) -> Any:
         if run is None:
-            raise _outside_a_run(definition.name, "tenure.effect")
+            raise _outside_a_run(declared.name, "tenure.effect")
         if not Feature.PATHS.is_in(run.message):
-            raise run.reject(effects_not_enabled(definition.name))
+            raise run.reject(effects_not_enabled(declared.name))
         if scope == "job" and not Feature.JOB_SCOPE.is_in(run.message):
-            raise run.reject(scope_not_enabled(definition.name))
+            raise run.reject(scope_not_enabled(declared.name))
+        definition = await choose_effect(run, driver, declared, (args, kwargs))
+        ids = MessageIds((args, kwargs))
         identity = _identify(run, definition, args, kwargs)
         readable = definition.has_key and type(identity.which) in (str, int)
         which = identity.which if readable else identity.digest[:FINGERPRINT_DIGITS]
@@ -201,18 +208,18 @@ def effect(
             call,
             identity.caller,
             adapted(),
-            bind(function, args, kwargs),
+            bind(ids.marking(function), args, kwargs),
             lookup,
             asked if approval or run.decisions else None,
         )
         made.arguments = functools.partial(function, *args, **kwargs)
         try:
-            return await made.run(driver, check)
+            return ids.resolve(await made.run(driver, check))
         finally:
             if call.has_begun and (after := digest_now()) != identity.digest:
                 run.mutated.add((call.name, after))
 
-    return _wrap(function, definition.name, perform)
+    return _wrap(function, declared.name, perform)
 
 
 def once(

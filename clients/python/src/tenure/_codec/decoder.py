@@ -7,6 +7,8 @@ from enum import Enum, Flag
 from typing import Any
 
 from tenure._codec import object_state
+from tenure._codec.error_state import create_error
+from tenure._codec.library_objects import find_result_form
 from tenure._codec.loaded_classes import ClassFinder, Reference, as_reference, find_loaded
 from tenure._codec.stand_in import StandIn, Stored
 from tenure._codec.standard_types import BY_TAG
@@ -46,6 +48,10 @@ class Decoder:
     def _instance(self, stored: Stored) -> Any:
         tag, parts, state, *names = stored.parts
         base, cls = BY_TAG[tag], self._finder.find(stored.reference)
+        if cls is not None and cls is find_loaded("pydantic_core", "ValidationError"):
+            return create_error(cls, parts)
+        if cls is not None and (form := find_result_form(cls)):
+            return form.build(cls, state)
         if cls is not None and cls not in self._layouts:
             self._layouts[cls] = None if object_state.obstacle(cls) else object_state.Layout(cls)
         layout = self._layouts.get(cls)

@@ -10,6 +10,9 @@ from enum import Enum
 from typing import Any
 
 from tenure._codec import object_state
+from tenure._codec.credentials import is_credential
+from tenure._codec.error_state import read_parts
+from tenure._codec.library_objects import find_result_form
 from tenure._codec.loaded_classes import Reference, derives, find_loaded, reference_to
 from tenure._codec.stand_in import StandIn, Stored, stored_form_of
 from tenure._codec.standard_types import BY_CLASS, base_of
@@ -154,7 +157,9 @@ class Encoder:
             # A paginated result from a provider's SDK holds the SDK's client and the request's options and headers.
             # These can contain credentials, so they are stored as None.
             paged = "_client" in private and "_options" in private
-            state["__pydantic_private__"] = dict.fromkeys(private) if paged else _Private(private)
+            state["__pydantic_private__"] = (
+                dict.fromkeys(private) if paged else _Private(_without_default_code(cls, private))
+            )
         attributes = {}
         for name, each in state.items():
             if name in layout.cached:
@@ -196,8 +201,14 @@ class Encoder:
             raise _Omitted(error) from None
 
 
+def _without_default_code(model: Any, private: dict[str, Any]) -> dict[str, Any]:
+    """Omit the private classes and functions that the decoder restores as defaults, as in a prompt template."""
+    defaults = {name: each.default for name, each in model.__private_attributes__.items()}
+    return {name: each for name, each in private.items() if not (callable(each) and each is defaults.get(name))}
+
+
 def _split_special(value: Any, cls: type) -> Stored | None:
-    """Return the stored form of a Stripe, protobuf, NumPy or pydantic URL object, or None for any other value."""
+    """Return the stored form of a library's object that needs its own, or None for any other value."""
     if derives(cls, "stripe._stripe_object", "StripeObject"):
         data = dict(dict.items(value)) if isinstance(value, dict) else vars(value)["_data"]
         # A Stripe list object needs its request filters to fetch the next page.
@@ -211,6 +222,12 @@ def _split_special(value: Any, cls: type) -> Stored | None:
         return Stored("numpy", ("numpy", "ndarray"), [array.dtype.str, shape, array.tobytes()])
     if cls is find_loaded("pydantic_core", "Url") or cls is find_loaded("pydantic_core", "MultiHostUrl"):
         return Stored("url", ("pydantic_core", cls.__name__), [str(value)])
+    if cls is find_loaded("pydantic_core", "ValidationError"):  # LangChain returns one beside the raw answer.
+        return Stored("instance", reference_to(cls), ["BaseException", read_parts(value), {}])
+    if form := find_result_form(cls):
+        (fields,) = form.split(value)
+        fields["headers"] = {name: each for name, each in (fields["headers"] or {}).items() if not is_credential(name)}
+        return Stored("instance", reference_to(cls), ["object", [], fields])
     return None
 
 

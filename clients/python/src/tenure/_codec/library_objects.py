@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from tenure._codec.loaded_classes import find_loaded
 
-__all__ = ["Form", "find_form"]
+__all__ = ["Form", "find_form", "find_result_form"]
 
 UNREAD_BYTES_MAX = 1_000_000
 
@@ -33,6 +33,12 @@ def find_form(cls: type) -> tuple[type, Form] | None:
         if form := _FORMS.get(f"{_ALIASES.get(package, package)}.{each.__name__}"):
             return each, form
     return None
+
+
+def find_result_form(cls: type) -> Form | None:
+    """Return the form of a class that is also an ordinary result. Its only part is a dict of attributes."""
+    is_slack = cls.__name__.endswith("SlackResponse") and find_form(cls) == (cls, _SLACK_RESPONSE)
+    return _SLACK_RESPONSE if is_slack else None
 
 
 def _construct(cls: Any, *parts: Any) -> Any:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import dis
 import functools
 import inspect
@@ -25,6 +26,7 @@ from tenure._effects.arguments import (
     summarize,
 )
 from tenure._effects.calls import current_call
+from tenure._effects.graphs.arguments import describe_objects, list_threads, stabilize
 from tenure._effects.instances import plain_data, public_attributes
 from tenure._effects.serialization import yields
 from tenure.fingerprint import hash_text
@@ -96,6 +98,7 @@ class Definition:
             raise errors.UnsupportedType(message)
         self.function, self._kind, self._class = function, kind, qualified.split(".")[-2:-1]
         self._signature = inspect.signature(function)
+        self._stabilize: Callable[[Any], Any] = stabilize
         self._key = [key] if isinstance(key, str) else key
         if not (self._key is None or callable(self._key)):
             self._check_names(self._key)
@@ -111,6 +114,12 @@ class Definition:
     @property
     def has_key(self) -> bool:
         return self._key is not None
+
+    def with_generated_ids(self) -> Definition:
+        """Return a definition for which the generated IDs of messages count."""
+        other = copy.copy(self)
+        other._stabilize = lambda value: value
+        return other
 
     @functools.cached_property
     def key_source(self) -> str:
@@ -138,6 +147,9 @@ class Definition:
         if (parent := current_call.get()) is not None:
             for name, value in bound.arguments.items():
                 bound.arguments[name] = parent.loop.stand_in if isinstance(value, parent.loop.contexts) else value
+        bound.arguments.update(
+            self._stabilize({name: each for name, each in bound.arguments.items() if name != "self"})
+        )
         named = dict(bound.arguments)
         instance = named.pop("self") if next(iter(named), "") == "self" else getattr(self.function, "__self__", None)
         return bound, named, instance
@@ -159,17 +171,19 @@ class Definition:
         bound, named, instance = self._bind(args, kwargs)
         values = _list_values(bound.signature, named)
         if self._key is None:
-            fields = comparable_fields(instance)
+            fields = self._stabilize(comparable_fields(instance))
             subclass = instance is not None and [type(instance).__name__] != self._class
             own = [type(instance).__name__] * (subclass and not inspect.ismodule(instance)) + [fields] * bool(fields)
-            which: object = [*own, *values]
+            which: object = [*own, *(describe_objects(values) if self._kind == "step" else values)]
             detail = summarize(fields | named)
             arguments = [type(each).__name__ for each in values if fields_of(each) or isinstance(each, Enum)]
             if not values and not fields:  # Only the object's attributes can distinguish such calls.
                 arguments = _loosely(list(getattr(instance, "__dict__", {}).values()))
+            if self._kind == "effect":  # Two threads must not share an effect, even if their IDs do not count.
+                arguments += list_threads([*args, *kwargs.values()])
         else:
             if callable(self._key):
-                which = self._key(*args, **kwargs)
+                which = self._stabilize(self._key(*args, **kwargs))
             else:
                 chosen = [bound.arguments[name] for name in self._key]
                 which = chosen[0] if len(chosen) == 1 else chosen

@@ -114,6 +114,10 @@ class ObservedRequests:
         return not all(each.is_rejected for each in self._list(_Purpose.WRITE))
 
     @property
+    def has_only_reads(self) -> bool:
+        return bool(self._list(_Purpose.READ)) and not self._list(_Purpose.WRITE)
+
+    @property
     def has_only_failures(self) -> bool:
         requests = self._list_deciding() or self._list(_Purpose.LOGIN)
         return bool(requests) and all(each.has_failed for each in requests)

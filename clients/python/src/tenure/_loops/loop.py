@@ -289,6 +289,12 @@ class Loop:
 
     # ---- both --------------------------------------------------------------------------------------------------------
 
+    async def enter(self, driver: Driver, prompt: Prompt) -> None:
+        """Identify the loop by its first turn's prompt. An adapter calls this if another call precedes that turn."""
+        # Release 0.4.0 has recorded such a loop without a prompt.
+        is_older = await self.is_recorded_without_input(driver, Prompt())
+        await self._enter(driver, Prompt() if is_older else prompt)
+
     async def _enter(self, driver: Driver, prompt: Prompt) -> None:
         self.check()
         # Parallel tools can come first, if the loop continues a conversation. Only one of them may take a place.
@@ -331,12 +337,21 @@ class Loop:
                 if (calls := self.restored(recorded[1])) is None:
                     break
                 self._branch, self._turn = recorded[0], self._turn + 1
-                for each in calls:
-                    run.path.note_replay(tool_key(run, digest([self._call.key, self._turn, *each])))
+                for index, name, arguments in calls:
+                    self._skip_tool(name, tool_key(run, digest([self._call.key, self._turn, index, name, arguments])))
             if self._turn:
                 place.is_taken = True
                 return place
         return None
+
+    def _skip_tool(self, name: str, key: str) -> None:
+        """Pass a call that a checkpoint has. That lacks whatever the call has changed in the loop's own state."""
+        run = self._run
+        run.path.note_replay(key)
+        if any(not each.is_counter for each in self._roots):
+            with run.calls.recording(job_pb2.CALL_KIND_STEP, name, "", key, None) as entry:
+                entry.mark_reused()
+                run.calls.notice(job_pb2.CALL_NOTICE_STATE_NOT_RESTORED, name, "", key)
 
     def _name(self, place: Place) -> None:
         self._call.key = self._numbering.key_of(place)

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import Any
 
@@ -31,7 +31,7 @@ from tenure._worker.handler_errors import unwrap
 from tenure.run import Permanent, Retry
 from tenure.v1 import job_pb2
 
-__all__ = ["Kind", "Told", "ToolCall", "find_stop", "kind_of", "may_repeat", "tool_key"]
+__all__ = ["Kind", "Told", "ToolCall", "find_stop", "kind_of", "may_repeat", "reraise", "tool_key"]
 
 # The key under which a `Told` is stored. A plain result is stored as it is, so that an operator can supply one.
 TOLD = "$told"
@@ -40,6 +40,8 @@ TOLD = "$told"
 class Kind(Enum):
     EFFECT = auto()
     STEP = auto()  # a tool that only reads, a handoff, or an agent
+    HOOK = auto()  # a step that is stored only if it has changed the loop's state
+    REPEATABLE = auto()  # an effect on the process's own memory, which is tried again if it is in doubt
     DECORATED = auto()  # Its own decorator stores its result.
 
 
@@ -71,6 +73,11 @@ def may_repeat(error: BaseException) -> bool:
     return TOOL_OPTIONS.failure(error, None, current_call.get()).retryable
 
 
+def reraise(error: Exception) -> None:
+    """The ``tell`` of a call whose errors no model is told."""
+    raise error
+
+
 def tool_key(run: RunState, which: str) -> str:
     return run.key(f"tool-{which[:FINGERPRINT_DIGITS]}")
 
@@ -92,18 +99,24 @@ class ToolCall:
         self._call = Call(tool_key(run, which), name, summarize(arguments))
         self._call.is_tool, self._arguments = True, arguments
         self._call.loop = self._call.loop._replace(roots=roots)
+        self._has_only_read = False
 
     async def run(self, driver: Driver, kind: Kind, on_stop: Callable[[BaseException], None], since: float) -> Any:
         """Make the call. ``since`` is when its loop has started."""
         if kind is Kind.STEP and await self._was_effect(driver):
             kind = Kind.EFFECT
+        is_effect = kind in (Kind.EFFECT, Kind.REPEATABLE)
+        is_wrapper = kind not in (Kind.STEP, Kind.HOOK)
+
+        def keeps(value: object) -> bool:
+            if kind is Kind.HOOK:
+                return step.turn is not None and step.turn.changes.has_changes
+            return kind is Kind.STEP or _is_told(value)
 
         async def answer() -> Any:
-            self._state.calls.current().is_wrapper = kind is not Kind.STEP
+            self._state.calls.current().is_wrapper = is_wrapper
             try:
-                value = (
-                    await self._run_effect(driver) if kind is Kind.EFFECT else _pack(await call_either(self._invoke))
-                )
+                value = await self._run_effect(driver, kind) if is_effect else _pack(await call_either(self._invoke))
             except Exception as error:  # noqa: BLE001  `_explain` raises all that the model must not see
                 value = await self._explain(error)
             finally:  # A framework may cancel a tool after a timeout, and continue.
@@ -113,12 +126,10 @@ class ToolCall:
                 raise stop
             return value
 
-        step = Step(
-            self._state, self._call, bind_work(driver, answer), lambda value: kind is Kind.STEP or _is_told(value)
-        )
-        step.kind = job_pb2.CALL_KIND_EFFECT if kind is Kind.EFFECT else job_pb2.CALL_KIND_STEP
+        step = Step(self._state, self._call, bind_work(driver, answer), keeps)
+        step.kind = job_pb2.CALL_KIND_EFFECT if is_effect else job_pb2.CALL_KIND_STEP
         step.arguments = self._arguments
-        self._call.is_wrapper = kind is not Kind.STEP
+        self._call.is_wrapper = is_wrapper
         step.turn = await Turn(self._state, self._call.key).enter(driver)
         step.turn.records_errors = kind is not Kind.DECORATED
         step.turn.timed_since = since
@@ -133,7 +144,7 @@ class ToolCall:
         effect = Call(run.key(f"{self._call.name}/{self._which}"))
         return not await run.path.is_new(driver, effect) or run.path.find_record(effect.key) is not None
 
-    async def _run_effect(self, driver: Driver) -> Any:
+    async def _run_effect(self, driver: Driver, kind: Kind) -> Any:
         run, name = self._state, self._call.name
         if not Feature.PATHS.is_in(run.message):
             raise run.reject(effects_not_enabled(name))
@@ -143,13 +154,15 @@ class ToolCall:
             try:
                 return _pack(await call_either(self._invoke))
             except Exception as error:
+                self._has_only_read = effect.requests.has_only_reads
                 # An answer cannot vouch for a request whose outcome is unknown.
                 is_unknown = effect.requests.has_unconfirmed_write
                 if is_unknown or not (isinstance(error, effect.loop.answers) or _is_refusal(error)):
                     raise
                 return await self._explain(error)
 
-        return await Effect(run, effect, Caller(None), TOOL_OPTIONS, bind_work(driver, act), None).run(driver)
+        options = replace(TOOL_OPTIONS, owner_loss="retry") if kind is Kind.REPEATABLE else TOOL_OPTIONS
+        return await Effect(run, effect, Caller(None), options, bind_work(driver, act), None).run(driver)
 
     async def _explain(self, error: Exception) -> Any:
         self._state.calls.current().fail(error)
@@ -170,6 +183,8 @@ class ToolCall:
         if isinstance(stop := find_stop(error), Exception | errors.AwaitingApproval):
             return stop
         message = f"the tool {self._call} may have acted, so its loop stops: {errors.format_error(error)}"
+        if self._has_only_read:
+            message += ". If this tool only reads, mark it with @tenure.step"
         stop = errors.RecordUnknown(message, reason="RECORD_UNKNOWN")
         stop.__cause__ = error
         return stop

@@ -6,7 +6,6 @@ It adds no node and no value to the graph, so streams, results and checkpoints s
 from __future__ import annotations
 
 import functools
-import inspect
 import itertools
 import json
 import threading
@@ -16,34 +15,33 @@ from typing import Annotated, Any
 from uuid import uuid4
 
 from tenure._effects.drivers import IN_LOOP, IN_THREAD, Driver, bind_work, call_either, run_blocking
+from tenure._effects.graphs.arguments import list_configured, stabilize
 from tenure._loops.identity import plain_values
 from tenure._loops.loop import Framework, Loop
-from tenure._loops.tools import Kind, Told, kind_of
+from tenure._loops.tools import Kind, Told
 from tenure.effects import find_run
 
 try:
-    from langchain import __version__
-    from langchain.agents.middleware import AgentMiddleware, AgentState, ModelRequest, ModelResponse, ToolCallRequest
-    from langchain.agents.middleware.types import PrivateStateAttr
-    from langchain.tools import BaseTool, ToolException, ToolRuntime
+    from langchain.agents.middleware import AgentMiddleware, AgentState
+    from langchain.agents.middleware.types import ModelRequest, ModelResponse, PrivateStateAttr
+    from langchain.tools import ToolException, ToolRuntime
+    from langchain.tools.tool_node import ToolCallRequest
     from langchain_core.messages import BaseMessage, ToolMessage, convert_to_messages
     from langgraph.config import get_config
     from langgraph.errors import GraphInterrupt, ParentCommand
     from langgraph.types import Command
 
-    from tenure.frameworks._langchain.events import Answer, Chain, Watch, find_graph, let_stop_pass
+    from tenure.frameworks._langchain.channels import Channels, list_loop_state
+    from tenure.frameworks._langchain.events import Answer, Chain, Watch, find_graph, is_delegated, let_stop_pass
     from tenure.frameworks._langchain.messages import list_user_contents, restore, store
-
-    if not (1, 7) <= tuple(map(int, __version__.split(".")[:2])) < (2,):
-        raise ImportError(f"found {__version__}")
+    from tenure.frameworks._langchain.prompts import describe_prompt
+    from tenure.frameworks._langchain.tools import find_kind, is_delegation
 except ImportError as error:
-    raise ImportError(f"{__name__} cannot load ({error}): pip install 'langchain>=1.7,<2'") from error
+    raise ImportError(f"{__name__} cannot load ({error}): pip install 'langchain>=1.0'") from error
 
 __all__ = ["TenureMiddleware"]
 
 FRAMEWORK = Framework(answers=(Answer, GraphInterrupt, ParentCommand), contexts=(ToolRuntime,))
-# The configurable values that are LangGraph's own, or may be new in every attempt.
-IGNORED = ("_", "thread_id", "checkpoint_", "run_id")
 
 Handler = Callable[[Any], Any]
 _starting = threading.Lock()
@@ -61,10 +59,15 @@ class TenureMiddleware(AgentMiddleware):
     agent's state and its runtime.
     """
 
-    state_schema = _State
-
     def __init__(self, *, key: object = None) -> None:
         self._key = key
+        self._is_agent_new = find_run() is not None
+
+    @property
+    def state_schema(self) -> type[_State]:
+        # `create_agent` reads this, and may get a middleware that is older than the run.
+        self._is_agent_new |= find_run() is not None
+        return _State
 
     def wrap_model_call(self, request: ModelRequest, handler: Handler) -> Any:
         return run_blocking(self._wrap(IN_THREAD, request, handler))
@@ -77,12 +80,14 @@ class TenureMiddleware(AgentMiddleware):
     async def _wrap(self, driver: Driver, request: Any, handler: Handler) -> Any:
         if find_run() is None:
             return await call_either(lambda: handler(request))
-        graph, call = find_graph(), _call_model if isinstance(request, ModelRequest) else _call_tool
+        graph = find_graph()
         loop = graph.loop or self._start(graph, request)
         with _starting:  # Parallel tools come first if the graph resumes from a checkpoint.
             graph.loop = graph.loop or loop
         try:
-            return await call(graph.loop, graph, driver, request, handler)
+            if isinstance(request, ModelRequest):
+                return await _call_model(graph.loop, graph, driver, request, handler, self._is_agent_new)
+            return await _call_tool(graph.loop, graph, driver, request, handler)
         except Exception as error:
             let_stop_pass(error)
             raise
@@ -93,23 +98,27 @@ class TenureMiddleware(AgentMiddleware):
         # A summary may already have replaced the given messages.
         given = convert_to_messages(given if isinstance(given, list) else [])
         texts = [*list_user_contents([*state["messages"], *given]), *(each.text for each in given if each.type == "ai")]
-        passed = {
-            f"config.{name}": each for name, each in config["configurable"].items() if not name.startswith(IGNORED)
-        }
-        data = {
-            **passed,
-            **state,
-            "messages": None,
-            "structured_response": None,
-            "runtime.context": plain_values(runtime.context),
-        }
+        # A sub-agent inherits files whose names and times can be new in a replay. Its enclosing call identifies it.
+        data = None if is_delegated() else _list_data(request, config)
         key = self._key(state, runtime) if callable(self._key) else self._key
-        name = config["metadata"].get("lc_agent_name", "")
-        loop = Loop.start(FRAMEWORK, name, texts, data, key)
+        loop = Loop.start(
+            FRAMEWORK, _find_name(graph, config), texts, data, key, state=list_loop_state(runtime, config)
+        )
         assert loop is not None
         if any(each.type == "ai" for each in state["messages"]):
             loop.restored = functools.partial(_list_restored_calls, graph, request, [each.content for each in given])
         return loop
+
+
+def _find_name(graph: Chain, config: Any) -> str:
+    own = getattr(graph.agent, "name", "")  # Older versions do not put it into the metadata.
+    return str(config["metadata"].get("lc_agent_name", "" if own == "LangGraph" else own) or "")
+
+
+def _list_data(request: Any, config: Any) -> dict[str, object]:
+    passed = {f"config.{name}": each for name, each in list_configured(config).items()}
+    channels = stabilize({**request.state, "messages": None, "structured_response": None})
+    return {**passed, **channels, "runtime.context": plain_values(request.runtime.context)}
 
 
 def _list_restored_calls(
@@ -126,7 +135,9 @@ def _list_restored_calls(
     return [(index, each["name"], each["args"]) for index, each in calls if in_tools or each["id"] in answered]
 
 
-async def _call_model(loop: Loop, graph: Chain, driver: Driver, request: ModelRequest, handler: Handler) -> Any:
+async def _call_model(
+    loop: Loop, graph: Chain, driver: Driver, request: ModelRequest, handler: Handler, is_agent_new: bool
+) -> Any:
     async def ask() -> list[Any]:
         kept = [each for each in request.messages if each.id not in graph.repeated]
         response = await Watch(loop).call(handler, request.override(messages=kept))
@@ -139,11 +150,13 @@ async def _call_model(loop: Loop, graph: Chain, driver: Driver, request: ModelRe
         told = [each for each in messages if each.type == "tool" and each.tool_call_id == call["id"]]
         answer = functools.partial(Told, store(told[-1]) if told else "The tool has failed.")
         await loop.tool(driver, index, call["name"], call["args"], Kind.STEP, answer, repr)
-    prompt = f"{request.system_prompt or ''} {get_config()['configurable'].get('thread_id', '')}"
-    stored, structured = await loop.turn(driver, bind_work(driver, ask), prompt, _count_tokens)
+    await loop.enter(driver, await describe_prompt(loop, driver, request, graph.agent, is_agent_new=is_agent_new))
+    stored, structured = await loop.turn(driver, bind_work(driver, ask), tokens=_count_tokens)
     # LangGraph would overwrite an older message with the same ID, and not append this one.
     known = {each.id for each in messages}
     result = [each.model_copy(update={"id": str(uuid4())}) if each.id in known else each for each in restore(stored)]
+    if structured is not None or not any(getattr(each, "tool_calls", None) for each in result):
+        await loop.finish(driver)  # The end of the graph would do that too, but has to block the event loop.
     return ModelResponse(result, structured)
 
 
@@ -152,8 +165,13 @@ def _count_tokens(response: list[Any]) -> int:
 
 
 async def _call_tool(loop: Loop, graph: Chain, driver: Driver, request: ToolCallRequest, handler: Handler) -> Any:
-    call, messages, kind = request.tool_call, request.state["messages"], _kind(request.tool, driver)
-    watch, index, told = Watch(loop, call["id"], kind is Kind.EFFECT), _find_index(call, messages), []
+    call = request.tool_call
+    messages = request.state["messages"]
+    kind = find_kind(request.tool, call["args"], driver)
+    watch = Watch(loop, call["id"], kind is Kind.EFFECT, is_delegation(request.tool))
+    index = _find_index(call, messages)
+    channels = Channels(request)
+    told = []
 
     async def invoke() -> Any:
         try:
@@ -176,30 +194,15 @@ async def _call_tool(loop: Loop, graph: Chain, driver: Driver, request: ToolCall
         return told[0]
 
     graph.raised[index] = call
-    value = await loop.tool(driver, index, call["name"], call["args"], kind, bind_work(driver, invoke), tell)
+    with channels.recording():
+        work = bind_work(driver, invoke)
+        value = await loop.tool(driver, index, call["name"], call["args"], kind, work, tell, state=channels.state)
     graph.raised.pop(index, None)
     result = restore(value.value if isinstance(value, Told) else value, messages)
     if isinstance(result[0] if isinstance(result, list) and result else result, ToolMessage | Command):
         return result
     text = result if isinstance(result, str) else json.dumps(result, ensure_ascii=False)
     return _reply(call, text, "error" if isinstance(value, Told) else "success")
-
-
-def _kind(tool: Any, driver: Driver) -> Kind:
-    names = ("coroutine", "func", "_arun", "_run") if driver is IN_LOOP else ("func", "_run")
-    found = (getattr(tool, name, None) for name in names)
-    function = next((each for each in found if each and inspect.getmodule(each) != inspect.getmodule(BaseTool)), None)
-    metadata = getattr(tool, "metadata", None) or {}
-    hints = metadata | metadata.get("mcp", {}).get("tool", {}).get("annotations", {})
-    reads = hints.get("readOnlyHint") is True or hints.get("read_only_hint") is True
-    return kind_of(function, read_only=reads or _is_durable_agent(function) or "__handoff_destination" in metadata)
-
-
-def _is_durable_agent(function: Any) -> bool:
-    """Return whether ``function`` is from ``agent.as_tool()``. Only an agent with this middleware is safe to repeat."""
-    is_wrapper = getattr(function, "__module__", "") == "langchain_core.tools.convert"
-    wrapped = inspect.getclosurevars(function).nonlocals.values() if is_wrapper else ()
-    return any("tenure_marker" in getattr(each, "channels", ()) for each in wrapped)
 
 
 def _is_invalid_call(error: BaseException) -> bool:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import inspect
+import itertools
+import traceback
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -13,19 +16,23 @@ from langchain_core.tools import BaseTool, ToolException
 from langchain_core.tracers.context import register_configure_hook
 from langgraph.config import get_config
 from langgraph.errors import GraphBubbleUp, GraphInterrupt, ParentCommand
+from langgraph.pregel import Pregel
 
 from tenure import errors
-from tenure._effects.drivers import call_either
+from tenure._effects.calls import current_call
+from tenure._effects.drivers import IN_THREAD, call_either, run_blocking
 from tenure._loops.loop import Loop
 from tenure._loops.tools import find_stop, may_repeat
 from tenure._metering.rejections import add_base
 from tenure._providers.error_outcomes import IN_DOUBT, outcome_of
 from tenure.effects import find_run
 
-__all__ = ["Answer", "Chain", "Watch", "find_graph", "let_stop_pass"]
+__all__ = ["Answer", "Chain", "Watch", "find_graph", "is_delegated", "let_stop_pass"]
 
 # The error handlers of a tool, and the texts that LangChain uses if they are True.
 HANDLERS = {"handle_tool_error": "Tool execution error", "handle_validation_error": "Tool input validation error"}
+# A graph calls its callbacks through fewer frames than this.
+FRAMES_MAX = 10
 
 _watch: ContextVar[Watch | None] = ContextVar("tenure_langchain_watch", default=None)
 _chains: dict[UUID | None, Chain] = {}
@@ -37,7 +44,9 @@ class Chain:
 
     parent: UUID | None
     inputs: Any
+    agent: Any  # the compiled graph, if it is known
     loop: Loop | None = None
+    is_interrupted: bool = False
     # The IDs of the messages that a later attempt has added to a checkpoint again. The model would act on them twice.
     repeated: set[str | None] = field(default_factory=set)
     # The tool calls of the last turn that have raised, by their index.
@@ -47,6 +56,20 @@ class Chain:
 def find_graph() -> Chain:
     """Return the graph of the present node."""
     return _chains[_chains[get_config()["callbacks"].parent_run_id].parent]
+
+
+def is_delegated() -> bool:
+    """Return whether the present agent is a sub-agent of deepagents, directly inside the step that has started it."""
+    watch = _watch.get()
+    call = current_call.get()
+    return watch is not None and watch.is_delegation and call is not None and call.is_tool
+
+
+def _find_starting_graph() -> Any:
+    """Return the graph that calls the present callback, which gets only its name."""
+    frames = (frame for frame, _ in itertools.islice(traceback.walk_stack(inspect.currentframe()), FRAMES_MAX))
+    owners = (each.f_locals.get("self") for each in frames if each.f_code.co_name.endswith("stream"))
+    return next((each for each in owners if isinstance(each, Pregel)), None)
 
 
 def let_stop_pass(error: BaseException) -> None:
@@ -78,7 +101,9 @@ class Watch:
     loop: Loop
     call_id: str | None = None
     is_effect: bool = False
+    is_delegation: bool = False
     has_started: bool = False
+    node: UUID | None = None  # the parent of the tool's events
     error: BaseException | None = None
 
     async def call(self, handler: Callable[[Any], Any], request: Any) -> Any:
@@ -88,11 +113,19 @@ class Watch:
         finally:
             _watch.reset(token)
 
-    def start_tool(self) -> None:
+    def owns(self, event: dict[str, Any]) -> bool:
+        """Return whether an event is about this tool, and not one that it calls. Older versions give no call ID."""
+        if "tool_call_id" in event:
+            return bool(event["tool_call_id"] == self.call_id)
+        return not self.has_started or event.get("parent_run_id") == self.node
+
+    def start_tool(self, node: UUID | None) -> None:
         if self.is_effect and self.has_started and not (self.error and may_repeat(self.error)):
             message = "a middleware has called a finished tool again. Put TenureMiddleware last in the list"
             raise self.error or errors.InvalidArgument(message)
-        self.has_started, self.error = True, None
+        self.has_started = True
+        self.error = None
+        self.node = node
 
     def copy(self, tool: BaseTool | None) -> BaseTool | None:
         """Return the tool with error handlers that note what they get, because no callback sees that."""
@@ -117,17 +150,24 @@ class _Observer(BaseCallbackHandler):
 
     def on_chain_start(self, _: Any, inputs: Any, *, run_id: UUID, parent_run_id: UUID | None, **__: Any) -> None:
         if find_run() is not None:
-            _chains[run_id] = Chain(parent_run_id, inputs)
+            _chains[run_id] = Chain(parent_run_id, inputs, _find_starting_graph())
 
     def on_chain_end(self, _: Any, *, run_id: UUID, **__: Any) -> None:
         if (chain := _chains.pop(run_id, None)) and chain.loop:
             chain.loop.check()
+            if not chain.is_interrupted:
+                run_blocking(chain.loop.finish(IN_THREAD))
 
     def on_chain_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
         chain = _chains.pop(run_id, None)
         if chain and not chain.loop and isinstance(error, GraphInterrupt):  # The graph will end without an error.
             chain = _chains.get(chain.parent)
-        if chain and chain.loop and not isinstance(error, ParentCommand):  # A handoff is a normal end.
+        if not (chain and chain.loop):
+            return
+        if isinstance(error, ParentCommand):  # A handoff is a normal end.
+            run_blocking(chain.loop.finish(IN_THREAD))
+        else:
+            chain.is_interrupted = True
             chain.loop.fail(error)
 
     def on_llm_error(self, error: BaseException, **_: Any) -> None:
@@ -135,12 +175,12 @@ class _Observer(BaseCallbackHandler):
             let_stop_pass(error)
             watch.loop.fail(error)
 
-    def on_tool_start(self, *_: Any, tool_call_id: str | None = None, **__: Any) -> None:
-        if (watch := _watch.get()) and watch.call_id == tool_call_id:
-            watch.start_tool()
+    def on_tool_start(self, *_: Any, **event: Any) -> None:
+        if (watch := _watch.get()) and watch.owns(event):
+            watch.start_tool(event.get("parent_run_id"))
 
-    def on_tool_error(self, error: BaseException, *, tool_call_id: str | None = None, **_: Any) -> None:
-        if (watch := _watch.get()) and watch.call_id == tool_call_id:
+    def on_tool_error(self, error: BaseException, **event: Any) -> None:
+        if (watch := _watch.get()) and watch.owns(event):
             let_stop_pass(error)
             watch.error = _unwrap(error)
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import dataclasses
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from langchain_core.messages import BaseMessage, messages_from_dict
-from langgraph.types import Command, Send
+
+from tenure._effects.graphs.parts import DESCEND, replace_parts
 
 __all__ = ["list_user_contents", "restore", "store"]
 
@@ -22,28 +22,26 @@ def list_user_contents(messages: Sequence[BaseMessage]) -> list[object]:
 
 def store(value: Any, conversation: Sequence[BaseMessage] = ()) -> Any:
     """Convert the messages in ``value`` to data. Those of the conversation become positions, because their IDs vary."""
+    return replace_parts(value, lambda each: _store_message(each, conversation))
+
+
+def restore(value: Any, conversation: Sequence[BaseMessage] = ()) -> Any:
+    return replace_parts(value, lambda each: _restore_message(each, conversation))
+
+
+def _store_message(value: Any, conversation: Sequence[BaseMessage]) -> Any:
     if not isinstance(value, BaseMessage):
-        return _map(value, lambda each: store(each, conversation))
-    at = next((at for at, each in enumerate(conversation) if each.id == value.id), None)
+        return DESCEND
+    at = next((at for at, each in enumerate(conversation) if each is value or (each.id and each.id == value.id)), None)
     fields = {name: each for name, each in value if each is not None}
     return {MESSAGE: at, "fields": None if at is not None and conversation[at] == value else fields}
 
 
-def restore(value: Any, conversation: Sequence[BaseMessage] = ()) -> Any:
+def _restore_message(value: Any, conversation: Sequence[BaseMessage]) -> Any:
     if not (isinstance(value, dict) and MESSAGE in value):
-        return _map(value, lambda each: restore(each, conversation))
+        return DESCEND
     at, fields = value[MESSAGE], value["fields"]
     if fields is None:
         return conversation[at]
     data = fields if at is None else fields | {"id": conversation[at].id}
     return messages_from_dict([{"type": fields["type"], "data": data}])[0]
-
-
-def _map(value: Any, convert: Callable[[Any], Any]) -> Any:
-    if isinstance(value, Command):
-        return dataclasses.replace(value, update=convert(value.update), goto=convert(value.goto))
-    if isinstance(value, Send):
-        return Send(value.node, convert(value.arg))
-    if type(value) is dict:
-        return {name: convert(each) for name, each in value.items()}
-    return list(map(convert, value)) if type(value) is list else value

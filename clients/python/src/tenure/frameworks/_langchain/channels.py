@@ -1,0 +1,95 @@
+"""The state that a tool can change beside its result: the context, and the channels of its graph."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+from langchain_core.runnables.config import var_child_runnable_config
+from langgraph.config import get_config
+from langgraph.store.memory import InMemoryStore
+
+from tenure import errors
+from tenure._codec import codec
+from tenure._effects.graphs.arguments import SEND, list_configured
+from tenure.frameworks._langchain.messages import restore, store
+
+__all__ = ["Channels", "list_loop_state"]
+
+READ = "__pregel_read"
+
+
+def list_loop_state(runtime: Any, config: Mapping[str, Any]) -> dict[str, object]:
+    state = {f"config.{name}": each for name, each in list_configured(config).items()}
+    if isinstance(runtime.store, InMemoryStore):
+        state["store"] = getattr(runtime.store, "_data", None)
+        state["store.vectors"] = getattr(runtime.store, "_vectors", None)
+    return {"context": runtime.context, **state}
+
+
+class Channels:
+    """The channels as one tool call sees them. Its writes go into a list, which a replay fills again."""
+
+    def __init__(self, request: Any) -> None:
+        self._values = request.state
+        self._config = request.runtime.config
+        self._original = self._config["configurable"]
+        if SEND not in self._original:
+            message = "this version of LangGraph hides the writes of tools, so a replay would lose them"
+            raise errors.UnsupportedType(f"{message}. Upgrade Tenure, or install an older langgraph")
+        self._writes: list[Any] = []
+        self._sent: set[int] = set()
+        self._lock = threading.RLock()
+
+    @property
+    def state(self) -> dict[str, object]:
+        """The writes, and the channels' values, because LangGraph keeps a change that a tool makes in place."""
+        values = {f"state.{name}": each for name, each in self._values.items() if name != "messages"}
+        return {"writes": self._writes, **values}
+
+    @contextmanager
+    def recording(self) -> Iterator[None]:
+        configurable = self._original | {SEND: self._send, READ: self._read}
+        self._config["configurable"] = configurable
+        token = var_child_runnable_config.set({**get_config(), "configurable": configurable})
+        try:
+            yield
+        finally:
+            var_child_runnable_config.reset(token)
+            self._config["configurable"] = self._original
+            self._send_restored()
+
+    def _send(self, writes: Iterable[tuple[str, Any]]) -> None:
+        with self._lock:
+            self._send_restored()
+            for channel, value in writes:
+                self._original[SEND]([(channel, value)])
+                if not channel.startswith("__"):  # LangGraph's own, such as the answer to an interrupt
+                    write = (channel, _pack(store(value, self._values["messages"])))
+                    self._sent.add(id(write))
+                    self._writes.append(write)
+
+    def _read(self, *args: Any, **kwargs: Any) -> Any:
+        self._send_restored()
+        return self._original[READ](*args, **kwargs)
+
+    def _send_restored(self) -> None:
+        with self._lock:
+            for write in [each for each in self._writes if id(each) not in self._sent]:
+                self._sent.add(id(write))
+                channel, value = write
+                self._original[SEND]([(channel, restore(_unpack(value), self._values["messages"]))])
+
+
+def _pack(value: object) -> object:
+    """Encode a write in full, as a returned command is. As state, a file named "secret" would be left out."""
+    try:
+        return codec.encode(value).decode(errors="surrogatepass")
+    except (TypeError, ValueError):
+        return [value]  # The rules for state decide what to omit, and what to report as lost.
+
+
+def _unpack(packed: Any) -> object:
+    return codec.decode(packed.encode(errors="surrogatepass")) if isinstance(packed, str) else packed[0]

@@ -1,0 +1,55 @@
+"""Splits the system prompt of a model call into the agent's constant part and the input of this loop."""
+
+from __future__ import annotations
+
+import inspect
+from typing import Any
+
+from langgraph.config import get_config
+
+from tenure._effects.drivers import Driver
+from tenure._effects.graphs.arguments import has_throwaway_thread
+from tenure._loops.loop import Loop
+from tenure._loops.prompts import Prompt
+
+__all__ = ["describe_prompt"]
+
+
+class _ThreadPrompt(Prompt):
+    """Every thread's ID tells loops apart, also one that is no input."""
+
+    keyed_text: str
+
+    def digest_for_key(self) -> str:
+        return Prompt(self.keyed_text).digest_for_key()
+
+
+async def describe_prompt(loop: Loop, driver: Driver, request: Any, agent: Any, *, is_agent_new: bool) -> Prompt:
+    config = get_config()
+    system = str(request.system_prompt or "")
+    thread = str(config["configurable"].get("thread_id", ""))
+    # A checkpointer may have stored the same message in an earlier attempt.
+    given = "\n".join(dict.fromkeys(each.text for each in request.messages if _is_instruction(each)))
+    # Release 0.4.0 has ignored system messages.
+    if given and await loop.is_recorded_without_input(driver, Prompt(f"{system} {thread}")):
+        given = ""
+    named = "" if has_throwaway_thread(config) else thread
+    added = system.replace(_find_constant(agent), "", 1)
+    prompt = _ThreadPrompt(f"{system}{given} {named}", f"{added}{given} {named}".strip(), is_agent_new)
+    prompt.keyed_text = f"{system}{given} {thread}"
+    return prompt
+
+
+def _is_instruction(message: Any) -> bool:
+    is_system = getattr(message, "role", message.type) in ("system", "developer")
+    return is_system and "lc_source" not in message.additional_kwargs
+
+
+def _find_constant(agent: Any) -> str:
+    """Return the prompt that `create_agent` got. No public interface has it. Without it, all of a prompt is input."""
+    try:
+        variables = inspect.getclosurevars(agent.nodes["model"].bound.func).nonlocals
+    except (AttributeError, KeyError, TypeError, ValueError):
+        return ""
+    prompt = variables.get("system_message") or variables.get("system_prompt") or ""
+    return str(getattr(prompt, "text", prompt))
