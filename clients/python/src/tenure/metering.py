@@ -19,6 +19,7 @@ from typing import Any, Literal, TypedDict, Unpack
 from tenure import errors
 from tenure._metering import prices
 from tenure._metering.meter import LimitUse, Meter, notice_websocket
+from tenure._metering.recording.transport import AsyncRecordingTransport, RecordingTransport
 from tenure._metering.rejections import rejection_in
 from tenure._metering.requests import NUMBER_MAX, Assumptions
 from tenure._metering.transport import AsyncTransport, Transport, bind
@@ -37,6 +38,9 @@ LIBRARIES = ("httpx2", "httpx")
 class Options(TypedDict, total=False):
     """The keyword arguments of all metered clients and transports."""
 
+    record: bool
+    """Whether each model request is a step, whose response later attempts get at no cost. False by default. An agent's
+    tools then run again, so those that act need `tenure.effect`."""
     provider: str
     """The provider whose prices apply, as a genai-prices ID such as "azure". By default, the URL decides."""
     models: Mapping[str, str]
@@ -64,13 +68,13 @@ def async_client(
     known price of every model that this client calls. `Options` describes the other arguments.
     """
     meter, library = _meter(limit, price, options), _library(options, "AsyncBaseTransport")
-    return _client(library.AsyncClient, bind(AsyncTransport, library.AsyncBaseTransport), library, meter, options)
+    return _client(library.AsyncClient, _async_class(library, options), library, meter, options)
 
 
 def client(limit: str | Limit | SyncLimit | None = None, price: Price | None = None, **options: Unpack[Options]) -> Any:
     """Return a metered synchronous ``Client``. See `async_client`."""
     meter, library = _meter(limit, price, options), _library(options, "BaseTransport")
-    return _client(library.Client, bind(Transport, library.BaseTransport), library, meter, options)
+    return _client(library.Client, _sync_class(library, options), library, meter, options)
 
 
 def async_transport(
@@ -79,7 +83,7 @@ def async_transport(
     """Return a metered transport, for an ``AsyncClient`` that you configure yourself. See `async_client`."""
     meter, library = _meter(limit, price, options), _library(options, "AsyncBaseTransport")
     inner = options.get("transport") or library.AsyncHTTPTransport(limits=_pool(library))
-    return bind(AsyncTransport, library.AsyncBaseTransport)(library, meter, inner)
+    return _async_class(library, options)(library, meter, inner)
 
 
 def transport(
@@ -88,7 +92,15 @@ def transport(
     """Return a metered transport, for a synchronous ``Client`` that you configure yourself. See `async_client`."""
     meter, library = _meter(limit, price, options), _library(options, "BaseTransport")
     inner = options.get("transport") or library.HTTPTransport(limits=_pool(library))
-    return bind(Transport, library.BaseTransport)(library, meter, inner)
+    return _sync_class(library, options)(library, meter, inner)
+
+
+def _async_class(library: Any, options: Options) -> Any:
+    return bind(AsyncRecordingTransport if options.get("record") else AsyncTransport, library.AsyncBaseTransport)
+
+
+def _sync_class(library: Any, options: Options) -> Any:
+    return bind(RecordingTransport if options.get("record") else Transport, library.BaseTransport)
 
 
 def _client(kind: Any, metered: Any, library: Any, meter: Meter, options: Options) -> Any:
@@ -110,6 +122,8 @@ def _meter(limit: object, price: object, options: Options) -> Meter:
         raise TypeError(f"unknown option {unknown[0]!r}. Use limit, price, {', '.join(Options.__annotations__)}")
     if price is not None and not isinstance(price, Price):
         raise _invalid("price", "a tenure.Price(input=..., output=...)", price)
+    if not isinstance(options.get("record", False), bool):
+        raise _invalid("record", "True or False", options["record"])
     assumed = []
     for name, default in ASSUMED.items():
         value = options.get(name, default)

@@ -15,9 +15,10 @@ import { fields } from "./json.js";
 import { Meter } from "./meter.js";
 import { checkModels, completePrice, type Price, type Pricing } from "./prices.js";
 import { deferralOf, LIMIT_HEADER } from "./providers.js";
+import { withRecording } from "./recording/fetch.js";
 import { deliver, lastFailures } from "./rejections.js";
 import { kindOf, type ModelRequest, readRequest, storedResponseId } from "./requests.js";
-import { ResponseReader } from "./responses.js";
+import { ResponseReader, withBody } from "./responses.js";
 import { reportedCost } from "./usage.js";
 import { warnAboutWebSockets, watchWebSockets } from "./websockets.js";
 
@@ -31,6 +32,11 @@ const FETCHED_UNKNOWN =
   "twice. To prevent that, fetch it inside a step";
 
 export interface MeteredFetchOptions {
+  /**
+   * Makes each model request a step, whose response later attempts get at no cost. An agent's tools then run again, so
+   * those that act need `effect`.
+   */
+  record?: boolean;
   /** A shared limit that each request waits for, for up to 60 s. A 429 that names a delay holds it on all replicas. */
   limit?: string;
   /** The price of all models that this function calls. By default, @pydantic/genai-prices has the prices. */
@@ -54,6 +60,7 @@ export interface MeteredFetchOptions {
 /** Returns a `fetch` for the OpenAI, Anthropic and AI SDKs. One serves all runs of a process. */
 export function meteredFetch(options: MeteredFetchOptions = {}): typeof fetch {
   checkOptions(options, "meteredFetch", {
+    record: "boolean",
     limit: "string",
     price: "object",
     models: "any",
@@ -124,7 +131,7 @@ export function meteredFetch(options: MeteredFetchOptions = {}): typeof fetch {
     return observe(response, reader, () => countFinished(key, reader, charge));
   }
 
-  return async function metered(input, init): Promise<Response> {
+  const metered: typeof fetch = async (input, init) => {
     const original = typeof input === "object" && "url" in input ? input : undefined;
     const url = new URL(original?.url ?? String(input));
     // The query is left out, because it can contain an API key.
@@ -235,6 +242,7 @@ export function meteredFetch(options: MeteredFetchOptions = {}): typeof fetch {
     }
     return failed;
   };
+  return options.record ? withRecording(metered) : metered;
 }
 
 /** Returns the code of `CostCause` for a request that ended without its usage. */
@@ -294,11 +302,6 @@ function observe(
     },
   });
   return withBody(response, body);
-}
-
-function withBody({ status, statusText, headers, url }: Response, body: Response["body"]): Response {
-  const response = new Response(body, { status, statusText, headers: [...headers] });
-  return Object.defineProperty(response, "url", { value: url });
 }
 
 /** Returns the start of a body, which stays readable. */

@@ -6,8 +6,13 @@ import { reportedCost } from "./usage.js";
 /** A larger document or event passes unread, which bounds memory. */
 const BYTES_MAX = 2 ** 26;
 export const ID_MAX = 256;
-const UNFINISHED: unknown[] = ["queued", "in_progress"];
+export const UNFINISHED: unknown[] = ["queued", "in_progress"];
 const LAST_EVENTS: unknown[] = ["message_stop", "response.completed", "response.incomplete"];
+
+export function withBody({ status, statusText, headers, url }: Response, body: Response["body"]): Response {
+  const response = new Response(body, { status, statusText, headers: [...headers] });
+  return Object.defineProperty(response, "url", { value: url });
+}
 
 /** Reads bytes as Latin-1, so that a chunk can end anywhere and the caller gets the same bytes. */
 export class ResponseReader {
@@ -20,6 +25,10 @@ export class ResponseReader {
   /** Whether the body has held an error, and whether it has reached its end, with or without a usage. */
   failed = false;
   ended = false;
+  /** True after the event that closes a stream. */
+  closed = false;
+  /** The last one that the response has stated. */
+  status: unknown;
   /** The highest charge that the provider has reported, in millionths of a dollar. */
   reported?: number;
   /** The ID of a response that the provider continues without this connection. */
@@ -63,7 +72,8 @@ export class ResponseReader {
   end(): Uint8Array {
     if (this.#format === "events") return Buffer.from(this.#readEvent(this.#text) ? this.#text : "", "latin1");
     const document = fields(parse(this.#text.slice(this.#text.indexOf("{"))));
-    [this.failed, this.ended] = [Boolean(document.error), true];
+    this.failed = Boolean(document.error);
+    this.ended = this.#format === "unread" || Object.keys(document).length > 0;
     if (this.#take(document)) this.complete = !UNFINISHED.includes(document.status);
     return new Uint8Array();
   }
@@ -74,7 +84,8 @@ export class ResponseReader {
     const data = lines.flatMap((line) => (line.startsWith("data:") ? line.slice(5) : [])).join("\n");
     const event = fields(parse(data));
     this.failed ||= Boolean(event.error) || event.type === "error" || event.type === "response.failed";
-    this.ended ||= data.trim() === "[DONE]" || LAST_EVENTS.includes(event.type);
+    this.closed ||= data.trim() === "[DONE]" || LAST_EVENTS.includes(event.type);
+    this.ended ||= this.closed;
     if (data.trim() === "[DONE]") {
       this.complete = this.final = this.answer !== undefined && (this.complete || !this.failed);
     } else if (event.type === "message_start") {
@@ -102,6 +113,8 @@ export class ResponseReader {
   }
 
   #take(answer: Fields): boolean {
+    const hasFailedChoice = entries(answer.choices).some((choice) => choice.finish_reason === "error");
+    this.status = hasFailedChoice ? "failed" : (answer.status ?? this.status);
     const outlives = answer.background === true || (this.#format === "json" && UNFINISHED.includes(answer.status));
     if (outlives && !this.backgroundId && typeof answer.id === "string" && answer.id.length <= ID_MAX) {
       this.backgroundId = answer.id;

@@ -9,6 +9,7 @@ import { DedupService, OwnerLossPolicy, type Record, RecordState } from "../gene
 import { OccurrenceOrigin } from "../generated/tenure/v1/job_pb.js";
 import { Owed } from "../replay/entries.js";
 import { forgetClasses } from "../replay/error-classes.js";
+import { UnreachedRequests } from "../replay/requests.js";
 import type { RunContext } from "../worker/context.js";
 import { callId } from "./keys.js";
 import { persistInRun } from "./records.js";
@@ -21,6 +22,7 @@ const POLL_MS = 50;
 /** The time that a run keeps for reporting that it waits for an approval. */
 const REPORT_MS = 5_000;
 const AFTER_LOSS = "a step has lost its result";
+const AFTER_REQUEST = "a recorded model request has changed or was not made";
 const AFTER_RETRY = "a call whose error the handler had caught was tried again";
 const AFTER_SWAP = "a task may have the result of another task's identical step";
 
@@ -60,6 +62,7 @@ export class Path {
   /** True once a step could not be stored. Later attempts must then reach the effects that follow. */
   stepNotStored = false;
   checkpointLoaded = false;
+  readonly unreachedRequests = new UnreachedRequests();
   /** The ids of the calls that were answered without their functions. */
   readonly replayed = new Set<string>();
   /** These two hold the ids of calls. */
@@ -67,6 +70,8 @@ export class Path {
   /** The call ids of `Journal.leftOut`. */
   readonly leftOut = new Set<string>();
   readonly withOtherArguments = new Set<string>();
+  /** For each run that has replaced a recorded loop (numbering.ts), by its token: the name of the agent. */
+  readonly replacedLoops = new Map<number, string>();
   /** The order of replays must never cause a hold, so they count as work. */
   hasQueuedOutcomes = false;
   readonly #admitted = new Set<string>();
@@ -100,6 +105,11 @@ export class Path {
       count(this.#open, ids, -1);
       this.#moves++;
     });
+  }
+
+  noteRequestReached(key: string): void {
+    this.unreachedRequests.reach(callId(key));
+    this.#blockers.clear();
   }
 
   noteStepLost(savedMs: bigint): void {
@@ -144,6 +154,20 @@ export class Path {
     return token < this.#clearedToken;
   }
 
+  /** Returns whether an effect has begun after that time, other than inside the call with this id. */
+  hasEffectOutside(id: string, sinceMs: bigint): boolean {
+    return [...this.#earlier.values()].some((each) => each.begunMs > sinceMs && !each.placement?.inside.includes(id));
+  }
+
+  /** Returns whether a person has said that a call of this run, or of a later one, was an effect from before it. */
+  isSameWorkConfirmed(token: number): boolean {
+    return [...this.#earlier.values()].some((hold) => {
+      const effect = this.#earlier.get(hold.placement?.standsFor ?? "");
+      const isConfirmed = hold.state === RecordState.COMPLETED && !hold.cleared;
+      return effect && isConfirmed && effect.runToken < token && token <= hold.runToken;
+    });
+  }
+
   /** Returns whether a call has other arguments than its effect had. Older records have none. */
   hasOtherArguments({ key, digests }: Effect): boolean {
     const record = this.#earlier.get(key);
@@ -155,7 +179,7 @@ export class Path {
   whyArgumentsMatter(key: string, followsOtherStep: boolean): string {
     const record = this.#earlier.get(key);
     if (!record || this.isCleared(record.runToken)) return "";
-    if (this.#followsLoss(record)) return AFTER_LOSS;
+    if (this.#followsLoss(record)) return this.#explainLoss(record);
     if (this.#owes(record) === Owed.ARGUMENTS) return AFTER_RETRY;
     return followsOtherStep ? AFTER_SWAP : "";
   }
@@ -174,7 +198,7 @@ export class Path {
   findMissing(): { record: Record; why: string } | undefined {
     const record = this.listSkipped().find((each) => this.#owes(each) >= Owed.CALL || this.#followsLoss(each));
     if (!record) return undefined;
-    const cause = this.#owes(record) >= Owed.CALL ? AFTER_RETRY : AFTER_LOSS;
+    const cause = this.#owes(record) >= Owed.CALL ? AFTER_RETRY : this.#explainLoss(record);
     return {
       record,
       why: `${cause}, and the handler has returned without reaching the earlier effect ${show(record)}`,
@@ -192,8 +216,12 @@ export class Path {
     return this.owed.get(callId(key)) ?? Owed.NO;
   }
 
-  #followsLoss({ placement, begunMs }: Record): boolean {
-    return placement?.afterLoss || begunMs >= this.#lostStepMs;
+  #followsLoss({ key, placement, begunMs }: Record): boolean {
+    return placement?.afterLoss || begunMs >= this.#lostStepMs || this.unreachedRequests.precede(callId(key));
+  }
+
+  #explainLoss({ key }: Record): string {
+    return this.unreachedRequests.precede(callId(key)) ? AFTER_REQUEST : AFTER_LOSS;
   }
 
   /** Returns whether the effect has certainly not happened, as far as the earlier attempts have recorded. */
@@ -250,8 +278,15 @@ export class Path {
     const earlier = unreached.reduce((best, each) => (likeness(each, effect) > likeness(best, effect) ? each : best));
     const missing = unreached.length > 1 ? `${unreached.length} earlier effects, such as` : "the earlier effect";
     const problem = `this attempt has not reached ${missing} ${show(earlier)}, so ${show(effect)} did not start`;
-    this.#hold = `${problem}. It may be the same work in another form`;
+    this.#hold = `${problem}. It may be the same work in another form${this.#explainReplacedLoop(earlier)}`;
     return { hold: this.#hold, standsFor: earlier.key };
+  }
+
+  #explainReplacedLoop({ runToken }: Record): string {
+    const [, agent] = [...this.replacedLoops].find(([token]) => runToken < token) ?? [];
+    if (agent === undefined) return "";
+    const cause = `The agent ${JSON.stringify(agent)} has another prompt than was recorded, so its loop has started again`;
+    return `. ${cause}. If it is the same work, settle this as completed, which continues the recorded loop. Pass { key } to its adapter`;
   }
 
   /** Reaches a record, and the effect that it stands for. */
@@ -332,9 +367,9 @@ export class Path {
   }
 
   /** Returns whether the present code would give the record's work the same key, so that it cannot be repeated. */
-  #isKnownByKey({ name, placement, begunMs }: Record, effect: Effect): boolean {
+  #isKnownByKey({ key, name, placement, begunMs }: Record, effect: Effect): boolean {
     const definition = placement?.keyDefinition ?? "";
-    if (!this.#decorated || begunMs >= this.#lostStepMs) return false;
+    if (!this.#decorated || begunMs >= this.#lostStepMs || this.unreachedRequests.precede(callId(key))) return false;
     if (name === effect.name && definition !== effect.keyDefinition) return false;
     return definitions.has(`${definition.split(".")[0]}/${name}`);
   }

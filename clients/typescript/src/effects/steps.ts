@@ -1,19 +1,21 @@
 /** Steps: work that is expensive but safe to repeat, and whose result later attempts reuse. See docs/reference/steps-and-effects.md. */
 
 import { checkOptions, invalid } from "../arguments.js";
+import { watchArguments } from "../changes/arguments.js";
 import { supports } from "../compat/sidecars.js";
 import { loadFromRecord, saveAsRecord } from "../compat/steps.js";
 import { RunEnded } from "../errors.js";
-import { CallKind, CallState, type GetStepResponse } from "../generated/tenure/v1/job_pb.js";
+import { CallKind, CallNotice, CallState, type GetStepResponse } from "../generated/tenure/v1/job_pb.js";
 import { warnOnce } from "../log.js";
 import type { RunContext } from "../worker/context.js";
 import { captureSite } from "../worker/stacks.js";
 import { checkFunction, checkName } from "./checks.js";
 import { describeCall, errorText, NOT_STORED_BYTES_MAX, quoted, shorten } from "./descriptions.js";
 import { callId, numberedStepSuffix, runKey, stepSuffix } from "./keys.js";
+import { show } from "./path.js";
 import { isUnanswered, persistInRun } from "./records.js";
 import { RequestLog } from "./requests.js";
-import { readResult, storeResult } from "./results.js";
+import { readChanges, readResult, storeResult } from "./results.js";
 import type { Call, Maker, Own, RunState } from "./state.js";
 import { Turn } from "./turns.js";
 
@@ -37,7 +39,15 @@ export async function runStep<I, T>(
   const key = runKey(state.context.message, stepSuffix(name, input, options.key));
   const description = describeCall(name, input, options.key);
   const shown = { input, site: captureSite() };
-  const call = { name, description, shown, decorated: false, maker: [fn], work: () => fn(input) } as const;
+  const call = {
+    name,
+    description,
+    shown,
+    decorated: false,
+    given: [input],
+    maker: [fn],
+    work: () => fn(input),
+  } as const;
   return performStep(state, call, key, ([first] = [undefined]) => {
     if (!first) return;
     if (first !== fn && input === undefined && (options.key ?? null) === null) {
@@ -82,52 +92,67 @@ export async function performStep<T>(state: RunState, call: Call<T>, key: string
   return performInTurn(state, call, key, turn, check);
 }
 
-function performInTurn<T>(state: RunState, call: Call<T>, key: string, turn?: Turn, check?: Check): Promise<T> {
+export function performInTurn<T>(state: RunState, call: Call<T>, key: string, turn?: Turn, check?: Check): Promise<T> {
   const { context, path, steps, replay } = state;
-  const { message, log } = context;
+  const { log } = context;
   const name = quoted(call.name);
   const step = steps.get(key) ?? { ended: Promise.resolve() };
   steps.set(key, step);
 
   async function loadOrCall(own: Own): Promise<T> {
     check?.(step.first);
-    const mayBeStored = message.mayHaveSteps || !supports(message, "steps") || step.first;
-    const {
-      result,
-      savedMs = 0n,
-      position = 0n,
-    } = mayBeStored ? await replay.order.loading(persistInRun(context, () => load(context, key))) : {};
-    try {
-      if (result) {
-        const value = remember(readResult(result) as T);
-        path.replayed.add(callId(key));
-        turn?.noteStored(savedMs, position);
-        if (call.shown) context.callLog.current.state = CallState.REUSED;
-        return value;
-      }
-    } catch (error) {
-      log.warn(`the result of step ${name} cannot be read, so it runs again: ${quoted(errorText(error))}`);
+    const { result, savedMs = 0n, position = 0n } = await loadStep(state, key);
+    const found = result && read(result);
+    if (found) {
+      path.replayed.add(callId(key));
+      turn?.noteStored(savedMs, position);
+      if (call.shown) context.callLog.current.state = CallState.REUSED;
+      await turn?.changes?.load(readChanges(result));
+      return remember(found.value);
     }
     if (savedMs) path.noteStepLost(savedMs);
     await call.onMissing?.(savedMs);
     if (replay.outdated.size) state.throwIfStopped(name);
     if (turn?.mayBeConfused) await replay.save();
+    if (!call.isWrapper) await turn?.changes?.catchUp();
     context.throwIfEnded();
     const started = performance.now();
-    const value = await own(() => new RequestLog().observe(() => state.enter(key, call.work, turn)));
+    const hasChanged = call.given && watchArguments(call.given);
+    const value = await own(() =>
+      new RequestLog().observe(() => (turn ? turn.invoke(call.work) : state.enter(key, call.work))),
+    );
+    if (hasChanged?.(value, state.scope.loop?.roots))
+      state.notices.add(CallNotice.STATE_NOT_RESTORED, { ...call.description, key });
     state.throwIfRejected(key); // A replay of this step would skip the call that was rejected.
-    if (call.keeps?.(value) === false) return value;
+    return call.keeps?.(value) === false ? value : keep(value, performance.now() - started, !savedMs);
+  }
+
+  function read(result: Uint8Array): { value: T } | undefined {
+    try {
+      return { value: readResult(result) as T };
+    } catch (error) {
+      log.warn(`the result of step ${name} cannot be read, so it runs again: ${quoted(errorText(error))}`);
+      return undefined;
+    }
+  }
+
+  async function keep(value: T, durationMs: number, isNew: boolean): Promise<T> {
     const stored = storeResult(value, "step", call.decorated);
-    const fields = { key, ...call.description, durationMs: BigInt(Math.round(performance.now() - started)) };
+    const fields = { key, ...call.description, durationMs: BigInt(Math.round(durationMs)) };
     let whyNot = stored.bytes ? "" : stored.whyNot;
     if (stored.bytes) {
-      whyNot = await save(context, { ...fields, result: stored.bytes });
-      replay.hasNewStep ||= !whyNot && !savedMs;
+      const result = turn?.changes?.attachTo(stored.bytes) ?? stored.bytes;
+      // A tool that ran again could act, although the model was told that it had failed.
+      const whyLost = !call.isWrapper && turn?.changes?.whyLost;
+      whyNot = whyLost ? `its changes to the context are lost: ${whyLost}` : await save(context, { ...fields, result });
+      replay.hasNewStep ||= !whyNot && isNew;
       if (!whyNot) return remember(stored.value);
     }
+    const notStored = shorten(whyNot, NOT_STORED_BYTES_MAX);
     path.stepNotStored = true;
+    replay.noteUnreplayable(`the result of ${show(call.description)} is not stored (${notStored})`);
     log.warn(`the result of step ${name} is not stored, so a later attempt repeats it: ${quoted(whyNot)}`);
-    await save(context, { ...fields, notStored: shorten(whyNot, NOT_STORED_BYTES_MAX) });
+    await save(context, { ...fields, notStored });
     return stored.value;
   }
 
@@ -144,6 +169,12 @@ function performInTurn<T>(state: RunState, call: Call<T>, key: string, turn?: Tu
     );
     return result;
   });
+}
+
+export async function loadStep({ context, steps, replay }: RunState, key: string): Promise<Partial<GetStepResponse>> {
+  const { message } = context;
+  const mayBeStored = message.mayHaveSteps || !supports(message, "steps") || steps.get(key)?.first;
+  return mayBeStored ? replay.order.loading(persistInRun(context, () => load(context, key))) : {};
 }
 
 function load(context: RunContext, key: string): Promise<Partial<GetStepResponse>> {

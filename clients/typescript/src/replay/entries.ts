@@ -26,6 +26,8 @@ export interface Page {
   /** For each effect that the run came to after an error: the run's count of events at that time. */
   effects: Record<string, number>;
   entries: Entry[];
+  /** The ids of the requests for approval that the run has withheld (worker/rehearsals.ts). */
+  withheld?: string[];
 }
 
 /** A `label` is unique in the occurrence, and replays keep it. The `group` is equal for identical calls. */
@@ -47,12 +49,17 @@ export function newEntry(label: string, group: string) {
     late_ms: 0,
     /** True for a step without arguments. */
     bare: false,
+    /** True for a model request that a metered `fetch` records, and once the handler has got the start of its response. */
+    request: false,
+    answered: false,
     /** The last run that reached the call, and that run's count of events when the call started and ended. */
     token: 0,
     started: 0,
     ended: 0,
     outcome: "open" as Outcome,
     error: "",
+    /** What a call that failed had changed in its loop's state. Only this client reads it. */
+    patches: "",
     /** The run in which it failed. */
     failed_token: 0,
     /** True if the failure left the effect in doubt. */

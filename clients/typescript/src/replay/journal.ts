@@ -19,6 +19,7 @@ export class Journal {
   lastPage: Page | undefined;
   isConcurrent = false;
   isUncounted = false;
+  withheld: string[] = [];
   /** True if a replay would need one of the unsaved changes. Most sequential handlers never write a page. */
   needsSaving = false;
   /** Counts the starts and ends of this attempt's calls. */
@@ -66,7 +67,9 @@ export class Journal {
     // Two are enough, because an error is compared with all effects but one.
     const latest = effects.sort((a, b) => a[1] - b[1]).slice(-2);
     for (const entry of [...this.entries.values()].filter(hasFailed)) {
-      if ((happened.get(entry.call) ?? 0) > writer && !entry.doubt) {
+      if (entry.request) {
+        entry.bound = false; // An error response is not stored.
+      } else if ((happened.get(entry.call) ?? 0) > writer && !entry.doubt) {
         entry.bound = false; // A worker that keeps no journal has tried it again.
       } else if (entry.token === writer) {
         entry.bound ||= latest.some(([call, at]) => at > entry.ended && !(entry.doubt && call === entry.call));
@@ -199,6 +202,12 @@ export class Journal {
     this.needsSaving ||= this.isConcurrent || entry.number > 0;
   }
 
+  /** Has a changed entry saved before the next effect. */
+  amend(entry: Entry): void {
+    this.#unsaved.add(entry);
+    this.needsSaving = true;
+  }
+
   /** Moves a call along with the replayed one that encloses it. */
   endChild(child: Entry, parent: Entry): void {
     const { owed } = child;
@@ -279,6 +288,7 @@ export class Journal {
       uncounted: this.isUncounted,
       effects: this.#unsavedEffects,
       entries: [...this.#unsaved],
+      withheld: this.withheld,
     };
     this.#unsaved.clear();
     this.#unsavedEffects = {};
@@ -313,6 +323,7 @@ function inOrder(entries: Iterable<Entry>, event: "started" | "ended"): Entry[] 
 function markForRetry(entry: Entry): void {
   entry.outcome = "retry";
   entry.error = "";
+  entry.patches = "";
   entry.bound = false;
   entry.doubt = false;
 }

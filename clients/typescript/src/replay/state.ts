@@ -29,6 +29,7 @@ export class Replay {
   hasNewEffect = false;
   hasNewCheckpoint = false;
   hasRetried = false;
+  whyUnreplayable = "";
   readonly #pages: JournalPages;
   #loading: Promise<void> | undefined;
   #saving = Promise.resolve();
@@ -46,6 +47,11 @@ export class Replay {
 
   get hasPages(): boolean {
     return this.#pages.count > 0;
+  }
+
+  /** Records that another attempt may not come to the same point. `why` names the call. */
+  noteUnreplayable(why: string): void {
+    this.whyUnreplayable ||= why;
   }
 
   load(): Promise<void> {
@@ -72,6 +78,7 @@ export class Replay {
       if (owed) path.owed.set(call, Math.max(owed, path.owed.get(call) ?? Owed.NO));
     }
     for (const { call } of journal.leftOut) path.leftOut.add(call);
+    path.unreachedRequests.expect(journal);
     this.expected = journal.listExpected();
     this.overcome = journal.findOvercome();
     if (journal.isConcurrent) this.order.expect(this.expected);
@@ -86,6 +93,7 @@ export class Replay {
       if (!(error instanceof LimitReached || error instanceof InvalidArgument)) throw error;
       this.context.log.warn(`caught errors and the order of calls are not stored, so a replay may be held: ${error}`);
       this.#isFull = true;
+      this.noteUnreplayable("caught errors and the order of calls are not stored");
       this.path.stepNotStored = true;
     }
   }

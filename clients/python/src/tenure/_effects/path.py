@@ -38,6 +38,7 @@ from tenure._effects.calls import Call, call_id
 from tenure._effects.definitions import is_current
 from tenure._effects.drivers import IN_LOOP, IN_THREAD, Driver
 from tenure._effects.replay.journal import Owed
+from tenure._effects.replay.requests import UnreachedRequests
 from tenure._runtime.spawned import runs_alone
 from tenure.v1 import dedup_pb2, job_pb2
 from tenure.v1.dedup_pb2 import RECORD_STATE_COMPLETED, RECORD_STATE_IN_PROGRESS, RECORD_STATE_RETRYABLE, Record
@@ -45,6 +46,7 @@ from tenure.v1.dedup_pb2 import RECORD_STATE_COMPLETED, RECORD_STATE_IN_PROGRESS
 __all__ = ["Admission", "Path"]
 
 AFTER_LOSS = "a step has lost its result"
+AFTER_REQUEST = "a recorded model request has changed or was not made"
 AFTER_SWAP = "a step has got the result of another, identical call"
 AFTER_RETRY = "a call whose error the handler had caught was tried again"
 
@@ -91,6 +93,7 @@ class Path:
         self._keys: dict[str, str] = {}  # of the earlier effects, by their ids
         self._admitted: set[str] = set()  # keys
         self._tried_again: set[str] = set()  # the call ids of the open effects that have had an earlier try
+        self.unreached_requests = UnreachedRequests()
         self.owed: dict[str, Owed] = {}  # by call id
         self.left_out: set[str] = set()  # the call ids of `Journal.left_out`
         self.with_other_arguments: set[str] = set()  # call ids
@@ -129,6 +132,11 @@ class Path:
     def note_step_lost(self, saved_ms: int) -> None:
         with self._lock:
             self._lost_step_ms = min(self._lost_step_ms, saved_ms)
+            self._blockers.clear()
+
+    def note_request_reached(self, key: str) -> None:
+        with self._lock:
+            self.unreached_requests.reach(call_id(key))
             self._blockers.clear()
 
     def note_step_not_stored(self) -> None:
@@ -193,7 +201,7 @@ class Path:
         if record is None or self.is_cleared(record.run_token):
             return ""
         if self._follows_loss(record):
-            return AFTER_LOSS
+            return self._explain_loss(record)
         if self.has_swapped_steps:
             return AFTER_SWAP
         was_equal = self.owed.get(call_id(call.key)) == Owed.ARGUMENTS
@@ -214,12 +222,18 @@ class Path:
             is_owed = self.owed.get(call_id(record.key), Owed.NO) >= Owed.CALL
             if is_owed or self._follows_loss(record):
                 effect = Call(record.key, record.name, record.detail)
-                cause = AFTER_RETRY if is_owed else AFTER_LOSS
+                cause = AFTER_RETRY if is_owed else self._explain_loss(record)
                 return record, f"{cause}, and the handler has returned without reaching the earlier effect {effect}"
         return None
 
     def _follows_loss(self, record: Record) -> bool:
-        return record.placement.after_loss or record.begun_ms >= self._lost_step_ms
+        return record.placement.after_loss or record.begun_ms >= self._lost_step_ms or self._follows_request(record)
+
+    def _follows_request(self, record: Record) -> bool:
+        return self.unreached_requests.precede(call_id(record.key))
+
+    def _explain_loss(self, record: Record) -> str:
+        return AFTER_REQUEST if self._follows_request(record) else AFTER_LOSS
 
     async def _list(self, driver: Driver) -> dict[str, Record]:
         while self._earlier is None:
@@ -441,6 +455,7 @@ class Path:
         return (
             self._decorated
             and record.begun_ms < self._lost_step_ms
+            and not self._follows_request(record)
             and is_current(record.name, definition)
             and (record.name != call.name or definition == call.key_definition)
         )

@@ -14,7 +14,16 @@ from typing import Any, Literal
 
 from tenure._metering.fees import unpriced_in_request
 
-__all__ = ["Assumptions", "ModelRequest", "as_object", "fetched_id", "kind_of", "parse_json", "read_request"]
+__all__ = [
+    "Assumptions",
+    "ModelRequest",
+    "as_object",
+    "count_choices",
+    "fetched_id",
+    "kind_of",
+    "parse_json",
+    "read_request",
+]
 
 # Model tokens that a provider adds: its chat template, and its instructions for calling tools.
 TEMPLATE_TOKENS, TOOLS_TOKENS = 100, 1_000
@@ -46,6 +55,7 @@ MEDIA_KEYS = ("inlineData", "inline_data", "fileData", "file_data")
 CONTEXT_KEYS = ("conversation", "cachedContent", "cached_content", "web_search_options", "mcp_servers", "container")
 # Tools that the caller runs. The provider runs all others itself, and adds their results to the input.
 CALLER_TOOLS = re.compile(r"function|custom|namespace|local_shell|apply_patch|computer|bash|text_editor|memory")
+CONFIG_KEYS = ("generationConfig", "generation_config", "inferenceConfig")
 PLAIN_TIERS = re.compile(r"none|auto|default|standard|on_demand|flex|unspecified")
 FUNCTION_KEYS = {"functionDeclarations", "function_declarations"}
 # The values of these keys are the caller's own JSON, in which "type": "image" does not mean an image.
@@ -138,8 +148,8 @@ def read_request(
         return ModelRequest(model, most, 0, typical, 0, None, alias)
 
     most += TEMPLATE_TOKENS + (TOOLS_TOKENS if any(map(body.get, ("tools", "functions", "toolConfig"))) else 0)
-    config = _object(body, "generationConfig", "generation_config", "inferenceConfig")
-    choices = (_number(body, "n") or _number(config, "candidateCount", "candidate_count") or 1) * _prompts(body)
+    config = _object(body, *CONFIG_KEYS)
+    choices = count_choices(body)
     generated = min(max(choices, _number(body, "best_of") * _prompts(body)), NUMBER_MAX)
     stated = _number(body, "max_completion_tokens", "max_output_tokens", "max_tokens")
     stated = stated or _number(config, "maxOutputTokens", "max_output_tokens", "maxTokens")
@@ -161,6 +171,11 @@ def read_request(
         tier=None if PLAIN_TIERS.search(tier) else tier,
         background=body.get("background") is True,
     )
+
+
+def count_choices(body: dict[str, Any]) -> int:
+    candidates = _number(_object(body, *CONFIG_KEYS), "candidateCount", "candidate_count")
+    return (_number(body, "n") or candidates or 1) * _prompts(body)
 
 
 def parse_json(content: bytes | bytearray) -> Any:

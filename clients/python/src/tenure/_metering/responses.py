@@ -122,6 +122,8 @@ class ResponseReader:
         self.complete = self.final = False
         # Whether the body has held an error, and whether it has reached its end, with or without a usage.
         self.failed = self.ended = False
+        self.closed = False  # True after the event that closes a stream
+        self.status: object = None  # the last one that the response has stated
         # The ID under which the provider stores the response, and whether it has said that it works in the background.
         self.id: str | None = None
         self.background = False
@@ -179,6 +181,7 @@ class ResponseReader:
                 self._read_event(event)
         elif isinstance(value, dict):
             self._identify(value, UNFINISHED)
+            self._note_failed_choice(value.get("choices"))
             self.failed, self.ended = bool(value.get("error")), True
             self.complete = self._take(value) and value.get("status") not in UNFINISHED
         self._document = Document()
@@ -212,13 +215,14 @@ class ResponseReader:
     def _read_event(self, event: Any) -> None:
         self._hidden = False
         if event == "[DONE]":
-            self.ended = True
+            self.ended = self.closed = True
             self.complete = self.final = self.answer is not None and (self.complete or not self.failed)
         if not isinstance(event, dict):
             return
         kind = event.get("type")
         self.failed = self.failed or bool(event.get("error")) or kind in ("error", "response.failed")
-        self.ended = self.ended or kind in ("message_stop", "response.completed", "response.incomplete")
+        if kind in ("message_stop", "response.completed", "response.incomplete"):
+            self.ended = self.closed = True
         if kind == "message_start" and isinstance(event.get("message"), dict):  # Anthropic
             self._take(event["message"])
         elif kind == "message_delta" and isinstance(event.get("usage"), dict):
@@ -238,6 +242,7 @@ class ResponseReader:
     def _read_chunk(self, event: dict[str, Any]) -> None:
         """Read a chunk of OpenAI's chat or of Gemini. Some servers report a running total in each one."""
         choices = event.get("choices") or event.get("candidates")
+        self._note_failed_choice(choices)
         for choice in choices if isinstance(choices, list) else ():
             if isinstance(choice, dict) and (choice.get("finish_reason") or choice.get("finishReason")):
                 self._unfinished -= 1
@@ -248,9 +253,14 @@ class ResponseReader:
             self._hidden = "usage" in event and not choices and not event.get("error")
             self.complete = self._unfinished <= 0 or (self._hidden and "choices" in event)
 
+    def _note_failed_choice(self, choices: object) -> None:
+        if isinstance(choices, list) and any(as_object(each).get("finish_reason") == "error" for each in choices):
+            self.status = "failed"
+
     def _identify(self, response: dict[str, Any], waiting: tuple[str, ...]) -> None:
         if isinstance(name := response.get("id"), str) and len(name) <= ID_LENGTH_MAX:
             self.id = name
+        self.status = response.get("status")
         self.background = self.background or response.get("background") is True or response.get("status") in waiting
 
     def _take(self, answer: dict[str, Any]) -> bool:

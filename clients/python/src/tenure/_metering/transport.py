@@ -10,6 +10,7 @@ import functools
 import re
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AbstractContextManager
 from typing import Any, Self
 
 from tenure._effects.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
@@ -23,7 +24,7 @@ from tenure._providers.error_outcomes import NOT_DONE, RETRY_HEADER, Outcome, ou
 from tenure._providers.errors import LEFT_LIMIT
 from tenure.run import current, state_of
 
-__all__ = ["AsyncTransport", "Transport", "bind"]
+__all__ = ["METERED", "AsyncTransport", "Transport", "bind", "guard_for"]
 
 # The request extension that keeps a second metered transport from counting the same request.
 METERED = "tenure_metered"
@@ -53,8 +54,6 @@ class Exchange:
         self._call: Call | None = None
         self._run = None if (run := current.get(None)) is None else state_of(run)
         self._stored: background.Key | None = None  # set if the response's cost may arrive with another request
-        is_retry = request.headers.get(RETRY_HEADER, "0") != "0"
-        self.guard = functools.partial(carried, through_anthropic=_is_from_anthropic(request), is_retry=is_retry)
 
     def prepare(self, content: bytes) -> Call | None:
         self._call = self._meter.prepare(self._url, self._request.url.path, content)
@@ -156,6 +155,12 @@ class Exchange:
 def _end(call: Call, outcome: Outcome | None) -> None:
     """End a call that has no usage. Only a clear rejection frees its reservation."""
     (call.free if outcome == NOT_DONE else call.finish)()
+
+
+def guard_for(request: Any) -> AbstractContextManager[None]:
+    """Return a block whose errors of Tenure pass through the SDK that has made the request."""
+    is_retry = request.headers.get(RETRY_HEADER, "0") != "0"
+    return carried(through_anthropic=_is_from_anthropic(request), is_retry=is_retry)
 
 
 def _is_from_anthropic(request: Any) -> bool:
@@ -285,7 +290,7 @@ class BaseTransport:
         """Meter and send a request. With a blocking ``driver``, ``read`` and ``send`` block too."""
         exchange, call = self._exchange(request), None
         if exchange is not None:
-            with exchange.guard():
+            with guard_for(request):
                 if (call := exchange.prepare(await await_if_needed(read()))) is not None:
                     await call.admit(driver)
         if exchange is None or call is None:

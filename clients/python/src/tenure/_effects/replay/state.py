@@ -83,6 +83,7 @@ class Replay:
                 if entry.owed:
                     self._path.owed[entry.call] = max(entry.owed, self._path.owed.get(entry.call, Owed.NO))
             self._path.left_out = {each.call for each in journal.left_out}
+            self._path.unreached_requests.expect(journal)
             self.expected = list(journal.list_expected())
             self.overcome = set(journal.find_overcome())
             if journal.is_concurrent:

@@ -1,0 +1,1 @@
+"""Records the model requests of a metered client as steps."""
