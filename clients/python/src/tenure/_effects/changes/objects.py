@@ -144,7 +144,7 @@ def _judge_class(cls: type) -> bool | None:
 
 def is_secret(name: object, value: object) -> bool:
     """Return whether a part is a credential. A cart's number of cookies is none."""
-    return isinstance(name, str) and not isinstance(value, int | float | None) and is_credential(name)
+    return isinstance(name, str) and is_credential(name) and not isinstance(value, int | float | None)
 
 
 def write_part(target: Any, key: Any, value: object) -> None:

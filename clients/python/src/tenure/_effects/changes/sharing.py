@@ -33,11 +33,15 @@ def note_older_objects(run: RunState, handler: object) -> None:
         return
     older = run.changes.older
     pending = deque([[handler, *contextvars.copy_context().values()]])
+    texts = {}  # They show whether a prompt is new, and do not count against the limit.
     while pending and len(older) < OBJECTS_MAX:
         for value in pending.popleft():
-            if type(value) not in SCALARS and id(value) not in older:
+            if type(value) is str:
+                texts[id(value)] = value
+            elif type(value) not in SCALARS and id(value) not in older:
                 older[id(value)] = value
                 pending.append(_list_reachable(value)[:PARTS_MAX])
+    older.update(texts)
 
 
 def _list_reachable(value: Any) -> list[Any]:

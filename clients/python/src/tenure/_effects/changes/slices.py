@@ -58,6 +58,23 @@ def _switch(
         watch.in_threads = in_threads
 
 
+class _Transparent(Generator[Any, Any, Any]):
+    """Shows the frames of the coroutine that a generator drives, from which a replay learns what a task waits for."""
+
+    def __init__(self, generator: Generator[Any, Any, Any], coroutine: Any) -> None:
+        self._generator = generator
+        self._coroutine = coroutine
+
+    cr_frame = property(lambda self: self._coroutine.cr_frame)
+    cr_await = property(lambda self: self._coroutine.cr_await)
+
+    def send(self, value: Any) -> Any:
+        return self._generator.send(value)
+
+    def throw(self, *error: Any) -> Any:
+        return self._generator.throw(*error)
+
+
 class _Slices:
     def __init__(self, tracker: Tracker, watch: Watch, coroutine: Coroutine[Any, Any, Any]) -> None:
         self._tracker = tracker
@@ -69,6 +86,9 @@ class _Slices:
         self.has_ended = False
 
     def __await__(self) -> Generator[Any, Any, Any]:
+        return _Transparent(self._run(), self._coroutine)
+
+    def _run(self) -> Generator[Any, Any, Any]:
         outer = _current.get()
         _current.set(self)
         leave = self._spawned.enter()

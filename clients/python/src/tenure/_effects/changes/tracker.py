@@ -63,7 +63,7 @@ def _sample(parts: Any) -> object:
 
 
 def _identify(value: object) -> int:
-    return 0 if isinstance(value, list | dict | set | tuple) else id(value)
+    return 0 if issubclass(type(value), list | dict | set | tuple) else id(value)
 
 
 @dataclass(eq=False)
