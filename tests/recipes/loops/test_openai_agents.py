@@ -5,6 +5,7 @@ import contextlib
 import dataclasses
 import importlib
 import json
+import subprocess
 import sys
 import threading
 import uuid
@@ -205,7 +206,7 @@ async def test_agent_as_tool_continues_its_own_loop(address, refund, refunds, on
 
     @function_tool
     def log_in(context: agents.RunContextWrapper[dict], note: str) -> str:
-        context.context["customer"] = "ann"  # A replay does not repeat this.
+        context.context["customer"] = "ann"
         return "ok"
 
     turns = script(call("log_in"), call("billing", input="refund it"), "done")
@@ -277,7 +278,11 @@ async def test_tool_error_follows_the_sdks_policy(address, handling):
     tool = agents.FunctionTool("refund", "", {}, refund) if handling == "built by hand" else tool
     config = {"tool_error_formatter": lambda failure: str(failure.error)} if handling == "formatter" else None
     agent = Agent("support", model=script(call("refund"), "done"), tools=[tool])
-    told = {"default": "An error occurred while running the tool.", "formatter": "no such order"}.get(handling)
+    told = None
+    if handling in ("default", "formatter"):  # The text depends on the version, so ask the SDK itself.
+        plain = agent.clone(model=script(call("refund"), "done"))
+        await agents.Runner.run(plain, "hello", run_config=config)
+        (told,) = outputs(plain.model.last_call)
 
     ended = await run_once(address, lambda: run_agent(agent, run_config=config), "succeeded" if told else "failed")
     assert outputs(agent.model.last_call) == [told] if told else "no such order" in ended.error
@@ -447,11 +452,81 @@ def test_explore_finds_no_duplicate(refund, refunds, stream):
     testing.explore(handler, effects={"refund": refunds}).assert_ok()
 
 
-@pytest.mark.parametrize("problem", ["missing", "version"])
-def test_import_names_the_supported_version(monkeypatch, problem):
+@pytest.mark.parametrize("missing", ["agents", "invoke_function_tool", "__wrapped__"])
+def test_import_names_what_is_missing(monkeypatch, missing):
     monkeypatch.delitem(sys.modules, Runner.__module__)
-    monkeypatch.setattr(agents, "__version__", "0.27.0")
-    if problem == "missing":
+    if missing == "agents":
         monkeypatch.setitem(sys.modules, "agents", None)
-    with pytest.raises(ImportError, match=r"pip install .openai-agents==0\.28"):
+    elif missing == "__wrapped__":
+        monkeypatch.setattr(agents, "function_tool", lambda *_, **__: object())
+    else:
+        monkeypatch.delattr(sys.modules["agents.tool"], missing)
+    with pytest.raises(ImportError, match=f"{missing}.*pip install .openai-agents>="):
         importlib.import_module(Runner.__module__)
+
+
+def test_unknown_newer_version_is_accepted(monkeypatch):
+    monkeypatch.delitem(sys.modules, Runner.__module__)
+    monkeypatch.setattr(agents, "__version__", "9.0.0")
+    importlib.import_module(Runner.__module__)
+
+
+async def test_tool_that_escapes_its_record_never_runs(monkeypatch, refund, refunds):
+    recording = sys.modules[Runner.__module__]._Model
+    get_response = recording.get_response
+
+    async def with_copied_tools(self, *, tools, **request):
+        return await get_response(self, tools=list(tools), **request)
+
+    async def handler(run):
+        await run_agent(Agent("support", model=script(call("refund"), "done"), tools=[refund]))
+
+    monkeypatch.setattr(recording, "get_response", with_copied_tools)
+    assert "would call 'refund' without a record" in (await testing.run(handler)).error
+    assert not refunds
+
+
+async def test_hooks_of_the_user_keep_their_state(address, refund):
+    class Counting(agents.RunHooks):
+        calls = 0
+
+        async def on_tool_start(self, *_):
+            self.calls += 1
+
+        on_agent_end = on_tool_start
+
+    hooks = Counting()
+    agent = Agent("support", model=script(call("refund"), "done"), tools=[refund])
+    await run_twice(address, lambda: run_agent(agent, hooks=hooks))
+    assert hooks.calls == 4
+
+
+BESIDE_SENTRY = """
+import asyncio, sys, sentry_sdk
+from sentry_sdk.integrations.openai_agents import OpenAIAgentsIntegration
+from tenure import testing
+from tests.recipes.loops import with_openai_agents
+from tests.recipes.loops.jobs import fail_first
+from tests.recipes.loops.spec import AgentSpec
+
+# Without a DSN, nothing is sent.
+sentry_sdk.init(dsn="", integrations=[OpenAIAgentsIntegration()], auto_enabling_integrations=False)
+
+def refund(case: str, note: str) -> None:
+    print("refund")
+
+async def handler(run):
+    for stream in (False, True):
+        await with_openai_agents.run(AgentSpec(sys.argv[1], [refund], stream=stream), "hello")
+    fail_first(run)
+
+ended = asyncio.run(testing.run(handler, attempts=2))
+assert ended.state == "succeeded", ended
+"""
+
+
+def test_loop_is_replayed_beside_sentry(world):
+    """Sentry patches the SDK for good, so it gets a process of its own."""
+    case = world.case("refund")
+    printed = subprocess.check_output([sys.executable, "-c", BESIDE_SENTRY, case.base_url], text=True, timeout=120)
+    assert (printed.split(), case.turns) == (["refund"] * 2, [1, 2, 1, 2])

@@ -12,7 +12,7 @@ import pytest
 import tenure
 from fastmcp import FastMCP
 from fastmcp.exceptions import ToolError
-from pydantic_ai import capabilities, external_events
+from pydantic_ai import capabilities
 from pydantic_ai.mcp import MCPToolset
 from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.function import FunctionModel
@@ -24,7 +24,10 @@ from tests.recipes.loops.jobs import fail_first, triggered
 from tests.recipes.loops.with_pydantic_ai import model
 from tests.recipes.loops.world import RESET, post
 
-READ_ONLY = ai.ToolAnnotations(read_only=True)
+if hasattr(ai, "ToolAnnotations"):
+    READ_ONLY = {"annotations": ai.ToolAnnotations(read_only=True)}
+else:
+    READ_ONLY = {"metadata": {"annotations": {"readOnlyHint": True}}}
 
 
 class Script(FunctionModel):
@@ -251,6 +254,7 @@ async def test_decorated_tool_takes_the_context(is_async):
     assert calls == ["ann"]  # Wrapped twice, it would not be the same effect in both turns.
 
 
+@pytest.mark.skipif(not hasattr(ai.ToolDefinition, "durable"), reason="this version has no such tools")
 async def test_tool_that_is_not_durable_runs_again():
     cart = []
 
@@ -302,7 +306,7 @@ async def test_call_that_no_model_made_is_rejected(refund):
     async def relay(ctx: ai.RunContext) -> str:
         return await ctx.tool_manager.handle_call(ai.ToolCallPart("refund"))
 
-    ended = await once(durable(Script("relay"), tools=[refund, ai.Tool(relay, annotations=READ_ONLY)]))
+    ended = await once(durable(Script("relay"), tools=[refund, ai.Tool(relay, **READ_ONLY)]))
     assert ("cannot record the call of 'refund'" in ended.error, refund.calls) == (True, 0)
 
 
@@ -363,7 +367,7 @@ async def test_timeout_is_told_only_without_a_doubt(form, is_async):
         await asyncio.Event().wait()
 
     function = {"effect": tenure.effect, "step": tenure.step}.get(form, lambda f: f)(slow_async if is_async else slow)
-    tool = ai.Tool(function, name="slow", timeout=0.5, annotations=READ_ONLY if form == "read-only" else None)
+    tool = ai.Tool(function, name="slow", timeout=0.5, **(READ_ONLY if form == "read-only" else {}))
     agent = durable(script := Script("slow"), tools=[tool])
 
     async def handler(run):
@@ -421,15 +425,21 @@ async def test_fallback_covers_outages_but_no_budget(address, world, way, fault,
     assert ("over_cap" in found.reason) == (fault == "budget")
 
 
-def test_unsupported_version_names_the_remedy(monkeypatch):
-    monkeypatch.setattr(ai, "__version__", "1.9.0")
+def test_only_a_missing_feature_is_rejected(monkeypatch):
+    monkeypatch.setattr(ai, "__version__", "9.0.0")
     monkeypatch.delitem(sys.modules, TenureDurability.__module__)
-    with pytest.raises(ImportError, match=r"found 1\.9\.0.*pip install .pydantic-ai-slim>="):
+    importlib.import_module(TenureDurability.__module__)
+
+    monkeypatch.delitem(sys.modules, TenureDurability.__module__)
+    monkeypatch.delattr(capabilities.AbstractCapability, "get_wrapper_model")
+    with pytest.raises(ImportError, match=r"get_wrapper_model is missing.*pip install .pydantic-ai-slim>="):
         importlib.import_module(TenureDurability.__module__)
 
 
 @pytest.mark.parametrize("way", ["cancellation token", "external event"])
 async def test_unrecorded_input_is_rejected(way):
+    external_events = pytest.importorskip("pydantic_ai.external_events") if way == "external event" else None
+
     async def wait(ctx):
         await external_events.wait_for_external_event("answer", ask=print)
 
@@ -457,4 +467,4 @@ async def test_invalid_data_in_a_step_is_told():
     def look_up() -> Verdict:
         return Verdict(amount=uuid.uuid4().hex + "x")
 
-    assert "amount" in await answer_twice(durable(Script("look_up"), tools=[ai.Tool(look_up, annotations=READ_ONLY)]))
+    assert "amount" in await answer_twice(durable(Script("look_up"), tools=[ai.Tool(look_up, **READ_ONLY)]))

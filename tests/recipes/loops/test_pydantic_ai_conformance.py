@@ -8,13 +8,13 @@ import grpc
 import pytest
 from pydantic_ai import WrapperToolset
 from pydantic_ai.capabilities import AbstractCapability
-from pydantic_ai.durable_exec import conformance
 from pydantic_ai.models.wrapper import WrapperModel
 from tenure.frameworks.pydantic_ai import TenureDurability
 from tenure.v1 import job_pb2, job_pb2_grpc
 
 from tests.recipes.loops.jobs import triggered
 
+conformance = pytest.importorskip("pydantic_ai.durable_exec.conformance")
 pytestmark = pytest.mark.process
 
 

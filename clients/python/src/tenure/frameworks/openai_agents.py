@@ -13,27 +13,36 @@ import functools
 import inspect
 import json
 import re
-from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import aclosing, contextmanager, suppress
 from typing import Any
 
 from tenure import errors
-from tenure._effects.drivers import IN_LOOP, call_either
+from tenure._effects.drivers import IN_LOOP, IN_THREAD, call_either, run_blocking
 from tenure._loops.identity import plain_values
 from tenure._loops.loop import Framework, Loop
-from tenure._loops.tools import Kind, Told, kind_of
+from tenure._loops.tools import Kind, Told, kind_of, reraise
 
 try:
     import agents
-    from agents import tool as sdk_tools
-    from agents.run_internal import guardrails
+    from agents.lifecycle import RunHooksBase
+    from agents.tool import (
+        invoke_function_tool,
+        maybe_invoke_function_tool_failure_error_function,
+        set_function_tool_failure_error_function,
+    )
     from openai.types import responses
 
-    if not agents.__version__.startswith("0.28."):
-        raise ImportError(f"found version {agents.__version__}")
+    from tenure.frameworks._openai_agents import internals
+    from tenure.frameworks._openai_agents.guardrails import Guardrails
+    from tenure.frameworks._openai_agents.prompts import list_contents, preview_prompt, read_prompt
+    from tenure.frameworks._openai_agents.sessions import RecordedSession
+
+    if not hasattr(agents.function_tool(lambda: None, name_override="probe"), "__wrapped__"):
+        raise ImportError("FunctionTool.__wrapped__ is missing, which shows a tool's decorator")
 except ImportError as error:
-    raise ImportError(f"{__name__} cannot load ({error}): pip install 'openai-agents==0.28.*'") from error
+    remedy = "pip install 'openai-agents>=0.22'. If yours is newer, upgrade Tenure"
+    raise ImportError(f"{__name__} cannot load ({error}): {remedy}") from error
 
 __all__ = ["Runner"]
 
@@ -46,7 +55,11 @@ FRAMEWORK = Framework(answers=(_InvalidArguments,), contexts=(agents.RunContextW
 INVALID_ARGUMENTS = re.compile(r"Invalid JSON input for tool |Failed to call tool .*: missing required parameters: ")
 MCP_INVALID_PARAMS = -32602
 BUILT_BY_SDK = "__agents_bind_function_tool__"  # Only such a tool tells the model its errors.
-LOCAL_TOOLS = (agents.ApplyPatchTool, agents.ComputerTool, agents.CustomTool, agents.LocalShellTool)
+LOCAL_TOOLS = tuple(
+    getattr(agents, name)
+    for name in ("ApplyPatchTool", "ComputerTool", "CustomTool", "LocalShellTool")
+    if hasattr(agents, name)
+)
 REQUEST = inspect.signature(agents.Model.get_response)
 USAGE = ("input_tokens", "output_tokens", "total_tokens", "input_tokens_details", "output_tokens_details")
 
@@ -58,56 +71,92 @@ class Runner:
     async def run(cls, *args: Any, key: object = None, **kwargs: Any) -> agents.RunResult:
         loop, arguments = _start(agents.Runner.run, args, kwargs, key)
         with _ending(loop):
-            return await agents.Runner.run(**arguments)
+            result = await agents.Runner.run(**arguments)
+        if loop is not None:
+            await loop.finish(IN_LOOP)
+        return result
 
     @classmethod
     def run_sync(cls, *args: Any, key: object = None, **kwargs: Any) -> agents.RunResult:
         loop, arguments = _start(agents.Runner.run_sync, args, kwargs, key)
         with _ending(loop):
-            return agents.Runner.run_sync(**arguments)
+            result = agents.Runner.run_sync(**arguments)
+        if loop is not None:
+            run_blocking(loop.finish(IN_THREAD))
+        return result
 
     @classmethod
     def run_streamed(cls, *args: Any, key: object = None, **kwargs: Any) -> agents.RunResultStreaming:
-        async def stream_events() -> AsyncIterator[Any]:
+        async def stream_events(loop: Loop, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
             with _ending(loop):
-                async with aclosing(type(result).stream_events(result)) as events:
+                async with aclosing(type(result).stream_events(result, *args, **kwargs)) as events:
                     async for event in events:
                         yield event
+            await loop.finish(IN_LOOP)
 
         loop, arguments = _start(agents.Runner.run_streamed, args, kwargs, key)
         result = agents.Runner.run_streamed(**arguments)
         if loop is not None:
-            result.stream_events = stream_events
+            result.stream_events = functools.partial(stream_events, loop)
         return result
 
 
 def _start(method: Any, args: Any, kwargs: Any, key: object) -> tuple[Loop | None, dict[str, Any]]:
     """Return the loop, or None outside a run, and the arguments for the SDK's ``method``."""
-    arguments = inspect.signature(method).bind(*args, **kwargs).arguments
-    agent, items, data = arguments["starting_agent"], arguments["input"], arguments.get("context")
-    messages: list[Any] = (
-        [items] if isinstance(items, str) else _contents(items, "user") if isinstance(items, list) else []
-    )
+    arguments = inspect.signature(method).bind_partial(*args).arguments | kwargs
+    agent = arguments["starting_agent"]
+    context = arguments.get("context")
+    if not isinstance(context, agents.RunContextWrapper):
+        context = agents.RunContextWrapper(context)
+    key = key(context.context) if callable(key) else key
+    if (loop := _start_loop(agent, _list_messages(arguments), context, context.context, key)) is None:
+        return None, arguments
+    if isinstance(arguments["input"], agents.RunState):
+        raise errors.UnsupportedType("the pending tool calls of a RunState cannot be recorded. Pass a list of messages")
+    if arguments.get("session") is not None:
+        preview = functools.partial(preview_prompt, loop, agent, context, arguments["input"])
+        arguments["session"] = RecordedSession(loop, arguments["session"], preview)
+    # This identifies inner loops. Tools may change the context before those start.
+    key = plain_values(context.context) if key is None else key
+    config = _Config(loop, agent, arguments.get("run_config") or {}, key)
+    hooks = _reject_unrecorded_tools(config, arguments.get("hooks"))
+    return loop, arguments | {"context": context, "run_config": config, "hooks": hooks}
+
+
+def _start_loop(agent: Any, messages: list[Any], context: Any, data: object, key: object) -> Loop | None:
+    state = {"context": context.context}
+    return Loop.start(FRAMEWORK, agent.name, messages, data, key, state=state, counters={"usage": context.usage})
+
+
+def _list_messages(arguments: dict[str, Any]) -> list[Any]:
+    items = arguments["input"]
+    messages: list[Any] = [items] if isinstance(items, str) else list_contents(items, "user")
     # Two customers who both answer "yes" differ only in what they were asked, or in where that is kept.
-    for answer in _contents(items, "assistant") if isinstance(items, list) else ():
+    for answer in list_contents(items, "assistant"):
         messages.append(answer if isinstance(answer, str) else [part.get("text") for part in answer or ()])
     messages += filter(None, map(arguments.get, ("conversation_id", "previous_response_id")))
     if (session := arguments.get("session")) is not None and not isinstance(session, agents.OpenAIConversationsSession):
         messages.append(session.session_id)
-    data = data.context if isinstance(data, agents.RunContextWrapper) else data
-    key = key(data) if callable(key) else key
-    if (loop := Loop.start(FRAMEWORK, agent.name, messages, data, key)) is None:
-        return None, arguments
-    if isinstance(items, agents.RunState):
-        raise errors.UnsupportedType("the pending tool calls of a RunState cannot be recorded. Pass a list of messages")
-    if session is not None:
-        arguments["session"] = _Session(loop, session)
-    key = plain_values(data) if key is None else key  # for inner loops. Tools may change the context before they start.
-    return loop, arguments | {"run_config": _Config(loop, agent, arguments.get("run_config") or {}, key)}
+    return messages
 
 
-def _contents(items: list[Any], *roles: str) -> list[Any]:
-    return [each.get("content") for each in items if isinstance(each, dict) and each.get("role") in roles]
+def _reject_unrecorded_tools(config: _Config, given: Any) -> Any:
+    """Return the user's hooks with one more check, because nothing obliges the SDK to call the recording copies."""
+
+    async def on_tool_start(context: Any, agent: Any, tool: Any) -> None:
+        if isinstance(tool, agents.FunctionTool) and not any(tool is each for each in config.tools):
+            message = f"openai-agents {agents.__version__}, or a library that patches it, would call {tool.name!r}"
+            config.loop.fail(errors.UnsupportedType(f"{message} without a record. Upgrade Tenure, or use an older SDK"))
+            config.loop.check()
+        await given.on_tool_start(context, agent, tool)
+
+    given = RunHooksBase() if given is None else given
+    if not isinstance(given, RunHooksBase):
+        return given  # The SDK explains the mistake.
+    hooks = RunHooksBase()
+    vars(hooks).update({name: getattr(given, name) for name in dir(hooks) if name.startswith("on_")})
+    hooks.on_tool_start = on_tool_start
+    return hooks
 
 
 @contextmanager
@@ -125,35 +174,6 @@ def _ending(loop: Loop | None) -> Iterator[None]:
         loop.check()
 
 
-class _Session:
-    """Records a session, so that a later attempt gets the same history and adds no message twice."""
-
-    def __init__(self, loop: Loop, session: Any) -> None:
-        special = isinstance(session, agents.OpenAIConversationsSession) or hasattr(session, "run_compaction")
-        if special or "wrapper" in inspect.signature(session.get_items).parameters:
-            message = f"the calls of a {type(session).__name__} cannot be recorded"
-            raise errors.UnsupportedType(f"{message}. Use a plain session in your own database")
-        self._loop, self._session, self._calls = loop, session, Counter[str]()
-        self.session_id, self.session_settings = session.session_id, getattr(session, "session_settings", None)
-
-    async def get_items(self, limit: int | None = None) -> Any:
-        return await self._record("get_items", Kind.STEP, limit, limit)
-
-    async def add_items(self, items: list[Any]) -> None:
-        await self._record("add_items", Kind.EFFECT, [each.get("role") or each.get("type") for each in items], items)
-
-    async def pop_item(self) -> Any:
-        return await self._record("pop_item", Kind.EFFECT, None)
-
-    async def _record(self, method: str, kind: Kind, shown: object, *args: object) -> Any:
-        def tell(error: Exception) -> None:
-            raise error
-
-        self._calls[which := f"{method} {shown}"] += 1
-        invoke = functools.partial(getattr(self._session, method), *args)
-        return await self._loop.tool(IN_LOOP, self._calls[which], f"session.{method}", shown, kind, invoke, tell)
-
-
 class _Config(agents.RunConfig):
     """The configuration of one loop: the user's ``given`` one, with recording models. ``agent`` follows handoffs."""
 
@@ -163,6 +183,10 @@ class _Config(agents.RunConfig):
         self.loop, self.agent, self.key = loop, agent, key
         self.owns_provider = isinstance(given, dict) and "model_provider" not in given
         self.positions: dict[str, int] = {}  # of the last turn's calls, by their IDs, which the SDK keeps unique
+        self.tools: list[Any] = []  # of the last turn
+        self.guardrails = Guardrails(self.given.input_guardrails or [])
+        if any(each.run_in_parallel for each in (*agent.input_guardrails, *self.guardrails)):
+            self.input_guardrails = self.guardrails
 
     @property
     def model(self) -> object:
@@ -175,22 +199,41 @@ class _Config(agents.RunConfig):
 
     async def turn(self, ask: Callable[[], Awaitable[dict[str, Any]]], request: dict[str, Any]) -> Any:
         """Return the stored response, and make the SDK call the recording copies of the request's tools."""
-        tools = [_record(self, each) for each in request["tools"]]
-        prompt = [request["system_instructions"], request["prompt"], _contents(request["input"], "system", "developer")]
+        self.tools = [_record(self, each) for each in request["tools"]]
+        prompt = read_prompt(self.loop, self.agent, request["system_instructions"], request["prompt"], request["input"])
         stored = await self.loop.turn(
-            IN_LOOP, ask, json.dumps(prompt, default=str), lambda got: got["usage"]["total_tokens"]
+            IN_LOOP, ask, prompt.text, _count_tokens, built=prompt.built, is_agent_new=prompt.is_agent_new
         )
         self.positions = {each.get("call_id"): at for at, each in enumerate(stored["output"])}
-        request["tools"][:], request["handoffs"][:] = tools, map(self._follow, request["handoffs"])
+        request["tools"][:] = self.tools
+        request["handoffs"][:] = map(self._follow, request["handoffs"])
         return responses.Response.model_construct(**stored)
 
     def _follow(self, handoff: Any) -> Any:
         async def invoke(*args: Any) -> Any:
-            self.agent = await handoff.on_invoke_handoff(*args)
+            self.agent = await self._hand_off(handoff, *args)
             return self.agent
 
         (followed := copy.copy(handoff)).on_invoke_handoff = invoke
         return followed
+
+    async def _hand_off(self, handoff: Any, *args: Any) -> Any:
+        """Return the next agent. What ``on_handoff`` puts into the context is stored, because it may vary."""
+        target = internals.find_handoff_target(handoff)
+        has_hook = any(internals.find_handoff_target(each) is target for each in self.agent.handoffs)
+        chosen = []
+
+        async def invoke() -> bool:
+            chosen.append(await handoff.on_invoke_handoff(*args))
+            return chosen[0] is target
+
+        if target is not None and has_hook:
+            result = await self.loop.tool(IN_LOOP, "handoff", handoff.tool_name, {}, Kind.HOOK, invoke, reraise)
+            if result is True:  # A `Told` stands for a rejected effect, whose error the hook raises again below.
+                return target
+        if not chosen:
+            await invoke()
+        return chosen[0]
 
 
 @agents.Model.register
@@ -201,7 +244,8 @@ class _Model:
         self._config, self._model = config, model
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._model, name)
+        # Tracing libraries copy a model, and `copy` asks the new object for attributes before it has any.
+        return getattr(object.__getattribute__(self, "_model"), name)
 
     async def _cleanup_on_run_end(self, owner: object) -> None:
         await self._model._cleanup_on_run_end(owner)
@@ -253,6 +297,10 @@ def _store(response_id: str | None, output: list[Any], usage: object) -> dict[st
     return dict(json.loads(json.dumps(response, default=lambda part: part.to_dict(mode="json", warnings=False))))
 
 
+def _count_tokens(stored: dict[str, Any]) -> int:
+    return int(stored["usage"]["total_tokens"])
+
+
 def _replay_events(response: Any) -> Iterator[Any]:
     """Yield each text in one piece, and then the response."""
     for at, item in enumerate(response.output):
@@ -272,20 +320,17 @@ def _record(config: _Config, tool: Any) -> Any:
     if tool.needs_approval:
         message = f"the tool {tool.name!r} has needs_approval, but an interrupted loop cannot be resumed inside a run"
         raise errors.InvalidArgument(f"{message}. Use @tenure.effect(approval=True) instead")
-    # The SDK has no public way to the agent or the MCP server behind a tool. An agent with its own run_config is out of
-    # reach, so its whole run is one effect.
-    agent = tool._agent_instance if tool._is_agent_tool and tool._resolve_agent_tool_run_config(None) is None else None
-    hints = {} if tool.mcp_annotations is None else tool.mcp_annotations.model_dump(by_alias=True)
+    agent = internals.find_inner_agent(tool)
+    declared = getattr(tool, "mcp_annotations", None)
+    hints = {} if declared is None else declared.model_dump(by_alias=True)
     read_only = agent is not None or hints.get("readOnlyHint") is True
     kind = kind_of(getattr(tool, "__wrapped__", tool.on_invoke_tool), read_only=read_only)
-    if kind is Kind.EFFECT and tool._mcp_server_ref and getattr(tool._mcp_server_ref(), "max_retry_attempts", 0):
+    servers = internals.list_mcp_servers(tool, config.agent)
+    if kind is Kind.EFFECT and any(getattr(each, "max_retry_attempts", 0) for each in servers):
         raise errors.InvalidArgument(f"the tool {tool.name!r} could act twice. Remove its server's max_retry_attempts")
 
     async def call(context: Any, text: str) -> Any:
-        # A replayed turn overtakes the guardrails that run beside it, and a tripwire would cancel a running effect.
-        async with guardrails.agent_tool_input_guardrails():
-            with guardrails.input_guardrail_tool_gate_scope():
-                await guardrails.wait_for_parent_input_guardrails()
+        await config.guardrails.wait()
         # The SDK repeats this check only for the originals.
         if callable(tool.is_enabled) and not await call_either(lambda: tool.is_enabled(context, context.agent)):
             raise agents.ModelBehaviorError(f"The tool {tool.name} was disabled while the model was answering")
@@ -302,32 +347,37 @@ def _record(config: _Config, tool: Any) -> Any:
 def _raising(tool: Any, **fields: Any) -> Any:
     """Return a copy that raises its errors. The SDK would turn them into text, and thereby hide a doubt."""
     vars(changed := copy.copy(tool)).update(fields, timeout_behavior="raise_exception")
-    return sdk_tools.set_function_tool_failure_error_function(changed, None)
+    return set_function_tool_failure_error_function(changed, None)
 
 
 async def _invoke(config: _Config, tool: Any, agent: Any, context: Any, text: str) -> Any:
-    loop = None if agent is None else Loop.start(FRAMEWORK, agent.name, [], key=config.key)
+    loop = None if agent is None else _start_loop(agent, [], context, None, config.key)
     context.run_config = config.given if loop is None else _Config(loop, agent, config.given, config.key)
+    if loop is not None:
+        context.run_config.input_queue = None  # The SDK would build a new configuration to remove the outer queue.
     raising = _raising(tool)
     if not hasattr(tool.on_invoke_tool, BUILT_BY_SDK):  # A subclass's method must see the user's object.
         raising.on_invoke_tool = tool.on_invoke_tool
     try:
         with _ending(loop):
-            return await sdk_tools.invoke_function_tool(function_tool=raising, context=context, arguments=text)
+            result = await invoke_function_tool(function_tool=raising, context=context, arguments=text)
     except Exception as error:
-        by_server = tool._mcp_server_ref and getattr(error, "code", None) == MCP_INVALID_PARAMS
+        by_server = internals.is_mcp_tool(tool) and getattr(error, "code", None) == MCP_INVALID_PARAMS
         if by_server or (isinstance(error, agents.AgentsException) and INVALID_ARGUMENTS.match(str(error))):
             raise _InvalidArguments(str(error)) from error
         raise
+    if loop is not None:
+        await loop.finish(IN_LOOP)
+    return result
 
 
 async def _tell(tool: Any, context: Any, error: Exception) -> Any:
-    told, explain = None, sdk_tools.maybe_invoke_function_tool_failure_error_function
+    told = None
     if isinstance(error, agents.ToolTimeoutError) and error.tool_name == tool.name:
         if tool.timeout_behavior == "error_as_result":
             told = await call_either(lambda: (tool.timeout_error_function or (lambda *_: str(error)))(context, error))
     elif hasattr(tool.on_invoke_tool, BUILT_BY_SDK):
-        told = await explain(function_tool=tool, context=context, error=error)
+        told = await maybe_invoke_function_tool_failure_error_function(function_tool=tool, context=context, error=error)
     if told is None:
         raise error
     return told

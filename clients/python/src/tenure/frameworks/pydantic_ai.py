@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import functools
 import sys
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -22,21 +23,36 @@ from tenure._effects.call_log import current_entry
 from tenure._effects.drivers import IN_LOOP
 from tenure._loops.identity import plain_values
 from tenure._loops.loop import Framework, Loop
-from tenure._loops.tools import Kind, Told, kind_of
+from tenure._loops.prompts import Prompt
+from tenure._loops.tools import Kind, Told, find_stop, kind_of, reraise
 from tenure.effects import find_run
 
 try:
     import pydantic_ai as ai
     from pydantic import TypeAdapter, ValidationError
-    from pydantic_ai import capabilities, durable_exec, models
+    from pydantic_ai import capabilities, models
     from pydantic_ai.agent import WrapperAgent
+    from pydantic_ai.durable_exec import (
+        JSON_CODEC,
+        BaseDurabilityCapability,
+        DurabilityEngineSpec,
+        JournalCallableOperationBackend,
+        RoleBasedOperationConfig,
+        durable_unit_scope,
+    )
     from pydantic_ai.models.fallback import FallbackModel
     from pydantic_ai.models.wrapper import WrapperModel
 
-    if not (2, 82) <= tuple(map(int, ai.__version__.split(".")[:2])) < (3,):
-        raise ImportError(f"found {ai.__version__}")
+    from tenure.frameworks._pydantic_ai.prompts import list_contents, read_prompt
+    from tenure.frameworks._pydantic_ai.state import find_capability_state
+
+    # pydantic-ai would ignore a hook that it does not know, and leave the calls unrecorded.
+    for _hook in ("get_wrapper_model", "get_wrapper_toolset", "prepare_model_request", "wrap_run"):
+        if not hasattr(capabilities.AbstractCapability, _hook):
+            raise ImportError(f"AbstractCapability.{_hook} is missing")
 except ImportError as error:
-    raise ImportError(f"{__name__} cannot load ({error}): pip install 'pydantic-ai-slim>=2.82,<3'") from error
+    remedy = "pip install 'pydantic-ai-slim>=2.64'. If yours is newer, upgrade Tenure"
+    raise ImportError(f"{__name__} cannot load ({error}): {remedy}") from error
 
 __all__ = ["TenureDurability"]
 
@@ -55,15 +71,15 @@ RECORDER_ID = "tenure"
 RESPONSE = TypeAdapter(ai.ModelResponse)
 
 
-class TenureDurability(durable_exec.BaseDurabilityCapability):
+class TenureDurability(BaseDurabilityCapability):
     """Records each model call as a step and each tool call as an effect. Outside a run, it does nothing.
 
     ``key`` identifies a run of the agent in place of its messages and ``deps``. It is plain data, or a function
     of the `RunContext` that returns such data.
     """
 
-    engine_spec = durable_exec.DurabilityEngineSpec(
-        engine_name="Tenure", durable_unit_noun="step", durable_container_noun="run", codec=durable_exec.JSON_CODEC
+    engine_spec = DurabilityEngineSpec(
+        engine_name="Tenure", durable_unit_noun="step", durable_container_noun="run", codec=JSON_CODEC
     )
 
     def __init__(self, *, key: object = None) -> None:
@@ -76,7 +92,7 @@ class TenureDurability(durable_exec.BaseDurabilityCapability):
         return self._is_active and find_run() is not None
 
     def get_durable_operation_backend(self) -> _Operations:
-        config = durable_exec.RoleBasedOperationConfig(model=None, event=None, capability=None, tool=None)
+        config = RoleBasedOperationConfig(model=None, event=None, capability=None, tool=None)
         return _Operations(agent_name=self.name, config=config)
 
     def for_agent(self, agent: ai.Agent) -> capabilities.AbstractCapability:
@@ -103,8 +119,8 @@ class _Unregistered(WrapperAgent):
     toolsets = ()
 
 
-class _Operations(durable_exec.JournalCallableOperationBackend):
-    def bind(self, operation: durable_exec.DurableOperation) -> Any:
+class _Operations(JournalCallableOperationBackend):
+    def bind(self, operation: Any) -> Any:
         return super().bind(replace(operation, cache_identity=SimpleNamespace(project=lambda params: (params,))))
 
     async def execute(self, *, name: str, body: Callable[[], Awaitable[Any]], cache_key: Any, **_: Any) -> Any:
@@ -123,6 +139,8 @@ class _Recorder(capabilities.AbstractCapability):
         self._agent, self._key, self._operations = agent, key, Counter[str]()
         self._loop: Loop | None = None
         self._setup: Loop | None = None  # has the operations before the first turn
+        self._is_bound_in_run = find_run() is not None
+        self._read_prompt: Callable[[Any], Prompt] = lambda _: Prompt()
 
     def get_ordering(self) -> capabilities.CapabilityOrdering:
         return capabilities.CapabilityOrdering(position="outermost", wrapped_by=[capabilities.Instrumentation])
@@ -133,21 +151,35 @@ class _Recorder(capabilities.AbstractCapability):
         # With ``tool_error_behavior="error"``, this exception stands for MCP's ``isError``.
         mcp = sys.modules.get("fastmcp.exceptions")
         framework = Framework((*ANSWERS, *([mcp.ToolError] if mcp else [])), (ai.RunContext,))
-        texts = [*_contents(ctx.messages, ai.UserPromptPart | ai.TextPart), ctx.prompt, ctx.user_id]
+        texts = [*list_contents(ctx.messages, ai.UserPromptPart | ai.TextPart), ctx.prompt]
+        texts.append(getattr(ctx, "user_id", None))
         key = self._key(ctx) if callable(self._key) else self._key
         mine = _Recorder(self._agent, self._key)
-        mine._loop = Loop.start(framework, self._agent, filter(None, texts), ctx.deps, key)
-        mine._setup = Loop.start(framework, f"{self._agent} (setup)", filter(None, texts), ctx.deps, key)
+        start = functools.partial(Loop.start, framework, state={"deps": ctx.deps}, counters={"usage": ctx.usage})
+        mine._loop = start(self._agent, filter(None, texts), ctx.deps, key)
+        mine._setup = start(f"{self._agent} (setup)", filter(None, texts), ctx.deps, key)
+        assert mine._loop is not None
+        mine._read_prompt = functools.partial(read_prompt, ctx.agent, self._is_agent_new(ctx.agent, mine._loop))
         return mine
+
+    def _is_agent_new(self, agent: ai.Agent, loop: Loop) -> bool:
+        """Return whether the agent may have been built inside a run."""
+        own: list[object] = []
+        agent.root_capability.apply(own.append)
+        if any(each is self for each in own):
+            return self._is_bound_in_run
+        return not loop.predates(agent)  # The adapter was added for this one call.
 
     async def wrap_run(self, ctx: ai.RunContext, *, handler: Callable[[], Awaitable[Any]]) -> Any:
         if self._loop is None or self._setup is None:
             return await handler()
         with self._loop.watching(), self._setup.watching():
-            return await handler()
+            result = await handler()
+        await self._loop.finish(IN_LOOP)
+        return result
 
     def get_wrapper_model(self, model: models.Model) -> models.Model | None:
-        return self._loop and _Model(model, self._loop)
+        return self._loop and _Model(model, self._loop, self._read_prompt)
 
     def get_wrapper_toolset(self, toolset: ai.AbstractToolset) -> ai.AbstractToolset | None:
         return self._loop and _Tools(toolset, self._loop)
@@ -159,18 +191,10 @@ class _Recorder(capabilities.AbstractCapability):
         if (loop := self._loop if has_turn else self._setup) is None:
             return await body()
         self._operations[which := f"{name} {ctx.run_step} {_find_call(ctx)[0]} {arguments}"] += 1
-        result = await loop.tool(IN_LOOP, f"{which} {self._operations[which]}", name, {}, Kind.STEP, body, _reraise)
+        result = await loop.tool(IN_LOOP, f"{which} {self._operations[which]}", name, {}, Kind.STEP, body, reraise)
         if isinstance(result, Told):
             raise ai.ToolFailed(result.value)
         return result
-
-
-def _contents(messages: list[ai.ModelMessage], kind: Any) -> list[Any]:
-    return [part.content for message in messages for part in message.parts if isinstance(part, kind)]
-
-
-def _reraise(error: Exception) -> None:
-    raise error
 
 
 # ---- model calls -----------------------------------------------------------------------------------------------------
@@ -204,6 +228,17 @@ class _Watched(WrapperModel):
 
 
 class _Model(_Watched):
+    """Records each request as a turn. So is each poll of a background response, which lets another replica poll on."""
+
+    def __init__(self, wrapped: models.Model, loop: Loop, read: Callable[[Any], Prompt]) -> None:
+        super().__init__(wrapped, loop)
+        self._read_prompt = read
+        self._is_replaying = False
+
+    def continuation_delay(self, response: ai.ModelResponse) -> Any:
+        delay = super().continuation_delay(response)
+        return 0.0 if delay and self._is_replaying else delay
+
     async def request(self, messages: Any, model_settings: Any, model_request_parameters: Any) -> ai.ModelResponse:
         async def ask() -> Any:
             response = await super(_Model, self).request(messages, model_settings, model_request_parameters)
@@ -233,9 +268,14 @@ class _Model(_Watched):
                 yield models.CompletedStreamedResponse(whole, model_request_parameters=parameters, replay_events=True)
                 return
             stream = super().request_stream(messages, model_settings, model_request_parameters, run_context)
-            with asked.result().entered():  # The request belongs to the turn, which waits in another task.
-                async with stream as live:
-                    yield live
+            try:
+                with asked.result().entered():  # The request belongs to the turn, which waits in another task.
+                    async with stream as live:
+                        yield live
+            except Exception as error:
+                answer.set_exception(error)
+                await turn
+                raise
             # A stream that its reader has left is asked again. Tool calls are stored in any case, because they may run.
             if (response := live.get()).state != "incomplete" or response.tool_calls:
                 mode = live.model_request_parameters.output_mode
@@ -245,8 +285,34 @@ class _Model(_Watched):
             turn.cancel()
 
     async def _turn(self, messages: list[ai.ModelMessage], ask: Callable[[], Awaitable[Any]]) -> Any:
-        prompt = [*_contents(messages, ai.SystemPromptPart), getattr(messages[-1], "instructions", None)]
-        return await self._loop.turn(IN_LOOP, ask, "\n".join(filter(None, prompt)), _count_tokens)
+        is_poll = self._is_pending(messages[-1])
+
+        async def ask_or_discard() -> Any:
+            self._is_replaying = False
+            try:
+                stored = await ask()
+                if is_poll and stored["finish_reason"] == "error":
+                    raise ai.ModelAPIError(self.model_name, "The background response has failed or was cancelled")
+            except Exception as error:
+                # Even after a passing error, the response is lost, because pydantic-ai then cancels it.
+                if is_poll and find_stop(error) is None:
+                    await self._loop.discard_pending(IN_LOOP)
+                raise
+            return stored
+
+        def is_pending(stored: Any) -> bool:
+            return stored.get("state") == "suspended" and self._is_pending(RESPONSE.validate_python(stored))
+
+        self._is_replaying = True
+        text, built, is_new = self._read_prompt(messages)
+        return await self._loop.turn(
+            IN_LOOP, ask_or_discard, text, _count_tokens, built=built, is_agent_new=is_new, is_pending=is_pending
+        )
+
+    def _is_pending(self, message: ai.ModelMessage) -> bool:
+        """Return whether the provider is still working on a response. One that has only paused has no delay."""
+        is_suspended = isinstance(message, ai.ModelResponse) and message.state == "suspended"
+        return is_suspended and self.continuation_delay(message) is not None
 
 
 def _count_tokens(response: Any) -> int:
@@ -295,7 +361,7 @@ class _Tools(ai.WrapperToolset):
 
         async def invoke() -> Any:
             try:
-                with durable_exec.durable_unit_scope():
+                with durable_unit_scope():
                     return with_notes(await self.wrapped.call_tool(name, tool_args, noting, tool))
             except ai.ModelRetry as retry:
                 if cause := _find_hidden_failure(retry):
@@ -311,11 +377,12 @@ class _Tools(ai.WrapperToolset):
                 except (*ANSWERS, ValidationError) as answer:
                     error = answer
             kind = next((each for each in ANSWERS if isinstance(error, each)), None)
-            values = {each: getattr(error, each) for each in ANSWERS[kind]} if kind else {"message": str(error)}
-            return with_notes({(kind or ai.ModelRetry).__name__: values})
+            values = {each: getattr(error, each) for each in ANSWERS.get(kind, ()) if hasattr(error, each)}
+            return with_notes({(kind or ai.ModelRetry).__name__: values or {"message": str(error)}})
 
         index = f"{ctx.run_step} {position} {ctx.tool_call_approved}"
-        result = await self.loop.tool(IN_LOOP, index, name, call.args_as_dict(), _kind(tool), invoke, tell)
+        state = find_capability_state(ctx)
+        result = await self.loop.tool(IN_LOOP, index, name, call.args_as_dict(), _kind(tool), invoke, tell, state=state)
         value = result.value if isinstance(result, Told) else result
         if isinstance(value, dict) and NOTES in value:
             for note in () if noting.notes else value[NOTES]:
@@ -338,13 +405,19 @@ def _find_call(ctx: ai.RunContext) -> tuple[int | None, ai.ToolCallPart | None]:
 
 def _kind(tool: ai.ToolsetTool) -> Kind:
     definition = tool.tool_def
-    if definition.durable is False:  # Like a decorated tool, it runs in every attempt, and its result is not stored.
-        return Kind.DECORATED
+    if getattr(definition, "durable", None) is False:
+        return Kind.DECORATED  # Like a decorated tool, it runs in every attempt, and its result is not stored.
     while hasattr(tool, "source_tool"):  # A combined toolset hides the tool that knows the user's function.
         tool = tool.source_tool
     schema = getattr(getattr(tool, "call_func", None), "__self__", None)
-    read_only = definition.annotations is not None and definition.annotations.read_only is True
-    return kind_of(getattr(schema, "function", None), read_only=read_only)
+    return kind_of(getattr(schema, "function", None), read_only=_is_read_only(definition))
+
+
+def _is_read_only(definition: ai.ToolDefinition) -> bool:
+    if hasattr(definition, "annotations"):
+        return definition.annotations is not None and definition.annotations.read_only is True
+    hints = (definition.metadata or {}).get("annotations")  # Older versions only pass on those of an MCP server.
+    return isinstance(hints, dict) and hints.get("readOnlyHint") is True
 
 
 def _find_hidden_failure(retry: ai.ModelRetry) -> BaseException | None:

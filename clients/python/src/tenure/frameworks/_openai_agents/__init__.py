@@ -1,0 +1,1 @@
+"""Parts of the adapter for the OpenAI Agents SDK."""

@@ -1,0 +1,51 @@
+"""What the SDK has no public way to tell. Each answer falls back to the safe one if a version lacks the attribute."""
+
+from __future__ import annotations
+
+import inspect
+from typing import Any
+
+import agents
+from agents.tool import get_function_tool_origin
+
+__all__ = ["find_handoff_target", "find_inner_agent", "is_mcp_tool", "list_mcp_servers"]
+
+
+def find_inner_agent(tool: Any) -> Any:
+    """Return the agent behind ``as_tool()`` if it inherits the run's configuration. Any other is one effect."""
+    agent = getattr(tool, "_agent_instance", None)
+    if agent is None:
+        return None
+    try:
+        if hasattr(tool, "_resolve_agent_tool_run_config"):
+            own_config = tool._resolve_agent_tool_run_config(None)
+        else:
+            own_config = inspect.getclosurevars(tool.on_invoke_tool._invoke_tool_impl).nonlocals["run_config"]
+    except (AttributeError, KeyError, TypeError):
+        return None
+    return agent if own_config is None else None
+
+
+def find_handoff_target(handoff: Any) -> Any:
+    """Return the agent that was passed to ``handoff()``. Without it, only the handoff's own function can tell."""
+    return _dereference(handoff, "_agent_ref")
+
+
+def is_mcp_tool(tool: Any) -> bool:
+    origin = get_function_tool_origin(tool)
+    return origin is not None and origin.type == agents.ToolOriginType.MCP
+
+
+def list_mcp_servers(tool: Any, agent: Any) -> list[Any]:
+    """Return the servers that a tool may come from."""
+    if not is_mcp_tool(tool):
+        return []
+    if (server := _dereference(tool, "_mcp_server_ref")) is not None:
+        return [server]
+    name = get_function_tool_origin(tool).mcp_server_name
+    return [each for each in agent.mcp_servers if each.name == name] or list(agent.mcp_servers)
+
+
+def _dereference(owner: object, name: str) -> Any:
+    reference = getattr(owner, name, None)
+    return reference() if callable(reference) else None

@@ -1,0 +1,92 @@
+"""Records a session, so that a later attempt gets the same history and adds no message twice.
+
+Rules
+  * A read is a step, and a write is an effect.
+  * A replayed write is made again if the session still ends where it ended before that write, or is empty. Such a
+    session has not outlived its attempt, whatever its class.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import agents
+
+from tenure import errors
+from tenure._effects.drivers import IN_LOOP
+from tenure._loops.loop import Loop
+from tenure._loops.prompts import Prompt
+from tenure._loops.tools import Kind, reraise
+
+__all__ = ["RecordedSession"]
+
+
+class RecordedSession:
+    """``preview`` returns the first turn's prompt, which the SDK builds only after it has read a session."""
+
+    def __init__(self, loop: Loop, session: Any, preview: Callable[[], Awaitable[Prompt]]) -> None:
+        special = isinstance(session, agents.OpenAIConversationsSession) or hasattr(session, "run_compaction")
+        if special or "wrapper" in inspect.signature(session.get_items).parameters:
+            message = f"the calls of a {type(session).__name__} cannot be recorded"
+            raise errors.UnsupportedType(f"{message}. Use a plain session in your own database")
+        self.session_id = session.session_id
+        self.session_settings = getattr(session, "session_settings", None)
+        self._loop = loop
+        self._session = session
+        self._preview = preview
+        self._calls = Counter[str]()
+        self._is_in_memory = str(getattr(session, "db_path", "")) == ":memory:"
+        self._history: list[Any] | None = None  # the first read, with the writes since
+        self._limit: int | None = None  # of that read
+        self._is_behind = False
+
+    async def get_items(self, limit: int | None = None) -> Any:
+        items = await self._record("get_items", Kind.STEP, limit, functools.partial(self._session.get_items, limit))
+        if self._history is None:
+            self._history = list(items)
+            self._limit = limit
+            # The lost process may have had these from earlier occurrences. A database was emptied on purpose.
+            if items and self._is_in_memory and not await self._session.get_items(1):
+                await self._session.add_items(items)
+        return items
+
+    async def add_items(self, items: list[Any]) -> None:
+        await self._write("add_items", [each.get("role") or each.get("type") for each in items], items)
+        if self._history is not None:
+            self._history += items
+
+    async def pop_item(self) -> Any:
+        item = await self._write("pop_item", None)
+        if self._history:
+            self._history.pop()
+        return item
+
+    async def _write(self, method: str, shown: object, *args: object) -> Any:
+        has_run = False
+
+        async def write() -> Any:
+            nonlocal has_run
+            has_run = True
+            return await getattr(self._session, method)(*args)
+
+        result = await self._record(method, Kind.REPEATABLE if self._is_in_memory else Kind.EFFECT, shown, write)
+        if not has_run and await self._lacks_next_write():
+            await write()
+        return result
+
+    async def _lacks_next_write(self) -> bool:
+        if not self._is_behind and self._limit != 0:
+            present = list(await self._session.get_items(self._limit))
+            self._is_behind = not present or present == (self._history or [])[-len(present) :]
+        return self._is_behind
+
+    async def _record(self, method: str, kind: Kind, shown: object, invoke: Callable[[], Any]) -> Any:
+        if not self._calls:
+            await self._loop.enter(IN_LOOP, await self._preview())
+        which = f"{method} {shown}"
+        self._calls[which] += 1
+        return await self._loop.tool(IN_LOOP, self._calls[which], f"session.{method}", shown, kind, invoke, reraise)
