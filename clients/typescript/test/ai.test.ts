@@ -6,6 +6,7 @@ import {
   generateText,
   type ModelMessage,
   Output,
+  stepCountIs,
   streamText,
   ToolLoopAgent,
   tool,
@@ -15,7 +16,8 @@ import { z } from "zod";
 import { type DurableOptions, durable } from "../src/ai/index.js";
 import { effect, meteredFetch, NotDone, NotNow, RecordUnknown, type Run, step } from "../src/index.js";
 import { runHandler } from "../src/testing/index.js";
-import { start } from "./support/occurrences.js";
+import { settle, start } from "./support/occurrences.js";
+import { runAgain, runScript, using } from "./support/scripts.js";
 import { ACTIONS, ANSWER, callShop, startShop, supportAgent, Words } from "./support/shop.js";
 import { eventually, type Sidecar, startSidecar } from "./support/sidecar.js";
 
@@ -61,6 +63,8 @@ async function twice<T>(work: (run: Run) => Promise<T>): Promise<T[]> {
   return results;
 }
 
+const system = (text: string) => ({ system: text, instructions: text });
+
 const only = (execute: (input: Words, options: never) => unknown) => ({
   act: tool({ inputSchema: Words, execute: execute as () => Promise<unknown> }),
 });
@@ -92,6 +96,14 @@ for (const [name, form] of Object.entries(FORMS)) {
         assert.deepEqual([shop.paid, shop.done], [[0], [name]]);
       });
     }
+
+    test("another prompt does not get a finished loop's turns", async (t) => {
+      for (const limit of [1, 2]) {
+        const { shop, settings } = await setUp(t, [["lookup"]]);
+        await twice((run) => form({ ...settings, ...system(`Customer ${run.attempt}`), stopWhen: stepCountIs(limit) }));
+        assert.equal(shop.paid.length, 2 * limit);
+      }
+    });
 
     test("a tool defers the run", async (t) => {
       const { shop, settings } = await setUp(t, [["act"]]);
@@ -198,6 +210,33 @@ describe("turns", { concurrency: true }, () => {
     });
   }
 
+  for (const faults of [[400], [500, 500, 500]]) {
+    test(`a fallback after the statuses ${faults} is replayed`, async (t) => {
+      const { shop, settings } = await setUp(t, [], { "turn 0": [...faults] });
+      const alert = effect("alert", (name: string) => name);
+      const [first, second] = await twice(() => generate(settings).catch((error) => alert(error.name)));
+      assert.deepEqual([second, shop.paid], [first, []]);
+    });
+  }
+
+  test("an error that the SDK has overcome is not replayed", async (t) => {
+    const { shop, settings } = await setUp(t, [["email", "note"]], { "turn 0": [500] });
+    await twice((run) => generate({ ...settings, maxRetries: 2 - run.attempt }));
+    assert.deepEqual([shop.paid, shop.done.length], [[0, 1], 2]);
+  });
+
+  test("a step stores the result of generateText", async (t) => {
+    const { shop, settings } = await setUp(t, [["lookup"]]);
+    const ask = step("ask", () => generateText(call(settings)));
+    assert.deepEqual(
+      [await twice(async () => (await ask()).text), shop.paid],
+      [
+        [ANSWER, ANSWER],
+        [0, 1],
+      ],
+    );
+  });
+
   test("models from IDs and prepareStep are recorded", async (t) => {
     const [one, other] = [await setUp(t, [["email"]]), await setUp(t, [["email"]])];
     const languageModels = { one: one.settings.model, other: other.settings.model };
@@ -246,6 +285,24 @@ describe("tools", { concurrency: true }, () => {
     assert.equal((await runHandler(handler, { attempts: 2 })).state, "succeeded");
     assert.deepEqual([told[0], calls, shop.done], [told[1], 2, ["search"]]);
     assert.match(shop.told.join(), /ticket isError.*bad words.*fetch failed.*status 429.*no such order.*unknown/);
+  });
+
+  test("a failed lookup is told, unless the tool is an effect or has a bug", async (t) => {
+    const { shop, settings } = await setUp(t, [["act"]]);
+    const lookUp = (error: Error) => () => fetch(shop.url).then(() => Promise.reject(error));
+    const serve = (act: () => unknown) => () => generate({ ...settings, tools: only(act) });
+    await twice(serve(lookUp(new Error("no such order"))));
+    assert.match(shop.told.join(), /no such order/);
+    await runAgain(serve(effect("insert", lookUp(new Error("failed")))), "held");
+    assert.match((await runAgain(serve(lookUp(new TypeError("a bug"))), "held")).warnings, /wrap it in step/);
+  });
+
+  test("one answer continues without changes that were not stored", async (t) => {
+    const link = using((links: URL[]) => links.push(new URL("https://shop.example")));
+    const job = await start(t, sidecar, (run) => runScript([], [link]).then(() => assert.ok(run.attempt > 1)));
+    assert.ok((await job.ended()).held);
+    await settle(t, sidecar, job.name, "new-path");
+    await eventually(async () => (await job.ended()).state === "succeeded");
   });
 
   test("a tool may return a clear rejection as text", async (t) => {
@@ -432,9 +489,57 @@ describe("identity", { concurrency: true }, () => {
     assert.deepEqual([shop.paid.length, shop.done.length], [6, 3]);
   });
 
-  test("a changed system prompt continues the loop", async (t) => {
+  test("a changed constant prompt continues the loop", async (t) => {
     const { shop, settings } = await setUp(t, [["email"]]);
-    await twice((run) => generate({ ...settings, system: `Version ${run.attempt}` }));
+    const versions = [1, 2].map((each) => agent({ ...settings, instructions: `Version ${each}` }));
+    const { warnings } = await runAgain(async (run) => versions[run.attempt - 1]?.generate({ prompt }));
+    assert.deepEqual([shop.paid, warnings], [[0, 1], ""]);
+  });
+
+  for (const [before, after, turns, isNamed] of [
+    ["At 9:15 AM", "At 3:20 PM", 1, false],
+    ["On 2030-01-02", "On 2030-01-03", 1, true],
+    ["Wed Jan 02 2030", "Thu Jan 03 2030", 1, true],
+    ["Book 9780000000001", "Book 9780000000002", 2, false],
+  ] as const) {
+    test(`"${after}" after "${before}" takes ${turns} turns`, async (t) => {
+      const { shop, settings } = await setUp(t, []);
+      const { warnings } = await runAgain((run) => generate({ ...settings, system: run.attempt > 1 ? after : before }));
+      assert.deepEqual([shop.paid.length, warnings.includes("its prompt has changed")], [turns, isNamed]);
+    });
+  }
+
+  test("the only loop continues while unfinished, and is named", async (t) => {
+    const { shop, settings } = await setUp(t, [["email"]], { "turn 1": [400] });
+    const { warnings } = await runAgain((run) => generate({ ...settings, system: `Version ${run.attempt}` }));
+    assert.deepEqual([shop.paid, shop.done], [[0, 1], ["email"]]);
+    assert.match(warnings, /agent "agent" continues its recorded turns/);
+  });
+
+  test("one answer continues a replaced loop", async (t) => {
+    const { shop, settings } = await setUp(t, [["email"], ["note"]]);
+    const job = await start(
+      t,
+      sidecar,
+      (run) => generate({ ...settings, system: `Version ${run.attempt}` }).then(() => assert.ok(run.attempt > 1)),
+      { runTimeout: "20s" },
+    );
+    assert.ok((await job.ended()).held);
+    assert.match(job.lines.join(), /has another prompt than was recorded/);
+    await settle(t, sidecar, job.name, "completed");
+    await eventually(async () => (await job.ended()).state === "succeeded");
+    assert.deepEqual(
+      [shop.paid, shop.done],
+      [
+        [0, 1, 2, 0],
+        ["email", "note"],
+      ],
+    );
+  });
+
+  test("generated message IDs do not count", async (t) => {
+    const { shop, settings } = await setUp(t, [["email"]]);
+    await twice((run) => generate({ ...settings, prompt: [{ id: `m${run.attempt}`, role: "user", content: prompt }] }));
     assert.deepEqual(shop.paid, [0, 1]);
   });
 
@@ -443,6 +548,7 @@ describe("identity", { concurrency: true }, () => {
     const mistakes = [
       [() => durable(settings as never), /must be the SDK's own generateText/],
       [() => durable(durable(generateText)), /must be the SDK's own generateText/],
+      [() => durable(async (_: object) => "")(settings), /needs the setting prepareStep/],
       [() => streamed(settings, { key: () => undefined }), /has no value/],
       [() => durable(generateObject)({ model: settings.model, prompt, schema: Words }), /Pass Output.object/],
     ] as const;

@@ -59,6 +59,10 @@ for (const { name, options, keys } of RECORDED) {
         .map((call) => (call.arguments[1] as { key: string }).key.replace(`${run.idempotencyKey}-`, ""));
     });
     assert.deepEqual([state, thrown], ["succeeded", undefined]);
-    assert.deepEqual(stored, keys);
+    // That release does not read the steps with a loop's input and its end.
+    assert.deepEqual(
+      stored.filter((key) => !/^loop-\w+-0-(input|end)-/.test(key)),
+      keys,
+    );
   });
 }

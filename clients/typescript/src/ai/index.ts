@@ -1,5 +1,5 @@
 /**
- * Makes the agent loops of the Vercel AI SDK, versions 6 and 7, survive a crash.
+ * Makes the agent loops of the Vercel AI SDK, from version 6, survive a crash.
  *
  * The adapter wraps the SDK's functions instead of their settings. That gives each invocation a state of its own, shows
  * how it ends, and keeps the types of every version, which a wrapper of settings loses as soon as they have a callback.
@@ -8,13 +8,14 @@
 import { isAnyArrayBuffer } from "node:util/types";
 import type { ModelMessage, ToolSet } from "ai";
 import { checkOptions, invalid, wrongValue } from "../arguments.js";
+import { share } from "../changes/sharing.js";
 import { quoted } from "../effects/descriptions.js";
 import { digest } from "../effects/keys.js";
 import { get } from "../effects/outcomes.js";
 import { plainValues } from "../loops/identity.js";
 import { Loop } from "../loops/loop.js";
 import { type CurrentRun, currentRun } from "../worker/current.js";
-import { type Model, recordModel, resolveModel } from "./models.js";
+import { type Model, missingFeature, recordModel, resolveModel } from "./models.js";
 import { type OpenCalls, recordTool } from "./tools.js";
 
 /** The options of `durable`. */
@@ -29,18 +30,24 @@ export interface DurableOptions {
   key?: string | number | bigint | readonly unknown[] | Record<string, unknown> | ((settings: any) => unknown);
 }
 
+type StopCondition = (progress: unknown) => boolean | PromiseLike<boolean>;
+
 interface Settings {
   id?: string;
   prompt?: string | ModelMessage[];
   messages?: ModelMessage[];
   tools?: ToolSet;
+  stopWhen?: StopCondition | StopCondition[];
   prepareStep?: (step: { model: Model }) => Promise<{ model?: Model | string } | undefined>;
   experimental_prepareStep?: Settings["prepareStep"];
   prepareCall?: (call: Settings) => Promise<Settings | undefined>;
 }
 
-/** Starts a loop, and returns the settings that record it. `call` is what the user has passed to an agent. */
-type Adapt = (settings: Settings, call?: Settings) => Settings;
+/**
+ * Starts a loop, and returns the settings that record it. `call` is what the user has passed to an agent, and
+ * `constant` the instructions of an agent that was built outside the run.
+ */
+type Adapt = (settings: Settings, call?: Settings, constant?: unknown) => Settings;
 type AgentClass = new (settings: Settings) => { generate(call: object): unknown; stream(call: object): unknown };
 
 const CONTEXTS = ["experimental_context", "runtimeContext", "toolsContext"];
@@ -69,10 +76,14 @@ export function durable<T extends ((settings: never) => unknown) | (new (setting
 function wrapAgent(Agent: AgentClass, options: DurableOptions): AgentClass {
   return class extends Agent {
     readonly #settings: Settings;
+    readonly #constant: unknown;
 
     constructor(settings: Settings) {
       super(settings);
       this.#settings = settings;
+      if (currentRun.getStore()) return;
+      this.#constant = get(settings, "instructions");
+      share(CONTEXTS.map((each) => get(settings, each)));
     }
 
     override generate(call: object): unknown {
@@ -84,7 +95,8 @@ function wrapAgent(Agent: AgentClass, options: DurableOptions): AgentClass {
     }
 
     #copy(adapt: Adapt) {
-      const prepareCall = async (call: Settings) => adapt((await this.#settings.prepareCall?.(call)) ?? call, call);
+      const prepareCall = async (call: Settings) =>
+        adapt((await this.#settings.prepareCall?.(call)) ?? call, call, this.#constant);
       return new Agent({ ...this.#settings, prepareCall });
     }
   };
@@ -95,7 +107,7 @@ function invoke(options: DurableOptions, start: (adapt?: Adapt) => unknown): unk
   const run = currentRun.getStore();
   if (!run) return start();
   let loop: Loop | undefined;
-  const result = start((settings, call = settings) => {
+  const result = start((settings, call = settings, constant = undefined) => {
     if ("schema" in settings || typeof get(settings, "output") === "string") {
       throw invalid(
         "output",
@@ -103,14 +115,21 @@ function invoke(options: DurableOptions, start: (adapt?: Adapt) => unknown): unk
       );
     }
     loop = startLoop(run, options, settings, call);
-    return recordCalls(loop, settings);
+    return recordCalls(loop, settings, constant);
   });
   if (!(result instanceof Promise)) return result;
   const fail = (error: unknown): never => {
     loop?.fail();
     throw error;
   };
-  return result.catch(fail).finally(() => loop?.check());
+  const finish = async (value: unknown): Promise<unknown> => {
+    if (!loop) throw missingFeature("the setting prepareCall");
+    if ("textStream" in Object(value)) return value;
+    if (!loop.hasStarted) throw missingFeature("the setting prepareStep");
+    await loop.finish();
+    return value;
+  };
+  return result.then(finish, fail).finally(() => loop?.check());
 }
 
 function startLoop(run: CurrentRun, { name, key }: DurableOptions, settings: Settings, call: Settings): Loop {
@@ -137,11 +156,28 @@ function textOf(content: ModelMessage["content"]): string {
     : content.map((each) => (each.type === "text" ? each.text : "")).join("");
 }
 
-function recordCalls(loop: Loop, settings: Settings): Settings {
-  const { tools, prepareStep: prepare = settings.experimental_prepareStep } = settings;
+/** Removes constant instructions from a prompt, or from its JSON. They are a text, a message or several messages. */
+function withoutConstant(text: string, constant: unknown = ""): string {
+  if (text === JSON.stringify(constant)) return "";
+  const parts = [constant].flat().map((each) => String(get(each, "content") ?? each));
+  return parts.reduce((rest, each) => rest.replace(each, ""), text);
+}
+
+/** A stream has no promise of its end, so the condition that stops it also finishes its loop. */
+function recordStop(loop: Loop, isMet: StopCondition): StopCondition {
+  return async (progress) => {
+    if (!(await isMet(progress))) return false;
+    await loop.finish().catch(() => {}); // The loop keeps that error.
+    return true;
+  };
+}
+
+function recordCalls(loop: Loop, settings: Settings, constant: unknown): Settings {
+  const { tools, stopWhen, prepareStep: prepare = settings.experimental_prepareStep } = settings;
   const calls: OpenCalls = new Map();
+  const toPrompt = (text: string) => ({ text, built: withoutConstant(text, constant) });
   // The SDK runs the calls that its own `needsApproval` has held back before the first turn.
-  const prompt = JSON.stringify(get(settings, "instructions") ?? get(settings, "system") ?? "");
+  const prompt = toPrompt(JSON.stringify(get(settings, "instructions") ?? get(settings, "system") ?? ""));
   const recorded = Object.entries(tools ?? {}).map(([name, tool]) => [
     name,
     recordTool(name, tool, loop, calls, prompt),
@@ -149,10 +185,14 @@ function recordCalls(loop: Loop, settings: Settings): Settings {
   return {
     ...settings,
     tools: tools && Object.fromEntries(recorded),
+    ...(stopWhen && { stopWhen: [stopWhen].flat().map((each) => recordStop(loop, each)) }),
     async prepareStep(step) {
       loop.check();
       const prepared = await prepare?.(step);
-      return { ...prepared, model: recordModel(await resolveModel(prepared?.model ?? step.model), loop, calls) };
+      return {
+        ...prepared,
+        model: recordModel(await resolveModel(prepared?.model ?? step.model), loop, calls, toPrompt),
+      };
     },
   };
 }

@@ -1,7 +1,9 @@
 /** Records the calls of an AI SDK model as turns. Streamed turns are stored in the same form as whole ones. */
 
 import type { wrapLanguageModel } from "ai";
+import { invalid } from "../arguments.js";
 import type { Loop } from "../loops/loop.js";
+import type { Prompt } from "../loops/prompts.js";
 import { currentRun } from "../worker/current.js";
 import type { OpenCalls } from "./tools.js";
 
@@ -20,13 +22,24 @@ export async function resolveModel(model: Model | string): Promise<Model> {
   return (globalThis.AI_SDK_DEFAULT_PROVIDER ?? (await import("ai")).gateway).languageModel(model);
 }
 
-export function recordModel(model: Model, loop: Loop, calls: OpenCalls): Model {
+export function missingFeature(feature: string): Error {
+  return invalid(
+    "ai",
+    `durable needs ${feature}, which this function or version of the AI SDK lacks. Upgrade ai and tenure`,
+  );
+}
+
+export function recordModel(model: Model, loop: Loop, calls: OpenCalls, toPrompt: (text: string) => Prompt): Model {
+  if (typeof model?.doGenerate !== "function" && typeof model?.doStream !== "function") {
+    throw missingFeature("models with doGenerate or doStream");
+  }
   const { specificationVersion, provider, modelId, supportedUrls } = model;
 
-  async function record(request: Request, ask: () => Promise<Turn>): Promise<Turn> {
+  async function record(request: Request, ask: () => Promise<Turn>, isStream = false): Promise<Turn> {
     const turn = await loop.turn(
-      request.prompt.map((each) => (each.role === "system" ? each.content : "")).join(""),
+      toPrompt(request.prompt.map((each) => (each.role === "system" ? each.content : "")).join("")),
       () => ask().then(countTokens),
+      isStream,
     );
     calls.clear();
     for (const [index, part] of turn.content.entries()) if (part.type === "tool-call") calls.set(index, part);
@@ -67,7 +80,12 @@ export function recordModel(model: Model, loop: Loop, calls: OpenCalls): Model {
         else emit({ type: "error", error });
         reject(error);
       };
-      void record(request, ask)
+      const noteEnd = async (turn: Turn): Promise<Turn> => {
+        if (!turn.content.some((each) => each.type === "tool-call" && !each.providerExecuted)) await loop.finish();
+        return turn;
+      };
+      void record(request, ask, true)
+        .then(noteEnd)
         .then(finish, fail)
         .then(() => writer.close().catch(() => {}));
     });

@@ -7,6 +7,7 @@ import { looseFingerprint } from "../effects/keys.js";
 import { get } from "../effects/outcomes.js";
 import { NotDone } from "../errors.js";
 import type { Loop } from "../loops/loop.js";
+import type { Prompt } from "../loops/prompts.js";
 import { isTold } from "../loops/tools.js";
 
 /** The tool calls of the last turn that have not started, by their positions in its response. */
@@ -15,7 +16,7 @@ export type OpenCalls = Map<number | string, { toolCallId: string; toolName: str
 /** The JSON-RPC codes of an unknown method and of invalid arguments. */
 const MCP_ANSWERS: unknown[] = [-32601, -32602];
 
-export function recordTool(name: string, tool: Tool, loop: Loop, calls: OpenCalls, prompt: string): Tool {
+export function recordTool(name: string, tool: Tool, loop: Loop, calls: OpenCalls, prompt: Prompt): Tool {
   const { execute: own } = tool;
   if (!own) return tool;
   const isReadOnly = get(tool, "metadata", "annotations", "readOnlyHint") === true;
@@ -41,6 +42,7 @@ export function recordTool(name: string, tool: Tool, loop: Loop, calls: OpenCall
       kind,
       invoke,
       context,
+      state: get(context, "context") ?? get(context, "experimental_context"),
     });
     if (context.abortSignal?.aborted) loop.fail(); // The SDK ends a stream without a further call.
     if (isTold(value)) throw Object.assign(new Error(), value.$told);

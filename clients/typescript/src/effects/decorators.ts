@@ -8,7 +8,7 @@ import { activeRuns, currentRun } from "../worker/current.js";
 import { captureSite } from "../worker/stacks.js";
 import { checkFunction, checkName } from "./checks.js";
 import { describeCall, quoted } from "./descriptions.js";
-import { digestArguments } from "./instances.js";
+import { digestArguments, isSubject } from "./instances.js";
 import { isPlainObject, typeName } from "./json.js";
 import { checkIdentity, decoratedEffectSuffix, fingerprint, looseFingerprint } from "./keys.js";
 import { checkInDoubt, performEffect } from "./once.js";
@@ -204,6 +204,7 @@ function wrap<A extends unknown[], T, This>(
       shown: { input: masked, site: captureSite() },
       decorated: true,
       isWrapped: true,
+      given: isSubject(self) ? [self, ...values] : values,
       maker,
       work,
       check,

@@ -25,7 +25,7 @@ export function digestArguments(values: unknown[], self: unknown): string {
 }
 
 /** A module, or the definition of a framework's tool, only holds the function. */
-function isSubject(self: unknown): self is object {
+export function isSubject(self: unknown): self is object {
   if (typeof self !== "object" || self === null || self === globalThis || isModuleNamespaceObject(self)) return false;
   return !("__esModule" in self) && !(isPlainObject(self) && "inputSchema" in self);
 }

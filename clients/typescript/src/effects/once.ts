@@ -23,6 +23,7 @@ import { callId, effectSuffix, looseFingerprint, runKey } from "./keys.js";
 import { type Admission, type Effect, holdError, show } from "./path.js";
 import { ANSWER_MS, Attempt, checkPolicy, type ErrorRules, type Policy, replay } from "./records.js";
 import { RequestLog } from "./requests.js";
+import { readChanges } from "./results.js";
 import type { Call, Own, RunState } from "./state.js";
 import { Turn } from "./turns.js";
 
@@ -166,13 +167,19 @@ class EffectCall<T> {
     const { hold, standsFor } = rules.admission ?? (await path.admit(this.#effect));
     const earlier = path.findRecord(key);
     const isStored = earlier?.state === RecordState.COMPLETED;
+    if (!hold && !isStored && this.turn.changes) await this.turn.changes.catchUp();
     replay.journal.noteEffect(callId(key));
     if (!hold && !isStored) await replay.save();
     const begun = await (isStored ? replay.order.loading(this.#begin()) : this.#begin(standsFor));
     if (isStored) this.turn.noteStored(earlier.endedMs, earlier.endedRevision);
     if (begun.outcome !== BeginOutcome.NEW || !begun.record) return this.#replay(begun);
     const attempt = new Attempt(context.session, context.log, { key, attempt: begun.record.attempt });
-    return hold ? this.#hold(attempt, hold) : this.#start(attempt, isLate);
+    if (hold) return this.#hold(attempt, hold);
+    attempt.attach = (result) => this.turn.changes?.attachTo(result) ?? result;
+    const value = await this.#start(attempt, isLate);
+    if (attempt.whyNotKept)
+      replay.noteUnreplayable(`the result of ${show(this.#effect)} is not stored (${attempt.whyNotKept})`);
+    return value;
   }
 
   async #compareArguments(): Promise<void> {
@@ -296,6 +303,7 @@ class EffectCall<T> {
     if (found !== undefined && found !== null) {
       path.replayed.add(callId(key));
       state.replay.hasNewEffect = true;
+      this.turn.changes?.notice(); // What the earlier try had changed is unknown.
       return attempt.keep(found, rules.policy);
     }
     attempt.untried = supports(message, "paths") && (!mayHaveHappened || rules.lookup !== undefined);
@@ -316,7 +324,7 @@ class EffectCall<T> {
     const { lookup } = this.rules;
     if (!lookup) return undefined;
     // Each lookup encloses its own steps. Otherwise it would replay the answer from before the last try.
-    const look = () => state.enter(key, () => state.enter(`${key}/lookup/${number}`, lookup), this.turn);
+    const look = () => this.turn.invoke(() => state.enter(`${key}/lookup/${number}`, lookup));
     const found = await this.own(() => new RequestLog().observe(look));
     // If a person has answered for the last try, asking again would never end.
     const earlier = state.path.findRecord(key);
@@ -326,7 +334,7 @@ class EffectCall<T> {
 
   async #perform(attempt: Attempt): Promise<T> {
     const { state, call, key, turn } = this;
-    const work = () => state.approvals.enclose(this.#effect, attempt.requests, () => state.enter(key, call.work, turn));
+    const work = () => state.approvals.enclose(this.#effect, attempt.requests, () => turn.invoke(call.work));
     try {
       const value = await this.own(() => attempt.perform(work, this.rules.policy));
       if (attempt.returnedFailure) state.context.callLog.current.fail(attempt.returnedFailure);
@@ -341,7 +349,7 @@ class EffectCall<T> {
     }
   }
 
-  #replay(begun: BeginRecordResponse): T {
+  async #replay(begun: BeginRecordResponse): Promise<T> {
     const { state, call, key, rules } = this;
     const { message, callLog } = state.context;
     state.path.replayed.add(callId(key));
@@ -363,6 +371,9 @@ class EffectCall<T> {
     else if (first !== rules.arguments) {
       state.conflict(call, "one key and different arguments", "Add what tells the calls apart to the key");
     } else if (call.isWrapped) state.notices.add(CallNotice.MERGED, this.#effect);
+    const changes = readChanges(begun.record?.result);
+    if (!changes && begun.record?.resolved) this.turn.changes?.notice(); // An operator supplies only the result.
+    await this.turn.changes?.load(changes);
     return result;
   }
 }

@@ -113,6 +113,10 @@ export class Attempt {
   isInDoubt = false;
   /** Set if the work has returned a failed response, which its caller gets as a value. */
   returnedFailure: unknown;
+  /** Why the work is recorded as done without its result, or "". */
+  whyNotKept = "";
+  /** Adds what is stored together with the result. */
+  attach = (result: Uint8Array): Uint8Array => result;
   readonly requests = new RequestLog();
 
   constructor(
@@ -124,8 +128,15 @@ export class Attempt {
   /** Calls `work` and records its outcome. Returns or throws what `work` did, even if the recording fails. */
   async perform<T>(work: () => T | PromiseLike<T>, policy: Policy): Promise<T> {
     const { requests } = this;
-    const end = (error: unknown): Promise<void> =>
-      this.fail(errorText(error), ...this.classify(error, policy, requests));
+    const end = (error: unknown): Promise<void> => {
+      const [outcome, certain] = this.classify(error, policy, requests);
+      const mayOnlyRead = outcome === "inDoubt" && policy.isTool && !requests.hasWritten;
+      return this.fail(
+        errorText(error) + (mayOnlyRead ? ". If this tool only reads, wrap it in step()" : ""),
+        outcome,
+        certain,
+      );
+    };
     let value: T;
     let failure: ResponseError | undefined;
     try {
@@ -156,6 +167,7 @@ export class Attempt {
       this.log.warn(`${this} returned a Response, of which later calls get only the status. Return the data instead`);
     }
     const withoutResult = (whyNot: string): Promise<unknown> => {
+      this.whyNotKept = whyNot;
       const error = shorten(`it was done, but its result cannot be stored: ${whyNot}`, ERROR_BYTES_MAX);
       this.log.warn(`${this}: ${quoted(error)}`);
       return persist(this.session, () => this.session.call("failRecord", { ...this.id, error, tookEffect: true }));
@@ -163,7 +175,8 @@ export class Attempt {
     try {
       if (!stored.bytes) await withoutResult(stored.whyNot);
       else {
-        const complete = () => this.session.call("completeRecord", { ...this.id, result: stored.bytes });
+        const result = this.attach(stored.bytes);
+        const complete = () => this.session.call("completeRecord", { ...this.id, result });
         await persist(this.session, complete).catch((error: unknown) => {
           // A cluster that is full, or runs an older release, may reject a result within the client's limit.
           if (error instanceof InvalidArgument || error instanceof LimitReached) return withoutResult(error.message);
@@ -199,7 +212,7 @@ export class Attempt {
       if (isTurnedBack(error, requests, policy.isTool)) return ["notDone"];
       const thrown = !(error instanceof ResponseError); // the caller's own rules know only the function's errors
       if (thrown && policy.isFinal?.(error) === true) return ["final"];
-      const proven = provesNotDone(error, requests);
+      const proven = provesNotDone(error, requests, policy.isTool);
       if (policy.repeat) return ["notDone", proven];
       const chosen: unknown = (thrown ? policy.classify?.(error) : undefined) ?? undefined;
       if (chosen === "notDone" || chosen === "inDoubt") return [chosen];

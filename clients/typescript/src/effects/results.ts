@@ -3,13 +3,19 @@
  * `[classes, tree]`. Every array in the tree starts with a tag that names a type.
  */
 
-import { isDate, isMap, isSet, isUint8Array } from "node:util/types";
+import { isBoxedPrimitive, isDate, isMap, isSet, isUint8Array } from "node:util/types";
 import { escapeAscii, isPlainObject, readJson, writeJson } from "./json.js";
 import { nonFiniteName } from "./keys.js";
 import { VALUE_BYTES_MAX } from "./values.js";
 
 const FAMILY = "tenure-value:";
 const PREFIX = `${FAMILY}1:`;
+/**
+ * What a call has changed in its loop's state is an unused entry among the classes, on a line of its own. So an older
+ * client still reads the result. If it could not, it would run a failed tool again after the model was told its error.
+ */
+const CHANGES = "tenure/changes";
+const CHANGES_WITHOUT_RESULT = `${CHANGES}-only`;
 const RESPONSE_CLASS = ["tenure._stored_response", "StoredResponse"];
 const STATUSES_WITHOUT_BODY = [204, 205, 304];
 
@@ -43,9 +49,9 @@ export function isResponse(value: unknown): value is Response {
   return Object.prototype.toString.call(value) === "[object Response]";
 }
 
-function writeResult(value: unknown, ascii: boolean, instances: boolean): string {
+function writeResult(value: unknown, ascii: boolean, instances: boolean, mayBePlain = true): string {
   const flatten = instances ? asData : (item: unknown) => item;
-  let plain = true;
+  let plain = mayBePlain;
   const replace = (item: unknown): unknown => {
     if (Array.isArray(item)) return ["list", ...item];
     const node = tagged(item);
@@ -57,8 +63,9 @@ function writeResult(value: unknown, ascii: boolean, instances: boolean): string
 }
 
 /** Returns the fields and the getters' values of an instance whose class has no methods, or else the value itself. */
-function asData(value: unknown): unknown {
+export function asData(value: unknown): unknown {
   if (typeof value !== "object" || value === null || isPlainObject(value)) return value;
+  if (isBoxedPrimitive(value)) return value.valueOf();
   const data: Record<string, unknown> = {};
   for (
     let each = Object.getPrototypeOf(value);
@@ -94,6 +101,21 @@ function tagged(value: unknown): unknown[] | undefined {
   return ["datetime", ...fields, value.getUTCMilliseconds() * 1000, 0, null, NO_OFFSET, "UTC"];
 }
 
+export function attachChanges(result: Uint8Array, changes: string): Uint8Array {
+  if (!changes) return result;
+  const text = Buffer.from(result).toString();
+  const tagged = text.startsWith(PREFIX) ? text : writeResult(readResult(result), false, false, false);
+  const entry = JSON.stringify([result.length ? CHANGES : CHANGES_WITHOUT_RESULT, changes]);
+  const end = tagged.indexOf("],");
+  return Buffer.from(`${tagged.slice(0, end)}${tagged[end - 1] === "[" ? "" : ","}\n${entry}\n${tagged.slice(end)}`);
+}
+
+/** Returns the changes that are stored with a result, or "". */
+export function readChanges(stored: Uint8Array = new Uint8Array()): string {
+  const [first, entry] = Buffer.from(stored).toString().split("\n", 2);
+  return first?.startsWith(PREFIX) && entry?.startsWith(`["${CHANGES}`) ? JSON.parse(entry)[1] : "";
+}
+
 /** Returns a stored result. Throws if it is damaged, or contains a Python type that JavaScript lacks. */
 export function readResult(bytes: Uint8Array): unknown {
   if (bytes.length === 0) return undefined;
@@ -107,7 +129,7 @@ export function readResult(bytes: Uint8Array): unknown {
   if (!text.startsWith(FAMILY)) return readJson(text);
   if (!text.startsWith(PREFIX)) throw new Error("a newer Tenure client wrote it. Upgrade this client");
   const [classes, tree] = readJson(text.slice(PREFIX.length)) as [string[][], unknown];
-  return decode(tree, classes);
+  return classes[0]?.[0] === CHANGES_WITHOUT_RESULT ? undefined : decode(tree, classes);
 }
 
 function decode(node: unknown, classes: string[][]): unknown {

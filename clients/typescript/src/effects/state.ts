@@ -3,6 +3,8 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import { isDeepStrictEqual } from "node:util";
 import { invalid } from "../arguments.js";
+import type { LoopState } from "../changes/recording.js";
+import { Restorer } from "../changes/restorer.js";
 import type { Account } from "../costs/account.js";
 import { ApprovalRejected, InvalidArgument, RecordFailed, RecordUnknown } from "../errors.js";
 import type { CallKind } from "../generated/tenure/v1/job_pb.js";
@@ -34,6 +36,12 @@ export interface Call<T> {
   readonly isWrapped?: boolean;
   /** How the call is reported, beyond its description. Tenure's own steps lack it, and are not reported. */
   readonly shown?: Partial<Shown>;
+  /** Chooses the caught errors that are replayed. By default, those are all errors of a wrapped function. */
+  readonly keepsError?: (error: unknown) => boolean;
+  /** True for the step around a tool's own step or effect. It stores only the errors that the model is told. */
+  readonly isWrapper?: boolean;
+  /** The arguments and `this` of a step, which it should not change. */
+  readonly given?: readonly unknown[];
   readonly maker: Maker;
   readonly work: () => T | PromiseLike<T>;
   /** Throws if the call must not start after all. */
@@ -52,6 +60,8 @@ export interface Scope {
   readonly state: RunState;
   /** The innermost enclosing call that has an entry in the journal. */
   readonly turn?: Turn | undefined;
+  /** Set inside a tool that has a context. */
+  readonly loop?: LoopState | undefined;
   /** The ids of the enclosing calls, outermost first. */
   readonly inside: readonly string[];
   /** For each kind of identical steps, the numbers of those that are running or have returned. */
@@ -71,6 +81,7 @@ export class RunState {
   readonly approvals: Approvals;
   readonly replay: Replay;
   readonly notices: Notices;
+  readonly restorer: Restorer;
   /** The effects that this attempt has put in doubt, by their keys. */
   readonly inDoubt = new Map<string, Effect>();
   hasRepeatedStepSinceDoubt = false;
@@ -100,6 +111,7 @@ export class RunState {
     this.approvals = new Approvals(context, this.path);
     this.replay = new Replay(context, this.path);
     this.notices = new Notices(context);
+    this.restorer = new Restorer(Number(context.message.token));
   }
 
   /** True if steps were replayed, and the function of no step or effect was called. */
@@ -116,7 +128,7 @@ export class RunState {
   enter<T>(key: string, work: () => T, turn = this.scope.turn): T {
     this.#worked = true;
     const inside = [...this.scope.inside, callId(key)].slice(0, DEPTH_MAX);
-    return scopes.run({ state: this, turn, inside, taken: new Map() }, work);
+    return scopes.run({ state: this, turn, loop: this.scope.loop, inside, taken: new Map() }, work);
   }
 
   /** Calls `work` in an earlier scope. A framework's callbacks may run in the context of another task. */

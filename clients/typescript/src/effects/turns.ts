@@ -1,5 +1,6 @@
 /** Takes one call of a step or an effect through the journal: finds its entry, and replays or records its outcome. */
 
+import { Recording } from "../changes/recording.js";
 import { now } from "../clock.js";
 import { ApprovalRejected, RecordFailed, RecordUnknown } from "../errors.js";
 import { type Entry, hasFailed, holdsNumber, isNewWork, type Outcome, Owed } from "../replay/entries.js";
@@ -16,7 +17,7 @@ import type { Call, RunState, Scope } from "./state.js";
 
 type Ending<T> = { value: T } | { error: unknown };
 
-/** Create this before the call's first `await`. Only the calls of `step` and `effect` have their errors recorded. */
+/** Create this before the call's first `await`. The errors of `run.step` and `run.once` are not recorded. */
 export class Turn {
   readonly trail: Trail;
   entry!: Entry;
@@ -25,6 +26,8 @@ export class Turn {
   /** True if this call has left its effect in doubt. */
   isInDoubt = false;
   hasNumber = false;
+  /** Set inside a tool that has a context. */
+  changes: Recording | undefined;
   readonly #replay: Replay;
   readonly #journal: Journal;
   readonly #scope: Scope;
@@ -172,6 +175,8 @@ export class Turn {
     const { order } = this.#replay;
     this.#key = key;
     entry.call = callId(key);
+    const { loop, turn: parent } = this.#scope;
+    this.changes = loop && new Recording(state, { ...this.call.description, key }, loop, parent?.changes);
     const working = hasFailed(entry) && !this.#isStillInDoubt ? this.#failAgain() : work();
     const ending: Ending<T> = await working.then(
       (value) => ({ value }),
@@ -180,15 +185,23 @@ export class Turn {
     const outcome = this.#replaysError ? entry.outcome : this.#classify(ending);
     const isNewError = outcome === "error" && !this.#replaysError && this.#replay.isOn;
     const encoded = isNewError && "error" in ending ? await encodeError(ending.error) : "";
+    if (isNewError) entry.patches = this.changes?.encode((text) => Buffer.byteLength(encoded + text)) ?? "";
     if (!this.#replaysError) for (const child of this.#journal.listChildren(entry)) order.forget(child);
     await state.path.blocked([...this.#scope.inside, entry.call], order.turn(this.#position));
     // A recorded outcome stays if this attempt was cut short.
     if (!this.#isRecorded || outcome !== "open") this.#record(ending, outcome, encoded);
     order.forget(entry);
     this.#replay.open.delete(entry);
+    this.changes?.end();
     this.trail.end();
     if ("error" in ending) throw ending.error;
     return ending.value;
+  }
+
+  /** Calls the user's function inside this call. */
+  invoke<T>(work: () => T | PromiseLike<T>): T | PromiseLike<T> {
+    const { changes } = this;
+    return this.state.enter(this.#key, changes ? () => changes.record(work) : work, this);
   }
 
   /** Records that the call has a stored result from that time, so that its function does not run. */
@@ -218,6 +231,7 @@ export class Turn {
       const why = `an earlier attempt caught an error of ${show(about)} and continued, and that error cannot be rebuilt`;
       throw await holdPath(state, about, `${why}. Its class must extend Error, and be loaded once before the call`);
     }
+    if (this.changes) await this.changes.load(entry.patches);
     this.#passChildren();
     this.#replaysError = true;
     state.path.noteFailure([entry, ...this.#children].map((each) => each.call));
@@ -232,7 +246,8 @@ export class Turn {
     const { error } = ending;
     const isStoredAnswer = error instanceof RecordFailed || error instanceof ApprovalRejected;
     if (!this.ownErrors.has(error)) return isStoredAnswer ? "result" : "open";
-    return this.call.isWrapped && this.state.context.valid && !this.state.findRejection(this.#key) ? "error" : "open";
+    const isKept = this.call.keepsError?.(error) ?? this.call.isWrapped;
+    return isKept && this.state.context.valid && !this.state.findRejection(this.#key) ? "error" : "open";
   }
 
   #record(ending: Ending<unknown>, outcome: Outcome, encoded: string): void {

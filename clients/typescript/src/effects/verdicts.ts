@@ -7,6 +7,8 @@ import { errorText } from "./descriptions.js";
 import { classifyError, type ErrorOutcome, errorResponse, get, mayHideRetries } from "./outcomes.js";
 import type { RequestLog } from "./requests.js";
 
+const BUGS: unknown[] = ["TypeError", "ReferenceError", "RangeError", "SyntaxError"];
+
 /** Stands for a result that shows a failure, or that was returned although a write had failed. */
 export class ResponseError extends Error {
   /** `classifyError` knows this name, and classifies the error by its status. */
@@ -45,13 +47,17 @@ export function isTurnedBack(error: unknown, requests: RequestLog, isTool = fals
 }
 
 /** Returns whether the call that threw `error` is certain to have had no effect. */
-export function provesNotDone(error: unknown, requests: RequestLog): boolean {
+export function provesNotDone(error: unknown, requests: RequestLog, isTool = false): boolean {
   if (error instanceof NotDone) return !requests.foreign.has(error);
   const cause = get(error, "cause");
   if (cause instanceof NotDone && !requests.foreign.has(cause) && requests.allRejected) return true;
   if (!requests.allRejected || (error instanceof ResponseError && !error.reported)) return false;
   // `fetch` does not throw for a status, so an observed rejection usually comes with an error of the function's own.
   if (requests.hasTriedToAct) return error instanceof ResponseError || classifyError(error) !== "inDoubt";
+  // An unmarked tool may only read. An effect acts, perhaps by SQL after a 404, and a bug says nothing about a request.
+  const isFailedLookup =
+    isTool && requests.all.some((each) => each.kind === "read") && !BUGS.includes(get(error, "name"));
+  if (isFailedLookup) return classifyError(error) !== "inDoubt";
   return classifyError(error, true) === "notDone" && !(requests.all.length === 0 && mayHideRetries(error));
 }
 

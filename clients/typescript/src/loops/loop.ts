@@ -6,6 +6,7 @@
  * every later call throws it too, and the run cannot succeed.
  */
 
+import { settleChanges } from "../changes/recording.js";
 import { toolContexts } from "../effects/decorators.js";
 import { describeCall, quoted } from "../effects/descriptions.js";
 import { digest, identify, runKey } from "../effects/keys.js";
@@ -13,9 +14,12 @@ import { performEffect } from "../effects/once.js";
 import type { Scope } from "../effects/state.js";
 import { performStep } from "../effects/steps.js";
 import { CallKind } from "../generated/tenure/v1/job_pb.js";
+import type { Entry } from "../replay/entries.js";
+import { Run } from "../run.js";
 import { type CurrentRun, currentRun } from "../worker/current.js";
-import { Numbering, type Place } from "./identity.js";
-import { findStop, performTool, type ToolCall } from "./tools.js";
+import { Numbering, type Place } from "./numbering.js";
+import { NO_PROMPT, type Prompt } from "./prompts.js";
+import { findStop, keepsError, performTool, type ToolCall } from "./tools.js";
 
 /** The loops directly inside each call, by their identities. */
 const numberings = new WeakMap<Scope, Map<string, Numbering>>();
@@ -26,7 +30,9 @@ export class Loop {
   readonly #numbering: Numbering;
   #taking: Promise<Place> | undefined;
   #place: Place | undefined;
+  readonly #failedTries: Entry[] = [];
   #turn = 0;
+  #openTools = 0;
   #branch = "";
   #holdsPlace = false;
   #hasAsked = false;
@@ -43,13 +49,22 @@ export class Loop {
     const own = identify(subject, `change the key of agent ${quoted(agent)}`, "key");
     const identity = digest([agent, own, this.#scope.inside.at(-1) ?? ""]);
     const loops = numberings.get(this.#scope) ?? new Map<string, Numbering>();
-    this.#numbering = loops.get(identity) ?? new Numbering(run.state, identity, agent);
+    this.#numbering = loops.get(identity) ?? new Numbering(run.state, identity, agent, () => loops.size === 1);
     numberings.set(this.#scope, loops.set(identity, this.#numbering));
+  }
+
+  get hasStarted(): boolean {
+    return this.#taking !== undefined;
   }
 
   /** Throws the error that has stopped the loop. */
   check(): void {
     if (this.#stop) throw this.#stop;
+  }
+
+  /** Records that the loop is over. An adapter calls this before the handler gets the loop's result. */
+  async finish(): Promise<void> {
+    if (this.#holdsPlace && !this.#stop) await this.#enter("step", NO_PROMPT, (place) => this.#numbering.finish(place));
   }
 
   /** Frees the loop's number, so that trying it again replays it. With `error`, the run cannot succeed until then. */
@@ -60,8 +75,8 @@ export class Loop {
     if (error) state.resume(this.#scope, () => state.reject(this.#place?.key ?? Symbol(), this.#stop ?? error));
   }
 
-  /** Returns the next turn's stored response, or calls `ask` and stores its result. */
-  turn<T>(systemPrompt: string, ask: () => Promise<T>): Promise<T> {
+  /** Returns the next turn's stored response, or calls `ask` and stores its result. A stream's error is a stop. */
+  turn<T>(systemPrompt: Prompt, ask: () => Promise<T>, isStream = false): Promise<T> {
     const { state, context } = this.run;
     return this.#enter("step", systemPrompt, async (place) => {
       const suffix = `turn-${digest([place.key, this.#turn, this.#branch])}`;
@@ -78,25 +93,53 @@ export class Loop {
         this.#hasAsked = true;
       };
       state.forget(place.key);
-      const recorded = await performStep(state, { ...call, onMissing, shown: { kind: CallKind.MODEL } }, key);
+      const step = {
+        ...call,
+        onMissing,
+        keepsError: isStream ? undefined : keepsError,
+        shown: { kind: CallKind.MODEL },
+      };
+      const recorded = await this.#tryTurn(performStep(state, step, key));
       if (!state.steps.get(key)?.first) place.unstored.set(key, recorded);
       [this.#turn, this.#branch] = [this.#turn + 1, recorded[0]];
       return recorded[1];
     });
   }
 
+  /** Forgets the errors that the framework's own retries overcome, because the handler never sees them. */
+  async #tryTurn<T>(response: Promise<T>): Promise<T> {
+    const { thrown, journal } = this.run.state.replay;
+    try {
+      await response;
+    } catch (error) {
+      this.#failedTries.push(...(thrown.get(error)?.slice(-1) ?? []));
+      throw error;
+    }
+    for (const entry of this.#failedTries.splice(0)) journal.discardError(entry);
+    return response;
+  }
+
   /** Returns the result of a tool call of the last turn, or a `Told`. */
-  tool(systemPrompt: string, call: ToolCall): Promise<unknown> {
-    return this.#enter("effect", systemPrompt, ({ key }) => {
+  tool(systemPrompt: Prompt, call: ToolCall): Promise<unknown> {
+    const { state } = this.run;
+    return this.#enter("effect", systemPrompt, async ({ key }) => {
       toolContexts.set(call.context, key);
-      return performTool(this.run.state, digest([key, this.#turn, call.index, call.name, call.input]), call);
+      const own = typeof call.state === "object" && call.state && !(call.state instanceof Run) ? [call.state] : [];
+      const roots = [...(this.#scope.loop?.roots ?? []), ...own];
+      const scope = { ...state.scope, loop: roots.length ? { key, roots } : undefined };
+      const which = digest([key, this.#turn, call.index, call.name, call.input]);
+      this.#openTools++;
+      const result = await state.resume(scope, () => performTool(state, which, call));
+      // A tool that has thrown stays open, because its loop has stopped.
+      if (--this.#openTools === 0) await settleChanges(state, (each) => each.loop.key === key);
+      return result;
     });
   }
 
-  async #enter<T>(kind: "step" | "effect", systemPrompt: string, work: (place: Place) => Promise<T>): Promise<T> {
+  async #enter<T>(kind: "step" | "effect", systemPrompt: Prompt, work: (place: Place) => Promise<T>): Promise<T> {
     const { state, calls } = this.run;
     const inLoop = async (): Promise<T> => {
-      this.#taking ??= this.#numbering.take(this.hasKey ? "" : systemPrompt);
+      this.#taking ??= this.#numbering.take(this.hasKey ? NO_PROMPT : systemPrompt);
       const place = await this.#taking;
       [this.#place, this.#holdsPlace, place.isTaken] = [place, true, true];
       return state.enter(place.key, () => work(place));

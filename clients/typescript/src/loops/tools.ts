@@ -28,6 +28,8 @@ export interface ToolCall {
   invoke: () => Promise<unknown>;
   /** The second argument that the framework passes to the tool. */
   context: object;
+  /** The application's live data that the tool gets. A replay restores what the tool has changed in it. */
+  state: unknown;
 }
 
 /** The stored form of an error for the model. A result is stored as it is, so that an operator can supply one. */
@@ -46,6 +48,9 @@ export function findStop(error: unknown): unknown {
   const isOurs = (each: unknown) => [TenureError, Retry, NotNow, Permanent].some((kind) => each instanceof kind);
   return unwrap(error).find((each) => isOurs(each) && !isRefusal(each));
 }
+
+/** A run cannot succeed after a stop. Its replay would only end in a second try, beside the handler's fallback. */
+export const keepsError = (error: unknown): boolean => !findStop(error);
 
 /** Returns the tool's result or a `Told`. Whatever it throws must end the loop. */
 export function performTool(state: RunState, which: string, { name, input, kind, invoke }: ToolCall): Promise<unknown> {
@@ -92,12 +97,17 @@ export function performTool(state: RunState, which: string, { name, input, kind,
 
   function work(): Promise<unknown> {
     callLog.current.isWrapper = kind !== "step";
-    const done = kind === "effect" ? performEffect(state, { ...call, work: act }, `${name}/${which}`, RULES) : act();
+    const done =
+      kind === "effect" ? performEffect(state, { ...call, work: act, keepsError }, `${name}/${which}`, RULES) : act();
     return done.catch(tell);
   }
 
   const shown = { input, kind: kind === "effect" ? CallKind.EFFECT : CallKind.STEP };
-  return performStep(state, { ...call, shown, work, keeps: (value) => kind === "step" || isTold(value) }, key);
+  return performStep(
+    state,
+    { ...call, shown, work, isWrapper: kind !== "step", keeps: (value) => kind === "step" || isTold(value) },
+    key,
+  );
 }
 
 /** Returns whether `error` is an effect's final answer: a person has rejected it, or it has failed for good. */

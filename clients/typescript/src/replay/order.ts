@@ -51,7 +51,7 @@ export class Order {
   readonly #forgotten = new Set<Entry>();
   /** The first recorded outcome that is now new work. The calls after it may be waiting for that work. */
   #firstRetry: Position = [Rank.NEW];
-  #loading = 0;
+  readonly #reads = new Set<Promise<unknown>>();
   #isServing = false;
   /** Counts polls instead of reading a clock, so that a frozen process does not use up its quiet period. */
   #quietMs = 0;
@@ -87,11 +87,16 @@ export class Order {
 
   /** Encloses a read whose result may belong ahead of the outcomes that already wait. */
   loading<T>(read: Promise<T>): Promise<T> {
-    this.#loading++;
+    this.#reads.add(read);
     return read.finally(() => {
-      this.#loading--;
+      this.#reads.delete(read);
       this.#wake();
     });
+  }
+
+  /** Waits for those reads, and for the reads that follow them at once. */
+  async waitForReads(): Promise<void> {
+    for (await turn(); this.#reads.size; await turn()) await Promise.allSettled(this.#reads);
   }
 
   /** Resolves when the turn of this position has come. */
@@ -128,7 +133,7 @@ export class Order {
   #choose(): Waiter | undefined {
     const first = this.#queue[0];
     if (!first || !this.context.valid) return first;
-    if (this.#loading && (first.position[0] !== Rank.NEW || this.journal.recorded.size)) return undefined;
+    if (this.#reads.size && (first.position[0] !== Rank.NEW || this.journal.recorded.size)) return undefined;
     for (; ; this.#expected.pop()) {
       const next = this.#expected.at(-1);
       if (!next || compare(next.position, first.position) >= 0) return first;

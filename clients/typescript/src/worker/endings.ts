@@ -15,6 +15,7 @@ import { CallNotice } from "../generated/tenure/v1/job_pb.js";
 import { type Entry, hasFailed, isNewWork, Owed } from "../replay/entries.js";
 import type { Replay } from "../replay/state.js";
 import { isDeferred, unwrap } from "./failures.js";
+import { needsRehearsal } from "./rehearsals.js";
 import { listCauses } from "./stacks.js";
 
 /** Throws if the handler has returned without an effect that it has to reach, because that work may be half done. */
@@ -38,10 +39,10 @@ export async function closeJournal(state: RunState, failure: { error: unknown } 
   const { replay } = state;
   const { journal } = replay;
   if (!replay.isOn || state.context.remainingMs() <= 0) return false;
-  journal.isUncounted = failure !== undefined && releaseErrors(state, failure.error);
+  journal.isUncounted = needsRehearsal(state) || (failure !== undefined && releaseErrors(state, failure.error));
   releaseInsideDoubts(state);
   journal.needsSaving ||= replay.hasPages && journal.entries.size > 0;
-  if (!failure && ![...journal.entries.values()].some(hasFailed)) return false;
+  if (!failure && !state.approvals.requests.size && ![...journal.entries.values()].some(hasFailed)) return false;
   // If this fails, the saved pages still cover every effect, as they do after a crash.
   return (await replay.save().catch(() => false)) && journal.isUncounted;
 }

@@ -20,6 +20,7 @@ import { activeRuns, currentRun } from "./current.js";
 import { checkSuccess, closeJournal } from "./endings.js";
 import { describe, unwrap } from "./failures.js";
 import { NotNow, Permanent, Retry } from "./outcomes.js";
+import { chooseRequests, explainWithheld } from "./rehearsals.js";
 import { Report } from "./report.js";
 import { type Schema, validate } from "./schema.js";
 import { inSpan } from "./tracing.js";
@@ -46,6 +47,7 @@ export async function execute(attempt: Attempt, served: Served | undefined): Pro
     // The local deadline is earlier than the cluster's. Wait for the interrupt, so that this counts as a timeout.
     await once(attempt.signal, "abort");
   }
+  const requests = attempt.interrupted ? [] : chooseRequests(state);
   const closing = outcome && closeJournal(state, "error" in outcome ? outcome : undefined);
   attempt.end(); // A task that the handler has left behind must not start a call during that save.
   const isUncounted = await closing;
@@ -55,9 +57,12 @@ export async function execute(attempt: Attempt, served: Served | undefined): Pro
     attempt.log.warn(`${attempt.label} ${how}; it had already been lost: ${attempt.cause}`);
     void account.settleLost();
   } else if (!outcome) await report.notStarted(served !== undefined);
-  else if (state.approvals.requests.size && !attempt.interrupted)
-    await report.waiting([...state.approvals.requests.values()]);
-  else if (isUncounted && !attempt.interrupted) await report.replayed();
+  else if (state.approvals.requests.size && !attempt.interrupted) {
+    if (requests.length) await report.waiting(requests);
+    else if (isUncounted) await report.replayed(`replays before it asks, because ${state.replay.whyUnreplayable}`);
+    else await report.withheld(explainWithheld(state));
+  } else if (isUncounted && !attempt.interrupted)
+    await report.replayed("replayed the errors that an earlier attempt had caught");
   else if ("value" in outcome) await report.success(outcome.value);
   else await report.failure(outcome.error);
   attempt.callLog.close();

@@ -114,9 +114,16 @@ export class Report {
     );
   }
 
-  replayed(): Promise<void> {
-    const error = "replayed the errors that an earlier attempt had caught";
-    return this.#send("failRun", { error, retryable: true, replayedErrors: true }, error);
+  /** Fails a run whose approval requests are not filed. */
+  withheld(why: string): Promise<void> {
+    this.attempt.log.error(`${this.attempt.label}: ${JSON.stringify(why)}`);
+    return this.#fail(why, {});
+  }
+
+  /** Asks for another attempt at once, and for this one not to count. */
+  replayed(text: string): Promise<void> {
+    const error = shorten(text, ERROR_BYTES_MAX);
+    return this.#send("failRun", { error, retryable: true, replayedErrors: true }, JSON.stringify(error).slice(1, -1));
   }
 
   /** Returns a run without using up an attempt. Only a deliberate interrupt cancels its occurrence. */

@@ -3,8 +3,10 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import { setTimeout as sleep } from "node:timers/promises";
 import { ApprovalRejected, effect, NotNow, step } from "../../src/index.js";
-import { type Process, Rejection, Timeout } from "./services.js";
+import { AgentRun, type Body } from "./agents.js";
+import { type Process, Rejection, readAnswer, Timeout } from "./services.js";
 import {
+  type Agent,
   APPROVAL_ABOVE,
   checksum,
   type Each,
@@ -12,10 +14,12 @@ import {
   functionOf,
   ITEMS,
   join,
+  type Nested,
   type Node,
   POOL_SIZE,
   type Step,
   TRIES,
+  type Turn,
 } from "./trees.js";
 
 export const TICK_MS = 4;
@@ -68,7 +72,16 @@ function describe(error: unknown): string {
   return isKnown ? (error as Error).message : "other";
 }
 
+/** A run cannot succeed after the deferral of a loop, so the manual tells handlers to pass it on. */
+const loopDeferrals = new WeakSet<object>();
+
+function noteLoopError(error: unknown): never {
+  if (error instanceof NotNow) loopDeferrals.add(error);
+  throw error;
+}
+
 function catchError(node: { catches_all: boolean }, error: unknown): string {
+  if (loopDeferrals.has(error as object)) throw error;
   if (!node.catches_all && !/^(reject|denied|batch)/.test(describe(error))) throw error;
   return describe(error);
 }
@@ -76,7 +89,7 @@ function catchError(node: { catches_all: boolean }, error: unknown): string {
 export class Interpreter {
   readonly #tasks: Promise<unknown>[] = [];
 
-  constructor(private readonly process: Process) {}
+  constructor(readonly process: Process) {}
 
   async handle(): Promise<void> {
     try {
@@ -98,22 +111,16 @@ export class Interpreter {
 
   async #run(node: Node, items: string, value: string): Promise<string> {
     switch (node.kind) {
-      case "step": {
-        const input = { site: node.label + items, value: node.takes_value ? value : "" };
-        return this.#call(functionOf(node), input, { body: () => this.#request(node, input) });
-      }
+      case "step":
+        return this.#runCall(node, items, node.takes_value ? value : "");
       case "effect": {
-        const receipt = await this.#runEffect(node, node.label + items, node.takes_value ? value : "");
+        const receipt = await this.#runCall(node, items, node.takes_value ? value : "");
         return node.gives_value ? receipt : value;
       }
-      case "nested": {
-        const body = () => this.#runBlock(node.body, items, value);
-        return this.#call(
-          node.is_effect ? "outer_effect" : "outer_step",
-          { site: node.label + items, value },
-          { body },
-        );
-      }
+      case "nested":
+        return this.#runCall(node, items, value);
+      case "agent":
+        return new AgentRun(this, node, items).run(value).catch(noteLoopError);
       case "branch": {
         const isTaken = node.on_item ? items.endsWith("a") : checksum(value) % 2 === 0;
         return this.#runBlock(isTaken ? node.body : node.other, items, value);
@@ -138,20 +145,28 @@ export class Interpreter {
     }
   }
 
-  #runEffect(node: Effect, site: string, value: string): Promise<string> {
+  #runCall(node: Step | Effect | Nested, items: string, value: string): Promise<string> {
+    const site = node.label + items;
+    const body = () =>
+      node.kind === "nested" ? this.#runBlock(node.body, items, value) : this.request(node, site, value);
+    return this.observe(functionOf(node), site, value, () => this.callWrapped(node, site, value, body));
+  }
+
+  callWrapped(node: Step | Effect | Nested | Agent, site: string, value: string, body: Body): Promise<unknown> {
+    const wrapped = findFunction(functionOf(node));
+    if (node.kind !== "effect") return behaviour.run({ body }, () => wrapped.call(undefined, { site, value }));
     const { attempt } = this.process;
     const amount = node.amounts[attempt - 1] ?? node.amounts.at(-1) ?? 0;
     const input = { site, value, amount: node.is_method ? 0 : amount, wording: node.reworded ? attempt : 0 };
-    const body = () => this.#request(node, input);
     const lookup = () => this.process.findReceipt(node, site, value);
-    return this.#call(functionOf(node), input, { body, lookup }, node.is_method ? new Account(amount) : undefined);
+    return behaviour.run({ body, lookup }, () => wrapped.call(node.is_method ? new Account(amount) : undefined, input));
   }
 
-  async #call(name: string, input: Input, given: Behaviour, self?: Account): Promise<string> {
-    const call = { function: name, site: input.site, value: input.value };
+  /** Makes a call, and notes the outcome that the handler sees. */
+  async observe(name: string, site: string, value: string, start: Body): Promise<string> {
+    const call = { function: name, site, value };
     try {
-      const result = await behaviour.run(given, () => findFunction(name).call(self, input));
-      const answer = String(typeof result === "function" ? result() : result);
+      const answer = readAnswer(await start());
       this.process.note("saw", { ...call, answer });
       return answer;
     } catch (error) {
@@ -160,7 +175,7 @@ export class Interpreter {
     }
   }
 
-  async #request(node: Step | Effect, { site, value }: Input): Promise<unknown> {
+  async request(node: Step | Effect | Turn, site: string, value: string): Promise<unknown> {
     await sleep(this.process.countTicks(site) * TICK_MS);
     return this.process.request(node, site, value);
   }

@@ -18,6 +18,10 @@ const GRACE_MS = 10_000;
 const WRITES = ["saveStep", "beginRecord", "completeRecord", "failRecord"];
 const REPORTS = ["completeRun", "failRun"];
 const PATH_NOTICES = [CallNotice.SKIPPED, CallNotice.OTHER_ARGUMENTS];
+const LOOP_NOTICES: Record<number, string> = {
+  [CallNotice.STATE_NOT_RESTORED]: "state",
+  [CallNotice.OTHER_PROMPT]: "prompt",
+};
 const STATES: Record<string, string> = { succeeded: "succeeded", failed: "failed", retrying: "failed" };
 const silent = { info() {}, warn() {}, error() {} };
 
@@ -25,7 +29,8 @@ export class Occurrence {
   readonly #history = new History(new Store(), undefined, { idempotencyKey: KEY });
   readonly #services: Services;
   #requests: ActionRequest[] = [];
-  #hasNotice = false;
+  readonly #notices = new Set<CallNotice>();
+  #isWithheld = false;
 
   constructor(plan: Case) {
     this.#services = new Services(plan);
@@ -47,7 +52,9 @@ export class Occurrence {
       }),
       requests: this.#requests.map((each) => ({ key: each.key, function: each.function, shown: each.arguments })),
       has_effects_not_done: this.#hasEffectsNotDone(),
-      has_notice: this.#hasNotice,
+      has_notice: PATH_NOTICES.some((each) => this.#notices.has(each)),
+      loop_notices: [...this.#notices].flatMap((each) => LOOP_NOTICES[each] ?? []),
+      is_withheld: this.#isWithheld,
       events: this.#services.events.filter((each) => each.attempt === run.attempt),
     };
   }
@@ -92,13 +99,14 @@ export class Occurrence {
       history.store.loseOwner(KEY);
       const outcome = history.endAttempt(end);
       this.#requests = outcome === "asked" && end.case === "failRun" ? end.value.actions : [];
+      this.#isWithheld = end.case === "failRun" && end.value.error.startsWith("nobody was asked to approve");
       if (end.case === "crash") worker.abortAll(0);
       else worker.stop();
     });
     const process = new Process(this.#services, run.attempt, cluster.crash);
     const handler = () => new Interpreter(process).handle();
     const worker = new Worker(connection, new Map([[run.job, { handler }]]), 1, silent);
-    this.#hasNotice = false;
+    this.#notices.clear();
     this.#intercept(await connection.session(), process);
     await worker.serve(GRACE_MS);
     await connection.close();
@@ -108,7 +116,7 @@ export class Occurrence {
   #intercept(session: Session, process: Process): void {
     const call = session.call as (name: string, request: object) => Promise<unknown>;
     const intercepted = async (name: string, request: { key?: string } & Partial<ReportCallsRequest>) => {
-      this.#hasNotice ||= request.calls?.some((each) => PATH_NOTICES.includes(each.notice)) ?? false;
+      for (const { notice } of request.calls ?? []) this.#notices.add(notice);
       if (WRITES.includes(name) || REPORTS.includes(name)) await process.passMoment();
       const response = await call(name, request);
       if (WRITES.includes(name)) await process.passMoment();

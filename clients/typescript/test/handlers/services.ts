@@ -1,7 +1,7 @@
 /** The outside world of a generated handler, as in chaos/handlers/services.py. */
 
 import { NotDone, NotNow } from "../../src/index.js";
-import { type Case, checksum, type Effect, functionOf, type Step } from "./trees.js";
+import { type Case, checksum, type Effect, functionOf, type Step, type Turn } from "./trees.js";
 
 interface Event {
   attempt: number;
@@ -21,6 +21,9 @@ const ERRORS: Record<string, (answer: string) => Error> = {
   lose: (answer) => new Timeout(answer),
   time_out: (answer) => new Timeout(answer),
 };
+
+/** Unwraps an answer that cannot be stored. */
+export const readAnswer = (result: unknown): string => String(typeof result === "function" ? result() : result);
 
 /** The state that outlives an attempt. */
 export class Services {
@@ -62,7 +65,7 @@ export class Process {
   }
 
   /** Returns a new answer, or throws it as an error. An answer that must not be stored is wrapped in a function. */
-  request(node: Step | Effect, site: string, value: string): unknown {
+  request(node: Step | Effect | Turn, site: string, value: string): unknown {
     if (this.#isDead) return this.kill();
     const call = { function: functionOf(node), site, value };
     const fault = this.#takeFault(node, site);
@@ -81,7 +84,7 @@ export class Process {
     return () => answer;
   }
 
-  #takeFault(node: Step | Effect, site: string): string {
+  #takeFault(node: Step | Effect | Turn, site: string): string {
     const key = `${functionOf(node)} ${site}`;
     const visit = this.services.visits.get(key) ?? 0;
     this.services.visits.set(key, visit + 1);

@@ -35,11 +35,42 @@ export interface Each {
   shrinks: boolean;
 }
 
+export interface Nested {
+  kind: "nested";
+  label: number;
+  body: Node[];
+  is_effect: boolean;
+}
+
+export interface Tool {
+  call: Step | Effect | Agent;
+  is_decorated: boolean;
+  writes_before: boolean;
+  writes_after: boolean;
+}
+
+export interface Turn extends Call {
+  kind: "turn";
+  tools: Tool[];
+  reads: boolean;
+  ends_loop: boolean;
+}
+
+export interface Agent {
+  kind: "agent";
+  label: number;
+  turns: Turn[];
+  named_by: "message" | "key" | "prompt" | "state";
+  shares_state: boolean;
+  keeps_order: boolean;
+}
+
 export type Node =
   | Step
   | Effect
   | Each
-  | { kind: "nested"; label: number; body: Node[]; is_effect: boolean }
+  | Nested
+  | Agent
   | { kind: "branch"; body: Node[]; other: Node[]; on_item: boolean }
   | { kind: "fallback"; body: Node[]; other: Node[]; catches_all: boolean }
   | { kind: "retry"; body: Node[]; catches_all: boolean };
@@ -58,7 +89,10 @@ export const APPROVAL_ABOVE = 100;
 const VALUE_MAX = 24;
 const ADLER_MODULUS = 65_521;
 
-export function functionOf(node: Step | Effect): string {
+export function functionOf(node: Step | Effect | Nested | Turn | Agent): string {
+  if (node.kind === "turn") return "model";
+  if (node.kind === "agent") return "outer_step";
+  if (node.kind === "nested") return node.is_effect ? "outer_effect" : "outer_step";
   if (node.kind === "step") return node.identical ? "sample" : "ask";
   const options = [
     node.keyed && "keyed",

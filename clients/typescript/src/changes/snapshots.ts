@@ -1,0 +1,66 @@
+/** A shallow copy of each container that some roots reach. Its size is bounded, because it is compared often. */
+
+import { type Content, hasContent, isContainer, publicParts, readContent, sizeOf } from "./containers.js";
+
+const VALUES_MAX = 50_000;
+/** The parts of a larger container are visited last, so that a catalogue cannot crowd out a cart. */
+const WIDE = 100;
+
+export interface Visit {
+  readonly container: object;
+  readonly parent?: Visit;
+  /** Its key in the parent, or its position among the roots. */
+  readonly key: unknown;
+  /** Missing if the snapshot was full. */
+  content?: Content;
+  size?: number;
+}
+
+export class Snapshot {
+  readonly visits = new Map<unknown, Visit>();
+  readonly isPartial: boolean = false;
+
+  constructor(
+    readonly roots: readonly object[],
+    valuesMax = VALUES_MAX,
+  ) {
+    let left = valuesMax;
+    let queue: Visit[] = roots.map((container, key) => ({ container, key }));
+    while (queue.length) {
+      const later: Visit[] = [];
+      for (const visit of queue) {
+        const { container } = visit;
+        if (this.visits.has(container)) continue;
+        this.visits.set(container, visit);
+        const size = sizeOf(container);
+        if (size > left) {
+          this.isPartial = true;
+          // Counting the keys of an object takes as long as comparing them.
+          if (Symbol.iterator in container) visit.size = size;
+          continue;
+        }
+        left -= size;
+        visit.content = readContent(container);
+        for (const [key, part] of publicParts(container, visit.content, !visit.parent)) {
+          if (isContainer(part)) (size > WIDE ? later : queue).push({ container: part, parent: visit, key });
+        }
+      }
+      queue = later;
+    }
+  }
+
+  /** Returns the containers that have changed since, even if only in parts that do not count. */
+  listChanged(): Visit[] {
+    const changed: Visit[] = [];
+    for (const visit of this.visits.values()) {
+      const { container, content, size } = visit;
+      if (content ? !hasContent(container, content) : size && size !== sizeOf(container)) changed.push(visit);
+    }
+    return changed;
+  }
+}
+
+/** Returns the visits from a root down to this one. */
+export function routeTo(visit: Visit): Visit[] {
+  return visit.parent ? [...routeTo(visit.parent), visit] : [visit];
+}

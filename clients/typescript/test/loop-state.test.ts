@@ -1,0 +1,212 @@
+import assert from "node:assert/strict";
+import { EventEmitter, once } from "node:events";
+import { describe, test } from "node:test";
+import { setImmediate as turn } from "node:timers/promises";
+import { attachChanges, readChanges, readResult, storeResult } from "../src/effects/results.js";
+import { Agent, effect, NotDone, NotNow, type Run, step } from "../src/index.js";
+import { fakeJobs, runHandler } from "../src/testing/index.js";
+import { currentRun } from "../src/worker/current.js";
+import { type Execute, runAgain, runScript, using } from "./support/scripts.js";
+
+class Cart {
+  items: unknown[] = [];
+  count = 0;
+  note: unknown = "";
+
+  add(item: unknown): void {
+    this.items.push(item);
+    this.count++;
+  }
+}
+
+const add = (item: unknown) => using((cart: Cart) => cart.add(item));
+const failing =
+  (execute: Execute): Execute =>
+  async (input, options) => {
+    await execute(input, options);
+    throw new NotDone("sold out");
+  };
+const FORMS: Record<string, (execute: Execute) => Execute> = {
+  "a plain tool": (execute) => execute,
+  "a step": (execute) => step("add", execute),
+  "an effect": (execute) => effect("add", execute),
+  "a told error": failing,
+  "a told error of a step": (execute) => step("add", failing(execute)),
+  "a sub-agent": (execute) =>
+    step(
+      "delegate",
+      using((cart) => runScript(cart, [execute]).then(() => "done")),
+    ),
+};
+
+describe("a replay restores", () => {
+  for (const [name, form] of Object.entries(FORMS)) {
+    test(`the changes of ${name}, after an approval and each crash`, async () => {
+      for (const crashAfter of [undefined, 1, 2, 3, 4, 5, 6]) {
+        const orders: unknown[] = [];
+        const order = effect(
+          "order",
+          using((cart: Cart) => orders.push(...cart.items, cart.count)),
+          { approval: true },
+        );
+        const handler = () => runScript(new Cart(), [form(add("tea"))], [add("milk")], [order]);
+        const ended = await runHandler(handler, { crashAfter, attempts: 2 });
+        assert.deepEqual([ended.state, orders], ["succeeded", ["tea", "milk", 2]]);
+      }
+    });
+  }
+
+  test("each kind of data, with its aliases", async () => {
+    const create = () => ({
+      rows: [{ id: 2 }, { id: 1 }, { id: 3 }],
+      frozen: Object.freeze(["a"]),
+      seen: new Set(["a"]),
+      prices: new Map<number, unknown>([[1, 1]]),
+      due: new Date(0),
+      more: { gone: 1, started: Math.random() } as Record<string, unknown>,
+    });
+    type Data = ReturnType<typeof create>;
+    const first = using((data: Data) => {
+      const row = { id: 4, _links: [1n, Number.NaN, undefined, new Date(5), Buffer.of(1)] };
+      data.rows.sort((a, b) => a.id - b.id).push(row);
+      data.frozen = [...data.frozen, "b"];
+      data.seen.add("b").delete("a");
+      data.prices.set(2, row).set(3, data.rows[0]).delete(1);
+      data.due.setTime(7);
+      delete data.more.gone;
+      Object.assign(data.more, { started: 0.5, nextPageToken: "p2", parsed: JSON.parse('{"__proto__":{"a":1}}') });
+    });
+    const second = using((data: Data) => data.rows.map((each) => each.id++));
+    const { results, warnings } = await runAgain(() => runScript(create(), [first], [second]));
+    assert.deepEqual([results[1], warnings], [results[0], ""]);
+    assert.equal(results[1]?.prices.get(2), results[1]?.rows[3]);
+  });
+
+  test("the context that identifies the next message", async () => {
+    const { results } = await runAgain(async (run) =>
+      runScript(await runScript(new Cart(), [add(run.attempt)]), [add(run.attempt)]),
+    );
+    assert.deepEqual(results[1]?.items, [1, 1]);
+  });
+
+  test("the changes before a caught error", async () => {
+    const reserve = step("reserve", failing(add("tea")));
+    const mail = effect("mail", () => "sent", { approval: true });
+    const both: Execute = (input, options) => reserve(input, options).catch(() => mail());
+    const { result } = await runHandler(async () => (await runScript(new Cart(), [both])).items);
+    assert.deepEqual(result, ["tea"]);
+  });
+
+  test("a small field beside a large one", async () => {
+    const catalogue = Array.from({ length: 30_000 }, () => ({ price: 0.5 }));
+    const { results, warnings } = await runAgain(() =>
+      runScript(Object.assign(new Cart(), { catalogue }), [add("tea")]),
+    );
+    assert.deepEqual(results[1]?.items, ["tea"]);
+    assert.match(warnings, /too large to compare/);
+  });
+});
+
+describe("parallel tools", () => {
+  /** The slow tool changes the cart before and after the quick one. */
+  function race(run: Run, isDeferred: boolean, change = (cart: Cart) => cart.add("slow")): Promise<Cart> {
+    const events = new EventEmitter();
+    const started = once(events, "started");
+    const slow = using(async (cart: Cart) => {
+      change(cart);
+      events.emit("started");
+      await (run.attempt === 1 ? once(events, "added") : turn());
+      if (isDeferred && run.attempt === 1) throw new NotNow();
+      cart.add("last");
+    });
+    const quick = using((cart: Cart) => started.then(() => cart.add("quick")).then(() => events.emit("added")));
+    return runScript(new Cart(), [quick, step("slow", slow)]);
+  }
+
+  for (const isDeferred of [false, true]) {
+    test(`neither double nor drop an item if ${isDeferred ? "one runs again" : "both are replayed"}`, async () => {
+      const cart = (await runAgain((run) => race(run, isDeferred))).results.at(-1);
+      assert.deepEqual([cart?.items, cart?.count], [["slow", "quick", "last"], 3]);
+    });
+  }
+
+  test("a number that rests on a changed answer holds", async () => {
+    const { error } = await runAgain(
+      (run) => race(run, true, (cart) => void Object.assign(cart, { count: run.attempt * 10 })),
+      "held",
+    );
+    assert.match(error, /changes of tool00 .*cannot be restored/);
+  });
+});
+
+describe("what is not restored", () => {
+  test("only changed public data is stored", async (t) => {
+    const grow = using((cart: Cart) => {
+      cart.items = [...cart.items, "x".repeat(500)];
+      cart.note += "y".repeat(500);
+      Object.assign(cart, {
+        apiKey: "hidden",
+        _cache: "hidden",
+        client: Object.assign(new EventEmitter(), { a: "hidden" }),
+      });
+    });
+    let stored: string[] = [];
+    await runHandler(async () => {
+      const { mock } = t.mock.method((currentRun.getStore() ?? assert.fail()).context.session, "call");
+      await runScript(new Cart(), [() => "plain"], [grow], [grow], [grow]);
+      const calls = mock.calls.filter((each) => each.arguments[0] === "completeRecord");
+      stored = calls.map((each) => String(Reflect.get(each.arguments[1], "result")));
+    });
+    assert.deepEqual([stored[0], stored.length], ['"plain"', 4]);
+    for (const each of stored) assert.ok(each.length < 1_500 && !each.includes("hidden"), each);
+  });
+
+  test("a shared object is left alone", async () => {
+    const log: number[] = [];
+    const write = using((cart: Cart) => cart.add(log.push(0.5)));
+    const { results, warnings } = await runAgain(() => runScript(Object.assign(new Cart(), { log }), [write]));
+    assert.deepEqual([results[1]?.items, log], [[1], [0.5]]);
+    assert.match(warnings, /tool00.*does not restore/);
+  });
+
+  test("job scope carries no state to another occurrence", async () => {
+    const buy = effect("buy", add("tea"), { scope: "job", key: () => "tea" });
+    const agent = new Agent("shop");
+    using _ = fakeJobs(agent, { shop: async () => (await runScript(new Cart(), [buy])).items });
+    const shop = async () => agent.waitForResult(await agent.triggerJob("shop"));
+    assert.deepEqual([await shop(), await shop()], [["tea"], []]);
+  });
+
+  for (const [name, item] of Object.entries({
+    "an instance": new URL("https://shop.example"),
+    "a large text": "x".repeat(1e6),
+  })) {
+    test(`${name} repeats a step, and holds an effect`, async () => {
+      const repeated = await runAgain(() => runScript(new Cart(), [step("add", add(item))]));
+      assert.deepEqual(repeated.results[1]?.items, [item]);
+      const held = await runAgain(() => runScript(new Cart(), [add(item)]), "held");
+      assert.equal(held.results.length, 1);
+      assert.match(held.error, /changes of tool00 .*cannot be restored/);
+    });
+  }
+
+  test("a step that changes its arguments or this is named", async () => {
+    const fill = step("fill", (items: number[]) => items.push(1));
+    const hand = step("hand", (items: number[]) => items.push(1) && { items });
+    const put = step("put", Cart.prototype.add);
+    const { warnings } = await runAgain(() => Promise.all([fill([]), hand([]), put.call(new Cart(), 1)]));
+    assert.deepEqual(warnings.match(/(?<=call ")\w+(?=.*Return that data)/g)?.sort(), ["fill", "put"]);
+  });
+});
+
+test("a result with changes keeps the format of release 0.4.0", () => {
+  for (const value of [undefined, null, "a\n],", [[1], [2]], new Set([1]), new Response(null, { status: 204 })]) {
+    const { bytes = assert.fail() } = storeResult(value, "effect");
+    const stored = attachChanges(bytes, '{"a":"\\n"}');
+    assert.deepEqual(
+      [readResult(stored), readChanges(stored), readChanges(bytes)],
+      [readResult(bytes), '{"a":"\\n"}', ""],
+    );
+    assert.equal(JSON.parse(String(stored).replace("tenure-value:1:", "")).length, 2);
+  }
+});
