@@ -28,7 +28,7 @@ FALL_BACK_WITH_CARE = (
 Keys = Mapping[str, Callable[..., object]]
 
 
-def _fields(value: Any, path: str = "", depth: int = 0) -> Iterator[tuple[str, str]]:
+def list_fields(value: Any, path: str = "", depth: int = 0) -> Iterator[tuple[str, str]]:
     """Yield the path and the ``repr`` of each leaf in a nested value."""
     if isinstance(value, str | bytes | int | float | None) or depth >= FIELD_DEPTH_MAX:
         yield path, repr(value)
@@ -45,7 +45,7 @@ def _fields(value: Any, path: str = "", depth: int = 0) -> Iterator[tuple[str, s
         yield path, repr(value)
         return
     for name, part in parts:
-        yield from _fields(part, f"{path}/{name}", depth + 1)
+        yield from list_fields(part, f"{path}/{name}", depth + 1)
 
 
 class Expectation:
@@ -59,7 +59,7 @@ class Expectation:
         self, name: str, key: Callable[..., object] | None, baselines: Sequence[Scenario], others: Sequence[Scenario]
     ) -> None:
         self.name, self._key = name, key
-        self._fields_of = functools.cache(lambda event: dict(_fields(event.value)))
+        self._fields_of = functools.cache(lambda event: dict(list_fields(event.value)))
         runs = [scenario.events[name] for scenario in baselines]
         self._runs = runs
         self._example = runs[0]

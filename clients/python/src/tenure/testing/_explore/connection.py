@@ -219,6 +219,9 @@ class MemoryConnection:
         self._scenario.reach("after step", f"after step {label}")
         return job_pb2.SaveStepResponse()
 
+    def _get_record(self, request: dedup_pb2.GetRecordRequest) -> dedup_pb2.GetRecordResponse:
+        return dedup_pb2.GetRecordResponse(record=self._store.find(request.key))
+
     def _begin_record(self, request: dedup_pb2.BeginRecordRequest) -> dedup_pb2.BeginRecordResponse:
         begin = functools.partial(self._store.begin, request, self._run.tenant, self.session.id, self._run)
         record = self._store.find(request.key)

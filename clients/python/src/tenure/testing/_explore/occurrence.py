@@ -19,6 +19,7 @@ from typing import Any, Literal, cast
 
 from tenure import errors
 from tenure._connection import causes
+from tenure._effects.changes.sharing import note_older_objects
 from tenure._effects.definitions import Caller
 from tenure._effects.state import RunState
 from tenure._runtime.spawned import SpawnTracker
@@ -57,6 +58,19 @@ class Job:
     reference: list[EffectCall] = field(default_factory=list)
 
 
+@dataclass(frozen=True)
+class Trial:
+    """The settings of a scenario that looks for lost state (lost_state.py)."""
+
+    start_process: Callable[[Scenario], None]
+    is_approved: bool  # True if every call is approved in advance, so that no approval causes a replay
+
+
+class _Approvals(dict[str, job_pb2.ActionDecision]):
+    def get(self, key: str, _: object = None) -> job_pb2.ActionDecision:
+        return job_pb2.ActionDecision(key=key, approved=True)
+
+
 class _Callers(dict[str, Caller]):
     """The first caller of each record in an attempt. Reports different calls that no argument or key tells apart."""
 
@@ -82,12 +96,13 @@ class Occurrence:
         self._fixed_day: int | None = None
         self._next_token = itertools.count(1).__next__
         self._task: asyncio.Future[Any] | None = None
+        self.trial: Trial | None = None
 
     def play(self, next_occurrence: NextOccurrence = "never") -> None:
         """Run attempts until the occurrence ends, and set the scenario's ``ending``."""
         self._loop.observe = self._scenario.observe
         self._loop.in_thread = self._watch_thread
-        self._fixed_day = None if next_occurrence == "never" else 0
+        self._fixed_day = None if next_occurrence == "never" and self.trial is None else 0
         ending = self._run_attempts(runs_next=next_occurrence == "during_wait")
         if next_occurrence == "afterwards" and ending == "succeeded":
             ending = self._run_next_occurrence("The job's next occurrence is due.")
@@ -124,6 +139,8 @@ class Occurrence:
         scenario = self._scenario
         history = self._history
         check_starting_deadline(history.spec, history.attempts)
+        if self.trial is not None and all(each.report is None or each.waits for each in history.attempts[-1:]):
+            self.trial.start_process(scenario)
         history.cap.start_attempt(history.spec)
         scenario.add_sentence(f"Attempt {len(history.attempts) + 1} starts.", essential=True)
         with scenario.tripwire.watch_thread():
@@ -160,6 +177,8 @@ class Occurrence:
         if isinstance(report, job_pb2.CompleteRunRequest):
             ending = "." if attempt.in_doubt else ", and the occurrence succeeds."
             self._scenario.add_sentence(f"The handler returns{ending}", essential=True)
+        elif attempt.only_replayed and attempt.failure.error.startswith("replays before"):
+            self._scenario.add_sentence(f"The run {shorten(attempt.failure.error)}", essential=True)
         elif attempt.only_replayed:
             self._scenario.add_sentence("It only replays caught errors, so those are tried again.", essential=True)
         elif attempt.waits:
@@ -182,7 +201,7 @@ class Occurrence:
             results = (each.result for each in (effect, *similar) if each.result is not None)
             self._store.finish(record, dedup_pb2.RECORD_STATE_COMPLETED, next(results, b""))
             finding = "happened, and marks it as done"
-            if self._job.omits_results:
+            if self._job.omits_results and self.trial is None:
                 record.result, finding = b"", f"{finding}, without a result"
             if effect.result is None and len(effect.events) < expected:
                 summary = f"{effect.label} stopped after {len(effect.events)} of its {expected} real-world effects."
@@ -204,6 +223,8 @@ class Occurrence:
         run.stop = lambda: self._in_loop(self._cancel_handler)
         scenario.stop, self._task = lambda fault: self._stop(run, fault), None
         run.callers = _Callers(store, scenario)
+        if self.trial is not None and self.trial.is_approved:
+            run.decisions = _Approvals()
         day = token - 1 if self._fixed_day is None else self._fixed_day
         wall_clock.ahead_s.set(day * wall_clock.BETWEEN_ATTEMPTS_S)
         SpawnTracker().enter()
@@ -218,9 +239,9 @@ class Occurrence:
                 connection.io_thread.run(lambda: Reports(cast("Any", connection)).report_outcome(run, outcome))
         finally:
             run.end()
-        for (notice, key), text in run.calls.notices.items():
-            record = store.records.get(key) or store.scope.find_answer(message, key)
-            scenario.notices.setdefault((notice, record.name if record else key), text)
+        for (notice, _), text in run.calls.notices.items():
+            subject = text.partition(" (")[0]  # without the call's arguments
+            scenario.notices.setdefault((notice, subject), text)
         return connection.report
 
     def _run_handler(self, run: RunState) -> Future[Any]:
@@ -245,6 +266,8 @@ class Occurrence:
 
     def _call_handler(self, run: RunState) -> Any:
         seen: Any = current.get()
+        if len(self._history.attempts) > 1:
+            note_older_objects(run, self._job.handler)
         value = self._job.handler(seen)
         if not inspect.isawaitable(value):
             return value

@@ -51,7 +51,7 @@ class Exploration:
     seed: int | None
     """The seed used to sample scenarios, or None if every interruption point was tried."""
     notes: tuple[str, ...] = ()
-    """The merged calls, the keyed effects that a replay skipped or changed, and the checks that could not be made."""
+    """What only you can judge, such as merged calls, changed prompts and unrestored data, and the omitted checks."""
 
     @property
     def twice(self) -> list[str]:

@@ -152,7 +152,7 @@ class Scenario:
         self.tries: dict[CallId, list[int]] = {}
         self.finished: set[CallId] = set()
         self.failures = 0  # the number of attempts that have neither succeeded nor asked for an approval
-        self.notices: dict[tuple[int, str], str] = {}  # the first of each kind, for each effect's name
+        self.notices: dict[tuple[int, str], str] = {}  # the first of each kind, for each name of a call or an agent
         # How much had happened when the occurrence first waited for a person, after the last planned fault.
         self.first_wait: tuple[int, ...] | None = None
         self.ending = ""

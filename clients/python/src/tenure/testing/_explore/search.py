@@ -6,7 +6,7 @@ import asyncio
 import logging
 import random
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
@@ -17,7 +17,9 @@ from tenure.jobs import wall_ms
 from tenure.testing._explore import wall_clock
 from tenure.testing._explore.checker import Checker, Keys, format_story
 from tenure.testing._explore.loop import SimulationLoop
-from tenure.testing._explore.occurrence import Job, NextOccurrence, Occurrence
+from tenure.testing._explore.lost_state import LostState, choose_plans, explain
+from tenure.testing._explore.memory import MemoryWatch, Suspect
+from tenure.testing._explore.occurrence import Job, NextOccurrence, Occurrence, Trial
 from tenure.testing._explore.references import References
 from tenure.testing._explore.result import Exploration
 from tenure.testing._explore.scenario import FAULTS, Fault, Plan, Scenario
@@ -70,7 +72,8 @@ def explore(
     give it fakes and never real services. Each attempt sees a wall clock that is a day, an hour and a minute later.
 
     Each scenario must end like an undisturbed run with the same answers, so a fallback after a rejection is correct.
-    The job's next occurrence also runs while the first one waits for a person.
+    The job's next occurrence also runs while the first one waits for a person. Data that a step or a tool leaves in a
+    global or a closure is lost in a crash, unless it is in ``state``.
 
     Args:
         handler: The job's handler.
@@ -166,7 +169,10 @@ class _Search:
 
     def run(self, interruptions: int, limit: int, seed: int) -> Exploration:
         with closing(self.loop), self.world.intercept_mocks(), wall_clock.movable():
-            self._add_baselines(1)
+            memory = MemoryWatch(self.world)
+            with memory.watching():
+                self._add_baselines(1)
+            suspects = memory.list_suspects()
             with _mute_client_log():
                 self._add_baselines(BASELINES - 1)
                 if not any(events for each in self.baselines for events in each.events.values()):
@@ -177,6 +183,7 @@ class _Search:
                     raise AssertionError(f"the handler has no point for these faults: {', '.join(self.faults)}")
                 checker = self._check(scenarios)
                 count = len(scenarios) + self._check_next_occurrence(checker, scenarios)
+                self._check_variables(checker, scenarios, suspects)
         used_seed = seed if sampled else None
         return Exploration(checker.problems(), count, len(checker.failing), used_seed, (*checker.notes(), *self.notes))
 
@@ -189,6 +196,26 @@ class _Search:
         for plan in plans:
             self._repeat_fallback(plan, CONFIRMING_BASELINES)
         return Checker(self.references, scenarios, self.keys, self.may_repeat)
+
+    def _check_variables(self, checker: Checker, scenarios: list[Scenario], suspects: list[Suspect]) -> None:
+        failing = set(checker.failing)
+        plans = choose_plans([each for each in scenarios if each not in failing])
+        certain = [each for each in suspects if not each.may_be_fake]
+        if certain and (found := LostState(certain, self._try, self.may_repeat).find(plans)):
+            checker.add(found[0], [found[1]])
+        elif len(suspects) > len(certain) and (found := LostState(suspects, self._try, self.may_repeat).find(plans)):
+            self.notes.append(f"Note: in a new process, {found[1].summary} {found[1].hint}")
+        elif certain and failing:
+            self.notes.append(f"Note: {explain(certain)}")
+
+    def _try(self, plan: Plan, trial: Trial) -> Scenario:
+        """Play a scenario in which variables are reset. The test's own assertions need not hold there."""
+        scenario = self._start_scenario(plan)
+        occurrence = Occurrence(self.job, scenario, self.loop, HURRIED_S)
+        occurrence.trial = trial
+        with suppress(AssertionError, ExceptionGroup):
+            occurrence.play()
+        return scenario
 
     def _repeat_fallback(self, plan: Plan, count: int) -> None:
         for _ in range(count):
@@ -285,9 +312,13 @@ class _Search:
                 self.confirmed_holds.add(scenario.path_hold[0])
         return scenario
 
-    def _play_once(self, plan: Plan, quiet_s: tuple[float, float], next_occurrence: NextOccurrence) -> Scenario:
+    def _start_scenario(self, plan: Plan) -> Scenario:
         self.world.reset()
         scenario = self.world.observer = Scenario(self.world, plan, self.may_repeat, self.timeout_error)
+        return scenario
+
+    def _play_once(self, plan: Plan, quiet_s: tuple[float, float], next_occurrence: NextOccurrence) -> Scenario:
+        scenario = self._start_scenario(plan)
         try:
             Occurrence(self.job, scenario, self.loop, quiet_s).play(next_occurrence)
         except (AssertionError, ExceptionGroup) as error:

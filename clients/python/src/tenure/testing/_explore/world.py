@@ -92,6 +92,10 @@ class World:
                 f"happened, not {source!r}. To watch the calls of a function, replace it with Mock(wraps=function)"
             )
 
+    @property
+    def containers(self) -> list[Container]:
+        return [*(each.entries for each in self.polled.values() if isinstance(each, ListSource)), *self._state]
+
     def snapshot(self) -> list[tuple[Any, Any]]:
         """Return the containers with copies of their contents."""
         lists = [(each.entries, list(each.entries)) for each in self.polled.values() if isinstance(each, ListSource)]

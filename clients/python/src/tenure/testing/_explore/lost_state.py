@@ -1,0 +1,134 @@
+"""Finds effects whose content depends on a variable that a replay does not fill again (memory.py).
+
+Other scenarios keep the test's variables across a crash, because those may be its fakes. Here the suspects start anew
+after a crash or an approval, as they would in another process. The day stays the same, so that texts can be compared.
+"""
+
+from __future__ import annotations
+
+import functools
+import operator
+from collections import Counter
+from collections.abc import Callable, Collection, Sequence
+from typing import NamedTuple
+
+from tenure.testing._explore.checker import list_fields
+from tenure.testing._explore.memory import Suspect
+from tenure.testing._explore.occurrence import Trial
+from tenure.testing._explore.scenario import Event, Finding, Plan, Scenario
+from tenure.testing._explore.variables import Snapshot
+
+PLANS_MAX = 50
+# A difference must show this often, and in none of this many pairs of undisturbed runs. That rules out chance.
+REPEATS = 6
+CONFIRMING_PAIRS = 12
+REMEDY = (
+    "A replayed call does not run, so return that data, or keep it in the dependencies of an agent loop. "
+    "If the variable stands for durable storage, pass its dict, list or set in state=."
+)
+
+# An effect's name, the path of a field, and its value. Without a value, it stands for the presence of the field.
+Fact = tuple[str, str, str | None]
+
+
+class _Sent(NamedTuple):
+    """A real-world effect as it was at the end of its attempt. Its value may contain a suspect."""
+
+    text: str
+    facts: list[Fact]
+
+
+class _Outcome(NamedTuple):
+    scenario: Scenario
+    sent: dict[Event, _Sent]
+
+    def count_facts(self) -> Counter[Fact]:
+        return Counter(fact for each in self.sent.values() for fact in each.facts)
+
+
+def explain(suspects: Sequence[Suspect]) -> str:
+    return f"{', and '.join(sorted(set(map(str, suspects))))}. {REMEDY}"
+
+
+def choose_plans(scenarios: Sequence[Scenario]) -> list[Plan]:
+    """Return the crashes between calls. One inside a call would take another answer from a scripted fake."""
+    crashes = [each.plan for each in scenarios if len(each.plan) == 1 and each.plan[0].fault == "crash"]
+    plans = [each for each in crashes if each[0].site in ("after step", "after effect")]
+    return [(), *plans[:: len(plans) // PLANS_MAX + 1]]
+
+
+class LostState:
+    def __init__(
+        self, suspects: Sequence[Suspect], play: Callable[[Plan, Trial], Scenario], may_repeat: Collection[str]
+    ) -> None:
+        self._suspects = suspects
+        self._lasting = [each for each in suspects if not each.is_local]
+        self._play_scenario = play
+        self._may_repeat = may_repeat
+        self._references: list[_Outcome] = []
+
+    def find(self, plans: Sequence[Plan]) -> tuple[Scenario, Finding] | None:
+        """Return the first scenario that lacks something that every undisturbed run sends."""
+        self._add_references(1)
+        for plan in plans:
+            if not self._list_missing(self._play(plan)):
+                continue
+            self._add_references(CONFIRMING_PAIRS)
+            outcomes = [self._play(plan) for _ in range(REPEATS)]
+            if missing := set.intersection(*map(self._list_missing, outcomes)):
+                return outcomes[0].scenario, self._describe(outcomes[0], missing)
+        return None
+
+    def _add_references(self, pairs: int) -> None:
+        while len(self._references) < 2 * pairs:
+            first = self._play((), is_undisturbed=True)
+            # A crash before any work shows which fields depend only on the attempt.
+            at_start = tuple(first.scenario.further[:1])
+            self._references += [first, self._play(at_start, is_undisturbed=True)]
+
+    def _list_missing(self, outcome: _Outcome) -> set[Fact]:
+        if outcome.scenario.ending in ("stopped", "held"):  # A hold may only be due to the hurried wait for tasks.
+            return set()
+        expected = functools.reduce(operator.and_, (each.count_facts() for each in self._references))
+        return set(expected - outcome.count_facts())
+
+    def _describe(self, outcome: _Outcome, missing: set[Fact]) -> Finding:
+        reference = self._references[0].sent
+        arrived = [each.facts for each in outcome.sent.values()]
+        concerned = (event for event, sent in reference.items() if not missing.isdisjoint(sent.facts))
+        lost = min(concerned, key=lambda event: reference[event].facts in arrived)
+        summary = f"{reference[lost].text} never happened, because a replay has lost data."
+        story = outcome.scenario.story
+        for at, line in enumerate(story):
+            if isinstance(line.text, Event) and line.text.source == lost.source:
+                story[at] = line._replace(text=f"{outcome.sent[line.text].text} happens.", essential=True)
+        return Finding("never", lost.source, summary, hint=explain(self._suspects))
+
+    def _play(self, plan: Plan, *, is_undisturbed: bool = False) -> _Outcome:
+        sent: dict[Event, _Sent] = {}
+        at_start: list[Snapshot] = []
+
+        def start_process(scenario: Scenario) -> None:
+            self._collect(scenario, sent)
+            if not at_start:  # The test's setup has run by now.
+                at_start.extend(Snapshot(each.variable.read()) for each in self._lasting)
+            self._restore(at_start)
+
+        initial = [each.initial for each in self._lasting]
+        self._restore(initial)
+        scenario = self._play_scenario(plan, Trial(start_process, is_approved=is_undisturbed))
+        self._collect(scenario, sent)
+        self._restore(initial)
+        return _Outcome(scenario, sent)
+
+    def _restore(self, snapshots: list[Snapshot]) -> None:
+        # Two variables may share data. The snapshot that was taken first goes last.
+        for suspect, snapshot in reversed(list(zip(self._lasting, snapshots, strict=True))):
+            suspect.variable.restore(snapshot)
+
+    def _collect(self, scenario: Scenario, sent: dict[Event, _Sent]) -> None:
+        for name, events in scenario.events.items():
+            for event in () if name in self._may_repeat else events:
+                fields = [("", None), *list_fields(event.value)]
+                facts = {(name, path, each): None for path, value in fields for each in (value, None)}
+                sent.setdefault(event, _Sent(str(event), list(facts)))

@@ -1,0 +1,151 @@
+"""Watches one uninterrupted run for variables through which a recorded call passes data to other code.
+
+Rules
+  * A variable is a *suspect* if a step, a tool or an effect changes it, and other code treats it differently. That
+    leaves out a fake's own counter or script.
+  * Whatever the test has named in ``effects`` or ``state`` is durable, and so is each object that contains it.
+  * A variable that outlives the handler *may be a fake* service if it has methods, or if a decorated effect or a mock
+    changes it.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from types import CodeType, FrameType
+from typing import NamedTuple
+
+from tenure._effects.calls import current_call
+from tenure.run import current
+from tenure.testing._explore.tripwire import is_user_file
+from tenure.testing._explore.variables import Snapshot, Variable, list_variables
+from tenure.testing._explore.world import FunctionSource, World
+
+
+class _Actor(NamedTuple):
+    """User code that a library has called, with all the user code that it calls itself."""
+
+    call: str  # the name of its step, tool or effect. It is empty for plain code, which a replay runs again.
+    acts_outside: bool = False
+    is_durable: bool = False
+
+
+@dataclass
+class Suspect:
+    variable: Variable
+    initial: Snapshot
+    latest: Snapshot
+    is_local: bool  # True if each attempt creates it
+    # For each actor that has changed it: whether it has ever done more than to remove items.
+    writers: dict[_Actor, bool] = field(default_factory=dict)
+
+    @property
+    def may_be_fake(self) -> bool:
+        is_service = self.initial.has_methods or any(each.acts_outside and adds for each, adds in self.writers.items())
+        return is_service and not self.is_local
+
+    def __str__(self) -> str:
+        return f'"{next(each.call for each in self.writers if each.call)}" changes the variable {self.variable.name}'
+
+
+class MemoryWatch:
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._watched: dict[object, Suspect] = {}
+        self._users: defaultdict[str, set[_Actor]] = defaultdict(set)  # by the variable's name
+        self._locals: set[tuple[str, str]] = set()  # each with its file
+        self._seen: set[tuple[CodeType, _Actor]] = set()
+        self._stacks: defaultdict[int, list[tuple[FrameType, _Actor]]] = defaultdict(list)  # by thread
+        self._lock = threading.RLock()
+        self._is_over = False
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        previous = sys.getprofile()
+        for_threads = threading.getprofile()
+        threading.setprofile(self._profile)
+        sys.setprofile(self._profile)
+        try:
+            yield
+        finally:
+            sys.setprofile(previous if callable(previous) else None)  # as in `Tripwire.watch_thread`
+            threading.setprofile(for_threads)
+            self._is_over = True
+
+    def list_suspects(self) -> list[Suspect]:
+        """Call this before the world is reset, which replaces the contents of its containers."""
+        durable = {key for each in self._world.containers for key in (id(each), *self._list_parts(each))}
+        with self._lock:
+            passing = filter(self._passes_data, self._watched.values())
+            return [each for each in passing if durable.isdisjoint(each.initial.containers)]
+
+    def _list_parts(self, container: object) -> list[int]:
+        # An effect's entry may be the handler's own object.
+        return [] if id(container) in self._world.lists else list(Snapshot(container).containers)
+
+    def _passes_data(self, suspect: Suspect) -> bool:
+        users = {*self._users[suspect.variable.name], *suspect.writers}
+        if any(each.is_durable for each in users) or not any(each.call for each in suspect.writers):
+            return False
+        return len({suspect.writers.get(each) for each in users}) > 1
+
+    def _profile(self, frame: FrameType, event: str, _: object) -> None:
+        if self._is_over:
+            sys.setprofile(None)
+        elif event in ("call", "return") and is_user_file(frame.f_code.co_filename):
+            with self._lock:
+                stack = self._stacks[threading.get_ident()]
+                if event == "call":
+                    self._enter(frame, stack)
+                elif stack and stack[-1][0] is frame:  # This includes a coroutine that is suspended.
+                    self._attribute_changes(stack.pop()[1])
+
+    def _enter(self, frame: FrameType, stack: list[tuple[FrameType, _Actor]]) -> None:
+        code = frame.f_code
+        # Libraries generate code, such as the methods of dataclasses, whose file is "<string>".
+        is_generated = code.co_filename == "<string>" and code.co_name.startswith(("__", "<"))
+        if is_generated or frame.f_back is None or current.get(None) is None:
+            return
+        if not stack or not is_user_file(frame.f_back.f_code.co_filename):
+            self._attribute_changes(stack[-1][1] if stack else _Actor(""))
+            stack.append((frame, _identify_actor(code, frame.f_back)))
+        actor = stack[-1][1]
+        if (code, actor) not in self._seen:
+            self._seen.add((code, actor))
+            self._discover(frame, actor)
+
+    def _discover(self, frame: FrameType, actor: _Actor) -> None:
+        code = frame.f_code
+        for name in code.co_cellvars:
+            self._locals.add((code.co_filename, name))
+            self._users[name].add(actor)
+        for variable in list_variables(frame):
+            self._users[variable.name].add(actor)
+            if variable.key not in self._watched:
+                snapshot = Snapshot(variable.read())
+                is_local = variable.name in code.co_freevars and (code.co_filename, variable.name) in self._locals
+                self._watched[variable.key] = Suspect(variable, snapshot, snapshot, is_local)
+
+    def _attribute_changes(self, actor: _Actor) -> None:
+        for each in self._watched.values():
+            value = each.variable.read()
+            if not each.latest.is_current(value):
+                before = each.latest
+                each.latest = Snapshot(value)
+                each.writers[actor] = each.writers.get(actor, False) or each.latest.size >= before.size
+
+
+def _identify_actor(code: CodeType, caller: FrameType) -> _Actor:
+    # A new process imports its modules again, which a simulated one cannot do.
+    if caller.f_code is FunctionSource.read_new.__code__ or code.co_name == "<module>":
+        return _Actor("", is_durable=True)
+    call = current_call.get()
+    if call is None:
+        return _Actor("")
+    is_undecorated_tool = call.parent is not None and call.parent.is_tool and not call.arguments
+    is_mock = caller.f_globals.get("__name__") == "unittest.mock"
+    return _Actor(call.name, acts_outside=is_mock or (call.has_begun and not is_undecorated_tool))
