@@ -13,6 +13,8 @@ import string
 from collections.abc import Container, Iterable, Iterator
 from typing import Literal, NamedTuple
 
+from msgspec.structs import replace
+
 from chaos.handlers.events import ERRORS, Event
 from chaos.handlers.trees import (
     APPROVAL_ABOVE,
@@ -25,6 +27,7 @@ from chaos.handlers.trees import (
     Effect,
     Nested,
     Retry,
+    Tool,
     Turn,
     walk,
 )
@@ -43,7 +46,33 @@ class Verdict(NamedTuple):
 
 
 def judge(case: Case, events: list[Event]) -> Verdict:
-    return _Checker(case, events).judge()
+    events = list(_name_doubts_of_tools(case, events))
+    verdict = _Checker(case, events).judge()
+    stale = _list_stale_turns(events)
+    if verdict.is_finding and stale and not _Checker(case, [*stale, *events]).judge().is_finding:
+        return Verdict("limit", "a stored turn has followed a tool that had to run again")
+    return verdict
+
+
+def _list_stale_turns(events: list[Event]) -> list[Event]:
+    """Return the turns that were replayed for another conversation after a loss, as if the model had answered so."""
+    asked = {(each.call, each.answer) for each in events if each.kind == "answered"}
+    after_loss = itertools.dropwhile(lambda each: each.kind not in (*LOSSES, "overlapped"), events)
+    turns = (each for each in after_loss if each.kind == "saw" and each.function == Turn.function)
+    stale = (each for each in turns if each.answer.startswith("ok") and (each.call, each.answer) not in asked)
+    return [replace(each, kind="answered") for each in stale]
+
+
+def _name_doubts_of_tools(case: Case, events: list[Event]) -> Iterator[Event]:
+    """Replace the error with which a loop stops at a doubt by its cause, which is unique."""
+    tools = {str(each.call.label) for each in walk(case.body) if isinstance(each, Tool)}
+    answers: dict[object, str] = {}
+    for event in events:
+        if event.kind == "answered" and event.site.rstrip(ITEMS) in tools:
+            answers[event.call] = event.answer
+        cause = answers.get(event.call, "")
+        is_doubt = event.answer == "other" and cause.startswith(("lose", "time_out"))
+        yield replace(event, answer=cause) if is_doubt else event
 
 
 class _Checker:

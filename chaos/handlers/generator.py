@@ -171,7 +171,13 @@ class _AgentGenerator(_Generator):
         while not any(isinstance(each, Agent) for each in walk(case.body)):
             self._calls = 0
             case = super().draw_case()
-        return case
+        return replace(case, body=(self._draw_mailing(),)) if self._chance(8) else case
+
+    def _draw_mailing(self) -> Each:
+        """Return a shrinking list whose loops differ only in their prompts, which chance alone rarely builds."""
+        inside = _Position(depth=1, loops=1, copies=2)
+        agent = replace(self._draw_agent(inside), named_by="prompt")
+        return replace(self._draw_each(_Position()), body=(agent, *self._draw_effects(inside)), shrinks=True)
 
     def _draw_block(self, at: _Position, at_least: int = 1) -> Block:
         if self._calls >= self._size or not self._chance(50 if at.depth else 35):

@@ -80,7 +80,7 @@ class _Connection(MemoryConnection):
 
     async def call(self, kind: Any, request: Callable[[], Any], *, accept: Any = None, **_: Any) -> Any:
         message = request()
-        is_read = kind.field == "get_step"
+        is_read = kind.field in ("get_step", "get_record")
         pass_moment = self.process.check_alive if is_read else self.process.pass_moment
         with self.process.lock:
             pass_moment()
@@ -98,6 +98,8 @@ class _Connection(MemoryConnection):
         match operation:
             case "get_step":
                 return store.get_step(self._run, request.key)
+            case "get_record":
+                return self._get_record(request)
             case "begin_record":
                 return store.begin(request, self._run.tenant, self.session.id, self._run)
             case "save_step":

@@ -8,9 +8,11 @@ from typing import Any
 from unittest import mock
 
 from tenure._effects import approvals
+from tenure._effects.changes.call_changes import CallChanges
 from tenure._effects.path import Path
 from tenure._effects.replay.order import Order
 from tenure._effects.turns import Turn
+from tenure._loops.numbering import Place
 
 
 def forget_caught_errors() -> AbstractContextManager[object]:
@@ -43,6 +45,14 @@ def approve_without_self() -> AbstractContextManager[object]:
     return mock.patch.object(approvals, "public_attributes", lambda _: {})
 
 
+def restore_no_state() -> AbstractContextManager[object]:
+    return mock.patch.object(CallChanges, "restore", lambda _: "")
+
+
+def let_changed_prompt_take_any_loop() -> AbstractContextManager[object]:
+    return mock.patch.object(Place, "has_same_input", lambda *_: True)
+
+
 MUTANTS: dict[str, Callable[[], AbstractContextManager[object]]] = {
     each.__name__.replace("_", "-"): each
     for each in (
@@ -52,5 +62,7 @@ MUTANTS: dict[str, Callable[[], AbstractContextManager[object]]] = {
         let_keys_excuse_lost_steps,
         forget_decisions_about_other_arguments,
         approve_without_self,
+        restore_no_state,
+        let_changed_prompt_take_any_loop,
     )
 }

@@ -8,14 +8,20 @@ import pytest
 
 from chaos.handlers.checker import judge
 from chaos.handlers.events import Event
-from chaos.handlers.trees import Case, Each, Effect, Fallback, Step
+from chaos.handlers.trees import Agent, Case, Each, Effect, Fallback, Step, Tool, Turn
 
 PAYMENTS = Case((Effect(1), Effect(2)))
 FALLBACK = Case((Fallback((Effect(1),), (Effect(2),)),))
 PASSWORDS = Case((Each((Step(1, identical=True), Effect(2, takes_value=True)), mode="gather"),))
 RANKS = Case((Each(other=(Effect(1, takes_value=True),), mode="as_completed"),))
 APPROVAL = Case((Effect(1, keyed=True, amounts=(240, 95, 9000)),))
+CART = Case((Agent(1, (Turn(2, tools=(Tool(Effect(3), writes_before=True),)),)), Effect(4, takes_value=True)))
+STATEMENTS = Case((Each((Agent(1, (Turn(2),)),)),))
 
+ADDED = "answered model 2 =ok1; received pay 3; killed"
+FULL = "read agent 1 in3+in3+1 =full; received pay 4 ok1+ok1+full; succeeded"
+EMPTY = "read agent 1 0 =empty; received pay 4 ok1+ok1+empty; succeeded"
+TAKEN = "saw model 2b =ok1; noticed =prompt; succeeded"
 FELL_BACK = "answered pay 1 =reject1; saw pay 1 =reject1; received pay 2; ended =own"
 NO_PROGRESS = f"{FELL_BACK} | saw pay 1 =reject1; ended =own"
 SAMPLED = "answered sample 1a =ok1; answered sample 1b =ok2"
@@ -45,6 +51,13 @@ HISTORIES = {
     ),
     "any order": (RANKS, "received pay 1b rank1+; received pay 1a rank2+; succeeded", "right"),
     "two winners": (RANKS, "received pay 1b rank1+ | received pay 1a rank1+; succeeded", "violation"),
+    "full cart": (CART, f"{ADDED} | {FULL}", "right"),
+    "empty cart": (CART, f"{ADDED} | noticed =state; {EMPTY}", "violation"),
+    "settled tool, silent": (CART, f"{ADDED}; settled pay 3 | {EMPTY}", "violation"),
+    "settled tool, named": (CART, f"{ADDED}; settled pay 3 | noticed =state; {EMPTY}", "limit"),
+    "turn of a finished loop": (STATEMENTS, f"answered model 2a =ok1; finished agent 1a | {TAKEN}", "violation"),
+    "turn of an unfinished loop": (STATEMENTS, f"answered model 2a =ok1 | {TAKEN}", "limit"),
+    "nobody asked": (APPROVAL, "withheld", "needless hold"),
     "lower after a rejection": (APPROVAL, "denied pay_keyed_asks 1 | received pay_keyed_asks 1; failed", "violation"),
     "higher than approved": (
         APPROVAL,

@@ -45,6 +45,15 @@ def test_sync_handlers_end_as_undisturbed() -> None:
             assert_no_finding(play_sync, case)
 
 
+@pytest.mark.parametrize("first", [0, *(pytest.param(each, marks=pytest.mark.gate) for each in (15, 30, 45))])
+def test_agent_loops_end_as_undisturbed(first: int) -> None:
+    for seed in range(first, first + 15):
+        case = generate(Random(seed), with_loops=True)
+        assert_no_finding(play_async, case)
+        if not has_tasks(case):
+            assert_no_finding(play_sync, case)
+
+
 def test_seed_repeats_its_history() -> None:
     for seed in range(10):
         assert play_async(generate(Random(seed))) == play_async(generate(Random(seed)))

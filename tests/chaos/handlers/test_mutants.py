@@ -20,13 +20,16 @@ FIRST_SEEDS = {
     "let-keys-excuse-lost-steps": 109,
     "forget-decisions-about-other-arguments": 111,
     "approve-without-self": 167,
+    "restore-no-state": 1,
+    "let-changed-prompt-take-any-loop": 791,
 }
+NEED_LOOPS = ("restore-no-state", "let-changed-prompt-take-any-loop")
 
 
 def find_seed(mutant: str) -> int | None:
     """Return a seed that violates the property only with the mutant."""
     for seed in range(FIRST_SEEDS[mutant], SEEDS):
-        case = generate(Random(seed))
+        case = generate(Random(seed), with_loops=mutant in NEED_LOOPS)
         with MUTANTS[mutant]():
             verdict = check(play_async, case).verdict
         if verdict.kind == "violation" and check(play_async, case).verdict.kind == "right":
