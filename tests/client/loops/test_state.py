@@ -19,10 +19,11 @@ from tenure._effects.changes.stored import Stored, attach, detach
 from tenure._effects.drivers import IN_LOOP, IN_THREAD, run_blocking
 from tenure._effects.steps import Step
 from tenure._loops.loop import Loop
-from tenure._loops.tools import Kind, kind_of
+from tenure._loops.tools import Kind, Told, kind_of
 from tenure._runtime.host_process import waits_for_tasks
 
 from tests.client.effects.support import fail_first, triggered
+from tests.client.loops.test_errors import reraise
 from tests.client.loops.test_loop import FRAMEWORK, Context, TryAgain
 
 NOTICE = "has changed data that a replay does not restore"
@@ -307,6 +308,47 @@ async def test_change_mixed_with_an_interrupted_tool_is_lost(how):
     assert (sorted(items), total) == (["fast", "slow"], 2 * (how == "counts"))
     ended = await tenure.testing.run(overlapping(tenure.effect, is_interrupted=True, **{how: True}), attempts=3)
     assert (ended.state, ended.in_doubt) == ("held", ("fast",))
+
+
+async def test_change_after_a_failed_tool_is_repeated_once():
+    calls = []
+
+    async def handler(run):
+        cart = Cart()
+        loop = Loop.start(FRAMEWORK, "shop", [], state={"deps": cart})
+
+        async def count(name):
+            calls.append(name)
+            cart.total += 1
+            if calls == ["failing"]:
+                raise ValueError("down")
+
+        for name in ("failing", "other") if run.attempt == 1 else ("other", "failing"):
+            with contextlib.suppress(ValueError):
+                await loop.tool(IN_LOOP, 0, name, {}, Kind.STEP, functools.partial(count, name), reraise)
+        if run.attempt < 3:
+            raise ValueError("a later failure")
+        return cart.total
+
+    assert (await tenure.testing.run(handler, attempts=3)).json() == 2
+    assert calls == ["failing", "other", "other", "failing"]
+
+
+async def test_error_that_middleware_tells_keeps_its_changes():
+    async def work():
+        cart = Cart()
+        loop = Loop.start(FRAMEWORK, "shop", [], state={"deps": cart})
+
+        async def add():
+            cart.items.append("tea")
+            raise ValueError("down")
+
+        with contextlib.suppress(ValueError):
+            await loop.tool(IN_LOOP, 0, "add", {}, Kind.STEP, add, reraise)
+        await loop.tool(IN_LOOP, 0, "add", {}, Kind.STEP, lambda: Told("down"), reraise)
+        return cart
+
+    assert await replay(work) == [Cart(["tea"])] * 2
 
 
 async def test_plain_code_beside_a_tool_is_not_recorded():

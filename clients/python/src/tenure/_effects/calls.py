@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
-from tenure._effects.changes.tracker import Root, Watch
+from tenure._effects.changes.tracker import Change, Root, Watch
 from tenure._effects.observed_requests import ObservedRequests
 from tenure._runtime.host_process import OnRequestEnd, pass_to_thread_pools, watch_requests
 from tenure._runtime.sent_requests import SentRequest
@@ -86,6 +86,8 @@ class Call:
         self.is_model = False  # True for a model call of a loop
         self.is_wrapper = False  # True for a tool call whose work is an inner step or effect
         self.watch: Watch | None = None
+        # As in `Watch`. A loop starts a new one in each turn.
+        self.failed_tools: dict[str, list[Change]] = {} if self.parent is None else self.parent.failed_tools
         self.is_abandoned = False  # True for a tool call whose failure the model is told
         # The exception that the user's own function has raised, as opposed to an error of Tenure about this call.
         self.own_error: BaseException | None = None

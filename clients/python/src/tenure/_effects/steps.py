@@ -3,6 +3,7 @@
 Rules
   * A result is committed before the call returns, with one commit. An exception goes into the journal (turns.py).
   * A result that cannot be stored still reaches the caller, with a warning. A later attempt repeats that step.
+  * A stored result is final. So a step that runs again for its lost changes (changes/) stores under a further key.
   * Concurrent calls with one key wait for the first call.
 """
 
@@ -51,6 +52,8 @@ class Step:
         self.lost_ms, self.is_dropped = 0, False
         self.saved_ms = 0  # when an earlier call saved the step, with or without its result
         self._key, self._message = call.key, run.message
+        self._stored_as = call.key
+        self._repeats = 0
         # How the call is reported. Tenure's own steps have no kind.
         self.kind: job_pb2.CallKind.ValueType | None = job_pb2.CALL_KIND_STEP
         self.arguments: object = function
@@ -104,11 +107,23 @@ class Step:
                 if not why:
                     self._note_replayed(step)
                     return value
-                log.warning("step %r runs again, to repeat what it has changed in %s", self._call.name, why)
+                if (value := await self._load_repeat(driver, step.saved_ms, why)) is not MISSING:
+                    return value
         if step.saved_ms:
             self.lost_ms = step.saved_ms
             state.path.note_step_lost(step.saved_ms)
         return MISSING
+
+    async def _load_repeat(self, driver: Driver, lost_ms: int, why: str) -> Any:
+        """Return the result that has replaced one whose changes are lost, or MISSING."""
+        assert self.turn is not None
+        self._state.path.note_step_lost(lost_ms)
+        self._repeats += 1
+        self._stored_as = f"{self._key}-repeat-{self._repeats}"
+        self.turn.changes.store_as(self._stored_as)
+        if (value := await self.load(driver)) is MISSING:
+            log.warning("step %r runs again, to repeat what it has changed in %s", self._call.name, why)
+        return value
 
     def _note_replayed(self, step: job_pb2.GetStepResponse) -> None:
         state = self._state
@@ -137,6 +152,8 @@ class Step:
         if cancelled is None and not self._keeps(value):
             return value
         request = self._request(value, started)
+        if self.turn is not None and self.turn.changes.is_lost:
+            request.key = self._key  # A repeat that is no better than the first result takes no space.
         if not self.is_dropped:
             arguments.warn_if_changed()
         # Finish saving even if the caller is cancelled, because the result was expensive to compute.
@@ -151,7 +168,7 @@ class Step:
         request = job_pb2.SaveStepRequest(
             run_id=self._message.run_id,
             token=self._message.token,
-            key=self._key,
+            key=self._stored_as,
             name=shorten(self._call.name, NAME_BYTES_MAX),
             detail=self._call.detail,
             duration_ms=round((time.monotonic() - started) * 1000),
@@ -175,7 +192,7 @@ class Step:
     # ---- on the I/O thread ---------------------------------------------------------------------------------------
 
     async def _load(self) -> job_pb2.GetStepResponse:
-        request = job_pb2.GetStepRequest(run_id=self._message.run_id, key=self._key)
+        request = job_pb2.GetStepRequest(run_id=self._message.run_id, key=self._stored_as)
         return await self._persist(GET_STEP, request, load_from_record)
 
     async def _save(self, request: job_pb2.SaveStepRequest) -> None:

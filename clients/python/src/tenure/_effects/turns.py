@@ -155,6 +155,9 @@ class Turn:
         except asyncio.CancelledError as error:
             self._record(call, error)
             raise
+        except errors.AwaitingApproval:
+            self.changes.note_failure()
+            raise
         finally:
             self.changes.close()
             self._replay.order.forget(self._journal.positions.get(self.entry))
@@ -196,9 +199,10 @@ class Turn:
         order = self._replay.order
         if not self.changes.has_state or call.is_wrapper or order.is_idle or not self._run.message.may_have_steps:
             return
-        if not self._journal.has_children(self.entry.call):  # Otherwise the others may wait for one of those.
-            with self._run.path.blocked(call):
-                await order.take_turn(driver, min(self._position, (Rank.GUESS,)), lambda: None, self._patience)
+        inner = self._journal.find_first_start_inside(self.entry.call)  # Later outcomes wait for that call.
+        position = min(self._position, (Rank.GUESS,) if inner is None else (Rank.JOURNAL, inner))
+        with self._run.path.blocked(call):
+            await order.take_turn(driver, position, lambda: None, self._patience)
 
     def note_stored(self, saved_ms: int, sequence: int) -> None:
         """Record that the call has a stored result from that time, so that its function does not run."""
@@ -293,6 +297,8 @@ class Turn:
 
     def _record(self, call: Call, error: BaseException | None) -> None:
         entry = self.entry
+        if error is not None:
+            self.changes.note_failure()
         self._replay.order.forget(self._journal.positions.get(entry))
         self._replay.order.in_use = entry.label
         self._replay.last_outcome_at = self._run.session.clock()

@@ -27,7 +27,7 @@ from tenure import errors
 from tenure._effects.arguments import digest
 from tenure._effects.calls import Call, LoopScope, call_id, current_call
 from tenure._effects.changes.sharing import predates
-from tenure._effects.changes.tracker import Root
+from tenure._effects.changes.tracker import Root, Watch
 from tenure._effects.drivers import Driver, bind_work, call_either
 from tenure._effects.effects import FINGERPRINT_DIGITS
 from tenure._effects.records import begin_record
@@ -208,6 +208,7 @@ class Loop:
 
     async def _make_step(self, driver: Driver, call: Call, decide: Callable[[], Any]) -> Step:
         call.is_model = True
+        self._call.failed_tools = {}
         step = Step(self._run, call, bind_work(driver, decide))
         step.kind = job_pb2.CALL_KIND_MODEL
         step.arguments = None
@@ -286,6 +287,22 @@ class Loop:
         finally:
             self._tools.discard(done)
             done.set_result(None)
+
+    @contextmanager
+    def counting(self) -> Iterator[None]:
+        """Enclose code in which the framework counts a tool's end. That is no change of the tools that still run."""
+        tracker = self._run.changes
+        parent = next((each.watch for each in self._call.with_parents() if each.watch is not None), None)
+        watch = Watch(self._call.key, [each for each in self._roots if each.is_counter], parent, is_wrapper=False)
+        with tracker.lock:
+            tracker.open(watch)
+            watch.in_slice = True
+        try:
+            yield
+        finally:
+            with tracker.lock:
+                tracker.collect(watch)
+                tracker.close(watch)
 
     # ---- both --------------------------------------------------------------------------------------------------------
 

@@ -49,6 +49,7 @@ class CallChanges:
         self._restorable: list[StoredChange] = []
         self._token = 0  # of the run that has stored them
         self._is_unknown = False
+        self.is_lost = False  # True if this call's new changes cannot be stored
 
     def open(self) -> None:
         call = self._call
@@ -58,7 +59,9 @@ class CallChanges:
         if call.is_model and parent is None:
             return
         # A model call has no changes. It only shows that the enclosing call waits.
-        self._watch = call.watch = Watch(call.key, () if call.is_model else call.loop.roots, parent, call.is_wrapper)
+        roots = () if call.is_model else call.loop.roots
+        self._watch = Watch(call.key, roots, parent, call.is_wrapper, call.failed_tools, call.key)
+        call.watch = self._watch
         with self._tracker.lock:
             if parent is not None and call.is_model:
                 self._tracker.collect(parent)
@@ -68,8 +71,18 @@ class CallChanges:
     def close(self) -> None:
         if self._watch is not None:
             with self._tracker.lock:
+                if self._watch.has_failed and self._call.is_tool:
+                    self._tracker.note_failed_tool(self._watch)
                 self._tracker.close(self._watch)
             self._call.watch = None
+
+    def note_failure(self) -> None:
+        if self._watch is not None:
+            self._watch.has_failed = True
+
+    def store_as(self, key: str) -> None:
+        if self._watch is not None:
+            self._watch.stored_as = key
 
     @property
     def has_state(self) -> bool:
@@ -138,6 +151,7 @@ class CallChanges:
                 why = f"what {self._call} has changed in {describe_place(change, edit)} is not stored ({edit.key})"
                 log.warning("%s. A replay runs a step again, and is held at an effect. Keep a reference there", why)
                 self._run.replay.note_unreplayable(why)
+                self.is_lost = True
                 self._notice()
                 return
 
@@ -145,6 +159,7 @@ class CallChanges:
 
     async def load(self, driver: Driver, stored: Stored | None) -> str:
         """Prepare to restore a stored outcome's changes. If they are lost, return where and why."""
+        self._restorable = []
         if self.has_state and not all(each.is_complete for each in self._roots.values()):
             self._notice()
         if stored is None or self._call.loop.stand_in is None:
@@ -248,7 +263,7 @@ def _find_footprint_beside(watch: Watch, root: Root) -> Footprint:
     """Return what the calls that run beside a replayed one have already changed."""
     footprint = Footprint()
     for other in filter(watch.is_beside, root.watches):
-        for change in (each for each in other.changes if each.owners):
+        for change in (each for each in other.changes if not each.is_restored):
             footprint.add(change.edits.get(root, ()))
     return footprint
 

@@ -11,6 +11,7 @@ import functools
 from collections.abc import Callable
 
 from tenure._connection.session import GET_RECORD, GET_STEP
+from tenure._effects.calls import call_id
 from tenure._effects.changes.edits import Edit
 from tenure._effects.changes.stored import Stored, StoredChange, detach
 from tenure._effects.drivers import Driver
@@ -86,9 +87,17 @@ class Overlaps:
             fetch = functools.partial(persist, run.message, run.remaining, lambda: self._fetch(key))
             with run.replay.order.loading():
                 result = await driver.io(run.connection.io_thread, fetch)
-            run.changes.loaded.setdefault(which, detach(result)[1])
+            run.changes.loaded.setdefault(which, detach(result)[1] or self._find_with_error(key))
         stored: Stored | None = run.changes.loaded.get(which)
         return stored
+
+    def _find_with_error(self, key: str) -> Stored | None:
+        """Return the changes of a call whose error this attempt raises again."""
+        replay = self._run.replay
+        with replay.lock:
+            recorded = [each for each in replay.journal.positions if each.changes and each.bound and not each.doubt]
+            own = (each for each in recorded if each.call == call_id(key) and each.failed_token == self._stored.token)
+            return next((Stored.decode(each.changes) for each in own), None)
 
     async def _fetch(self, key: str) -> bytes:
         run = self._run

@@ -70,10 +70,10 @@ def list_changes(watch: Watch) -> list[StoredChange]:
         is_own = watch.changes[change]
         stored = StoredChange(change.label, change.number, root.name, change.edits[root], change.links[root])
         if not root.is_counter:
-            stored.others = [_list_keys(each) for each in change.owners if watch not in each.with_parents()]
+            stored.others = [_list_keys(each) for each in change.owners if not watch.encloses(each)]
         if is_own:
             change.keeper = change.keeper or watch
-        is_keeper = change.keeper is not None and watch in change.keeper.with_parents()
+        is_keeper = change.keeper is not None and watch.encloses(change.keeper)
         stored.values = change.values if is_keeper or not stored.others else None
         footprint = later.setdefault(root.name, Footprint())
         stored.is_needed = is_own or any(map(footprint.meets, stored.edits))
@@ -85,7 +85,8 @@ def list_changes(watch: Watch) -> list[StoredChange]:
 
 def _list_keys(watch: Watch) -> list[str]:
     """Include the call's tool, which stores the changes with the error that the model is told."""
-    return [watch.key, watch.parent.key] if watch.parent is not None and watch.parent.is_wrapper else [watch.key]
+    tool = watch.parent
+    return [watch.stored_as, tool.stored_as] if tool is not None and tool.is_wrapper else [watch.stored_as]
 
 
 def attach(result: bytes, changes: str) -> bytes:

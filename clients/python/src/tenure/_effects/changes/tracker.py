@@ -5,6 +5,7 @@ Rules
     parallel threads own it together. A change that no call can have made is plain code's, which a replay runs again.
   * A call also lists the earlier changes of the calls that are open beside it. They may end later, and a replay must
     still repeat all changes in their order.
+  * A tool that has failed may run again, so its changes count like those of an open call until the next turn.
   * The changes of a call pass to the enclosing call, whose replay skips it.
 """
 
@@ -72,10 +73,11 @@ class Change:
 
     label: str  # stays the same when a replay repeats the change
     number: int  # orders the changes of one attempt
-    owners: Sequence[Watch]  # empty if it was restored
+    owners: Sequence[Watch]  # empty if it was restored with a result, which no later attempt takes back
     edits: dict[Root, list[Edit]]
     links: dict[Root, list[Path]]
     values: str
+    is_restored: bool = False
     keeper: Watch | None = None  # the first call that has stored the values
 
 
@@ -87,9 +89,12 @@ class Watch:
     roots: Sequence[Root]
     parent: Watch | None
     is_wrapper: bool  # True for a tool whose work is an inner step or effect
+    failed_tools: dict[str, list[Change]]  # of its turn, by their keys
+    stored_as: str  # differs from the key if a step runs again
     changes: dict[Change, bool] = field(default_factory=dict)  # True for its own, False for those beside it
     open_children: int = 0
     has_loop: bool = False
+    has_failed: bool = False
     has_overlapped: bool = False
     # Where its code can be running.
     in_slice: bool = False
@@ -101,6 +106,10 @@ class Watch:
         while each is not None:
             yield each
             each = each.parent
+
+    def encloses(self, other: Watch) -> bool:
+        """Return whether a call is this one or inside it, in this try or in an earlier one."""
+        return any(each.key == self.key for each in other.with_parents())
 
     def is_beside(self, other: Watch) -> bool:
         return other not in self.with_parents() and self not in other.with_parents()
@@ -174,6 +183,15 @@ class Tracker:
             root.watches[watch] = None
         if watch.parent is not None:
             watch.parent.open_children += 1
+        watch.changes.update(dict.fromkeys(filter(watch.find_root, watch.failed_tools.pop(watch.key, ())), True))
+
+    def note_failed_tool(self, watch: Watch) -> None:
+        own = [change for change, is_own in watch.changes.items() if is_own]
+        watch.failed_tools[watch.key] = own
+        others = {other for change in own for root in change.edits for other in root.watches}
+        for other in filter(watch.is_beside, others):
+            if other.failed_tools is not watch.failed_tools:  # Another loop may use the same state.
+                other.failed_tools[watch.key] = own
 
     def close(self, watch: Watch) -> None:
         if (parent := watch.parent) is not None:
@@ -241,7 +259,10 @@ class Tracker:
             change = self._describe(groups[roots], before, {root: old_paths[root] for root in roots}, owners)
             if change is None:
                 continue
-            change.label = restored or change.label
+            if restored:
+                change.label = restored
+                change.is_restored = True
+                change.owners = [watch] if watch.has_failed else []
             self.mark(change.label, list(roots), [each.value for each in groups[roots]])
             for owner in (each for each in owners or [watch] if each.find_root(change)):
                 _note_changes_beside(owner, watches)
@@ -292,7 +313,9 @@ def _find_owners(watches: list[Watch], *, is_counter: bool) -> list[Watch]:
     can_tasks_run = not any(each.in_slice for each in watches)
     running = [each for each in watches if each.in_slice or each.in_threads or (each.in_tasks and can_tasks_run)]
     if is_counter:  # A framework counts the end of one tool while the others still run.
-        running = [each for each in running if each.has_loop or each.in_slice or not each.has_overlapped]
+        running = [
+            each for each in running if each.has_loop or each.in_slice or each.in_tasks or not each.has_overlapped
+        ]
     # A call that only waits for an inner one comes second.
     best = min(((each.is_wrapper, each.open_children > 0) for each in running), default=None)
     likely = [each for each in running if (each.is_wrapper, each.open_children > 0) == best]
@@ -301,10 +324,17 @@ def _find_owners(watches: list[Watch], *, is_counter: bool) -> list[Watch]:
 
 
 def _note_changes_beside(owner: Watch, watches: list[Watch]) -> None:
-    for other in filter(owner.is_beside, watches):
-        for change, is_own in other.changes.items():
-            if not is_own or any(change in each.changes for each in owner.with_parents()):
-                continue
-            root = owner.find_root(change)
-            if root and not root.is_counter and not any(each.is_wrapper for each in change.owners):
-                owner.changes[change] = False
+    enclosing = list(owner.with_parents())
+    others = filter(owner.is_beside, watches)
+    beside = ((other, change) for other in others for change, is_own in other.changes.items() if is_own)
+    # Once an earlier call has listed a finished one's change, it is in order. Listing it again would be quadratic.
+    unlisted = [
+        change
+        for other, change in beside
+        if other in change.owners or not any(change in each.changes for each in enclosing)
+    ]
+    failed = [change for each in enclosing for changes in each.failed_tools.values() for change in changes]
+    for change in unlisted + failed:
+        root = owner.find_root(change)
+        if root and not root.is_counter and not any(each.is_wrapper for each in change.owners):
+            owner.changes.setdefault(change, False)

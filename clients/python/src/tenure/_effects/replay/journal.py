@@ -310,8 +310,8 @@ class Journal:
     def list_unclaimed(self, group: str) -> list[Entry]:
         return list(self._unclaimed.get(group, ()))
 
-    def has_children(self, call: str) -> bool:
-        return call in self._children
+    def find_first_start_inside(self, call: str) -> int | None:
+        return min((self.start_positions[each] for each in self._children.get(call, ())), default=None)
 
     def pass_children(self, call: str, parent: Entry) -> list[Entry]:
         """Claim and return the entries inside a call that is replayed, because its function does not run."""
