@@ -181,7 +181,12 @@ class _Checker:
         return settled | {each.site for each in self._received if self._find_node(each).has_lookup}
 
     def _has_unknown_changes(self) -> bool:
-        return bool(self._unrestored or self._select("overlapped"))
+        """Return whether a tool was settled or ran in a thread, or its count may include that of an unfinished one."""
+        parallel = (each for each in walk(self._case.body) if isinstance(each, Turn) and len(each.tools) > 1)
+        waits_after_write = any(
+            tool.writes_before or getattr(tool.call, "shares_state", False) for turn in parallel for tool in turn.tools
+        )
+        return bool(self._unrestored or self._select("overlapped") or (waits_after_write and "state" in self._notices))
 
     def _check_turns(self) -> Verdict | None:
         """Find a loop with the turn of another item. Keys would hide that from the search, once a list has shrunk."""

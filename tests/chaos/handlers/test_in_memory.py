@@ -45,13 +45,19 @@ def test_sync_handlers_end_as_undisturbed() -> None:
             assert_no_finding(play_sync, case)
 
 
-@pytest.mark.parametrize("first", [0, *(pytest.param(each, marks=pytest.mark.gate) for each in (15, 30, 45))])
+@pytest.mark.parametrize("first", range(0, 60, 15))
+@pytest.mark.gate
 def test_agent_loops_end_as_undisturbed(first: int) -> None:
     for seed in range(first, first + 15):
         case = generate(Random(seed), with_loops=True)
         assert_no_finding(play_async, case)
         if not has_tasks(case):
             assert_no_finding(play_sync, case)
+
+
+@pytest.mark.parametrize("seed", [156, 178, 217, 371, 385, 397, 681])
+def test_earlier_finding_in_loops_stays_fixed(seed: int) -> None:
+    assert_no_finding(play_async, generate(Random(seed), with_loops=True))
 
 
 def test_seed_repeats_its_history() -> None:
