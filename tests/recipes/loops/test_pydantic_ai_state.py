@@ -1,5 +1,6 @@
 """What a replay gives back to an agent of pydantic-ai: its dependencies, its usage, and only its own live turns."""
 
+import asyncio
 import contextlib
 import dataclasses
 import json
@@ -92,6 +93,34 @@ async def test_parallel_delegates_restore_dependencies_and_usage(build):
 
     items, usage = await twice(work)
     assert (items, usage.requests, usage.tool_calls) == (["milk", "milk", "tea", "tea"], 8, 6)
+
+
+@pytest.mark.parametrize("build", [durable, ai.Agent], ids=["with adapter", "without"])
+async def test_tool_that_ends_beside_a_delegate_counts_once(build):
+    is_asked = asyncio.Event()
+    is_counted = asyncio.Event()
+
+    async def respond(messages, info):
+        is_asked.set()
+        await is_counted.wait()
+        return ai.ModelResponse([ai.TextPart("done")])
+
+    async def delegate(ctx: ai.RunContext) -> None:
+        await build(FunctionModel(respond)).run("buy", usage=ctx.usage)
+
+    async def look_up() -> None:
+        await is_asked.wait()
+
+    async def release(ctx, *, result, **_):
+        is_counted.set()
+        return result
+
+    async def work():
+        usage = (await agent.run("hello")).usage
+        return usage.requests, usage.tool_calls
+
+    agent = durable(TestModel(), capabilities.Hooks(after_tool_execute=release), tools=[delegate, look_up])
+    assert await twice(work) == (3, 2)
 
 
 async def test_parallel_plain_tools_count_once():

@@ -208,7 +208,7 @@ class Loop:
 
     async def _make_step(self, driver: Driver, call: Call, decide: Callable[[], Any]) -> Step:
         call.is_model = True
-        self._call.failed_tools = {}
+        self._call.ended_tools = {}
         step = Step(self._run, call, bind_work(driver, decide))
         step.kind = job_pb2.CALL_KIND_MODEL
         step.arguments = None
@@ -293,7 +293,8 @@ class Loop:
         """Enclose code in which the framework counts a tool's end. That is no change of the tools that still run."""
         tracker = self._run.changes
         parent = next((each.watch for each in self._call.with_parents() if each.watch is not None), None)
-        watch = Watch(self._call.key, [each for each in self._roots if each.is_counter], parent, is_wrapper=False)
+        counters = [each for each in self._roots if each.is_counter]
+        watch = Watch(self._call.key, counters, parent, is_wrapper=False, ended_tools={}, stored_as=self._call.key)
         with tracker.lock:
             tracker.open(watch)
             watch.in_slice = True

@@ -13,7 +13,8 @@ import functools
 import sys
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass, fields, replace
 from types import SimpleNamespace
 from typing import Any
@@ -69,6 +70,9 @@ INVALID_CALL = (-32600, -32601, -32602)
 NOTES = "$notes"
 RECORDER_ID = "tenure"
 RESPONSE = TypeAdapter(ai.ModelResponse)
+
+# Closes once pydantic-ai has added the present tool call to its usage.
+_until_counted: ContextVar[ExitStack | None] = ContextVar("tenure_until_counted", default=None)
 
 
 class TenureDurability(BaseDurabilityCapability):
@@ -177,6 +181,11 @@ class _Recorder(capabilities.AbstractCapability):
             result = await handler()
         await self._loop.finish(IN_LOOP)
         return result
+
+    async def wrap_tool_execute(self, ctx: ai.RunContext, *, args: Any, handler: Callable[[Any], Any], **_: Any) -> Any:
+        with ExitStack() as stack:
+            stack.callback(_until_counted.reset, _until_counted.set(stack))
+            return await handler(args)
 
     def get_wrapper_model(self, model: models.Model) -> models.Model | None:
         return self._loop and _Model(model, self._loop, self._read_prompt)
@@ -388,6 +397,8 @@ class _Tools(ai.WrapperToolset):
             for note in () if noting.notes else value[NOTES]:
                 ctx.enqueue(*note[0], **note[1]) if isinstance(note, list) else await ctx.emit(note)
             value = value["value"]
+        if (stack := _until_counted.get()) is not None:
+            stack.enter_context(self.loop.counting())
         if not isinstance(result, Told) or isinstance(value, str):
             return value
         if kind := next((each for each in ANSWERS if each.__name__ in value), None):

@@ -5,13 +5,14 @@ Rules
     parallel threads own it together. A change that no call can have made is plain code's, which a replay runs again.
   * A call also lists the earlier changes of the calls that are open beside it. They may end later, and a replay must
     still repeat all changes in their order.
-  * A tool that has failed may run again, so its changes count like those of an open call until the next turn.
+  * So it does for the tools of its turn that have ended. They may run again, or come later in a replay.
   * The changes of a call pass to the enclosing call, whose replay skips it.
 """
 
 from __future__ import annotations
 
 import itertools
+import re
 import threading
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -89,12 +90,13 @@ class Watch:
     roots: Sequence[Root]
     parent: Watch | None
     is_wrapper: bool  # True for a tool whose work is an inner step or effect
-    failed_tools: dict[str, list[Change]]  # of its turn, by their keys
+    ended_tools: dict[str, list[Change]]  # of its turn, by their keys
     stored_as: str  # differs from the key if a step runs again
     changes: dict[Change, bool] = field(default_factory=dict)  # True for its own, False for those beside it
     open_children: int = 0
     has_loop: bool = False
-    has_failed: bool = False
+    has_failed: bool = False  # True also if its result or its changes could not be stored
+    is_stored: bool = False
     has_overlapped: bool = False
     # Where its code can be running.
     in_slice: bool = False
@@ -113,6 +115,9 @@ class Watch:
 
     def is_beside(self, other: Watch) -> bool:
         return other not in self.with_parents() and self not in other.with_parents()
+
+    def list_ended_changes(self) -> list[Change]:
+        return [change for each in self.with_parents() for changes in each.ended_tools.values() for change in changes]
 
     def find_root(self, change: Change) -> Root | None:
         return next((each for each in self.roots if each in change.edits), None)
@@ -183,15 +188,15 @@ class Tracker:
             root.watches[watch] = None
         if watch.parent is not None:
             watch.parent.open_children += 1
-        watch.changes.update(dict.fromkeys(filter(watch.find_root, watch.failed_tools.pop(watch.key, ())), True))
+        watch.changes.update(dict.fromkeys(filter(watch.find_root, watch.ended_tools.pop(watch.key, ())), True))
 
-    def note_failed_tool(self, watch: Watch) -> None:
+    def note_ended_tool(self, watch: Watch) -> None:
         own = [change for change, is_own in watch.changes.items() if is_own]
-        watch.failed_tools[watch.key] = own
-        others = {other for change in own for root in change.edits for other in root.watches}
+        watch.ended_tools[watch.key] = own
+        others = {other for change in own for root in change.edits for other in root.watches if watch.has_failed}
         for other in filter(watch.is_beside, others):
-            if other.failed_tools is not watch.failed_tools:  # Another loop may use the same state.
-                other.failed_tools[watch.key] = own
+            if other.ended_tools is not watch.ended_tools:  # Another loop may use the same state.
+                other.ended_tools[watch.key] = own
 
     def close(self, watch: Watch) -> None:
         if (parent := watch.parent) is not None:
@@ -200,6 +205,8 @@ class Tracker:
                 if parent.find_root(change):
                     parent.changes[change] = is_own or parent.changes.get(change, False)
         watch.changes = {}
+        watch.is_stored = not watch.has_failed
+        watch.ended_tools = {}  # Its changes refer to it.
         for root in watch.roots:
             del root.watches[watch]
             if not root.watches:
@@ -278,7 +285,7 @@ class Tracker:
         try:
             values = encoder.encode([each.value for each in found])
         except Exception as error:  # noqa: BLE001  an undisturbed run must not fail for this
-            why = str(error).partition(" cannot be stored: ")[2].partition(". ")[0] or errors.format_error(error)
+            why = _explain_unstored(found, error)
             found = [_Found(target, "lost", why, None) for target in dict.fromkeys(each.target for each in found)]
             values = "[]"
         if encoder.has_omitted:
@@ -296,6 +303,14 @@ class _Found(NamedTuple):
     operation: Operation
     key: Any
     value: Any
+
+
+def _explain_unstored(found: list[_Found], error: Exception) -> str:
+    """Name the value to blame. The codec only knows it as an item of a result."""
+    if not (match := re.match(r"result\[(\d+)\].* cannot be stored: (.*?)\.(?: |$)", str(error))):
+        return errors.format_error(error)
+    edit = found[int(match[1])]
+    return f"in the {type(edit.value).__name__} {edit.key!r}, {match[2]}" if type(edit.key) is str else match[2]
 
 
 def _list_edits(node: _Node, before: dict[int, Any], roots: list[Root]) -> Iterator[_Found]:
@@ -325,16 +340,12 @@ def _find_owners(watches: list[Watch], *, is_counter: bool) -> list[Watch]:
 
 def _note_changes_beside(owner: Watch, watches: list[Watch]) -> None:
     enclosing = list(owner.with_parents())
-    others = filter(owner.is_beside, watches)
-    beside = ((other, change) for other in others for change, is_own in other.changes.items() if is_own)
-    # Once an earlier call has listed a finished one's change, it is in order. Listing it again would be quadratic.
-    unlisted = [
-        change
-        for other, change in beside
-        if other in change.owners or not any(change in each.changes for each in enclosing)
-    ]
-    failed = [change for each in enclosing for changes in each.failed_tools.values() for change in changes]
-    for change in unlisted + failed:
+    beside = [each for other in filter(owner.is_beside, watches) for each, is_own in other.changes.items() if is_own]
+    listed_outside = [each.changes for each in enclosing]
+    for change in dict.fromkeys(beside + owner.list_ended_changes()):
+        # An earlier call of a sub-agent has put a stored change in order. Listing it in each would be quadratic.
+        if all(each.is_stored for each in change.owners) and any(each.get(change) is False for each in listed_outside):
+            continue
         root = owner.find_root(change)
         if root and not root.is_counter and not any(each.is_wrapper for each in change.owners):
             owner.changes.setdefault(change, False)
