@@ -84,10 +84,14 @@ $(VENV)/docs/.installed: scripts/docs/requirements.txt
 $(VENV)/chart/.installed: tests/deploy/chart/requirements.txt
 $(VENV)/peers/.installed: bench/programs/requirements.txt clients/python/pyproject.toml
 $(VENV)/peers/.installed: options := --compile --editable clients/python
-$(VENV)/recipes/.installed: tests/recipes/requirements.txt clients/python/pyproject.toml
-$(VENV)/recipes/.installed: options := --compile --editable 'clients/python[prices]'
+$(VENV)/recipes/.installed: tests/recipes/requirements.txt tests/recipes/constraints.txt clients/python/pyproject.toml
+$(VENV)/recipes-oldest/.installed: tests/recipes/loops/oldest.txt tests/recipes/loops/newest.txt clients/python/pyproject.toml
+$(VENV)/recipes-newest/.installed: tests/recipes/loops/newest.txt always
+always:
+RECIPES := $(foreach each,recipes recipes-oldest recipes-newest,$(VENV)/$(each)/.installed)
+$(RECIPES): options := --compile --editable 'clients/python[prices]'
 # pip needs more than half an hour to resolve these packages.
-$(VENV)/recipes/.installed: needs_uv := yes
+$(RECIPES): needs_uv := yes
 
 options := --no-compile
 needs_uv :=
@@ -101,7 +105,7 @@ else
 	@$(BIN)/python -m venv --clear --without-pip $(@D)
 	@$(if $(needs_uv),$(with_pip) uv)
 endif
-	@$(if $(UV)$(needs_uv),$(with_uv),$(with_pip)) $(options) --requirement $(filter %.txt,$^)
+	@$(if $(UV)$(needs_uv),$(with_uv),$(with_pip)) $(options) --requirement $(firstword $(filter %.txt,$^))
 	@touch $@
 
 ##@ Everyday
@@ -184,7 +188,14 @@ test-all:  ## every test; some need the programs that .ci/run installs
 	  test-databases test-chart test-typescript test-go test-alerts
 
 test-frameworks: $(VENV)/.dev $(VENV)/recipes/.installed  ## the adapters for agent loops, the recipes and the metering of model calls, with the real packages
-	@PATH="$(abspath $(BIN)):$$PATH" $(VENV)/recipes/bin/python -m pytest -q -W default -n 2 --dist worksteal $(or $(TESTS),tests/recipes)
+	@$(call pytest_in,recipes) $(or $(TESTS),tests/recipes)
+pytest_in = PATH="$(abspath $(BIN)):$$PATH" $(VENV)/$(1)/bin/python -m pytest -q -W default -n 2 --dist worksteal
+
+test-frameworks-oldest: $(VENV)/.dev $(VENV)/recipes-oldest/.installed  ## the adapters with the oldest supported version of each framework
+	@$(call pytest_in,recipes-oldest) $(or $(TESTS),tests/recipes/loops)
+
+test-frameworks-newest: $(VENV)/.dev $(VENV)/recipes-newest/.installed  ## the adapters with today's newest releases
+	@$(call pytest_in,recipes-newest) $(or $(TESTS),tests/recipes/loops)
 
 $(TS_PACKAGES) $(TYPEDOC_PACKAGES): %/node_modules/.package-lock.json: %/package-lock.json
 	@test -n "$(NPM)" || { echo "the TypeScript client needs Node 20 or later, with npm" >&2; exit 1; }
