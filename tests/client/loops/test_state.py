@@ -26,7 +26,7 @@ from tests.client.effects.support import fail_first, triggered
 from tests.client.loops.test_errors import reraise
 from tests.client.loops.test_loop import FRAMEWORK, Context, TryAgain
 
-NOTICE = "has changed data that a replay does not restore"
+NOTICE = "a replay does not restore"
 KINDS = pytest.mark.parametrize("kind", [Kind.EFFECT, Kind.STEP], ids=["effect", "step"])
 
 
@@ -334,6 +334,24 @@ async def test_change_after_a_failed_tool_is_repeated_once():
     assert calls == ["failing", "other", "other", "failing"]
 
 
+@pytest.mark.parametrize("result", [None, iter([])], ids=["stored", "not stored"])
+async def test_tools_of_a_turn_may_replay_in_another_order(result):
+    async def handler(run):
+        cart = Cart()
+        loop = Loop.start(FRAMEWORK, "shop", [], state={"deps": cart})
+
+        async def count(index):
+            cart.total += 1
+            return index or result
+
+        for index in (0, 1) if run.attempt == 1 else (1, 0):
+            await loop.tool(IN_LOOP, index, "count", {}, Kind.STEP, functools.partial(count, index), repr)
+        fail_first(run)
+        return cart.total
+
+    assert (await tenure.testing.run(handler, attempts=2)).json() == 2
+
+
 async def test_error_that_middleware_tells_keeps_its_changes():
     async def work():
         cart = Cart()
@@ -517,7 +535,7 @@ async def test_tool_that_a_checkpoint_skips_is_named(caplog):
         await loop.turn(IN_LOOP, str)
 
     assert (await tenure.testing.run(handler, attempts=2)).state == "succeeded"
-    assert f"add {NOTICE}" in caplog.text
+    assert f"add has changed data that {NOTICE}" in caplog.text
 
 
 @pytest.mark.process
@@ -545,7 +563,7 @@ async def test_settled_tool_is_named(address, caplog):
     async with triggered(address, handler) as job:
         await job.settle(happened=True, result="ordered")
         await job.reaches("SUCCEEDED")
-    assert f"order {NOTICE}" in caplog.text
+    assert "order has its result from elsewhere" in caplog.text
 
 
 @pytest.mark.parametrize("value", [None, {"a": [1, ["tenure-changes:plain", "é"]]}, (Line([1]), "\ud800")])
@@ -580,3 +598,16 @@ class Flow:
 def test_step_that_changes_its_arguments_warns(code, warns, caplog):
     assert tenure.testing.run(lambda _: Flow().plan([[]], code)).state == "succeeded"
     assert (f"{NOTICE}. Return that data" in caplog.text) is warns
+
+
+def test_effect_that_changes_a_framework_context_warns(caplog):
+    context = Flow()
+    context._state = collections.UserDict()
+
+    @tenure.effect(key="item")
+    def add(context, item):
+        context.state[item] = 1
+
+    del context.api_key
+    assert tenure.testing.run(lambda _: add(context, "tea")).state == "succeeded"
+    assert "add has changed tea in its arguments" in caplog.text

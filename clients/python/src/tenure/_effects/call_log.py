@@ -214,12 +214,12 @@ class CallLog:
         finally:
             entry.end()
 
-    def notice(self, notice: job_pb2.CallNotice.ValueType, name: str, detail: str, key: str) -> None:
-        """Name something about a call that Tenure cannot judge, in the log and on the occurrence's page."""
+    def notice(self, notice: job_pb2.CallNotice.ValueType, name: str, detail: str, key: str, text: str = "") -> None:
+        """Name something that Tenure cannot judge on the occurrence's page, and in the log, there with ``text``."""
         if (notice, key) in self.notices:
             return
         subject = NOTICE_SUBJECTS.get(notice, "effect")
-        self.notices[notice, key] = f"{subject} {f'{name} ({detail})' if detail else name} {NOTICES[notice]}"
+        self.notices[notice, key] = f"{subject} {f'{name} ({detail})' if detail else name} {text or NOTICES[notice]}"
         self._notice_counts[notice] += 1
         is_among_first = self._notice_counts[notice] <= NOTICES_LOGGED_MAX
         if is_among_first:

@@ -87,7 +87,7 @@ class Call:
         self.is_wrapper = False  # True for a tool call whose work is an inner step or effect
         self.watch: Watch | None = None
         # As in `Watch`. A loop starts a new one in each turn.
-        self.failed_tools: dict[str, list[Change]] = {} if self.parent is None else self.parent.failed_tools
+        self.ended_tools: dict[str, list[Change]] = {} if self.parent is None else self.parent.ended_tools
         self.is_abandoned = False  # True for a tool call whose failure the model is told
         # The exception that the user's own function has raised, as opposed to an error of Tenure about this call.
         self.own_error: BaseException | None = None

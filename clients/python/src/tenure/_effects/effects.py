@@ -27,6 +27,7 @@ from tenure._effects.approvals import Approval
 from tenure._effects.arguments import NAME_BYTES_MAX, shorten
 from tenure._effects.attempts import AttemptState, current_owner
 from tenure._effects.calls import Call, call_id, current_call
+from tenure._effects.changes.call_arguments import CallArguments
 from tenure._effects.changes.stored import detach
 from tenure._effects.definitions import Caller
 from tenure._effects.drivers import Driver
@@ -157,7 +158,11 @@ class Effect:
                 "is an earlier effect with changed arguments, and would repeat it. @tenure.effect checks that"
             )
         call.has_begun = True
-        return await perform(driver, options, attempt, changes.watch(self._function), call)
+        given = CallArguments(state, call, self.arguments) if isinstance(self.arguments, functools.partial) else None
+        value = await perform(driver, options, attempt, changes.watch(self._function), call)
+        if given is not None:
+            given.warn_if_changed()
+        return value
 
     async def _load_changes(self, driver: Driver, begun: Known) -> Known:
         """Prepare to restore what the effect has changed in its loop's state. Return the outcome without that."""

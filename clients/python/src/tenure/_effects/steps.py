@@ -24,7 +24,7 @@ from tenure._connection.session import GET_STEP, SAVE_STEP, Kind
 from tenure._effects.arguments import NAME_BYTES_MAX, shorten
 from tenure._effects.attempts import RESULT_BYTES_MAX
 from tenure._effects.calls import Call
-from tenure._effects.changes.step_arguments import StepArguments
+from tenure._effects.changes.call_arguments import CallArguments
 from tenure._effects.changes.stored import detach
 from tenure._effects.drivers import Driver
 from tenure._effects.serialization import return_hint
@@ -144,7 +144,7 @@ class Step:
         if self.turn is not None and self.turn.may_be_confused:
             await self._state.replay.save(driver)
         self._state.did_work, started = True, time.monotonic()
-        arguments = StepArguments(self._state, self._call, self._function)
+        arguments = CallArguments(self._state, self._call, self._function)
         function = self._function if self.turn is None else self.turn.changes.watch(self._function)
         value, self._call.own_error, cancelled = await driver.call(function)
         if failure := self._call.own_error or self._call.rejection:
@@ -188,6 +188,8 @@ class Step:
         self._state.path.note_step_not_stored()
         self._state.replay.note_unreplayable(f"the result of {self._call} is not stored ({request.not_stored})")
         self.is_dropped = True
+        if self.turn is not None:
+            self.turn.changes.note_failure()
 
     # ---- on the I/O thread ---------------------------------------------------------------------------------------
 

@@ -60,7 +60,7 @@ class CallChanges:
             return
         # A model call has no changes. It only shows that the enclosing call waits.
         roots = () if call.is_model else call.loop.roots
-        self._watch = Watch(call.key, roots, parent, call.is_wrapper, call.failed_tools, call.key)
+        self._watch = Watch(call.key, roots, parent, call.is_wrapper, call.ended_tools, call.key)
         call.watch = self._watch
         with self._tracker.lock:
             if parent is not None and call.is_model:
@@ -71,8 +71,8 @@ class CallChanges:
     def close(self) -> None:
         if self._watch is not None:
             with self._tracker.lock:
-                if self._watch.has_failed and self._call.is_tool:
-                    self._tracker.note_failed_tool(self._watch)
+                if self._call.is_tool:
+                    self._tracker.note_ended_tool(self._watch)
                 self._tracker.close(self._watch)
             self._call.watch = None
 
@@ -96,15 +96,15 @@ class CallChanges:
     def depends_on_order(self) -> bool:
         return self.has_changes and self._watch is not None and self._watch.has_overlapped
 
-    def _notice(self) -> None:
+    def _notice(self, text: str = "") -> None:
         call = self._call
-        self._run.calls.notice(job_pb2.CALL_NOTICE_STATE_NOT_RESTORED, call.name, call.detail, call.key)
+        self._run.calls.notice(job_pb2.CALL_NOTICE_STATE_NOT_RESTORED, call.name, call.detail, call.key, text)
 
     def note_unknown(self) -> None:
         """Name a call whose result is from a person, a lookup or another occurrence, and so has no changes."""
         if self.has_state:
             self._is_unknown = True
-            self._notice()
+            self._notice("has its result from elsewhere, so a replay does not restore what it may have changed")
 
     # ---- recording -----------------------------------------------------------------------------------------------
 
@@ -149,10 +149,13 @@ class CallChanges:
         for change in (each for each in stored.changes if each.is_needed and not self._roots[each.root].is_counter):
             if edit := next((each for each in change.edits if each.operation == "lost"), None):
                 why = f"what {self._call} has changed in {describe_place(change, edit)} is not stored ({edit.key})"
-                log.warning("%s. A replay runs a step again, and is held at an effect. Keep a reference there", why)
+                outcome = "is held" if self._call.has_begun else "runs the step again"
+                log.warning("%s, so a replay %s. Keep plain data or a reference there", why, outcome)
                 self._run.replay.note_unreplayable(why)
                 self.is_lost = True
-                self._notice()
+                self.note_failure()
+                if self._call.has_begun:
+                    self._notice("has changed data that a replay does not restore, because it cannot be stored")
                 return
 
     # ---- replaying -----------------------------------------------------------------------------------------------
@@ -161,7 +164,7 @@ class CallChanges:
         """Prepare to restore a stored outcome's changes. If they are lost, return where and why."""
         self._restorable = []
         if self.has_state and not all(each.is_complete for each in self._roots.values()):
-            self._notice()
+            self._notice("may have changed data that a replay does not restore, because the state is too large")
         if stored is None or self._call.loop.stand_in is None:
             return ""
         if stored.occurrence != self._run.message.idempotency_key:
@@ -260,10 +263,11 @@ def _find(root: Root, path: Path) -> object:
 
 
 def _find_footprint_beside(watch: Watch, root: Root) -> Footprint:
-    """Return what the calls that run beside a replayed one have already changed."""
+    """Return what the calls that have run beside a replayed one have already changed."""
     footprint = Footprint()
-    for other in filter(watch.is_beside, root.watches):
-        for change in (each for each in other.changes if not each.is_restored):
+    running = [change for other in filter(watch.is_beside, root.watches) for change in other.changes]
+    for change in running + watch.list_ended_changes():
+        if not (change.is_restored or any(each.is_wrapper for each in change.owners)):
             footprint.add(change.edits.get(root, ()))
     return footprint
 

@@ -22,6 +22,8 @@ __all__ = ["Stored", "StoredChange", "attach", "detach", "list_changes"]
 # The entry's module says whether the result is plain JSON without it.
 PLAIN = "tenure-changes:plain"
 TAGGED = "tenure-changes:tagged"
+# Another call's restored change is copied only up to this size, if that just keeps the order.
+COPIED_BYTES_MAX = 1_000
 
 
 @dataclass(slots=True)
@@ -70,7 +72,7 @@ def list_changes(watch: Watch) -> list[StoredChange]:
         is_own = watch.changes[change]
         stored = StoredChange(change.label, change.number, root.name, change.edits[root], change.links[root])
         if not root.is_counter:
-            stored.others = [_list_keys(each) for each in change.owners if not watch.encloses(each)]
+            stored.others = [_list_keys(each, watch) for each in change.owners if not watch.encloses(each)]
         if is_own:
             change.keeper = change.keeper or watch
         is_keeper = change.keeper is not None and watch.encloses(change.keeper)
@@ -79,14 +81,15 @@ def list_changes(watch: Watch) -> list[StoredChange]:
         stored.is_needed = is_own or any(map(footprint.meets, stored.edits))
         if stored.is_needed:
             footprint.add(stored.edits, stored.links)
-        listed.append(stored)
+        if stored.is_needed or len(stored.values or "") <= COPIED_BYTES_MAX:
+            listed.append(stored)
     return listed[::-1]
 
 
-def _list_keys(watch: Watch) -> list[str]:
-    """Include the call's tool, which stores the changes with the error that the model is told."""
-    tool = watch.parent
-    return [watch.stored_as, tool.stored_as] if tool is not None and tool.is_wrapper else [watch.stored_as]
+def _list_keys(owner: Watch, watch: Watch) -> list[str]:
+    """Include the enclosing calls if ``owner`` may have failed, because they then store its changes."""
+    calls = [owner] if owner.is_stored else owner.with_parents()
+    return [each.stored_as for each in calls if not each.encloses(watch)]
 
 
 def attach(result: bytes, changes: str) -> bytes:
