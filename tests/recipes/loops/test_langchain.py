@@ -129,6 +129,7 @@ def invoking(agent):
     return handler
 
 
+needs_newer_middleware = pytest.mark.skipif(not hasattr(built_in, "ModelRetryMiddleware"), reason="needs LangChain 1.1")
 either_side = pytest.mark.parametrize("first", [True, False], ids=["tenure first", "tenure last"])
 
 # ---- ways to run an agent --------------------------------------------------------------------------------------------
@@ -541,6 +542,7 @@ async def apologize(request, handler):
 
 @either_side
 @pytest.mark.parametrize("name", ["retry", "fallback", "catch all"])
+@needs_newer_middleware
 async def test_budget_stop_passes_other_middleware(address, world, first, name):
     case, fallback = world.case(), Model(plan=[])
     retry = built_in.ModelRetryMiddleware(retry_on=(Exception,), initial_delay=500)
@@ -554,6 +556,7 @@ async def test_budget_stop_passes_other_middleware(address, world, first, name):
 
 @either_side
 @pytest.mark.parametrize("name", ["retry", "fallback"])
+@needs_newer_middleware
 async def test_second_try_of_a_model_is_replayed(address, world, first, name):
     case = world.case("refund", turn_1=[500])
     retry, other = built_in.ModelRetryMiddleware(initial_delay=0), model_for(AgentSpec(case.base_url))
@@ -611,6 +614,7 @@ async def test_inner_middleware_cannot_repeat_an_action(address, world):
 
 
 @either_side
+@needs_newer_middleware
 async def test_new_summaries_keep_the_loop(address, refund, done, first):
     class Summarizer(Model):
         def _generate(self, messages, *_, **__):

@@ -1,9 +1,10 @@
 """An AgentSpec as a LangChain agent."""
 
+import mcp
 import tenure
 from langchain.agents import create_agent
-from langchain.mcp import MCPAdapter
 from langchain.tools import ToolException
+from langchain_core.tools import StructuredTool
 from langchain_core.tools import tool as as_tool
 from langchain_openai import ChatOpenAI
 from tenure.frameworks.langchain import TenureMiddleware
@@ -36,8 +37,29 @@ def build(spec, more_tools=()):
     return create_agent(model_for(spec), [*tools, *more_tools], **options)
 
 
+async def list_mcp_tools(url):
+    async def call(name, **arguments):
+        async with mcp.Client(url) as client:
+            result = await client.call_tool(name, arguments)
+        if result.is_error:
+            raise ToolException(result.content[0].text)
+        return result.content[0].text
+
+    def convert(tool):
+        hints = tool.annotations.model_dump() if tool.annotations else {}
+        options = {"args_schema": tool.input_schema, "metadata": hints, "handle_tool_error": True}
+        return StructuredTool(name=tool.name, coroutine=lambda **given: call(tool.name, **given), **options)
+
+    try:
+        from langchain.mcp import MCPAdapter
+    except ImportError:  # Older versions leave MCP to other packages.
+        async with mcp.Client(url) as client:
+            return list(map(convert, (await client.list_tools()).tools))
+    return await MCPAdapter(url).list_tools()
+
+
 async def run(spec, message, data=None):
-    agent = build(spec, await MCPAdapter(spec.mcp_url).list_tools() if spec.mcp_url else ())
+    agent = build(spec, await list_mcp_tools(spec.mcp_url) if spec.mcp_url else ())
     if not spec.stream:
         history = [("ai", spec.question)] if spec.question else []
         return (await agent.ainvoke({"messages": [*history, message]}, context=data))["messages"][-1].text

@@ -25,10 +25,10 @@ try:
     from langchain.agents.middleware import AgentMiddleware, AgentState
     from langchain.agents.middleware.types import ModelRequest, ModelResponse, PrivateStateAttr
     from langchain.tools import ToolException, ToolRuntime
-    from langchain.tools.tool_node import ToolCallRequest
     from langchain_core.messages import BaseMessage, ToolMessage, convert_to_messages
     from langgraph.config import get_config
     from langgraph.errors import GraphInterrupt, ParentCommand
+    from langgraph.prebuilt.tool_node import ToolCallRequest
     from langgraph.types import Command
 
     from tenure.frameworks._langchain.channels import Channels, list_loop_state
@@ -37,7 +37,7 @@ try:
     from tenure.frameworks._langchain.prompts import describe_prompt
     from tenure.frameworks._langchain.tools import find_kind, is_delegation
 except ImportError as error:
-    raise ImportError(f"{__name__} cannot load ({error}): pip install 'langchain>=1.0'") from error
+    raise ImportError(f"{__name__} cannot load ({error}): pip install 'langchain>=1.0.3'") from error
 
 __all__ = ["TenureMiddleware"]
 

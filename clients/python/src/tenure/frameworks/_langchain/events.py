@@ -120,6 +120,8 @@ class Watch:
         return not self.has_started or event.get("parent_run_id") == self.node
 
     def start_tool(self, node: UUID | None) -> None:
+        if self.error is not None and find_stop(self.error):  # Older versions retry after any error.
+            raise self.error
         if self.is_effect and self.has_started and not (self.error and may_repeat(self.error)):
             message = "a middleware has called a finished tool again. Put TenureMiddleware last in the list"
             raise self.error or errors.InvalidArgument(message)
