@@ -129,7 +129,8 @@ def invoking(agent):
     return handler
 
 
-needs_newer_middleware = pytest.mark.skipif(not hasattr(built_in, "ModelRetryMiddleware"), reason="needs LangChain 1.1")
+IS_OLD = not hasattr(built_in, "ModelRetryMiddleware")
+needs_newer_middleware = pytest.mark.skipif(IS_OLD, reason="needs LangChain 1.1")
 either_side = pytest.mark.parametrize("first", [True, False], ids=["tenure first", "tenure last"])
 
 # ---- ways to run an agent --------------------------------------------------------------------------------------------
@@ -578,7 +579,7 @@ async def test_tool_retry_never_repeats_a_doubt(address, world, first):
 
 
 @either_side
-@pytest.mark.parametrize(("rejections", "told"), [(1, "refund done"), (2, "429")])
+@pytest.mark.parametrize(("rejections", "told"), [(1, "refund done"), (2, "HTTPError" if IS_OLD else "429")])
 async def test_retried_rejection_is_replayed_as_told(address, world, first, rejections, told):
     case = world.case("refund", "refund", refund=[429] * rejections)
     agent = shop_agent(case, tool_retry(), first=first)
