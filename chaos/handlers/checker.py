@@ -48,17 +48,25 @@ class Verdict(NamedTuple):
 def judge(case: Case, events: list[Event]) -> Verdict:
     events = list(_name_doubts_of_tools(case, events))
     verdict = _Checker(case, events).judge()
-    stale = _list_stale_turns(events)
+    stale = _list_stale_turns(case, events)
     if verdict.is_finding and stale and not _Checker(case, [*stale, *events]).judge().is_finding:
         return Verdict("limit", "a stored turn has followed a tool that had to run again")
     return verdict
 
 
-def _list_stale_turns(events: list[Event]) -> list[Event]:
+def _waits_after_write(case: Case) -> bool:
+    """Return whether a tool can be interrupted after a change on which a parallel tool builds."""
+    parallel = (each for each in walk(case.body) if isinstance(each, Turn) and len(each.tools) > 1)
+    tools = (tool for turn in parallel for tool in turn.tools)
+    return any(each.writes_before or getattr(each.call, "shares_state", False) for each in tools)
+
+
+def _list_stale_turns(case: Case, events: list[Event]) -> list[Event]:
     """Return the turns that were replayed for another conversation after a loss, as if the model had answered so."""
     asked = {(each.call, each.answer) for each in events if each.kind == "answered"}
     after_loss = itertools.dropwhile(lambda each: each.kind not in (*LOSSES, "overlapped"), events)
-    turns = (each for each in after_loss if each.kind == "saw" and each.function == Turn.function)
+    concerned = events if _waits_after_write(case) else after_loss
+    turns = (each for each in concerned if each.kind == "saw" and each.function == Turn.function)
     stale = (each for each in turns if each.answer.startswith("ok") and (each.call, each.answer) not in asked)
     return [replace(each, kind="answered") for each in stale]
 
@@ -182,11 +190,8 @@ class _Checker:
 
     def _has_unknown_changes(self) -> bool:
         """Return whether a tool was settled or ran in a thread, or its count may include that of an unfinished one."""
-        parallel = (each for each in walk(self._case.body) if isinstance(each, Turn) and len(each.tools) > 1)
-        waits_after_write = any(
-            tool.writes_before or getattr(tool.call, "shares_state", False) for turn in parallel for tool in turn.tools
-        )
-        return bool(self._unrestored or self._select("overlapped") or (waits_after_write and "state" in self._notices))
+        is_entangled = _waits_after_write(self._case) and "state" in self._notices
+        return bool(self._unrestored or self._select("overlapped") or is_entangled)
 
     def _check_turns(self) -> Verdict | None:
         """Find a loop with the turn of another item. Keys would hide that from the search, once a list has shrunk."""
