@@ -124,6 +124,7 @@ class Journal:
         self._count_event = itertools.count(1).__next__
         self._unclaimed: dict[str, dict[Entry, None]] = {}  # by group
         self._functions: set[str] = set()  # those that have called a step in this attempt
+        self._recorded_sites: set[str] = set()
         self._by_place: dict[tuple[str, str], list[Entry]] = {}
         self._children: dict[str, list[Entry]] = {}  # by the id of each enclosing call
         self._reserved: Counter[tuple[str, int]] = Counter()
@@ -207,6 +208,7 @@ class Journal:
                 del self.entries[entry.label]
 
     def _index(self, entry: Entry) -> None:
+        self._recorded_sites.add(entry.site)
         self._unclaimed.setdefault(entry.group, {})[entry] = None
         self._by_place.setdefault((entry.group, entry.after), []).append(entry)
         self._reserved[entry.group, entry.number] += entry.holds_number
@@ -249,7 +251,7 @@ class Journal:
         """Return whether an entry has followed an error, such as the next item's step, and the call its success."""
         if entry.owed < Owed.CALL or entry.group not in self._shared:
             return False
-        is_code_unchanged = function_of(entry.site) in self._functions
+        is_code_unchanged = function_of(entry.site) in self._functions or site in self._recorded_sites
         return is_code_unchanged and entry.site != site
 
     def guess(self, group: str, trail: Trail, site: str) -> Entry | None:
