@@ -184,8 +184,6 @@ class Idempotency:
                     "@tenure.effect would hold it for review",
                     type(error).__name__,
                 )
-        if outcome == "in_doubt" and self.is_tool and not stopped and call is not None and call.requests.has_only_reads:
-            text += ". If this tool only reads, mark it with @tenure.step"
         return Failure(text, in_doubt=True) if outcome == "in_doubt" else Failure(text, retryable=True, rejected=True)
 
     def _is_turned_back(self, error: BaseException, call: Call | None) -> bool:
