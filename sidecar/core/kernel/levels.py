@@ -49,6 +49,7 @@ class Feature(IntEnum):
     # Release 0.5.0
     BOUND_APPROVALS = CALL_NOTICES = JOB_SCOPE = JOURNAL = LOST_ANSWERS = RESOLVED_CALLS = RETRIED_SUCCESSES = 5
     UNORDERED_PAYLOADS = 5
+    HAND_OVERS = JOB_TURNS = LATE_OUTCOMES = 5
 
 
 T = TypeVar("T", bound=msgspec.Struct)

@@ -67,6 +67,10 @@ GUARDED: Mapping[str, str] = {
         AcknowledgeInterrupt: session_id
         ExtendShare: session_id
     """,
+    "An agent cannot report for an operator's session, or after a resolution or a restore (late_outcomes.py).": """
+        CompleteRecord: lost_session_id
+        FailRecord: lost_session_id
+    """,
     "Each item is admitted like a call of its own (caller.py, services/apply_file.py).": """
         ApplyFile: limits budgets apply rollback
         ApplyJobs: jobs
@@ -180,7 +184,7 @@ UNRESTRICTED: Mapping[str, str] = {
             has_result notice
         CompleteRun: run_id token result result_type not_kept spent in_doubt
         FailRun: run_id token error retryable retry_after_ms worker_stopped not_now spent needed nothing_done in_doubt
-            delay_source actions replayed_errors
+            delay_source actions replayed_errors handed_over
         Action: key function arguments effect job_scope
         AcknowledgeInterrupt: run_id token detail spent in_doubt
         ExtendShare: run_id token spent needed wanted in_doubt share_version in_use

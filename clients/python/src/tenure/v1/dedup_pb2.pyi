@@ -458,6 +458,7 @@ class CompleteRecordRequest(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
     RESULT_FIELD_NUMBER: _builtins.int
+    LOST_SESSION_ID_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     key: _builtins.str
     session_id: _builtins.str
@@ -465,6 +466,11 @@ class CompleteRecordRequest(_message.Message):
     attempt: _builtins.int
     result: _builtins.bytes
     """At most 900,000 bytes."""
+    lost_session_id: _builtins.str
+    """Set for a late outcome: the caller's earlier session, which began the attempt and was lost before it could report.
+    The call is rejected if the record has been resolved or begun again since, or if the cluster has been restored. An
+    occurrence that was held because of the record continues. Requires feature level 5.
+    """
     def __init__(
         self,
         *,
@@ -474,10 +480,11 @@ class CompleteRecordRequest(_message.Message):
         request_id: _builtins.str = ...,
         attempt: _builtins.int = ...,
         result: _builtins.bytes = ...,
+        lost_session_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "key", b"key", "request_id", b"request_id", "result", b"result", "session_id", b"session_id", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "key", b"key", "lost_session_id", b"lost_session_id", "request_id", b"request_id", "result", b"result", "session_id", b"session_id", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -520,6 +527,7 @@ class FailRecordRequest(_message.Message):
     TOOK_EFFECT_FIELD_NUMBER: _builtins.int
     IN_DOUBT_FIELD_NUMBER: _builtins.int
     REJECTED_FIELD_NUMBER: _builtins.int
+    LOST_SESSION_ID_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     key: _builtins.str
     session_id: _builtins.str
@@ -541,6 +549,10 @@ class FailRecordRequest(_message.Message):
     """Set together with `retryable` if no attempt at this effect can have happened. Set this field only if
     `Run.feature_level` is at least 4.
     """
+    lost_session_id: _builtins.str
+    """See CompleteRecordRequest.lost_session_id. If that session never got the response to BeginRecord, and so did not
+    start the work, set `retryable` and leave `attempt` 0. The cluster then decides `rejected`.
+    """
     def __init__(
         self,
         *,
@@ -554,10 +566,11 @@ class FailRecordRequest(_message.Message):
         took_effect: _builtins.bool = ...,
         in_doubt: _builtins.bool = ...,
         rejected: _builtins.bool = ...,
+        lost_session_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "error", b"error", "in_doubt", b"in_doubt", "key", b"key", "rejected", b"rejected", "request_id", b"request_id", "retryable", b"retryable", "session_id", b"session_id", "tenant", b"tenant", "took_effect", b"took_effect"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "error", b"error", "in_doubt", b"in_doubt", "key", b"key", "lost_session_id", b"lost_session_id", "rejected", b"rejected", "request_id", b"request_id", "retryable", b"retryable", "session_id", b"session_id", "tenant", b"tenant", "took_effect", b"took_effect"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -3734,6 +3734,7 @@ class FailRunRequest(_message.Message):
     DELAY_SOURCE_FIELD_NUMBER: _builtins.int
     ACTIONS_FIELD_NUMBER: _builtins.int
     REPLAYED_ERRORS_FIELD_NUMBER: _builtins.int
+    HANDED_OVER_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     session_id: _builtins.str
     run_id: _builtins.str
@@ -3762,9 +3763,15 @@ class FailRunRequest(_message.Message):
     LimitService.HoldLimit first to hold one. If it is unset and the run uses exactly one limit, that limit is held.
     """
     replayed_errors: _builtins.bool
-    """Set if the attempt has replayed caught errors, which a later attempt will try again. The attempt does not count, and
-    the next one starts at once. Set this field only if `Run.feature_level` is at least 5.
+    """Set if the attempt has only replayed, and the next one will do the work, such as trying caught errors again. The
+    attempt does not count, and the next one starts at once. Set this field only if `Run.feature_level` is at least 5.
     It is ignored after 25 such attempts in a row, and for the first attempt of an at-most-once occurrence.
+    """
+    handed_over: _builtins.bool
+    """Set together with `worker_stopped` and `retryable` if a stopping worker has ended the attempt between two calls. The
+    attempt counts against no limit and costs only `spent`. The next one starts at once. First call ServeJobs with no
+    slots: the field is ignored while the session takes runs, and for an at-most-once job.
+    Set this field only if `Run.feature_level` is at least 5.
     """
     @_builtins.property
     def spent(self) -> Global___Cost:
@@ -3808,10 +3815,11 @@ class FailRunRequest(_message.Message):
         delay_source: Global___DelaySource.ValueType = ...,
         actions: _abc.Iterable[Global___ActionRequest] | None = ...,
         replayed_errors: _builtins.bool = ...,
+        handed_over: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["in_doubt", b"in_doubt", "needed", b"needed", "spent", b"spent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actions", b"actions", "delay_source", b"delay_source", "error", b"error", "in_doubt", b"in_doubt", "needed", b"needed", "not_now", b"not_now", "nothing_done", b"nothing_done", "replayed_errors", b"replayed_errors", "request_id", b"request_id", "retry_after_ms", b"retry_after_ms", "retryable", b"retryable", "run_id", b"run_id", "session_id", b"session_id", "spent", b"spent", "tenant", b"tenant", "token", b"token", "worker_stopped", b"worker_stopped"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actions", b"actions", "delay_source", b"delay_source", "error", b"error", "handed_over", b"handed_over", "in_doubt", b"in_doubt", "needed", b"needed", "not_now", b"not_now", "nothing_done", b"nothing_done", "replayed_errors", b"replayed_errors", "request_id", b"request_id", "retry_after_ms", b"retry_after_ms", "retryable", b"retryable", "run_id", b"run_id", "session_id", b"session_id", "spent", b"spent", "tenant", b"tenant", "token", b"token", "worker_stopped", b"worker_stopped"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
