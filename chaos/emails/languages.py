@@ -29,6 +29,7 @@ class Program(Enum):
 
     NEWSLETTER = ("chaos.emails.agent", "newsletter.js")
     RECEIPTS = ("chaos.emails.receipts.agent", "receipts.js")
+    TICKETS = ("chaos.emails.night.agent", "tickets.js")
 
 
 def require_installed(fleet: str) -> None:

@@ -14,7 +14,7 @@ import socket
 import struct
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from http import HTTPStatus
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from chaos.emails.plan import PROCESS_FAULTS, Fault, Kind, Server
 
@@ -101,16 +101,21 @@ class Servers:
         await connection.read_until(b"\r\n")
         headers = email.message_from_string(await connection.read_until(b"\r\n\r\n"))
         request = json.loads(await connection.reader.readexactly(int(headers["Content-Length"])))
+        status, answer = await self.respond(server, request, headers["User-Agent"], connection)
+        body = json.dumps(answer)
+        head = f"HTTP/1.1 {status.value} {status.phrase}\r\nContent-Length: {len(body)}\r\nConnection: close"
+        connection.writer.write(f"{head}\r\nContent-Type: application/json\r\n\r\n{body}".encode())
+
+    async def respond(self, server: Server, request: Any, agent: str, connection: Connection) -> tuple[HTTPStatus, Any]:
+        """Return the status and the JSON body that answer an HTTP request."""
         if server is Server.MODEL:
             # The serial number makes every draft unique, like the output of a real model.
             customer = request["customer"]
-            entry = Entry(customer, f"Offer {len(self.charges) + 1} for {customer}", headers["User-Agent"])
+            entry = Entry(customer, f"Offer {len(self.charges) + 1} for {customer}", agent)
         else:
-            entry = Entry(request["to"], request["text"], headers["User-Agent"])
+            entry = Entry(request["to"], request["text"], agent)
         status = STATUSES.get(await self.process(server, entry, connection), HTTPStatus.OK)
-        body = json.dumps({"text": entry.text} if status is HTTPStatus.OK else {"error": status.phrase})
-        head = f"HTTP/1.1 {status.value} {status.phrase}\r\nContent-Length: {len(body)}\r\nConnection: close"
-        connection.writer.write(f"{head}\r\n\r\n{body}".encode())
+        return status, {"text": entry.text} if status is HTTPStatus.OK else {"error": status.phrase}
 
     async def _serve_smtp(self, connection: Connection) -> None:
         agent = recipient = ""

@@ -88,10 +88,10 @@ def find_gaps(evidence: Evidence) -> list[str]:
     return [*gaps, *(f"the operator never resolved an unknown outcome with --as {outcome}" for outcome in unused)]
 
 
-def exit_status(evidence: Evidence) -> int:
-    if find_violations(evidence):
+def exit_status(violations: list[str], gaps: list[str]) -> int:
+    if violations:
         return VIOLATED
-    return INCONCLUSIVE if find_gaps(evidence) else PASSED
+    return INCONCLUSIVE if gaps else PASSED
 
 
 def summarize(evidence: Evidence) -> list[str]:

@@ -20,3 +20,9 @@ def test_every_customer_gets_exactly_one_email(tmp_path: Path, capsys: pytest.Ca
     assert f"{CUSTOMERS_MIN} got one email, 0 more than one, 0 none" in printed.out
     assert " 0 of them for a finished step" in printed.out
     assert "41 sent once, 1 listed for review, 0 dropped" in printed.out
+
+
+def test_only_a_kill_needs_a_person(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    status = main(["emails", "--night", "short", "--agents", "typescript", "--seed", "1", "--report", str(tmp_path)])
+    printed = capsys.readouterr()
+    assert status == 0, printed.out + printed.err

@@ -31,3 +31,9 @@ def test_the_same_agent_without_once_sends_duplicates(tmp_path: Path, capsys: py
     printed = capsys.readouterr().out
     assert status == 1, printed
     assert re.search(r" [1-9]\d* more than one, 0 none", printed), printed
+
+
+def test_only_a_kill_needs_a_person(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    status = main(["emails", "--night", "short", "--agents", "python", "--seed", "1", "--report", str(tmp_path)])
+    printed = capsys.readouterr()
+    assert status == 0, printed.out + printed.err

@@ -45,7 +45,7 @@ CLEAN = Evidence(
 
 
 def test_repeated_charge_for_unfinished_call_is_allowed() -> None:
-    assert exit_status(CLEAN) == 0
+    assert exit_status(find_violations(CLEAN), find_gaps(CLEAN)) == 0
 
 
 @pytest.mark.parametrize(
@@ -74,7 +74,7 @@ def test_each_failure_is_reported(change: dict[str, Any], status: int, message: 
     evidence = replace(CLEAN, **change)
     (problem,) = find_violations(evidence) + find_gaps(evidence)
     assert message in problem
-    assert exit_status(evidence) == status
+    assert exit_status(find_violations(evidence), find_gaps(evidence)) == status
 
 
 @pytest.mark.parametrize(
@@ -94,7 +94,7 @@ def test_each_failure_of_a_receipt_is_reported(change: dict[str, Any], status: i
     evidence = replace(CLEAN, receipts=replace(RECEIPTS, **change))
     (problem,) = find_violations(evidence) + find_gaps(evidence)
     assert message in problem
-    assert exit_status(evidence) == status
+    assert exit_status(find_violations(evidence), find_gaps(evidence)) == status
 
 
 def test_receipts_newer_than_backup_are_reported_separately() -> None:
