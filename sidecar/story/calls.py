@@ -8,6 +8,7 @@ Rules
 
 from __future__ import annotations
 
+import re
 from bisect import bisect_right
 from collections.abc import Container, Sequence
 
@@ -35,7 +36,7 @@ def add_stored(attempts: Sequence[Period], entries: Sequence[ProgressEntry], set
     latest_ms = [each.calls[-1].offset_ms if each.calls else -1 for each in attempts]
     for each in attempts:
         each.calls_omitted = each.calls[-1].number - len(each.calls) if each.calls else 0
-    for entry in (each for each in entries if not each.whole_path):
+    for entry in (each for each in entries if not (each.whole_path or _is_loop_fact(each))):
         # The cluster has the time at which a step was saved, and at which an effect was begun.
         is_step = entry.kind == job_pb2.PROGRESS_KIND_STEP
         if (at := bisect_right(starts, entry.started_wall_ms + is_step * entry.duration_ms) - 1) < 0:
@@ -62,12 +63,12 @@ def add_stored(attempts: Sequence[Period], entries: Sequence[ProgressEntry], set
         _finish(attempt)
 
 
-def excuse_replay(attempt: Period) -> None:
-    """Remove the failure from an attempt that has only raised the errors of earlier attempts again."""
-    attempt.detail = ""
+def excuse(attempt: Period, detail: str) -> None:
+    """Remove the failure from an attempt that has only replayed, or that was handed over."""
+    attempt.detail = detail
     for call in attempt.calls:
         call.fatal = False
-        if call.kind == job_pb2.CALL_KIND_HANDLER:
+        if call.kind == job_pb2.CALL_KIND_HANDLER or call.state == UNFINISHED:
             call.state = job_pb2.CALL_STATE_DEFERRED
 
 

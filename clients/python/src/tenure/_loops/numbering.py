@@ -214,9 +214,9 @@ class Numbering:
 
     def _fact(self, run: RunState, place: Place, name: str, value: object = None) -> Step:
         # A crash can leave a fact without its place, whose number then goes to another prompt.
-        return self._step(run, f"{self._start_key(run, place.number)}-{name}-{place.prompt[:8]}", value, name)
+        return self._step(run, f"{self._start_key(run, place.number)}-{name}-{place.prompt[:8]}", value)
 
-    def _step(self, run: RunState, key: str, value: object = None, detail: str = "start") -> Step:
-        step = Step(run, Call(key, self._agent, detail), functools.partial(lambda: value))
+    def _step(self, run: RunState, key: str, value: object = None) -> Step:
+        step = Step(run, Call(key, self._agent, "start"), functools.partial(lambda: value))
         step.kind = None
         return step

@@ -102,7 +102,8 @@ class _Slices:
                 try:
                     yield awaited
                 except BaseException as thrown:  # noqa: BLE001  the coroutine gets it
-                    error = thrown
+                    # This frame would otherwise appear in the middle of the user's traceback.
+                    error = thrown.with_traceback(thrown.__traceback__ and thrown.__traceback__.tb_next)
                 if self._budget > 0:
                     _switch(self._tracker, self.watch, in_slice=True)
         except StopIteration as stop:
