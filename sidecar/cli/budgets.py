@@ -229,7 +229,7 @@ async def settle(
     cause: Annotated[
         str,
         Option(
-            "--cause", metavar="CAUSES", help="Only those with no other causes than these, such as http_500,timeout."
+            "--cause", metavar="CAUSES", help="Only those with no other causes than these, such as http_502,timeout."
         ),
     ] = "",
     job: Annotated[

@@ -196,7 +196,7 @@ class Settings:
     entry_bytes_max: int = _number(
         1 << 20, 256 << 10, 2 << 20, "maximum size of a log entry, which holds a batch of requests"
     )
-    disk_reserve_bytes: int = _number(64 << 20, 0, 1 << 40, "free disk space below which this node rejects writes")
+    disk_reserve_bytes: int = _number(64 << 20, 0, 1 << 40, "free disk space below which this node is not ready")
     # Backups.
     backup_dir: Path | None = _setting(
         parse_optional_path, None, "directory for this node's scheduled backups, preferably on another disk"

@@ -33,7 +33,6 @@ class ApplyFile(Command, frozen=True, tag=111):
     """Apply the limits, budgets and jobs of a file atomically. ``tenant``, ``actor`` and ``reason`` are audited."""
 
     LEVEL = Feature.ATOMIC_FILES
-    GROWS = True
     REQUIRED = ("actor",)
 
     tenant: Tenant

@@ -26,8 +26,8 @@ The steps of an apply
      matching worker with a free slot, or is held back by the start rate or a shared limit.
 
 When a session ends, every part is notified in the order of ``wiring.PARTS``. The session leaves its lease queues and
-releases its leases, each of which goes to the next waiter immediately. It then loses its record attempts, its runs and
-its registration as a worker.
+releases its leases, each of which goes to the next waiter immediately. It then loses its record attempts, its
+registration as a worker and its runs.
 """
 
 from __future__ import annotations

@@ -50,6 +50,7 @@ from sidecar.core.jobs.retries import Retries
 from sidecar.core.jobs.runs.call_log import CallLog
 from sidecar.core.jobs.runs.ends import RunEnds
 from sidecar.core.jobs.runs.job_scope import JobScope
+from sidecar.core.jobs.runs.late_outcomes import LateOutcomes
 from sidecar.core.jobs.runs.progress import Progress
 from sidecar.core.jobs.runs.scope_index import ScopeIndex
 from sidecar.core.jobs.runs.starts import RunStarts
@@ -81,8 +82,8 @@ PARTS: tuple[PartFactory, ...] = (
     Tenants, with_callbacks(Sessions), Requests, with_callbacks(Switches), Leases, Level2Records, Steps,
     # jobs
     StartRate, with_callbacks(SharedLimits), with_callbacks(Jobs), Restoration, Repeats,
-    with_callbacks(Level1Occurrences), Holds, Retries, Runs, ScopeIndex, JobScope, RunEnds, Workers, Level1RunStarts,
-    Progress, Tombstones, Definitions, LimitQueues, CallLog,
+    with_callbacks(Level1Occurrences), Holds, Retries, Runs, ScopeIndex, JobScope, Workers, RunEnds, Level1RunStarts,
+    Progress, LateOutcomes, Tombstones, Definitions, LimitQueues, CallLog,
     # budgets
     Budgets, Estimates, RunCosts, Corrections, Spending, Coverage,
     # notifications, approvals and access
@@ -118,7 +119,7 @@ class Wiring(SessionCallbacks, SwitchCallbacks, SharedLimitCallbacks, JobCallbac
         """Remove the session and notify every part. ``kind`` is SESSION_EXPIRED or SESSION_CLOSED."""
         self._sessions.remove(row)
         self._context.emit(kind, row.tenant, row.session, session=row.session)
-        ended = EndedSession(row.session, row.deadline_ms, expired=kind is Kind.SESSION_EXPIRED)
+        ended = EndedSession(row.session, row.deadline_ms, kind is Kind.SESSION_EXPIRED, row.of_operator)
         for part in self.parts:
             part.end_session(ended)
 

@@ -138,6 +138,7 @@ class Metrics:
         self.last_due = self._gauge("last_due_time_seconds", "latest due time of the finished occurrences counted here")
         self.outcomes = self._counter("occurrences_ended", "finished occurrences by outcome", "outcome", "reason")
         self.run_ends = self._counter("runs_ended", "finished runs by cause", "cause")
+        self.late_outcomes = self._counter("late_outcomes", "outcomes reported after their session was lost", "outcome")
         self.start_lateness = self._histogram(
             "run_start_lateness_seconds", "delay from the due time to the assignment of the first run", LATENESS_SECONDS
         )

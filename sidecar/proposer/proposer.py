@@ -197,7 +197,6 @@ class Proposer:
         self._observer: Observer = observer or _NullObserver()
         self._time = ClusterTime(clock, machine.stamp.cluster_ms)
         self._stopping = False
-        self._held_back = ""
         self.halted = ""  # why this node accepts no requests at all, or empty
         self.on_halt: list[Callable[[], None]] = []
         # Called when the feature level has risen, for which there is no event.
@@ -348,10 +347,6 @@ class Proposer:
         self._subscribers[number] = (subscriber, on_gap, frozenset(kinds))
         return lambda: self._subscribers.pop(number, None) and None
 
-    def hold_back(self, reason: str) -> None:
-        """Reject this node's requests for new sessions, leases and records with ``reason``. Pass "" to accept them."""
-        self._held_back = reason
-
     def stop(self) -> None:
         """Fail all waiting callers, and reject every later request."""
         self._stopping = True
@@ -404,10 +399,6 @@ class Proposer:
     def _check_enabled(self, command: Command) -> Failed | None:
         if self.halted:
             return self._make_halt_failure(definite=True)
-        if self._held_back and command.GROWS:
-            self._observer.request_shed("held_back")
-            message = self._held_back
-            return Failed(failure=Failure.OVERLOADED, definite=True, message=message, retry_delay_ms=5_000)
         if self.machine.level < LEVEL and (level := level_of(command)) > self.machine.level:
             return Failed(failure=Failure.NOT_ENABLED, definite=True, message=self.why_not_enabled(level))
         return None

@@ -10,6 +10,7 @@ from sidecar.consensus.connection import TransportCounters
 from sidecar.consensus.files import DiskSpace
 from sidecar.consensus.log_store import SqliteLogStore
 from sidecar.core.jobs.reasons import Why, parse
+from sidecar.core.coordination.records import LATE
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.duties.timer import round_to_beat
 from sidecar.observability.logs import Log
@@ -27,6 +28,7 @@ REST_PROBES, REST_LAG_S = 5, 0.02
 INTERRUPTS_MAX = 10_000
 READY_EVERY, DISK_EVERY, SKEW_EVERY, CERTIFICATES_EVERY = 2, 10, 50, 600  # Multiples of PROBE_S.
 _JOB_EVENT_KINDS = frozenset(kind for kind in Kind if kind.name.startswith(("OCCURRENCE_", "RUN_")))
+_REPORT_KINDS = frozenset((Kind.RECORD_COMPLETED, Kind.RECORD_FAILED))
 
 log = Log("tenure.sampler")
 
@@ -52,7 +54,7 @@ class Sampler:
         self._disk_full = ""
         runtime.readiness_checks.append(lambda: self._disk_full)
         runtime.warnings += [reload.warnings for reload in cert_reloads]
-        runtime.proposer.subscribe(self.count, kinds=_JOB_EVENT_KINDS)
+        runtime.proposer.subscribe(self.count, kinds=_JOB_EVENT_KINDS | _REPORT_KINDS)
         jobs = JobMetrics(
             runtime.metrics.registry,
             lambda: runtime.proposer.machine,
@@ -132,7 +134,8 @@ class Sampler:
     def check_disk(self) -> None:
         """Check the free disk space, because a full disk would stop the node.
 
-        While the free space is below the reserve, the node gives up leadership and rejects writes that grow the state.
+        While the free space is below the reserve, the node is not ready and gives up leadership. It keeps serving its
+        agents: rejecting their writes would strand their runs, and it must store everyone else's anyway.
         """
         space, runtime = self._disk(), self._runtime
         settings = runtime.settings
@@ -147,7 +150,6 @@ class Sampler:
             )
             if runtime.node.is_leader() and runtime.node.has_other_voters():
                 runtime.node.transfer_leadership(None, self._handed_over)
-        runtime.proposer.hold_back(self._disk_full)
 
     @staticmethod
     def _handed_over(error: str | None) -> None:
@@ -184,6 +186,8 @@ class Sampler:
             for event in events:
                 if event.kind in _JOB_EVENT_KINDS:
                     self._count(event)
+                elif event.kind in _REPORT_KINDS and event.reason == LATE:
+                    self._runtime.metrics.late_outcomes.labels(event.cause or "completed").inc()
 
     def _count(self, event: Event) -> None:
         metrics, due_s = self._runtime.metrics, event.due_ms / 1000

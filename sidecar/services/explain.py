@@ -366,6 +366,8 @@ def _describe_attempt_counts(job: Job, row: Occurrence) -> str:
         text += f", {row.asked} asked for approval (not counted)"
     if row.restarts:
         text += f", {row.restarts} restarted at once (not counted)"
+    if row.handed_over:
+        text += f", {row.handed_over} handed over (not counted)"
     if row.disturbed:
         text += f", {row.disturbed} ended with a stopped or lost worker (not counted)"
     return text + (f", {row.postponed} deferred (not counted)" if row.postponed else "")

@@ -84,6 +84,7 @@ class Records(Resource):
             key=check.key(request.key),
             attempt=check.attempt(request.attempt),
             result=check.payload(request.result, "result", field_bounds.RESULT.high_at(self._machine.level)),
+            lost_session=_lost_session(request),
         )
 
         def build_response(result: results.RecordCompleted) -> Message:
@@ -98,12 +99,13 @@ class Records(Resource):
             tenant=caller.tenant,
             session=caller.session_of(request.session_id),
             key=check.key(request.key),
-            attempt=check.attempt(request.attempt),
+            attempt=0 if request.lost_session_id and not request.attempt else check.attempt(request.attempt),
             retryable=request.retryable,
             error=check.text(request.error, "error", field_bounds.ERROR_BYTES_MAX),
             took_effect=request.took_effect and self._machine.level >= Feature.LARGE_RESULTS,
             in_doubt=request.in_doubt and self._machine.level >= Feature.EFFECTS,
             rejected=request.rejected and self._machine.level >= Feature.RECORDED_PATHS,
+            lost_session=_lost_session(request),
         )
         self._change(command, request, caller, answer, revision_response(dedup_pb2.FailRecordResponse))
 
@@ -150,6 +152,10 @@ class Records(Resource):
             return dedup_pb2.ListRecordsResponse(records=items, next_page_token=page.next_token, read=info)
 
         self._read(request, caller, answer, produce)
+
+
+def _lost_session(request: dedup_pb2.CompleteRecordRequest | dedup_pb2.FailRecordRequest) -> str:
+    return request.lost_session_id and check.session_id(request.lost_session_id, "lost_session_id")
 
 
 def _parse_placement(given: dedup_pb2.Placement) -> commands.Placement:

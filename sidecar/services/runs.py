@@ -132,6 +132,8 @@ class Runs(Resource):
             delay_source=self._delay_source(request),
             actions=_actions(request) if self._machine.level >= Feature.ACTION_APPROVALS else (),
             replayed_errors=request.replayed_errors and self._machine.level >= Feature.JOURNAL,
+            handed_over=request.handed_over and self._machine.level >= Feature.HAND_OVERS,
+            provider_failed=request.provider_failed and self._machine.level >= Feature.OUTAGES,
         )
 
         def build_response(result: results.RunFailed) -> Message:

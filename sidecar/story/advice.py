@@ -39,7 +39,8 @@ def supports_retry(occurrence: Occurrence) -> bool:
 
 
 def waits_for_budget(occurrence: Occurrence) -> bool:
-    return bool(occurrence.steps) and occurrence.steps[-1].what == Why.OVER_BUDGET
+    changes = (step.what for step in reversed(occurrence.steps) if step.what != "late_outcome")
+    return next(changes, "") == Why.OVER_BUDGET
 
 
 def is_handlers_fault(occurrence: Occurrence, story: story_pb2.Story) -> bool:

@@ -20,6 +20,7 @@ EVENTS = {
     "schedule": "Due by its schedule", "catch_up": "Caught up after a delay", "trigger": "Triggered",
     "backfill": "Backfilled", "checkpointed": "Checkpoint saved", "interrupted": "Asked to stop",
     "approved": "Approved", "rejected": "Rejected", "retried": "Queued again by a retry", "resolved": "Settled",
+    "late_outcome": "A lost replica reconnected and reported",
 }  # fmt: skip
 WAITS = {"approval_asked": "Waiting for approval", Why.OVER_BUDGET.value: "Waiting for its budget"}
 SETTLEMENTS = {"retry": "for another attempt"}
@@ -28,7 +29,8 @@ ENDS: dict[str, str] = {
     EndCause.LOST: "Its replica was lost", EndCause.STOPPED: "Its replica shut down",
     EndCause.NOT_DELIVERED: "It never reached its replica", Why.SETTLED: "It skipped an effect that was in doubt",
     EndCause.CLAIMED: "Stopped, because another occurrence was first to begin or request an effect",
-    EndCause.REPLAYED: "Replayed earlier errors, so that the next attempt can try them again (not counted)",
+    EndCause.REPLAYED: "Only replayed earlier calls, to prepare the next attempt (not counted)",
+    EndCause.HANDED_OVER: "Handed over, because its replica was stopping (not counted)",
 }  # fmt: skip
 FAULTS = (EndCause.FAILED, EndCause.LOST, EndCause.TIMEOUT, "unknown")
 

@@ -47,8 +47,12 @@ def build_story(
     calls.add_stored(attempts, occurrence.progress.entries, settled)
     path_holds.mark_attempts(attempts, occurrence.progress.entries)
     for step in occurrence.steps:
-        if (step.what, step.cause) == ("run_ended", reasons.EndCause.REPLAYED) and step.attempt in by_number:
-            calls.excuse_replay(by_number[step.attempt])
+        if step.what != "run_ended" or step.attempt not in by_number:
+            continue
+        if step.cause == reasons.EndCause.REPLAYED:
+            calls.excuse(by_number[step.attempt], "")
+        elif step.cause == reasons.EndCause.HANDED_OVER:
+            calls.excuse(by_number[step.attempt], step.reason)
     story.notices.extend(effect_lists.list_notices(call for _, call in reported))
     for period in story.periods:
         period.text, period.detail = map(without_advice, (period.text, period.detail))

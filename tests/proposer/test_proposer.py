@@ -448,17 +448,6 @@ def test_session_can_attach_to_shedding_node() -> None:
     assert host.proposer.machine.session(session).connection == "moved"
 
 
-def test_full_disk_rejects_growth_but_allows_release(cluster: ProposingCluster) -> None:
-    host = cluster.lead()
-    session = cluster.open_session(host, "open")
-    token = cluster.acquire(host, session)
-    host.proposer.hold_back("the disk is full")
-    assert host.submit(open_session(), "more").failed.message == "the disk is full"
-    assert isinstance(cluster.await_call(host.submit(release(session, token), "release")), Done)
-    host.proposer.hold_back("")
-    cluster.open_session(host, "more")
-
-
 def test_stop_fails_all_pending_calls() -> None:
     cluster = ProposingCluster(3)
     host = cluster.follow()[0]

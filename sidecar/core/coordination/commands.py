@@ -29,7 +29,6 @@ from sidecar.core.kernel.levels import Feature, Since
 
 
 class OpenSession(Command, frozen=True, tag=10):
-    GROWS = True
     REQUIRED = ("tenant", "suffix")
 
     tenant: Tenant
@@ -134,7 +133,6 @@ class SetUnreachableNodes(Command, frozen=True, tag=15):
 
 
 class AcquireLease(Command, frozen=True, tag=20):
-    GROWS = True
     REQUIRED = ("tenant", "name")
 
     tenant: Tenant
@@ -233,7 +231,6 @@ _PLACEMENT: tuple[bounds.Check, ...] = (
 
 
 class BeginRecord(Command, frozen=True, tag=30):
-    GROWS = True
     REQUIRED = ("tenant", "key")
 
     tenant: Tenant
@@ -272,6 +269,8 @@ class CompleteRecord(Command, frozen=True, tag=31):
     session: SessionId
     attempt: int
     result: Payload = b""
+    # For a late outcome, the earlier session that began the attempt (late_outcomes.py).
+    lost_session: Annotated[SessionId, Since(Feature.LATE_OUTCOMES)] = ""
 
 
 class FailRecord(Command, frozen=True, tag=32):
@@ -287,6 +286,13 @@ class FailRecord(Command, frozen=True, tag=32):
     in_doubt: Annotated[bool, Since(Feature.EFFECTS)] = False
     # True if no attempt at the effect can have happened. It counts only if the record becomes retryable.
     rejected: Annotated[bool, Since(Feature.RECORDED_PATHS)] = False
+    # For a late outcome, the earlier session that began the attempt (late_outcomes.py).
+    lost_session: Annotated[SessionId, Since(Feature.LATE_OUTCOMES)] = ""
+
+    def problem(self) -> str | None:
+        if self.lost_session and not self.attempt and (self.took_effect or self.in_doubt or not self.retryable):
+            return "a late outcome without its attempt can only be retryable"
+        return None
 
 
 class Resolution(IntEnum):

@@ -8,7 +8,7 @@ Rules
     session may hold the lease.
   * When the session of a running attempt expires or closes, the record's policy decides the outcome: the record becomes
     retryable, or stays unknown until an operator resolves it. An attempt that reports its effect as in doubt also
-    leaves the record unknown.
+    leaves the record unknown. The agent of an ended session can still report the outcome (late_outcomes.py).
   * An operator can delete a completed record, but cannot change its result. One that was resolved without a result, or
     whose result was not kept, can still get one.
   * The retention starts when an attempt has an outcome. Retryable records expire too. After that, the key's next
@@ -61,7 +61,7 @@ from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.field_bounds import ERROR_BYTES_MAX, RETENTION_DEFAULT_MS, RETENTION_LONG_MS
 from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.ordering import SortedKeys, unindex
-from sidecar.core.kernel.part import EndedSession, Handlers, Part
+from sidecar.core.kernel.part import EndedSession, Part
 from sidecar.core.kernel.results import (
     BeginOutcome,
     Done,
@@ -85,6 +85,7 @@ OUTCOME_RESERVE_BYTES = ERROR_BYTES_MAX
 FORGOTTEN_PER_REQUEST_MAX = 10
 FORGOTTEN_PER_TICK_MAX = 2_000
 NOT_KEPT = "it is done, and its result was not kept"
+LATE = "late"  # the reason in the event of a late outcome
 # An expired record is kept while the occurrence that began it can still be retried. Its expiry is then postponed by
 # this much at a time.
 RETAINED_MS = 86_400_000
@@ -147,6 +148,12 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fals
     triggered: Annotated[ProgressKey | None, Since(Feature.TRIGGER_KEYS)] = None
     # If the record is a person's rejection of an effect with job scope: the occurrence that had asked (claims.py).
     rejected_for: Annotated[tuple[str, str, int, int] | None, Since(Feature.JOB_SCOPE)] = None
+    # True while the record has its state only because its owner's session has ended, and whether an operator had opened
+    # that session.
+    orphaned: Annotated[bool, Since(Feature.LATE_OUTCOMES)] = False
+    of_operator: Annotated[bool, Since(Feature.LATE_OUTCOMES)] = False
+    # True if the owner has reported on this attempt from a later session.
+    late: Annotated[bool, Since(Feature.LATE_OUTCOMES)] = False
 
     @property
     def has_job_scope(self) -> bool:
@@ -166,7 +173,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fals
     def lacks_result(self) -> bool:
         """True if the work is done and its result is unknown. An empty result from the owner is a result."""
         was_in_doubt = self.effect is not None and self.effect.stopped_ms > 0  # ``resolved`` may be unset
-        is_unknown = self.resolved or was_in_doubt or bool(self.error)
+        is_unknown = self.resolved or (was_in_doubt and not self.late) or bool(self.error)
         return self.state is RecordState.COMPLETED and not self.result and is_unknown and not self.holds_whole_path
 
 
@@ -194,6 +201,8 @@ class RecordFollower(Protocol):
 
 
 class Records(Part):
+    """The table of records. Its commands arrive through progress.py and late_outcomes.py."""
+
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._sessions, self._leases = context.part(Sessions), context.part(Leases)
@@ -220,10 +229,6 @@ class Records(Part):
             keys_by_state[row.state].append(key)
             self._index(key, row)
         self._order = {state: SortedKeys(keys) for state, keys in keys_by_state.items()}
-
-    def handlers(self) -> Handlers:
-        # BeginRecord and ResolveRecord are handled in progress.py, which calls ``begin`` and ``resolve``.
-        return {CompleteRecord: self.complete, FailRecord: self.fail}
 
     def collect_state(self) -> Saved:
         return {RECORDS: list(self.table.values())}
@@ -353,7 +358,7 @@ class Records(Part):
         return self.answer_from(record)
 
     def complete(self, command: CompleteRecord) -> RecordCompleted | Rejected:
-        record = self._attempt(command.tenant, command.key, command.session, command.attempt)
+        record = self._attempt(command.tenant, command.key, command.lost_session or command.session, command.attempt)
         if isinstance(record, Rejected):
             return record
         if record.state is RecordState.COMPLETED:
@@ -361,7 +366,7 @@ class Records(Part):
                 return RecordCompleted(already_completed=True, revision=self._context.revision)
             message = "this attempt was completed before, with another result"
             return reject(Reason.RECORD_RESULT_MISMATCH, message)
-        if record.state is not RecordState.IN_PROGRESS:
+        if not _takes_report(record, command):
             return _not_running(record)
         stale = self._stale_fence(record.tenant, record.fence_lease, record.fence_token)
         if stale is not None:
@@ -370,30 +375,32 @@ class Records(Part):
         refusal = self._check_capacity(ended)
         if refusal is not None:
             return refusal
-        self._put(ended)
-        return RecordCompleted(already_completed=False, revision=self._emit(Kind.RECORD_COMPLETED, ended))
+        return RecordCompleted(already_completed=False, revision=self._store_report(ended, command))
 
     def fail(self, command: FailRecord) -> Done | Rejected:
         """End an attempt without a result. The fencing token is not checked, because giving up does no harm."""
-        record = self._attempt(command.tenant, command.key, command.session, command.attempt)
+        record = self._attempt(command.tenant, command.key, command.lost_session or command.session, command.attempt)
         if isinstance(record, Rejected):
             return record
-        if record.state is not RecordState.IN_PROGRESS:
+        if not _takes_report(record, command):
             return _not_running(record)
         if command.took_effect:
             ended = self._with_outcome(record, RecordState.COMPLETED, error=command.error or NOT_KEPT)
-            self._put(ended)
-            return Done(revision=self._emit(Kind.RECORD_COMPLETED, ended, cause="result not kept"))
+            return Done(revision=self._store_report(ended, command, "result not kept"))
         if command.in_doubt:
             ended = self._with_outcome(record, RecordState.UNKNOWN, error=command.error)
-            self._put(ended)
-            return Done(revision=self._emit(Kind.RECORD_FAILED, ended, cause="in doubt"))
+            return Done(revision=self._store_report(ended, command, "in doubt"))
         state = RecordState.RETRYABLE if command.retryable else RecordState.FAILED
         if command.retryable and command.rejected and record.effect is not None:
             record = replace(record, effect=replace(record.effect, rejected=True))
         ended = self._with_outcome(record, state, error=command.error)
-        self._put(ended)
-        return Done(revision=self._emit(Kind.RECORD_FAILED, ended, cause="retryable" if command.retryable else "final"))
+        return Done(revision=self._store_report(ended, command, "retryable" if command.retryable else "final"))
+
+    def _store_report(self, ended: Record, command: CompleteRecord | FailRecord, cause: str = "") -> int:
+        """Store the outcome that the owner has reported, and return the revision of its event."""
+        self._put(replace(ended, late=True) if command.lost_session else ended)
+        kind = Kind.RECORD_COMPLETED if ended.state is RecordState.COMPLETED else Kind.RECORD_FAILED
+        return self._emit(kind, ended, cause=cause, reason=LATE if command.lost_session else "")
 
     def resolve(self, command: ResolveRecord) -> Done | Rejected:
         record = self._current(command.tenant, command.key)
@@ -455,6 +462,8 @@ class Records(Part):
             record = self.table[key]
             retry = record.owner_loss is OwnerLoss.RETRY
             lost = self._with_outcome(record, RecordState.RETRYABLE if retry else RecordState.UNKNOWN)
+            if self._context.has(Feature.LATE_OUTCOMES):
+                lost = replace(lost, orphaned=True, of_operator=ended.of_operator)
             self._put(lost)
             self._emit(Kind.RECORD_OWNER_LOST, lost, cause="retry" if retry else "unknown")
 
@@ -619,7 +628,9 @@ class Records(Part):
             and self._context.has(Feature.RECORDED_PATHS)
         ):
             record = replace(record, effect=replace(record.effect, ended_revision=self._context.revision + 1))
-        return replace(record, state=state, ended_ms=now_ms, expires_ms=expires_ms, result=result, error=error)
+        return replace(
+            record, state=state, ended_ms=now_ms, expires_ms=expires_ms, result=result, error=error, orphaned=False
+        )
 
     def _has_ample_capacity(self) -> bool:
         return all(usage.total < usage.limit // 4 for usage in (self._rows, self._bytes))
@@ -698,9 +709,13 @@ def outcome_of(record: Record) -> BeginOutcome:
     return _KNOWN[record.state]
 
 
+def _takes_report(record: Record, command: CompleteRecord | FailRecord) -> bool:
+    return record.state is RecordState.IN_PROGRESS or (record.orphaned and bool(command.lost_session))
+
+
 def _size(record: Record) -> int:
     """Return the number of bytes that a record counts against record_bytes_max."""
-    reserve = OUTCOME_RESERVE_BYTES if record.state in _AWAITING_OUTCOME else 0
+    reserve = OUTCOME_RESERVE_BYTES if record.state in _AWAITING_OUTCOME or record.orphaned else 0
     texts = len(record.key.encode()) + len(record.error.encode())
     if record.effect is not None:
         texts += len((record.effect.name + record.effect.detail).encode()) + _placement_size(record.effect.placement)

@@ -42,8 +42,6 @@ class JobDefinition(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 class ApplyJobs(Command, frozen=True, tag=40):
     """Create or update jobs atomically. A job that already has the given specification is left unchanged."""
 
-    GROWS = True
-
     jobs: tuple[JobDefinition, ...]
     REQUIRED = ("actor",)
 
@@ -97,7 +95,6 @@ class DefineJob(Command, frozen=True, tag=47):
     """Register a job definition from an agent's code. Among all live sessions, the newest definition wins."""
 
     LEVEL = Feature.CODE_DEFINITIONS
-    GROWS = True
     REQUIRED = ("tenant", "name")
 
     tenant: Tenant
@@ -209,7 +206,6 @@ class SetTzdata(Command, frozen=True, tag=44):
 
 
 class TriggerJob(Command, frozen=True, tag=45):
-    GROWS = True
     REQUIRED = ("tenant", "name", "actor", "reason")
 
     tenant: Tenant
@@ -241,7 +237,6 @@ class BackfillJob(Command, frozen=True, tag=46):
     The due times were computed from the schedule of ``revision``. The command is rejected if the job has changed since.
     """
 
-    GROWS = True
     REQUIRED = ("tenant", "name", "actor", "reason")
 
     tenant: Tenant

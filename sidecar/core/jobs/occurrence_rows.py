@@ -198,6 +198,8 @@ class Occurrence(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
     restart_series: Annotated[tuple[int, int], Since(Feature.JOURNAL)] = (0, 0)
     # The fencing token of the last run that succeeded with effects not done. A plain success clears it.
     succeeded_token: Annotated[int, Since(Feature.RETRIED_SUCCESSES)] = 0
+    # The number of attempts that a stopping worker has handed over.
+    handed_over: Annotated[int, Since(Feature.HAND_OVERS)] = 0
 
     @property
     def needs_newer_client(self) -> bool:
@@ -232,7 +234,7 @@ class Occurrence(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
     @property
     def attempts_counted(self) -> int:
         """The number of attempts that count against the job's ``attempts_max``."""
-        uncounted = self.disturbed + self.postponed + self.doubted + self.asked + self.restarts
+        uncounted = self.disturbed + self.postponed + self.doubted + self.asked + self.restarts + self.handed_over
         return self.attempt - uncounted - self.attempts_before_retry
 
     @property

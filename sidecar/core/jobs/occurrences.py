@@ -690,8 +690,11 @@ class Occurrences(OccurrenceTable):
             self._jobs.mark_met(key, row.due_ms)
         return ended
 
-    def retry(self, row: Occurrence, wait_ms: int, *, error: str = "") -> None:
-        """Schedule the next attempt in ``wait_ms``. If a kill switch covers the job, cancel the occurrence instead."""
+    def retry(self, row: Occurrence, wait_ms: int, *, error: str = "", keep_place: bool = False) -> None:
+        """Schedule the next attempt in ``wait_ms``. If a kill switch covers the job, cancel the occurrence instead.
+
+        With ``keep_place``, the occurrence is ready at once, ahead of those that were queued behind it.
+        """
         switch = self._switches.effective(row.tenant, row.job)
         if switch is not None and switch.mode is SwitchMode.KILL:
             self.end(row, OccurrenceState.CANCELLED, _stopped_by(switch), error=error)
@@ -702,7 +705,7 @@ class Occurrences(OccurrenceTable):
                 row,
                 state=OccurrenceState.RETRYING,
                 run="",
-                ready_ms=self._context.now_ms + wait_ms,
+                ready_ms=row.ready_ms if keep_place else self._context.now_ms + wait_ms,
                 error=error,
                 steps=append_to_timeline(row.steps, step),
             )

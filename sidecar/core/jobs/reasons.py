@@ -74,7 +74,8 @@ class EndCause(StrEnum):
     FAILED = auto()
     DEFERRED = "not_now"
     ASKED = "approval"
-    REPLAYED = "replayed_errors"
+    HANDED_OVER = auto()
+    REPLAYED = "replayed_errors"  # also a rehearsal before an approved call
     CLAIMED = "effect_claimed"  # another occurrence was first to request the approval, or to begin the effect
     TIMEOUT = auto()
     LOST = auto()

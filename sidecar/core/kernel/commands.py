@@ -74,9 +74,6 @@ class Command(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     # True if applying the command twice is harmless. The proposer may then propose the command again when it cannot
     # tell whether the first proposal was applied, even without a request key.
     REPEATABLE: ClassVar[bool] = False
-    # True if the command adds rows. Only such commands are rejected when the state is full or the node is overloaded.
-    # The other commands finish existing work, so they must still be accepted.
-    GROWS: ClassVar[bool] = False
     # True if a background task of the leader proposes the command. Such a command is accepted even when the cluster is
     # overloaded, because schedules would otherwise stall.
     IS_DUTY: ClassVar[bool] = False

@@ -27,7 +27,7 @@ class Kind(IntEnum):
     LEASE_WAITING = 14
     LEASE_WAIT_ENDED = 15  # the wait ended without a grant; cause: timeout, cancelled or session_ended
     RECORD_BEGUN = 20
-    RECORD_COMPLETED = 21
+    RECORD_COMPLETED = 21  # reason, also of RECORD_FAILED: "late" for a late outcome
     RECORD_FAILED = 22
     RECORD_OWNER_LOST = 23  # cause: retry or unknown, depending on the record's policy
     RECORD_RESOLVED = 24
@@ -41,7 +41,7 @@ class Kind(IntEnum):
     APPROVAL_ASKED = 44  # cause: run, change, budget or action; reason: the approval's id
     APPROVAL_DECIDED = 45  # cause: approved or rejected; the actor is empty if the default decision applied
     RUN_ASSIGNED = 50
-    RUN_ENDED = 51  # cause: succeeded, failed, not_now, approval, timeout, lost or interrupted
+    RUN_ENDED = 51  # cause: succeeded, failed, handed_over or another ``EndCause``
     RUN_INTERRUPTED = 52  # the run was asked to stop; cause: killed, timeout, operator, overlap or job_deleted
     RUN_INTERRUPT_ACKNOWLEDGED = 53
     RUN_CHECKPOINTED = 54

@@ -23,6 +23,7 @@ class EndedSession(NamedTuple):
     session: str
     deadline_ms: int  # the session's last deadline, in cluster time
     expired: bool  # False if the session was closed
+    of_operator: bool = False
 
 
 class Part:

@@ -4,8 +4,13 @@ Features that level 4 lacks
   * BOUND_APPROVALS: an action does not name its effect. So a success does not count an approved call that never
     happened, and the request claims nothing for its job. That stays so for these actions after the upgrade.
   * CALL_NOTICES: a reported call has no notice.
+  * FREE_REPLAYS: a run without a reported cost is free only if it is deferred, or succeeds after an attempt that had
+    reported one by its end.
+  * HAND_OVERS: every attempt whose worker stops is disturbed.
   * JOB_SCOPE: an effect is known only to its own occurrence.
+  * JOB_TURNS: a job's latest start is not stored, so occurrences of equal priority start by their ready time.
   * JOURNAL: the step store has no pages, and no attempt is restarted at no cost.
+  * LATE_OUTCOMES: a record whose session has ended takes no report. That stays so for these records after the upgrade.
   * LOST_ANSWERS: effects have no argument digests and no ``after_loss``, and there is no hold of a whole path. After an
     eviction, later attempts must reach all effects, even those with a key that finished before the first step.
   * RESOLVED_CALLS: if an operator resolves an occurrence as succeeded, its reported calls give way like those of a

@@ -10,7 +10,7 @@ from sidecar.core.jobs.jobs import Job, JobRevision
 from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence, OccurrenceState, Origin, TimelineEntry, progress_key
 from sidecar.core.jobs.reasons import Why, parse
 from sidecar.core.jobs.runs.rows import Run
-from sidecar.core.jobs.specification import JobSpec, Overlap
+from sidecar.core.jobs.specification import Delivery, JobSpec, Overlap
 from sidecar.core.kernel.results import AppliedJob, JobChange
 from sidecar.runtime import Runtime
 from sidecar.scheduling import zones
@@ -240,6 +240,7 @@ class Views:
             zone=spec.schedule.zone if spec is not None else "",
             slash_keys=occurrence is not None and occurrence.slash_keys,
             may_overlap=spec is not None and spec.overlap is Overlap.ALLOW,
+            at_most_once=spec is not None and spec.delivery is Delivery.AT_MOST_ONCE,
             share=budget_views.run_allowance(self._machine, row),
             spent=cost_message(row.share.spent),
             in_doubt=unconfirmed_message([booked_by(row)]),

@@ -108,7 +108,7 @@ async def test_success_with_effects_not_done_is_retried(terminal, mail, selectio
         assert "fallback" in (await terminal.paste(command)).out
         assert not (await job.reaches("SUCCEEDED")).reason
         text = await explain(terminal, job)
-    assert "Replayed earlier errors" in text and "Failed" not in text
+    assert "Only replayed earlier calls" in text and "Failed" not in text
     assert mail.received == ["bob", "ann"]
 
 

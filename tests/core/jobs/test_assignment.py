@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 from itertools import pairwise
+from unittest import mock
 
 import msgspec
 import pytest
 
 from sidecar.core import commands as c
 from sidecar.core.jobs import specification as s
+from sidecar.core.jobs.runs import assignment
 from sidecar.core.jobs.runs.assignment import Groups
 from sidecar.core.kernel import results
 from sidecar.core.machine import Machine
 from tests.core.derived import check_derived, restored
 from tests.core.job_specs import SPEC
+from tests.core.job_world import WHO, World
 
 
 def test_worker_groups_match_jobs_by_name_or_prefix_within_tenant() -> None:
@@ -113,3 +116,67 @@ def test_work_per_run_start_does_not_grow_with_waiting_tenants() -> None:
     apply(c.SettleDue(settlements=settlements))
     assert machine.counts()["runs"] == len(tenants)
     assert len(asked) < 10 * len(tenants)
+
+
+class Backlog(World):
+    """Jobs with one-letter names, which share one slot."""
+
+    def __init__(self, names, level=5):
+        super().__init__(level=level)
+        self.queue(names)
+        self.serve(self.session, jobs=("*",), plain_keys=True)
+
+    def queue(self, names, **spec):
+        for name in names:
+            if self.machine.job("t", name) is None:
+                self.define(name, overlap=s.Overlap.ALLOW, concurrent_max=9, **spec)
+            self.do(c.TriggerJob(tenant="t", name=name, payload=b"x", **WHO))
+
+    def finish(self, count=1):
+        order = ""
+        for _ in range(count):
+            run = self.machine.runs("t", "", 0, 1)[0]
+            self.do(c.CompleteRun(tenant="t", session=run.session, run=run.run, token=run.token))
+            order += run.job
+        return order
+
+
+@pytest.mark.parametrize(("level", "order"), [(4, "aaabbc"), (5, "abcaba")])
+@pytest.mark.parametrize("slots", [1, 9])
+def test_jobs_of_equal_priority_take_turns(level, order, slots):
+    world = Backlog("aaabbc", level)
+    world.serve(world.session, jobs=("*",), slots=slots, plain_keys=True)
+    assert world.finish(6) == order
+
+
+def test_priority_precedes_turns():
+    world = Backlog("aa")
+    world.queue("bb", priority=1)
+    assert world.finish(4) == "abba"
+
+
+def test_new_jobs_do_not_starve_an_old_one():
+    world = Backlog("aa")
+    world.queue("bc")
+    assert world.finish(4) == "aabc"
+
+
+def test_turns_start_with_the_upgrade():
+    world = Backlog("aaaab", level=4)
+    world.upgrade(5)
+    assert world.finish(5) == "aabaa"
+
+
+def test_work_per_start_does_not_grow_with_the_backlog():
+    class Unchecked(Backlog):
+        def do(self, command, by=None):
+            self.now_ms += 100
+            return self.machine.apply(c.Stamp(self.now_ms, self.now_ms), c.Request(command=command))[0]
+
+    def count_heads(names):
+        world = Unchecked(names)
+        with mock.patch.object(assignment, "_head_of", wraps=assignment._head_of) as head_of:
+            world.finish(10)
+        return head_of.call_count
+
+    assert count_heads("ab" * 400) == count_heads("ab" * 10)

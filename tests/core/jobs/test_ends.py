@@ -1,4 +1,4 @@
-"""Attempts that only replayed errors, and successes with effects not done."""
+"""Attempts that only replayed, hand-overs, and successes with effects not done."""
 
 import pytest
 
@@ -60,6 +60,59 @@ def test_restart_obeys_switches_like_a_retry(mode):
         return world.row.state
 
     assert state_after(replayed_errors=True) is state_after()
+
+
+# ---- hand-overs
+
+
+def hand_over(world, slots=0):
+    world.serve(world.session, slots=slots, plain_keys=True)
+    return world.do(
+        c.FailRun(**world.holder, error="before pay", retryable=True, worker_stopped=True, handed_over=True)
+    )
+
+
+def test_hand_overs_count_against_no_limit(monkeypatch):
+    for limit in ("RESTARTS_MAX", "DISTURBED_MAX", "DISTURBED_TOTAL_MAX"):
+        monkeypatch.setattr(ends, limit, 1)
+    world = ReplayWorld(retry=ONE_TRY)
+    for _ in range(3):
+        successor = world.join()
+        result = hand_over(world)
+        assert (result.retrying, result.retry_in_ms, world.holder["session"]) == (True, 0, successor)
+        world.session = successor
+    assert (world.row.attempt, world.row.attempts_counted, world.row.error) == (4, 1, "")
+
+
+def test_handed_over_run_precedes_its_backlog():
+    world = ReplayWorld()
+    world.serve(world.session, slots=0)
+    world.trigger(payload=b"later")
+    world.created = world.first
+    hand_over(world)
+    world.serve(world.session, plain_keys=True)
+    assert world.row.state is State.RUNNING
+
+
+def test_worker_that_takes_runs_cannot_hand_over():
+    world = ReplayWorld()
+    hand_over(world, slots=1)
+    assert (world.row.handed_over, world.row.disturbed) == (0, 1)
+
+
+def test_at_most_once_run_is_not_handed_over():
+    world = ReplayWorld(delivery=Delivery.AT_MOST_ONCE, on_holder_loss=HolderLoss.HOLD_FOR_PERSON, retry=ONE_TRY)
+    hand_over(world)
+    assert world.outcome == (State.UNKNOWN, "at most once: stopped", True)
+
+
+@pytest.mark.parametrize(("mode", "state"), [("PAUSE", "RETRYING"), ("DRAIN", "RUNNING"), ("KILL", "CANCELLED")])
+def test_hand_over_obeys_switches(mode, state):
+    world = ReplayWorld()
+    world.join()
+    world.switch(c.SwitchMode[mode])
+    hand_over(world)
+    assert world.row.state is State[state]
 
 
 # ---- successes with effects not done

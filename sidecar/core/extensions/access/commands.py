@@ -15,7 +15,6 @@ class CreateToken(Command, frozen=True, tag=70):
     """Create an access token with a role in ``tenant``, or in all tenants if ``tenant`` is empty."""
 
     LEVEL = Feature.ACCESS_CONTROL
-    GROWS = True
     REQUIRED = ("name", "digest", "actor", "reason")
 
     tenant: Tenant

@@ -23,7 +23,6 @@ class SetBudget(Command, frozen=True, tag=93):
     """Create or change a budget, or remove it if ``spec`` is None."""
 
     LEVEL = Feature.BUDGETS
-    GROWS = True
     REQUIRED = ("name", "actor")
 
     tenant: Tenant

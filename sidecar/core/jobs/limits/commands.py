@@ -16,7 +16,6 @@ class SetSharedLimit(Command, frozen=True, tag=90):
     """Create or change a shared limit (see shared_limits.py). Setting all maximums to 0 removes the limit."""
 
     LEVEL = Feature.SHARED_LIMITS
-    GROWS = True
     REQUIRED = ("name", "actor")
 
     tenant: Tenant
@@ -75,7 +74,6 @@ class HoldSharedLimit(Command, frozen=True, tag=91):
     """Block all runs and requests that need a shared limit for ``for_ms``. A value of 0 lifts the hold."""
 
     LEVEL = Feature.SHARED_LIMITS
-    GROWS = True
     REQUIRED = ("name", "held_by")
 
     tenant: Tenant

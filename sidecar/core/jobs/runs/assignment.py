@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Callable, Container, Iterable
+from typing import NamedTuple
 
 from sidecar.core.coordination.sessions import Session, Sessions
 from sidecar.core.coordination.tenants import Tenants
@@ -30,8 +31,19 @@ from sidecar.core.jobs.specification import Canary, Mode
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.ordering import Key, unindex
 
-# The sort key of a ready occurrence: negated priority, ready_ms, due_ms, tenant, job, sequence.
-Head = tuple[int, int, int, str, str, int]
+
+class Head(NamedTuple):
+    """The sort key of a ready occurrence."""
+
+    negated_priority: int
+    turn: tuple[int, int]
+    ready_ms: int
+    due_ms: int
+    tenant: str
+    job: str
+    sequence: int
+
+
 # What an occurrence requires of a worker: the job's selector, the job's canary rule, whether the worker must be a
 # canary, the names of the shared limits, whether the worker's client must form plain keys, and whether it must follow
 # recorded paths.
@@ -208,33 +220,34 @@ class Assignment:
         for lane in LANES:
             positions = index.ready.get(lane)
             if positions and self._occurrences.may_start(index, lane[0]):
-                negated_priority, ready_ms, due_ms, sequence = positions[0]
+                _, _, due_ms, sequence = positions[0]
                 row = self._occurrences.table[(*index.key, due_ms, sequence)]
                 demand = demand_of(job, lane[1], row.needs_plain_keys, row.needs_paths)
-                yield (negated_priority, ready_ms, due_ms, *index.key, sequence), demand
+                yield _head_of(row, job), demand
 
     def _of(self, head: Head) -> Occurrence:
-        return self._occurrences.table[(head[3], head[4], head[2], head[5])]
+        return self._occurrences.table[(head.tenant, head.job, head.due_ms, head.sequence)]
 
     def _row(self, head: Head, demand: Demand) -> Occurrence | None:
         """Return the occurrence that a queue entry refers to, or None if the entry is stale.
 
-        An entry is stale if its occurrence is no longer first in its job's ready list, may not start, or now has other
-        requirements for a worker.
+        An entry is stale if its occurrence is no longer first in its job's ready list, may not start, or now has
+        another turn or other requirements for a worker.
         """
-        tenant, name = head[3:5]
-        index = self._occurrences.by_job.get((tenant, name))
+        index = self._occurrences.by_job.get((head.tenant, head.job))
         if index is None or not index.ready:
             return None
-        row = self._occurrences.table.get((tenant, name, head[2], head[5]))
+        row = self._occurrences.table.get((*index.key, head.due_ms, head.sequence))
         if row is None:
             return None
         lane, position = lane_of(row), position_of(row)
         positions = index.ready.get(lane)
-        if not positions or positions[0] != position or position[:2] != head[:2]:
+        if not positions or positions[0] != position:
             return None
         job = self._job(index.key)
-        if job is None or demand_of(job, row.canary, row.needs_plain_keys, row.needs_paths) != demand:
+        if job is None or _head_of(row, job) != head:
+            return None
+        if demand_of(job, row.canary, row.needs_plain_keys, row.needs_paths) != demand:
             return None
         return row if self._occurrences.may_start(index, lane[0]) else None
 
@@ -309,7 +322,7 @@ class Assignment:
         while self._candidates:
             turn, head, count, key = self._candidates[0]
             if self._candidate_of.get(key) == head:
-                now = self._turn(head[3])
+                now = self._turn(head.tenant)
                 # The tenant has started a run since this entry was added, so move the entry back to the tenant's new
                 # turn.
                 if now > turn:
@@ -345,7 +358,7 @@ class Assignment:
         if head is not None and self._candidate_of.get(key) != head:
             self._candidate_of[key] = head
             self._count += 1  # a unique tie-breaker, so that the heap never compares queue keys
-            heapq.heappush(self._candidates, (self._turn(head[3]), head, self._count, key))
+            heapq.heappush(self._candidates, (self._turn(head.tenant), head, self._count, key))
         return head
 
     def is_idle(self) -> bool:
@@ -360,7 +373,7 @@ class Assignment:
             return
         # Sort the candidates again, because the order of tenants may have changed since the last round. ``Tenants``
         # remembers a limited number of run starts, and a tenant whose last start it has forgotten moves to the front.
-        self._candidates = [(self._turn(head[3]), head, count, key) for _, head, count, key in self._candidates]
+        self._candidates = [(self._turn(head.tenant), head, count, key) for _, head, count, key in self._candidates]
         heapq.heapify(self._candidates)
 
     def on_assigned(self, session: str) -> None:
@@ -426,6 +439,11 @@ class Assignment:
             for member in group.members
             if (session := self._session(member)) is not None and any(fits(session, demand) for demand in demands)
         ]
+
+
+def _head_of(row: Occurrence, job: Job) -> Head:
+    turn = max((row.ready_ms, 0), job.last_start)
+    return Head(-row.priority, turn, row.ready_ms, row.due_ms, row.tenant, row.job, row.sequence)
 
 
 def needed_limits(job: Job) -> tuple[str, ...]:

@@ -202,8 +202,12 @@ class FailRun(HolderCommand, frozen=True, tag=54):
     delay_source: Annotated[DelaySource, Since(Feature.DEFERRAL_BACKOFF)] = DelaySource.UNKNOWN
     actions: Annotated[tuple[ActionRequest, ...], Since(Feature.ACTION_APPROVALS)] = ()
     causes: Annotated[Causes, Since(Feature.COST_CAUSES)] = ()
-    # True if the attempt only replayed caught errors, which the next one will try again.
+    # True if the attempt only replayed, and the next one will do the work.
     replayed_errors: Annotated[bool, Since(Feature.JOURNAL)] = False
+    # True if a stopping worker has ended the attempt between two calls.
+    handed_over: Annotated[bool, Since(Feature.HAND_OVERS)] = False
+    # True if a model provider's failure has caused the deferral (deferrals.py).
+    provider_failed: Annotated[bool, Since(Feature.OUTAGES)] = False
 
     def problem(self) -> str | None:
         if len(self.actions) > bounds.ACTIONS_MAX or sum(each.size for each in self.actions) > bounds.ACTIONS_BYTES_MAX:

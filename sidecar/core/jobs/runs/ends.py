@@ -15,6 +15,9 @@ Rules
     run that hangs does not also make the job skip its next occurrence.
   * An attempt whose worker was stopped or lost does not count against ``attempts_max``. Such attempts are called
     disturbed, and have their own limit (``DISTURBED_MAX``).
+  * An attempt that its worker *hands over* counts against no limit, and the occurrence keeps its place in the queue. If
+    the worker still takes runs, it could get the same one back forever, so the attempt is merely disturbed. An
+    at-most-once run is never handed over.
   * An attempt is also disturbed if it timed out and its holder reports that it never started the work.
   * A deferred attempt does not count against ``attempts_max`` either. deferrals.py and occurrences.py describe
     how the occurrence waits.
@@ -25,7 +28,7 @@ Rules
     nothing yet. Otherwise its outcome is unknown, and an operator can continue it.
   * An attempt that asks for the approval of actions does not count either. It asks for nothing if it was interrupted
     or has left an effect in doubt. If all its actions are already decided, it is an ordinary failure.
-  * An attempt that has only replayed caught errors is *restarted*: it does not count, and the next one starts at once,
+  * An attempt that has only replayed is *restarted*: it does not count, and the next one starts at once,
     whatever the retry policy. After ``RESTARTS_MAX`` in a row, the report is an ordinary failure or deferral.
     An attempt is also restarted if other occurrences were first with all of its requests (job_scope.py).
   * A success counts the effects that are not done in its reason: those that are retryable or failed, and those that
@@ -67,6 +70,7 @@ from sidecar.core.jobs.runs.commands import (
 from sidecar.core.jobs.runs.job_scope import JobScope
 from sidecar.core.jobs.runs.rows import Run, RunEnd
 from sidecar.core.jobs.runs.table import Runs, run_not_found
+from sidecar.core.jobs.runs.workers import Workers
 from sidecar.core.jobs.specification import Delivery, HolderLoss
 from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.context import Context
@@ -101,6 +105,7 @@ class RunEnds(JobListener):
         self._jobs, self._occurrences, self._holds = context.part(Jobs), context.part(Occurrences), context.part(Holds)
         self._runs, self._shared_limits = context.part(Runs), context.part(SharedLimits)
         self._scope = context.part(JobScope)
+        self._workers = context.part(Workers)
         # The deadlines of runs, keyed by each run's fencing token.
         self._deadlines = context.agenda.kind(Rank.RUN, self._due_ms, self._on_deadline)
         for run in self._runs.table.values():
@@ -209,10 +214,29 @@ class RunEnds(JobListener):
         if requests := [each for each in undecided if not self._scope.is_too_late(run, each)]:
             self._ask(run, job, command, requests)
             return True
+        if self._may_hand_over(run, job, command):
+            self._hand_over(run, command)
+            return True
         if (undecided or command.replayed_errors) and self._may_restart(run, job):
             self._restart(run, EndCause.CLAIMED if undecided else EndCause.REPLAYED, command)
             return True
         return False
+
+    def _may_hand_over(self, run: Run, job: Job, command: FailRun) -> bool:
+        is_repeatable = job.spec.delivery is not Delivery.AT_MOST_ONCE
+        return command.handed_over and is_repeatable and not self._workers.takes_runs(run.session)
+
+    def _hand_over(self, run: Run, command: FailRun) -> None:
+        cause = EndCause.HANDED_OVER
+        self._runs.end(run, RunEnd(cause, True, command.spent or NOTHING, command.in_doubt, command.causes))
+        row = self._without_time_running(run)
+        row = self._with_run_end(replace(row, handed_over=row.handed_over + 1), run, cause, command.error)
+        self._occurrences.retry(row, 0, keep_place=True)
+
+    def _without_time_running(self, run: Run) -> Occurrence:
+        """Return the run's occurrence, with a deadline for later deferrals that leaves out the time spent running."""
+        row = self._runs.occurrence_of(run)
+        return replace(row, start_by_ms=row.start_by_ms + self._context.now_ms - run.started_ms)
 
     def _may_restart(self, run: Run, job: Job) -> bool:
         # A first attempt has nothing to replay, and nobody has allowed an at-most-once occurrence to start again.
@@ -225,14 +249,8 @@ class RunEnds(JobListener):
         self._runs.end(run, RunEnd(cause, True, command.spent or NOTHING, command.in_doubt, command.causes))
         if self._stop_for_doubts(run, command.error):
             return
-        row = self._runs.occurrence_of(run)
-        row = replace(
-            row,
-            restarts=row.restarts + 1,
-            restart_series=(row.attempt - row.restarts_in_a_row, row.attempt),
-            # The deadline of a later deferral leaves out the time spent running.
-            start_by_ms=row.start_by_ms + self._context.now_ms - run.started_ms,
-        )
+        row = self._without_time_running(run)
+        row = replace(row, restarts=row.restarts + 1, restart_series=(row.attempt - row.restarts_in_a_row, row.attempt))
         self._retry(row, run, cause, 0, error=command.error)
 
     def _stop_for_doubts(self, run: Run, error: str = "") -> bool:
@@ -314,7 +332,7 @@ class RunEnds(JobListener):
     def _failure_result(self, run: Run) -> RunFailed:
         row = self._occurrences.table.get((run.tenant, run.job, run.due_ms, run.sequence))
         retrying = row is not None and row.state is OccurrenceState.RETRYING
-        retry_in_ms = row.ready_ms - self._context.now_ms if row is not None and retrying else 0
+        retry_in_ms = max(0, row.ready_ms - self._context.now_ms) if row is not None and retrying else 0
         return RunFailed(retrying=retrying, retry_in_ms=retry_in_ms, revision=self._context.revision)
 
     def _why_no_retry(self, row: Occurrence, command: FailRun) -> str:
@@ -491,10 +509,12 @@ class RunEnds(JobListener):
         self._end_occurrence(run, row, state, reason, error=error, held=held)
 
     def _retry(self, row: Occurrence, run: Run, cause: str, wait_ms: int, *, error: str = "") -> None:
-        updated = self._occurrences.with_timeline_entry(
+        self._occurrences.retry(self._with_run_end(row, run, cause, error), wait_ms, error=error)
+
+    def _with_run_end(self, row: Occurrence, run: Run, cause: str, error: str) -> Occurrence:
+        return self._occurrences.with_timeline_entry(
             row, "run_ended", run=run.run, session=run.session, cause=str(cause), reason=error[:TIMELINE_ERROR_MAX]
         )
-        self._occurrences.retry(updated, wait_ms, error=error)
 
     def _end_occurrence(self, run: Run, row: Occurrence, state: OccurrenceState, reason: str, **outcome: Any) -> int:
         return self._occurrences.end(row, state, reason, run=run.run, session=run.session, **outcome)

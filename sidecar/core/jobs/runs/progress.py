@@ -98,12 +98,17 @@ class Progress(Part):
         resolved = self._records.resolve(command)
         if isinstance(resolved, Rejected) or before is None or before.effect is None:
             return resolved
+        self.on_settled(before, command.actor, command.reason)
+        return Done(revision=self._context.revision)
+
+    def on_settled(self, before: Record, actor: str, reason: str) -> None:
+        """Continue the occurrence of an effect that has got an outcome. ``before`` is its record until then."""
+        assert before.effect is not None
         run = self._runs.table.get(before.effect.run)
         if run is not None and before.state is RecordState.UNKNOWN:
             self._runs.put(replace(run, skipped_effect=True))
         if not self._records.doubts(before.effect.occurrence):
-            self._holds.on_doubts_settled(before.effect.occurrence, command.actor, command.reason)
-        return Done(revision=self._context.revision)
+            self._holds.on_doubts_settled(before.effect.occurrence, actor, reason)
 
     def _adds_result(self, command: ResolveRecord, record: Record) -> bool:
         changes = command.resolution is Resolution.COMPLETED and bool(command.result or record.error)

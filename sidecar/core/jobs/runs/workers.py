@@ -104,6 +104,10 @@ class Workers(JobListener):
                 self.assignment.on_slot_freed(session)
         return Done(revision=self._context.revision)
 
+    def takes_runs(self, session: str) -> bool:
+        worker = self.table.get(session)
+        return worker is not None and bool(worker.slots and worker.jobs)
+
     def follows_paths(self, session: str) -> bool:
         return session in self.table and self.table[session].follows_paths
 

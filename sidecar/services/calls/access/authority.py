@@ -184,7 +184,7 @@ UNRESTRICTED: Mapping[str, str] = {
             has_result notice
         CompleteRun: run_id token result result_type not_kept spent in_doubt
         FailRun: run_id token error retryable retry_after_ms worker_stopped not_now spent needed nothing_done in_doubt
-            delay_source actions replayed_errors handed_over
+            delay_source actions replayed_errors handed_over provider_failed
         Action: key function arguments effect job_scope
         AcknowledgeInterrupt: run_id token detail spent in_doubt
         ExtendShare: run_id token spent needed wanted in_doubt share_version in_use

@@ -1381,8 +1381,8 @@ class OccurrenceStep(_message.Message):
     IDENTITY_FIELD_NUMBER: _builtins.int
     wall_ms: _builtins.int
     what: _builtins.str
-    """The kind of event, such as created, assigned, checkpointed, interrupted, acknowledged, run_ended, ended or
-    resolved.
+    """The kind of event, such as created, assigned, checkpointed, interrupted, acknowledged, run_ended, ended,
+    late_outcome or resolved.
     """
     attempt: _builtins.int
     run_id: _builtins.str
@@ -1715,6 +1715,7 @@ class Run(_message.Message):
     CHECKPOINT_REVISION_FIELD_NUMBER: _builtins.int
     DECISIONS_FIELD_NUMBER: _builtins.int
     SUCCEEDED_TOKEN_FIELD_NUMBER: _builtins.int
+    AT_MOST_ONCE_FIELD_NUMBER: _builtins.int
     run_id: _builtins.str
     tenant: _builtins.str
     job: _builtins.str
@@ -1782,6 +1783,8 @@ class Run(_message.Message):
     """Set if the occurrence had succeeded with effects not done, and was retried: a fencing token that is at least that of
     the run that succeeded, and below those of later runs. The errors that were caught until then are tried again.
     """
+    at_most_once: _builtins.bool
+    """True if the job's delivery is at-most-once, so the run cannot be handed over."""
     @_builtins.property
     def share(self) -> Global___Share:
         """The run's allowance. Unset if no budget has ever covered the run. Request more with BudgetService.ExtendShare."""
@@ -1849,10 +1852,11 @@ class Run(_message.Message):
         checkpoint_revision: _builtins.int = ...,
         decisions: _abc.Iterable[Global___ActionDecision] | None = ...,
         succeeded_token: _builtins.int = ...,
+        at_most_once: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["in_doubt", b"in_doubt", "share", b"share", "spent", b"spent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "attempt", b"attempt", "checkpoint", b"checkpoint", "checkpoint_revision", b"checkpoint_revision", "deadline_ms", b"deadline_ms", "decisions", b"decisions", "due_local", b"due_local", "due_wall_ms", b"due_wall_ms", "estimated_cost_micros", b"estimated_cost_micros", "feature_level", b"feature_level", "has_effects", b"has_effects", "has_path", b"has_path", "host", b"host", "idempotency_key", b"idempotency_key", "in_doubt", b"in_doubt", "interrupt_cause", b"interrupt_cause", "interrupt_reason", b"interrupt_reason", "interrupted", b"interrupted", "job", b"job", "job_revision", b"job_revision", "kill_epoch", b"kill_epoch", "limits", b"limits", "may_have_steps", b"may_have_steps", "may_overlap", b"may_overlap", "origin", b"origin", "parent_traceparent", b"parent_traceparent", "payload", b"payload", "remaining_ms", b"remaining_ms", "restored", b"restored", "retries", b"retries", "run_id", b"run_id", "sequence", b"sequence", "session_id", b"session_id", "session_remaining_ms", b"session_remaining_ms", "share", b"share", "sidecar_started_trace", b"sidecar_started_trace", "slash_keys", b"slash_keys", "spent", b"spent", "started_ms", b"started_ms", "succeeded_token", b"succeeded_token", "tenant", b"tenant", "token", b"token", "traceparent", b"traceparent", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "at_most_once", b"at_most_once", "attempt", b"attempt", "checkpoint", b"checkpoint", "checkpoint_revision", b"checkpoint_revision", "deadline_ms", b"deadline_ms", "decisions", b"decisions", "due_local", b"due_local", "due_wall_ms", b"due_wall_ms", "estimated_cost_micros", b"estimated_cost_micros", "feature_level", b"feature_level", "has_effects", b"has_effects", "has_path", b"has_path", "host", b"host", "idempotency_key", b"idempotency_key", "in_doubt", b"in_doubt", "interrupt_cause", b"interrupt_cause", "interrupt_reason", b"interrupt_reason", "interrupted", b"interrupted", "job", b"job", "job_revision", b"job_revision", "kill_epoch", b"kill_epoch", "limits", b"limits", "may_have_steps", b"may_have_steps", "may_overlap", b"may_overlap", "origin", b"origin", "parent_traceparent", b"parent_traceparent", "payload", b"payload", "remaining_ms", b"remaining_ms", "restored", b"restored", "retries", b"retries", "run_id", b"run_id", "sequence", b"sequence", "session_id", b"session_id", "session_remaining_ms", b"session_remaining_ms", "share", b"share", "sidecar_started_trace", b"sidecar_started_trace", "slash_keys", b"slash_keys", "spent", b"spent", "started_ms", b"started_ms", "succeeded_token", b"succeeded_token", "tenant", b"tenant", "token", b"token", "traceparent", b"traceparent", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3735,6 +3739,7 @@ class FailRunRequest(_message.Message):
     ACTIONS_FIELD_NUMBER: _builtins.int
     REPLAYED_ERRORS_FIELD_NUMBER: _builtins.int
     HANDED_OVER_FIELD_NUMBER: _builtins.int
+    PROVIDER_FAILED_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     session_id: _builtins.str
     run_id: _builtins.str
@@ -3771,6 +3776,11 @@ class FailRunRequest(_message.Message):
     """Set together with `worker_stopped` and `retryable` if a stopping worker has ended the attempt between two calls. The
     attempt counts against no limit and costs only `spent`. The next one starts at once. First call ServeJobs with no
     slots: the field is ignored while the session takes runs, and for an at-most-once job.
+    Set this field only if `Run.feature_level` is at least 5.
+    """
+    provider_failed: _builtins.bool
+    """Set together with `not_now` if a model provider has failed, which the request itself may have caused. Once such
+    deferrals have lasted for the job's starting deadline, the report is an ordinary failure.
     Set this field only if `Run.feature_level` is at least 5.
     """
     @_builtins.property
@@ -3816,10 +3826,11 @@ class FailRunRequest(_message.Message):
         actions: _abc.Iterable[Global___ActionRequest] | None = ...,
         replayed_errors: _builtins.bool = ...,
         handed_over: _builtins.bool = ...,
+        provider_failed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["in_doubt", b"in_doubt", "needed", b"needed", "spent", b"spent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actions", b"actions", "delay_source", b"delay_source", "error", b"error", "handed_over", b"handed_over", "in_doubt", b"in_doubt", "needed", b"needed", "not_now", b"not_now", "nothing_done", b"nothing_done", "replayed_errors", b"replayed_errors", "request_id", b"request_id", "retry_after_ms", b"retry_after_ms", "retryable", b"retryable", "run_id", b"run_id", "session_id", b"session_id", "spent", b"spent", "tenant", b"tenant", "token", b"token", "worker_stopped", b"worker_stopped"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actions", b"actions", "delay_source", b"delay_source", "error", b"error", "handed_over", b"handed_over", "in_doubt", b"in_doubt", "needed", b"needed", "not_now", b"not_now", "nothing_done", b"nothing_done", "provider_failed", b"provider_failed", "replayed_errors", b"replayed_errors", "request_id", b"request_id", "retry_after_ms", b"retry_after_ms", "retryable", b"retryable", "run_id", b"run_id", "session_id", b"session_id", "spent", b"spent", "tenant", b"tenant", "token", b"token", "worker_stopped", b"worker_stopped"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

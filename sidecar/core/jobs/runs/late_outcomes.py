@@ -1,0 +1,95 @@
+"""Late outcomes: an agent that has outlived its session reports how an attempt of that session ended.
+
+Rules
+  * The report comes from a live session of the tenant, and names the lost session and its attempt. A tenant's agents
+    trust each other, but only an operator's session can report for an operator's.
+  * It counts only while nothing but the end of that session has changed the record. So it never overrides an operator,
+    a later attempt or the owner's own report. The cluster need not have noticed the loss yet.
+  * It never counts for an attempt from before a restore, because the backup lacks what was decided afterwards. A new
+    cluster has no such attempt, because session ids are random.
+  * A hold that stands for an earlier effect is a question to an operator, so it gets no late outcome.
+  * An agent that never learned of its attempt names attempt 0, and can only make the record retryable.
+  * The occurrence then continues as if an operator had settled the doubt (progress.py).
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from sidecar.core.coordination.commands import CompleteRecord, FailRecord, OwnerLoss
+from sidecar.core.coordination.records import Record, Records, RecordState
+from sidecar.core.coordination.sessions import Sessions
+from sidecar.core.jobs.occurrence_rows import UNFINISHED
+from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.jobs.restored import Restoration
+from sidecar.core.jobs.runs.progress import Progress
+from sidecar.core.kernel.context import Context
+from sidecar.core.kernel.part import Handlers, Part
+from sidecar.core.kernel.results import Reason, Rejected, Result, reject
+
+Report = CompleteRecord | FailRecord
+
+_OUTCOMES = {RecordState.COMPLETED: "happened", RecordState.FAILED: "failed", RecordState.RETRYABLE: "can be retried"}
+
+
+class LateOutcomes(Part):
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self._sessions = context.part(Sessions)
+        self._records = context.part(Records)
+        self._restoration = context.part(Restoration)
+        self._occurrences = context.part(Occurrences)
+        self._progress = context.part(Progress)
+
+    def handlers(self) -> Handlers:
+        return {CompleteRecord: self.report, FailRecord: self.report}
+
+    def report(self, command: Report) -> Result:
+        before = self._records.find(command.tenant, command.key) if command.lost_session else None
+        if before is None:
+            return self._store(command)
+        if refusal := self._check_reporter(command, before):
+            return refusal
+        if isinstance(command, FailRecord) and not command.attempt:
+            command = replace(command, attempt=before.attempt, rejected=not self._may_have_happened_earlier(before))
+        result = self._store(command)
+        if before.orphaned and not isinstance(result, Rejected):
+            self._continue_occurrence(before)
+        return result
+
+    def _store(self, command: Report) -> Result:
+        return self._records.complete(command) if isinstance(command, CompleteRecord) else self._records.fail(command)
+
+    def _check_reporter(self, command: Report, record: Record) -> Rejected | None:
+        session = self._sessions.find(command.tenant, command.session)
+        if isinstance(session, Rejected):
+            return session
+        owner = self._sessions.table.get(record.owner)
+        if (owner or record).of_operator and not session.of_operator:
+            message = "an operator's session began the attempt, so an agent cannot report its outcome"
+            return reject(Reason.RECORD_OWNED_BY_OTHER, message, owner=record.owner)
+        if self._restoration.wall_ms and record.begun_ms <= self._restoration.cluster_ms:
+            return _leave_to_operator(record, "the cluster was restored from a backup after the attempt began")
+        if record.effect is not None and record.effect.placement.stands_for:
+            return _leave_to_operator(record, "the effect is held because its attempt left the recorded path")
+        return None
+
+    def _may_have_happened_earlier(self, record: Record) -> bool:
+        """Return whether the attempt would have had to look up an earlier one, which a backup may also lack."""
+        restored = record.effect is not None and self._restoration.covers(record.effect.occurrence[2])
+        return record.owner_loss is OwnerLoss.RETRY and (record.attempt > 1 or restored)
+
+    def _continue_occurrence(self, before: Record) -> None:
+        outcome = _OUTCOMES.get(self._records.table[before.tenant, before.key].state)
+        if before.effect is None or outcome is None:
+            return
+        text = f"{before.effect.name or 'an effect'} {outcome}"
+        for row in self._occurrences.sharing_progress(before.effect.occurrence):
+            if row.held or row.state in UNFINISHED:
+                self._occurrences.put(self._occurrences.with_timeline_entry(row, "late_outcome", reason=text))
+        self._progress.on_settled(before, "", "its replica reported the outcome")
+
+
+def _leave_to_operator(record: Record, why: str) -> Rejected:
+    message = f"{why}, so only an operator can resolve the record"
+    return reject(Reason.RECORD_NOT_RUNNING, message, attempt=record.attempt, state=record.state.name)
