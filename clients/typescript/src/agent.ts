@@ -41,9 +41,12 @@ export interface AgentOptions extends ConnectionOptions {
 
 /** The options of `agent.run`. */
 export interface ServeOptions {
-  /** The time that handlers have to finish in a shutdown. Then they are aborted, and have 5 s more. Defaults to 20 s. */
+  /**
+   * The time that handlers have to finish in a shutdown. Then they are aborted, and have 5 s more. Without this option,
+   * they have 20 s, and a running effect has as long as it needs.
+   */
   finishTimeout?: Duration;
-  /** Starts the shutdown. */
+  /** Starts the shutdown, as SIGTERM does. */
   signal?: AbortSignal;
   /** Whether SIGTERM and SIGINT start the shutdown, and a second signal aborts the handlers. Defaults to true. */
   handleSignals?: boolean;
@@ -122,24 +125,30 @@ export class Agent implements AsyncDisposable {
   async run(options: ServeOptions = {}): Promise<void> {
     const types = { finishTimeout: "any", signal: "signal", handleSignals: "boolean", forceExit: "boolean" } as const;
     checkOptions(options, "run", types);
-    const finishMs = toMs(options.finishTimeout ?? "20s", "finishTimeout");
+    const finishMs = options.finishTimeout == null ? undefined : toMs(options.finishTimeout, "finishTimeout");
     if (this.#closed) throw new AgentClosed("the agent is closed. Create a new one", { reason: "CLIENT_CLOSED" });
     if (!this.#jobs.size) throw new InvalidArgument("the agent has no handler: call agent.job(...) before run()");
     this.#running ??= this.#serve(finishMs, options);
     return this.#running;
   }
 
-  async #serve(finishMs: number, { signal, handleSignals = true, forceExit = true }: ServeOptions): Promise<void> {
+  async #serve(
+    finishMs: number | undefined,
+    { signal, handleSignals = true, forceExit = true }: ServeOptions,
+  ): Promise<void> {
     const worker = new Worker(this.#connection, this.#jobs, this.#slots, this.#log);
     this.#worker = worker;
-    const stop = (): void => worker.stop();
+    const stop = (): void => {
+      worker.handOver();
+      worker.stop();
+    };
     if (signal?.aborted) stop();
     signal?.addEventListener("abort", stop);
     const afterSignals = handleSignals ? stopOnSignals(worker, forceExit, this.#log) : undefined;
     const { info, tenant, addresses } = this.#connection.settings;
     const replace = (): void => {
       worker.replaced = true;
-      stop();
+      worker.stop();
     };
     const identity = JSON.stringify([info.agent, tenant, addresses]);
     const afterServing = startServing({ identity, jobs: this.#jobs, replace }, this.#log);

@@ -34,7 +34,12 @@ export interface CommandResult {
   stderr: string;
 }
 
-export async function runCommand(attempt: Attempt, argv: readonly string[], options: CommandOptions) {
+export async function runCommand(
+  attempt: Attempt,
+  signal: AbortSignal,
+  argv: readonly string[],
+  options: CommandOptions,
+) {
   if (process.platform === "win32")
     throw invalid("argv", "run.command needs process groups, which Windows lacks. Use WSL");
   const [program, ...rest] = Array.isArray(argv) ? argv : [];
@@ -44,7 +49,7 @@ export async function runCommand(attempt: Attempt, argv: readonly string[], opti
   const watcher = spawn("/bin/sh", ["-c", script], { detached: true, stdio: ["pipe", "ignore", "ignore"] });
   await once(watcher, "spawn");
   try {
-    return await supervise(attempt, [program, ...rest], options, (group) =>
+    return await supervise(attempt, signal, [program, ...rest], options, (group) =>
       watcher.stdin.on("error", () => {}).write(`${group}\n`),
     );
   } finally {
@@ -54,6 +59,7 @@ export async function runCommand(attempt: Attempt, argv: readonly string[], opti
 
 async function supervise(
   attempt: Attempt,
+  signal: AbortSignal,
   argv: [string, ...string[]],
   options: CommandOptions,
   watch: (group: number) => void,
@@ -68,7 +74,7 @@ async function supervise(
   const chunks = [child.stdout, child.stderr].map((stream) => stream?.toArray().catch(() => []));
   child.stdin?.on("error", () => {}).end(bytes); // The command need not read its input.
   const until = async (condition: () => boolean): Promise<boolean> => {
-    while (!condition() && !attempt.signal.aborted && attempt.working) await sleep(POLL_MS);
+    while (!condition() && !signal.aborted && attempt.working) await sleep(POLL_MS);
     return condition();
   };
   const exited = await until(() => child.exitCode !== null || child.signalCode !== null);

@@ -46,7 +46,7 @@ export class LimitReached extends TenureError {}
 export class AgentClosed extends TenureError {}
 /** The session has ended, and its leases and runs are lost. */
 export class SessionLost extends TenureError {}
-/** The run was interrupted or lost, or waits for an approval, so its handler must stop. */
+/** The run was interrupted, lost or handed over, or waits for an approval, so its handler must stop. */
 export class RunEnded extends TenureError {}
 /** Another holder has the lease, even after any wait. */
 export class LeaseHeld extends TenureError {}

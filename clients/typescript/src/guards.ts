@@ -21,7 +21,9 @@ export interface GuardOptions {
 }
 
 /** A mode that this client does not know counts as a kill. */
-const kills = (each: Switch): boolean => each.mode !== SwitchMode.PAUSE && each.mode !== SwitchMode.DRAIN;
+export const kills = (each: Switch): boolean => each.mode !== SwitchMode.PAUSE && each.mode !== SwitchMode.DRAIN;
+
+export const appliesTo = (each: Switch, job?: string): boolean => each.scope !== SwitchScope.JOB || each.job === job;
 
 function switchedOff(subject: string, { switchId, mode: number, actor, reason }: Switch): SwitchedOff {
   const mode = (SwitchMode[number] ?? "kill").toLowerCase();
@@ -41,7 +43,7 @@ export async function openGuard(connection: Connection, job?: string, options: G
 
   const unsubscribe = session.subscribe((event) => {
     const list = event.case === "attached" ? event.value.switches : event.case === "switches" ? event.value : undefined;
-    const applying = list?.switches.filter((each) => each.scope !== SwitchScope.JOB || each.job === name) ?? [];
+    const applying = list?.switches.filter((each) => appliesTo(each, name)) ?? [];
     const forbidding = applying.find(kills) ?? (hasStarted ? undefined : applying[0]);
     if (forbidding) stopped.abort(switchedOff(subject, forbidding));
   });

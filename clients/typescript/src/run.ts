@@ -36,7 +36,10 @@ export class Run<Payload = unknown> {
   readonly mayOverlap: boolean;
   /** The same in all attempts at this occurrence, and unique otherwise. It is safe in headers and file names. */
   readonly idempotencyKey: string;
-  /** Aborts with `RunEnded` after a kill, a timeout, a shutdown or a lost session. Pass it to every slow call. */
+  /**
+   * Aborts with `RunEnded` after a kill, a timeout, a shutdown or a lost session. Pass it to every slow call.
+   * In the last two cases, it first lets a running effect finish.
+   */
   readonly signal: AbortSignal;
   readonly #attempt: Attempt;
   readonly #account: Account;
@@ -57,7 +60,7 @@ export class Run<Payload = unknown> {
     this.token = message.token;
     this.mayOverlap = message.mayOverlap;
     this.idempotencyKey = message.idempotencyKey;
-    this.signal = attempt.signal;
+    this.signal = attempt.cancellation;
     this.#attempt = attempt;
     this.#account = account;
     this.#calls = calls;
@@ -122,6 +125,7 @@ export class Run<Payload = unknown> {
         const message = `the state has ${data.length} bytes; at most ${VALUE_BYTES_MAX} are stored`;
         throw new InvalidArgument(message, { reason: "TOO_LARGE", facts: { field: "state" } });
       }
+      await this.#state.handOver.beforeSaving();
       try {
         await session.call("checkpointRun", { runId: this.id, token: this.token, state: data });
       } catch (cause) {
@@ -141,8 +145,9 @@ export class Run<Payload = unknown> {
    * When `signal` aborts, the group gets SIGTERM, and SIGKILL before the run is reported. The call then rejects.
    */
   command(argv: readonly string[], options: CommandOptions = {}): Promise<CommandResult> {
+    const signal = this.#attempt.effects.encloses(this.#state.scope.inside) ? this.signal : this.#attempt.signal;
     const work = () =>
-      runCommand(this.#attempt, argv, options).catch((error) => {
+      runCommand(this.#attempt, signal, argv, options).catch((error) => {
         if (error instanceof RunEnded) this.#state.reject(error, error); // The handler may catch it and return.
         throw error;
       });

@@ -14,6 +14,9 @@ const LEVELS = {
   journal: 5,
   jobScope: 5,
   notices: 5,
+  handOvers: 5,
+  lateOutcomes: 5,
+  outages: 5,
 };
 
 export const LATEST_LEVEL = Math.max(...Object.values(LEVELS));

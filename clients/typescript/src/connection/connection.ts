@@ -5,10 +5,11 @@ import { now } from "../clock.js";
 import { AgentClosed, Indefinite, Unavailable } from "../errors.js";
 import { SessionService } from "../generated/tenure/v1/session_pb.js";
 import type { Logger } from "../log.js";
+import { LateOutcomes } from "./late-outcomes.js";
 import { type ConnectionOptions, type Settings, toSettings } from "./options.js";
 import { timeoutOf } from "./requests.js";
 import { type SessionHost, ThreadSession } from "./session.js";
-import type { CallOptions, Connection, Session } from "./types.js";
+import type { CallOptions, Connection, LateOutcome, Session } from "./types.js";
 import { UnaryCalls } from "./unary.js";
 
 const CLOSE_TIMEOUT_MS = 2_000;
@@ -22,6 +23,7 @@ const closed = (): AgentClosed => new AgentClosed("the agent has been closed", {
 
 export class SidecarConnection implements Connection, SessionHost {
   readonly tenant: string;
+  readonly lateOutcomes: LateOutcomes;
   addressIndex: number | undefined;
   private readonly calls: UnaryCalls;
   private current: ThreadSession | undefined;
@@ -36,6 +38,7 @@ export class SidecarConnection implements Connection, SessionHost {
   ) {
     this.tenant = settings.tenant;
     this.calls = new UnaryCalls(settings);
+    this.lateOutcomes = new LateOutcomes(log);
   }
 
   async session(options: CallOptions = {}): Promise<Session> {
@@ -62,6 +65,7 @@ export class SidecarConnection implements Connection, SessionHost {
     this.closing ??= Promise.resolve().then(async () => {
       await this.current?.close();
       this.finished = true;
+      this.lateOutcomes.giveUp(closed().message);
       this.calls.close(closed());
     });
     return this.closing;
@@ -76,7 +80,21 @@ export class SidecarConnection implements Connection, SessionHost {
   attached(addressIndex: number): void {
     this.addressIndex = addressIndex;
     this.calls.moveTo(addressIndex);
+    this.sendLate();
     for (const sessionId of this.unclosed) void this.retire(sessionId);
+  }
+
+  reportLate(outcome: LateOutcome): void {
+    this.lateOutcomes.add(outcome);
+    this.sendLate();
+  }
+
+  /** Opens a session for the late outcomes, because an agent that stops or serves no jobs might never do so. */
+  sendLate(): void {
+    if (this.closing) this.lateOutcomes.giveUp(closed().message);
+    if (!this.lateOutcomes.size) return;
+    if (this.current?.remainingMs()) this.lateOutcomes.sendIn(this.current, this.current.switches);
+    else if (this.current?.signal.aborted) this.current = new ThreadSession(this);
   }
 
   /** Closes a session in the cluster (requirement 9). Without an answer, this is repeated after the next attach. */

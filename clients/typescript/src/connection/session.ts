@@ -9,6 +9,7 @@ import { AgentClosed, Indefinite, SessionLost, TenureError, Unavailable } from "
 import { BeginOutcome } from "../generated/tenure/v1/dedup_pb.js";
 import { OperationSchema, SwitchesChangedSchema } from "../generated/tenure/v1/session_pb.js";
 import type { Logger } from "../log.js";
+import { Begins } from "./begins.js";
 import { type Failure, isReadOnly, toError } from "./failures.js";
 import type { FromThread, ThreadData, ToThread } from "./messages.js";
 import type { Settings } from "./options.js";
@@ -16,6 +17,7 @@ import { encodeRequest, timeoutOf } from "./requests.js";
 import { StrayLeases } from "./strays.js";
 import type {
   CallOptions,
+  LateOutcome,
   OperationName,
   OperationRequest,
   OperationResponse,
@@ -42,12 +44,15 @@ export interface SessionHost {
   /** The index of the address that last carried a session. */
   readonly addressIndex: number | undefined;
   attached(addressIndex: number): void;
+  reportLate(outcome: LateOutcome): void;
+  sendLate(): void;
   /** Closes a session in the cluster. Never rejects. */
   retire(sessionId: string): Promise<void>;
 }
 
 export class ThreadSession implements Session {
   id = "";
+  switches = create(SwitchesChangedSchema);
   private readonly ending = new AbortController();
   readonly signal: AbortSignal = this.ending.signal;
   private readonly safeUntil = new BigInt64Array(new SharedArrayBuffer(8));
@@ -61,7 +66,7 @@ export class ThreadSession implements Session {
   );
   private lastCall = 0;
   private problem: Failure | undefined;
-  private switches = create(SwitchesChangedSchema);
+  private readonly begins = new Begins();
   private observed: { sentAt: number; clusterMs: bigint } | undefined;
   private closing: Promise<void> | undefined;
 
@@ -119,7 +124,15 @@ export class ThreadSession implements Session {
     const call = ++this.lastCall;
     this.send({ type: "call", call, operation, timeoutMs, expiresAt: now() + timeoutMs });
     const caller = { name, lease: name === "acquireLease" ? lease.normalize("NFC") : undefined };
-    return this.wait(call, caller, options.signal) as Promise<OperationResponse<N>>;
+    const record = request as { key: string; attempt?: number; lostSessionId?: string };
+    if (options.startsWork) this.begins.sent(call, record.key);
+    const response = await this.wait(call, caller, options.signal);
+    if ((name === "completeRecord" || name === "failRecord") && !record.lostSessionId) this.begins.ended(record);
+    return response as OperationResponse<N>;
+  }
+
+  reportLate(outcome: LateOutcome): void {
+    this.host.reportLate(outcome);
   }
 
   subscribe(listener: (event: SessionEvent) => void): () => void {
@@ -185,6 +198,7 @@ export class ThreadSession implements Session {
         this.deliver(message);
         break;
       case "failure":
+        if (!["Indefinite", "SessionLost"].includes(message.failure.kind)) this.begins.rejected(message.call);
         this.take(message.call)?.reject(toError(message.failure));
         this.leases.sweep();
         break;
@@ -212,6 +226,7 @@ export class ThreadSession implements Session {
   private deliver({ call, outcome, lease = "" }: FromThread & { type: "result" }): void {
     const caller = this.take(call);
     caller?.resolve(outcome.value);
+    this.begins.answered(call, outcome, caller !== undefined);
     if (outcome.case === "acquireLease") {
       if (caller) this.leases.own(lease.normalize("NFC"), outcome.value.token);
       this.leases.add(lease.normalize("NFC"), outcome.value.token);
@@ -257,7 +272,18 @@ export class ThreadSession implements Session {
     this.callers.clear();
     this.listeners.clear();
     this.port.close();
-    if (this.id && !closed) this.host.log.warn(`${error.message}; its leases and runs are lost`);
+    if (!this.id || closed) return;
+    this.host.log.warn(`${error.message}; its leases and runs are lost`);
+    for (const key of this.begins.listNeverStarted()) {
+      const request = {
+        key,
+        retryable: true,
+        error: "its session ended before the work began",
+        lostSessionId: this.id,
+      };
+      this.reportLate({ label: JSON.stringify(key), send: (session) => session.call("failRecord", request) });
+    }
+    this.host.sendLate();
   }
 }
 

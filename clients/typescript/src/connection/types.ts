@@ -17,6 +17,16 @@ export interface CallOptions {
   timeoutMs?: number;
   /** Stops waiting. An operation is also cancelled at the sidecar, which undoes an acquire. */
   signal?: AbortSignal;
+  /** For `beginRecord`: if the session ends without an answer, the next one reports that the work never started. */
+  startsWork?: boolean;
+}
+
+/** The outcome of an effect that its own session could not record. */
+export interface LateOutcome {
+  /** Names the effect in messages. */
+  readonly label: string;
+  send(session: Session): Promise<unknown>;
+  onFailure?(why: unknown): void;
 }
 
 /** One session. It survives reconnects, and is never used again after it has ended. */
@@ -41,6 +51,8 @@ export interface Session {
   ): Promise<OperationResponse<N>>;
   /** Calls `listener` with the latest list of switches at once, and then with each event. Returns an unsubscribe. */
   subscribe(listener: (event: SessionEvent) => void): () => void;
+  /** Leaves an outcome to the agent's next session. The test helper has none. */
+  reportLate?(outcome: LateOutcome): void;
   /** Ends the session, which releases everything that it holds. Never rejects. */
   close(): Promise<void>;
 }
@@ -49,6 +61,8 @@ export interface Connection {
   readonly tenant: string;
   /** Shortens the time that a new effect waits for other calls to replay. Only the test helper sets it. */
   readonly quietMs?: number;
+  /** The outcomes that wait for a session, or for the cluster's answer. */
+  readonly lateOutcomes?: { ended(): Promise<void> };
   /** Returns the current session, or opens one. Rejects with `Unavailable` if no sidecar answers in time. */
   session(options?: CallOptions): Promise<Session>;
   /** Makes a unary call, and repeats it while that is safe. An empty `tenant` and `requestId` are filled in. */

@@ -69,7 +69,8 @@ export function idempotent<A extends unknown[], T>(
     for (;;) {
       const wait = Math.ceil(Math.min(Math.max(waitUntil - performance.now(), 0), WAIT_MAX_MS));
       const request = { key, fingerprint, ownerLoss, retentionMs, waitMs: BigInt(wait) };
-      const begun = await session.call("beginRecord", request, wait ? { timeoutMs: wait + ANSWER_MS } : {});
+      const timeoutMs = wait ? wait + ANSWER_MS : undefined;
+      const begun = await session.call("beginRecord", request, { timeoutMs, startsWork: true });
       if (begun.outcome === BeginOutcome.NEW && begun.record) {
         const attempt = new Attempt(session, log, { key, attempt: begun.record.attempt });
         const closed = closing.has(connection) && !currentRun.getStore();
@@ -86,7 +87,9 @@ export function idempotent<A extends unknown[], T>(
 }
 
 function track<T>(connection: Connection, call: Promise<T>): Promise<T> {
-  const run = currentRun.getStore()?.context;
+  const { context: run, state } = currentRun.getStore() ?? {};
+  state?.handOver.unfinished.add(call);
+  void Promise.allSettled([call]).then(() => state?.handOver.unfinished.delete(call));
   // The caller can also be left over from a run that has ended, or belong to a run of another agent.
   if (run?.connection === connection && run.remainingMs() > 0) return run.track(call);
   const calls = running.get(connection) ?? new Set();

@@ -154,20 +154,41 @@ class EffectCall<T> {
 
   async #replayOrPerform(): Promise<T> {
     const { key, rules } = this;
-    const { context, path, approvals, replay } = this.state;
+    const { context, path, approvals, handOver } = this.state;
+    handOver.isExpected ||= this.call.decorated;
     if (rules.approval) approvals.throwIfRejected(this.#effect, rules.approval);
     await this.#compareArguments();
     const elsewhere = await this.#findInJob();
     if (elsewhere) return this.#replay(elsewhere);
     this.#throwIfStopped();
+    if (this.#isNewWork) await handOver.admit(this.call, this.turn);
     // Ask before the record is begun, so that a crash cannot leave in doubt what was never approved.
     const mayWait = rules.approval || approvals.requests.size;
     if (mayWait && (await path.isNew(key)) && (await this.#mustWait(true))) await this.#wait();
     const isLate = approvals.requests.size > 0; // An effect that has come this far before a request may continue.
-    const { hold, standsFor } = rules.admission ?? (await path.admit(this.#effect));
+    const admission = rules.admission ?? (await path.admit(this.#effect));
+    const begin = () => this.#beginAndEnd(admission, isLate);
+    if (path.findRecord(key)?.state === RecordState.COMPLETED) return begin();
+    if (!admission.hold && this.turn.changes) await this.turn.changes.catchUp();
+    // The replica may have begun to stop since. A hold may then be about a call that only waits for the hand-over.
+    if (this.#isNewWork) await handOver.admit(this.call, this.turn);
+    return context.effects.during(
+      { id: callId(key), isProtected: path.applies, mayRepeat: rules.policy.repeat },
+      begin,
+    );
+  }
+
+  get #isNewWork(): boolean {
+    const { state, key } = this;
+    const earlier = state.path.findRecord(key);
+    return (!earlier || earlier.state === RecordState.RETRYABLE) && !state.inDoubt.has(key) && !state.finished.has(key);
+  }
+
+  async #beginAndEnd({ hold, standsFor }: Admission, isLate: boolean): Promise<T> {
+    const { key } = this;
+    const { context, path, replay } = this.state;
     const earlier = path.findRecord(key);
     const isStored = earlier?.state === RecordState.COMPLETED;
-    if (!hold && !isStored && this.turn.changes) await this.turn.changes.catchUp();
     replay.journal.noteEffect(callId(key));
     if (!hold && !isStored) await replay.save();
     const begun = await (isStored ? replay.order.loading(this.#begin()) : this.#begin(standsFor));
@@ -207,10 +228,8 @@ class EffectCall<T> {
 
   /** Keeps a new effect from starting if the handler may have taken a doubt for a failure. */
   #throwIfStopped(): void {
-    const { state, call, key } = this;
-    const earlier = state.path.findRecord(key);
-    if ((earlier && earlier.state !== RecordState.RETRYABLE) || state.inDoubt.has(key) || state.finished.has(key))
-      return;
+    const { state, call } = this;
+    if (!this.#isNewWork) return;
     if (
       call.isWrapped &&
       !this.rules.keyDefinition &&
@@ -259,10 +278,11 @@ class EffectCall<T> {
       ...(supports(message, "effectNames") && this.call.description),
       ...(supports(message, "paths") && { placement }),
     };
+    const options = { timeoutMs: WAIT_MS + ANSWER_MS, startsWork: !peek && !standsFor };
     try {
       for (;;) {
         context.throwIfEnded();
-        const begun = await session.call("beginRecord", request, { timeoutMs: WAIT_MS + ANSWER_MS });
+        const begun = await session.call("beginRecord", request, options);
         if (begun.outcome !== BeginOutcome.IN_PROGRESS) return begun;
       }
     } catch (error) {
@@ -353,6 +373,7 @@ class EffectCall<T> {
     const { state, call, key, rules } = this;
     const { message, callLog } = state.context;
     state.path.replayed.add(callId(key));
+    state.account.hasReplayed = true;
     if (call.shown) callLog.current.state = CallState.REUSED;
     let result: T;
     try {

@@ -7,7 +7,7 @@ import { setTimeout as delay } from "node:timers/promises";
 import { RecordUnknown } from "../errors.js";
 import { DedupService, OwnerLossPolicy, type Record, RecordState } from "../generated/tenure/v1/dedup_pb.js";
 import { OccurrenceOrigin } from "../generated/tenure/v1/job_pb.js";
-import { Owed } from "../replay/entries.js";
+import { Owed, type Stop } from "../replay/entries.js";
 import { forgetClasses } from "../replay/error-classes.js";
 import { UnreachedRequests } from "../replay/requests.js";
 import type { RunContext } from "../worker/context.js";
@@ -205,6 +205,18 @@ export class Path {
     };
   }
 
+  /** Returns a skipped effect whose item a live work list may have dropped, between it and the call of a hand-over. */
+  findHalfDone(stops: Iterable<Stop>): { record: Record; why: string } | undefined {
+    for (const { token, call } of stops) {
+      const record = this.listSkipped().findLast((each) => each.runToken <= token);
+      if (!record) continue;
+      const problem = `the handler has returned without reaching that call or the earlier effect ${show(record)}`;
+      const remedy = "That item may be half done. Make the work list a step";
+      return { record, why: `an earlier attempt was handed over before ${call}, and ${problem}. ${remedy}` };
+    }
+    return undefined;
+  }
+
   /** Returns whether a hold of the whole path is the first open one, so that one answer covers the occurrence. */
   claimHold(why: string): boolean {
     if (this.#hold) return false;
@@ -239,6 +251,12 @@ export class Path {
     return this.#block(ids, Math.max(remainingMs / 2, remainingMs - REPORT_MS), isActing, (quietMs) => {
       return quietMs >= (this.isWorking() ? this.quietMs : TOGETHER_MS);
     });
+  }
+
+  /** Waits until no call has worked for `ms`, or the run has ended. */
+  waitUntilQuiet(ms: number, isBusy: () => boolean): Promise<void> {
+    const isWorking = () => this.isWorking() || isBusy();
+    return this.#block([], Number.POSITIVE_INFINITY, isWorking, (quietMs) => quietMs >= ms);
   }
 
   /** Returns a hold if a turn that has no stored response was followed by effects. `lostMs` is 0 if it is unknown. */

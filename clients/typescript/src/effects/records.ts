@@ -14,6 +14,7 @@ import {
   RecordInProgress,
   RecordUnknown,
   ResultNotKept,
+  SessionLost,
   Unavailable,
 } from "../errors.js";
 import { BeginOutcome, type BeginRecordResponse, RecordState } from "../generated/tenure/v1/dedup_pb.js";
@@ -28,6 +29,8 @@ import { failureIn, isTurnedBack, lenientOutcome, provesNotDone, ResponseError }
 const RETRY_DELAY_MS = 200;
 /** The time that a waiting `beginRecord` gets for its answer, in addition to the wait. */
 export const ANSWER_MS = 10_000;
+
+type Send = (name: "completeRecord" | "failRecord", fields: object) => Promise<unknown>;
 
 export interface ErrorRules {
   /** Overrides the built-in rules for an error of the function, or returns undefined to apply them. */
@@ -166,26 +169,26 @@ export class Attempt {
     if (isResponse(value)) {
       this.log.warn(`${this} returned a Response, of which later calls get only the status. Return the data instead`);
     }
-    const withoutResult = (whyNot: string): Promise<unknown> => {
-      this.whyNotKept = whyNot;
+    const withoutResult = (send: Send, whyNot: string): Promise<unknown> => {
       const error = shorten(`it was done, but its result cannot be stored: ${whyNot}`, ERROR_BYTES_MAX);
-      this.log.warn(`${this}: ${quoted(error)}`);
-      return persist(this.session, () => this.session.call("failRecord", { ...this.id, error, tookEffect: true }));
+      if (!this.whyNotKept) this.log.warn(`${this}: ${quoted(error)}`);
+      this.whyNotKept = whyNot;
+      return send("failRecord", { error, tookEffect: true });
     };
-    try {
-      if (!stored.bytes) await withoutResult(stored.whyNot);
-      else {
-        const result = this.attach(stored.bytes);
-        const complete = () => this.session.call("completeRecord", { ...this.id, result });
-        await persist(this.session, complete).catch((error: unknown) => {
-          // A cluster that is full, or runs an older release, may reject a result within the client's limit.
-          if (error instanceof InvalidArgument || error instanceof LimitReached) return withoutResult(error.message);
-          throw error;
-        });
-      }
-    } catch (error) {
-      this.log.error(`${this} succeeded but was not recorded, so it may be repeated or be in doubt: ${error}`);
-    }
+    let result: Uint8Array | undefined;
+    const complete = (send: Send): Promise<unknown> => {
+      if (!stored.bytes) return withoutResult(send, stored.whyNot);
+      result ??= this.attach(stored.bytes);
+      return send("completeRecord", { result }).catch((error: unknown) => {
+        // A cluster that is full, or runs an older release, may reject a result within the client's limit.
+        if (error instanceof InvalidArgument || error instanceof LimitReached)
+          return withoutResult(send, error.message);
+        throw error;
+      });
+    };
+    await this.report(complete, (why) => {
+      this.log.error(`${this} succeeded but was not recorded, so it may be repeated or be in doubt: ${why}`);
+    });
     return stored.value;
   }
 
@@ -194,15 +197,28 @@ export class Attempt {
     const inDoubt = outcome === "inDoubt" || outcome === "held";
     if (inDoubt) this.log.warn(`${this} is in doubt, and is not repeated until that is settled: ${quoted(text)}`);
     const error = shorten(outcome === "inDoubt" ? markAsDoubt(text) : text, ERROR_BYTES_MAX);
-    const request = { ...this.id, error, retryable: outcome === "notDone" };
-    const send = (fields: object) => persist(this.session, () => this.session.call("failRecord", fields));
+    const request = { error, retryable: outcome === "notDone" };
     const rejected = request.retryable && certain && this.untried;
     this.isInDoubt = inDoubt;
     this.isUncertain = inDoubt || (request.retryable && !rejected);
+    await this.report(
+      (send) => sendWithFallback((fields) => send("failRecord", fields), request, { inDoubt, rejected }),
+      (why) => this.log.warn(`${this} could not be ended: ${why}`),
+    );
+  }
+
+  /** Records an outcome, or leaves it to the next session if this one ends first. Never rejects. */
+  private async report(record: (send: Send) => Promise<unknown>, onFailure: (why: unknown) => void): Promise<void> {
+    const { session, id } = this;
     try {
-      await sendWithFallback(send, request, { inDoubt, rejected });
-    } catch (failure) {
-      this.log.warn(`${this} could not be ended: ${failure}`);
+      await record((name, fields) => persist(session, () => session.call(name, { ...id, ...fields })));
+    } catch (error) {
+      const isLost = session.signal.aborted || error instanceof SessionLost;
+      if (!isLost || !session.reportLate) return onFailure(error);
+      this.log.info(`${this} has ended without a session. Its outcome is reported when the agent reconnects`);
+      const send = (next: Session) =>
+        record((name, fields) => next.call(name, { ...id, ...fields, lostSessionId: session.id }));
+      session.reportLate({ label: String(this), send, onFailure });
     }
   }
 

@@ -12,6 +12,7 @@ import { warnOnce } from "../log.js";
 import { Replay } from "../replay/state.js";
 import type { Shown } from "../worker/call-log.js";
 import type { RunContext } from "../worker/context.js";
+import { HandOver } from "../worker/hand-overs.js";
 import { Approvals } from "./approvals.js";
 import { quoted } from "./descriptions.js";
 import { publicData } from "./instances.js";
@@ -79,6 +80,7 @@ const scopes = new AsyncLocalStorage<Scope>();
 export class RunState {
   readonly path: Path;
   readonly approvals: Approvals;
+  readonly handOver: HandOver = new HandOver(this);
   readonly replay: Replay;
   readonly notices: Notices;
   readonly restorer: Restorer;
@@ -97,7 +99,6 @@ export class RunState {
   readonly arguments = new Map<string, string>();
   /** The identities that effects have given their own arguments by changing them. */
   readonly mutated = new Set<string>();
-  #worked = false;
   #whyNoEffects = "";
   readonly #root: Scope = { state: this, inside: [], taken: new Map() };
   readonly #makers = new Map<string, Maker>();
@@ -116,7 +117,7 @@ export class RunState {
 
   /** True if steps were replayed, and the function of no step or effect was called. */
   get onlyReplayed(): boolean {
-    return !this.#worked && [...this.steps.values()].some((step) => step.first);
+    return !this.account.hasPerformed && [...this.steps.values()].some((step) => step.first);
   }
 
   get scope(): Scope {
@@ -126,7 +127,7 @@ export class RunState {
 
   /** Calls a user's function inside the call with this key. */
   enter<T>(key: string, work: () => T, turn = this.scope.turn): T {
-    this.#worked = true;
+    this.account.hasPerformed = true;
     const inside = [...this.scope.inside, callId(key)].slice(0, DEPTH_MAX);
     return scopes.run({ state: this, turn, loop: this.scope.loop, inside, taken: new Map() }, work);
   }

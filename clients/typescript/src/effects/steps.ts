@@ -93,7 +93,7 @@ export async function performStep<T>(state: RunState, call: Call<T>, key: string
 }
 
 export function performInTurn<T>(state: RunState, call: Call<T>, key: string, turn?: Turn, check?: Check): Promise<T> {
-  const { context, path, steps, replay } = state;
+  const { context, path, steps, replay, handOver } = state;
   const { log } = context;
   const name = quoted(call.name);
   const step = steps.get(key) ?? { ended: Promise.resolve() };
@@ -106,6 +106,7 @@ export function performInTurn<T>(state: RunState, call: Call<T>, key: string, tu
     if (found) {
       path.replayed.add(callId(key));
       turn?.noteStored(savedMs, position);
+      state.account.hasReplayed = true;
       if (call.shown) context.callLog.current.state = CallState.REUSED;
       await turn?.changes?.load(readChanges(result));
       return remember(found.value);
@@ -115,14 +116,18 @@ export function performInTurn<T>(state: RunState, call: Call<T>, key: string, tu
     if (replay.outdated.size) state.throwIfStopped(name);
     if (turn?.mayBeConfused) await replay.save();
     if (!call.isWrapper) await turn?.changes?.catchUp();
+    if (turn) await handOver.admit(call, turn);
     context.throwIfEnded();
     const started = performance.now();
     const hasChanged = call.given && watchArguments(call.given);
     const value = await own(() =>
       new RequestLog().observe(() => (turn ? turn.invoke(call.work) : state.enter(key, call.work))),
     );
-    if (hasChanged?.(value, state.scope.loop?.roots))
+    if (hasChanged?.(value, state.scope.loop?.roots)) {
       state.notices.add(CallNotice.STATE_NOT_RESTORED, { ...call.description, key });
+      handOver.hasUnstoredChanges = true;
+    }
+    await handOver.beforeSaving(key);
     state.throwIfRejected(key); // A replay of this step would skip the call that was rejected.
     return call.keeps?.(value) === false ? value : keep(value, performance.now() - started, !savedMs);
   }

@@ -66,6 +66,7 @@ export class Turn {
       this.state.reject(this.#key, error);
       throw error;
     });
+    if (this.state.context.valid) journal.reachStop(this.#group);
     const exact = journal.find(this.#group, this.trail);
     // Another task may have a better claim to the entry of an identical step.
     if (!exact && numbering && journal.isConcurrent && journal.guess(this.#group, this.trail)) {

@@ -46,6 +46,7 @@ export class Loop {
     private readonly hasKey: boolean,
   ) {
     this.#scope = run.state.scope;
+    run.state.handOver.isExpected = true;
     const own = identify(subject, `change the key of agent ${quoted(agent)}`, "key");
     const identity = digest([agent, own, this.#scope.inside.at(-1) ?? ""]);
     const loops = numberings.get(this.#scope) ?? new Map<string, Numbering>();

@@ -28,6 +28,14 @@ export interface Page {
   entries: Entry[];
   /** The ids of the requests for approval that the run has withheld (worker/rehearsals.ts). */
   withheld?: string[];
+  /** The calls of hand-overs that no attempt has reached since, by their groups. Only the last page counts. */
+  stopped_before?: Record<string, Stop>;
+}
+
+/** A call before which the run with `token` was handed over. `call` describes it for people. */
+export interface Stop {
+  token: number;
+  call: string;
 }
 
 /** A `label` is unique in the occurrence, and replays keep it. The `group` is equal for identical calls. */

@@ -7,7 +7,7 @@
  * Each attempt records its own order, and the entries that it has not reached stay behind. This file has no clock or I/O.
  */
 
-import { type Entry, hasFailed, holdsNumber, isNewWork, newEntry, Owed, type Page } from "./entries.js";
+import { type Entry, hasFailed, holdsNumber, isNewWork, newEntry, Owed, type Page, type Stop } from "./entries.js";
 import type { Trail } from "./trails.js";
 
 export class Journal {
@@ -20,6 +20,8 @@ export class Journal {
   isConcurrent = false;
   isUncounted = false;
   withheld: string[] = [];
+  /** As `Page.stopped_before`. */
+  readonly stops = new Map<string, Stop>();
   /** True if a replay would need one of the unsaved changes. Most sequential handlers never write a page. */
   needsSaving = false;
   /** Counts the starts and ends of this attempt's calls. */
@@ -40,6 +42,9 @@ export class Journal {
     if (!this.lastPage) return;
     this.isConcurrent = this.lastPage.concurrent;
     this.needsSaving = true;
+    for (const [group, stop] of Object.entries(this.lastPage.stopped_before ?? {})) {
+      if (!happened.has(group)) this.stops.set(group, stop);
+    }
     const latest = new Map(pages.flatMap((page) => page.entries).map((entry) => [entry.label, entry]));
     for (const entry of inOrder(latest.values(), "ended")) this.entries.set(entry.label, entry);
     this.#bindRecorded(pages, this.lastPage.token, happened);
@@ -223,6 +228,20 @@ export class Journal {
     this.needsSaving = true;
   }
 
+  noteStop(group: string, call: string): void {
+    this.stops.set(group, { token: this.token, call });
+    this.needsSaving = true;
+  }
+
+  /** Records that the attempt has come to a call before which an earlier one may have stopped. */
+  reachStop(group: string): void {
+    if (this.stops.get(group)?.token !== this.token) this.forgetStop(group);
+  }
+
+  forgetStop(group: string): void {
+    if (this.stops.delete(group)) this.needsSaving = true;
+  }
+
   /** Binds the errors that the handler got before this count of events. */
   bind(before: number): void {
     for (const entry of this.#unbound) {
@@ -289,6 +308,7 @@ export class Journal {
       effects: this.#unsavedEffects,
       entries: [...this.#unsaved],
       withheld: this.withheld,
+      stopped_before: Object.fromEntries(this.stops),
     };
     this.#unsaved.clear();
     this.#unsavedEffects = {};

@@ -7,13 +7,15 @@
 import { setMaxListeners } from "node:events";
 import { setTimeout as sleep, setImmediate as turn } from "node:timers/promises";
 import { now } from "../clock.js";
+import { supports } from "../compat/sidecars.js";
 import type { Connection, Session } from "../connection/types.js";
 import { WAITING } from "../effects/approvals.js";
 import { RunEnded } from "../errors.js";
 import { JobService, type Run as RunMessage } from "../generated/tenure/v1/job_pb.js";
 import type { Logger } from "../log.js";
 import { CallLog } from "./call-log.js";
-import type { RunContext } from "./context.js";
+import { HANDED_OVER, type RunContext } from "./context.js";
+import { OpenEffects } from "./open-effects.js";
 
 const TIMER_MAX_MS = 2 ** 31 - 1;
 /** The sidecar interrupts a run that times out. If that message does not come, the run is aborted this much later. */
@@ -24,13 +26,18 @@ const FRESH_FRACTION = 0.02;
 const CONFIRM_TIMEOUT_MS = 2_000;
 const CONFIRM_RETRY_MS = 100;
 const CONFIRMATIONS_MAX = 3;
+/** The time that an overdue handler has after its last effect, to return or to come to its next call. */
+const AFTER_EFFECTS_MS = 2_000;
+const SESSION_ENDED = "session_ended";
 
 export class Attempt implements RunContext {
   readonly receivedAt = now();
   /** Names the run in messages. */
   readonly label: string;
   readonly callLog: CallLog;
-  /** The reason why the handler must stop. */
+  readonly effects = new OpenEffects(() => this.#onEffectEnd());
+  shouldHandOver = false;
+  isOverdue = false;
   cause: string | undefined;
   /** True if the sidecar has asked the handler to stop. */
   interrupted = false;
@@ -43,6 +50,9 @@ export class Attempt implements RunContext {
   onChange = (): void => {};
   readonly #abort = new AbortController();
   readonly signal: AbortSignal = this.#abort.signal;
+  readonly #cancel = new AbortController();
+  /** The handler's signal. After the loss of the session, it lets the open effects find out their outcomes first. */
+  readonly cancellation: AbortSignal = this.#cancel.signal;
   #deadline: number;
   #timer: NodeJS.Timeout | undefined;
   #over = false;
@@ -55,7 +65,7 @@ export class Attempt implements RunContext {
   ) {
     this.label = `run ${message.runId} of ${JSON.stringify(message.job)}`;
     this.callLog = new CallLog(this);
-    setMaxListeners(0, this.signal); // A handler may pass it to any number of calls at once.
+    setMaxListeners(0, this.signal, this.cancellation); // A handler may pass it to any number of calls at once.
     const latest = this.receivedAt + Number(message.remainingMs);
     this.#deadline = Math.min(latest, this.#toLocal(message.deadlineMs) ?? Number.NEGATIVE_INFINITY);
     this.#at(latest + DEADLINE_SLACK_MS, () => this.abort("timeout"));
@@ -64,6 +74,11 @@ export class Attempt implements RunContext {
   /** True once the deadline or the grace period has passed. */
   get expired(): boolean {
     return now() >= this.#deadline;
+  }
+
+  /** True if the run was aborted between two calls, and its handler is not to blame. */
+  get isSuspended(): boolean {
+    return this.cause === WAITING || this.cause === HANDED_OVER;
   }
 
   get valid(): boolean {
@@ -127,15 +142,38 @@ export class Attempt implements RunContext {
 
   /** Aborts the handler. Only the first cause counts. */
   abort(cause: string, reason = ""): void {
-    if (this.#over || this.cause !== undefined) return;
+    if (!this.#over && this.cause === undefined) this.#invalidate(cause, reason);
+    const waitsForEffects = cause === SESSION_ENDED && this.effects.mayOutliveSession;
+    if (this.signal.aborted && !waitsForEffects) this.#cancel.abort(this.signal.reason);
+  }
+
+  /** Asks the run to stop before its next new call. */
+  handOver(): void {
+    this.shouldHandOver = supports(this.message, "handOvers") && !this.message.atMostOnce;
+  }
+
+  /** Aborts the handler at the default deadline of a shutdown, but never inside an effect. */
+  stopAfterEffects(): void {
+    this.isOverdue = true;
+    if (!this.effects.hasProtected) this.abort("stopped");
+    else this.log.info(`${this.label} delays the shutdown until its effects have ended`);
+  }
+
+  #onEffectEnd(): void {
+    if (this.effects.hasProtected) return;
+    if (this.cause !== undefined) this.abort(this.cause);
+    else if (this.isOverdue) setTimeout(() => this.stopAfterEffects(), AFTER_EFFECTS_MS).unref();
+  }
+
+  #invalidate(cause: string, reason: string): void {
     this.cause = cause;
     if (this.working) this.log.info(`${this.label} must stop: ${cause}`);
-    if (cause !== WAITING) this.callLog.interrupt();
+    if (!this.isSuspended) this.callLog.interrupt();
     this.#abort.abort(this.#ended(reason ? `${cause} (${JSON.stringify(reason)})` : cause));
     this.onChange();
   }
 
-  lose(cause: string): void {
+  lose(cause = SESSION_ENDED): void {
     this.lost = true;
     this.abort(cause);
     this.onChange();

@@ -88,7 +88,8 @@ export class Entry {
 
 function stateAfter(error: unknown): CallState {
   try {
-    if (isWaiting(error) || isDeferred(error)) return CallState.DEFERRED;
+    const isHandedOver = error instanceof RunEnded && error.reason === "HANDED_OVER";
+    if (isHandedOver || isWaiting(error) || isDeferred(error)) return CallState.DEFERRED;
     if (listCauses(error).some((each) => each instanceof RunEnded)) return CallState.UNFINISHED;
   } catch {} // The properties of a user's error can throw.
   return CallState.FAILED;

@@ -1,6 +1,5 @@
 /** Finds the steps and effects that a handler starts and does not await. */
 
-import { WAITING } from "../effects/approvals.js";
 import { RequestLog } from "../effects/requests.js";
 import type { Attempt } from "./attempt.js";
 
@@ -55,8 +54,8 @@ export class Calls {
   start<T>(description: string, work: () => Promise<T>, kind: Started["kind"] = "method"): Promise<T> {
     const call: Started = { description, kind, state: "running" };
     const watched = new Watched<T>((resolve) => {
-      // A later attempt would continue after this checkpoint, and skip the effect that was approved.
-      if (kind === "checkpoint" && this.attempt.cause === WAITING) this.attempt.throwIfEnded();
+      // A later attempt would continue after this checkpoint, and skip the call before which this one has stopped.
+      if (kind === "checkpoint" && this.attempt.isSuspended) this.attempt.throwIfEnded();
       if (kind === "command") RequestLog.noteCommand();
       resolve(work());
     });

@@ -5,6 +5,10 @@ import { AgentClosed, RunEnded, SessionLost } from "../errors.js";
 import type { Run as RunMessage } from "../generated/tenure/v1/job_pb.js";
 import type { Logger } from "../log.js";
 import type { CallLog } from "./call-log.js";
+import type { OpenEffects } from "./open-effects.js";
+
+/** The cause with which a run is aborted between two calls. */
+export const HANDED_OVER = "it is handed over";
 
 export interface RunContext {
   readonly connection: Connection;
@@ -12,8 +16,15 @@ export interface RunContext {
   readonly message: RunMessage;
   readonly log: Logger;
   readonly callLog: CallLog;
+  readonly effects: OpenEffects;
+  /** True if this replica is stopping, and the cluster would let another one continue the run. */
+  readonly shouldHandOver: boolean;
+  /** True if a shutdown waits only for the open effects, so that no other call may start. */
+  readonly isOverdue: boolean;
   /** Aborts with `RunEnded` when the handler must stop. */
   readonly signal: AbortSignal;
+  /** Why the handler must stop, once it must. */
+  readonly cause?: string | undefined;
   /** True if the handler may act now. */
   readonly valid: boolean;
   /** Returns how long the run is certain to belong to this agent. This includes the grace period of an interrupt. */

@@ -23,7 +23,7 @@ export async function checkSuccess(state: RunState): Promise<void> {
   const { context, path, replay } = state;
   if (!context.message.hasPath || state.approvals.requests.size) return;
   await replay.load();
-  const missing = replay.isOn && path.findMissing();
+  const missing = replay.isOn && (path.findMissing() ?? path.findHalfDone(replay.journal.stops.values()));
   if (missing) throw await holdPath(state, missing.record, missing.why);
   for (const record of replay.isOn ? path.listAbandoned() : []) {
     const why = `the last try of ${show(record)} has an unknown outcome, and the handler has returned without calling it again`;

@@ -8,7 +8,7 @@
 import { once } from "node:events";
 import { setImmediate as turn } from "node:timers/promises";
 import { Account } from "../costs/account.js";
-import { WAITING } from "../effects/approvals.js";
+import { outageDeferrals } from "../costs/providers.js";
 import { RunState } from "../effects/state.js";
 import { decodeValue } from "../effects/values.js";
 import { warnOnce } from "../log.js";
@@ -51,7 +51,7 @@ export async function execute(attempt: Attempt, served: Served | undefined): Pro
   const closing = outcome && closeJournal(state, "error" in outcome ? outcome : undefined);
   attempt.end(); // A task that the handler has left behind must not start a call during that save.
   const isUncounted = await closing;
-  if (outcome && "error" in outcome) attempt.callLog.blame(outcome.error, attempt.cause === WAITING);
+  if (outcome && "error" in outcome) attempt.callLog.blame(outcome.error, attempt.isSuspended);
   if (attempt.lost) {
     const how = !outcome ? "was not started" : "value" in outcome ? "finished anyway" : "has stopped";
     attempt.log.warn(`${attempt.label} ${how}; it had already been lost: ${attempt.cause}`);
@@ -61,14 +61,15 @@ export async function execute(attempt: Attempt, served: Served | undefined): Pro
     if (requests.length) await report.waiting(requests);
     else if (isUncounted) await report.replayed(`replays before it asks, because ${state.replay.whyUnreplayable}`);
     else await report.withheld(explainWithheld(state));
-  } else if (isUncounted && !attempt.interrupted)
+  } else if (state.handOver.before && !attempt.interrupted) await report.handedOver(`before ${state.handOver.before}`);
+  else if (isUncounted && !attempt.interrupted)
     await report.replayed("replayed the errors that an earlier attempt had caught");
   else if ("value" in outcome) await report.success(outcome.value);
   else await report.failure(outcome.error);
   attempt.callLog.close();
 }
 
-/** Returns undefined if the run was no longer valid, so that the handler was not called. */
+/** Returns undefined if the run was no longer valid or the replica is stopping, so that the handler was not called. */
 async function callHandler(
   attempt: Attempt,
   account: Account,
@@ -86,7 +87,7 @@ async function callHandler(
     return { error };
   }
   await attempt.confirm();
-  if (!attempt.valid) return undefined;
+  if (!attempt.valid || attempt.shouldHandOver) return undefined;
   const run = new Run(attempt, account, calls, state, payload as never);
   const work = async (): Promise<unknown> => {
     let value: unknown;
@@ -96,7 +97,8 @@ async function callHandler(
       state.replay.handlerEnded = state.replay.journal.events;
       const canLeave = () => !attempt.interrupted && !calls.hasCommand && !state.approvals.requests.size;
       await waitForCalls(attempt, () => error instanceof Permanent && canLeave());
-      if (state.onlyReplayed && !state.replay.replayed.size && unwrap(error).every((each) => each instanceof NotNow)) {
+      const isPoll = (each: unknown) => each instanceof NotNow && !outageDeferrals.has(each);
+      if (state.onlyReplayed && !state.replay.replayed.size && unwrap(error).every(isPoll)) {
         const problem = `${label} has only replayed steps, and is deferred again`;
         warnOnce(log, `poll ${run.job}`, `${problem}. A step keeps its first result, so poll with a plain function`);
       }

@@ -2,6 +2,7 @@
 
 import { inspect } from "node:util";
 import type { Account } from "../costs/account.js";
+import { deferWithheld } from "../costs/providers.js";
 import { rejectionIn } from "../costs/rejections.js";
 import { LimitReached, OverBudget, RunEnded, TenureError } from "../errors.js";
 import { NotNow, Permanent, Retry } from "./outcomes.js";
@@ -15,7 +16,7 @@ export function unwrap(error: unknown, account?: Account, depth = 0): unknown[] 
     return error.errors.flatMap((each) => unwrap(each, account, depth + 1));
   }
   if ([Retry, NotNow, Permanent, TenureError].some((kind) => error instanceof kind)) return [error];
-  const rejection = rejectionIn(error, account);
+  const rejection = rejectionIn(error, account) ?? deferWithheld(error, account);
   if (rejection) return [rejection];
   let inner = error;
   for (let level = 0; level < WRAPPERS_MAX && inner instanceof Error; level++) {

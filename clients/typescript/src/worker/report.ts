@@ -9,7 +9,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { now } from "../clock.js";
 import { isUnknownField, supports, withoutDetails } from "../compat/sidecars.js";
 import type { Account, CostReport } from "../costs/account.js";
-import { deferralOf } from "../costs/providers.js";
+import { deferralOf, outageDeferrals } from "../costs/providers.js";
 import type { Action } from "../effects/approvals.js";
 import { ERROR_BYTES_MAX, NOT_STORED_BYTES_MAX, shorten } from "../effects/descriptions.js";
 import { encodeValue, VALUE_BYTES_MAX } from "../effects/values.js";
@@ -42,11 +42,13 @@ interface Failure {
   retryAfterMs?: bigint;
   workerStopped?: boolean;
   notNow?: boolean;
+  providerFailed?: boolean;
   needed?: { usdMicros: bigint; tokens: bigint };
   nothingDone?: boolean;
   delaySource?: DelaySource;
   actions?: Action[];
   replayedErrors?: boolean;
+  handedOver?: boolean;
 }
 
 interface Fields extends Failure, CostReport {
@@ -126,10 +128,18 @@ export class Report {
     return this.#send("failRun", { error, retryable: true, replayedErrors: true }, JSON.stringify(error).slice(1, -1));
   }
 
+  /** Lets another replica continue at once, whatever the handler has returned or thrown. */
+  handedOver(where: string): Promise<void> {
+    const error = shorten(where, ERROR_BYTES_MAX);
+    const request = { error, retryable: true, workerStopped: true, handedOver: true };
+    return this.#send("failRun", request, `is handed over (${JSON.stringify(error)})`);
+  }
+
   /** Returns a run without using up an attempt. Only a deliberate interrupt cancels its occurrence. */
   notStarted(hasHandler: boolean): Promise<void> {
     const { interrupted, cause } = this.attempt;
     if (interrupted && cause !== "timeout") return this.#acknowledge("not started");
+    if (this.attempt.shouldHandOver && !interrupted) return this.handedOver("before it started");
     const why = hasHandler ? (cause ?? "the run was no longer valid") : "this agent has no handler for the job";
     return this.#fail(`not started: ${why}`, { workerStopped: hasHandler, nothingDone: true });
   }
@@ -144,7 +154,9 @@ export class Report {
     const needed = budgets.length ? { usdMicros: most("needed_usd_micros"), tokens: most("needed_tokens") } : undefined;
     const nothingDone = found.every((each) => each instanceof NotNow && each.nothingDone);
     const text = (found[0] as Error).message || "not now";
-    await this.#fail(text, { ...failure, notNow: true, needed, nothingDone, delaySource });
+    const isOutage = !needed && deferrals.some((each) => outageDeferrals.has(each));
+    const providerFailed = isOutage && supports(this.attempt.message, "outages");
+    await this.#fail(text, { ...failure, notNow: true, needed, nothingDone, delaySource, providerFailed });
   }
 
   /** Holds the shared limit that a deferral names or implies. Returns who has chosen its delay. */
@@ -181,7 +193,12 @@ export class Report {
   /** Rejects only if a result is too large for the cluster. */
   async #send(name: Name, fields: Fields, how: string): Promise<void> {
     const { session, message, log, label, receivedAt } = this.attempt;
-    let request: Fields = { ...fields, ...this.account.finish(), runId: message.runId, token: message.token };
+    let request: Fields = {
+      ...fields,
+      ...this.account.finish(name === "completeRun"),
+      runId: message.runId,
+      token: message.token,
+    };
     let [uncertain, downgraded] = [false, false];
     for (;;) {
       try {

@@ -17,6 +17,7 @@ export function stopOnSignals(worker: Worker, forceExit: boolean, log: Logger): 
   const listener = (signal: NodeJS.Signals): void => {
     if (first) worker.abortAll();
     first ??= signal;
+    worker.handOver();
     worker.stop();
   };
   for (const signal of SIGNALS) process.on(signal, listener);

@@ -9,8 +9,10 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import { setTimeout as sleep } from "node:timers/promises";
 import { supports } from "../compat/sidecars.js";
 import type { Connection, Session, SessionEvent } from "../connection/types.js";
+import { persist } from "../effects/records.js";
 import { AgentClosed, Indefinite, NotFound, SessionLost, Unavailable } from "../errors.js";
 import type { Run as RunMessage } from "../generated/tenure/v1/job_pb.js";
+import { appliesTo, kills } from "../guards.js";
 import { deployJobs } from "../jobs/definitions.js";
 import type { JobOptions } from "../jobs/options.js";
 import type { Logger } from "../log.js";
@@ -19,6 +21,7 @@ import { execute, type Served } from "./execution.js";
 import { withStack } from "./failures.js";
 
 const RETRY_MS = 200;
+const FINISH_MS = 20_000;
 const WARN_AGAIN_MS = 60_000;
 /** The time that aborted handlers have to clean up, and the time for the last reports after that. */
 const CLEAN_UP_MS = 5_000;
@@ -35,7 +38,10 @@ export interface Job extends Served {
 export class Worker {
   /** True once newer code serves the jobs. A run that still arrives is then returned without starting. */
   replaced = false;
-  readonly #runs = new Map<string, Attempt>();
+  /** Also has the lost runs of earlier sessions, whose ids a recreated cluster gives out again. */
+  readonly #runs = new Set<Attempt>();
+  /** These two hold run ids of the current session. */
+  readonly #byId = new Map<string, Attempt>();
   readonly #started = new Set<string>();
   readonly #checked = new Set<string>();
   readonly #stop = new AbortController();
@@ -43,6 +49,8 @@ export class Worker {
   /** Gives handlers the context of the code that serves, and not that of the call which opened the session. */
   readonly #inCallersContext = AsyncLocalStorage.snapshot();
   #aborted = false;
+  #handsOver = false;
+  #isOverdue = false;
   /** True once the cluster knows recorded paths. An older one rejects the field. */
   #followsPaths = false;
   #cleanUpMs = CLEAN_UP_MS;
@@ -57,11 +65,11 @@ export class Worker {
 
   /** True while a handler is running. */
   get working(): boolean {
-    return [...this.#runs.values()].some((attempt) => attempt.working);
+    return [...this.#runs].some((attempt) => attempt.working);
   }
 
   /** Serves until `stop`, and then shuts down. Rejects if the sidecar rejects the agent or its jobs. */
-  async serve(finishMs: number): Promise<void> {
+  async serve(finishMs?: number): Promise<void> {
     try {
       await this.#announceUntilStopped();
     } finally {
@@ -76,11 +84,17 @@ export class Worker {
     this.wake();
   }
 
+  /** Lets other replicas continue the runs, from their next new calls. Call `stop` too. */
+  handOver(): void {
+    this.#handsOver = true;
+    for (const attempt of this.#runs) attempt.handOver();
+  }
+
   /** Stops, and aborts the handlers, which must end within `cleanUpMs`. */
   abortAll(cleanUpMs = CLEAN_UP_MS): void {
     if (!this.#aborted) this.#cleanUpMs = cleanUpMs;
     this.#aborted = true;
-    for (const attempt of this.#runs.values()) attempt.abort("stopped");
+    for (const attempt of this.#runs) attempt.abort("stopped");
     this.stop();
   }
 
@@ -113,8 +127,10 @@ export class Worker {
   async #announce(session: Session): Promise<void> {
     const { signal } = this.#stop;
     if (session !== this.#session) this.#follow(session);
+    // Otherwise the next attempt could come here, and meet a doubt that this agent is about to settle.
+    if (this.connection.lateOutcomes) await this.#unlessStopped(this.connection.lateOutcomes.ended());
     const over = (): boolean => signal.aborted || session.signal.aborted;
-    const free = (): number => Math.max(this.slots - [...this.#runs.values()].filter((each) => each.lost).length, 0);
+    const free = (): number => Math.max(this.slots - [...this.#runs].filter((each) => each.lost).length, 0);
     for (let deployed = new Set<Job>(); !over(); ) {
       const jobs = [...this.jobs];
       const added = jobs.flatMap(([name, job]) =>
@@ -145,28 +161,37 @@ export class Worker {
 
   #follow(session: Session): void {
     this.#session = session;
+    this.#byId.clear();
+    this.#started.clear();
     const unsubscribe = session.subscribe((event) => this.#inCallersContext(() => this.#onEvent(session, event)));
     session.signal.addEventListener("abort", () => {
       unsubscribe();
-      for (const attempt of this.#runs.values()) if (attempt.session === session) attempt.lose("session_ended");
+      for (const attempt of this.#runs) if (attempt.session === session) attempt.lose();
       this.wake();
     });
   }
 
   #onEvent(session: Session, event: SessionEvent): void {
     const switches = event.case === "attached" ? event.value.switches : event.case === "switches" && event.value;
-    if (switches) this.#followsPaths = supports(switches, "paths");
+    if (switches) {
+      this.#followsPaths = supports(switches, "paths");
+      // The cluster cannot interrupt a lost run, whose effect may still be running.
+      for (const attempt of [...this.#runs].filter((each) => each.lost)) {
+        if (switches.switches.some((each) => kills(each) && appliesTo(each, attempt.message.job)))
+          attempt.abort("killed");
+      }
+    }
     if (event.case === "attached") {
       const listed = new Set(event.value.runs.map((run) => run.runId));
-      for (const [id, attempt] of this.#runs) if (!listed.has(id)) attempt.lose("lost");
+      for (const [id, attempt] of this.#byId) if (!listed.has(id)) attempt.lose("lost");
       for (const run of event.value.runs) this.#onRun(session, run);
     } else if (event.case === "runAssigned" && event.value.run) {
       this.#onRun(session, event.value.run);
     } else if (event.case === "runInterrupted") {
       const { runId, cause, reason, graceMs, deadlineMs } = event.value;
-      this.#runs.get(runId)?.interrupt(cause, reason, graceMs, deadlineMs);
+      this.#byId.get(runId)?.interrupt(cause, reason, graceMs, deadlineMs);
     } else if (event.case === "runLost") {
-      this.#runs.get(event.value.runId)?.lose(event.value.cause || "lost");
+      this.#byId.get(event.value.runId)?.lose(event.value.cause || "lost");
     }
     this.wake();
   }
@@ -174,27 +199,30 @@ export class Worker {
   #onRun(session: Session, message: RunMessage): void {
     const { runId, job } = message;
     // An entry without a job is a summary. The full run follows in a push.
-    if (job && !this.#started.has(runId) && !this.#runs.has(runId) && !session.signal.aborted) {
+    if (job && !this.#started.has(runId) && !this.#byId.has(runId) && !session.signal.aborted) {
       this.#started.add(runId);
       if (this.#started.size > STARTED_REMEMBERED_MAX) this.#started.delete(this.#started.values().next().value ?? "");
       this.#start(new Attempt(this.connection, session, message, this.log));
     }
     if (message.interrupted) {
       const { interruptCause, interruptReason, remainingMs, deadlineMs } = message;
-      this.#runs.get(runId)?.interrupt(interruptCause, interruptReason, remainingMs, deadlineMs);
+      this.#byId.get(runId)?.interrupt(interruptCause, interruptReason, remainingMs, deadlineMs);
     }
   }
 
   #start(attempt: Attempt): void {
     const { runId, job } = attempt.message;
-    this.#runs.set(runId, attempt);
-    if (this.#aborted || this.replaced) attempt.abort("stopped");
-    attempt.signal.addEventListener("abort", () => this.wake());
+    this.#runs.add(attempt);
+    this.#byId.set(runId, attempt);
+    if (this.#handsOver) attempt.handOver();
+    if (this.#aborted || this.#isOverdue || this.replaced) attempt.abort("stopped");
+    for (const signal of [attempt.signal, attempt.cancellation]) signal.addEventListener("abort", () => this.wake());
     void execute(attempt, this.#find(job))
       .catch((error) => this.log.error(`${attempt.label} could not be reported: ${withStack(error)}`))
       .finally(() => {
         attempt.end();
-        this.#runs.delete(runId);
+        this.#runs.delete(attempt);
+        if (this.#byId.get(runId) === attempt) this.#byId.delete(runId);
         this.wake();
       });
   }
@@ -207,7 +235,9 @@ export class Worker {
     return this.jobs.get(patterns.sort((a, b) => b.length - a.length)[0] ?? "");
   }
 
-  async #finish(finishMs: number): Promise<void> {
+  async #finish(explicitMs: number | undefined): Promise<void> {
+    const finishMs = explicitMs ?? FINISH_MS;
+    const deadline = performance.now() + finishMs;
     const idle = (): boolean => !this.#runs.size;
     if (!idle() && !this.#aborted) {
       this.log.info(
@@ -216,25 +246,49 @@ export class Worker {
     }
     // A run that was assigned before this request has arrived by the time of its answer.
     let withdrawn = false;
-    const request = { jobs: [...this.jobs.keys()], slots: 0, plainKeys: true, followsPaths: this.#followsPaths };
-    void Promise.allSettled([this.#session?.call("serveJobs", request, { timeoutMs: FLUSH_MS })]).then(() => {
+    void this.#withdraw().then(() => {
       withdrawn = true;
       this.wake();
     });
     await this.#until(() => this.#aborted || (withdrawn && idle()), finishMs);
-    this.abortAll();
+    this.#isOverdue = true;
+    if (explicitMs === undefined && !this.#aborted) await this.#stopAfterEffects();
+    for (const attempt of this.#runs) attempt.abort("stopped");
     await this.#until(() => !this.working, this.#cleanUpMs);
-    for (const attempt of this.#runs.values()) attempt.warnIfStuck();
-    await this.#until(() => withdrawn && [...this.#runs.values()].every((attempt) => attempt.working), FLUSH_MS);
+    for (const attempt of this.#runs) attempt.warnIfStuck();
+    await this.#until(() => withdrawn && [...this.#runs].every((attempt) => attempt.working), FLUSH_MS);
+    const late = this.connection.lateOutcomes?.ended();
+    if (!late) return;
+    await this.#untilSettled(late, () => false, FLUSH_MS);
+    await this.#untilSettled(late, () => this.#aborted, Math.max(deadline - performance.now(), 0));
+  }
+
+  /** Gives up the slots, and returns after the first try. The cluster accepts hand-overs only once one has succeeded. */
+  async #withdraw(): Promise<void> {
+    const session = this.#session;
+    if (!session) return;
+    const request = { jobs: [...this.jobs.keys()], slots: 0, plainKeys: true, followsPaths: this.#followsPaths };
+    const send = () => session.call("serveJobs", request, { timeoutMs: FLUSH_MS });
+    await send().catch(() => void persist(session, send, () => this.working).catch(() => {}));
+  }
+
+  async #stopAfterEffects(): Promise<void> {
+    for (const attempt of this.#runs) attempt.stopAfterEffects();
+    const isOver = (attempt: Attempt) => attempt.cancellation.aborted || !attempt.working;
+    await this.#until(() => this.#aborted || [...this.#runs].every(isOver));
   }
 
   async #unlessStopped(work: Promise<unknown>): Promise<void> {
+    await this.#untilSettled(work, () => this.#stop.signal.aborted);
+  }
+
+  async #untilSettled(work: Promise<unknown>, givesUp: () => boolean, timeoutMs?: number): Promise<void> {
     let settled = false;
     void Promise.allSettled([work]).then(() => {
       settled = true;
       this.wake();
     });
-    await this.#until(() => settled || this.#stop.signal.aborted);
+    await this.#until(() => settled || givesUp(), timeoutMs);
     if (settled) await work;
   }
 

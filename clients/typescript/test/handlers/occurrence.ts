@@ -103,7 +103,7 @@ export class Occurrence {
       if (end.case === "crash") worker.abortAll(0);
       else worker.stop();
     });
-    const process = new Process(this.#services, run.attempt, cluster.crash);
+    const process = new Process(this.#services, run.attempt, cluster.crash, () => worker.handOver());
     const handler = () => new Interpreter(process).handle();
     const worker = new Worker(connection, new Map([[run.job, { handler }]]), 1, silent);
     this.#notices.clear();

@@ -43,6 +43,7 @@ export class Process {
     readonly services: Services,
     readonly attempt: number,
     private readonly onKill: () => void,
+    private readonly onStop: () => void,
   ) {}
 
   note(kind: string, fields: Partial<Event> = {}): void {
@@ -57,7 +58,13 @@ export class Process {
   }
 
   passMoment(): Promise<never> | undefined {
-    return this.#isDead || this.services.plan.kills.includes(++this.services.moments) ? this.kill() : undefined;
+    if (this.#isDead) return this.kill();
+    const moment = ++this.services.moments;
+    if (this.services.plan.stops?.includes(moment)) {
+      this.note("stopping");
+      this.onStop();
+    }
+    return this.services.plan.kills.includes(moment) ? this.kill() : undefined;
   }
 
   countTicks(what: string): number {

@@ -79,6 +79,7 @@ export interface Case {
   body: Node[];
   endings: string[];
   kills: number[];
+  stops?: number[];
   timing: number;
 }
 

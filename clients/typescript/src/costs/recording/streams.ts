@@ -7,12 +7,14 @@ import { bodyOf, type Stored, Tape } from "./tape.js";
 export function liveStream(step: RequestStep, response: Response): ReadableStream<Uint8Array> {
   const source = (response.body ?? new Blob([]).stream()).getReader();
   const tape = new Tape(response.headers, step.identity.choices);
+  const { path, handOver } = step.run.state;
   let isRecording = true;
+  handOver.unfinished.add(step);
 
   async function* record(): AsyncGenerator<Uint8Array> {
     while (!tape.isOver) {
       // The cost arrives with the last chunk.
-      const { done, value } = await step.run.account.saving(step.key, () => source.read());
+      const { done, value } = await step.run.account.saving(step.key, () => path.during(step.key, () => source.read()));
       if (!isRecording) return;
       if (done) {
         tape.reader.end();
@@ -24,6 +26,7 @@ export function liveStream(step: RequestStep, response: Response): ReadableStrea
     if (tape.isSuccess) await step.endStream(tape.pack(step.identity.dates));
     else step.fail(tape.hasFailed ? "the response is an error" : "the response was cut off");
     step.shown.end();
+    handOver.unfinished.delete(step);
     yield tape.withheld;
   }
 
@@ -33,6 +36,7 @@ export function liveStream(step: RequestStep, response: Response): ReadableStrea
     } catch (error) {
       step.fail(error);
       source.cancel(error).catch(() => {});
+      handOver.unfinished.delete(step);
       throw error;
     }
     for (let rest = await source.read(); !rest.done; rest = await source.read()) yield rest.value;

@@ -1,0 +1,43 @@
+/** The effects of a run that have begun, and whose outcomes are not recorded yet. Cancelling one leaves it in doubt. */
+
+interface OpenEffect {
+  readonly id: string;
+  /** False for `run.once` in a handler without a recorded path, which is cancelled like plain code. */
+  readonly isProtected: boolean;
+  /** True if another replica may try it again as soon as this session is lost. */
+  readonly mayRepeat: boolean;
+}
+
+export class OpenEffects {
+  readonly #open = new Set<OpenEffect>();
+
+  constructor(private readonly onEnd: () => void) {}
+
+  get size(): number {
+    return this.#open.size;
+  }
+
+  get hasProtected(): boolean {
+    return [...this.#open].some((each) => each.isProtected);
+  }
+
+  /** They share one signal, so an effect that must stop with its session takes the others with it. */
+  get mayOutliveSession(): boolean {
+    return this.hasProtected && ![...this.#open].some((each) => each.mayRepeat);
+  }
+
+  /** Returns whether one of these call ids is that of an open effect. */
+  encloses(ids: readonly string[]): boolean {
+    return ids.length > 0 && [...this.#open].some((each) => ids.includes(each.id));
+  }
+
+  async during<T>(effect: OpenEffect, work: () => Promise<T>): Promise<T> {
+    this.#open.add(effect);
+    try {
+      return await work();
+    } finally {
+      this.#open.delete(effect);
+      this.onEnd();
+    }
+  }
+}

@@ -1,0 +1,158 @@
+/** Replicas that get real signals while their calls are running. */
+
+import assert from "node:assert/strict";
+import { after, before, describe, test } from "node:test";
+import { deploy } from "./support/deployments.js";
+import { settle } from "./support/occurrences.js";
+import { ACTIONS, ANSWER, startShop } from "./support/shop.js";
+import { type Sidecar, startSidecar } from "./support/sidecar.js";
+
+let sidecar: Sidecar;
+
+before(async () => {
+  sidecar = await startSidecar();
+});
+after(() => sidecar.stop());
+
+/** Starts a replica, and stops it while it waits for the answer to `name`. Returns its log. */
+async function stopDuring(
+  { start, receiver }: Awaited<ReturnType<typeof deploy>>,
+  name: string,
+  options = {},
+  status = 200,
+) {
+  const replica = start(options);
+  await receiver.gets(name);
+  await replica.stop();
+  receiver.answer(name, status);
+  await replica.exits();
+  return replica.output;
+}
+
+describe("a stopping replica", { concurrency: 4 }, () => {
+  for (const level of [4, 5]) {
+    test(`lets an effect outlast the default deadline at level ${level}`, async (t) => {
+      const own = await startSidecar({ feature_level_max: level });
+      t.after(() => own.stop());
+      const { start, receiver, result } = await deploy(t, own, "effects", ["a"]);
+      const first = start();
+      await receiver.gets("a");
+      await first.stop();
+      await first.says(/delays the shutdown/);
+      receiver.answer("a");
+      await first.exits();
+      assert.match(first.output, level === 5 ? /is handed over/ : /is handed back/);
+      assert.deepEqual(receiver.got, ["a"]);
+      start();
+      assert.deepEqual([await result(), receiver.got.join("")], ["a!,b!,c!", "abc"]);
+    });
+  }
+
+  for (const handler of ["effects", "catching"]) {
+    test(`hands over at each deploy without using an attempt: ${handler}`, async (t) => {
+      const job = await deploy(t, sidecar, handler, ["a", "b", "c"]);
+      for (const sent of ["a", "ab", "abc"]) {
+        await stopDuring(job, sent.slice(-1));
+        assert.equal(job.receiver.got.join(""), sent);
+      }
+      assert.equal(await job.outcome(), "succeeded");
+    });
+  }
+
+  for (const [what, handler, status, first, all] of [
+    ["finishes the calls inside an effect", "nested", 200, "abc", "abcd"],
+    ["keeps the error that has led to a fallback", "fallback", 400, "a", "ab"],
+  ] as const) {
+    test(what, async (t) => {
+      const job = await deploy(t, sidecar, handler, ["a"]);
+      await stopDuring(job, "a", {}, status);
+      assert.equal(job.receiver.got.join(""), first);
+      job.start();
+      assert.deepEqual([await job.outcome(), job.receiver.got.join("")], ["succeeded", all]);
+    });
+  }
+
+  test("waits for the step of another task", async (t) => {
+    const { job, start, receiver, outcome } = await deploy(t, sidecar, "parallel", ["a", "c"]);
+    const first = start();
+    await Promise.all([receiver.gets("a"), receiver.gets("c")]);
+    await first.stop();
+    receiver.answer("a");
+    assert.match(await sidecar.cli("explain", job), /running/i);
+    receiver.answer("c");
+    await first.exits();
+    assert.deepEqual(receiver.got.toSorted(), ["a", "c"]);
+    start();
+    assert.deepEqual([await outcome(), receiver.got.toSorted().join("")], ["succeeded", "abcd"]);
+  });
+
+  for (const [handler, delivery] of [["older"], ["unstored"], ["mutating"], ["effects", "at_most_once"]] as const) {
+    test(`finishes a run that must not be replayed: ${delivery ?? handler}`, async (t) => {
+      const job = await deploy(t, sidecar, handler, ["a"], delivery && { delivery });
+      await stopDuring(job, "a");
+      assert.deepEqual([job.receiver.got.join(""), await job.outcome()], ["abc", "succeeded"]);
+    });
+  }
+
+  for (const finishTimeout of [undefined, "100ms"]) {
+    test(`cancels an effect after ${finishTimeout ? "finishTimeout" : "a second signal"}`, async (t) => {
+      const { start, receiver, outcome } = await deploy(t, sidecar, "effects", ["a"]);
+      const first = start({ finishTimeout });
+      await receiver.gets("a");
+      await first.stop();
+      if (!finishTimeout) first.child.kill("SIGTERM");
+      await first.exits();
+      start();
+      assert.deepEqual([await outcome(), receiver.got, receiver.cancelled], ["held", ["a"], ["a"]]);
+    });
+  }
+
+  test("is followed by a hold if a half-done item leaves the list, even two deploys later", async (t) => {
+    const job = await deploy(t, sidecar, "list", ["a", "B"]);
+    job.receiver.list = "abc";
+    await stopDuring(job, "a");
+    job.receiver.list = "bc";
+    await stopDuring(job, "B");
+    job.receiver.list = "c";
+    const last = job.start();
+    assert.equal(await job.outcome(), "held");
+    await last.says(/handed over before send \(A\).* effect send \(a\)/);
+    await settle(t, sidecar, job.job, "new-path");
+    await job.result();
+    assert.equal(job.receiver.got.join(""), "abBcC");
+  });
+
+  test("needs nobody if a finished item leaves the list", async (t) => {
+    const job = await deploy(t, sidecar, "list", ["A"]);
+    job.receiver.list = "ab";
+    await stopDuring(job, "A");
+    job.receiver.list = "b";
+    job.start();
+    assert.deepEqual([await job.outcome(), job.receiver.got.join("")], ["succeeded", "aAbB"]);
+  });
+
+  for (const handler of ["generated", "streamed"]) {
+    for (const script of [[ACTIONS], [["unknown"], ACTIONS]]) {
+      test(`hands a ${handler} loop over before ${script.length > 1 ? "a turn" : "its tools"}`, async (t) => {
+        const shop = await startShop(t, script);
+        const job = await deploy(t, sidecar, handler, ["model"]);
+        assert.match(await stopDuring(job, "model", { shop: shop.url }), /is handed over \(/);
+        assert.deepEqual([shop.paid, shop.done], [[0], []]);
+        job.start({ shop: shop.url });
+        assert.deepEqual(
+          [await job.result(), shop.paid.length, shop.done.sort()],
+          [ANSWER, script.length + 1, ACTIONS],
+        );
+      });
+    }
+  }
+
+  test("stores a recorded stream before it hands over", async (t) => {
+    const shop = await startShop(t, []);
+    const job = await deploy(t, sidecar, "recorded", ["model"]);
+    assert.match(await stopDuring(job, "model", { shop: shop.url }), /is handed over \(/);
+    assert.equal(shop.paid.length, 1);
+    job.start({ shop: shop.url });
+    assert.deepEqual([await job.outcome(), job.receiver.got], ["succeeded", ["model", "a", "model", "b"]]);
+  });
+});
