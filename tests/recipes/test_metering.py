@@ -182,7 +182,7 @@ def test_response_usage_settles_the_reservation(provider: Provider, library: str
     assert (cost, texts, provider.bodies) == ((PAID, NOTHING), ["hi"], [ASK])
 
 
-@pytest.mark.parametrize("status", [400, 401, 429, 503, 529])
+@pytest.mark.parametrize("status", [400, 401, 429, 500, 503, 529])
 def test_rejected_request_costs_nothing(provider: Provider, status: int) -> None:
     provider.script = [refuse(status)]
     assert measure(ask, provider.url) == (NOTHING, NOTHING)
@@ -194,7 +194,7 @@ def test_a_refused_connection_is_free_also_in_a_retry(provider: Provider, librar
         assert measure(ask, f"http://127.0.0.1:{port}", retries=1, library=library) == (NOTHING, NOTHING)
 
 
-@pytest.mark.parametrize("step", [refuse(500), refuse(504), refuse(408), reset, hang, answer({"choices": []})])
+@pytest.mark.parametrize("step", [refuse(502), refuse(504), refuse(408), reset, hang, answer({"choices": []})])
 def test_unknown_outcome_has_unconfirmed_cost(provider: Provider, step: Step) -> None:
     provider.script = [step]
     timeout = httpx2.Timeout(PATIENCE, read=0.1 if step is hang else PATIENCE)
@@ -203,9 +203,9 @@ def test_unknown_outcome_has_unconfirmed_cost(provider: Provider, step: Step) ->
 
 
 def test_each_retry_and_redirect_is_metered_separately(provider: Provider) -> None:
-    provider.script = [refuse(500)]
+    provider.script = [refuse(504)]
     _, one = measure(ask, provider.url)
-    provider.script = [refuse(500), refuse(429), refuse(307, location="/b/chat/completions"), refuse(502)]
+    provider.script = [refuse(504), refuse(429), refuse(307, location="/b/chat/completions"), refuse(502)]
     assert measure(ask, provider.url, retries=3) == (PAID, Cost(2 * one.usd_micros, 2 * one.tokens))
 
 
@@ -517,7 +517,7 @@ def test_wrapped_over_budget_error_counts_unless_handler_overrides_it(
 def test_an_effect_is_in_doubt_if_the_budget_stops_only_its_retry(
     provider: Provider, budget: int, in_doubt: tuple[str, ...]
 ) -> None:
-    provider.script = [refuse(500)]
+    provider.script = [refuse(502)]
 
     def handler(run: tenure.SyncRun) -> None:
         with sync_openai(provider.url, retries=1) as sdk:

@@ -219,7 +219,7 @@ OPENAI = {
     "too large": (Reply(429, openai_error("rate_limit_exceeded", TOO_LARGE, "tokens"), RESETS), FAILS),
     "do not retry": (Reply(429, openai_error("rate_limit_exceeded"), {"x-should-retry": "false"}), FAILS),
     "bad request": (Reply(400, openai_error("invalid_value", "Unknown type: overloaded_error")), FAILS),
-    "server error": (Reply(500, openai_error("server_error")), FAILS),
+    "server error": (Reply(500, openai_error("server_error")), 0),
     "groq unavailable": (Reply(503, openai_error(None), RESETS), 0),
     "groq tokens": (Reply(429, openai_error("rate_limit_exceeded", kind="tokens"), RESETS), 1.8),
     "groq too large": (Reply(413, openai_error("rate_limit_exceeded", TOO_LARGE, "tokens"), SOON), FAILS),
@@ -237,7 +237,7 @@ CHAT_STREAM = {
     "throttled in a stream": (events(CHUNK, openai_error("rate_limit_exceeded")), 0),
     "overloaded in a stream": (events(CHUNK, openai_error("server_is_overloaded", kind="server_error")), 0),
     "no quota in a stream": (events(CHUNK, openai_error("insufficient_quota")), FAILS),
-    "error in a stream": (events(CHUNK, openai_error("server_error", kind="server_error")), FAILS),
+    "error in a stream": (events(CHUNK, openai_error("server_error", kind="server_error")), 0),
 }
 RESPONSE = {"id": "r", "object": "response", "created_at": 1, "model": "m", "output": [], "status": "in_progress"}
 CREATED = {"type": "response.created", "sequence_number": 0, "response": RESPONSE}
@@ -251,7 +251,7 @@ def failed_response(code: str, message: str = "No.") -> Reply:
 RESPONSES_STREAM = {
     "failed response": (failed_response("rate_limit_exceeded", "Please try again in 2.5s."), 2.5),
     "too large a response": (failed_response("rate_limit_exceeded", TOO_LARGE), FAILS),
-    "broken response": (failed_response("server_error"), FAILS),
+    "broken response": (failed_response("server_error"), 0),
     "error event": (events(CREATED, {"type": "error", "code": "rate_limit_exceeded", "message": "No."}), 0),
 }
 SPENT = anthropic_error("rate_limit_error", details={"error_code": "enforced_spend_limit_reached"})
@@ -261,9 +261,9 @@ ANTHROPIC = {
     "throttled": (Reply(429, anthropic_error("rate_limit_error"), SOON), 7),
     "overloaded": (Reply(529, anthropic_error("overloaded_error")), 0),
     "spend limit": (Reply(429, SPENT, SOON), FAILS),
-    "server error": (Reply(500, anthropic_error("api_error")), FAILS),
+    "server error": (Reply(500, anthropic_error("api_error")), 0),
     "overloaded in a stream": (events(START, anthropic_error("overloaded_error", message="Overloaded")), 0),
-    "error in a stream": (events(START, anthropic_error("api_error")), FAILS),
+    "error in a stream": (events(START, anthropic_error("api_error")), 0),
 }
 QUOTA = "You exceeded your current quota, please check your plan and billing details."
 RETRY_INFO = {"@type": "type.googleapis.com/google.rpc.RetryInfo", "retryDelay": "34s"}

@@ -432,8 +432,9 @@ class BudgetChecker:
     def _on_run_ended(self, event: Event, command: c.Command | None) -> None:
         held, occurrence = self._held.pop(event.run), (event.tenant, event.subject, event.due_ms, event.sequence)
         if isinstance(command, c.CompleteRun | c.FailRun | c.AcknowledgeInterrupt) and command.run == event.run:
-            reused = event.cause == "succeeded" and occurrence in self._reporting and not held.reported
-            default_cost = NOTHING if event.cause == "not_now" or reused else held.granted
+            is_free = occurrence in self._reporting and (event.cause == "succeeded" or self._level >= 5)
+            reused = (is_free or (event.cause == "approval" and self._level >= 5)) and not held.reported
+            default_cost = NOTHING if event.cause in ("not_now", "handed_over") or reused else held.granted
             if command.spent is None and default_cost and self._level >= 3:
                 self._charge_in_doubt(event.run, held)
             else:
@@ -447,6 +448,8 @@ class BudgetChecker:
             if held.budgets:
                 self._reach("share of a lost run in doubt")
             self._charge_in_doubt(event.run, held)
+            if self._level >= 5 and occurrence[:2] not in self._deleted and self._jobs[occurrence[:2]].recent:
+                self._reporting.add(occurrence)
         self._ended[event.run] = held
         if held.reported and self._level >= 3:
             self._reporting.add(occurrence)

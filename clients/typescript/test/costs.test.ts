@@ -13,12 +13,14 @@ import { WebSocket } from "undici";
 import { createConnection } from "../src/connection/connection.js";
 import type { Connection } from "../src/connection/types.js";
 import type { Account } from "../src/costs/account.js";
+import { limitName } from "../src/costs/backoff.js";
 import type { MeteredFetchOptions } from "../src/costs/fetch.js";
 import { rejectionIn } from "../src/costs/rejections.js";
 import { BudgetService, BudgetUnit, BudgetWindow } from "../src/generated/tenure/v1/budget_pb.js";
 import { JobService } from "../src/generated/tenure/v1/job_pb.js";
 import { LimitService } from "../src/generated/tenure/v1/limit_pb.js";
 import { Agent, InvalidArgument, type JobOptions, meteredFetch, OverBudget, patient, type Run } from "../src/index.js";
+import { holdLimit } from "../src/limits.js";
 import { currentRun } from "../src/worker/current.js";
 import { PATIENT } from "./support/connections.js";
 import { type Extra, type Fault, type ModelServer, PRICE, startModelServer } from "./support/models.js";
@@ -26,6 +28,7 @@ import { eventually, freePort, type Sidecar, startSidecar } from "./support/side
 
 type Work = (run: Run) => unknown;
 const MODEL = "claude-sonnet-4-5";
+const WAITS = { retry: { initial: "10m", max: "10m" } } as const;
 const quiet = { info() {}, warn() {}, error() {} };
 const warnings: string[] = [];
 const handlers = new Map<string, Work>();
@@ -183,17 +186,20 @@ test("rejected requests and refused connections cost nothing", async () => {
 
 test("resets, server errors, and cut or abandoned streams are unconfirmed, with their causes", async () => {
   await setBudget("doubts", 1);
-  const { all, openChat } = callers();
+  // Each call has a model of its own, because one model would back off.
+  let number = 0;
+  const next = () => callers({ price: PRICE }, { model: `doubt-${number++}` });
+  const { openChat } = next();
   const leave = async () => {
     for await (const _ of await openChat()) break;
   };
   const cases: [Fault, () => Promise<unknown>][] = [
-    ["reset", all.chat],
-    ["reset", all.aiMessages],
-    [{ status: 500, error: {} }, all.messages],
-    ["cut", all.chatStream],
-    ["cut", all.responsesStream],
-    ["cut", all.messagesStream],
+    ["reset", next().all.chat],
+    ["reset", next().all.aiMessages],
+    [{ status: 502, error: {} }, next().all.messages],
+    ["cut", next().all.chatStream],
+    ["cut", next().all.responsesStream],
+    ["cut", next().all.messagesStream],
     ["stall", leave],
     ["stall", async () => (await openChat()).controller.abort()],
   ];
@@ -219,9 +225,59 @@ test("resets, server errors, and cut or abandoned streams are unconfirmed, with 
   assert.deepEqual(causes, [
     "5 calls lost the connection",
     "2 calls ended without being settled",
-    "1 call got HTTP 500",
+    "1 call got HTTP 502",
     "1 call reported no usage",
   ]);
+});
+
+test("a provider's own 500 is free, and defers a patient run", async () => {
+  await setBudget("down", 1);
+  for (const [name, call] of Object.entries(callers().all)) {
+    server.faults.push({ status: 500, error: { type: "api_error", message: "down" } });
+    const { state } = await runJob(patient(call), { budget: "down", ...WAITS });
+    assert.equal(state, "retrying", name);
+  }
+  assert.equal((await useOf("down")).spent, 0);
+});
+
+test("after three unconfirmed failures, runs wait without sending", async () => {
+  for (const fault of ["reset", { status: 504, error: { message: "late" } }] satisfies Fault[]) {
+    const model = `down-${handlers.size}`;
+    const { all } = callers({ price: PRICE }, { model });
+    server.bill.requests = 0;
+    for (const call of [all.chat, all.aiChat, all.aiChatStream]) {
+      server.faults.push(fault);
+      assert.equal((await runJob(patient(call), WAITS)).state, "retrying");
+    }
+    const name = limitName(`${server.url}/v1/chat/completions`, model);
+    await eventually(async () => {
+      const { limits } = await operator.unary(LimitService.method.listLimits, {});
+      return limits.some((each) => each.name === name);
+    });
+    await holdLimit(operator, name, 3_600_000); // The first pause may end before a slow test does.
+    for (const call of [all.chat, all.aiChat, all.aiChatStream, patient(all.chatStream)]) {
+      const { state, error } = await runJob(call, WAITS);
+      assert.equal(state, "retrying");
+      assert.match(error ?? "", /has not answered recent requests/);
+    }
+    assert.equal(server.bill.requests, 3);
+  }
+});
+
+test("failed attempts that only replay cost nothing", async () => {
+  await setBudget("replays", 1);
+  let job = "";
+  const work = async (run: Run) => {
+    job = run.job;
+    await run.step("ask", null, () => "unmetered");
+    throw new Error("a tool has failed");
+  };
+  await runJob(work, { budget: "replays", attemptsMax: 2, estimatedCost: 0.1 });
+  await eventually(async () => {
+    for await (const { state } of agent.occurrences(job)) return state === "failed";
+    return false;
+  });
+  assert.equal((await useOf("replays")).spent, 100_000);
 });
 
 test("a server that rejects the request for usage gets the caller's own request", async () => {
@@ -296,7 +352,7 @@ test("the failed tries of an SDK are not a need", async () => {
   };
   await succeed(measure, { budget: "tiny" });
   await setBudget("outage", (2.5 * reserved) / 1e6);
-  server.faults.push({ status: 500, error: { message: "down" }, headers: { "retry-after-ms": "1" } }, "reset");
+  server.faults.push({ status: 502, error: { message: "down" }, headers: { "retry-after-ms": "1" } }, "reset");
   const work = async (run: Run) => assert.equal(await needOf(() => run.step("ask", null, chat)), reserved);
   await succeed(work, { budget: "outage" });
   assert.equal(server.bill.requests, 2);

@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { roundUp } from "../src/costs/amounts.js";
 import { meteredFetch } from "../src/costs/fetch.js";
+import { Model } from "../src/costs/outages.js";
 import { completePrice, costOf, highestCost } from "../src/costs/prices.js";
 import { deferralOf, patient } from "../src/costs/providers.js";
 import { kindOf, readRequest } from "../src/costs/requests.js";
@@ -40,6 +41,30 @@ test("a running total in a stream that is cut is not complete", () => {
   reader.feed(Buffer.from('data: {"choices":[{"delta":{}}],"usage":{"prompt_tokens":3}}\n\n'));
   reader.end();
   assert.deepEqual([reader.complete, reader.answer?.usage], [false, { prompt_tokens: 3 }]);
+});
+
+test("an hour of timeouts takes a dozen probes", () => {
+  const model = new Model();
+  let sent = 0;
+  for (let now = 0; now < 3_600_000; now += 1_000) {
+    if (!model.admit(`${now}`, now)) continue;
+    sent++;
+    model.noteFailure(`${now}`, "r");
+    model.noteUnconfirmed(`${now}`, 0, now);
+  }
+  assert.equal(sent, 3 + 11);
+  model.noteAnswer("probe");
+  assert.deepEqual(model.admit("next", 3_600_000), []);
+});
+
+test("a request is at fault only while others are answered", () => {
+  const model = new Model();
+  for (const run of "abcde") assert.equal(model.noteFailure("bad", run), false);
+  const faults = [..."fgh"].map((run) => {
+    model.noteAnswer("good");
+    return model.noteFailure("bad", run);
+  });
+  assert.deepEqual(faults, [false, false, true]);
 });
 
 test("no reading counts less than the reported total", () => {

@@ -8,9 +8,13 @@ Rules
   * A handler that chooses a delay of at least ``POLL_MIN_MS`` is polling, and gets that delay every time.
   * A backoff or a guessed delay is shortened so that the occurrence can still start before its deadline.
   * A budget stop does not count as a consecutive deferral.
+  * A request may itself cause its provider's failure. So such deferrals last only for the job's starting deadline, even
+    for accepted work. They then become ordinary failures, and never make the occurrence missed.
 """
 
 from __future__ import annotations
+
+from msgspec.structs import replace
 
 from sidecar.core.jobs.occurrence_rows import Occurrence, backoff_ms
 from sidecar.core.jobs.runs.commands import DelaySource, FailRun
@@ -24,6 +28,21 @@ DOUBLINGS_MAX = 32
 def backs_off(command: FailRun, level: int) -> bool:
     """Return whether a deferral counts toward the backoff of consecutive deferrals."""
     return level >= Feature.DEFERRAL_BACKOFF and not command.needed
+
+
+def count_in_a_row(row: Occurrence, command: FailRun, now_ms: int) -> Occurrence:
+    since_ms = _outage_since_ms(row) or (now_ms if command.provider_failed else 0)
+    return replace(row, deferrals_in_a_row=row.deferrals_in_a_row + 1, outage_since_ms=since_ms)
+
+
+def outage_left_ms(row: Occurrence, deadline_ms: int, began_ms: int, now_ms: int) -> int:
+    """Return how much longer the occurrence may wait for a provider. Its last attempt started at ``began_ms``."""
+    left_ms = (_outage_since_ms(row) or now_ms) + deadline_ms - now_ms
+    return min(left_ms, row.start_by_ms - began_ms) if row.start_by_ms > began_ms else left_ms
+
+
+def _outage_since_ms(row: Occurrence) -> int:
+    return row.outage_since_ms if row.deferrals_in_a_row else 0
 
 
 def delay_ms(row: Occurrence, retry: Retry, command: FailRun, left_ms: int, level: int) -> int:

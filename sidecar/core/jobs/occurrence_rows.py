@@ -200,6 +200,8 @@ class Occurrence(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
     succeeded_token: Annotated[int, Since(Feature.RETRIED_SUCCESSES)] = 0
     # The number of attempts that a stopping worker has handed over.
     handed_over: Annotated[int, Since(Feature.HAND_OVERS)] = 0
+    # When a provider first failed among ``deferrals_in_a_row``, or 0. It has no meaning while there are none.
+    outage_since_ms: Annotated[int, Since(Feature.OUTAGES)] = 0
 
     @property
     def needs_newer_client(self) -> bool:

@@ -13,6 +13,7 @@ Features that level 4 lacks
   * LATE_OUTCOMES: a record whose session has ended takes no report. That stays so for these records after the upgrade.
   * LOST_ANSWERS: effects have no argument digests and no ``after_loss``, and there is no hold of a whole path. After an
     eviction, later attempts must reach all effects, even those with a key that finished before the first step.
+  * OUTAGES: a deferral for a provider's failure is like any other.
   * RESOLVED_CALLS: if an operator resolves an occurrence as succeeded, its reported calls give way like those of a
     success only on nodes that have loaded a snapshot since.
   * RETRIED_SUCCESSES: every success drops its payload, checkpoint, step results and decisions, and cannot be retried.

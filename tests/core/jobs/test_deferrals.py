@@ -122,3 +122,29 @@ def test_deferral_backs_off_limit_only_if_delay_source_is_unknown(source):
     world.fail(not_now=True, retry_after_ms=60_000, delay_source=source)
     held = [row.name for row, _ in world.machine.shared_limits("t") if row.held_until_ms]
     assert held == (["model"] if source is Source.UNKNOWN else [])
+
+
+def fail_at_provider(world):
+    world.fail(not_now=True, provider_failed=True)
+    if world.row.state is State.RETRYING:
+        world.wait(world.row.ready_ms - world.now_ms)
+
+
+@pytest.mark.parametrize("start", [started, scheduled])
+def test_endless_provider_failures_end_as_a_failure(start):
+    world = start(level=5, starting_deadline_ms=20_000)
+    began_ms = world.now_ms
+    for _ in range(12):
+        if world.row.state is State.RUNNING:
+            fail_at_provider(world)
+    assert world.row.state is State.FAILED
+    assert world.now_ms - began_ms >= 20_000
+
+
+def test_progress_restarts_the_wait_for_a_provider():
+    world = started(level=5, starting_deadline_ms=5_000)
+    for number in range(4):
+        world.do(c.CheckpointRun(**world.holder, state=b"%d" % number))
+        fail_at_provider(world)
+        fail_at_provider(world)
+    assert world.row.attempts_counted == 1

@@ -14,6 +14,7 @@ import { BudgetService, type ExtendShareResponse } from "../generated/tenure/v1/
 import { type Cost as CostMessage, CostSchema, type Share, ShareSchema } from "../generated/tenure/v1/job_pb.js";
 import type { RunContext } from "../worker/context.js";
 import { AMOUNT_MAX, type Amount, type Cost, nothingOf, perUnit, toAmount, UNITS } from "./amounts.js";
+import { RunRequests } from "./outages.js";
 
 const CAUSES_MAX = 64;
 const REPORT_INTERVAL_MS = 1_000;
@@ -48,6 +49,11 @@ export interface Reservation extends AsyncDisposable {
 }
 
 export class Account {
+  readonly requests = new RunRequests();
+  /** Whether a step or an effect has returned its stored result. */
+  hasReplayed = false;
+  /** Whether the function of one has been called. */
+  hasPerformed = false;
   readonly #context: RunContext;
   readonly #finished = new AbortController();
   readonly #unsubscribe: () => void;
@@ -95,6 +101,10 @@ export class Account {
   /** True if a budget or the job's own cap limits dollars, and the job is not declared free. */
   get capsDollars(): boolean {
     return this.#allowance.usdMicros !== undefined && !this.#allowance.free;
+  }
+
+  get hasPaidForFailure(): boolean {
+    return UNITS.some((unit) => this.#spent[unit] > this.#answered[unit]);
   }
 
   /** Aborts when the final cost is taken. */
@@ -206,7 +216,7 @@ export class Account {
   }
 
   /** Closes the account, and returns the final cost. Open reservations count as unconfirmed. */
-  finish(): CostReport {
+  finish(hasSucceeded = false): CostReport {
     if (this.#final) return this.#final;
     const { message, log } = this.#context;
     this.#finished.abort(new RunEnded(`run ${message.runId} of ${message.job} has ended`, { reason: "RUN_NOT_FOUND" }));
@@ -223,7 +233,9 @@ export class Account {
       const name = unit === "micros" ? "usd" : "tokens";
       log.warn(`job ${message.job} has a budget in ${name} and reports none, so its estimate counts. Pass ${name}`);
     }
-    this.#final = this.#named.size ? this.#fields(total, inDoubt) : {};
+    // A job that never reports a cost must still be charged for its success, so the cluster decides that case.
+    const isFreeReplay = this.hasReplayed && !this.hasPerformed && !hasSucceeded;
+    this.#final = this.#named.size || isFreeReplay ? this.#fields(total, inDoubt) : {};
     return this.#final;
   }
 
@@ -231,6 +243,8 @@ export class Account {
   async settleLost(): Promise<void> {
     const { connection, session, message, log } = this.#context;
     const request = { runId: message.runId, sessionId: session.id, ...this.finish() };
+    // Like a hand-over, the loss only splits the work, and must not add another estimate.
+    if (this.hasReplayed) request.spent ??= create(CostSchema);
     if (!request.spent || !(message.share || this.#allowance.version)) return;
     for (const pauseMs of SETTLE_AFTER_MS) {
       if (pauseMs) await sleep(pauseMs, undefined, { ref: false });

@@ -11,10 +11,11 @@ import type { CallLog, Entry } from "../worker/call-log.js";
 import { type CurrentRun, currentRun } from "../worker/current.js";
 import { AMOUNT_MAX, type Amount, checkTokens, nothingOf } from "./amounts.js";
 import { awaitUsage, countFinished } from "./background.js";
+import { Try } from "./backoff.js";
 import { fields } from "./json.js";
 import { Meter } from "./meter.js";
 import { checkModels, completePrice, type Price, type Pricing } from "./prices.js";
-import { deferralOf, LIMIT_HEADER } from "./providers.js";
+import { deferralOf, isOwnError, LIMIT_HEADER } from "./providers.js";
 import { withRecording } from "./recording/fetch.js";
 import { deliver, lastFailures } from "./rejections.js";
 import { kindOf, type ModelRequest, readRequest, storedResponseId } from "./requests.js";
@@ -178,6 +179,20 @@ export function meteredFetch(options: MeteredFetchOptions = {}): typeof fetch {
       return deliver(error, headers);
     }
 
+    const thisTry = new Try(run, endpoint, request.model, content);
+    if (!(await thisTry.isAdmitted())) {
+      account.release(reserved, nothingOf(reserved));
+      end("not sent, because the model has not answered recent requests");
+      const withheld = thisTry.withheldResponse();
+      lastFailures.set(account, withheld);
+      return withheld;
+    }
+    const noteError = (error: unknown): void => {
+      lastFailures.set(account, error);
+      if ((init?.signal ?? original?.signal)?.aborted) thisTry.cancel();
+      else thisTry.fail({ needsPause: classifyError(error) !== "notDone" });
+    };
+
     const isSigned = headers.get("authorization")?.startsWith("AWS4-");
     const bodyWithUsage = isSigned || rejectsStreamOptions.has(endpoint) ? undefined : request.bodyWithUsage;
     if (bodyWithUsage) headers.delete("content-length");
@@ -192,6 +207,7 @@ export function meteredFetch(options: MeteredFetchOptions = {}): typeof fetch {
         entry,
         causeOf(error, context.signal.aborted ? "unsettled" : "timeout"), // SDKs abort a request at their timeout
       );
+      noteError(error);
       end(error);
       throw error;
     }
@@ -207,6 +223,9 @@ export function meteredFetch(options: MeteredFetchOptions = {}): typeof fetch {
         const isCut = ended && !(reader.complete || reader.ended);
         const error =
           thrown ?? (reader.failed ? "the response is an error" : isCut ? "the response was cut off" : undefined);
+        // An SDK aborts a stream that its caller stops reading.
+        if (error === undefined || fields(thrown).name === "AbortError") thisTry.succeed();
+        else noteError(error);
         if (reader.backgroundId) countFinished(`${url.host} ${reader.backgroundId}`, reader);
         else settle(reader, reader.failed ? "error" : causeOf(error));
         if (ended && !reader.answer && !reader.backgroundId)
@@ -216,13 +235,11 @@ export function meteredFetch(options: MeteredFetchOptions = {}): typeof fetch {
     }
 
     const { status } = response;
-    account.release(
-      reserved,
-      outcomeOfStatus(status) === "notDone" ? nothingOf(reserved) : {},
-      {},
-      entry,
-      `http_${status}`,
-    );
+    const isOwn = isOwnError(status, response.headers);
+    const isRejected = outcomeOfStatus(status) === "notDone";
+    account.release(reserved, isOwn || isRejected ? nothingOf(reserved) : {}, {}, entry, `http_${status}`);
+    if (isRejected) thisTry.skip();
+    else thisTry.fail({ needsPause: !isOwn });
     end(`HTTP ${status} ${response.statusText}`.trim());
     const text = await peek(response);
     if (bodyWithUsage && [400, 422].includes(status) && /stream_options|include_usage/.test(text)) {

@@ -3,17 +3,31 @@
  *
  * Throttling and overload are deferrals. A billing error, a request that can never fit, and a response with
  * `x-should-retry: false` are failures, whatever their status. All causes of an error count.
+ * A model's outage is a deferral too. The request may have caused the error, so that wait is bounded.
  */
 
 import { checkOptions, wrongValue } from "../arguments.js";
 import { TenureError } from "../errors.js";
+import { currentRun } from "../worker/current.js";
 import { NotNow, Permanent, Retry } from "../worker/outcomes.js";
+import type { Account } from "./account.js";
 import { readDelay } from "./delays.js";
 import { fields, parse } from "./json.js";
 import { causesOf } from "./rejections.js";
 
 /** Marks an error response for which a metered `fetch` has already held its own limit. */
 export const LIMIT_HEADER = "x-tenure-limit";
+/** Marks the response to a request that was withheld, before or after a failure in the same run. */
+export const BACKOFF_HEADER = "x-tenure-backoff";
+export const WITHHELD = "tenure_request_withheld";
+export const RETRY_WITHHELD = "tenure_retry_withheld";
+/** The deferrals that wait for a model that has failed. */
+export const outageDeferrals = new WeakSet<NotNow>();
+const WITHHELD_REASON = "the model has not answered recent requests, so this one waits";
+/** The codes of a 500 inside a stream. */
+const SERVER_CODE = /^(500|servererror|apierror|internalserver(error|exception))$/;
+const UNANSWERED = /Timeout|Abort|APIConnectionError|^(fetch failed|terminated)$|^(ECONN|UND_ERR_)/;
+const MODEL_PATH = /\/(completions|embeddings|v1\/responses|v1\/messages|converse(-stream)?)$|[gG]enerateContent$/;
 const TEXT_MAX = 16_384;
 // Codes are compared in lowercase and without separators.
 const PERMANENT_CODE =
@@ -42,6 +56,8 @@ interface Deferral {
   reason: string;
   /** True if a metered `fetch` has held its own limit for this error, so that no other limit must be held. */
   held: boolean;
+  /** True if the error is a model provider's own 500. */
+  failed: boolean;
   /** Returns the one limit that is named after the provider. Holding a wrong limit would stop unrelated work. */
   findLimit(limits: readonly string[]): string | undefined;
 }
@@ -55,7 +71,7 @@ export function deferralOf(error: unknown): Deferral | undefined {
   }
 }
 
-/** Wraps a handler, so that a provider's throttling or overload defers the run and uses up no attempt. */
+/** Wraps a handler, so that a provider's throttling, overload or outage defers the run and uses up no attempt. */
 export function patient<A extends unknown[], R>(
   handler: (...args: A) => R,
   options: { /** The shared limit to hold for the delay, or null to hold none. */ limit?: string | null } = {},
@@ -67,29 +83,77 @@ export function patient<A extends unknown[], R>(
     try {
       return await handler(...args);
     } catch (cause) {
-      const deferral = cause instanceof NotNow ? undefined : deferralOf(cause);
-      if (!deferral) throw cause;
-      throw new NotNow({
-        after: deferral.afterMs,
-        reason: deferral.reason,
-        cause,
-        limit: deferral.held ? null : limit,
-      });
+      throw cause instanceof NotNow ? cause : (defer(cause, limit) ?? cause);
     }
   };
+}
+
+function defer(cause: unknown, limit: string | null | undefined): NotNow | undefined {
+  const known = deferralOf(cause);
+  const deferral =
+    known && new NotNow({ after: known.afterMs, reason: known.reason, cause, limit: known.held ? null : limit });
+  if (known && !known.failed) return deferral;
+  const account = currentRun.getStore()?.account;
+  const failed = [...(account?.requests.failed.values() ?? [])];
+  if (failed.includes(true)) return undefined;
+  // If each try may be billed, only the backoff of a metered `fetch` makes it safe to keep trying.
+  if (!failed.length && account?.hasPaidForFailure) return undefined;
+  if (deferral) return asOutage(deferral);
+  const errors: unknown[] = cause instanceof AggregateError ? cause.errors : [cause];
+  const reasons = errors.map((each) => deferralOf(each)?.reason ?? describeUnanswered(each, failed.length > 0));
+  return reasons[0] && reasons.every(Boolean) ? asOutage(new NotNow({ reason: reasons[0], cause })) : undefined;
+}
+
+/** Describes a withheld request, a timeout, a failed connection or a gateway's error. */
+function describeUnanswered(error: unknown, isMetered: boolean): string | undefined {
+  const chain = readChain(error);
+  if (chain.some((each) => each.headers.has(BACKOFF_HEADER))) return WITHHELD_REASON;
+  const last = chain.findLast((each) => each.status || each.isUnanswered);
+  if (!isMetered || !last?.isUnanswered || chain.some((each) => each.isPermanent)) return undefined;
+  return `the model has not answered: ${last.status ? `HTTP ${last.status}` : last.text.slice(0, 300)}`;
+}
+
+/** A run that has not been allowed to try the model uses up no attempt, even without `patient`. */
+export function deferWithheld(error: unknown, account?: Account): NotNow | undefined {
+  const isWithheld = readChain(error, account).some((each) => each.headers.get(BACKOFF_HEADER) === WITHHELD);
+  return isWithheld ? asOutage(new NotNow({ reason: WITHHELD_REASON })) : undefined;
+}
+
+/** Returns whether a model's response is the provider's own 500, which is not billed. A web page is a gateway's. */
+export function isOwnError(status: number | undefined, headers: Headers | Map<string, string>): boolean {
+  return status === 500 && !/html/i.test(headers.get("content-type") ?? "");
+}
+
+function asOutage(deferral: NotNow): NotNow {
+  outageDeferrals.add(deferral);
+  return deferral;
+}
+
+function isOfTenure(error: unknown): boolean {
+  return [TenureError, Retry, NotNow, Permanent].some((kind) => error instanceof kind);
+}
+
+/** Reads an error and its causes, unless Tenure or the handler has decided the outcome. */
+function readChain(error: unknown, account?: Account) {
+  try {
+    const causes = [...causesOf(error, account)];
+    return causes.some(isOfTenure) ? [] : causes.map(readError);
+  } catch {
+    return []; // a malformed error must not replace the original one
+  }
 }
 
 function classify(error: unknown, depth: number): Deferral | undefined {
   const chain = [];
   for (const each of causesOf(error)) {
-    if ([TenureError, Retry, NotNow, Permanent].some((kind) => each instanceof kind)) break;
+    if (isOfTenure(each)) break;
     if (each instanceof AggregateError) {
       const all = each.errors.map((inner) => (depth ? classify(inner, depth - 1) : undefined));
       return all.includes(undefined) ? undefined : all.sort((a, b) => (b?.afterMs ?? 0) - (a?.afterMs ?? 0))[0];
     }
     chain.push(readError(each));
   }
-  const overload = chain.find((each) => each.isOverload);
+  const overload = chain.find((each) => each.isOverload) ?? chain.find((each) => each.isModelFailure);
   if (!overload || chain.some((each) => each.isPermanent)) return undefined;
   // An error inside a stream has no status. The stream's headers were sent earlier, and say nothing about it.
   const delays = chain.flatMap(
@@ -105,6 +169,7 @@ function classify(error: unknown, depth: number): Deferral | undefined {
     guessed: delay?.guessed ?? false,
     reason: `${host || "the provider"} ${answer}: ${overload.text.slice(0, 300)}`,
     held: chain.some((each) => each.headers.has(LIMIT_HEADER)),
+    failed: !overload.isOverload,
     findLimit: (limits) => findLimit(limits, host, overload.sdk, servesModels),
   };
 }
@@ -132,8 +197,15 @@ function readError(error: object) {
   const forbidden = status === 402 || status === 413 || headers.get("x-should-retry") === "false";
   const isPermanent = forbidden || codes.some((code) => PERMANENT_CODE.test(code)) || PERMANENT_MESSAGE.test(text);
   const url = URL.canParse(address) ? new URL(address) : undefined;
-  const servesModels = sdk !== "" || /\/(completions|embeddings|v1\/responses|v1\/messages)$/.test(url?.pathname ?? "");
-  return { status, headers, text, url, sdk, isOverload, isPermanent, servesModels };
+  const servesModels = sdk !== "" || MODEL_PATH.test(url?.pathname ?? "");
+  const isOfModel = servesModels || own.name === "AI_APICallError";
+  const isModelFailure =
+    isOfModel && (status ? isOwnError(status, headers) : codes.some((code) => SERVER_CODE.test(code)));
+  const signs = [own.name, error.constructor?.name, own.code, own.name === "TypeError" && own.message];
+  const isUnanswered = status
+    ? status >= 500 || status === 408 || status === 499
+    : signs.some((each) => UNANSWERED.test(String(each)));
+  return { status, headers, text, url, sdk, isOverload, isPermanent, servesModels, isModelFailure, isUnanswered };
 }
 
 function codesIn(body: unknown, depth: number): string[] {

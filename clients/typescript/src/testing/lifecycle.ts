@@ -40,6 +40,7 @@ export function decideOutcome(spec: JobSpec, attempt: Attempt): Outcome {
   }
   if (end.case === "completeRun") return inDoubt ? "held" : "succeeded";
   const failure = end.value;
+  if (failure.providerFailed && (inDoubt || atMostOnce)) return inDoubt ? "held" : "failed";
   const isDisturbed = failure.notNow ? !overCap : failure.workerStopped;
   if (timedOut ? failure.workerStopped && failure.nothingDone : isDisturbed) {
     if (atMostOnce && !failure.nothingDone) return unknown;

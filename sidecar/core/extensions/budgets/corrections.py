@@ -62,8 +62,10 @@ class Corrections(Part):
             if lost_by and charge.budgets:
                 self._costs.put(row)
             return
-        if charge.reported and (occurrence := self._occurrences.table.get(key)) and not occurrence.reports_costs:
-            self._occurrences.put(replace(occurrence, reports_costs=True))
+        # A run can be lost after it has saved a paid step, and before its first report.
+        would_report = lost_by and self._context.has(Feature.FREE_REPLAYS) and self._estimates.history(key[:2]).recent
+        if charge.reported or would_report:
+            self._note_reports_costs(key)
         charged, whole = self._budgets.portions.take(run), Booked(charge.total, in_doubt, causes)
         budgets = tuple(dict.fromkeys((*charge.budgets, *(budget for budget, _ in charged))))
         if budgets or charge.total:
@@ -73,6 +75,11 @@ class Corrections(Part):
             row = replace(row, charge=charge, doubt=in_doubt, portions=portions, lost=bool(lost_by), causes=causes)
             self._costs.put(row)
             self._count_lost(key, NOTHING, row.lost_allowance)
+
+    def _note_reports_costs(self, key: OccurrenceKey) -> None:
+        row = self._occurrences.table.get(key)
+        if row is not None and not row.reports_costs:
+            self._occurrences.put(replace(row, reports_costs=True))
 
     def settle(self, command: SettleRun) -> Done | RunCorrected | Rejected:
         if command.session or not self._context.has(Feature.COST_LEDGER):
@@ -93,6 +100,8 @@ class Corrections(Part):
         self._rebook(row, Correction(Booked(total, in_doubt, causes), total))
         self._count_in_occurrence(row.occurrence, row.reported, total)
         self._estimates.add_cost(row.occurrence[:2], total - row.reported, total)
+        if total and self._context.has(Feature.FREE_REPLAYS):
+            self._note_reports_costs(row.occurrence)
         return Done(revision=self._context.revision)
 
     def _find_in_history(self, command: SettleRun) -> RunCost | Rejected:

@@ -11,8 +11,9 @@ Rules
     not toward the job's estimate. A report states which part of its total is unconfirmed, and why.
   * A run that is lost, or ends without reporting a cost, is charged its whole allowance. The unreported part is
     unconfirmed.
-  * A run that succeeds without reporting a cost is free if an earlier attempt of its occurrence reported one. Its
+  * A run that ends without reporting a cost is free if an earlier attempt of its occurrence reported one. Its
     handler does report costs, so it has only reused stored results. Such a run does not change the job's estimate.
+  * A run that stops to ask for approval costs only what it reports, as a deferred one does.
 """
 
 from __future__ import annotations
@@ -109,7 +110,7 @@ class Spending(JobListener):
     def _charge_ended(self, key: OccurrenceKey, share: Allowance, run: str, end: RunEnd) -> None:
         """Charge a run that its worker has ended. ``end.spent`` is None if there was no report."""
         job, spent, succeeded = key[:2], end.spent, end.cause is EndCause.SUCCEEDED
-        if spent is None and succeeded and not share.spent and self._occurrences.table[key].reports_costs:
+        if spent is None and not share.spent and self._is_free_without_report(key, end):
             self._corrections.record(run, key, Charge(share.budgets))
             return
         if spent is None:
@@ -122,6 +123,11 @@ class Spending(JobListener):
         incomplete = share.spent and self._estimates.fallback(share.budgets, share.granted)
         if succeeded and (spent is not None or share.budgets) and not incomplete:
             self._estimates.add_success(job, run, None if spent is None else share.spent, share.in_doubt)
+
+    def _is_free_without_report(self, key: OccurrenceKey, end: RunEnd) -> bool:
+        if not self._context.has(Feature.FREE_REPLAYS):
+            return end.cause is EndCause.SUCCEEDED and self._occurrences.table[key].reports_costs
+        return end.cause is EndCause.ASKED or self._occurrences.table[key].reports_costs
 
     def on_run_started(self, run: Run) -> None:
         self.hold(run.share, 1)

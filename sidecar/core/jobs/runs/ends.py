@@ -182,6 +182,8 @@ class RunEnds(JobListener):
         row, job = self._runs.occurrence_of(run), self._jobs.table[(run.tenant, run.job)]
         if not run.interrupt_cause and self._ask_or_restart(run, job, command):
             return self._failure_result(run)
+        if command.provider_failed and not self._may_wait_for_provider(run, job, command):
+            command = replace(command, not_now=False)
         if over_cap := command.not_now and run.share.cap_reached:
             command = replace(command, not_now=False, worker_stopped=False)
         begun_once = job.spec.delivery is Delivery.AT_MOST_ONCE and not command.nothing_done
@@ -237,6 +239,13 @@ class RunEnds(JobListener):
         """Return the run's occurrence, with a deadline for later deferrals that leaves out the time spent running."""
         row = self._runs.occurrence_of(run)
         return replace(row, start_by_ms=row.start_by_ms + self._context.now_ms - run.started_ms)
+
+    def _may_wait_for_provider(self, run: Run, job: Job, command: FailRun) -> bool:
+        if job.spec.delivery is Delivery.AT_MOST_ONCE or self._records.doubts(progress_key(run)):
+            return False
+        row = self._runs.occurrence_of(run)
+        left_ms = deferrals.outage_left_ms(row, job.spec.starting_deadline_ms, run.started_ms, self._context.now_ms)
+        return left_ms > max(command.retry_after_ms, deferrals.DELAY_MIN_MS)
 
     def _may_restart(self, run: Run, job: Job) -> bool:
         # A first attempt has nothing to replay, and nobody has allowed an at-most-once occurrence to start again.
@@ -315,7 +324,7 @@ class RunEnds(JobListener):
         )
         row = replace(row, needed=command.needed)
         if deferrals.backs_off(command, self._context.level):
-            row = replace(row, deferrals_in_a_row=row.deferrals_in_a_row + 1)
+            row = deferrals.count_in_a_row(row, command, self._context.now_ms)
         self._occurrences.postpone(row, job, run.started_ms, command, _agent_name(session))
         self._hold_limit(run, command)
 

@@ -12,6 +12,8 @@
 * An *unconfirmed* amount counts as spent, but may not have been billed. Every report states it, with its causes.
 * A budget can limit dollars, model tokens or both. If the handler never reports one of the limited units, the run's
   whole allowance of that unit counts as spent, and is unconfirmed. So is a reservation that outlives its run.
+* A run that has only replayed reports a cost of zero, unless it succeeds. A job that never reports a cost must still be
+  charged for its success, and only the cluster knows whether an earlier attempt has reported one.
 """
 
 from __future__ import annotations
@@ -32,6 +34,7 @@ from tenure._connection.connection import Connection
 from tenure._connection.session import EXTEND_SHARE, Session
 from tenure._connection.unary import call_unary
 from tenure._metering.fees import warn_unpriced
+from tenure._providers.outages import RunRequests
 from tenure.usage import AMOUNT_MAX, Cost
 from tenure.v1 import budget_pb2, budget_pb2_grpc, job_pb2
 
@@ -67,6 +70,9 @@ class Account:
         self._saved = Cost()  # the part of that which it need not repeat either: see `checkpointed` and `saving`
         self._failed_tries: dict[str, Cost] = {}  # by the key of their step or effect
         self.has_metered = False  # whether a metered client has charged this run
+        self.requests = RunRequests()
+        self.has_replayed = False  # whether a step or an effect has returned its stored result
+        self.has_performed = False  # whether the function of one has been called
         self._closing: set[Callable[[Account], None]] | None = set()  # None once `close` has called them
         if run.share.version:
             self._schedule_report()
@@ -79,6 +85,10 @@ class Account:
     def caps_dollars(self) -> bool:
         """True if a budget or the job's own cap limits dollars, and the job is not declared free."""
         return self._allowance[0] < math.inf and not self._granted.free
+
+    @property
+    def has_paid_for_failure(self) -> bool:
+        return self.spent != self._answered
 
     def checkpointed(self) -> None:
         """Note that the next attempt need not spend again what has been spent so far."""
@@ -349,7 +359,7 @@ class Account:
         return dropped
 
     def close(self, request: Any) -> bool:
-        """Close the account, and write the final cost into ``request``. Return False if the handler reported none."""
+        """Close the account, and write the final cost into ``request``. Return False if the cost is unknown."""
         with self._lock:
             callbacks, self._closing = self._closing, None
         for callback in callbacks or ():
@@ -371,14 +381,18 @@ class Account:
                     self.count_cause("unreported")
                     text = "job %s has a budget of %s and reports none, so its estimate counts as spent. Give %s"
                     log.warning(text, self._run.job, what, remedy)
-        if any(named):
+        only_replayed = self.has_replayed and not self.has_performed
+        is_known = any(named) or (only_replayed and not isinstance(request, job_pb2.CompleteRunRequest))
+        if is_known:
             with self._lock:
                 self._write(request, Cost(*total), Cost(*in_doubt))
-        return any(named)
+        return is_known
 
     def settle_lost(self) -> None:
         """Report the real cost of a lost run in the background. Otherwise its whole allowance counts as spent."""
         run = self._run
+        if self.has_replayed and not (self._usd_named or self._tokens_named):
+            self.charge(0, 0)  # Like a hand-over, the loss only splits the work, and must not add another estimate.
         request = budget_pb2.SettleRunRequest(tenant=run.tenant, run_id=run.run_id, session_id=self._session.id)
         if self.close(request) and (run.HasField("share") or self._granted.ListFields()):
             self.connection.spawn(self._settle(request))

@@ -244,7 +244,7 @@ class Call:
 
     async def hold_limit(self, status: int, headers: Mapping[str, str], body: dict[str, Any] | None) -> None:
         """Hold the shared limit on all replicas, if the provider's error response asks for a pause."""
-        verdict = classify_response(status, headers, body)
+        verdict = classify_response(status, headers, body, self._url)
         if self._limit is not None and verdict.defer and verdict.after:
             await try_hold(self._limit, verdict.after, verdict.reason)
 

@@ -11,8 +11,12 @@ from contextvars import ContextVar
 from tenure import errors
 from tenure._metering.rejections import rejection_in
 from tenure._providers.error_outcomes import IN_DOUBT, NOT_DONE, outcome_of, outcome_of_response, outcome_of_status
-from tenure._providers.retry_after import attribute, status_of
+from tenure._providers.errors import classify, is_own_error
+from tenure._providers.names import is_model_request
+from tenure._providers.retry_after import attribute, headers_of, status_of
 from tenure._runtime.host_process import OnRequestEnd, pass_to_thread_pools, watch_requests
+from tenure._runtime.sent_requests import SentRequest
+from tenure._runtime.suspensions import Suspension
 
 __all__ = ["RequestLog", "cause_of", "current_logs", "was_rejected"]
 
@@ -37,7 +41,7 @@ class RequestLog:
         return not self.billable and was_rejected(error, retries_known=self.saw_request)
 
 
-def _record_request(_request: object) -> OnRequestEnd | None:
+def _record_request(sent: SentRequest) -> OnRequestEnd | None:
     logs, request = [log for log in current_logs.get() if log.is_open], object()
     for log in logs:
         log.saw_request = True
@@ -46,6 +50,8 @@ def _record_request(_request: object) -> OnRequestEnd | None:
     def finish(result: object) -> None:
         if isinstance(result, BaseException):
             rejected = outcome_of(result, retries_known=True) == NOT_DONE or bool(rejection_in(result))
+        elif status_of(result) == 500 and is_model_request(sent.url.partition("?")[0]):
+            rejected = is_own_error(500, headers_of(result) or {})
         else:
             rejected = outcome_of_response(result, strict=False) == NOT_DONE
         if rejected:
@@ -70,7 +76,9 @@ def cause_of(error: BaseException | str | None) -> str:
 
 def was_rejected(error: BaseException, *, retries_known: bool = False) -> bool:
     """Return whether the call that raised ``error`` never reached the provider, or was rejected by it."""
-    if isinstance(error, errors.AwaitingApproval | errors.ApprovalRejected):
+    if isinstance(error, Suspension | errors.ApprovalRejected):
+        return True
+    if retries_known and (verdict := classify(error)) is not None and verdict.failed:
         return True
     outcome = outcome_of(error, retries_known=retries_known)
     if outcome is not None:

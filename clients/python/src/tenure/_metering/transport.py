@@ -16,12 +16,13 @@ from typing import Any, Self
 from tenure._effects.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
 from tenure._fencing import await_if_needed
 from tenure._metering import background
+from tenure._metering.backoff import Try
 from tenure._metering.meter import Call, Meter
 from tenure._metering.rejections import carried
 from tenure._metering.requests import fetched_id, kind_of, parse_json
 from tenure._metering.responses import COST_HEADER, ResponseReader
 from tenure._providers.error_outcomes import NOT_DONE, RETRY_HEADER, Outcome, outcome_of, outcome_of_status
-from tenure._providers.errors import LEFT_LIMIT
+from tenure._providers.errors import LEFT_LIMIT, is_own_error
 from tenure.run import current, state_of
 
 __all__ = ["METERED", "AsyncTransport", "Transport", "bind", "guard_for"]
@@ -44,6 +45,8 @@ def bind(ours: type, base: type) -> Any:
 class Exchange:
     """One metered request and its response. This holds the steps that synchronous and asynchronous code share."""
 
+    _try: Try  # set by `admit`
+
     def __init__(self, library: Any, meter: Meter, request: Any) -> None:
         self._library, self._meter, self._request = library, meter, request
         # The query is left out, because it can contain an API key.
@@ -58,6 +61,23 @@ class Exchange:
     def prepare(self, content: bytes) -> Call | None:
         self._call = self._meter.prepare(self._url, self._request.url.path, content)
         return self._call
+
+    async def admit(self, call: Call, driver: Driver) -> Any:
+        """Wait for the budget and the limit. Return the caller's response if the request is withheld, or else None."""
+        await call.admit(driver)
+        model = call.request.alias or call.request.model or ""
+        self._try = Try(call.run, self._url, model, self._request.content)
+        try:
+            if await self._try.is_admitted(driver):
+                return None
+        except BaseException as error:
+            self._try.skip()
+            call.report(error)
+            call.free()
+            raise
+        call.report("not sent, because the model has not answered recent requests")
+        call.free()
+        return self._try.withheld_response(self._library)
 
     def outgoing(self, call: Call) -> Any:
         """Return the request to send."""
@@ -75,7 +95,15 @@ class Exchange:
     def fail(self, call: Call, error: BaseException) -> None:
         """End the call after the transport has raised ``error``."""
         call.report(error)
-        _end(call, outcome_of(error, handled=self._handled))
+        outcome = outcome_of(error, handled=self._handled)
+        _end(call, outcome)
+        self._note_error(error, is_free=outcome == NOT_DONE)
+
+    def _note_error(self, error: BaseException, *, is_free: bool = False) -> None:
+        if isinstance(error, Exception):
+            self._try.fail(is_free=is_free)
+        else:
+            self._try.cancel()
 
     def receive(self, call: Call, response: Any) -> bool:
         """Read the response's status and headers. Return whether it is an error whose body must be examined."""
@@ -85,7 +113,13 @@ class Exchange:
             self._reader = ResponseReader(choices=call.request.choices, hide_usage=self._asked_for_usage, cost=cost)
             return False
         call.report(f"HTTP {status} {response.reason_phrase}")
-        _end(call, outcome_of_status(status))
+        is_own = is_own_error(status, response.headers)
+        outcome = NOT_DONE if is_own else outcome_of_status(status)
+        _end(call, outcome)
+        if is_own or outcome != NOT_DONE:
+            self._try.fail(is_free=is_own)
+        else:
+            self._try.skip()
         return (self._asked_for_usage and status in (400, 422)) or (self._meter.limit is not None and status >= 429)
 
     def watch(self, stored_id: str) -> None:
@@ -137,6 +171,8 @@ class Exchange:
         call, reader = self._call, self._reader
         if reader is None:
             return
+        if call is not None:
+            self._note_end(reader, error)
         if call is not None and (error is not None or reader.failed or self._stored is not None):
             call.report("the response is an error" if error is None and reader.failed else error)
         if self._stored is not None:
@@ -146,6 +182,14 @@ class Exchange:
                 background.count(self._stored, reader.answer, self._meter, self._run, self._url)
         elif call is not None:
             call.finish(reader.answer, complete=reader.complete)
+
+    def _note_end(self, reader: ResponseReader, error: BaseException | None) -> None:
+        if reader.failed:
+            self._try.fail(is_free=False)
+        elif error is not None:
+            self._note_error(error)
+        else:
+            self._try.succeed()
 
     def __del__(self) -> None:
         if self._reader is not None and self._call is not None and self._stored is None:
@@ -291,8 +335,9 @@ class BaseTransport:
         exchange, call = self._exchange(request), None
         if exchange is not None:
             with guard_for(request):
-                if (call := exchange.prepare(await await_if_needed(read()))) is not None:
-                    await call.admit(driver)
+                call = exchange.prepare(await await_if_needed(read()))
+                if call is not None and (withheld := await exchange.admit(call, driver)) is not None:
+                    return withheld
         if exchange is None or call is None:
             return self._watch(request, await await_if_needed(send(request)), make_body)
         try:

@@ -6,6 +6,7 @@ Rules:
   their HTTP status.
 * Overload and throttling are deferrals. They are recognized by the error's type or code, or else by its HTTP status.
   An error inside a stream has only the type or code.
+* A model provider's own 500 is a deferral too. The request may have caused it, so that wait is bounded (providers.py).
 * All causes of an exception count, because frameworks wrap a provider's error and often drop its code and headers.
 * A message is matched only where a provider sends no distinct code. Many messages of ordinary rate limits mention
   billing, so the phrases are specific.
@@ -22,17 +23,21 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from tenure import errors
-from tenure._providers.names import Provider, identify_provider
+from tenure._providers.names import Provider, identify_provider, is_model_request
 from tenure._providers.retry_after import OVERLOAD_STATUSES, Answer, Delay, attribute, headers_of, read_delay, status_of
 
 __all__ = [
     "LEFT_LIMIT",
+    "RETRY_WITHHELD",
+    "WITHHELD",
     "Verdict",
     "classify",
     "classify_response",
     "find_delay",
     "framework_origin",
     "has_left_limit",
+    "is_own_error",
+    "is_unanswered",
     "mark_left_limit",
     "restore_origin",
     "retry_after",
@@ -66,6 +71,12 @@ _OVERLOAD_CODES = {
     **dict.fromkeys(("serviceunavailable", "serviceunavailableerror", "serviceunavailableexception"), 503),
     **{str(status): status for status in OVERLOAD_STATUSES},
 }
+# The codes of a 500 inside a stream.
+_SERVER_CODES = frozenset({"500", "servererror", "apierror", "internalservererror", "internalserverexception"})
+_UNANSWERED_CLASS = re.compile(r"Timeout|^(Connection|Network|RemoteProtocol)Error$")
+# The codes of the response to a request that a metered client has withheld, before and after a failure in the same run.
+WITHHELD = "tenure_request_withheld"
+RETRY_WITHHELD = "tenure_retry_withheld"
 _CODE_FIELDS = ("type", "code", "status", "error_code", "Code", "__type")
 _NESTED_FIELDS = ("error", "Error", "details", "response")
 # A code in an error that a framework has turned into text: "code='x'", '"type": "x"', "x: message" or "(x) when".
@@ -91,6 +102,9 @@ class Verdict:
     # True if the error itself shows that waiting cannot help.
     permanent: bool = False
     provider: Provider = field(default_factory=Provider)
+    # True if the error is a model provider's own 500.
+    failed: bool = False
+    withheld: str = ""  # WITHHELD or RETRY_WITHHELD
 
 
 @dataclass(frozen=True)
@@ -117,10 +131,32 @@ class _Facts:
             return self.status
         return min((_OVERLOAD_CODES[code] for code in self.codes if code in _OVERLOAD_CODES), default=None)
 
+    @property
+    def is_model_failure(self) -> bool:
+        in_stream = self.status in (None, 200) and bool(self.codes & _SERVER_CODES)
+        return (in_stream or is_own_error(self.status, self.headers)) and is_model_request(self.url, self.module)
 
-def classify_response(status: int, headers: Mapping[str, str], body: Mapping[str, Any] | None) -> Verdict:
+
+def is_own_error(status: int | None, headers: Mapping[str, str]) -> bool:
+    """Return whether a model's response is the provider's own 500, which is not billed. A web page is a gateway's."""
+    return status == 500 and "html" not in headers.get("content-type", "").lower()
+
+
+def is_unanswered(error: BaseException) -> bool:
+    """Return whether an error comes from a timeout, a failed connection or a gateway."""
+    for each in reversed(list(_causes_of(error))):
+        if (status := status_of(each) or 0) >= 400:
+            return status >= 500 or status in (408, 499)
+        if _is_network_error(each):
+            return True
+    return False
+
+
+def classify_response(
+    status: int, headers: Mapping[str, str], body: Mapping[str, Any] | None, url: str = ""
+) -> Verdict:
     """Classify an error response. For an error inside a stream, ``status`` is 200 and ``body`` is the event."""
-    return _decide([_Facts(status, headers_of(headers) or {}, _normalize(_codes_in(body)), _format_body(body))])
+    return _decide([_Facts(status, headers_of(headers) or {}, _normalize(_codes_in(body)), _format_body(body), url)])
 
 
 def classify(error: BaseException) -> Verdict | None:
@@ -146,10 +182,17 @@ def _classify(error: BaseException, depth: int) -> Verdict | None:
             return max(deferrals, key=lambda each: each.after or 0)
         return next((each for each in verdicts if each is not None and not each.defer), None)
     facts = [each for each in map(_read_error, chain) if each.status is not None or each.codes]
-    return _decide(facts) if facts else None
+    if not facts:
+        return None
+    # LiteLLM makes up status 500 for a lost connection, after which the request may have been billed.
+    return _decide(facts, has_response=not any(map(_is_network_error, chain)))
 
 
-def _decide(chain: Sequence[_Facts]) -> Verdict:
+def _is_network_error(error: BaseException) -> bool:
+    return any(_UNANSWERED_CLASS.search(kind.__name__) for kind in type(error).__mro__)
+
+
+def _decide(chain: Sequence[_Facts], *, has_response: bool = True) -> Verdict:
     """Decide from the facts of a chain of causes, outermost first. The innermost are closest to the provider."""
     inner_first = chain[::-1]
     url = next((each.url for each in inner_first if each.url), "")
@@ -160,9 +203,13 @@ def _decide(chain: Sequence[_Facts]) -> Verdict:
     # Name only the host, because the full URL could contain an API key.
     answer = f"answers {shown.status}" if (shown.status or 0) >= 400 else "reports an error"
     reason = f"{provider.host or 'the provider'} {answer}: {shown.text[:MESSAGE_MAX]}"
-    if permanent or not overload:
+    for code in (RETRY_WITHHELD, WITHHELD):
+        if any(code in each.text or code in each.headers.values() for each in chain):
+            return Verdict(True, None, "the model has not answered recent requests, so this one waits", withheld=code)
+    failed = has_response and not overload and inner_first[0].is_model_failure
+    if permanent or not (overload or failed):
         return Verdict(False, None, reason, permanent=permanent is not None, provider=provider)
-    verdict, delay = Verdict(True, None, reason, provider=provider), _best_delay(chain)
+    verdict, delay = Verdict(True, None, reason, provider=provider, failed=failed), _best_delay(chain)
     return verdict if delay is None else replace(verdict, after=delay.seconds, guessed=delay.guessed)
 
 
@@ -242,7 +289,8 @@ def _read_error(error: BaseException) -> _Facts:
         found = _normalize("".join(groups) for groups in _CODE_IN_TEXT.findall(text))
         # The message of a rejected request may quote that request, so it cannot turn the rejection into a deferral.
         rejected = 400 <= (facts.status or 0) < 500
-        codes |= {code for code in found if _PERMANENT_CODE.search(code) or (code in _OVERLOAD_CODES and not rejected)}
+        passing = () if rejected else (*_OVERLOAD_CODES, *_SERVER_CODES)
+        codes |= {code for code in found if _PERMANENT_CODE.search(code) or code in passing}
     if module.startswith("litellm") and _PERMANENT_CODE.search(name := type(error).__name__.lower()):
         codes.add(name)
     # LiteLLM keeps only the message of an error inside an Anthropic stream.

@@ -10,7 +10,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-__all__ = ["Provider", "identify_provider"]
+__all__ = ["Provider", "identify_provider", "is_model_request"]
 
 # For each model provider: a pattern for its hosts, its Python package, and the words that name it in a limit.
 _MODEL_PROVIDERS = (
@@ -27,7 +27,9 @@ _PROVIDER_WORDS = frozenset(word for _, _, words in _MODEL_PROVIDERS for word in
 _MODEL_WORDS = frozenset({"model", "models", "llm", "llms", "inference"})
 _SELF_HOSTED_WORDS = frozenset({"vllm", "ollama", "litellm", "gpu"})
 _MODEL_PACKAGES = ("litellm", "pydantic_ai", "langchain_", "agents.")
-_MODEL_PATH = re.compile(r"/(completions|embeddings|v1/responses|v1/messages|converse(-stream)?)$|[gG]enerateContent$")
+_MODEL_PATH = re.compile(
+    r"/(completions|embeddings|v1/responses|v1/messages|converse(-stream)?|model/.+/invoke[\w-]*)$|[gG]enerateContent$"
+)
 
 
 @dataclass(frozen=True)
@@ -62,6 +64,14 @@ def identify_provider(url: str, modules: Sequence[str], header_names: Sequence[s
         or any("ratelimit" in name and "tokens" in name for name in header_names)
     )
     return Provider(host, frozenset(names.union(*clients, _SELF_HOSTED_WORDS if serves_models else ())), serves_models)
+
+
+def is_model_request(url: str, module: str = "") -> bool:
+    """Return whether a request went to a model, by its host and path or by the module that has raised its error."""
+    if _MODEL_PATH.search(url) or any(package and _uses([module], package) for _, package, _ in _MODEL_PROVIDERS):
+        return True
+    # A framework also raises the errors of tools, whose URLs show that they are no models.
+    return not url and module.startswith(_MODEL_PACKAGES)
 
 
 def _uses(modules: Sequence[str], package: str) -> bool:

@@ -15,6 +15,7 @@ from datetime import datetime
 from typing import Any, Literal, TypedDict, TypeVar, Unpack, overload
 
 from tenure import errors
+from tenure._providers.outages import forget_models
 from tenure._worker.handler_specs import specs_of
 from tenure._worker.handlers import check_handler, is_async, returns_awaitable
 from tenure.client import Client, connect, state_of
@@ -256,6 +257,7 @@ class _Case:
             self.raised = None
             # Clear the holds on rate limits. A real cluster would start this attempt only after they had expired.
             sidecar.limit_holds.clear()
+            forget_models(state_of(client).connection)
             self.older_records = {(record.key, record.attempt) for record in sidecar.records.values()}
             history.cap.start_attempt(self.spec)
             run = sidecar.start_run(client.session_id, history)

@@ -88,6 +88,10 @@ class Outcome(NamedTuple):
 def decide_outcome(spec: job_pb2.JobSpec, attempts: Sequence[Attempt]) -> Outcome:
     """Return what follows the last of ``attempts``, which start at the trigger or at the last retry by command."""
     last = attempts[-1]
+    if last.failure.provider_failed and last.in_doubt:
+        return _after_doubts(spec, last)
+    if last.failure.provider_failed and _at_most_once(spec):
+        return Outcome(FAILED, "at most once")
     if last.blameless:
         return _after_disturbance(spec, attempts)
     if last.has_doubts:

@@ -1,0 +1,147 @@
+"""What an agent knows about the failures of models, from which it decides when to send a request again.
+
+Rules
+  * A model backs off once ``FAILURES_MAX`` different requests have had unconfirmed failures since its last answer. A
+    single request backs off after as many of its own, so it cannot stop the others.
+  * After each pause, one request is sent as a probe. A pause is as long as the backoff has lasted, so pauses double.
+  * A failure that costs nothing needs no pause.
+  * A request is *at fault* if it has failed again ``FAILURES_MAX`` times while the model mostly answered others.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import OrderedDict
+from dataclasses import dataclass, field
+from typing import TypeVar
+from weakref import WeakKeyDictionary
+
+__all__ = ["Model", "RunRequests", "forget_models", "model_of"]
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+FAILURES_MAX = 3
+PAUSE_MIN_S = 5.0
+PAUSE_MAX_S = 900.0
+REMEMBERED_MAX = 10_000
+
+_lock = threading.Lock()
+_models: WeakKeyDictionary[object, OrderedDict[str, Model]] = WeakKeyDictionary()
+
+
+@dataclass
+class RunRequests:
+    """The outcomes of one run's metered requests."""
+
+    answers: int = 0
+    # The requests whose last try has failed, and whether each is at fault.
+    failed: dict[int, bool] = field(default_factory=dict)
+
+
+@dataclass
+class _Backoff:
+    since: float
+    until: float = 0.0
+
+    def pause(self, now: float) -> float:
+        seconds = min(max(now - self.since, PAUSE_MIN_S), PAUSE_MAX_S)
+        self.until = now + seconds
+        return seconds
+
+
+@dataclass
+class _FailedRequest:
+    balance: int  # that of the model after the request's last failure
+    run_id: str  # the run in which it failed last
+    faults: int = 0
+    unconfirmed: int = 0
+    backoff: _Backoff | None = None
+
+
+class Model:
+    """One model at one endpoint. Thread-safe."""
+
+    def __init__(self) -> None:
+        self.answers = 0
+        self._balance = 0  # answers minus failures
+        self._unanswered: set[int] = set()  # the first requests with an unconfirmed failure since the last answer
+        self._backoff: _Backoff | None = None
+        self._failed: OrderedDict[int, _FailedRequest] = OrderedDict()
+
+    @property
+    def may_be_down(self) -> bool:
+        return bool(self._unanswered)
+
+    def admit(self, request: int, now: float) -> list[_Backoff] | None:
+        """Return the backoffs that the request probes, or None if it must wait."""
+        with _lock:
+            failed = self._failed.get(request)
+            backoffs = [each for each in (self._backoff, failed.backoff if failed else None) if each is not None]
+            if any(now < each.until for each in backoffs):
+                return None
+            for each in backoffs:
+                each.pause(now)
+            return backoffs
+
+    def join_backoff(self, now: float) -> None:
+        """Back off because another replica does."""
+        with _lock:
+            if self._unanswered:
+                self._backoff = self._backoff or _Backoff(now)
+                self._backoff.until = now + PAUSE_MIN_S
+
+    def note_answer(self, request: int) -> None:
+        with _lock:
+            self.answers += 1
+            self._balance += 1
+            self._unanswered.clear()
+            self._backoff = None
+            self._failed.pop(request, None)
+
+    def note_failure(self, request: int, run_id: str) -> bool:
+        """Count a failure of any kind. Return whether the request is at fault."""
+        with _lock:
+            failed = _remember(self._failed, request, _FailedRequest(self._balance, run_id))
+            if failed.run_id != run_id and self._balance > failed.balance:
+                failed.faults += 1
+            self._balance -= 1
+            failed.balance = self._balance
+            failed.run_id = run_id
+            return failed.faults >= FAILURES_MAX
+
+    def note_unconfirmed(self, request: int, answers_before: int, now: float) -> float:
+        """Note that a counted failure may have been billed. Return the seconds for which the whole model now pauses."""
+        with _lock:
+            if (failed := self._failed.get(request)) is not None:
+                failed.unconfirmed += 1
+                if failed.unconfirmed >= FAILURES_MAX:
+                    failed.backoff = failed.backoff or _Backoff(now)
+                    failed.backoff.pause(now)
+            # A request can time out long after the model has recovered.
+            if self.answers > answers_before:
+                return 0.0
+            if self._backoff is None:
+                self._unanswered.add(request)
+                if len(self._unanswered) < FAILURES_MAX:
+                    return 0.0
+                self._backoff = _Backoff(now)
+            return self._backoff.pause(now)
+
+
+def model_of(connection: object, name: str) -> Model:
+    """Return the state that all metered clients of an agent share, even if each run creates its own client."""
+    with _lock:
+        return _remember(_models.setdefault(connection, OrderedDict()), name, Model())
+
+
+def forget_models(connection: object) -> None:
+    _models.pop(connection, None)
+
+
+def _remember(known: OrderedDict[K, V], key: K, new: V) -> V:
+    value = known.setdefault(key, new)
+    known.move_to_end(key)
+    if len(known) > REMEMBERED_MAX:
+        known.popitem(last=False)
+    return value

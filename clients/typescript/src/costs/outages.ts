@@ -1,0 +1,121 @@
+/**
+ * What an agent knows about the failures of models, from which it decides when to send a request again.
+ *
+ * A model backs off once FAILURES_MAX different requests have had unconfirmed failures since its last answer. A single
+ * request backs off after as many of its own, so it cannot stop the others. After each pause, one request is sent as a
+ * probe. A pause is as long as the backoff has lasted, so pauses double. A failure that costs nothing needs no pause.
+ *
+ * A request is *at fault* if it has failed again FAILURES_MAX times while the model mostly answered other requests.
+ */
+
+import { remember } from "./recent.js";
+
+const FAILURES_MAX = 3;
+const PAUSE_MIN_MS = 5_000;
+const PAUSE_MAX_MS = 900_000;
+
+const models = new WeakMap<object, Map<string, Model>>();
+
+/** The outcomes of one run's metered requests. */
+export class RunRequests {
+  answers = 0;
+  /** The requests whose last try has failed, and whether each is at fault. */
+  readonly failed = new Map<string, boolean>();
+}
+
+export class Backoff {
+  until = 0;
+
+  constructor(private readonly since: number) {}
+
+  pause(now: number): number {
+    const ms = Math.min(Math.max(now - this.since, PAUSE_MIN_MS), PAUSE_MAX_MS);
+    this.until = now + ms;
+    return ms;
+  }
+}
+
+interface FailedRequest {
+  /** That of the model after the request's last failure. */
+  balance: number;
+  /** The run in which it failed last. */
+  runId: string;
+  faults: number;
+  unconfirmed: number;
+  backoff?: Backoff;
+}
+
+/** One model at one endpoint. */
+export class Model {
+  answers = 0;
+  /** Answers minus failures. */
+  #balance = 0;
+  /** The first requests with an unconfirmed failure since the last answer. */
+  readonly #unanswered = new Set<string>();
+  #backoff: Backoff | undefined;
+  readonly #failed = new Map<string, FailedRequest>();
+
+  get mayBeDown(): boolean {
+    return this.#unanswered.size > 0;
+  }
+
+  /** Returns the backoffs that the request probes, or undefined if it must wait. */
+  admit(request: string, now: number): Backoff[] | undefined {
+    const backoffs = [this.#backoff, this.#failed.get(request)?.backoff].filter((each) => each !== undefined);
+    if (backoffs.some((each) => now < each.until)) return undefined;
+    for (const each of backoffs) each.pause(now);
+    return backoffs;
+  }
+
+  /** Backs off because another replica does. */
+  joinBackoff(now: number): void {
+    if (!this.mayBeDown) return;
+    this.#backoff ??= new Backoff(now);
+    this.#backoff.until = now + PAUSE_MIN_MS;
+  }
+
+  noteAnswer(request: string): void {
+    this.answers++;
+    this.#balance++;
+    this.#unanswered.clear();
+    this.#backoff = undefined;
+    this.#failed.delete(request);
+  }
+
+  /** Counts a failure of any kind. Returns whether the request is at fault. */
+  noteFailure(request: string, runId: string): boolean {
+    const failed = this.#failed.get(request) ?? { balance: this.#balance, runId, faults: 0, unconfirmed: 0 };
+    remember(this.#failed, request, failed);
+    if (failed.runId !== runId && this.#balance > failed.balance) failed.faults++;
+    this.#balance--;
+    failed.balance = this.#balance;
+    failed.runId = runId;
+    return failed.faults >= FAILURES_MAX;
+  }
+
+  /** Notes that a counted failure may have been billed. Returns the time for which the whole model now pauses. */
+  noteUnconfirmed(request: string, answersBefore: number, now: number): number {
+    const failed = this.#failed.get(request);
+    if (failed && ++failed.unconfirmed >= FAILURES_MAX) {
+      failed.backoff ??= new Backoff(now);
+      failed.backoff.pause(now);
+    }
+    // A request can time out long after the model has recovered.
+    if (this.answers > answersBefore) return 0;
+    if (!this.#backoff) {
+      this.#unanswered.add(request);
+      if (this.#unanswered.size < FAILURES_MAX) return 0;
+      this.#backoff = new Backoff(now);
+    }
+    return this.#backoff.pause(now);
+  }
+}
+
+/** Returns the state that all metered functions of an agent share, even if each run creates its own. */
+export function modelOf(connection: object, name: string): Model {
+  const known = models.get(connection) ?? new Map<string, Model>();
+  models.set(connection, known);
+  const model = known.get(name) ?? new Model();
+  remember(known, name, model);
+  return model;
+}
