@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import functools
 import gc
 import logging
 from collections import defaultdict
@@ -70,15 +71,17 @@ def minimize(play: Play, found: Result) -> Result:
     return smallest
 
 
-def run_campaign(name: str, seeds: range, examples: int, *, with_loops: bool) -> bool:
+def run_campaign(name: str, seeds: range, examples: int, *, with_loops: bool, with_hand_overs: bool) -> bool:
     """Print the verdicts of one form, and return whether it has passed."""
     by_verdict: defaultdict[Verdict, list[int]] = defaultdict(list)
     findings: dict[int, Result] = {}
+    draw = functools.partial(generate, with_loops=with_loops, with_hand_overs=with_hand_overs)
+    flags = " --loops" * with_loops + " --hand-overs" * with_hand_overs
     with ExitStack() as stack:
         play = stack.enter_context(FORMS[name].start())
         pool = ThreadPoolExecutor(FORMS[name].at_once)
         stack.callback(pool.shutdown, cancel_futures=True)
-        results = pool.map(lambda seed: check(play, generate(Random(seed), with_loops=with_loops)), seeds)
+        results = pool.map(lambda seed: check(play, draw(Random(seed))), seeds)
         for seed, result in zip(seeds, results, strict=True):
             by_verdict[result.verdict].append(seed)
             if len(seeds) == 1:
@@ -90,10 +93,7 @@ def run_campaign(name: str, seeds: range, examples: int, *, with_loops: bool) ->
             shown = "" if verdict.kind == "right" else f" (seeds {', '.join(map(str, found[:SEEDS_SHOWN]))})"
             print(f"{len(found):8,}  {verdict.kind}: {verdict.reason}{shown}", flush=True)
         for seed, result in zip(findings, pool.map(lambda each: minimize(play, each), findings.values()), strict=True):
-            print(
-                f"\npython -m chaos handlers{' --loops' * with_loops} --form {name} --seeds {seed}\n{result}",
-                flush=True,
-            )
+            print(f"\npython -m chaos handlers{flags} --form {name} --seeds {seed}\n{result}", flush=True)
     holds = sum(len(found) for verdict, found in by_verdict.items() if verdict.kind == "needless hold")
     is_wrong = any(verdict.kind in ("violation", "no recovery") for verdict in by_verdict)
     return not is_wrong and holds * HANDLERS_PER_NEEDLESS_HOLD < len(seeds)
@@ -113,6 +113,7 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--form", nargs="+", choices=FORMS, default=["async", "sync"], help="default: async sync")
     parser.add_argument("--seeds", type=_parse_seeds, default="0-499", help="one seed or a range (default: 0-499)")
     parser.add_argument("--loops", action="store_true", help="give each handler agent loops with stateful tools")
+    parser.add_argument("--hand-overs", action="store_true", help="add stop signals to the faults of each handler")
     parser.add_argument("--examples", type=int, default=1, help="how many findings of each kind to shrink (default: 1)")
     parser.add_argument("--mutant", choices=MUTANTS, help="remove one rule from the Python engine")
     options = parser.parse_args(arguments)
@@ -124,6 +125,9 @@ def main(arguments: list[str]) -> int:
         if options.mutant:
             stack.enter_context(MUTANTS[options.mutant]())
         passed = [
-            run_campaign(name, options.seeds, options.examples, with_loops=options.loops) for name in options.form
+            run_campaign(
+                name, options.seeds, options.examples, with_loops=options.loops, with_hand_overs=options.hand_overs
+            )
+            for name in options.form
         ]
     return 0 if all(passed) else 1

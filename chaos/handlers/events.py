@@ -13,6 +13,7 @@ Kind = Literal[
     "unstorable",
     "shrunk",
     "killed",
+    "stopping",
     # The handler: the outcome of a call, and its own.
     "saw",
     "ended",

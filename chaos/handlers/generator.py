@@ -39,8 +39,11 @@ EFFECT_FAULTS: tuple[Fault, ...] = (*REJECTIONS, "defer", "defer", "lose", "time
 AMOUNTS = ((240,), (240,), (240, 95), (240, 9000), (240, 240, 95), (95, 240))
 
 
-def generate(random: Random, *, with_loops: bool = False) -> Case:
-    return follow_rules((_AgentGenerator if with_loops else _Generator)(random).draw_case())
+def generate(random: Random, *, with_loops: bool = False, with_hand_overs: bool = False) -> Case:
+    case = follow_rules((_AgentGenerator if with_loops else _Generator)(random).draw_case())
+    # The stops are drawn last, so that a seed has the same tree with and without them.
+    gaps = [random.randint(1, 16) for _ in range(random.randint(1, 4))] if with_hand_overs else []
+    return replace(case, stops=tuple(itertools.accumulate(gaps)))
 
 
 class _Position(NamedTuple):

@@ -12,11 +12,11 @@ from concurrent.futures import Future
 from contextlib import closing, suppress
 from typing import Any, cast
 
-from tenure import errors
 from tenure._connection import causes
 from tenure._connection.connection import Connection
 from tenure._effects.drivers import run_blocking
 from tenure._runtime.spawned import SpawnTracker
+from tenure._runtime.suspensions import Suspension
 from tenure._worker.reports import Reports
 from tenure.run import Run, SyncRun, enter, state_of
 from tenure.testing._explore.connection import MemoryConnection
@@ -168,7 +168,7 @@ class _Occurrence:
         connection = cast("Connection", memory)
         view = Run(connection, memory.session, copy.deepcopy(message))
         run = state_of(view)
-        memory.process = Process(self._services, lambda: run.cancel(causes.LOST))
+        memory.process = Process(self._services, view, lambda: run.cancel(causes.LOST))
         tracker = SpawnTracker()
         tracker.enter()
         outcome: Any = Future()
@@ -178,7 +178,7 @@ class _Occurrence:
             try:
                 await Interpreter(memory.process, is_sync=self._loop is None).handle()
                 outcome.set_result(None)
-            except (Exception, Crash, errors.AwaitingApproval, asyncio.CancelledError) as error:  # noqa: BLE001
+            except (Exception, Crash, Suspension, asyncio.CancelledError) as error:  # noqa: BLE001
                 outcome.set_exception(error)
 
         if self._loop is None:

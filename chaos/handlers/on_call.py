@@ -16,6 +16,7 @@ from chaos.handlers.trees import ITEMS, Case, Effect, walk
 # An occurrence will never recover if this many attempts in a row have asked no service and no approver.
 IDLE_ATTEMPTS_MAX = 10
 ATTEMPTS_MAX = 100
+ACTIVITIES = ("answered", "killed", "stopping", "approved", "denied")
 
 
 class Question(msgspec.Struct):
@@ -83,7 +84,7 @@ class _Operator:
             return Event(attempt, "failed")
         if status.is_withheld and not any(each.kind == "unstorable" for each in self._since_retry()):
             return Event(attempt, "withheld")
-        active = (each.attempt for each in self._events if each.kind in ("answered", "killed", "approved", "denied"))
+        active = (each.attempt for each in self._events if each.kind in ACTIVITIES)
         if attempt >= min(max(active, default=0) + IDLE_ATTEMPTS_MAX, ATTEMPTS_MAX):
             return Event(attempt, "stuck")
         for doubt in status.doubts:

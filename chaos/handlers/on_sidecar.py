@@ -69,9 +69,9 @@ async def _play(case: Case, job: str, address: str, channel: grpc.Channel) -> li
             session_pb2_grpc.SessionServiceStub(channel).CloseSession(request, TIMEOUT_S)
 
         @client.job(job)
-        async def handle(_: tenure.Run) -> None:
+        async def handle(run: tenure.Run) -> None:
             try:
-                await Interpreter(_Process(services, close_session), is_sync=False).handle()
+                await Interpreter(_Process(services, run, close_session), is_sync=False).handle()
             except Crash:
                 raise asyncio.CancelledError from None
 

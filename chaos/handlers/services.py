@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Callable
 
 import tenure
+from tenure.run import state_of
 from tenure.testing._explore.scenario import Crash
 
 from chaos.handlers.events import Event, Kind
@@ -53,13 +54,14 @@ class Services:
 class Process:
     """One attempt's access to the services, which ends when it is killed."""
 
-    def __init__(self, services: Services, on_kill: Callable[[], None]) -> None:
+    def __init__(self, services: Services, run: tenure.Run, on_kill: Callable[[], None]) -> None:
         services.attempts += 1
         self.attempt = services.attempts
         self.case = services.case
         self.is_dead = False
         self.lock = threading.RLock()
         self._services = services
+        self._stopping = state_of(run).stopping
         self._on_kill = on_kill
 
     def check_alive(self) -> None:
@@ -80,7 +82,11 @@ class Process:
 
     def pass_moment(self) -> None:
         self.check_alive()
-        if self._services.next_moment() in self.case.kills:
+        moment = self._services.next_moment()
+        if moment in self.case.stops:
+            self.note("stopping")
+            self._stopping.wants_hand_over = True
+        if moment in self.case.kills:
             self.kill()
 
     def count_ticks(self, what: str) -> int:

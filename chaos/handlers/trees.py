@@ -153,6 +153,7 @@ class Case(Data, frozen=True):
     losses: tuple[int, ...] = ()  # for each failure: 0 evicts all steps, and n drops those from the n-th
     retries_success: bool = False  # the operator retries a success with effects not done, once
     timing: int = 0  # seeds the durations of calls
+    stops: tuple[int, ...] = ()  # the moments, counted as for ``kills``, at which the replica gets a stop signal
 
 
 @functools.cache

@@ -3,15 +3,24 @@ from __future__ import annotations
 from random import Random
 from typing import get_args
 
+from msgspec.structs import replace
+
 from chaos.handlers.generator import generate
 from chaos.handlers.trees import Call, Case, Data, Each, Fault, Mode, Node, Tool, Turn, list_defaults, walk
 
 
 def test_every_construct_and_fault_is_drawn() -> None:
-    cases = [generate(Random(seed), with_loops=loops) for seed in range(300) for loops in (False, True)]
+    cases = [
+        generate(Random(seed), with_loops=loops, with_hand_overs=True) for seed in range(300) for loops in (False, True)
+    ]
     drawn: list[Data] = [*cases, *(node for case in cases for node in walk(case.body))]
     for kind in (Case, Turn, Tool, *get_args(Node)):
         for name, default in list_defaults(kind):
             assert any(getattr(each, name) != default for each in drawn if type(each) is kind), (kind, name)
     assert {each.mode for each in drawn if isinstance(each, Each)} == set(get_args(Mode))
     assert {fault for each in drawn if isinstance(each, Call) for fault in each.faults} == set(get_args(Fault)) - {""}
+
+
+def test_hand_overs_leave_the_tree_of_a_seed() -> None:
+    for seed in range(20):
+        assert replace(generate(Random(seed), with_hand_overs=True), stops=()) == generate(Random(seed))

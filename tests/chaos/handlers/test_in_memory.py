@@ -60,6 +60,16 @@ def test_earlier_finding_in_loops_stays_fixed(seed: int) -> None:
     assert_no_finding(play_async, generate(Random(seed), with_loops=True))
 
 
+@pytest.mark.parametrize("with_loops", [False, True])
+@pytest.mark.gate
+def test_handed_over_handlers_end_as_undisturbed(with_loops: bool) -> None:
+    for seed in range(25):
+        case = generate(Random(seed), with_loops=with_loops, with_hand_overs=True)
+        assert_no_finding(play_async, case)
+        if not has_tasks(case):
+            assert_no_finding(play_sync, case)
+
+
 def test_seed_repeats_its_history() -> None:
     for seed in range(10):
         assert play_async(generate(Random(seed))) == play_async(generate(Random(seed)))

@@ -30,6 +30,7 @@ class Mail:
 
     def __init__(self):
         self.received, self.faults = [], {}
+        self.delays = {}  # for a recipient, the event that the answer waits for
         mail = self
 
         class Handler(http.server.BaseHTTPRequestHandler):
@@ -41,6 +42,8 @@ class Mail:
                 fault = (mail.faults.get(self.path[1:]) or [200]).pop(0)
                 if fault not in (429, 404, "busy"):
                     mail.received.append(self.path[1:])
+                if delay := mail.delays.get(self.path[1:]):
+                    delay.wait(60)
                 if fault != "reset":
                     self.send_response(503 if fault == "busy" else fault)
                     if fault == "busy":

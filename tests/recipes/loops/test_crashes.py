@@ -1,5 +1,6 @@
 """One occurrence of an agent with five tools, whose process is killed at every turn and inside every tool."""
 
+import asyncio
 import multiprocessing
 
 import pytest
@@ -59,3 +60,40 @@ async def test_kills_repeat_no_call_and_no_action(address, world, name, mode):
     assert case.done.count("look_up") == (3 if mode == "sync" else 2)
     assert set(held) == set(effects)
     assert all(f"{each} done" in answer for each in ("look_up", *effects))
+
+
+@pytest.mark.parametrize("mode", ["async", "stream", "sync"])
+@pytest.mark.parametrize("name", FRAMEWORKS)
+async def test_stop_signals_repeat_and_hold_nothing(address, world, name, mode):
+    case = world.case("look_up", ["refund", "label"], "email")
+    processes = []
+    loop = asyncio.get_running_loop()
+
+    async def is_stopping():
+        return not (await job.client.get_job(job.name)).workers
+
+    def stop():
+        processes[-1].terminate()
+        asyncio.run_coroutine_threadsafe(eventually(is_stopping, 60), loop).result()
+
+    case.before = dict.fromkeys(["turn 1", "refund", "turn 3"], stop)
+
+    async def supervise():
+        if not processes or not processes[-1].is_alive():
+            arguments = (address, job.name, name, mode, case.base_url, case.shop_url, case.mcp_url)
+            processes.append(PROCESSES.Process(target=worker.serve, args=arguments))
+            processes[-1].start()
+        return await job.has_ended()
+
+    async with triggered(address) as job:
+        try:
+            await eventually(supervise, 240, "the occurrence ends")
+        finally:
+            for process in processes:
+                process.kill()
+                process.join()
+        assert (await job.reaches("succeeded")).attempt == 4
+
+    assert [each.exitcode for each in processes[:3]] == [0, 0, 0]
+    assert case.turns == [1, 2, 3, 4]
+    assert case.done == ["email", "label", "look_up", "refund"]

@@ -36,6 +36,7 @@ class Case:
     name: str
     plan: list
     faults: dict = dataclasses.field(default_factory=dict)
+    before: dict = dataclasses.field(default_factory=dict)  # for an event, a function to call once before its answer
     paid: list = dataclasses.field(default_factory=list)  # (system prompt, first user message, turn)
     actions: list = dataclasses.field(default_factory=list)  # (name, note)
     told: list = dataclasses.field(default_factory=list)  # the tool results in each request
@@ -57,6 +58,7 @@ class Case:
         return sorted(name for name, _ in self.actions)
 
     def take_fault(self, event):
+        self.before.pop(event, lambda: None)()
         fault = (self.faults.get(event) or [None]).pop(0)
         return (fault() or RESET) if isinstance(fault, Callable) else fault
 

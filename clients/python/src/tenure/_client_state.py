@@ -96,6 +96,7 @@ class ClientState:
         await self.worker.close()
         await self.leases.stop_blocks()
         await self._wait_for_attempts(closer)
+        await self.connection.flush_late_reports()
         await self.connection.close()
         self.connection.io_thread.open.pop(self, None)
 

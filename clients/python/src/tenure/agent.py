@@ -364,6 +364,8 @@ class Agent:
                 await self._end(lifespan)
 
     async def _end(self, lifespan: _Lifespan) -> None:
+        if (opened := self._opened.get(asyncio.get_running_loop())) is not None:
+            opened.state.worker.hand_over()
         lifespan.stop.set()
         cancelled = None
         if lifespan.serving is not None:

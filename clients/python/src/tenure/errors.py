@@ -16,6 +16,7 @@ from google.protobuf.message import DecodeError, Message
 
 from tenure._compat.forwarding import forward_old_names
 from tenure._escaping import escape_lines
+from tenure._runtime.suspensions import Suspension
 from tenure.v1 import error_pb2
 
 __all__ = [
@@ -272,7 +273,7 @@ class ApprovalRejected(Definite):
         return self.facts.get("explanation", "")
 
 
-class AwaitingApproval(BaseException):
+class AwaitingApproval(Suspension):
     """Ends an attempt that waits for an approval. Like a cancellation, it passes through ``except Exception``."""
 
 
@@ -412,6 +413,7 @@ _BY_CODE: dict[int, type[TenureError]] = {
     grpc.StatusCode.ALREADY_EXISTS.value[0]: LeaseHeld,
     grpc.StatusCode.RESOURCE_EXHAUSTED.value[0]: Overloaded,
     grpc.StatusCode.UNAVAILABLE.value[0]: Unavailable,
+    grpc.StatusCode.CANCELLED.value[0]: Unavailable,  # from a sidecar that stops during the call
     grpc.StatusCode.OUT_OF_RANGE.value[0]: Compacted,
     grpc.StatusCode.DEADLINE_EXCEEDED.value[0]: OperationTimeout,
 }

@@ -39,6 +39,7 @@ from tenure._providers.errors import Verdict, find_delay, has_left_limit, mark_l
 from tenure._providers.retry_after import Answer
 from tenure._runtime.host_process import pass_to_thread_pools
 from tenure._runtime.spawned import SpawnTracker
+from tenure._runtime.suspensions import HandedOver
 from tenure.budgets import Reservation, amounts, warn_unreadable
 from tenure.dedup import Classify, ErrorOutcome
 from tenure.durations import Seconds
@@ -405,6 +406,8 @@ class Run:
         if self._state.ended:
             raise errors.RunEnded(f"run {self.run_id} of {self.job} has ended", reason="RUN_NOT_FOUND")
         self._state.check_not_stopped(Call("", "the checkpoint"))
+        if self._state.stopping.stopped_before:
+            raise HandedOver("the checkpoint was not saved, because another replica continues the run")
         if self._state.has_raised_wait:
             self._state.check_not_waiting(Call("", "run.checkpoint"))
         data = encode_value(state, "state")

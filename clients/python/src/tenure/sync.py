@@ -43,7 +43,7 @@ from tenure.dedup import (
     SyncAttempt,
     UnknownOutcome,
 )
-from tenure.durations import Seconds, seconds
+from tenure.durations import Seconds
 from tenure.jobs import HandlerOptions
 from tenure.lease import Lease, state_of
 from tenure.limits import SyncLimit
@@ -248,7 +248,7 @@ class SyncClient:
         """
         self._state.need_session()
         with ShortTraceback(only_rejections=True):
-            self._state.worker.serve_in_thread(slots, seconds(finish_timeout, "finish_timeout"))
+            self._state.worker.serve_in_thread(slots, finish_timeout)
 
     def stop_work(self) -> None:
         """Shut `work` down gracefully. Any thread or handler can call this. It does nothing unless `work` runs."""

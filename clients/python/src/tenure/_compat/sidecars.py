@@ -30,7 +30,8 @@ class Feature(IntEnum):
     DETAILED_REPORTS = 1
     STEPS = EFFECT_NAMES = 3
     CALL_REPORTS = COST_CAUSES = PATHS = RESULT_TYPES = 4
-    JOB_SCOPE = JOURNAL = NOTICES = 5
+    HAND_OVERS = LATE_OUTCOMES = 5
+    JOB_SCOPE = JOURNAL = NOTICES = OUTAGES = 5
 
     def is_in(self, message: job_pb2.Run | session_pb2.SwitchesChanged) -> bool:
         """Return whether the cluster had this feature when it sent ``message``."""

@@ -119,6 +119,7 @@ class Connection:
         self._feed = Feed()
         # Attempts at idempotency keys that have not been completed or failed yet.
         self.attempts: weakref.WeakSet[OpenAttempt] = weakref.WeakSet()
+        self.late_reports: set[asyncio.Task[Any]] = set()  # of outcomes that a lost session could not report
         self.owner = forks.Owner()
         forks.clients.add(self)
         self.on_granted: Callable[[Session, str, int], None] = lambda session, name, token: None
@@ -248,6 +249,10 @@ class Connection:
                 else "the client has been closed",
                 reason="CLIENT_CLOSED",
             )
+
+    async def flush_late_reports(self) -> None:
+        if self.late_reports:
+            await asyncio.wait(self.late_reports, timeout=CLOSE_TIMEOUT)
 
     def limit_work(self, seconds: float) -> None:
         """Limit how much longer the client waits for work in other threads, because the client is closing."""

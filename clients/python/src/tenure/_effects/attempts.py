@@ -15,6 +15,7 @@ from tenure._compat.sidecars import drop_new_fields
 from tenure._connection.connection import Connection
 from tenure._connection.session import COMPLETE, FAIL, Kind, Session
 from tenure._effects.arguments import shorten
+from tenure._effects.late_outcomes import report_late, send_in_any_session
 from tenure._effects.state import RETRY_DELAY_S, UNANSWERED
 from tenure.durations import Seconds, resolve_timeout
 from tenure.v1 import dedup_pb2
@@ -58,6 +59,7 @@ class AttemptState:
         self._ending = False
         # If true, the outcome is resent until the cluster responds or the session ends. Otherwise it is sent once.
         self.persistent = False
+        self.reports_late = False  # If true, a known outcome that the session cannot report is sent in a later one.
         # True if the cluster records the path of this effect's run, and true if an earlier try may have happened.
         self.on_path = self.may_repeat = False
         self.why_not_kept = ""
@@ -156,7 +158,11 @@ class AttemptState:
             try:
                 await connection.call(kind, lambda: request, timeout=response_timeout, session=self._session)
                 break
-            except (errors.AttemptStale, errors.StaleToken, errors.SessionLost):
+            except (errors.AttemptStale, errors.StaleToken, errors.SessionLost) as error:
+                is_known = kind is COMPLETE or not request.in_doubt
+                if isinstance(error, errors.SessionLost) and self.reports_late and is_known:
+                    report_late(connection, self.key, self._send_late(kind, request))
+                    break
                 connection.io_thread.post(connection.attempts.discard, self)
                 raise
             except UNANSWERED:
@@ -164,6 +170,15 @@ class AttemptState:
                     raise
             await asyncio.sleep(RETRY_DELAY_S)
         connection.io_thread.post(connection.attempts.discard, self)
+
+    async def _send_late(self, kind: Kind[Any, Any], request: Any) -> None:
+        request.lost_session_id = self._session.id
+        try:
+            await send_in_any_session(self.connection, kind, request)
+        except (errors.TooLarge, errors.LimitReached) as error:
+            if kind is not COMPLETE:
+                raise
+            await self._send_late(FAIL, self._failure(unstorable(error), took_effect=True))
 
 
 def unstorable(error: object) -> str:

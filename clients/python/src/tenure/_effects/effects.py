@@ -31,7 +31,9 @@ from tenure._effects.changes.call_arguments import CallArguments
 from tenure._effects.changes.stored import detach
 from tenure._effects.definitions import Caller
 from tenure._effects.drivers import Driver
+from tenure._effects.hand_overs import check_may_start, wait_for_cancellation
 from tenure._effects.idempotency import Idempotency, keep, perform
+from tenure._effects.late_outcomes import report_never_started
 from tenure._effects.path import Admission
 from tenure._effects.state import RunState
 from tenure._effects.turns import Turn
@@ -71,15 +73,18 @@ class Effect:
         if call.parent is not None and any(each.key == call.key for each in call.parent.with_parents()):
             message = f"effect {call} calls itself, and would wait forever. Decorate it once, or use other keys"
             raise state.reject(errors.InvalidArgument(message))
-        with state.calling(call, job_pb2.CALL_KIND_EFFECT, self.arguments):
-            self._turn = await Turn(state, call.key, is_decorated=bool(call.arguments)).enter(driver)
-            try:
-                return await self._turn.run(driver, call, lambda: self._finish(driver, check))
-            except errors.AwaitingApproval:
-                self._turn.bind_earlier_errors()
-                await state.path.wind_down(driver, call, state.time_left)
-                state.has_raised_wait = True
-                raise
+        try:
+            with state.calling(call, job_pb2.CALL_KIND_EFFECT, self.arguments):
+                self._turn = await Turn(state, call.key, is_decorated=bool(call.arguments)).enter(driver)
+                try:
+                    return await self._turn.run(driver, call, lambda: self._finish(driver, check))
+                except errors.AwaitingApproval:
+                    self._turn.bind_earlier_errors()
+                    await state.path.wind_down(driver, call, state.time_left)
+                    state.has_raised_wait = True
+                    raise
+        finally:
+            await wait_for_cancellation(state, driver, call)
 
     async def _finish(self, driver: Driver, check: Callable[[], None]) -> Any:
         """Get the effect's outcome, and note what it means for the attempt's other calls."""
@@ -108,6 +113,7 @@ class Effect:
         if call.has_job_scope and (elsewhere := await self._find_in_job(driver)) is not None:
             return self._replay(await self._load_changes(driver, elsewhere), Admission(call.key))
         self._check_not_stopped()
+        await self._check_may_start(driver)
         # Ask before the record is begun, so that a crash cannot leave in doubt what was never approved.
         if (self._approval is not None or state.requests) and await state.path.is_new(driver, call):
             await self._check_approval(driver, is_late=True)
@@ -117,6 +123,7 @@ class Effect:
         is_stored = earlier is not None and earlier.state == dedup_pb2.RECORD_STATE_COMPLETED
         if earlier is None or earlier.state == dedup_pb2.RECORD_STATE_RETRYABLE:
             await self._turn.wait_for_state(driver, call)
+            await self._check_may_start(driver)  # The replica may have begun to stop during those waits.
         with state.replay.order.loading() if is_stored else nullcontext():
             begun = await driver.io(state.connection.io_thread, lambda: self._begin(admission), records.give_up)
         if earlier is not None and is_stored:
@@ -125,9 +132,11 @@ class Effect:
             return self._replay(await self._load_changes(driver, begun), admission)
         attempt = state_of(begun)
         attempt.owner = current_owner()
-        state.callers[call.key], state.did_work = self._caller, True
+        state.callers[call.key] = self._caller
+        state.account.has_performed = True
         try:
-            return await self._perform(driver, attempt, check, is_late)
+            with state.stopping.performing(call, attempt.owner, is_repeatable=self._idempotency.owner_loss == "retry"):
+                return await self._perform(driver, attempt, check, is_late)
         finally:
             if attempt.why_not_kept:
                 state.replay.note_unreplayable(f"the result of {call} is not kept ({attempt.why_not_kept})")
@@ -201,13 +210,22 @@ class Effect:
         assert not isinstance(found, Attempt)
         return found
 
+    def _has_outcome(self) -> bool:
+        state = self._state
+        key = self._call.key
+        earlier = state.path.find_record(key)
+        is_recorded = earlier is not None and earlier.state != dedup_pb2.RECORD_STATE_RETRYABLE
+        return is_recorded or key in state.doubts or key in state.finished_effects
+
+    async def _check_may_start(self, driver: Driver) -> None:
+        if not self._has_outcome():
+            await check_may_start(self._state, driver, self._call, self._turn)
+
     def _check_not_stopped(self) -> None:
         """Keep a new effect from starting if the handler may have taken a doubt for a failure."""
         state = self._state
         call = self._call
-        earlier = state.path.find_record(call.key)
-        has_outcome = earlier is not None and earlier.state != dedup_pb2.RECORD_STATE_RETRYABLE
-        if has_outcome or call.key in state.doubts or call.key in state.finished_effects:
+        if self._has_outcome():
             return
         has_no_key = bool(call.arguments) and not call.key_definition
         if has_no_key and any(map(self._may_retry, list(state.doubts.values()))):
@@ -229,6 +247,9 @@ class Effect:
     async def _begin(self, admission: Admission, *, peek: bool = False) -> BeginResult:
         """Begin the effect's record. If an earlier attempt is still running the effect, wait for its outcome."""
         state, described = self._state, Feature.EFFECT_NAMES.is_in(self._state.message)
+        reports_late = Feature.LATE_OUTCOMES.is_in(state.message)
+        # A hold and an effect after a restore are in doubt although they have not started.
+        would_start = not (peek or admission.hold or state.message.restored)
         beginning = records.begin_record(
             state.connection,
             admission.key,
@@ -239,9 +260,15 @@ class Effect:
             admission=admission,
             peek=peek,
             on_record=self._note_record,
+            session=state.session,
+            on_unanswered=functools.partial(report_never_started, state) if reports_late and would_start else None,
+            reports_late=reports_late,
         )
         try:
             begun = await beginning
+        except errors.SessionLost:
+            state.raise_if_cancelled()
+            raise
         except errors.TenureError as error:
             if error.reason == "EFFECT_CLAIMED":  # This is the call's answer, so the handler may skip the item.
                 self._call.own_error = error
@@ -250,6 +277,7 @@ class Effect:
         if isinstance(begun, Attempt):
             attempt = state_of(begun)
             attempt.persistent = True
+            state.last_tries[attempt.key] = attempt.number
             attempt.may_repeat |= state.message.restored and self._idempotency.owner_loss == "retry"
             unreported = state.connection.attempts
             state.open_effects.difference_update([each for each in list(state.open_effects) if each not in unreported])
@@ -309,6 +337,7 @@ class Effect:
             state.calls.notice(job_pb2.CALL_NOTICE_OTHER_ARGUMENTS, call.name, call.detail, call.key)
         if finished and call.arguments and is_repeat:
             state.calls.notice(job_pb2.CALL_NOTICE_MERGED, call.name, call.detail, call.key)
+        state.account.has_replayed = True
         try:
             state.calls.current().mark_reused()
             return self._idempotency.replay(begun)

@@ -350,8 +350,13 @@ class Path:
                 await driver.wait(Future(), pause)
                 left, quiet = min(left - pause, remaining()), quiet + pause
 
-    async def wind_down(self, driver: Driver, call: Call, remaining: Callable[[], float]) -> None:
-        """Wait until the attempt's other calls have finished or wait too. A step that does not move is given up."""
+    async def wind_down(
+        self, driver: Driver, call: Call, remaining: Callable[[], float], is_busy: Callable[[], bool] = lambda: False
+    ) -> None:
+        """Wait until the attempt's other calls have finished or wait too. A step that does not move is given up.
+
+        ``is_busy`` returns whether there is other work that gets as much time as a step.
+        """
         if driver is IN_THREAD and asyncio._get_running_loop() is not None:
             return  # Waiting would block the tasks that it waits for.
         if not self._winding_down and self._is_alone():
@@ -363,7 +368,8 @@ class Path:
                 acting = any(each.has_begun for each in list(self._working))
                 if acting or self.has_queued_outcomes or moves != self._moves:
                     quiet, moves = 0.0, self._moves
-                if not acting and (self._wound_down or quiet >= self._quiet_s[bool(self._working)]):
+                is_quiet = quiet >= self._quiet_s[0] and quiet >= self._quiet_s[bool(self._working) or is_busy()]
+                if not acting and (self._wound_down or is_quiet):
                     break
                 await driver.wait(Future(), pause := min(POLL_S, self._quiet_s[0]))
                 quiet += pause

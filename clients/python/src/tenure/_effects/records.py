@@ -83,11 +83,14 @@ async def begin_record(
     admission: Admission | None = None,
     peek: bool = False,
     on_record: Callable[[dedup_pb2.Record], None] = lambda _: None,
+    session: Session | None = None,
+    on_unanswered: Callable[[str], None] | None = None,
+    reports_late: bool = False,
 ) -> BeginResult:
     """Implement `Client.begin`. ``name`` and ``detail`` describe an effect of a run to operators.
 
     A key that belongs to a run is an effect of that run. It needs the ``admission`` of the run's path, and gets it here
-    if the caller has none.
+    if the caller has none. ``on_unanswered`` gets the key if ``session`` is lost before the response arrives.
     """
     if connection.closing:
         raise errors.ClientClosed("the client is being closed", reason="CLIENT_CLOSED")
@@ -128,19 +131,27 @@ async def begin_record(
 
     def accept(session: Session, response: dedup_pb2.BeginRecordResponse) -> BeginResult:
         on_record(response.record)
-        return begin_result(connection, session, key, owner, response)
+        result = begin_result(connection, session, key, owner, response)
+        if reports_late and isinstance(result, Attempt):
+            state_of(result).persistent = True
+            state_of(result).reports_late = True
+        return result
 
     def undo(result: BeginResult | None) -> None:
         # A hold must not become retryable, because later attempts would take that for an operator's permission.
         if admitted.hold and isinstance(result, Attempt):
             connection.spawn(state_of(result).hold(admitted.hold))
+        elif result is None and on_unanswered and session and session.ended and not connection.closed:
+            on_unanswered(key)
         else:
             give_up(result)
 
     owner = current_owner()
     while True:
         time_left = min(wait_left(), WAIT_MAX) + response_timeout
-        result: BeginResult = await connection.call(BEGIN, request, timeout=time_left, accept=accept, undo=undo)
+        result: BeginResult = await connection.call(
+            BEGIN, request, timeout=time_left, session=session, accept=accept, undo=undo
+        )
         if not isinstance(result, InProgress) or wait_left() <= 0.01:
             break
     if isinstance(result, Attempt):

@@ -35,6 +35,7 @@ from tenure._effects.path import Admission, Path
 from tenure._effects.replay.journal_pages import JournalPages
 from tenure._effects.replay.state import Replay
 from tenure._effects.replay.trails import start_trail
+from tenure._effects.stopping import Stopping
 from tenure._effects.unawaited import Unawaited
 from tenure._metering.account import Account
 from tenure._names import file_name
@@ -111,8 +112,12 @@ class RunState:
         self.requests: dict[str, job_pb2.ActionRequest] = {}
         # The attempts at effects whose outcome the cluster may not know yet.
         self.open_effects: set[Any] = set()
+        self.last_tries: dict[
+            str, int
+        ] = {}  # for each effect's key, the number of the last try that this run has begun
+        self.stopping = Stopping()
         self.has_raised_wait = False  # true once the handler may have caught AwaitingApproval
-        self.replayed_step = self.did_work = self.ended = False
+        self.replayed_step = self.ended = False
 
     # ---- the right to act ------------------------------------------------------------------------------------------
 

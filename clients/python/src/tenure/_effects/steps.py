@@ -27,6 +27,7 @@ from tenure._effects.calls import Call
 from tenure._effects.changes.call_arguments import CallArguments
 from tenure._effects.changes.stored import detach
 from tenure._effects.drivers import Driver
+from tenure._effects.hand_overs import check_may_start, wait_for_cancellation
 from tenure._effects.serialization import return_hint
 from tenure._effects.state import RETRY_DELAY_S, UNANSWERED, RunState, persist
 from tenure._effects.turns import Turn
@@ -64,11 +65,14 @@ class Step:
 
         ``check`` is called once the earlier calls with this key have ended.
         """
-        with self._state.calling(self._call, self.kind, self.arguments):
-            if self.kind is None:
-                return await self._load_or_perform(driver, check)
-            self.turn = self.turn or await Turn(self._state, self._key).enter(driver)
-            return await self.turn.run(driver, self._call, lambda: self._load_or_perform(driver, check))
+        try:
+            with self._state.calling(self._call, self.kind, self.arguments):
+                if self.kind is None:
+                    return await self._load_or_perform(driver, check)
+                self.turn = self.turn or await Turn(self._state, self._key).enter(driver)
+                return await self.turn.run(driver, self._call, lambda: self._load_or_perform(driver, check))
+        finally:
+            await wait_for_cancellation(self._state, driver, self._call)
 
     async def _load_or_perform(self, driver: Driver, check: Callable[[], None]) -> Any:
         running = self._state.running_steps
@@ -129,6 +133,7 @@ class Step:
         state = self._state
         state.saved_steps.add(self._key)
         state.replayed_step = True
+        state.account.has_replayed = True
         state.path.note_replay(self._key)
         if self.turn is not None:
             self.turn.note_stored(step.saved_ms, step.position)
@@ -136,6 +141,8 @@ class Step:
     async def _perform(self, driver: Driver) -> Any:
         if self.turn is not None:
             await self.turn.wait_for_state(driver, self._call)
+            if not self._call.is_wrapper:
+                await check_may_start(self._state, driver, self._call, self.turn)
         self._state.raise_if_cancelled()
         if self._state.has_raised_wait:
             self._state.check_not_waiting(self._call)
@@ -143,7 +150,8 @@ class Step:
             self._state.check_not_stopped(self._call)
         if self.turn is not None and self.turn.may_be_confused:
             await self._state.replay.save(driver)
-        self._state.did_work, started = True, time.monotonic()
+        self._state.account.has_performed = True
+        started = time.monotonic()
         arguments = CallArguments(self._state, self._call, self._function)
         function = self._function if self.turn is None else self.turn.changes.watch(self._function)
         value, self._call.own_error, cancelled = await driver.call(function)

@@ -22,6 +22,7 @@ from tenure._effects.replay.order import Position, Rank
 from tenure._effects.replay.trails import current_trail, find_trail
 from tenure._effects.state import RunState
 from tenure._effects.tracebacks import identify_error, list_causes
+from tenure._runtime.suspensions import Suspension
 
 __all__ = ["Turn"]
 
@@ -78,6 +79,7 @@ class Turn:
         journal = self._journal
         with self._replay.lock:
             journal.note_site(self._site)
+            journal.note_reached(self._group, before=journal.token)
             entry = journal.find(self._group, self._trail.place, self._site)
             if entry is None:
                 entry = journal.guess(self._group, self._trail, self._site)
@@ -120,6 +122,14 @@ class Turn:
         """True if other tasks are likely to make an identical call, so only the journal tells whose result it is."""
         return self._journal.is_concurrent and (self.entry.bare or self.entry.number > 0)
 
+    @property
+    def lineage(self) -> tuple[object, ...]:
+        return self._trail.lineage
+
+    def may_follow(self, tasks: set[object]) -> bool:
+        """Return whether one of these tasks makes the call, or a new task that one of them may have started."""
+        return self.lineage[-1] in tasks or "/" in self._trail.place
+
     def _is_outdated(self) -> bool:
         """Return whether an operator has settled the recorded error since, or has retried the success that had it."""
         was_retried = self.entry.failed_token <= self._run.message.succeeded_token
@@ -149,13 +159,13 @@ class Turn:
                     await self._fail_again(driver, call)
                 value = await work()
             except Exception as error:
-                await self._hand_over(driver, call, error)
+                await self._deliver(driver, call, error)
                 raise
-            await self._hand_over(driver, call, None)
+            await self._deliver(driver, call, None)
         except asyncio.CancelledError as error:
             self._record(call, error)
             raise
-        except errors.AwaitingApproval:
+        except Suspension:
             self.changes.note_failure()
             raise
         finally:
@@ -276,7 +286,7 @@ class Turn:
 
     # ---- after the call ------------------------------------------------------------------------------------------
 
-    async def _hand_over(self, driver: Driver, call: Call, error: Exception | None) -> None:
+    async def _deliver(self, driver: Driver, call: Call, error: Exception | None) -> None:
         order = self._replay.order
         is_new_error = error is not None and error is call.own_error and not self._replays_error
         if error is not None and is_new_error and self.records_errors and self._replay.is_on:
@@ -333,7 +343,7 @@ class Turn:
         if not self._is_decorated and isinstance(error, (errors.RecordUnknown, *call.loop.answers)):
             return Outcome.OPEN  # A hold is settled by a person, and an answer is the framework's own control flow.
         if isinstance(error, asyncio.CancelledError):
-            return Outcome.CANCELLED
+            return Outcome.OPEN if self._run.stopping.stopped_before else Outcome.CANCELLED
         return Outcome.ERROR if error is call.own_error else Outcome.OPEN
 
     def _describe(self, call: Call, outcome: Outcome, error: BaseException | None) -> None:

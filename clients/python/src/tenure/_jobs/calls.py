@@ -31,6 +31,7 @@ from tenure._jobs.listing import (
 )
 from tenure._jobs.messages import MISSING_JOB, ShortTraceback, log_warning_once
 from tenure._jobs.results import check_key, read_result, select_occurrence, wait_for_outcome
+from tenure._worker.begun_effects import DefaultTimeout
 from tenure._worker.handler_specs import remember_spec
 from tenure._worker.handlers import job_name
 from tenure._worker.tracing import current_traceparent
@@ -60,7 +61,7 @@ T = TypeVar("T")
 
 # Seconds that running handlers get at shutdown. This leaves time to clean up and report before a process supervisor
 # kills the process, typically after 30 seconds.
-FINISH_TIMEOUT = 20.0
+FINISH_TIMEOUT = DefaultTimeout(20)
 TRIGGER_REASON = "triggered by a program"
 RETRY_REASON = "retried by a program"
 DELETE_REASON = "deleted by a program"
@@ -161,13 +162,14 @@ class JobCalls:
 
         Cancelling this call, setting ``stop`` or calling `stop_work` starts a graceful shutdown. No new runs are
         accepted, and running handlers get ``finish_timeout`` seconds (default 20) before they are cancelled. A second
-        cancellation cancels them immediately.
+        cancellation cancels them immediately. Unless you pass ``finish_timeout``, a begun effect may take longer.
+        After SIGTERM or Ctrl-C, runs with effects or agent loops continue on another replica from their next call.
 
         Raises ValueError if there is no handler, and InvalidArgument if the sidecar rejects a job definition.
         """
         self._state.need_session()
         with ShortTraceback(only_rejections=True):
-            await self._worker.serve(slots, stop, seconds(finish_timeout, "finish_timeout"))
+            await self._worker.serve(slots, stop, finish_timeout)
 
     def stop_work(self) -> None:
         """Shut `work` down gracefully. This does nothing if `work` is not running."""

@@ -39,6 +39,7 @@ from tenure._loops.identity import digest_texts, plain_values
 from tenure._loops.numbering import Numbering, Place
 from tenure._loops.prompts import Prompt
 from tenure._loops.tools import Kind, ToolCall, find_stop, tool_key
+from tenure._runtime.suspensions import Suspension
 from tenure.effects import find_run
 from tenure.v1 import job_pb2
 
@@ -83,6 +84,7 @@ class Loop:
         except (TypeError, ValueError, RecursionError) as error:
             message = f"the loop of agent {agent!r} cannot be identified ({error}). Pass a key= that returns plain data"
             raise run.reject(errors.UnsupportedType(message, facts={"field": "key"})) from None
+        run.stopping.has_loop = True
         loop = cls(run, framework, agent or "agent", subject, key)
         loop._roots = loop._with_roots(state)
         loop._roots = loop._with_roots(counters, is_counter=True)
@@ -137,7 +139,7 @@ class Loop:
     def fail(self, error: BaseException) -> None:
         """Note an error of the loop. An adapter calls this if the framework itself raises."""
         # A framework may cancel one call, for example after a timeout, and continue.
-        if isinstance(stop := find_stop(error), Exception | errors.AwaitingApproval):
+        if isinstance(stop := find_stop(error), Exception | Suspension):
             self._stop = self._stop or stop
             with self._run.replay.lock:  # The handler gets the stop in place of the error that the journal has.
                 raised = self._run.replay.raised
@@ -279,7 +281,7 @@ class Loop:
                 which = digest([self._call.key, self._turn, index, name, arguments])
                 call = ToolCall(self._run, which, name, arguments, invoke, tell, self._with_roots(state))
                 return await call.run(driver, kind, self.fail, self._started_at)
-        except (Exception, errors.AwaitingApproval):
+        except (Exception, Suspension):
             self._tools.discard(done)
             while (other := next(iter(list(self._tools)), None)) is not None and self._run.valid:
                 await driver.wait(other, POLL_S)

@@ -27,6 +27,7 @@ from tenure._effects.idempotency import TOOL_OPTIONS
 from tenure._effects.state import RunState
 from tenure._effects.steps import Step
 from tenure._effects.turns import Turn
+from tenure._runtime.suspensions import Suspension
 from tenure._worker.handler_errors import unwrap
 from tenure.run import Permanent, Retry
 from tenure.v1 import job_pb2
@@ -180,7 +181,7 @@ class ToolCall:
         """Return the error for a call inside this one that Tenure has rejected, or whose outcome is unknown."""
         if (error := self._call.rejection) is None:
             return None
-        if isinstance(stop := find_stop(error), Exception | errors.AwaitingApproval):
+        if isinstance(stop := find_stop(error), Exception | Suspension):
             return stop
         message = f"the tool {self._call} may have acted, so its loop stops: {errors.format_error(error)}"
         if self._has_only_read:

@@ -6,6 +6,7 @@ Rules
     how a batch that collects its failures recovers. Such an attempt has tried nothing, so it does not count.
   * A stop by Tenure and the uncaught error of a later call say nothing about the caught errors, which stay as they are.
   * A handler that returns without an effect that it has to reach is held, because that work may be half done.
+  * So is one that skips an effect and also the call before which an earlier attempt was handed over.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from tenure._effects.state import RunState
 from tenure._effects.tracebacks import identify_error
 from tenure._worker.handler_errors import is_deferred, unwrap
 from tenure._worker.rehearsals import needs_rehearsal
-from tenure.v1 import job_pb2
+from tenure.v1 import dedup_pb2, job_pb2
 
 __all__ = ["check_success", "close_journal"]
 
@@ -44,7 +45,7 @@ async def check_success(run: RunState) -> BaseException | None:
 
 
 async def _hold_unfinished(run: RunState) -> None:
-    if missing := run.path.find_missing():
+    if missing := run.path.find_missing() or _find_dropped(run):
         record, why = missing
         raise await hold_path(run, IN_LOOP, Call(record.key, record.name, record.detail), why)
     for record in run.path.list_abandoned():
@@ -53,6 +54,19 @@ async def _hold_unfinished(run: RunState) -> None:
         admission = Admission(record.key, record.placement, why)
         with suppress(errors.RecordInProgress):  # Another occurrence has taken the effect over.
             await begin_record(run.connection, record.key, name=record.name, detail=record.detail, admission=admission)
+
+
+def _find_dropped(run: RunState) -> tuple[dedup_pb2.Record, str] | None:
+    """Return the last effect of an item that a live work list may have dropped after a hand-over, and the reason."""
+    for stopped in run.replay.journal.stopped_before.values():
+        if skipped := [each for each in run.path.list_skipped() if each.run_token <= stopped.token]:
+            record = skipped[-1]
+            return record, (
+                f"an earlier attempt was handed over before {stopped.call}, and the handler has returned without "
+                f"reaching that call or the earlier effect {Call(record.key, record.name, record.detail)}. That item "
+                "may be half done. Make the work list a step"
+            )
+    return None
 
 
 async def close_journal(run: RunState, error: BaseException | None) -> bool:
@@ -83,7 +97,7 @@ def _release_inside_doubts(run: RunState) -> None:
 def _release_errors(run: RunState, error: BaseException) -> bool:
     replay = run.replay
     journal = replay.journal
-    if not run.valid or run.requests:
+    if not run.valid or run.requests or run.stopping.stopped_before:
         return False
     ending = _find_ending(replay, error)
     replayed = set(replay.replayed)

@@ -106,6 +106,8 @@ class EveryReplica:
             except errors.ClientClosed:
                 return
             except errors.TenureError as error:
+                if error.reason == "REVISION_FUTURE":
+                    continue  # The cluster was recreated, and counts its revisions from the start.
                 message = "%s is not called on this replica when another one gets the run; retrying in %g s: %s"
                 log.error(message, self._job_names(), RETRY_S, error)
                 await asyncio.sleep(RETRY_S)

@@ -54,7 +54,7 @@ class Leftovers:
         reserved_in_grace: bool | None = None
         while left := call.tracker.list_unfinished(since):
             since = time.perf_counter()
-            if run.cancelled and not cancelled:
+            if run.cancelled and not cancelled and not run.stopping.spares_effects:
                 cancelled = True
                 call.cancel()
             if reserved_in_grace != run.interrupted_by_sidecar:

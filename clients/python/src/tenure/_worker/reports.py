@@ -20,6 +20,7 @@ Rules:
 * A deferral holds a shared limit before it is reported (deferrals.py), so that no other run takes its slot first.
 * An exhausted budget or a full shared limit also defers the run, even if an SDK has wrapped the error.
 * A run that has requested approvals waits for them, whatever its handler has returned or raised.
+* Otherwise, the same holds for a run that was handed over before one of its calls.
 * A run is reported after its effects have finished, so that the cluster already knows which of them are in doubt.
 * A handler that returns without awaiting a step or an effect has failed, because that work never ran.
 * Every report includes what the run has spent, and how much of that is unconfirmed.
@@ -41,8 +42,10 @@ from tenure._connection.session import ACKNOWLEDGE, COMPLETE_RUN, FAIL_RUN, Kind
 from tenure._effects.arguments import shorten
 from tenure._effects.state import RunState
 from tenure._effects.unawaited import CHECKPOINT_CALL
+from tenure._marks import Mark
 from tenure._metering.notices import warn_once
 from tenure._providers.deferrals import delay_source, find_hold
+from tenure._runtime.suspensions import HandedOver
 from tenure._worker.endings import check_success, close_journal
 from tenure._worker.handler_errors import is_deferral, unwrap
 from tenure._worker.rehearsals import choose_requests, explain_withheld
@@ -91,6 +94,10 @@ class Reports:
         if run.requests and not run.interrupted_by_sidecar:
             await self._report_requests(run)
             return
+        if run.stopping.stopped_before and not run.interrupted_by_sidecar:
+            await close_journal(run, HandedOver())
+            await self._report_handed_over(run)
+            return
         if outcome.cancelled():
             await close_journal(run, asyncio.CancelledError())
             cause = run.interrupt_cause or "by its own code"
@@ -135,10 +142,11 @@ class Reports:
             needed = _compute_needed(found) if not_now else None
             nothing_done = all(isinstance(each, Retry) and each.nothing_done for each in found)
             source = job_pb2.DELAY_SOURCE_UNSPECIFIED
+            provider_failed = not_now and needed is None and any(map(Mark.PROVIDER_FAILED.is_on, retries))
             if not_now and retries:
                 source = delay_source(max(retries, key=lambda each: each.after))
                 await self._hold_limits(run, retries)
-                if run.replayed_step and not run.did_work:
+                if run.replayed_step and not (run.account.has_performed or provider_failed):
                     warn_once(ONLY_REPLAYED, run.job)
             await self.report_failure(
                 run,
@@ -149,6 +157,7 @@ class Reports:
                 needed=needed,
                 nothing_done=nothing_done,
                 source=source,
+                provider_failed=provider_failed,
             )
         else:
             if not stopped_itself:
@@ -170,6 +179,12 @@ class Reports:
         text = f"waits for the approval of {', '.join(dict.fromkeys(each.function for each in actions))}"
         request = job_pb2.FailRunRequest(run_id=run.run_id, token=run.token, retryable=True, actions=actions)
         request.error = shorten(text, ERROR_BYTES_MAX)
+        await self._send(run, FAIL_RUN, request)
+
+    async def _report_handed_over(self, run: RunState) -> None:
+        request = job_pb2.FailRunRequest(run_id=run.run_id, token=run.token, retryable=True, worker_stopped=True)
+        request.handed_over = True
+        request.error = shorten(f"before {run.stopping.stopped_before}", ERROR_BYTES_MAX)
         await self._send(run, FAIL_RUN, request)
 
     async def _report_replayed(self, run: RunState, text: str) -> None:
@@ -210,6 +225,7 @@ class Reports:
         needed: job_pb2.Cost | None = None,
         nothing_done: bool = False,
         source: job_pb2.DelaySource.ValueType = job_pb2.DELAY_SOURCE_UNSPECIFIED,
+        provider_failed: bool = False,
     ) -> None:
         request = job_pb2.FailRunRequest(
             run_id=run.run_id,
@@ -221,6 +237,8 @@ class Reports:
             not_now=not_now,
             needed=needed,
         )
+        if provider_failed and Feature.OUTAGES.is_in(run.message):
+            request.provider_failed = True
         if Feature.DETAILED_REPORTS.is_in(run.message):
             request.nothing_done, request.delay_source = nothing_done, source
         await self._send(run, FAIL_RUN, request)
@@ -274,6 +292,8 @@ class Reports:
                 how = "is deferred" if getattr(request, "not_now", False) else OUTCOME_TEXTS[kind.field]
                 if getattr(request, "actions", ()) or getattr(request, "replayed_errors", False):
                     how = request.error
+                elif getattr(request, "handed_over", False):
+                    how = f"is handed over {request.error}"
                 log.info("run %s of %s %s after %.1f s", run.run_id, run.job, how, took)
                 return
             except (errors.SessionLost, errors.ClientClosed) as error:

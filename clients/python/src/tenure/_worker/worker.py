@@ -13,6 +13,8 @@ Rules:
 * The worker announces its jobs and slots whenever they change, and again for each new session. If the cluster rejects
   the announcement permanently, `work` raises the error.
 * `work` shuts down gracefully. It stops taking new runs, gives running handlers time to finish, and then cancels them.
+  After a signal or a lifespan, it also hands runs over (_effects/hand_overs.py). begun_effects.py delays cancellations.
+* A run's id counts only within its session, because a recreated cluster uses the same ids again.
 """
 
 from __future__ import annotations
@@ -37,12 +39,13 @@ from tenure._runtime import host_process
 from tenure._runtime.loop import wait
 from tenure._runtime.scopes import wait_uninterrupted
 from tenure._runtime.signals import Interrupted, handle_signals
-from tenure._worker import deadlines
+from tenure._worker import begun_effects, deadlines
 from tenure._worker.handlers import CallerContext, Handler, HandlerCall, Handlers
 from tenure._worker.leftovers import Leftovers
 from tenure._worker.reports import Reports
 from tenure._worker.slot_warning import Load, SlotWarning
 from tenure._worker.undefined_jobs import log_unknown
+from tenure.durations import Seconds, seconds
 from tenure.run import Permanent, Retry, Run, state_of
 from tenure.switches import Guard
 from tenure.v1 import job_pb2, session_pb2
@@ -82,6 +85,7 @@ class _Running:
     leftovers: Leftovers
     # Waits for the handler and reports its outcome.
     task: asyncio.Task[None] | None = None
+    sparing: asyncio.Task[None] | None = None  # cancels the handler once its begun effects have ended
     lost: bool = False  # the run or its session has ended in the cluster
     stuck_logged: bool = False  # the log already reports that the handler ignores cancellation
     # Set when the handler has ended and the worker has stopped waiting for the tasks and calls that it left running.
@@ -104,8 +108,8 @@ class Worker(Feed):
         self._undefined: dict[str, Define] = {}
         self._defined_in = ""  # the id of the session in which the jobs were last defined
         self._reports = Reports(connection)
-        self._runs: dict[str, _Running] = {}
-        self._started: OrderedDict[str, None] = OrderedDict()
+        self._runs: dict[tuple[Session, str], _Running] = {}
+        self._started: OrderedDict[str, str] = OrderedDict()  # the session's id for each run's id
         # One task per run. Each lasts until the cluster has answered the run's report.
         self._tasks: set[asyncio.Task[None]] = set()
         self.guards: set[Guard] = set()
@@ -116,6 +120,8 @@ class Worker(Feed):
         self._signal: int | None = None  # the first signal that requested a shutdown
         self._exit_deadline = 0.0  # the monotonic time after which a shutdown by signal is forced
         self._finish_timeout = 0.0
+        self._has_default_timeout = False
+        self._hands_over = False
         self._exit_timer: asyncio.TimerHandle | None = None
         self._cancel_now = asyncio.Event()
         self._stopping: asyncio.Event | None = None  # exists only while `work` is running
@@ -147,7 +153,7 @@ class Worker(Feed):
 
     def has_ended(self, run_id: str) -> bool:
         """Return whether a run was started here and has been reported."""
-        return run_id in self._started and run_id not in self._runs
+        return run_id in self._started and all(each != run_id for _, each in self._runs)
 
     # ---- serving and shutdown ----------------------------------------------------------------------------------
 
@@ -163,13 +169,13 @@ class Worker(Feed):
                 self._undefined[name] = define
             self._announce()
 
-    async def serve(self, slots: int, stop: asyncio.Event | None, finish_timeout: float) -> None:
+    async def serve(self, slots: int, stop: asyncio.Event | None, finish_timeout: Seconds | None) -> None:
         """Serve jobs, running async handlers in the caller's event loop. Cancellation starts a graceful shutdown."""
         self._begin_serving(slots, finish_timeout, CallerContext(self._connection.io_thread.mailbox()))
         stopping = None if stop is None else asyncio.ensure_future(self._stop_with(stop))
         try:
             with handle_signals(self._request_stop, signal.SIGTERM, signal.SIGINT):
-                ended, _ = self._connection.io_thread.submit(lambda: self.work(slots, finish_timeout))
+                ended, _ = self._connection.io_thread.submit(lambda: self.work(slots, self._finish_timeout))
                 cancelled = await wait_uninterrupted(ended, self._request_stop)
         finally:
             self._end_serving()
@@ -179,7 +185,7 @@ class Worker(Feed):
             raise cancelled
         ended.result()
 
-    def serve_in_thread(self, slots: int, finish_timeout: float) -> None:
+    def serve_in_thread(self, slots: int, finish_timeout: Seconds | None) -> None:
         """Serve jobs in a blocking call. An interrupt starts a graceful shutdown and is re-raised after it."""
         self._begin_serving(slots, finish_timeout, CallerContext(None))
         interrupt: BaseException | None = None
@@ -189,11 +195,12 @@ class Worker(Feed):
             """Handle SIGTERM and Ctrl-C, so that no KeyboardInterrupt is raised outside the ``try`` below."""
             nonlocal pressed
             pressed |= number == signal.SIGINT
+            self.hand_over()
             self._request_stop(None if number == signal.SIGINT else number)
 
         try:
             with handle_signals(on_signal, signal.SIGTERM, signal.SIGINT):
-                ended = self._connection.io_thread.start(lambda: self.work(slots, finish_timeout))
+                ended = self._connection.io_thread.start(lambda: self.work(slots, self._finish_timeout))
                 while not ended.done():
                     try:
                         wait(ended)
@@ -212,18 +219,20 @@ class Worker(Feed):
             raise Interrupted(0)
         ended.result()
 
-    def _begin_serving(self, slots: int, finish_timeout: float, caller: CallerContext) -> None:
+    def _begin_serving(self, slots: int, finish_timeout: Seconds | None, caller: CallerContext) -> None:
+        timeout = seconds(finish_timeout, "finish_timeout")
         self._connection.check_usable()
         if not 1 <= slots <= SLOTS_MAX:
             raise ValueError(f"slots must be 1 to {SLOTS_MAX}, not {slots}")
-        if not finish_timeout >= 0:
-            raise ValueError(f"finish_timeout must be 0 or more seconds, not {finish_timeout}")
         if not self.handlers.names:
             raise ValueError("no handler: decorate a function with client.job(...) first")
         if self._serving:
             raise RuntimeError("work() is already running on this client")
         self._serving, self._caller, self._stop_requests, self._stop_pending = True, caller, 0, False
-        self._signal, self._finish_timeout = None, finish_timeout
+        self._signal = None
+        self._finish_timeout = timeout
+        self._has_default_timeout = isinstance(finish_timeout, begun_effects.DefaultTimeout)
+        self._hands_over = False
         self._cancel_now.clear()
 
     async def _stop_with(self, stop: asyncio.Event) -> None:
@@ -239,7 +248,14 @@ class Worker(Feed):
         if number is not None and self._signal is None:
             self._exit_deadline = time.monotonic() + self._finish_timeout + CANCEL_TIMEOUT_S + FORCE_EXIT_DELAY_S
             self._signal = number
+            self.hand_over()
         self._connection.io_thread.post(self.stop if self._stop_requests == 1 else self._stop_now)
+
+    def hand_over(self) -> None:
+        """Let runs stop before their next calls, because the process is about to end. Safe to call from any thread."""
+        self._hands_over = True
+        for running in list(self._runs.values()):
+            running.run.stopping.wants_hand_over = True
 
     async def work(self, slots: int, finish_timeout: float) -> None:
         self._stopping, self._rejection = asyncio.Event(), None
@@ -258,6 +274,7 @@ class Worker(Feed):
         self._slots = 0
         self.slot_warning.cancel()
         for running in self._runs.values():
+            running.run.stopping.wants_hand_over |= self._hands_over  # It may have started during the signal.
             running.leftovers.wake(shutting_down=True)
         await self._finish(finish_timeout)
         if self._signal is not None and host_process.enabled("exit"):
@@ -314,6 +331,11 @@ class Worker(Feed):
         deadline = asyncio.get_running_loop().time() + timeout
         await self._wait_for_announcement(deadline)
         await self._wait_for_runs(deadline)
+        if self._has_default_timeout:
+            self._taking = False
+            await asyncio.gather(
+                *(begun_effects.cancel_when_overdue(each.run, each.over) for each in self._runs.values())
+            )
 
     async def _wait_for_announcement(self, deadline: float) -> None:
         """Wait briefly for the cluster to accept a pending announcement. Skip the wait if there is no session."""
@@ -411,6 +433,8 @@ class Worker(Feed):
                     return
                 # A request without an answer may still take effect, so the previous announcement no longer counts.
                 self._announced = None
+                if self._slots:  # The next attempts should find the outcomes, and not the doubts.
+                    await self._connection.flush_late_reports()
                 await self._serve(session, *wanted[1:])
                 self._announced = wanted
                 self._log_served(wanted[1], wanted[2])
@@ -443,7 +467,7 @@ class Worker(Feed):
         self._follows_paths = Feature.PATHS.is_in(attached.switches)
         self._adjust_keepalives(session)
         listed = {message.run_id for message in attached.runs}
-        for run_id, running in list(self._runs.items()):
+        for (_, run_id), running in list(self._runs.items()):
             if run_id not in listed:
                 # The cluster no longer lists this run, so cancel it. Runs of an older session are already marked as
                 # lost, and this call does not change them.
@@ -466,13 +490,13 @@ class Worker(Feed):
             self._follows_paths = Feature.PATHS.is_in(push.switches)
             if self._slots:
                 self._announce()
-        elif kind == "run_interrupted" and (running := self._runs.get(push.run_interrupted.run_id)):
+        elif kind == "run_interrupted" and (running := self._runs.get((session, push.run_interrupted.run_id))):
             deadlines.interrupt(running.run, push.run_interrupted)
             running.leftovers.wake()
             session.hooks.rearm()  # schedule a check for the end of the grace period
-        elif kind == "share_changed" and (running := self._runs.get(push.share_changed.run_id)):
+        elif kind == "share_changed" and (running := self._runs.get((session, push.share_changed.run_id))):
             running.run.account.apply_share(push.share_changed.share)
-        elif kind == "run_lost" and (running := self._runs.get(push.run_lost.run_id)):
+        elif kind == "run_lost" and (running := self._runs.get((session, push.run_lost.run_id))):
             self._lose(running, push.run_lost.cause or causes.LOST)
 
     def tick(self, session: Session, now: float) -> float:
@@ -529,16 +553,17 @@ class Worker(Feed):
     # ---- runs --------------------------------------------------------------------------------------------------
 
     def _on_assigned(self, session: Session, message: job_pb2.Run) -> None:
-        known = self._runs.get(message.run_id)
+        known = self._runs.get((session, message.run_id))
         if known is not None and message.share.version:
             known.run.account.apply_share(message.share)
         if known is not None and message.interrupted:
             deadlines.interrupt(known.run, deadlines.interrupt_of(message))
-        if known is not None or message.run_id in self._started:
+        if known is not None or self._started.get(message.run_id) == session.id:
             return  # the handler was already started
         if not message.job or session.ended is not None:
             return  # An entry without a job name is only a summary, and the full run follows in a push.
-        self._started[message.run_id] = None
+        self._started[message.run_id] = session.id
+        self._started.move_to_end(message.run_id)
         if len(self._started) > STARTED_REMEMBERED_MAX:
             self._started.popitem(last=False)
         self._start_run(session, message)
@@ -560,8 +585,10 @@ class Worker(Feed):
             self._spawn(self._reports.report_failure(run, text, disturbed=handler is not None, nothing_done=True))
         else:
             log.info("run %s of %s starts: attempt %d, due %s", run.run_id, run.job, view.attempt, view.due.isoformat())
+            run.stopping.spares_effects = True
+            run.stopping.wants_hand_over = self._hands_over
             call = self.handlers.start(handler, view, self._caller)
-            running = self._runs[run.run_id] = _Running(run, call, Leftovers(run, call))
+            running = self._runs[session, run.run_id] = _Running(run, call, Leftovers(run, call))
             running.leftovers.wake(shutting_down=not self._slots)
             run.stop = lambda: self._stop(running)
             running.task = self._spawn(self._supervise(running))
@@ -580,6 +607,8 @@ class Worker(Feed):
         try:
             await asyncio.wait({call.outcome})
             left = await running.leftovers.wait(lambda: running.lost)
+            if running.sparing is not None:
+                await running.sparing
             await stop_commands(run)
             running.over.set()
             not_started = _never_started(run, call.outcome)
@@ -599,12 +628,14 @@ class Worker(Feed):
             elif not_started:
                 await self._reports.report_not_started(run)
             else:
+                if run.stopping.stopped_before:  # The cluster must not assign the next attempt to this replica.
+                    await self._wait_for_announcement(float("inf"))
                 await self._reports.report_outcome(run, call.outcome, left)
         finally:
             if not call.outcome.done():
                 call.cancel()
             run.end()
-            del self._runs[run.run_id]
+            del self._runs[run.session, run.run_id]
             self._adjust_keepalives(self._connection.session)
             if running.lost and self._slots:
                 self._announce()
@@ -613,8 +644,22 @@ class Worker(Feed):
         running.cancelled.set()
         if running.active:
             log.info("run %s of %s must stop: %s", running.run.run_id, running.run.job, running.run.interrupt_cause)
+        if begun_effects.is_spared(running.run):
+            running.sparing = self._connection.spawn(self._cancel_after_effects(running))
+        else:
+            self._cancel_handler(running)
+
+    async def _cancel_after_effects(self, running: _Running) -> None:
+        await begun_effects.wait_for_effects(running.run)
+        self._cancel_handler(running)
+
+    @staticmethod
+    def _cancel_handler(running: _Running) -> None:
+        """Cancel a handler, unless that has been done."""
+        if running.active and running.run.stopping.spares_effects:
             running.call.cancel()
             running.leftovers.wake()
+        running.run.stopping.spares_effects = False
 
     def _lose(self, running: _Running, cause: str) -> None:
         """Cancel a run that has already ended in the cluster. Its outcome will not be reported."""
@@ -627,6 +672,7 @@ class Worker(Feed):
     def _cancel_all(self, cause: str) -> None:
         for running in list(self._runs.values()):
             running.run.cancel(cause)
+            self._cancel_handler(running)
 
     @staticmethod
     def _log_stuck(running: _Running) -> None:

@@ -15,6 +15,7 @@ Rules
 from __future__ import annotations
 
 import itertools
+import math
 from collections import Counter
 from collections.abc import Container, Iterable, Iterator
 from dataclasses import dataclass, field
@@ -23,7 +24,7 @@ from enum import IntEnum, StrEnum
 from tenure._effects.replay.sites import function_of
 from tenure._effects.replay.trails import Trail
 
-__all__ = ["Entry", "Journal", "Outcome", "Owed", "Page"]
+__all__ = ["Entry", "Journal", "Outcome", "Owed", "Page", "StoppedCall"]
 
 # How many of its task's earlier calls are searched for the predecessor of a call.
 LOOK_BACK_MAX = 1_000
@@ -92,6 +93,14 @@ class Entry:
         return self.outcome in (Outcome.OPEN, Outcome.RESULT)
 
 
+@dataclass(frozen=True, slots=True)
+class StoppedCall:
+    """A call before which the run with this token was handed over."""
+
+    token: int
+    call: str  # as people see it
+
+
 @dataclass(slots=True)
 class Page:
     """Changes to the journal. An entry replaces an earlier one with its label."""
@@ -104,6 +113,8 @@ class Page:
     entries: list[Entry] = field(default_factory=list)
     # The ids of the requests for approval that the run has withheld (_worker/rehearsals.py).
     withheld: list[str] = field(default_factory=list)
+    # By `Entry.group`: all such calls that no later attempt has reached. Only the last page counts.
+    stopped_before: dict[str, StoppedCall] = field(default_factory=dict)
 
 
 class Journal:
@@ -119,6 +130,7 @@ class Journal:
         self.is_concurrent = False
         self.is_uncounted = False
         self.withheld: list[str] = []
+        self.stopped_before: dict[str, StoppedCall] = {}
         # True if a replay would need one of the unsaved changes. Most sequential handlers never write a page.
         self.needs_saving = False
         self._count_event = itertools.count(1).__next__
@@ -141,6 +153,10 @@ class Journal:
             return
         self.last_page = pages[-1]
         self.is_concurrent = self.last_page.concurrent
+        # A worker that keeps no journal may have performed the call since.
+        self.stopped_before = {
+            group: each for group, each in self.last_page.stopped_before.items() if group not in happened
+        }
         self.needs_saving = True
         latest = {entry.label: entry for page in pages for entry in page.entries}
         in_order = sorted(latest.values(), key=lambda entry: (-entry.token, entry.ended))
@@ -372,6 +388,16 @@ class Journal:
             self._unsaved_effects[call] = self._count_event()
             self.needs_saving = True
 
+    def note_stop(self, group: str, call: StoppedCall) -> None:
+        self.stopped_before[group] = call
+        self.needs_saving = True
+
+    def note_reached(self, group: str, before: float = math.inf) -> None:
+        """Forget that a run with a token below ``before`` was handed over at this call."""
+        if group in self.stopped_before and self.stopped_before[group].token < before:
+            del self.stopped_before[group]
+            self.needs_saving = True
+
     def bind(self, before: int) -> None:
         """Bind the errors that the handler got before this count of events."""
         for entry in self._unbound:
@@ -429,6 +455,7 @@ class Journal:
         """Return the unsaved changes. An attempt's first page has the whole journal."""
         page = Page(self.token, self.is_concurrent, self.is_uncounted, self._unsaved_effects, list(self._unsaved))
         page.withheld = self.withheld
+        page.stopped_before = dict(self.stopped_before)
         self._unsaved = {}
         self._unsaved_effects = {}
         self.needs_saving = False

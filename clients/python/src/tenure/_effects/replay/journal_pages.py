@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from tenure._connection.session import GET_STEP, SAVE_STEP, Kind
-from tenure._effects.replay.journal import Entry, Outcome, Owed, Page
+from tenure._effects.replay.journal import Entry, Outcome, Owed, Page, StoppedCall
 from tenure.v1 import job_pb2
 
 __all__ = ["JournalPages"]
@@ -65,6 +65,7 @@ class JournalPages:
 def _encode(page: Page) -> list[bytes]:
     fields = {each.name: getattr(page, each.name) for each in dataclasses.fields(page)}
     fields["entries"] = [_without_defaults(entry) for entry in page.entries]
+    fields["stopped_before"] = {group: dataclasses.asdict(each) for group, each in page.stopped_before.items()}
     data = zlib.compress(json.dumps(fields, separators=(",", ":")).encode())
     if len(data) <= PAGE_BYTES_MAX or len(page.entries) <= 1:
         return [data]
@@ -83,6 +84,8 @@ def _decode(data: bytes) -> Page:
     fields = json.loads(zlib.decompress(data))
     page = Page(fields["token"], fields["concurrent"], fields["uncounted"], fields["effects"])
     page.withheld = fields.get("withheld", [])
+    for group, stopped in fields.get("stopped_before", {}).items():
+        page.stopped_before[group] = StoppedCall(stopped["token"], stopped["call"])
     for stored in fields["entries"]:
         entry = Entry(**{name: value for name, value in stored.items() if name in _DEFAULTS})
         entry.outcome = Outcome(entry.outcome)

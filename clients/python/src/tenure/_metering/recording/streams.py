@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Any, Self
 
+from tenure._effects.attempts import current_owner
 from tenure._effects.drivers import IN_THREAD, Driver, run_blocking
 from tenure._fencing import await_if_needed
 from tenure._metering.recording.steps import RequestStep
@@ -25,6 +26,11 @@ class LiveStream:
         self._chunks = response.iter_bytes() if driver is IN_THREAD else response.aiter_bytes()
         self._tape = Tape(response.headers, step.identity.choices)
         self._is_recording = True
+        step.run.stopping.streams[step.key] = current_owner()
+
+    def _stop_recording(self) -> None:
+        self._is_recording = False
+        self._step.run.stopping.streams.pop(self._step.key, None)
 
     async def read(self) -> bytes:
         """Return the next bytes, which are empty at the end."""
@@ -33,7 +39,7 @@ class LiveStream:
         try:
             return await self._record()
         except BaseException as error:
-            self._is_recording = False
+            self._stop_recording()
             self._step.fail(error)
             raise
 
@@ -53,7 +59,7 @@ class LiveStream:
                     tape.reader.end()
                     break
                 passed = tape.feed(chunk)
-        self._is_recording = False
+        self._stop_recording()
         if tape.is_success:
             await step.end_stream(self._driver, tape.pack(step.identity.dates))
             step.shown.end()
@@ -63,7 +69,7 @@ class LiveStream:
 
     async def close(self) -> None:
         if self._is_recording:
-            self._is_recording = False
+            self._stop_recording()
             self._step.abandon()
             self._step.shown.end()
         await close_response(self._driver, self._response)

@@ -40,6 +40,7 @@ def first_run(job: str, spec: job_pb2.JobSpec, due_ms: int, sequence: int = 0) -
         payload=spec.payload,
         remaining_ms=spec.timeout_ms or HOUR_MS,
         feature_level=FEATURE_LEVEL,
+        at_most_once=spec.delivery == job_pb2.DELIVERY_AT_MOST_ONCE,
     )
 
 
