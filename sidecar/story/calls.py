@@ -103,6 +103,12 @@ def find_last_step(attempt: Period) -> Call | None:
     )
 
 
+def _is_loop_fact(entry: ProgressEntry) -> bool:
+    """Return whether a step only records the input or the end of an agent loop. It is no call of the handler."""
+    is_step = entry.kind == job_pb2.PROGRESS_KIND_STEP
+    return is_step and re.search(r"-loop-[0-9a-f]+-\d+-(input|end)-[0-9a-f]*$", entry.key) is not None
+
+
 def _state_of(entry: ProgressEntry, is_settled: bool) -> job_pb2.CallState.ValueType:
     state = _STATES.get(entry.state, job_pb2.CALL_STATE_FAILED)
     if state == job_pb2.CALL_STATE_DONE and (is_settled or entry.HasField("stands_for")):
