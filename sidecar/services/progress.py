@@ -18,6 +18,7 @@ from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Answer, Caller
 from sidecar.services.calls.errors import error_from_rejection
 from sidecar.services.calls.resource import Resource, revision_response
+from sidecar.services.translate import doubts
 from sidecar.text.durations import shorten
 
 ENTRIES_MAX = 1_000
@@ -145,5 +146,6 @@ def _effect_entry(record: Record, now_ms: int, earlier: Record | None = None) ->
         error=shorten(record.error),
         lacks_result=record.lacks_result,
         whole_path=record.holds_whole_path,
+        doubt_cause=doubts.cause_of(record),
         stands_for=None if earlier is None else _effect_entry(earlier, now_ms),
     )

@@ -137,7 +137,8 @@ UNRESTRICTED: Mapping[str, str] = {
         ListJobs: prefix
         ListJobRevisions: name
         PreviewJob: name schedule count from_wall_ms
-        ListOccurrences: job state held_only job_prefix ended_since_wall_ms
+        ListOccurrences: job state held_only job_prefix ended_since_wall_ms doubt trigger_key newest_first
+        DoubtKind: function cause
         ExplainOccurrence: job due_wall_ms
         GetStory: job due_wall_ms sequence
         GetStoredValue: job due_wall_ms sequence key
@@ -200,7 +201,7 @@ UNRESTRICTED: Mapping[str, str] = {
         CreateToken: name sha256 expires_after_ms
         RevokeToken: name cascade id
         DecideApproval: decision
-        TrustApprovalTarget: job notify
+        TrustApprovalTarget: job notify is_prefix
         SetBudget: name spec source
         BudgetSpec: caps zone parent all_jobs when_spent default_estimate owner runbook_url notify
         BudgetCap: unit window amount

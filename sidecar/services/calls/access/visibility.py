@@ -65,6 +65,7 @@ _TABLE: Mapping[Visibility, str] = {
         ActionDecision actor reason effect
         AgentInfo agent version host labels
         Approval approval_id tenant job explanation owner runbook_url description warnings function
+        Attention text names
         Budget tenant name source raised_by raised_reason warnings
         BudgetRevision actor reason
         BudgetRun tenant job run_id
@@ -78,6 +79,7 @@ _TABLE: Mapping[Visibility, str] = {
         ClusterNote text
         CostCause code text
         Dashboard url problem
+        DoubtKind function
         DueTime utc local clock_change
         EffectList text advice
         Event tenant subject session_id actor identity run_id

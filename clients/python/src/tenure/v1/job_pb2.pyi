@@ -333,6 +333,44 @@ PROGRESS_STATE_NOT_STORED: ProgressState.ValueType  # 6
 """The step finished, but its result could not be stored. The next attempt repeats it."""
 Global___ProgressState: _TypeAlias = ProgressState  # noqa: Y015
 
+class _DoubtCause:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _DoubtCauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_DoubtCause.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    DOUBT_CAUSE_UNSPECIFIED: _DoubtCause.ValueType  # 0
+    DOUBT_CAUSE_AGENT_LOST: _DoubtCause.ValueType  # 1
+    """The agent's session ended while the effect was running."""
+    DOUBT_CAUSE_ERROR: _DoubtCause.ValueType  # 2
+    """The call raised an error or was cancelled, and may have taken effect before that."""
+    DOUBT_CAUSE_RESTORED: _DoubtCause.ValueType  # 3
+    """The effect may have happened after the backup that this cluster was restored from."""
+    DOUBT_CAUSE_CHANGED_CALL: _DoubtCause.ValueType  # 4
+    """The call has not started, because it may repeat an earlier one (Placement.stands_for)."""
+    DOUBT_CAUSE_HELD_TURN: _DoubtCause.ValueType  # 5
+    """A turn of an agent loop has not started, because its recorded answer is lost."""
+    DOUBT_CAUSE_LEFT_PATH: _DoubtCause.ValueType  # 6
+    """The attempt has left the recorded path (Placement.whole_path)."""
+
+class DoubtCause(_DoubtCause, metaclass=_DoubtCauseEnumTypeWrapper):
+    """The reason why an effect is in doubt."""
+
+DOUBT_CAUSE_UNSPECIFIED: DoubtCause.ValueType  # 0
+DOUBT_CAUSE_AGENT_LOST: DoubtCause.ValueType  # 1
+"""The agent's session ended while the effect was running."""
+DOUBT_CAUSE_ERROR: DoubtCause.ValueType  # 2
+"""The call raised an error or was cancelled, and may have taken effect before that."""
+DOUBT_CAUSE_RESTORED: DoubtCause.ValueType  # 3
+"""The effect may have happened after the backup that this cluster was restored from."""
+DOUBT_CAUSE_CHANGED_CALL: DoubtCause.ValueType  # 4
+"""The call has not started, because it may repeat an earlier one (Placement.stands_for)."""
+DOUBT_CAUSE_HELD_TURN: DoubtCause.ValueType  # 5
+"""A turn of an agent loop has not started, because its recorded answer is lost."""
+DOUBT_CAUSE_LEFT_PATH: DoubtCause.ValueType  # 6
+"""The attempt has left the recorded path (Placement.whole_path)."""
+Global___DoubtCause: _TypeAlias = DoubtCause  # noqa: Y015
+
 class _JobChange:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -1438,6 +1476,7 @@ class ProgressEntry(_message.Message):
     STANDS_FOR_FIELD_NUMBER: _builtins.int
     LACKS_RESULT_FIELD_NUMBER: _builtins.int
     WHOLE_PATH_FIELD_NUMBER: _builtins.int
+    DOUBT_CAUSE_FIELD_NUMBER: _builtins.int
     kind: Global___ProgressKind.ValueType
     state: Global___ProgressState.ValueType
     name: _builtins.str
@@ -1457,6 +1496,8 @@ class ProgressEntry(_message.Message):
     """
     whole_path: _builtins.bool
     """True if the entry is no effect, but a hold of the whole path (Placement.whole_path)."""
+    doubt_cause: Global___DoubtCause.ValueType
+    """Set if the state is IN_DOUBT."""
     @_builtins.property
     def stands_for(self) -> Global___ProgressEntry:
         """Set if this effect has not started because it may repeat an earlier one (Placement.stands_for): that effect."""
@@ -1476,14 +1517,40 @@ class ProgressEntry(_message.Message):
         stands_for: Global___ProgressEntry | None = ...,
         lacks_result: _builtins.bool = ...,
         whole_path: _builtins.bool = ...,
+        doubt_cause: Global___DoubtCause.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["stands_for", b"stands_for"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail", "duration_ms", b"duration_ms", "error", b"error", "key", b"key", "kind", b"kind", "lacks_result", b"lacks_result", "name", b"name", "record_attempt", b"record_attempt", "stands_for", b"stands_for", "started_wall_ms", b"started_wall_ms", "state", b"state", "whole_path", b"whole_path"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail", "doubt_cause", b"doubt_cause", "duration_ms", b"duration_ms", "error", b"error", "key", b"key", "kind", b"kind", "lacks_result", b"lacks_result", "name", b"name", "record_attempt", b"record_attempt", "stands_for", b"stands_for", "started_wall_ms", b"started_wall_ms", "state", b"state", "whole_path", b"whole_path"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ProgressEntry: _TypeAlias = ProgressEntry  # noqa: Y015
+
+@_typing.final
+class DoubtKind(_message.Message):
+    """What the effects in doubt of one group have in common."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FUNCTION_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    function: _builtins.str
+    """Empty for effects without a name."""
+    cause: Global___DoubtCause.ValueType
+    def __init__(
+        self,
+        *,
+        function: _builtins.str = ...,
+        cause: Global___DoubtCause.ValueType = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "function", b"function"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DoubtKind: _TypeAlias = DoubtKind  # noqa: Y015
 
 @_typing.final
 class Progress(_message.Message):
@@ -2974,6 +3041,9 @@ class ListOccurrencesRequest(_message.Message):
     CONSISTENCY_FIELD_NUMBER: _builtins.int
     JOB_PREFIX_FIELD_NUMBER: _builtins.int
     ENDED_SINCE_WALL_MS_FIELD_NUMBER: _builtins.int
+    DOUBT_FIELD_NUMBER: _builtins.int
+    TRIGGER_KEY_FIELD_NUMBER: _builtins.int
+    NEWEST_FIRST_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     """Empty means all tenants that the caller may see."""
     job: _builtins.str
@@ -2988,6 +3058,14 @@ class ListOccurrencesRequest(_message.Message):
     """If `job` is empty, lists only the jobs whose names start with this prefix."""
     ended_since_wall_ms: _builtins.int
     """Lists only occurrences that ended at or after this UTC wall time in milliseconds. 0 means no bound."""
+    trigger_key: _builtins.str
+    """Lists only the occurrences that TriggerJobOnce has created for exactly this key."""
+    newest_first: _builtins.bool
+    """Orders by due time across jobs and tenants, and not by tenant and job."""
+    @_builtins.property
+    def doubt(self) -> Global___DoubtKind:
+        """Lists only held occurrences that have such effects in doubt, and only those effects."""
+
     def __init__(
         self,
         *,
@@ -3000,10 +3078,13 @@ class ListOccurrencesRequest(_message.Message):
         consistency: _lease_pb2.Consistency.ValueType = ...,
         job_prefix: _builtins.str = ...,
         ended_since_wall_ms: _builtins.int = ...,
+        doubt: Global___DoubtKind | None = ...,
+        trigger_key: _builtins.str = ...,
+        newest_first: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["doubt", b"doubt"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "ended_since_wall_ms", b"ended_since_wall_ms", "held_only", b"held_only", "job", b"job", "job_prefix", b"job_prefix", "page_size", b"page_size", "page_token", b"page_token", "state", b"state", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "doubt", b"doubt", "ended_since_wall_ms", b"ended_since_wall_ms", "held_only", b"held_only", "job", b"job", "job_prefix", b"job_prefix", "newest_first", b"newest_first", "page_size", b"page_size", "page_token", b"page_token", "state", b"state", "tenant", b"tenant", "trigger_key", b"trigger_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3019,7 +3100,9 @@ class ListOccurrencesResponse(_message.Message):
     next_page_token: _builtins.str
     @_builtins.property
     def occurrences(self) -> _containers.RepeatedCompositeFieldContainer[Global___Occurrence]:
-        """Results and steps are omitted."""
+        """Results and steps are omitted. With `held_only` or `doubt`, `progress.entries` has the first 200 effects in doubt.
+        A filtered page can be short or empty although another page follows.
+        """
 
     @_builtins.property
     def read(self) -> _lease_pb2.ReadInfo: ...

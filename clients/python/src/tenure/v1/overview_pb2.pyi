@@ -120,6 +120,41 @@ JOB_CAUSE_OVERDUE: JobCause.ValueType  # 10
 """The job has not succeeded by its expected time."""
 Global___JobCause: _TypeAlias = JobCause  # noqa: Y015
 
+class _AttentionKind:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _AttentionKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_AttentionKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    ATTENTION_KIND_UNSPECIFIED: _AttentionKind.ValueType  # 0
+    ATTENTION_KIND_NODES: _AttentionKind.ValueType  # 1
+    """Nodes that are unreachable or not ready."""
+    ATTENTION_KIND_HELD: _AttentionKind.ValueType  # 2
+    """These three count occurrences."""
+    ATTENTION_KIND_FAILED: _AttentionKind.ValueType  # 3
+    ATTENTION_KIND_MISSED: _AttentionKind.ValueType  # 4
+    ATTENTION_KIND_BUDGETS: _AttentionKind.ValueType  # 5
+    """Exhausted budgets."""
+    ATTENTION_KIND_BLOCKED: _AttentionKind.ValueType  # 6
+    """Jobs that cannot start, or are overdue."""
+    ATTENTION_KIND_APPROVALS: _AttentionKind.ValueType  # 7
+
+class AttentionKind(_AttentionKind, metaclass=_AttentionKindEnumTypeWrapper): ...
+
+ATTENTION_KIND_UNSPECIFIED: AttentionKind.ValueType  # 0
+ATTENTION_KIND_NODES: AttentionKind.ValueType  # 1
+"""Nodes that are unreachable or not ready."""
+ATTENTION_KIND_HELD: AttentionKind.ValueType  # 2
+"""These three count occurrences."""
+ATTENTION_KIND_FAILED: AttentionKind.ValueType  # 3
+ATTENTION_KIND_MISSED: AttentionKind.ValueType  # 4
+ATTENTION_KIND_BUDGETS: AttentionKind.ValueType  # 5
+"""Exhausted budgets."""
+ATTENTION_KIND_BLOCKED: AttentionKind.ValueType  # 6
+"""Jobs that cannot start, or are overdue."""
+ATTENTION_KIND_APPROVALS: AttentionKind.ValueType  # 7
+Global___AttentionKind: _TypeAlias = AttentionKind  # noqa: Y015
+
 @_typing.final
 class JobSummary(_message.Message):
     """A short summary of a job."""
@@ -234,7 +269,7 @@ Global___JobSummary: _TypeAlias = JobSummary  # noqa: Y015
 @_typing.final
 class JobGroup(_message.Message):
     """The jobs of one tenant that need attention for the same cause. Two errors count as the same cause if they differ only
-    in ids, numbers or the job's name.
+    in ids, numbers or the job's name. A job with several causes is in several groups.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -252,6 +287,8 @@ class JobGroup(_message.Message):
     FLEET_BUDGET_FIELD_NUMBER: _builtins.int
     OWNERS_FIELD_NUMBER: _builtins.int
     RETRY_STATES_FIELD_NUMBER: _builtins.int
+    OCCURRENCES_FIELD_NUMBER: _builtins.int
+    DOUBT_FIELD_NUMBER: _builtins.int
     group_id: _builtins.str
     """Selects the group in GetOverviewRequest. It is valid on the responding node until that node restarts."""
     count: _builtins.int
@@ -272,6 +309,8 @@ class JobGroup(_message.Message):
     fleet_budget: _builtins.bool
     owners: _builtins.int
     """The number of distinct owners of the jobs."""
+    occurrences: _builtins.int
+    """The number of held, failed or missed occurrences. 0 for other causes."""
     @_builtins.property
     def example(self) -> Global___JobSummary:
         """The group's first job by name. All jobs of the group have the same tenant, condition and cause as this job."""
@@ -283,6 +322,10 @@ class JobGroup(_message.Message):
     @_builtins.property
     def retry_states(self) -> _containers.RepeatedScalarFieldContainer[_job_pb2.OccurrenceState.ValueType]:
         """`retry_state`, and the states of the occurrences that `JobSummary.failed_triggers` counts."""
+
+    @_builtins.property
+    def doubt(self) -> _job_pb2.DoubtKind:
+        """Set if the occurrences are held for effects in doubt. ListOccurrencesRequest.doubt lists them."""
 
     def __init__(
         self,
@@ -300,14 +343,50 @@ class JobGroup(_message.Message):
         fleet_budget: _builtins.bool = ...,
         owners: _builtins.int = ...,
         retry_states: _abc.Iterable[_job_pb2.OccurrenceState.ValueType] | None = ...,
+        occurrences: _builtins.int = ...,
+        doubt: _job_pb2.DoubtKind | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["example", b"example"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["doubt", b"doubt", "example", b"example"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "count", b"count", "example", b"example", "fleet_budget", b"fleet_budget", "group_id", b"group_id", "job_prefix", b"job_prefix", "names", b"names", "owners", b"owners", "prefix_is_exact", b"prefix_is_exact", "retry_state", b"retry_state", "retry_states", b"retry_states", "since_wall_ms", b"since_wall_ms", "summary", b"summary"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "count", b"count", "doubt", b"doubt", "example", b"example", "fleet_budget", b"fleet_budget", "group_id", b"group_id", "job_prefix", b"job_prefix", "names", b"names", "occurrences", b"occurrences", "owners", b"owners", "prefix_is_exact", b"prefix_is_exact", "retry_state", b"retry_state", "retry_states", b"retry_states", "since_wall_ms", b"since_wall_ms", "summary", b"summary"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___JobGroup: _TypeAlias = JobGroup  # noqa: Y015
+
+@_typing.final
+class Attention(_message.Message):
+    """The total of one kind of thing that needs a person."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    TEXT_FIELD_NUMBER: _builtins.int
+    NAMES_FIELD_NUMBER: _builtins.int
+    kind: Global___AttentionKind.ValueType
+    count: _builtins.int
+    text: _builtins.str
+    """The count in words, such as "70 occurrences held for review"."""
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The ids of the nodes, or the first 20 budgets as TENANT/NAME. A budget of the fleet has only its name."""
+
+    def __init__(
+        self,
+        *,
+        kind: Global___AttentionKind.ValueType = ...,
+        count: _builtins.int = ...,
+        text: _builtins.str = ...,
+        names: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "kind", b"kind", "names", b"names", "text", b"text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Attention: _TypeAlias = Attention  # noqa: Y015
 
 @_typing.final
 class CauseCount(_message.Message):
@@ -559,17 +638,21 @@ class ClusterNote(_message.Message):
 
     WALL_MS_FIELD_NUMBER: _builtins.int
     TEXT_FIELD_NUMBER: _builtins.int
+    OUTAGE_FIELD_NUMBER: _builtins.int
     wall_ms: _builtins.int
     text: _builtins.str
+    outage: _builtins.bool
+    """True if a node has become unreachable."""
     def __init__(
         self,
         *,
         wall_ms: _builtins.int = ...,
         text: _builtins.str = ...,
+        outage: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["text", b"text", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["outage", b"outage", "text", b"text", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -683,6 +766,7 @@ class GetOverviewResponse(_message.Message):
     POSTPONED_TOTAL_FIELD_NUMBER: _builtins.int
     BUDGETS_TOTAL_FIELD_NUMBER: _builtins.int
     SHARED_LIMITS_TOTAL_FIELD_NUMBER: _builtins.int
+    ATTENTION_FIELD_NUMBER: _builtins.int
     troubled_total: _builtins.int
     jobs_total: _builtins.int
     next_page_token: _builtins.str
@@ -714,7 +798,9 @@ class GetOverviewResponse(_message.Message):
 
     @_builtins.property
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[_audit_pb2.Change]:
-        """Recent entries of the audit log, newest first."""
+        """Recent entries of the audit log, newest first, without triggers. Consecutive entries with the same call, author
+        and reason are merged into the newest.
+        """
 
     @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeSummary]: ...
@@ -764,6 +850,10 @@ class GetOverviewResponse(_message.Message):
     def causes(self) -> _containers.RepeatedCompositeFieldContainer[Global___CauseCount]:
         """The number of jobs that need attention for each cause, including the jobs of groups that are not listed."""
 
+    @_builtins.property
+    def attention(self) -> _containers.RepeatedCompositeFieldContainer[Global___Attention]:
+        """Everything that needs a person, most severe first. `nodes`, `groups`, `budgets` and `approvals` have the details."""
+
     def __init__(
         self,
         *,
@@ -795,10 +885,11 @@ class GetOverviewResponse(_message.Message):
         postponed_total: _builtins.int = ...,
         budgets_total: _builtins.int = ...,
         shared_limits_total: _builtins.int = ...,
+        attention: _abc.Iterable[Global___Attention] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approvals", b"approvals", "approvals_total", b"approvals_total", "budgets", b"budgets", "budgets_total", b"budgets_total", "causes", b"causes", "changes", b"changes", "costliest", b"costliest", "groups", b"groups", "groups_total", b"groups_total", "jobs", b"jobs", "jobs_total", b"jobs_total", "limits", b"limits", "lost", b"lost", "next_page_token", b"next_page_token", "nodes", b"nodes", "notes", b"notes", "postponed", b"postponed", "postponed_total", b"postponed_total", "shared_limits", b"shared_limits", "shared_limits_total", b"shared_limits_total", "status", b"status", "switches", b"switches", "switches_total", b"switches_total", "teams", b"teams", "troubled", b"troubled", "troubled_total", b"troubled_total", "waited_for", b"waited_for", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approvals", b"approvals", "approvals_total", b"approvals_total", "attention", b"attention", "budgets", b"budgets", "budgets_total", b"budgets_total", "causes", b"causes", "changes", b"changes", "costliest", b"costliest", "groups", b"groups", "groups_total", b"groups_total", "jobs", b"jobs", "jobs_total", b"jobs_total", "limits", b"limits", "lost", b"lost", "next_page_token", b"next_page_token", "nodes", b"nodes", "notes", b"notes", "postponed", b"postponed", "postponed_total", b"postponed_total", "shared_limits", b"shared_limits", "shared_limits_total", b"shared_limits_total", "status", b"status", "switches", b"switches", "switches_total", b"switches_total", "teams", b"teams", "troubled", b"troubled", "troubled_total", b"troubled_total", "waited_for", b"waited_for", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -12,7 +12,7 @@ import type { Budget } from "./budget_pb.js";
 import { file_tenure_v1_budget } from "./budget_pb.js";
 import type { GetStatusResponse } from "./cluster_pb.js";
 import { file_tenure_v1_cluster } from "./cluster_pb.js";
-import type { JobCost, OccurrenceState } from "./job_pb.js";
+import type { DoubtKind, JobCost, OccurrenceState } from "./job_pb.js";
 import { file_tenure_v1_job } from "./job_pb.js";
 import type { Lease } from "./lease_pb.js";
 import { file_tenure_v1_lease } from "./lease_pb.js";
@@ -26,7 +26,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file tenure/v1/overview.proto.
  */
 export const file_tenure_v1_overview: GenFile = /*@__PURE__*/
-  fileDesc("Chh0ZW51cmUvdjEvb3ZlcnZpZXcucHJvdG8SCXRlbnVyZS52MSLkBAoKSm9iU3VtbWFyeRIOCgZ0ZW5hbnQYASABKAkSDAoEbmFtZRgCIAEoCRINCgVvd25lchgDIAEoCRITCgtydW5ib29rX3VybBgEIAEoCRIqCgljb25kaXRpb24YBSABKA4yFy50ZW51cmUudjEuSm9iQ29uZGl0aW9uEhUKDXNpbmNlX3dhbGxfbXMYBiABKAMSEwoLZXhwbGFuYXRpb24YByABKAkSEQoJb3RoZXJ3aXNlGAggASgJEhMKC2R1ZV93YWxsX21zGAkgASgDEhAKCHNlcXVlbmNlGAogASgDEhUKDXNjaGVkdWxlX3RleHQYCyABKAkSGAoQbmV4dF9kdWVfd2FsbF9tcxgMIAEoAxIcChRsYXN0X3N1Y2Nlc3Nfd2FsbF9tcxgNIAEoAxIPCgd3b3JrZXJzGA4gASgFEhIKCmZyZWVfc2xvdHMYDyABKAUSKgoGcmVjZW50GBAgAygOMhoudGVudXJlLnYxLk9jY3VycmVuY2VTdGF0ZRIQCghyZXZpc2lvbhgRIAEoAxIfChdwb3N0cG9uZWRfdW50aWxfd2FsbF9tcxgSIAEoAxIUCgxwb3N0cG9uZWRfYnkYEyABKAkSIAoEY29zdBgUIAEoCzISLnRlbnVyZS52MS5Kb2JDb3N0EiIKBWNhdXNlGBUgASgOMhMudGVudXJlLnYxLkpvYkNhdXNlEhEKCWNhbl9yZXRyeRgWIAEoCBIUCgxhdF9tb3N0X29uY2UYFyABKAgSEQoJc3dpdGNoX2lkGBggASgJEhcKD2ZhaWxlZF90cmlnZ2VycxgZIAEoAyLQAgoISm9iR3JvdXASEAoIZ3JvdXBfaWQYASABKAkSDQoFY291bnQYAiABKAMSDwoHc3VtbWFyeRgDIAEoCRImCgdleGFtcGxlGAQgASgLMhUudGVudXJlLnYxLkpvYlN1bW1hcnkSDQoFbmFtZXMYBSADKAkSEgoKam9iX3ByZWZpeBgGIAEoCRIVCg1zaW5jZV93YWxsX21zGAcgASgDEi8KC3JldHJ5X3N0YXRlGAggASgOMhoudGVudXJlLnYxLk9jY3VycmVuY2VTdGF0ZRIXCg9wcmVmaXhfaXNfZXhhY3QYCSABKAgSDgoGYnVkZ2V0GAogASgJEhQKDGZsZWV0X2J1ZGdldBgLIAEoCBIOCgZvd25lcnMYDCABKAUSMAoMcmV0cnlfc3RhdGVzGA0gAygOMhoudGVudXJlLnYxLk9jY3VycmVuY2VTdGF0ZSI+CgpDYXVzZUNvdW50EiIKBWNhdXNlGAEgASgOMhMudGVudXJlLnYxLkpvYkNhdXNlEgwKBGpvYnMYAiABKAMi3QEKBFRlYW0SDgoGdGVuYW50GAEgASgJEgwKBGpvYnMYAiABKAMSEAoIdHJvdWJsZWQYAyABKAMSDgoGYWdlbnRzGAQgASgDEg8KB3dvcmtlcnMYBSABKAMSEgoKZnJlZV9zbG90cxgGIAEoAxIMCgRydW5zGAcgASgDEhMKC2FnZW50c19tb3N0GAggASgDEhUKDXNpbmNlX3dhbGxfbXMYCSABKAMSEwoLYWdlbnRzX2xvc3QYCiABKAMSIQoGbGF0ZWx5GAsgASgLMhEudGVudXJlLnYxLkxhdGVseSKCAQoGTGF0ZWx5EhQKDGZyb21fd2FsbF9tcxgBIAEoAxIQCghldmVyeV9tcxgCIAEoAxIRCglzdWNjZWVkZWQYAyADKAUSDgoGZmFpbGVkGAQgAygFEg4KBm1pc3NlZBgFIAMoBRIPCgdza2lwcGVkGAYgAygFEgwKBG9wZW4YByADKAUiagoJTG9zdEFnZW50Eg8KB3dhbGxfbXMYASABKAMSDgoGdGVuYW50GAIgASgJEg0KBWFnZW50GAMgASgJEgwKBGhvc3QYBCABKAkSDwoHbm9kZV9pZBgFIAEoCRIOCgZzaWxlbnQYBiABKAgi9wIKC05vZGVTdW1tYXJ5Eg8KB25vZGVfaWQYASABKAkSDwoHcmVsZWFzZRgCIAEoCRIOCgZsZWFkZXIYAyABKAgSEQoJY29ubmVjdGVkGAQgASgIEhUKDWhlYXJkX3dhbGxfbXMYBSABKAMSGAoQbm90X3JlYWR5X3JlYXNvbhgGIAEoCRIQCgh3YXJuaW5ncxgHIAMoCRIXCg9zdGFydGVkX3dhbGxfbXMYCCABKAMSHAoPY2xvY2tfb2Zmc2V0X21zGAkgASgDSACIAQESEAoId3JpdGVfbXMYCiABKAMSFwoPZGlza19mcmVlX2J5dGVzGAsgASgDEhgKEGRpc2tfdG90YWxfYnl0ZXMYDCABKAMSFAoMbWVtb3J5X2J5dGVzGA0gASgDEhgKEG1lbW9yeV9tYXhfYnl0ZXMYDiABKAMSIAoYY2VydGlmaWNhdGVfZW5kc193YWxsX21zGA8gASgDQhIKEF9jbG9ja19vZmZzZXRfbXMiLAoLQ2x1c3Rlck5vdGUSDwoHd2FsbF9tcxgBIAEoAxIMCgR0ZXh0GAIgASgJIkMKCExpbWl0VXNlEg0KBWxpbWl0GAEgASgJEgwKBHVzZWQYAiABKAMSCgoCb2YYAyABKAMSDgoGdGVuYW50GAQgASgJIrEBChJHZXRPdmVydmlld1JlcXVlc3QSDgoGdGVuYW50GAEgASgJEg4KBnNlYXJjaBgCIAEoCRIrCgpjb25kaXRpb25zGAMgAygOMhcudGVudXJlLnYxLkpvYkNvbmRpdGlvbhIRCglwYWdlX3NpemUYBCABKAUSEgoKcGFnZV90b2tlbhgFIAEoCRIQCghncm91cF9pZBgGIAEoCRIVCg1vbWl0X3Ryb3VibGVkGAcgASgIIrYHChNHZXRPdmVydmlld1Jlc3BvbnNlEicKCHRyb3VibGVkGAEgAygLMhUudGVudXJlLnYxLkpvYlN1bW1hcnkSFgoOdHJvdWJsZWRfdG90YWwYAiABKAMSIwoIc3dpdGNoZXMYAyADKAsyES50ZW51cmUudjEuU3dpdGNoEh4KBXRlYW1zGAQgAygLMg8udGVudXJlLnYxLlRlYW0SLAoGc3RhdHVzGAUgASgLMhwudGVudXJlLnYxLkdldFN0YXR1c1Jlc3BvbnNlEiMKBGpvYnMYBiADKAsyFS50ZW51cmUudjEuSm9iU3VtbWFyeRISCgpqb2JzX3RvdGFsGAcgASgDEhcKD25leHRfcGFnZV90b2tlbhgIIAEoCRIPCgd3YWxsX21zGAkgASgDEiIKB2NoYW5nZXMYCiADKAsyES50ZW51cmUudjEuQ2hhbmdlEiUKBW5vZGVzGAsgAygLMhYudGVudXJlLnYxLk5vZGVTdW1tYXJ5EiUKBW5vdGVzGAwgAygLMhYudGVudXJlLnYxLkNsdXN0ZXJOb3RlEiMKBmxpbWl0cxgNIAMoCzITLnRlbnVyZS52MS5MaW1pdFVzZRIkCgp3YWl0ZWRfZm9yGA4gAygLMhAudGVudXJlLnYxLkxlYXNlEiIKBGxvc3QYDyADKAsyFC50ZW51cmUudjEuTG9zdEFnZW50EigKCXBvc3Rwb25lZBgQIAMoCzIVLnRlbnVyZS52MS5Kb2JTdW1tYXJ5EiIKB2J1ZGdldHMYESADKAsyES50ZW51cmUudjEuQnVkZ2V0EiYKCWFwcHJvdmFscxgSIAMoCzITLnRlbnVyZS52MS5BcHByb3ZhbBIXCg9hcHByb3ZhbHNfdG90YWwYEyABKAMSJwoNc2hhcmVkX2xpbWl0cxgUIAMoCzIQLnRlbnVyZS52MS5MaW1pdBIoCgljb3N0bGllc3QYFSADKAsyFS50ZW51cmUudjEuSm9iU3VtbWFyeRIjCgZncm91cHMYFiADKAsyEy50ZW51cmUudjEuSm9iR3JvdXASFAoMZ3JvdXBzX3RvdGFsGBcgASgDEiUKBmNhdXNlcxgYIAMoCzIVLnRlbnVyZS52MS5DYXVzZUNvdW50EhYKDnN3aXRjaGVzX3RvdGFsGBkgASgDEhcKD3Bvc3Rwb25lZF90b3RhbBgaIAEoAxIVCg1idWRnZXRzX3RvdGFsGBsgASgDEhsKE3NoYXJlZF9saW1pdHNfdG90YWwYHCABKAMq/AEKDEpvYkNvbmRpdGlvbhIdChlKT0JfQ09ORElUSU9OX1VOU1BFQ0lGSUVEEAASFgoSSk9CX0NPTkRJVElPTl9GSU5FEAESGQoVSk9CX0NPTkRJVElPTl9SVU5OSU5HEAISGQoVSk9CX0NPTkRJVElPTl9TVE9QUEVEEAMSGgoWSk9CX0NPTkRJVElPTl9VTlNFUlZFRBAEEhYKEkpPQl9DT05ESVRJT05fTEFURRAFEhgKFEpPQl9DT05ESVRJT05fTUlTU0VEEAYSGQoVSk9CX0NPTkRJVElPTl9GQUlMSU5HEAcSFgoSSk9CX0NPTkRJVElPTl9IRUxEEAgqpQIKCEpvYkNhdXNlEhkKFUpPQl9DQVVTRV9VTlNQRUNJRklFRBAAEhIKDkpPQl9DQVVTRV9IRUxEEAESFAoQSk9CX0NBVVNFX0ZBSUxFRBACEhQKEEpPQl9DQVVTRV9NSVNTRUQQAxIdChlKT0JfQ0FVU0VfQVVUT01BVElDX1BBVVNFEAQSHAoYSk9CX0NBVVNFX0JVREdFVF9NSVNTSU5HEAUSHgoaSk9CX0NBVVNFX0JVREdFVF9FWEhBVVNURUQQBhIXChNKT0JfQ0FVU0VfTk9fV09SS0VSEAcSGgoWSk9CX0NBVVNFX05PX0ZSRUVfU0xPVBAIEhUKEUpPQl9DQVVTRV9XQUlUSU5HEAkSFQoRSk9CX0NBVVNFX09WRVJEVUUQCjJfCg9PdmVydmlld1NlcnZpY2USTAoLR2V0T3ZlcnZpZXcSHS50ZW51cmUudjEuR2V0T3ZlcnZpZXdSZXF1ZXN0Gh4udGVudXJlLnYxLkdldE92ZXJ2aWV3UmVzcG9uc2VCagoJdGVudXJlLnYxQg1PdmVydmlld1Byb3RvUAFaEnRlbnVyZS92MTt0ZW51cmV2MaoCCVRlbnVyZS5WMcoCCVRlbnVyZVxWMeICElRlbnVyZVxWMVxNZXRhZGF0YeoCClRlbnVyZTo6VjFiBnByb3RvMw", [file_tenure_v1_approval, file_tenure_v1_audit, file_tenure_v1_budget, file_tenure_v1_cluster, file_tenure_v1_job, file_tenure_v1_lease, file_tenure_v1_limit, file_tenure_v1_switch]);
+  fileDesc("Chh0ZW51cmUvdjEvb3ZlcnZpZXcucHJvdG8SCXRlbnVyZS52MSLkBAoKSm9iU3VtbWFyeRIOCgZ0ZW5hbnQYASABKAkSDAoEbmFtZRgCIAEoCRINCgVvd25lchgDIAEoCRITCgtydW5ib29rX3VybBgEIAEoCRIqCgljb25kaXRpb24YBSABKA4yFy50ZW51cmUudjEuSm9iQ29uZGl0aW9uEhUKDXNpbmNlX3dhbGxfbXMYBiABKAMSEwoLZXhwbGFuYXRpb24YByABKAkSEQoJb3RoZXJ3aXNlGAggASgJEhMKC2R1ZV93YWxsX21zGAkgASgDEhAKCHNlcXVlbmNlGAogASgDEhUKDXNjaGVkdWxlX3RleHQYCyABKAkSGAoQbmV4dF9kdWVfd2FsbF9tcxgMIAEoAxIcChRsYXN0X3N1Y2Nlc3Nfd2FsbF9tcxgNIAEoAxIPCgd3b3JrZXJzGA4gASgFEhIKCmZyZWVfc2xvdHMYDyABKAUSKgoGcmVjZW50GBAgAygOMhoudGVudXJlLnYxLk9jY3VycmVuY2VTdGF0ZRIQCghyZXZpc2lvbhgRIAEoAxIfChdwb3N0cG9uZWRfdW50aWxfd2FsbF9tcxgSIAEoAxIUCgxwb3N0cG9uZWRfYnkYEyABKAkSIAoEY29zdBgUIAEoCzISLnRlbnVyZS52MS5Kb2JDb3N0EiIKBWNhdXNlGBUgASgOMhMudGVudXJlLnYxLkpvYkNhdXNlEhEKCWNhbl9yZXRyeRgWIAEoCBIUCgxhdF9tb3N0X29uY2UYFyABKAgSEQoJc3dpdGNoX2lkGBggASgJEhcKD2ZhaWxlZF90cmlnZ2VycxgZIAEoAyKKAwoISm9iR3JvdXASEAoIZ3JvdXBfaWQYASABKAkSDQoFY291bnQYAiABKAMSDwoHc3VtbWFyeRgDIAEoCRImCgdleGFtcGxlGAQgASgLMhUudGVudXJlLnYxLkpvYlN1bW1hcnkSDQoFbmFtZXMYBSADKAkSEgoKam9iX3ByZWZpeBgGIAEoCRIVCg1zaW5jZV93YWxsX21zGAcgASgDEi8KC3JldHJ5X3N0YXRlGAggASgOMhoudGVudXJlLnYxLk9jY3VycmVuY2VTdGF0ZRIXCg9wcmVmaXhfaXNfZXhhY3QYCSABKAgSDgoGYnVkZ2V0GAogASgJEhQKDGZsZWV0X2J1ZGdldBgLIAEoCBIOCgZvd25lcnMYDCABKAUSMAoMcmV0cnlfc3RhdGVzGA0gAygOMhoudGVudXJlLnYxLk9jY3VycmVuY2VTdGF0ZRITCgtvY2N1cnJlbmNlcxgOIAEoAxIjCgVkb3VidBgPIAEoCzIULnRlbnVyZS52MS5Eb3VidEtpbmQiXwoJQXR0ZW50aW9uEiYKBGtpbmQYASABKA4yGC50ZW51cmUudjEuQXR0ZW50aW9uS2luZBINCgVjb3VudBgCIAEoAxIMCgR0ZXh0GAMgASgJEg0KBW5hbWVzGAQgAygJIj4KCkNhdXNlQ291bnQSIgoFY2F1c2UYASABKA4yEy50ZW51cmUudjEuSm9iQ2F1c2USDAoEam9icxgCIAEoAyLdAQoEVGVhbRIOCgZ0ZW5hbnQYASABKAkSDAoEam9icxgCIAEoAxIQCgh0cm91YmxlZBgDIAEoAxIOCgZhZ2VudHMYBCABKAMSDwoHd29ya2VycxgFIAEoAxISCgpmcmVlX3Nsb3RzGAYgASgDEgwKBHJ1bnMYByABKAMSEwoLYWdlbnRzX21vc3QYCCABKAMSFQoNc2luY2Vfd2FsbF9tcxgJIAEoAxITCgthZ2VudHNfbG9zdBgKIAEoAxIhCgZsYXRlbHkYCyABKAsyES50ZW51cmUudjEuTGF0ZWx5IoIBCgZMYXRlbHkSFAoMZnJvbV93YWxsX21zGAEgASgDEhAKCGV2ZXJ5X21zGAIgASgDEhEKCXN1Y2NlZWRlZBgDIAMoBRIOCgZmYWlsZWQYBCADKAUSDgoGbWlzc2VkGAUgAygFEg8KB3NraXBwZWQYBiADKAUSDAoEb3BlbhgHIAMoBSJqCglMb3N0QWdlbnQSDwoHd2FsbF9tcxgBIAEoAxIOCgZ0ZW5hbnQYAiABKAkSDQoFYWdlbnQYAyABKAkSDAoEaG9zdBgEIAEoCRIPCgdub2RlX2lkGAUgASgJEg4KBnNpbGVudBgGIAEoCCL3AgoLTm9kZVN1bW1hcnkSDwoHbm9kZV9pZBgBIAEoCRIPCgdyZWxlYXNlGAIgASgJEg4KBmxlYWRlchgDIAEoCBIRCgljb25uZWN0ZWQYBCABKAgSFQoNaGVhcmRfd2FsbF9tcxgFIAEoAxIYChBub3RfcmVhZHlfcmVhc29uGAYgASgJEhAKCHdhcm5pbmdzGAcgAygJEhcKD3N0YXJ0ZWRfd2FsbF9tcxgIIAEoAxIcCg9jbG9ja19vZmZzZXRfbXMYCSABKANIAIgBARIQCgh3cml0ZV9tcxgKIAEoAxIXCg9kaXNrX2ZyZWVfYnl0ZXMYCyABKAMSGAoQZGlza190b3RhbF9ieXRlcxgMIAEoAxIUCgxtZW1vcnlfYnl0ZXMYDSABKAMSGAoQbWVtb3J5X21heF9ieXRlcxgOIAEoAxIgChhjZXJ0aWZpY2F0ZV9lbmRzX3dhbGxfbXMYDyABKANCEgoQX2Nsb2NrX29mZnNldF9tcyI8CgtDbHVzdGVyTm90ZRIPCgd3YWxsX21zGAEgASgDEgwKBHRleHQYAiABKAkSDgoGb3V0YWdlGAMgASgIIkMKCExpbWl0VXNlEg0KBWxpbWl0GAEgASgJEgwKBHVzZWQYAiABKAMSCgoCb2YYAyABKAMSDgoGdGVuYW50GAQgASgJIrEBChJHZXRPdmVydmlld1JlcXVlc3QSDgoGdGVuYW50GAEgASgJEg4KBnNlYXJjaBgCIAEoCRIrCgpjb25kaXRpb25zGAMgAygOMhcudGVudXJlLnYxLkpvYkNvbmRpdGlvbhIRCglwYWdlX3NpemUYBCABKAUSEgoKcGFnZV90b2tlbhgFIAEoCRIQCghncm91cF9pZBgGIAEoCRIVCg1vbWl0X3Ryb3VibGVkGAcgASgIIt8HChNHZXRPdmVydmlld1Jlc3BvbnNlEicKCHRyb3VibGVkGAEgAygLMhUudGVudXJlLnYxLkpvYlN1bW1hcnkSFgoOdHJvdWJsZWRfdG90YWwYAiABKAMSIwoIc3dpdGNoZXMYAyADKAsyES50ZW51cmUudjEuU3dpdGNoEh4KBXRlYW1zGAQgAygLMg8udGVudXJlLnYxLlRlYW0SLAoGc3RhdHVzGAUgASgLMhwudGVudXJlLnYxLkdldFN0YXR1c1Jlc3BvbnNlEiMKBGpvYnMYBiADKAsyFS50ZW51cmUudjEuSm9iU3VtbWFyeRISCgpqb2JzX3RvdGFsGAcgASgDEhcKD25leHRfcGFnZV90b2tlbhgIIAEoCRIPCgd3YWxsX21zGAkgASgDEiIKB2NoYW5nZXMYCiADKAsyES50ZW51cmUudjEuQ2hhbmdlEiUKBW5vZGVzGAsgAygLMhYudGVudXJlLnYxLk5vZGVTdW1tYXJ5EiUKBW5vdGVzGAwgAygLMhYudGVudXJlLnYxLkNsdXN0ZXJOb3RlEiMKBmxpbWl0cxgNIAMoCzITLnRlbnVyZS52MS5MaW1pdFVzZRIkCgp3YWl0ZWRfZm9yGA4gAygLMhAudGVudXJlLnYxLkxlYXNlEiIKBGxvc3QYDyADKAsyFC50ZW51cmUudjEuTG9zdEFnZW50EigKCXBvc3Rwb25lZBgQIAMoCzIVLnRlbnVyZS52MS5Kb2JTdW1tYXJ5EiIKB2J1ZGdldHMYESADKAsyES50ZW51cmUudjEuQnVkZ2V0EiYKCWFwcHJvdmFscxgSIAMoCzITLnRlbnVyZS52MS5BcHByb3ZhbBIXCg9hcHByb3ZhbHNfdG90YWwYEyABKAMSJwoNc2hhcmVkX2xpbWl0cxgUIAMoCzIQLnRlbnVyZS52MS5MaW1pdBIoCgljb3N0bGllc3QYFSADKAsyFS50ZW51cmUudjEuSm9iU3VtbWFyeRIjCgZncm91cHMYFiADKAsyEy50ZW51cmUudjEuSm9iR3JvdXASFAoMZ3JvdXBzX3RvdGFsGBcgASgDEiUKBmNhdXNlcxgYIAMoCzIVLnRlbnVyZS52MS5DYXVzZUNvdW50EhYKDnN3aXRjaGVzX3RvdGFsGBkgASgDEhcKD3Bvc3Rwb25lZF90b3RhbBgaIAEoAxIVCg1idWRnZXRzX3RvdGFsGBsgASgDEhsKE3NoYXJlZF9saW1pdHNfdG90YWwYHCABKAMSJwoJYXR0ZW50aW9uGB0gAygLMhQudGVudXJlLnYxLkF0dGVudGlvbir8AQoMSm9iQ29uZGl0aW9uEh0KGUpPQl9DT05ESVRJT05fVU5TUEVDSUZJRUQQABIWChJKT0JfQ09ORElUSU9OX0ZJTkUQARIZChVKT0JfQ09ORElUSU9OX1JVTk5JTkcQAhIZChVKT0JfQ09ORElUSU9OX1NUT1BQRUQQAxIaChZKT0JfQ09ORElUSU9OX1VOU0VSVkVEEAQSFgoSSk9CX0NPTkRJVElPTl9MQVRFEAUSGAoUSk9CX0NPTkRJVElPTl9NSVNTRUQQBhIZChVKT0JfQ09ORElUSU9OX0ZBSUxJTkcQBxIWChJKT0JfQ09ORElUSU9OX0hFTEQQCCqlAgoISm9iQ2F1c2USGQoVSk9CX0NBVVNFX1VOU1BFQ0lGSUVEEAASEgoOSk9CX0NBVVNFX0hFTEQQARIUChBKT0JfQ0FVU0VfRkFJTEVEEAISFAoQSk9CX0NBVVNFX01JU1NFRBADEh0KGUpPQl9DQVVTRV9BVVRPTUFUSUNfUEFVU0UQBBIcChhKT0JfQ0FVU0VfQlVER0VUX01JU1NJTkcQBRIeChpKT0JfQ0FVU0VfQlVER0VUX0VYSEFVU1RFRBAGEhcKE0pPQl9DQVVTRV9OT19XT1JLRVIQBxIaChZKT0JfQ0FVU0VfTk9fRlJFRV9TTE9UEAgSFQoRSk9CX0NBVVNFX1dBSVRJTkcQCRIVChFKT0JfQ0FVU0VfT1ZFUkRVRRAKKu4BCg1BdHRlbnRpb25LaW5kEh4KGkFUVEVOVElPTl9LSU5EX1VOU1BFQ0lGSUVEEAASGAoUQVRURU5USU9OX0tJTkRfTk9ERVMQARIXChNBVFRFTlRJT05fS0lORF9IRUxEEAISGQoVQVRURU5USU9OX0tJTkRfRkFJTEVEEAMSGQoVQVRURU5USU9OX0tJTkRfTUlTU0VEEAQSGgoWQVRURU5USU9OX0tJTkRfQlVER0VUUxAFEhoKFkFUVEVOVElPTl9LSU5EX0JMT0NLRUQQBhIcChhBVFRFTlRJT05fS0lORF9BUFBST1ZBTFMQBzJfCg9PdmVydmlld1NlcnZpY2USTAoLR2V0T3ZlcnZpZXcSHS50ZW51cmUudjEuR2V0T3ZlcnZpZXdSZXF1ZXN0Gh4udGVudXJlLnYxLkdldE92ZXJ2aWV3UmVzcG9uc2VCagoJdGVudXJlLnYxQg1PdmVydmlld1Byb3RvUAFaEnRlbnVyZS92MTt0ZW51cmV2MaoCCVRlbnVyZS5WMcoCCVRlbnVyZVxWMeICElRlbnVyZVxWMVxNZXRhZGF0YeoCClRlbnVyZTo6VjFiBnByb3RvMw", [file_tenure_v1_approval, file_tenure_v1_audit, file_tenure_v1_budget, file_tenure_v1_cluster, file_tenure_v1_job, file_tenure_v1_lease, file_tenure_v1_limit, file_tenure_v1_switch]);
 
 /**
  * A short summary of a job.
@@ -194,7 +194,7 @@ export const JobSummarySchema: GenMessage<JobSummary> = /*@__PURE__*/
 
 /**
  * The jobs of one tenant that need attention for the same cause. Two errors count as the same cause if they differ only
- * in ids, numbers or the job's name.
+ * in ids, numbers or the job's name. A job with several causes is in several groups.
  *
  * @generated from message tenure.v1.JobGroup
  */
@@ -286,6 +286,20 @@ export type JobGroup = Message<"tenure.v1.JobGroup"> & {
    * @generated from field: repeated tenure.v1.OccurrenceState retry_states = 13;
    */
   retryStates: OccurrenceState[];
+
+  /**
+   * The number of held, failed or missed occurrences. 0 for other causes.
+   *
+   * @generated from field: int64 occurrences = 14;
+   */
+  occurrences: bigint;
+
+  /**
+   * Set if the occurrences are held for effects in doubt. ListOccurrencesRequest.doubt lists them.
+   *
+   * @generated from field: tenure.v1.DoubtKind doubt = 15;
+   */
+  doubt?: DoubtKind | undefined;
 };
 
 /**
@@ -294,6 +308,44 @@ export type JobGroup = Message<"tenure.v1.JobGroup"> & {
  */
 export const JobGroupSchema: GenMessage<JobGroup> = /*@__PURE__*/
   messageDesc(file_tenure_v1_overview, 1);
+
+/**
+ * The total of one kind of thing that needs a person.
+ *
+ * @generated from message tenure.v1.Attention
+ */
+export type Attention = Message<"tenure.v1.Attention"> & {
+  /**
+   * @generated from field: tenure.v1.AttentionKind kind = 1;
+   */
+  kind: AttentionKind;
+
+  /**
+   * @generated from field: int64 count = 2;
+   */
+  count: bigint;
+
+  /**
+   * The count in words, such as "70 occurrences held for review".
+   *
+   * @generated from field: string text = 3;
+   */
+  text: string;
+
+  /**
+   * The ids of the nodes, or the first 20 budgets as TENANT/NAME. A budget of the fleet has only its name.
+   *
+   * @generated from field: repeated string names = 4;
+   */
+  names: string[];
+};
+
+/**
+ * Describes the message tenure.v1.Attention.
+ * Use `create(AttentionSchema)` to create a new message.
+ */
+export const AttentionSchema: GenMessage<Attention> = /*@__PURE__*/
+  messageDesc(file_tenure_v1_overview, 2);
 
 /**
  * @generated from message tenure.v1.CauseCount
@@ -315,7 +367,7 @@ export type CauseCount = Message<"tenure.v1.CauseCount"> & {
  * Use `create(CauseCountSchema)` to create a new message.
  */
 export const CauseCountSchema: GenMessage<CauseCount> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_overview, 2);
+  messageDesc(file_tenure_v1_overview, 3);
 
 /**
  * The jobs and agents of one tenant.
@@ -391,7 +443,7 @@ export type Team = Message<"tenure.v1.Team"> & {
  * Use `create(TeamSchema)` to create a new message.
  */
 export const TeamSchema: GenMessage<Team> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_overview, 3);
+  messageDesc(file_tenure_v1_overview, 4);
 
 /**
  * The outcomes of the occurrences of the last three hours, as far as job histories still contain them. Each list has
@@ -447,7 +499,7 @@ export type Lately = Message<"tenure.v1.Lately"> & {
  * Use `create(LatelySchema)` to create a new message.
  */
 export const LatelySchema: GenMessage<Lately> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_overview, 4);
+  messageDesc(file_tenure_v1_overview, 5);
 
 /**
  * An agent whose session expired.
@@ -496,7 +548,7 @@ export type LostAgent = Message<"tenure.v1.LostAgent"> & {
  * Use `create(LostAgentSchema)` to create a new message.
  */
 export const LostAgentSchema: GenMessage<LostAgent> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_overview, 5);
+  messageDesc(file_tenure_v1_overview, 6);
 
 /**
  * The state that a node last reported to the responding node.
@@ -595,7 +647,7 @@ export type NodeSummary = Message<"tenure.v1.NodeSummary"> & {
  * Use `create(NodeSummarySchema)` to create a new message.
  */
 export const NodeSummarySchema: GenMessage<NodeSummary> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_overview, 6);
+  messageDesc(file_tenure_v1_overview, 7);
 
 /**
  * An event in the cluster.
@@ -612,6 +664,13 @@ export type ClusterNote = Message<"tenure.v1.ClusterNote"> & {
    * @generated from field: string text = 2;
    */
   text: string;
+
+  /**
+   * True if a node has become unreachable.
+   *
+   * @generated from field: bool outage = 3;
+   */
+  outage: boolean;
 };
 
 /**
@@ -619,7 +678,7 @@ export type ClusterNote = Message<"tenure.v1.ClusterNote"> & {
  * Use `create(ClusterNoteSchema)` to create a new message.
  */
 export const ClusterNoteSchema: GenMessage<ClusterNote> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_overview, 7);
+  messageDesc(file_tenure_v1_overview, 8);
 
 /**
  * The usage of a cluster-wide limit.
@@ -655,7 +714,7 @@ export type LimitUse = Message<"tenure.v1.LimitUse"> & {
  * Use `create(LimitUseSchema)` to create a new message.
  */
 export const LimitUseSchema: GenMessage<LimitUse> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_overview, 8);
+  messageDesc(file_tenure_v1_overview, 9);
 
 /**
  * @generated from message tenure.v1.GetOverviewRequest
@@ -714,7 +773,7 @@ export type GetOverviewRequest = Message<"tenure.v1.GetOverviewRequest"> & {
  * Use `create(GetOverviewRequestSchema)` to create a new message.
  */
 export const GetOverviewRequestSchema: GenMessage<GetOverviewRequest> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_overview, 9);
+  messageDesc(file_tenure_v1_overview, 10);
 
 /**
  * @generated from message tenure.v1.GetOverviewResponse
@@ -776,7 +835,8 @@ export type GetOverviewResponse = Message<"tenure.v1.GetOverviewResponse"> & {
   wallMs: bigint;
 
   /**
-   * Recent entries of the audit log, newest first.
+   * Recent entries of the audit log, newest first, without triggers. Consecutive entries with the same call, author
+   * and reason are merged into the newest.
    *
    * @generated from field: repeated tenure.v1.Change changes = 10;
    */
@@ -894,6 +954,13 @@ export type GetOverviewResponse = Message<"tenure.v1.GetOverviewResponse"> & {
    * @generated from field: int64 shared_limits_total = 28;
    */
   sharedLimitsTotal: bigint;
+
+  /**
+   * Everything that needs a person, most severe first. `nodes`, `groups`, `budgets` and `approvals` have the details.
+   *
+   * @generated from field: repeated tenure.v1.Attention attention = 29;
+   */
+  attention: Attention[];
 };
 
 /**
@@ -901,7 +968,7 @@ export type GetOverviewResponse = Message<"tenure.v1.GetOverviewResponse"> & {
  * Use `create(GetOverviewResponseSchema)` to create a new message.
  */
 export const GetOverviewResponseSchema: GenMessage<GetOverviewResponse> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_overview, 10);
+  messageDesc(file_tenure_v1_overview, 11);
 
 /**
  * @generated from enum tenure.v1.JobCondition
@@ -1056,6 +1123,65 @@ export enum JobCause {
  */
 export const JobCauseSchema: GenEnum<JobCause> = /*@__PURE__*/
   enumDesc(file_tenure_v1_overview, 1);
+
+/**
+ * @generated from enum tenure.v1.AttentionKind
+ */
+export enum AttentionKind {
+  /**
+   * @generated from enum value: ATTENTION_KIND_UNSPECIFIED = 0;
+   */
+  UNSPECIFIED = 0,
+
+  /**
+   * Nodes that are unreachable or not ready.
+   *
+   * @generated from enum value: ATTENTION_KIND_NODES = 1;
+   */
+  NODES = 1,
+
+  /**
+   * These three count occurrences.
+   *
+   * @generated from enum value: ATTENTION_KIND_HELD = 2;
+   */
+  HELD = 2,
+
+  /**
+   * @generated from enum value: ATTENTION_KIND_FAILED = 3;
+   */
+  FAILED = 3,
+
+  /**
+   * @generated from enum value: ATTENTION_KIND_MISSED = 4;
+   */
+  MISSED = 4,
+
+  /**
+   * Exhausted budgets.
+   *
+   * @generated from enum value: ATTENTION_KIND_BUDGETS = 5;
+   */
+  BUDGETS = 5,
+
+  /**
+   * Jobs that cannot start, or are overdue.
+   *
+   * @generated from enum value: ATTENTION_KIND_BLOCKED = 6;
+   */
+  BLOCKED = 6,
+
+  /**
+   * @generated from enum value: ATTENTION_KIND_APPROVALS = 7;
+   */
+  APPROVALS = 7,
+}
+
+/**
+ * Describes the enum tenure.v1.AttentionKind.
+ */
+export const AttentionKindSchema: GenEnum<AttentionKind> = /*@__PURE__*/
+  enumDesc(file_tenure_v1_overview, 2);
 
 /**
  * A summary of all jobs, for the dashboard and on-call engineers.

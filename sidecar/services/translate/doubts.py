@@ -1,0 +1,35 @@
+"""Classifies effects in doubt, so that those with the same question can be listed and settled together."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from tenure.v1 import job_pb2
+
+from sidecar.core.coordination.records import Record, RecordState
+from sidecar.core.jobs.runs.progress import UNRECORDED
+from sidecar.story.facts import is_held_turn
+
+
+class DoubtKind(NamedTuple):
+    function: str
+    cause: job_pb2.DoubtCause.ValueType
+
+
+def kind_of(record: Record) -> DoubtKind:
+    return DoubtKind("" if record.effect is None else record.effect.name, cause_of(record))
+
+
+def cause_of(record: Record) -> job_pb2.DoubtCause.ValueType:
+    if record.state is not RecordState.UNKNOWN:
+        return job_pb2.DOUBT_CAUSE_UNSPECIFIED
+    if record.holds_whole_path:
+        return job_pb2.DOUBT_CAUSE_LEFT_PATH
+    if is_held_turn(record.key):
+        return job_pb2.DOUBT_CAUSE_HELD_TURN
+    if record.effect is not None and record.effect.placement.stands_for:
+        return job_pb2.DOUBT_CAUSE_CHANGED_CALL
+    if record.error == UNRECORDED:
+        return job_pb2.DOUBT_CAUSE_RESTORED
+    # Below feature level 5, only the missing report shows that the session has ended.
+    return job_pb2.DOUBT_CAUSE_AGENT_LOST if record.orphaned or not record.error else job_pb2.DOUBT_CAUSE_ERROR
