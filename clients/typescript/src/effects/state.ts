@@ -106,7 +106,7 @@ export class RunState {
 
   constructor(
     readonly context: RunContext,
-    private readonly account: Account,
+    readonly account: Account,
   ) {
     this.path = new Path(context);
     this.approvals = new Approvals(context, this.path);
