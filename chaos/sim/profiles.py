@@ -74,6 +74,8 @@ class Shape:
     # If True, runs store steps and have effects with unknown outcomes, and some workers use the key
     # format of release 0.1.0.
     effects: bool = False
+    # True if all jobs have one priority, and workers often hand their runs over or lose their session during an effect.
+    deploys: bool = False
     healthy: bool = False  # True if none of the faults can make an agent lose its session
     new_job_weight: int = 0  # relative weight of the operator action that defines an additional job
     stubborn_per_thousand: int = 0  # probability that an agent keeps using a lease or session that it has lost
@@ -592,6 +594,11 @@ PROFILES: dict[str, Profile] = {
             switch_weight=3,
             effects=True,
         ),
+        seconds=(12, 16),
+    ),
+    "jobs-deploys": Profile(
+        "jobs that take turns for slots, on agents that hand their runs over and report outcomes late",
+        replace(_JOBS, job_count=12, faults=(("kill", 10), ("snapshot", 10)), effects=True, deploys=True),
         seconds=(12, 16),
     ),
     "jobs-cut-off": Profile(

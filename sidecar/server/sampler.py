@@ -9,8 +9,8 @@ from collections.abc import Callable, Sequence
 from sidecar.consensus.connection import TransportCounters
 from sidecar.consensus.files import DiskSpace
 from sidecar.consensus.log_store import SqliteLogStore
-from sidecar.core.jobs.reasons import Why, parse
 from sidecar.core.coordination.records import LATE
+from sidecar.core.jobs.reasons import Why, parse
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.duties.timer import round_to_beat
 from sidecar.observability.logs import Log

@@ -34,8 +34,8 @@ class Agent:
     async def complete(self, run: job_pb2.Run, result: bytes = b"") -> None:
         await self.stub.CompleteRun(job_pb2.CompleteRunRequest(**self._named(run), result=result), timeout=10)
 
-    async def fail(self, run: job_pb2.Run, error: str, *, retryable: bool) -> None:
-        request = job_pb2.FailRunRequest(**self._named(run), error=error, retryable=retryable)
+    async def fail(self, run: job_pb2.Run, error: str, *, retryable: bool, **how: Any) -> None:
+        request = job_pb2.FailRunRequest(**self._named(run), error=error, retryable=retryable, **how)
         await self.stub.FailRun(request, timeout=10)
 
     async def step(self, run: job_pb2.Run, name: str, detail: str, duration_ms: int) -> None:

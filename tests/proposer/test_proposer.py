@@ -56,7 +56,7 @@ from sidecar.proposer.proposer import STOPS_HEADROOM, Captured
 from sidecar.server.assembly import proposer_settings
 from tests.consensus.harness import ManualClock
 from tests.proposer.followers import entry, follower_with
-from tests.support.proposing import Call, ProposingCluster, ProposingHost, acquire, kinds, open_session, release
+from tests.support.proposing import Call, ProposingCluster, ProposingHost, acquire, kinds, open_session
 
 
 @pytest.fixture

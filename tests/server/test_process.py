@@ -20,7 +20,7 @@ from typing import Any
 import grpc
 import pytest
 import tenure
-from tenure.v1 import job_pb2, job_pb2_grpc, lease_pb2, session_pb2
+from tenure.v1 import dedup_pb2, dedup_pb2_grpc, job_pb2, job_pb2_grpc, lease_pb2, session_pb2
 
 from sidecar.config.settings import Settings
 from sidecar.consensus.files import DiskSpace
@@ -766,6 +766,10 @@ async def test_job_outcomes_appear_in_metrics(folder: Path, started: list[Proces
             await end(jobs(channel), ending, own)
         await jobs(channel).TriggerJob(trigger, timeout=10)
         await jobs(channel).TriggerJob(trigger, timeout=10)  # skipped: the one before waits
+        dedup = dedup_pb2_grpc.DedupServiceStub(channel)
+        await dedup.BeginRecord(dedup_pb2.BeginRecordRequest(**mine, key="k"), timeout=10)
+        late = dedup_pb2.CompleteRecordRequest(**mine, key="k", attempt=1, lost_session_id=mine["session_id"])
+        await dedup.CompleteRecord(late, timeout=10)
     text = node.get("metrics")[1]
     for line in (
         'tenure_occurrences_ended_total{outcome="succeeded",reason=""} 1.0',
@@ -773,6 +777,7 @@ async def test_job_outcomes_appear_in_metrics(folder: Path, started: list[Proces
         'tenure_occurrences_ended_total{outcome="cancelled",reason="operator"} 1.0',
         'tenure_occurrences_ended_total{outcome="skipped",reason="overlap"} 1.0',
         'tenure_runs_ended_total{cause="interrupted"} 1.0',
+        'tenure_late_outcomes_total{outcome="completed"} 1.0',
         "tenure_run_start_lateness_seconds_count 3.0",
         "tenure_interrupt_acknowledged_seconds_count 1.0",
         "tenure_jobs 1.0",

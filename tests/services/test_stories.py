@@ -214,3 +214,37 @@ async def test_forgotten_occurrence_is_not_found(scene):
     await scene.start()
     scene.named["sequence"] += 1
     assert (await refused(scene.story())).code == Code.NOT_FOUND
+
+
+async def test_hand_over_is_no_failure(scene):
+    await scene.start()
+    async with agent(scene.stubs.address) as one:
+        run = await one.claim("mail")
+        await one.report(run, Call(number=1, kind=STEP, name="loop"), state=RUNNING)
+        await one.fail(run, "before send", retryable=True, worker_stopped=True, handed_over=True)
+    story = await scene.story()
+    (attempt,) = attempts(story)
+    assert attempt.text.startswith("Handed over") and attempt.detail == "before send"
+    assert not attempt.failed and not story.HasField("failed_call")
+
+
+@pytest.mark.parametrize("happened", [True, False])
+async def test_late_outcome_is_listed(scene, happened):
+    await scene.start()
+    async with agent(scene.stubs.address) as lost:
+        about = {"tenant": "default", "key": f"{(await lost.claim('mail')).idempotency_key}/send"}
+        policy = dedup_pb2.OWNER_LOSS_POLICY_UNKNOWN
+        begin = dedup_pb2.BeginRecordRequest(**about, session_id=lost.session, name="send", owner_loss=policy)
+        await lost.dedup.BeginRecord(begin, timeout=DEADLINE_S)
+    async with agent(scene.stubs.address) as back:
+        await back.fail(await back.claim("mail"), "in doubt", retryable=True)
+        about |= {"session_id": back.session, "lost_session_id": lost.session}
+        if happened:
+            await back.dedup.CompleteRecord(dedup_pb2.CompleteRecordRequest(**about, attempt=1), timeout=DEADLINE_S)
+        else:
+            await back.dedup.FailRecord(dedup_pb2.FailRecordRequest(**about, retryable=True), timeout=DEADLINE_S)
+        await back.complete(await back.claim("mail"))
+    story = await scene.story()
+    assert calls(attempts(story)[0]) == [("send", "done" if happened else "failed")]
+    text = f"A lost replica reconnected and reported: send {'happened' if happened else 'can be retried'}"
+    assert text in [each.text for each in story.periods]

@@ -145,6 +145,10 @@ class SpecMaker:
             history_count=world.between(1, 12),
             history_age_ms=60_000,
         )
+        if world.shape.deploys:
+            spec = replace(spec, priority=0)
+        if world.shape.deploys and not once:
+            spec = replace(spec, on_holder_loss=HolderLoss.RETRY, retry=replace(spec.retry, attempts_max=2))
         return self._with_budget(spec) if world.shape.budgets else spec
 
     def _with_budget(self, spec: JobSpec) -> JobSpec:

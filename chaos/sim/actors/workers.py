@@ -20,6 +20,7 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any, cast
 
+from msgspec.structs import replace
 from tenure.v1 import job_pb2, session_pb2
 
 from chaos.sim.actors.agents import Agent, SessionOver, SidecarCall, Step, Wait
@@ -178,6 +179,7 @@ class Worker(Agent):
         self._stream: SidecarStream | None = None
         self._plain_keys = False  # chosen at each restart; if False, the worker forms keys as release 0.1.0 does
         self._follows_paths = False  # as announced with the served jobs
+        self._unreported: dict[str, CompleteRecord | FailRecord] = {}  # the outcomes of effects, by key
         self.leaving = False
 
     # ---- lifecycle -----------------------------------------------------------------------------------------------
@@ -191,18 +193,22 @@ class Worker(Agent):
         world = self._world
         yield from self._open()
         slots = world.between(1, 3)
-        polls = world.chance(200)
+        polls = world.chance(200) and not world.shape.deploys
         self._follows_paths = False
         # Imitate a rollback of the agents: after a third of the simulation, most workers form idempotency keys as
         # release 0.1.0 does.
-        if world.shape.effects:
+        if world.shape.deploys:
+            self._plain_keys = self._level() >= 2
+        elif world.shape.effects:
             rolled_back = not polls and world.now_us > world.shape.duration_us // 3 and world.chance(700)
             self._plain_keys = self._level() >= 2 and not rolled_back
         elif world.shape.budgets:
             self._plain_keys = self._level() >= 4  # only such a worker asks for actions
+        if self._unreported:
+            self._run(self._report_late(), self._life, background=True)
         if not polls:
             yield from self._serve(self._jobs, slots)
-        for _ in range(world.between(3, 12)):
+        for _ in range(world.between(1, 4) if world.shape.deploys and not world.calm else world.between(3, 12)):
             if self.leaving:
                 break
             yield self._sleep(world.between(100 * MILLISECOND, 1_500 * MILLISECOND))
@@ -220,6 +226,16 @@ class Worker(Agent):
                 yield from self._serve(served, world.between(1, 3))
         yield from self._leave(polls=polls)
 
+    def _report_late(self) -> Step:
+        """Report the outcomes that earlier sessions have left, sometimes after an operator has settled them."""
+        yield self._sleep(self._world.between(0, 2_500 * MILLISECOND))
+        for outcome in list(self._unreported.values()):
+            if self._world.chance(200):  # Otherwise the next session repeats it, as after a lost response.
+                del self._unreported[outcome.key]
+            result = yield from self._call(replace(outcome, session=self._session, lost_session=outcome.session))
+            if isinstance(result, Rejected):
+                self._world.reach(f"late outcome refused: {result.reason.name.lower()}")
+
     def _serve(self, jobs: tuple[str, ...], slots: int) -> Step:
         # In one life out of three, a worker with plain keys acts like a client of release 0.3.0.
         self._follows_paths = self._plain_keys and self._level() >= 4 and self._life % 3 != 0
@@ -232,7 +248,8 @@ class Worker(Agent):
         """Shut down gracefully, as in a deployment: accept no new runs, wait for active runs, then stop the rest."""
         if not polls:
             yield from self._serve((), 0)
-        yield from self._wait_for_runs(self._world.between(0, 4 * SECOND))
+        if not self._world.shape.deploys:
+            yield from self._wait_for_runs(self._world.between(0, 4 * SECOND))
         for work in list(self._work.values()):
             self._world.reach("run ended by a deployment")
             work.stopped = True
@@ -522,8 +539,8 @@ class Worker(Agent):
             return
         if self._world.shape.effects and work.run.feature_level >= 3:
             yield from self._make_progress(work)
-        done = yield from self._write_parts(work)
-        if done:
+        fails_early = self._world.shape.deploys and work.run.attempt > 1 and self._world.chance(700)
+        if not fails_early and (yield from self._write_parts(work)):
             yield from self._finish(work)
         else:
             yield from self._give_up(work)
@@ -554,10 +571,21 @@ class Worker(Agent):
             if not isinstance(begun, RecordBegun) or begun.outcome is not BeginOutcome.NEW:
                 continue
             yield self._pause(work, world.between(5 * MILLISECOND, 150 * MILLISECOND))
+            if world.shape.deploys and run.feature_level >= 5 and not world.calm and world.chance(150):
+                not_done = FailRecord(**own, attempt=world.rng.choice((0, begun.attempt)), retryable=True)
+                self._lose_session_before(
+                    CompleteRecord(**own, attempt=begun.attempt) if world.chance(700) else not_done
+                )
             if self._may_act(work) and world.chance(800):
                 yield from self._call(CompleteRecord(**own, attempt=begun.attempt))
             else:
                 yield from self._call(FailRecord(**own, attempt=begun.attempt, retryable=False, in_doubt=True))
+
+    def _lose_session_before(self, outcome: CompleteRecord | FailRecord) -> None:
+        """Lose the session as in a crash, but keep an effect's outcome for the next one."""
+        self._unreported[outcome.key] = outcome
+        self._crash()
+        raise SessionOver
 
     def _write_parts(self, work: Work) -> Step:
         """Write the parts of the effect, starting at the last checkpoint. Return True if all parts were written."""
@@ -703,6 +731,7 @@ class Worker(Agent):
             tenant=run.tenant, session=self._session, run=run.run_id, token=run.token, error="sim",
             retryable=work.stopped or world.chance(850), retry_after_ms=500 if world.chance(100) else 0,
             worker_stopped=work.stopped and self._level() >= 2,
+            handed_over=work.stopped and not work.needed and run.feature_level >= 5 and run.token % 4 != 0,
             spent=work.spent, needed=work.needed, not_now=bool(work.needed),
         )  # fmt: skip
         yield from self._report_result(work, fail)

@@ -22,6 +22,7 @@ from chaos.sim.checkers.due_times import due_times
 from chaos.sim.checkers.limits import LimitChecker
 from chaos.sim.checkers.progress import IN_DOUBT, OccurrenceKey, Progress, ProgressChecker
 from chaos.sim.checkers.tenants import TenantChecker
+from chaos.sim.checkers.turns import TurnChecker
 from chaos.sim.world.world import World
 from sidecar.core.commands import (
     ApplyJobs,
@@ -104,6 +105,7 @@ class OccurrenceModel:
     # True if waiting for a budget, an approval or a switch may have extended the starting deadline. A late start is
     # then not a violation.
     gated: bool = False
+    client: tuple[bool, bool] = (False, False)  # whether a worker of it has formed plain keys, and followed paths
     first_level: int = 0  # the feature level at the first attempt
     progress: Progress = field(default_factory=Progress)
     payload: bytes | None = None  # a trigger's own payload, or a one-shot job's payload at its due time
@@ -169,8 +171,10 @@ class JobChecker:
         self._no_failure = False  # True if the current request ends a run by a deferral or a worker shutdown
         self._nothing_done = False  # True if the current request ends a run that had no effect
         self._retry_after_ms = 0  # the shortest delay that the current request allows before the next attempt
+        self._handed_over = ""  # the run that the current request hands over
         self._trigger: TriggerJob | None = None  # the current command, if it is a trigger
         self._serving: dict[str, tuple[tuple[str, ...], int]] = {}
+        self._clients: dict[str, tuple[bool, bool]] = {}  # by live session; see ``OccurrenceModel.client``
         self._labels: dict[str, dict[str, str]] = {}
         self._starts: deque[int] = deque()
         self._last_token = 0
@@ -181,6 +185,7 @@ class JobChecker:
         self.budgets = BudgetChecker(world.checkers)
         self.effects, self.progress = Effects(self), ProgressChecker(self)
         self.accepted = AcceptedWorkChecker(self)
+        self._turns = TurnChecker(self)
 
     @property
     def now_us(self) -> int:
@@ -214,6 +219,7 @@ class JobChecker:
         self._no_failure = isinstance(command, FailRun) and (command.worker_stopped or command.not_now)
         self._nothing_done = self._no_failure and isinstance(command, FailRun) and command.nothing_done
         self._retry_after_ms = _shortest_delay_ms(command) if isinstance(command, FailRun) else 0
+        self._handed_over = command.run if isinstance(command, FailRun) and command.handed_over else ""
         self._trigger = command if isinstance(command, TriggerJob) else None
         expected = self._settle(host, command) if isinstance(command, SettleDue) else {}
         for event in events:
@@ -232,6 +238,7 @@ class JobChecker:
                 self.reach(f"switch {event.cause}")
             elif event.kind in (Kind.SESSION_EXPIRED, Kind.SESSION_CLOSED):
                 self._ended_sessions[event.session] = None
+                self._clients.pop(event.session, None)
             elif event.kind in _HANDLERS:
                 _HANDLERS[event.kind](self, host, event)
         for key in dict.fromkeys((*expected, *(_key(event)[:2] for event in self._settlement_events))):
@@ -266,6 +273,7 @@ class JobChecker:
             return
         if isinstance(command, ServeJobs):
             self._serving[command.session] = (command.jobs, command.slots)
+            self._clients[command.session] = (command.plain_keys, command.follows_paths)
             self.progress.follows_paths[command.session] = command.follows_paths
         elif isinstance(command, OpenSession) and isinstance(result, SessionOpened):
             own = {"agent": command.agent, "version": command.version, "host": command.host}
@@ -347,6 +355,7 @@ class JobChecker:
     def _on_job_deleted(self, host: str, stamp: Stamp, event: Event) -> None:
         key = (event.tenant, event.subject)
         model = self.jobs.pop(key)
+        self._turns.on_job_deleted(key)
         self.reach("job deleted")
         self._check_all_settled(host, key, model, stamp.wall_ms, "none")
         self._settled_before[key] = max(self._settled_before.get(key, 0), model.settled_ms)
@@ -534,12 +543,15 @@ class JobChecker:
         if not (self.fits(event.session, key) and (claimed or self.has_slot(event.session, key[1]))):
             self.violation("wrong-worker", host, f"{event.run} of {key} goes to {event.session}")
         self.progress.on_run_assigned(host, key, event)
+        if self._level >= 5 and not claimed:
+            self._turns.on_run_assigned(host, key, event)
         self._check_start_rate(host, event)
         self._limits.on_run_started(host, event, self.jobs[key[:2]].spec.limits)
         if event.token <= self._last_token:
             self.violation("run-token", host, f"{event.run}: token {event.token} after {self._last_token}")
         self._last_token = event.token
         row.state, row.run, row.attempts = "running", event.run, row.attempts + 1
+        row.client = max(row.client, self._clients.get(event.session, row.client))
         row.first_level = row.first_level or self._level
         # A run that was claimed by polling reaches its agent at once. From feature level 2 on, a run that is sent over
         # a stream can reach its agent only after a ``DeliverRun`` command.
@@ -622,8 +634,10 @@ class JobChecker:
         row.run, row.state = "", "retrying"
         no_failure = event.cause in ("failed", "not_now") and self._no_failure
         doubted = not run.unacknowledged and self.progress.in_doubt(key)
-        if (event.cause == "lost" and self._level >= 2) or no_failure or doubted or event.cause == "approval":
+        is_planned = event.cause in ("approval", "handed_over")
+        if (event.cause == "lost" and self._level >= 2) or no_failure or doubted or is_planned:
             row.uncounted += 1
+        self._check_hand_over(host, event, run)
         if no_failure and self._nothing_done:
             row.delivered = False
         row.waits_since_ms, row.not_before_ms = event.cluster_ms, 0
@@ -639,6 +653,14 @@ class JobChecker:
         if event.cause == "lost" and self._world.shape.healthy and run.session not in self.excused:
             self.violation("run-lost", host, f"{event.run} of {key}, whose agent is at work")
         self.reach(f"run ended: {event.cause}{' without acknowledgement' if run.unacknowledged else ''}")
+
+    def _check_hand_over(self, host: str, event: Event, run: RunModel) -> None:
+        """Check that a run ends as handed over exactly if a stopping worker may hand it over, and has done so."""
+        is_stopping = not all(self._serving.get(run.session, ((), 0)))
+        is_offered = event.run == self._handed_over and is_stopping and not run.cause and event.cause != "lost"
+        expected = is_offered and self.jobs[run.key[:2]].spec.delivery is not Delivery.AT_MOST_ONCE
+        if expected != (event.cause == "handed_over"):
+            self.violation("hand-over", host, f"{event.run} of {run.key} ends {event.cause}")
 
     def _on_run_interrupted(self, host: str, event: Event) -> None:
         run = self.runs[event.run]
@@ -687,8 +709,14 @@ class JobChecker:
                 self.violation("pending-while-off", host, f"{key} is {row.state}, and its job is {mode.name}")
             if mode is SwitchMode.KILL and row.state == "running" and not self.runs[row.run].cause:
                 self.violation("not-interrupted", host, f"{row.run} of {key}, which is killed")
+            if row.state == "retrying" and row.not_before_ms and self._has_older_worker(key, row):
+                row.gated = True  # The wait for a newer client has a starting deadline of its own.
             if row.state == "retrying" and row.delivered and row.once and not row.reopened:
                 self.violation("attempts", host, f"{key} is delivered at most once, and retried after {row.attempts}")
+
+    def _has_older_worker(self, key: OccurrenceKey, row: OccurrenceModel) -> bool:
+        older = (session for session, client in self._clients.items() if client < row.client)
+        return any(serves(self._serving[session][0], key[1]) for session in older)
 
     def kill_bound_us(self, run: RunModel, grace_us: int, silence_us: int) -> int:
         """Return the latest time at which an agent may still act on a killed run."""

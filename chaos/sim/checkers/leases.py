@@ -323,9 +323,11 @@ class RecordHistory:
         self._checkers, self._leases = checkers, leases
         self._running: dict[str, Event] = {}  # key -> the event that started the current attempt
         self._completed: dict[str, None] = {}
+        self._unreported: dict[str, None] = {}  # keys whose latest attempt has neither a report nor a resolution
         self._fences: dict[str, tuple[str, int]] = {}  # key -> (lease, fencing token) of the current attempt
 
     def event(self, host: str, event: Event) -> None:
+        self._check_late_outcome(host, event)
         if event.kind is Kind.RECORD_BEGUN:
             other = self._running.get(event.subject)
             if other is not None:
@@ -344,6 +346,17 @@ class RecordHistory:
         elif event.kind in (Kind.RECORD_FAILED, Kind.RECORD_OWNER_LOST, Kind.RECORD_RESOLVED):
             self._running.pop(event.subject, None)
 
+    def _check_late_outcome(self, host: str, event: Event) -> None:
+        is_report = event.kind in (Kind.RECORD_COMPLETED, Kind.RECORD_FAILED)
+        if is_report and event.reason == "late":
+            self._checkers.world.reach(f"late outcome: {event.cause or 'completed'}")
+            if event.subject not in self._unreported:
+                self._checkers.violation("late-outcome", host, f"{event.subject} was already reported or resolved")
+        if event.kind is Kind.RECORD_BEGUN:
+            self._unreported[event.subject] = None
+        elif is_report or event.kind in (Kind.RECORD_RESOLVED, Kind.RECORD_FORGOTTEN):
+            self._unreported.pop(event.subject, None)
+
     def request(self, host: str, command: Command, events: Sequence[Event]) -> None:
         if isinstance(command, BeginRecord):
             if any(event.kind is Kind.RECORD_BEGUN and event.subject == command.key for event in events):
@@ -356,7 +369,7 @@ class RecordHistory:
 
     def _check_completion(self, host: str, command: CompleteRecord, event: Event) -> None:
         self._check_fence(host, command.key, "completed")
-        if (command.session, command.attempt) != (event.session, event.attempt):
+        if (command.lost_session or command.session, command.attempt) != (event.session, event.attempt):
             at_work = f"attempt {event.attempt} of {event.session} is at work"
             text = f"{command.key} is completed by attempt {command.attempt} of {command.session}, {at_work}"
             self._checkers.violation("late-completion", host, text)

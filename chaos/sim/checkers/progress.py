@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from sidecar.core.commands import BeginRecord, ResolveRecord, SaveStep, SwitchMode
+from sidecar.core.commands import BeginRecord, CompleteRecord, FailRecord, ResolveRecord, SaveStep, SwitchMode
 from sidecar.core.jobs.specification import Delivery
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.kernel.results import Done, RecordBegun, Result
@@ -66,7 +66,7 @@ class ProgressChecker:
         if event.kind in (Kind.RECORD_FAILED, Kind.RECORD_OWNER_LOST) and event.cause in ("in doubt", "unknown"):
             self._doubts[event.subject] = None
             self._jobs.reach(f"effect in doubt: {event.kind.name.lower()}")
-        elif event.kind in (Kind.RECORD_RESOLVED, Kind.RECORD_COMPLETED):
+        elif event.kind in (Kind.RECORD_RESOLVED, Kind.RECORD_COMPLETED, Kind.RECORD_FAILED):
             self._doubts.pop(event.subject, None)
         elif event.kind is Kind.RECORD_FORGOTTEN:
             self._decorated.pop(event.subject, None)
@@ -90,7 +90,7 @@ class ProgressChecker:
             self._on_effect_begun(host, command, events)
         elif isinstance(command, SaveStep) and isinstance(result, Done):
             jobs.occurrences[jobs.runs[command.run].key].progress.steps[command.key] = None
-        elif isinstance(command, ResolveRecord) and any(event.kind is Kind.RECORD_RESOLVED for event in events):
+        elif isinstance(command, ResolveRecord | CompleteRecord | FailRecord) and any(map(_settles, events)):
             self._on_effect_resolved(host, command.key, events)
 
     def _on_effect_begun(self, host: str, command: BeginRecord, events: Sequence[Event]) -> None:
@@ -152,3 +152,7 @@ class ProgressChecker:
             stored = machine.steps_of(run)
             if lost := [key for key in steps if key not in stored or stored[key].result is None]:
                 self._jobs.violation("progress-lost", host, f"{name} of {model.key} lacks the steps {lost}")
+
+
+def _settles(event: Event) -> bool:
+    return event.kind is Kind.RECORD_RESOLVED or event.reason == "late"

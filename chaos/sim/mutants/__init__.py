@@ -16,6 +16,7 @@ from chaos.sim.mutants import (  # noqa: F401
     consensus,
     controls,
     coordination,
+    deploys,
     edges,
     effects,
     jobs,

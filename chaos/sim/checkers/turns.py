@@ -1,0 +1,53 @@
+"""The checker for turns between the jobs of one tenant (feature level 5).
+
+A start is unfair if the same job has already started a run while another job was waiting, and that job could take the
+slot now. The checker judges only waits that nothing but a lack of slots explains.
+"""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from chaos.sim.checkers.progress import Jobs, OccurrenceKey
+from sidecar.core.jobs.specification import Mode
+from sidecar.core.kernel.events import Event
+
+
+class Queues(Jobs, Protocol):
+    def open_of(self, job: tuple[str, str]) -> list[OccurrenceKey]: ...
+    def fits(self, session: str, key: OccurrenceKey) -> bool: ...
+    def has_slot(self, session: str, job: str) -> bool: ...
+
+
+class TurnChecker:
+    def __init__(self, jobs: Queues) -> None:
+        self._jobs = jobs
+        self._started_ms: dict[tuple[str, str], int] = {}
+
+    def on_job_deleted(self, job: tuple[str, str]) -> None:
+        self._started_ms.pop(job, None)
+
+    def on_run_assigned(self, host: str, key: OccurrenceKey, event: Event) -> None:
+        previous_ms = self._started_ms.get(key[:2], 0)
+        self._started_ms[key[:2]] = event.cluster_ms
+        for job in self._jobs.jobs:
+            if job[0] != key[0] or job == key[:2] or not self._jobs.has_slot(event.session, job[1]):
+                continue
+            waiting = self._jobs.open_of(job)
+            if not waiting or not all(self._competes(each, key, event.session) for each in waiting):
+                continue
+            self._jobs.reach("a job waited for its turn")
+            rows = [self._jobs.occurrences[each] for each in waiting]
+            ready_ms = max(row.waits_since_ms + row.spec.jitter_ms for row in rows)
+            if max(ready_ms, self._started_ms.get(job, 0)) < previous_ms:
+                self._jobs.violation("job-turns", host, f"{key[1]} starts a second run while {job[1]} waits")
+
+    def _competes(self, waiting: OccurrenceKey, started: OccurrenceKey, session: str) -> bool:
+        row = self._jobs.occurrences[waiting]
+        spec = row.model.spec
+        is_new = row.state == "pending" and row.origin != "backfill" and not row.retried and row.spec == spec
+        is_bound = row.gated or spec.limits or spec.mode is Mode.SHADOW or waiting[1].startswith("recorded")
+        # An edit may have changed the priority of the started occurrence since its creation.
+        priority = max(each.priority for each in self._jobs.occurrences[started].model.specs.values())
+        may_start = self._jobs.effective(waiting[:2]) is None and self._jobs.fits(session, waiting)
+        return is_new and not is_bound and may_start and spec.priority >= priority
