@@ -82,3 +82,9 @@ def test_errors_expose_field_and_first_revision() -> None:
     assert errors.InvalidArgument("m", facts={"field": "ttl_ms"}).field == "ttl_ms"
     assert errors.Compacted("m", facts={"first_revision": "17"}).first_revision == 17
     assert errors.Compacted("m", facts={"first_revision": "x"}).first_revision == 0
+
+
+def test_call_cancelled_by_a_stopping_sidecar_can_fail_over() -> None:
+    cancelled = grpc.StatusCode.CANCELLED.value[0]
+    assert type(errors.from_detail(cancelled, "", None, read_only=True)) is errors.Unavailable
+    assert type(errors.from_detail(cancelled, "", None)) is errors.Indefinite

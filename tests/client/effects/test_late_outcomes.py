@@ -93,7 +93,7 @@ async def test_effect_of_a_lost_run_is_still_cancelled(address, why):
             finally:
                 seen.append("cancelled")
 
-    async with triggered(address, lambda run: send(), timeout=3 if why == "timeout" else 600) as job:
+    async with triggered(address, lambda run: send(), run_timeout=3 if why == "timeout" else 60) as job:
         await eventually(lambda: seen)
         if why == "kill":
             await job.client.set_switch("kill", "enough", job=job.name)

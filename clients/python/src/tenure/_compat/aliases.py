@@ -95,6 +95,7 @@ ALIASES = {
     "forks:LOOK_S": "_runtime.forks:POLL_S",
     "forks:THREADS_OF_GRPC": "_runtime.forks:GRPC_THREAD_PREFIXES",
     "forks:log": "_runtime.loop:log",
+    "frameworks.langchain:IGNORED": "_effects.graphs.arguments:IGNORED",
     "handlers": "_worker.handlers",
     "handlers:Body": "_worker.handlers:HandlerCall",
     "handlers:Surroundings": "_worker.handlers:CallerContext",

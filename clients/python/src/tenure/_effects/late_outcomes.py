@@ -25,7 +25,7 @@ def report_late(connection: Connection, key: str, sending: Coroutine[Any, Any, o
     def on_done(task: asyncio.Task[Any]) -> None:
         connection.late_reports.discard(task)
         if why := "the client was closed" if task.cancelled() else task.exception():
-            log.warning("the outcome of %r was not recorded, so it may be repeated or be in doubt: %s", key, why)
+            log.warning("the late outcome of %r was not recorded: %s", key, why)
 
     task = connection.spawn(sending)
     connection.late_reports.add(task)

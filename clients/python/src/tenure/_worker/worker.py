@@ -558,11 +558,11 @@ class Worker(Feed):
             known.run.account.apply_share(message.share)
         if known is not None and message.interrupted:
             deadlines.interrupt(known.run, deadlines.interrupt_of(message))
-        if known is not None or self._started.get(message.run_id) == session.id:
+        if known is not None or self._started.get(message.run_id) == message.session_id:
             return  # the handler was already started
         if not message.job or session.ended is not None:
             return  # An entry without a job name is only a summary, and the full run follows in a push.
-        self._started[message.run_id] = session.id
+        self._started[message.run_id] = message.session_id
         self._started.move_to_end(message.run_id)
         if len(self._started) > STARTED_REMEMBERED_MAX:
             self._started.popitem(last=False)

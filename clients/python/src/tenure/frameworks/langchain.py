@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import Annotated, Any
 from uuid import uuid4
 
+from tenure._compat.forwarding import forward_old_names
 from tenure._effects.drivers import IN_LOOP, IN_THREAD, Driver, bind_work, call_either, run_blocking
 from tenure._effects.graphs.arguments import list_configured, stabilize
 from tenure._loops.identity import plain_values
@@ -220,3 +221,6 @@ def _find_index(call: Any, messages: list[BaseMessage]) -> int | str:
 
 def _reply(call: Any, text: str, status: str = "success") -> ToolMessage:
     return ToolMessage(str(text), tool_call_id=call["id"], name=call["name"], status=status)
+
+
+forward_old_names(__name__)

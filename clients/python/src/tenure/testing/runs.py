@@ -15,6 +15,7 @@ from datetime import datetime
 from typing import Any, Literal, TypedDict, TypeVar, Unpack, overload
 
 from tenure import errors
+from tenure._jobs.calls import FINISH_TIMEOUT
 from tenure._providers.outages import forget_models
 from tenure._worker.handler_specs import specs_of
 from tenure._worker.handlers import check_handler, is_async, returns_awaitable
@@ -185,7 +186,8 @@ class _Case:
             client.job(self.job)(self._wrap_handler())
             sidecar.manual_sessions.add(client.session_id)
             stack.callback(sidecar.manual_sessions.discard, client.session_id)
-            working = asyncio.create_task(client.work())
+            # An explicit timeout keeps an effect that hangs from blocking a cancelled test.
+            working = asyncio.create_task(client.work(finish_timeout=float(FINISH_TIMEOUT)))
             ended = asyncio.create_task(connection.io_thread.run_async(lambda: self._run_attempts(sidecar, client)))
             try:
                 await asyncio.wait({working, ended}, return_when=asyncio.FIRST_COMPLETED)
