@@ -15,6 +15,7 @@ import type { Connection } from "../src/connection/types.js";
 import type { Account } from "../src/costs/account.js";
 import { limitName } from "../src/costs/backoff.js";
 import type { MeteredFetchOptions } from "../src/costs/fetch.js";
+import { modelOf } from "../src/costs/outages.js";
 import { rejectionIn } from "../src/costs/rejections.js";
 import { BudgetService, BudgetUnit, BudgetWindow } from "../src/generated/tenure/v1/budget_pb.js";
 import { JobService } from "../src/generated/tenure/v1/job_pb.js";
@@ -28,7 +29,7 @@ import { eventually, freePort, type Sidecar, startSidecar } from "./support/side
 
 type Work = (run: Run) => unknown;
 const MODEL = "claude-sonnet-4-5";
-const WAITS = { retry: { initial: "10m", max: "10m" } } as const;
+const WAITS = { retryInitial: "10m", retryMax: "10m" } as const;
 const quiet = { info() {}, warn() {}, error() {} };
 const warnings: string[] = [];
 const handlers = new Map<string, Work>();
@@ -114,12 +115,21 @@ async function useOf(name: string) {
   return { spent: Number(use.spent), inDoubt: Number(use.inDoubt), reserved: Number(use.reserved) };
 }
 
+/** Keeps the faults of one job from pausing the next, because all share the agent and the model. */
+function endBackoffs(): void {
+  const connection = currentRun.getStore()?.context.connection ?? assert.fail();
+  for (const path of ["chat/completions", "responses", "messages"]) {
+    modelOf(connection, limitName(`${server.url}/v1/${path}`, MODEL)).noteAnswer("");
+  }
+}
+
 /** Runs `work` as a new job, and returns the occurrence once the cluster has the report of its first run. */
 async function runJob(work: Work, options: Partial<JobOptions> = {}) {
   const name = `paid-${handlers.size}`;
   let started = false;
   handlers.set(name, (run) => {
     started = true;
+    endBackoffs();
     return work(run);
   });
   const definition = {

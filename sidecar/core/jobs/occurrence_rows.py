@@ -261,6 +261,16 @@ class Occurrence(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
         return (self.resumable or self.spared) and self.payload is not None and not self.shadow
 
     @property
+    def is_undone_trigger(self) -> bool:
+        """True if a trigger with its own payload has ended with work left, and no operator has given it up."""
+        return self.resumable and self.payload is not None and self.origin is Origin.TRIGGER and not self.is_resolved
+
+    @property
+    def is_resolved(self) -> bool:
+        """True if an operator has given the occurrence its outcome."""
+        return reasons.parse(self.reason).why is Why.RESOLVED
+
+    @property
     def is_deferred(self) -> bool:
         """True if the occurrence is waiting after a deferral. ``reason`` then names the agent that deferred it."""
         return self.state is OccurrenceState.RETRYING and reasons.parse(self.reason).why is Why.DEFERRED

@@ -17,6 +17,8 @@ Features that level 4 lacks
   * RESOLVED_CALLS: if an operator resolves an occurrence as succeeded, its reported calls give way like those of a
     success only on nodes that have loaded a snapshot since.
   * RETRIED_SUCCESSES: every success drops its payload, checkpoint, step results and decisions, and cannot be retried.
+  * REVIEW_ALERTS: a hold is notified as a failure, and any success of its job is a recovery.
+  * TRUSTED_PATTERNS: an approval target is trusted for one job at a time.
   * UNORDERED_PAYLOADS: a repeated trigger needs the same bytes. That stays so for these keys after the upgrade.
 """
 

@@ -133,18 +133,22 @@ async def test_replica_joins_the_pause_and_defers_untried_runs(cluster):
     machine = cluster[0].runtime.proposer.machine
 
     async def handler(run):
-        await provider.ask_often()
+        for _ in range(5):
+            with suppress(httpx2.HTTPError):
+                await provider.ask()
         await provider.ask()
 
     async with serving(cluster, handler):
         await ends_as(cluster, "FAILED")
         await eventually(lambda: machine._context.part(SharedLimits).table)
     async with serving(cluster, handler):
-        await trigger(cluster.stubs(), "ask")
-        await ends_as(cluster, "FAILED")
+        for failures in (4, 5, 6):
+            await trigger(cluster.stubs(), "ask")
+            await ends_as(cluster, "FAILED")
+            assert provider.failures == failures
         await trigger(cluster.stubs(), "ask")
         await eventually(lambda: occurrences(cluster)[-1].is_deferred)
-    assert provider.failures == 3 + 1
+    assert provider.failures == 6
 
 
 @pytest.mark.parametrize(("is_metered", "tokens"), [(True, 7), (False, 100)])

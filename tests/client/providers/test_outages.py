@@ -33,13 +33,15 @@ def test_one_bad_request_stops_no_other():
     model = Model()
     assert sum(time_out(model, 0, now) for now in range(3_600)) == 14
     assert model.admit(1, 3_600) == []
+    assert model.follows_replicas(0)
+    assert not model.follows_replicas(1)
 
 
 def test_timeouts_from_before_an_answer_pause_nothing():
     model = Model()
     model.note_answer(0)
     assert not any(model.note_unconfirmed(request, 0, 0) for request in range(9))
-    assert not model.may_be_down
+    assert not model.follows_replicas(1)
 
 
 def test_partial_outage_puts_no_request_at_fault():

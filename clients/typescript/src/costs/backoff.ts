@@ -44,7 +44,7 @@ export class Try {
   }
 
   async isAdmitted(): Promise<boolean> {
-    if (!this.#probed || !this.#model.mayBeDown) return this.#probed !== undefined;
+    if (!this.#probed || !this.#model.followsReplicas(this.#request)) return this.#probed !== undefined;
     const { connection, signal } = this.#context;
     try {
       await acquireLimit(connection, this.#limit, { wait: 0, signal });
@@ -52,7 +52,7 @@ export class Try {
       // Without an answer from the cluster, this replica's own backoff still applies.
       if (error instanceof TenureError && error.reason === "LIMIT_REACHED") {
         this.skip();
-        this.#model.joinBackoff(now());
+        this.#model.joinBackoff(this.#request, now());
       }
     }
     if (!this.#context.valid) this.skip();

@@ -55,8 +55,9 @@ export class Model {
   #backoff: Backoff | undefined;
   readonly #failed = new Map<string, FailedRequest>();
 
-  get mayBeDown(): boolean {
-    return this.#unanswered.size > 0;
+  /** Returns whether the request must also wait for the pauses of other replicas. */
+  followsReplicas(request: string): boolean {
+    return this.#backoff !== undefined || this.#unanswered.has(request);
   }
 
   /** Returns the backoffs that the request probes, or undefined if it must wait. */
@@ -68,10 +69,10 @@ export class Model {
   }
 
   /** Backs off because another replica does. */
-  joinBackoff(now: number): void {
-    if (!this.mayBeDown) return;
-    this.#backoff ??= new Backoff(now);
-    this.#backoff.until = now + PAUSE_MIN_MS;
+  joinBackoff(request: string, now: number): void {
+    const failed = this.#failed.get(request);
+    if (this.#backoff) this.#backoff.until = now + PAUSE_MIN_MS;
+    else if (failed) failed.backoff ??= new Backoff(now);
   }
 
   noteAnswer(request: string): void {
@@ -93,18 +94,16 @@ export class Model {
     return failed.faults >= FAILURES_MAX;
   }
 
-  /** Notes that a counted failure may have been billed. Returns the time for which the whole model now pauses. */
+  /** Notes that a counted failure may have been billed. Returns the pause to share with other replicas, or 0. */
   noteUnconfirmed(request: string, answersBefore: number, now: number): number {
     const failed = this.#failed.get(request);
-    if (failed && ++failed.unconfirmed >= FAILURES_MAX) {
-      failed.backoff ??= new Backoff(now);
-      failed.backoff.pause(now);
-    }
+    if (failed && ++failed.unconfirmed >= FAILURES_MAX) failed.backoff ??= new Backoff(now);
+    const ownPause = failed?.backoff?.pause(now) ?? 0;
     // A request can time out long after the model has recovered.
     if (this.answers > answersBefore) return 0;
     if (!this.#backoff) {
       this.#unanswered.add(request);
-      if (this.#unanswered.size < FAILURES_MAX) return 0;
+      if (this.#unanswered.size < FAILURES_MAX) return ownPause;
       this.#backoff = new Backoff(now);
     }
     return this.#backoff.pause(now);

@@ -40,7 +40,7 @@ class Try:
         self._probed = self._model.admit(self._request, run.session.clock())
 
     async def is_admitted(self, driver: Driver) -> bool:
-        if self._probed is None or not self._model.may_be_down:
+        if self._probed is None or not self._model.follows_replicas(self._request):
             return self._probed is not None
         try:
             await driver.io(self._run.connection.io_thread, lambda: self._limit.take(wait=0))
@@ -48,7 +48,7 @@ class Try:
             # Without an answer from the cluster, this replica's own backoff still applies.
             if error.reason == "LIMIT_REACHED":
                 self.skip()
-                self._model.join_backoff(self._run.session.clock())
+                self._model.join_backoff(self._request, self._run.session.clock())
                 return False
         self._run.raise_if_cancelled()
         return True

@@ -69,9 +69,9 @@ class Model:
         self._backoff: _Backoff | None = None
         self._failed: OrderedDict[int, _FailedRequest] = OrderedDict()
 
-    @property
-    def may_be_down(self) -> bool:
-        return bool(self._unanswered)
+    def follows_replicas(self, request: int) -> bool:
+        """Return whether the request must also wait for the pauses of other replicas."""
+        return self._backoff is not None or request in self._unanswered
 
     def admit(self, request: int, now: float) -> list[_Backoff] | None:
         """Return the backoffs that the request probes, or None if it must wait."""
@@ -84,12 +84,13 @@ class Model:
                 each.pause(now)
             return backoffs
 
-    def join_backoff(self, now: float) -> None:
+    def join_backoff(self, request: int, now: float) -> None:
         """Back off because another replica does."""
         with _lock:
-            if self._unanswered:
-                self._backoff = self._backoff or _Backoff(now)
+            if self._backoff is not None:
                 self._backoff.until = now + PAUSE_MIN_S
+            elif (failed := self._failed.get(request)) is not None:
+                failed.backoff = failed.backoff or _Backoff(now)
 
     def note_answer(self, request: int) -> None:
         with _lock:
@@ -111,20 +112,21 @@ class Model:
             return failed.faults >= FAILURES_MAX
 
     def note_unconfirmed(self, request: int, answers_before: int, now: float) -> float:
-        """Note that a counted failure may have been billed. Return the seconds for which the whole model now pauses."""
+        """Note that a counted failure may have been billed. Return the pause to share with other replicas, or 0."""
+        own_pause = 0.0
         with _lock:
             if (failed := self._failed.get(request)) is not None:
                 failed.unconfirmed += 1
-                if failed.unconfirmed >= FAILURES_MAX:
+                if failed.backoff or failed.unconfirmed >= FAILURES_MAX:
                     failed.backoff = failed.backoff or _Backoff(now)
-                    failed.backoff.pause(now)
+                    own_pause = failed.backoff.pause(now)
             # A request can time out long after the model has recovered.
             if self.answers > answers_before:
                 return 0.0
             if self._backoff is None:
                 self._unanswered.add(request)
                 if len(self._unanswered) < FAILURES_MAX:
-                    return 0.0
+                    return own_pause
                 self._backoff = _Backoff(now)
             return self._backoff.pause(now)
 
