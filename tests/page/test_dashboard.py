@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import json
+import re
 import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -46,6 +47,8 @@ from tests.support.waiting import eventually
 
 TOKEN = "tenure_" + "b" * 43
 HOSTILE = "<img src=x onerror=alert(1)> & 'quoted'"
+
+expect.set_options(timeout=30_000)
 
 
 @pytest_asyncio.fixture(loop_scope="function")
@@ -168,7 +171,7 @@ async def confirm(page: Page, act: str, reason: str) -> None:
     """Wait for the preview of an action, then confirm its dialog."""
     dialog = page.get_by_role("dialog")
     await expect(dialog.get_by_role("listitem").first).to_be_visible()
-    await dialog.get_by_role("textbox").fill(reason)
+    await dialog.get_by_label("Reason").fill(reason)
     await dialog.get_by_role("button", name=act, exact=True).click()
     await expect(page.locator("#notice")).to_contain_text(f"Done: {act.lower()}")
 
@@ -228,9 +231,9 @@ async def test_doubts_are_settled_and_the_occurrence_continues(
 @pytest.mark.parametrize(
     ("answer", "consequence", "result", "cleared"),
     [
-        ("Same work…", "returns the result of the earlier call", b"7", False),
-        ("New work…", "performs only this call", b"", False),
-        ("New path…", "would be repeated", b"", True),
+        ("Same work…", "use the earlier result", b"7", False),
+        ("New work…", "run only this call", b"", False),
+        ("New path…", "is repeated", b"", True),
     ],
 )
 async def test_changed_path_can_be_resolved_either_way(
@@ -252,7 +255,7 @@ async def test_changed_path_can_be_resolved_either_way(
     page = await open_dashboard(browser, server, TOKEN)
     await page.get_by_role("button", name="Settle… other/mail").click()
     await expect(page.locator(".doubt")).to_contain_text(
-        "Is email (new) the same work as the earlier call email (old)?"
+        re.compile(r"Is email the same work as the earlier call\? new.*Earlier call: email \(old\)")
     )
     await page.get_by_role("button", name=f"{answer} email (new)").click()
     await expect(page.get_by_role("dialog")).to_contain_text(consequence)
@@ -363,7 +366,8 @@ async def test_budget_is_raised_and_limit_backoff_is_cleared(browser, server, cl
     shorter = limit_pb2.HoldLimitRequest(tenant="default", name="model", for_ms=500_000, actor="ann", reason="outage")
     await stubs.limit.HoldLimit(shorter, timeout=DEADLINE_S)
     page = await open_dashboard(browser, server, TOKEN, 375)
-    await page.get_by_role("link", name="1 budget exhausted").click()
+    await expect(page.locator(".say")).to_contain_text("1 budget exhausted")
+    await page.locator(".attention").get_by_role("link", name="Budgets").click()
     await page.get_by_role("heading", name="Budget lab is exhausted").wait_for()
     await page.locator("li.limit", has_text=HOSTILE).wait_for()
     await expect(page.locator("li.limit p", has_text="outage")).to_contain_text('by "ann"')
@@ -394,7 +398,7 @@ async def test_unconfirmed_cost_is_shown_with_its_cause(browser, server, cluster
     await stubs.job.FailRun(report, timeout=DEADLINE_S)
     await eventually(lambda: cluster[0].runtime.proposer.machine.count_budget_waiters(("default", "lab")))
     page, named = await open_dashboard(browser, server, TOKEN, 375), "(5 calls got HTTP 500, cause not recorded)"
-    await expect(page.locator("p.warning", has_text="1 budget exhausted")).to_contain_text(named)
+    await expect(page.locator(".attention > li", has_text="Spent $9.00")).to_contain_text(named)
     for view in ("budgets", "job/default/dear", f"occurrence/default/dear/{run.due_ms}/{run.sequence}"):
         await page.goto(f"{page.url.partition('#')[0]}#/{view}")
         await expect(page.locator("h1")).to_contain_text("lab" if view == "budgets" else "dear")

@@ -30,8 +30,6 @@ __all__ = ["browser", "server"]
 
 VIEWER = "tenure_" + "v" * 43
 
-expect.set_options(timeout=30_000)
-
 
 @pytest_asyncio.fixture(loop_scope="function")
 async def cluster(tmp_path):
@@ -170,7 +168,7 @@ async def test_effect_is_settled_and_gets_its_result_later(cluster, visit):
         page = await visit(await ended(cluster.stubs(), "work"))
         await expect(page.locator(".cause")).to_contain_text(re.compile("in doubt.*send.*no answer"))
         await page.get_by_role("button", name="It happened…").click()
-        await expect(page.get_by_role("dialog")).to_contain_text("Without a result, the handler gets None")
+        await expect(page.get_by_role("dialog")).to_contain_text("Without a result, the handler receives None")
         await page.get_by_label("Reason").fill("it is in the mail log")
         await page.get_by_role("dialog").get_by_role("button", name="Settle").click()
         await page.get_by_role("button", name="Add the result…").click()
@@ -257,7 +255,7 @@ async def test_each_obstacle_offers_its_own_action(cluster, visit):
     await stubs.session.CloseSession(
         session_pb2.CloseSessionRequest(tenant="default", session_id=agent.session), timeout=DEADLINE_S
     )
-    await page.get_by_role("button", name="Settle…").click()
+    await page.get_by_role("button", name="It finished…").click()
     await confirm(page, "Settle", "it had finished")
     await succeeded(page)
 
@@ -341,10 +339,8 @@ async def test_job_links_to_occurrence_and_back_once_it_is_forgotten(cluster, br
     await expect(page.locator(".job-head h1")).to_have_text("a%#b c")
 
 
-@pytest.mark.parametrize(
-    ("button", "submit", "status"), [("Accept the new path…", "Settle", "Succeeded"), ("Give up…", "Give up", "Failed")]
-)
-async def test_whole_path_hold_has_two_buttons(cluster, visit, button, submit, status):
+@pytest.mark.parametrize(("button", "status"), [("Accept the new path…", "Succeeded"), ("Give up…", "Failed")])
+async def test_whole_path_hold_has_two_buttons(cluster, visit, button, status):
     codes = ["A1", "B2"]
     new_code = tenure.step(lambda: codes.pop(0), name="new_code")
     create = tenure.effect(lambda user, code: None, name="create", key="user")
@@ -361,7 +357,7 @@ async def test_whole_path_hold_has_two_buttons(cluster, visit, button, submit, s
         await expect(page.locator(".advice button")).to_have_text(["Accept the new path…", "Give up…"])
         await expect(page.locator(".periods")).not_to_contain_text("in doubt")
         await page.get_by_role("button", name=button).click()
-        await confirm(page, submit, "checked")
+        await confirm(page, "Settle", "checked")
         await expect(page.locator(".title .state")).to_have_text(status)
 
 

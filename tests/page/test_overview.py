@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from playwright.async_api import Browser, expect
+from playwright.async_api import Browser, Route, expect
+from tenure.v1 import switch_pb2
 
 from sidecar.web.server import DashboardServer
 from tests.page.test_dashboard import TOKEN, confirm, held_for_doubts, open_dashboard
@@ -11,7 +12,7 @@ from tests.page.test_dashboard import browser as browser
 from tests.page.test_dashboard import cluster as cluster
 from tests.page.test_dashboard import server as server
 from tests.services.cluster import Cluster
-from tests.services.work import apply, definition, trigger
+from tests.services.work import apply, clear_switch, definition, set_switch, trigger
 
 
 @pytest.mark.parametrize("width", [375, 1_440])
@@ -61,3 +62,37 @@ async def test_definition_is_in_plain_words(browser: Browser, server: DashboardS
         await expect(page.locator(".definition")).to_contain_text("gets up to 3 attempts")
         assert await page.locator(".definition pre").all_inner_texts() == ['{\n  "to": "ann"\n}'] * bool(token)
         await expect(page.locator("main")).not_to_contain_text("anybody")
+
+
+async def test_deploy_and_fleet_resume_look_healthy(
+    browser: Browser, server: DashboardServer, cluster: Cluster
+) -> None:
+    stubs = cluster.stubs(local=True)
+    page = await open_dashboard(browser, server, TOKEN)
+
+    async def add_surge(route: Route) -> None:
+        overview = await (await route.fetch()).json()
+        overview["teams"][0] |= {"agentsMost": "4", "agentsLost": lost}
+        await route.fulfill(json=overview)
+
+    lost = "0"
+    await page.route("**/OverviewService.GetOverview", add_surge)
+    switch = await set_switch(stubs, switch_pb2.SWITCH_SCOPE_FLEET, switch_pb2.SWITCH_MODE_PAUSE)
+    await clear_switch(stubs, switch.switch_id)
+    await expect(page.locator(".log")).to_contain_text("resumed everything")
+    await expect(page.locator(".say b")).to_have_count(0)
+    lost = "1"
+    await page.reload()
+    await expect(page.locator(".say b")).to_have_text("1 agent lost and not replaced.")
+    await page.unroute_all(behavior="wait")
+
+
+async def test_long_payload_leaves_approve_on_screen(
+    browser: Browser, server: DashboardServer, cluster: Cluster
+) -> None:
+    await apply(cluster.stubs(), definition("reply", approval={}))
+    await trigger(cluster.stubs(), "reply", payload=str([[0]] * 30).encode())
+    page = await open_dashboard(browser, server, TOKEN, 375)
+    await expect(page.locator(".approval")).to_contain_text("expires in")
+    await page.locator(".approval").evaluate("row => row.scrollIntoView()")
+    await expect(page.get_by_role("button", name="Approve…")).to_be_in_viewport(ratio=1)

@@ -107,10 +107,8 @@ async def test_a_restored_occurrence_needs_a_confirmation(
     await expect(dialog).to_contain_text("Each effect without a record is in doubt")
     await expect(dialog.locator("input[type=checkbox]:invalid")).to_have_count(1)
     await page.get_by_label("Retry it although").check()
-    await page.get_by_label("I checked that nothing ran").check()
-    await expect(dialog).to_contain_text("runs, even if it already happened")
     await confirm(page, "Retry", "the logs are empty")
-    assert not (await last(cluster.stubs(), "broken")).restored
+    assert (await last(cluster.stubs(), "broken")).retries == 1
 
     await page.get_by_role("button", name="Retry all…").click()
     await expect(dialog).to_contain_text("need the confirmation above")
@@ -189,5 +187,9 @@ async def test_job_view_reads_all_pages_of_runs_and_holds(
         await page.get_by_role("link", name="other/pay").first.click()
         await expect(page.get_by_role("button", name="Interrupt…")).to_have_count(3)
         await expect(page.get_by_text("Older occurrences are not shown")).to_be_visible()
-        await page.locator(".job-head").get_by_role("button", name="Settle…").click()
-        await expect(page.get_by_role("dialog")).to_contain_text("This job has 3 held occurrences")
+        await expect(page.get_by_role("button", name="Run now…")).to_have_count(0)
+        await page.get_by_role("link", name="List them all").click()
+        await expect(page.locator(".across-jobs .state")).to_have_text(["Running"] * 3 + ["Held"] * 3)
+        await page.get_by_role("link", name="Overview").click()
+        await page.get_by_role("button", name="Retry all… other/pay").click()
+        await expect(page.get_by_label("Include 3 occurrences of at-most-once jobs")).to_be_visible()

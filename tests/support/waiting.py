@@ -10,7 +10,7 @@ POLL_S = 0.01
 
 
 async def eventually(
-    predicate: Callable[[], object | Awaitable[object]], timeout_s: float = 10.0, what: str = ""
+    predicate: Callable[[], object | Awaitable[object]], timeout_s: float = 10.0, what: str = "", poll_s: float = POLL_S
 ) -> None:
     """Return once ``predicate`` (a function or coroutine function) is true; AssertionError when it is not in time."""
     deadline = time.monotonic() + timeout_s
@@ -21,7 +21,7 @@ async def eventually(
         if value:
             return
         assert time.monotonic() < deadline, f"not within {timeout_s:g} s: {what or predicate}"
-        await asyncio.sleep(POLL_S)
+        await asyncio.sleep(poll_s)
 
 
 def wait_until(predicate: Callable[[], object], timeout_s: float = 10.0, what: str = "") -> None:

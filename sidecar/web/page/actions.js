@@ -4,26 +4,26 @@ import { call, canAct, listAll } from './api.js'
 import { button, checkbox, choice, confirmAction, field, showNotice } from './dialog.js'
 import { differences } from './differences.js'
 import { author, h, occurrenceUrl, pluralize } from './dom.js'
-import { doubtCount, pathHolds } from './occurrence/doubts.js'
-import { isContinuable, needsNewerClient } from './reasons.js'
 import { retry } from './retry.js'
 import { duration, renderTime } from './units.js'
 
 const HOUR = 3_600_000
 const fullName = job => `${job.tenant}/${job.name}`
 
-export function jobActions(job, reload, retryAll = null) {
+// `forAll` is a button that stands in for those that concern only one occurrence.
+export function jobActions(job, reload, subject = fullName(job), forAll = null) {
   if (!canAct()) return []
   const condition = job.condition.replace('JOB_CONDITION_', '')
-  const action = (text, onclick) => button(text, onclick, fullName(job))
+  const action = (text, onclick) => button(text, onclick, subject)
   return [
-    retryAll ? action('Retry all…', retryAll) : job.canRetry && action('Retry…', () => retry(job, job, reload)),
-    condition === 'HELD' && action('Settle…', () => settle(job, reload)),
+    forAll || job.canRetry && action('Retry…', () => retry(job, job, reload)),
+    !forAll && condition === 'HELD' && action('Settle…', () => location.assign(occurrenceUrl({ ...job, job: job.name }))),
     // A range of missed due times cannot be retried, and neither can anything below feature level 3.
     condition === 'MISSED' && !job.canRetry && action('Backfill…', () => backfill(job, reload)),
     condition === 'FAILING' && Number(job.revision) > 1 && action('Roll back…', () => rollBack(job, 0, reload)),
     job.cause === 'JOB_CAUSE_AUTOMATIC_PAUSE' && action('Resume…', () => resume({ tenant: job.tenant, job: job.name, switchId: job.switchId, scope: 'SWITCH_SCOPE_JOB', mode: 'SWITCH_MODE_PAUSE' }, reload)),
-    !job.switchId && action('Stop…', () => stop(job, reload)),
+    // A deleted job, whose holds remain, has no revision.
+    !job.switchId && job.revision && action('Stop…', () => stop(job, reload)),
   ].filter(Boolean)
 }
 
@@ -134,38 +134,6 @@ export async function rollBack(job, revision, reload) {
     perform: async by => {
       const done = await call('JobService.RollbackJob', { ...by, tenant: job.tenant, name: job.name, toRevision: target.revision })
       return ['Undo', undo => call('JobService.RollbackJob', { ...undo, tenant: job.tenant, name: job.name, toRevision: done.fromRevision })]
-    },
-  })
-}
-
-const RESOLUTIONS = { SUCCEEDED: 'Finished: mark it as succeeded', RETRY: 'Not finished: continue it', FAILED: 'Not finished: mark it as failed' }
-const AT_MOST_ONCE = 'Warning: this job is at_most_once. Its handler starts again from the beginning. Stored steps and completed effects are not repeated, but anything else that it has already done happens twice.'
-
-// Open the dialog that settles the given occurrence or, by default, the job's oldest held occurrence.
-export async function settle(job, reload, one) {
-  const held = () => listAll('JobService.ListOccurrences', { tenant: job.tenant, job: job.name, heldOnly: true }, 'occurrences')
-  const row = one ?? (await held()).at(-1)
-  if (!row) return showNotice('No occurrence of this job needs review any more.')
-  // Effects in doubt must be settled first, and the occurrence's page lists them.
-  if (doubtCount(row) || pathHolds(row)) return location.assign(occurrenceUrl(row))
-  // Where Retry is available, it is the only way to continue the occurrence.
-  const resolutions = choice('resolution', row.canRetry ? { SUCCEEDED: RESOLUTIONS.SUCCEEDED, FAILED: RESOLUTIONS.FAILED } : RESOLUTIONS)
-  if (isContinuable(row)) resolutions.value = row.canRetry ? 'FAILED' : 'RETRY'
-  confirmAction({
-    question: `What was the outcome of ${fullName(job)}?`, submitLabel: 'Settle', reload,
-    fields: [field('Find out what the run did, then choose its outcome', resolutions)],
-    preview: async ({ resolution }) => {
-      const about = h('span', null, 'This concerns the occurrence that was due ', renderTime(row.dueWallMs), `, attempt ${row.attempt}. `, `This job has ${pluralize((await held()).length, 'held occurrence')}.`)
-      if (resolution !== 'RETRY') return [about, 'This cannot be undone.', row.canRetry && 'To continue the occurrence instead, cancel and use Retry.']
-      const { spec } = (await call('JobService.GetJob', { tenant: job.tenant, name: job.name })).job
-      return [about, 'The occurrence continues with the same keys as soon as an agent is free.',
-        needsNewerClient(row) && 'Upgrade an agent first: older clients could repeat its effects.',
-        spec.delivery === 'DELIVERY_AT_MOST_ONCE' && h('b', { class: 'warning' }, AT_MOST_ONCE)]
-    },
-    perform: async (by, { resolution }) => {
-      const { dueWallMs, sequence, attempt } = row
-      await call('JobService.ResolveOccurrence', { ...by, tenant: job.tenant, job: job.name, dueWallMs, sequence, attempt, resolution: `OCCURRENCE_RESOLUTION_${resolution}` })
-      return resolution === 'RETRY' && ['Undo', undo => cancelOccurrences(job, [row], undo)]
     },
   })
 }

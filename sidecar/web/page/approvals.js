@@ -35,15 +35,16 @@ export function renderFacts(approval) {
     approvedRevision && h('p', null, `Changes since approved revision ${approvedRevision}:`, !changes.length && ' none.'),
     changes.length > 0 && h('div', { class: 'diff' }, changes.map(each => h('span', { class: 'change' }, h('b', null, each.field), ' ',
       each.before && h('del', null, each.before), ' ', each.after && h('ins', null, each.after))), changesOmitted && `And ${pluralize(Number(changesOmitted), 'more field')}.`),
-    (size > 0 || approval.payloadDiffers) && [h('p', null, `Payload (${pluralize(size, 'byte')}):`), value(approval.payloadText)],
+    // For an action, the payload is only context, so it is not spread over many lines.
+    (size > 0 || approval.payloadDiffers) && [h('p', null, `Payload (${pluralize(size, 'byte')}):`), approval.function ? h('pre', null, approval.payloadText) : value(approval.payloadText)],
     !approval.function && h('p', null, `Estimated cost: ${cost(approval.estimate, '') || 'not known'}.`),
     approval.shortened && h('p', { class: 'soft' }, 'Some facts are shortened here. They are shown in full before a decision.'))
 }
 
 export function approvals(waiting, total, reload) {
   const actionButton = (approval, verb) => Object.assign(button(`${verb}…`, () => decide(approval, verb, reload)), { ariaLabel: `${verb}… ${approval.tenant}/${approval.job}, ${approval.approvalId}` })
-  const rows = waiting.map(each => h('li', { class: 'need', 'data-key': each.approvalId },
-    h('div', null, state('held', 'Pending'), h('div', null, h('a', { href: occurrenceUrl(each) }, 'due ', renderTime(each.dueWallMs)))),
+  const rows = waiting.map(each => h('li', { class: 'need approval', 'data-key': each.approvalId },
+    h('div', null, state('held', 'Pending'), h('div', null, h('a', { href: occurrenceUrl(each) }, 'expires ', renderTime(each.deadlineWallMs)))),
     h('div', null, jobLink({ tenant: each.tenant, name: each.job }), h('div', { class: 'soft' }, 'owner ', each.owner)),
     h('div', null, h('p', null, renderTimes(each.explanation)), renderFacts(each), h('p', { class: 'soft' }, 'If no one acts: ', describeDefault(each), '.')),
     h('div', { class: 'acts' }, canAct() && [actionButton(each, 'Approve'), actionButton(each, 'Reject')], link(each.runbookUrl, 'Job runbook'))))

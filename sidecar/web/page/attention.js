@@ -1,64 +1,97 @@
-// The jobs that need attention, with one row for each cause.
+// The list of what needs a person: unavailable nodes, one row for each cause among the jobs, and exhausted budgets.
 
 import { jobActions } from './actions.js'
 import { call, canAct } from './api.js'
+import { describeUsage, raise } from './budgets.js'
 import { button, confirmAction } from './dialog.js'
-import { condition, h, jobLink, link, occurrenceUrl, pluralize, section } from './dom.js'
+import { condition, h, jobLink, link, occurrenceUrl, pluralize, section, state } from './dom.js'
+import { settleGroup } from './occurrence/selection.js'
 import { describeRejections, listMembers, retryGroup, sendAll } from './retry.js'
-import { renderTime, renderTimes } from './units.js'
+import { number, renderTime, renderTimes } from './units.js'
 
-// For each cause: its section of the runbook, and its phrase for one job and for many.
-const CAUSES = {
-  HELD: ['TenureJobHeld', 'needs review', 'need review'],
-  FAILED: ['TenureJobFailed', 'is failing', 'are failing'],
-  MISSED: ['TenureJobMissed', 'did not run', 'did not run'],
-  AUTOMATIC_PAUSE: ['TenureJobFailed', 'has work queued behind an automatic pause', 'have work queued behind an automatic pause'],
-  BUDGET_MISSING: ['why-did-it-not-run', 'names a missing budget', 'name a missing budget'],
-  BUDGET_EXHAUSTED: ['TenureBudgetSpent', 'has an exhausted budget', 'have an exhausted budget'],
-  NO_WORKER: ['TenureJobWithoutWorker', 'has no agent', 'have no agent'],
-  NO_FREE_SLOT: ['TenureJobLate', 'has no free slot', 'have no free slot'],
-  WAITING: ['TenureJobLate', 'is late', 'are late'],
-  OVERDUE: ['TenureJobNotDoneInTime', 'is overdue', 'are overdue'],
+// The section of the runbook for each cause.
+const SECTIONS = {
+  HELD: 'TenureJobHeld',
+  FAILED: 'TenureJobFailed',
+  MISSED: 'TenureJobMissed',
+  AUTOMATIC_PAUSE: 'TenureJobFailed',
+  BUDGET_MISSING: 'why-did-it-not-run',
+  BUDGET_EXHAUSTED: 'TenureBudgetSpent',
+  NO_WORKER: 'TenureJobWithoutWorker',
+  NO_FREE_SLOT: 'TenureJobLate',
+  WAITING: 'TenureJobLate',
+  OVERDUE: 'TenureJobNotDoneInTime',
 }
-const lookUp = ({ cause = '' }) => CAUSES[cause.replace('JOB_CAUSE_', '')]
+const whatToDo = name => name && h('a', { href: `#/runbook/${name}` }, 'What to do')
+export const runbookLink = ({ cause = '' }) => whatToDo(SECTIONS[cause.replace('JOB_CAUSE_', '')])
 
-export const runbookLink = job => lookUp(job) && h('a', { href: `#/runbook/${lookUp(job)[0]}` }, 'What to do')
-export const describeCauses = (causes = []) => causes.map(each => `${pluralize(Number(each.jobs), 'job')} ${lookUp(each)[Number(each.jobs) === 1 ? 1 : 2]}`)
+const budgetName = (tenant, name) => tenant ? `${tenant}/${name}` : name
+const budgetOf = group => group.budget && budgetName(!group.fleetBudget && group.example.tenant, group.budget)
 
 // `showJobs(group)` restricts the table of all jobs to one group.
-export function attentionList({ groups, groupsTotal }, showJobs, reload) {
-  const rows = groups.map((group, index) => Number(group.count) === 1 ? jobRow(group, reload) : groupRow(group, index, showJobs, reload))
+export function attentionList({ attention = [], groups = [], groupsTotal, nodes = [], budgets = [] }, showJobs, reload) {
+  const named = kind => attention.find(each => each.kind === `ATTENTION_KIND_${kind}`)?.names ?? []
+  const findBudget = name => budgets.find(each => budgetName(each.tenant, each.name) === name)
+  const rows = [
+    ...nodes.filter(node => named('NODES').includes(node.nodeId)).map(node => nodeRow(node, nodes)),
+    ...groups.map((group, index) => groupRow(group, index, findBudget(budgetOf(group)), showJobs, reload)),
+    ...named('BUDGETS').filter(name => !groups.some(group => budgetOf(group) === name)).map(name => budgetRow(name, findBudget(name), reload)),
+  ]
   const hidden = Number(groupsTotal) > groups.length && h('span', { class: 'soft' }, `${groups.length} of ${pluralize(Number(groupsTotal), 'cause')}. The table of all jobs has the rest.`)
-  return section('Needs attention', hidden, h('ul', { class: 'attention' }, rows))
+  return rows.length > 0 && section('Needs attention', hidden, h('ul', { class: 'attention' }, rows))
 }
 
-const links = ({ example, budget }) => [budget && h('a', { href: '#/budgets' }, 'Budgets'), runbookLink(example), link(example.runbookUrl, 'Job runbook')]
-const explanation = job => [renderTimes(job.explanation), job.dueWallMs && ['. ', h('a', { href: occurrenceUrl({ ...job, job: job.name }) }, 'What happened', h('span', { class: 'hidden' }, ` to ${job.name}`))]]
-const otherwise = job => h('p', { class: 'soft' }, 'If no one acts: ', renderTimes(job.otherwise), '.')
+const soft = (...text) => h('div', { class: 'soft' }, text)
+const row = ({ key, kind = '', status, subject, diagnosis, actions }) => h('li', { class: `need ${kind}`, 'data-key': key },
+  h('div', null, status), h('div', null, subject), h('div', null, diagnosis), h('div', { class: 'acts' }, actions))
 
-function jobRow(group, reload) {
+const nodeRow = (node, nodes) => row({
+  key: `node ${node.nodeId}`,
+  status: state('failing', node.connected ? 'Not ready' : 'Unreachable'),
+  subject: [h('b', null, `Node ${node.nodeId}`), !node.connected && node.heardWallMs && soft('last report ', renderTime(node.heardWallMs))],
+  diagnosis: [h('p', null, node.connected ? node.notReadyReason : 'Check its machine and its network, and start its sidecar if it has stopped.'),
+    soft(`${nodes.filter(each => each.connected).length} of ${pluralize(nodes.length, 'node')} reachable. Jobs run as long as a majority is.`)],
+  actions: whatToDo(node.connected ? 'TenureNotReady' : 'TenureAway'),
+})
+
+const raiseButton = (budget, subject, reload) => canAct() && budget && button('Raise the budget…', () => raise(budget, reload), subject)
+const budgetsLink = () => h('a', { href: '#/budgets' }, 'Budgets')
+
+const budgetRow = (name, budget, reload) => row({
+  key: `budget ${name}`,
+  status: state('late', 'Exhausted'),
+  subject: h('b', null, `Budget ${name}`),
+  diagnosis: budget && describeUsage(budget),
+  actions: [raiseButton(budget, name, reload), budgetsLink(), whatToDo(SECTIONS.BUDGET_EXHAUSTED)],
+})
+
+function groupRow(group, index, budget, showJobs, reload) {
   const job = group.example
-  return h('li', { class: 'need', 'data-job': `${job.tenant}/${job.name}` },
-    h('div', null, condition(job), h('div', { class: 'soft' }, renderTime(job.sinceWallMs, ''))),
-    h('div', null, jobLink(job), h('div', { class: 'soft' }, 'owner ', job.owner)),
-    h('div', null, h('p', null, explanation(job)), otherwise(job)),
-    h('div', { class: 'acts' }, jobActions(job, reload, Number(job.failedTriggers) > 0 && (() => retryGroup(group, reload))), links(group)))
+  const count = Number(group.count)
+  const jobs = count > 1 ? `${pluralize(count, 'job')} of ${job.tenant}` : `${job.tenant}/${job.name}`
+  const more = count - group.names.length
+  const subject = `${jobs}, cause ${index + 1}`
+  const action = (text, onclick) => button(text, onclick, subject)
+  const isMany = count > 1 || group.occurrences > 1 || job.failedTriggers > 0
+  const forAll = canAct() && isMany && (group.doubt ? action('Review and settle…', () => settleGroup(group, reload)) : group.retryState && action('Retry all…', () => retryGroup(group, reload)))
+  const resumeAll = canAct() && job.cause === 'JOB_CAUSE_AUTOMATIC_PAUSE' && action('Resume all…', () => resumeGroup(group, reload))
+  return row({
+    key: group.groupId,
+    kind: count > 1 ? 'group' : '',
+    status: [condition(job), soft(renderTime(group.sinceWallMs, ''))],
+    subject: [group.occurrences > 1 && h('div', null, h('b', null, pluralize(number(group.occurrences), 'occurrence'))),
+      count > 1 ? [jobs, h('span', { class: 'soft' }, ': ', group.names.join(', '), more > 0 && ` and ${more.toLocaleString('en')} more`)] : jobLink(job),
+      soft(group.owners > 1 ? `${group.owners} owners` : job.owner && `owner ${job.owner}`)],
+    diagnosis: [(count > 1 || group.doubt || group.budget) && h('p', null, h('b', null, group.summary)),
+      // The summary of a doubt says it all, and its dialog has the error of each call.
+      h('p', null, count > 1 && ['For example, ', jobLink(job), ': '], !group.doubt && [renderTimes(job.explanation), '. '], storyLink(job)),
+      budget && describeUsage(budget), soft('If no one acts: ', renderTimes(job.otherwise), '.')],
+    actions: [raiseButton(budget, subject, reload), count > 1 ? [forAll, resumeAll, action('Show jobs', () => showJobs(group))] : jobActions(job, reload, subject, forAll),
+      h('p', { class: 'links' }, group.budget && budgetsLink(), runbookLink(job), link(job.runbookUrl, 'Job runbook'))],
+  })
 }
 
-function groupRow(group, index, showJobs, reload) {
-  const job = group.example, count = Number(group.count), more = count - group.names.length
-  const jobs = `${pluralize(count, 'job')} of ${job.tenant}`
-  const action = (text, onclick) => button(text, onclick, `${jobs}, cause ${index + 1}`)
-  return h('li', { class: 'need group' },
-    h('div', null, condition(job), h('div', { class: 'soft' }, renderTime(group.sinceWallMs, ''))),
-    h('div', null, h('b', null, jobs), h('div', { class: 'soft' }, group.names.join(', '), more > 0 && ` and ${more.toLocaleString('en')} more`),
-      h('div', { class: 'soft' }, group.owners > 1 ? `${group.owners} owners` : `owner ${job.owner}`)),
-    h('div', null, h('p', null, h('b', null, group.summary)), h('p', null, 'For example, ', jobLink(job), ': ', explanation(job)), otherwise(job)),
-    h('div', { class: 'acts' },
-      canAct() && group.retryState && action('Retry all…', () => retryGroup(group, reload)),
-      canAct() && job.cause === 'JOB_CAUSE_AUTOMATIC_PAUSE' && action('Resume all…', () => resumeGroup(group, reload)),
-      action('Show jobs', () => showJobs(group)), links(group)))
-}
+const storyLink = job => job.dueWallMs && h('a', { href: occurrenceUrl({ ...job, job: job.name }) }, 'What happened', h('span', { class: 'hidden' }, ` to ${job.name}`))
 
 function resumeGroup(group, reload) {
   let jobs = []

@@ -20,11 +20,12 @@ const amount = (use, value) => (isMoney(use) ? dollars : tokens)(value)
 const capWithRaise = use => number(use.cap.amount) + number(use.raised)
 const actionButton = (text, what, onclick) => canAct() && Object.assign(button(text, onclick), { ariaLabel: `${text} ${what}` })
 const unconfirmedNote = of => cost(of, '') && h('div', { class: 'soft' }, unconfirmed(of))
-export const unconfirmedIn = use => ({ [isMoney(use) ? 'usdMicros' : 'tokens']: use.inDoubt, causes: use.causes })
+const unconfirmedIn = use => ({ [isMoney(use) ? 'usdMicros' : 'tokens']: use.inDoubt, causes: use.causes })
 // An overrun is spent, but counts only against its own tenant.
 const counted = use => number(use.spent) - number(use.overrun)
 const isExhausted = use => counted(use) >= capWithRaise(use)
 export const isSpent = budget => budget.waiting > 0 || budget.uses.some(isExhausted)
+export const describeUsage = budget => budget.uses.map(use => h('p', null, `Spent ${amount(use, use.spent)} of ${amount(use, capWithRaise(use))} ${WINDOWS[use.cap.window]}${unconfirmed(unconfirmedIn(use), ', where ')}.`))
 
 // Project when the cap runs out, at the average spending rate of the current window. Return Infinity if the cap lasts
 // until the window ends, or if less than a tenth of the window has passed, which is too little data.

@@ -6,16 +6,19 @@ import { button } from './dialog.js'
 import { h, pluralize, state, table } from './dom.js'
 import { duration, now as clock, renderTime } from './units.js'
 
+// Count the agents that were lost and not replaced. One that stopped gracefully, as in a deploy, is not missing.
+export const countMissingAgents = ({ agents = 0, agentsMost = 0, agentsLost = 0 }) => Math.max(0, Math.min(agentsLost, agentsMost - agents))
+
 export function teams({ teams: all = [], lost = [], waitedFor = [] }, reload) {
   const most = `Peak in ${duration(clock() - Number(all[0]?.sinceWallMs ?? 0))}`
   const rows = all.map(team => {
-    const [agents, then] = [Number(team.agents ?? 0), Number(team.agentsMost ?? 0)]
-    return [h('b', null, team.tenant), agents < then ? h('b', { class: 'late' }, agents) : agents, then, team.agentsLost ?? 0, team.freeSlots ?? 0, team.runs ?? 0]
+    const agents = Number(team.agents ?? 0)
+    return [h('b', null, team.tenant), countMissingAgents(team) ? h('b', { class: 'late' }, agents) : agents, team.agentsMost ?? 0, team.agentsLost ?? 0, team.freeSlots ?? 0, team.runs ?? 0]
   })
   return [
     table([['Tenant'], ['Agents'], [most], ['Lost'], ['Free slots'], ['Runs']], rows, 'numbers'),
     lost.length > 0 && h('p', { class: 'soft' }, 'Recently lost: ', lost.slice(0, 3).map(({ wallMs, tenant, agent, host, nodeId, silent }, index) =>
-      [index > 0 && '; ', `${tenant}/${agent || 'unnamed agent'} on ${host || 'an unknown host'}${nodeId ? ` at ${nodeId}` : ''} `, renderTime(wallMs), silent ? ', connected but unresponsive' : ', connection lost']), '.'),
+      [index > 0 && '; ', `${tenant}/${agent || 'unnamed agent'} on ${host || 'an unknown host'}${nodeId ? ` at ${nodeId}` : ''} `, renderTime(wallMs), silent ? ', it or its sidecar stopped responding' : ', connection lost']), '.'),
     waitedFor.map(lease => h('p', { class: 'pages' }, `${pluralize(lease.waiterCount, 'agent')} ${lease.waiterCount === 1 ? 'is' : 'are'} waiting for the lease `, h('b', null, `${lease.tenant}/${lease.name}`), '. ', holders(lease, reload))),
   ]
 }

@@ -9,6 +9,7 @@ export const field = (text, input) => h('label', { class: 'field' }, h('span', n
 // `subject` completes the accessible name, so that no two buttons of a view have the same name.
 export const button = (text, onclick, subject) => h('button', { type: 'button', 'aria-label': subject && `${text} ${subject}`, onclick }, text)
 export const checkbox = (name, text, required) => h('label', { class: 'check' }, h('input', { type: 'checkbox', name, required }), text)
+export const warning = text => h('b', { class: 'warning' }, `Warning: ${text}`)
 export const choice = (name, options) => h('select', { name }, Object.entries(options).map(([value, text]) => h('option', { value }, text)))
 
 // Open a dialog that previews an action, asks for a reason, and performs the action.

@@ -1,6 +1,6 @@
 // The job view: the job's occurrences and their outcomes, its active runs, and its revisions with diffs.
 
-import { backfill, interrupt, jobActions, rollBack, settle, trigger } from './actions.js'
+import { backfill, interrupt, jobActions, rollBack, trigger } from './actions.js'
 import { call, canAct, listAll } from './api.js'
 import { approvals } from './approvals.js'
 import { runbookLink } from './attention.js'
@@ -8,7 +8,7 @@ import { button } from './dialog.js'
 import { differences } from './differences.js'
 import { author, condition, facts, h, link, occurrenceUrl, outcome, pluralize, recent, section, state } from './dom.js'
 import { doubtCount } from './occurrence/doubts.js'
-import { describeNotDone, isContinuable, withoutCommand, withoutHidden } from './reasons.js'
+import { dueTime, listUrl, nameOccurrence, summarize } from './occurrence/list.js'
 import { retry } from './retry.js'
 import { cost, duration, now, renderTime, renderTimes, unconfirmed } from './units.js'
 import { prepareValue } from './values.js'
@@ -25,7 +25,7 @@ export async function load(tenant, name) {
     call('ApprovalService.ListApprovals', { tenant, job: name }),
     listAll('JobService.ListOccurrences', { tenant, job: name, heldOnly: true }, 'occurrences'),
   ])
-  const summary = overview.jobs?.find(each => each.name === name) ?? { ...of, condition: 'JOB_CONDITION_FINE' }
+  const summary = overview.jobs?.find(each => each.name === name) ?? { ...of, revision: job.revision, condition: 'JOB_CONDITION_FINE' }
   return { job, occurrences, hasOlder, revisions, runs, next: upcoming.due ?? [], summary, waiting: pending.approvals ?? [], waitingTotal: Number(pending.total ?? 0), held }
 }
 
@@ -52,7 +52,7 @@ export function show({ job, occurrences, hasOlder, revisions, runs, next, summar
     waiting.length > 0 && approvals(waiting, waitingTotal, reload),
     h('div', { class: 'columns' },
       section('Occurrences', recent(summary.recent), h('ol', { class: 'due' }, occurrenceList(job, occurrences, held, revisions, next, reload)),
-        hasOlder && h('p', { class: 'soft pages' }, 'Older occurrences are not shown. ', h('code', null, 'tenure job occurrences'), ' lists them.')),
+        hasOlder && h('p', { class: 'soft pages' }, 'Older occurrences are not shown. ', h('a', { href: listUrl({ job: job.name }) }, 'List them all'))),
       h('div', null, activeRuns(runs, reload),
         definition(job),
         revisionList(job, revisions, reload))),
@@ -75,19 +75,15 @@ function occurrenceList(job, occurrences, held, revisions, next, reload) {
 const BACKFILLABLE = ['MISSED', 'SKIPPED', 'FAILED', 'CANCELLED']
 
 function due(job, row, held, reload) {
-  const many = Number(row.count ?? 0) > 1
-  const subject = `the occurrence due ${new Date(Number(row.dueWallMs)).toISOString()}${Number(row.sequence) ? `, sequence ${row.sequence}` : ''}`
+  const subject = nameOccurrence(row)
   const canBackfill = !row.canRetry && BACKFILLABLE.includes(row.state.replace('OCCURRENCE_STATE_', '')) && !Number(row.sequence) && !held.some(each => each.dueWallMs === row.dueWallMs)
   const actions = [
     row.canRetry && button('Retry…', () => retry(job, row, reload), subject),
-    (row.held || isContinuable(row)) && button('Settle…', () => settle(job, reload, row), subject),
+    row.held && button('Settle…', () => location.assign(occurrenceUrl(row)), subject),
     canBackfill && button('Backfill…', () => backfill(job, reload, row), subject),
   ].filter(Boolean)
-  const { steps = 0, effects = 0 } = row.progress ?? {}
-  const totals = [row.attempt > 1 && `${row.attempt} attempts`, steps > 0 && pluralize(Number(steps), 'step'), effects > 0 && pluralize(Number(effects), 'effect'), doubtCount(row) && `${doubtCount(row)} in doubt`, cost(row.cost, ''), unconfirmed(row.inDoubt)]
-  return h('li', { 'data-key': subject }, h('div', null, renderTime(row.dueWallMs), many && h('div', { class: 'soft' }, `and ${row.count - 1} earlier`)), outcome(row),
-    h('div', { class: 'story' }, h('a', { href: occurrenceUrl(row) }, withoutCommand(withoutHidden(row).error) || describeNotDone(row) || 'What happened', h('span', { class: 'hidden' }, `: ${subject}`)),
-      h('div', { class: 'soft' }, totals.filter(Boolean).join(', ')), canAct() && actions.length > 0 && h('div', { class: 'acts' }, actions)))
+  return h('li', { 'data-key': subject }, dueTime(row), outcome(row),
+    h('div', { class: 'story' }, summarize(row), canAct() && actions.length > 0 && h('div', { class: 'acts' }, actions)))
 }
 
 function definition({ spec, scheduleText }) {

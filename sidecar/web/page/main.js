@@ -7,6 +7,7 @@ import { showNotice } from './dialog.js'
 import { $, h, patch } from './dom.js'
 import * as job from './job.js'
 import * as leases from './leases.js'
+import * as occurrences from './occurrence/list.js'
 import * as occurrence from './occurrence/view.js'
 import * as overview from './overview.js'
 import * as runbook from './runbook.js'
@@ -21,6 +22,7 @@ function route() {
   const of = rest.map(part => /%(?![0-9a-f]{2})/i.test(part) ? part : decodeURIComponent(part))
   if (page === 'runbook' || page === 'cluster') return [runbook, page, ...of]
   if (page === 'budgets') return [budgets]
+  if (page === 'occurrences') return [occurrences, ...of]
   if (page === 'leases') return [leases]
   if (page === 'occurrence' && of[2]) return [occurrence, ...of]
   return page === 'job' && of[1] ? [job, ...of] : [overview]
@@ -77,7 +79,7 @@ function draw(elements, address) {
     [...document.querySelectorAll('main a, main button')].find(each => nameOf(each) === place)?.focus({ preventScroll: true })
   }
   currentAddress = address
-  for (const view of document.querySelectorAll('header nav a')) view.ariaCurrent = view.hash === (address || '#/') ? 'page' : null
+  for (const view of document.querySelectorAll('header nav a')) view.ariaCurrent = view.hash === `#/${address.split('/')[1] ?? ''}` ? 'page' : null
 }
 
 function updateLiveStatus() {

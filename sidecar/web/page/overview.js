@@ -3,13 +3,12 @@
 import { jobActions, resume } from './actions.js'
 import { call, canAct } from './api.js'
 import { approvals } from './approvals.js'
-import { attentionList, describeCauses } from './attention.js'
-import { isSpent, unconfirmedIn } from './budgets.js'
-import { cluster, teams } from './cluster.js'
+import { attentionList } from './attention.js'
+import { changeList, collectChanges } from './changes.js'
+import { cluster, countMissingAgents, teams } from './cluster.js'
 import { button } from './dialog.js'
 import { author, condition, h, jobLink, link, pluralize, recent, section, state, table } from './dom.js'
-import { isOutage } from './reasons.js'
-import { now as clock, renderTime, renderTimes, unconfirmed } from './units.js'
+import { now as clock, renderTime } from './units.js'
 import { timeline } from './timeline.js'
 
 const filter = { search: '', conditions: [], page: '', group: null }
@@ -31,27 +30,26 @@ export function show(now, reload) {
   const troubled = Number(now.troubledTotal ?? 0), pending = Number(now.approvalsTotal ?? 0)
   const total = (now.teams ?? []).reduce((sum, team) => sum + Number(team.jobs ?? 0), 0)
   const title = !now.status.ready ? 'Tenure is not ready' : troubled ? `${pluralize(troubled, 'job')} ${troubled === 1 ? 'needs' : 'need'} attention`
-    : pending ? `${pluralize(pending, now.approvals.some(each => each.function) ? 'request' : 'occurrence')} awaiting approval`
-    : total ? 'All jobs are healthy' : 'No jobs yet'
-  document.title = `${troubled ? `(${troubled}) ` : ''}Tenure`
+    : now.attention?.[0].text ?? (total ? 'All jobs are healthy' : 'No jobs yet')
+  document.title = `${now.attention ? `(${troubled || now.attention[0].count}) ` : ''}Tenure`
   const showJobs = async group => {
     Object.assign(filter, { search: '', conditions: [], page: '', group })
     await reload()
     document.querySelector('table.jobs')?.closest('section').scrollIntoView()
   }
-  const recentChanges = changes(now)
+  const recentChanges = collectChanges(now)
   const lately = timeline(now.teams ?? [], recentChanges.filter(each => each.mark))
   return [
     h('h1', { tabindex: -1 }, title),
-    summary(now),
+    summary(now, title),
     !total && h('p', { class: 'soft' }, 'Define a job in a file and run ', h('code', null, 'tenure job apply -f jobs.yaml'), '.'),
-    troubled > 0 && attentionList(now, showJobs, reload),
+    attentionList(now, showJobs, reload),
     pending > 0 && approvals(now.approvals, pending, reload),
     now.postponed?.length > 0 && deferredList(now.postponed, now.postponedTotal, reload),
     now.switches?.length > 0 && switchList(now.switches, now.switchesTotal, reload),
     lately && section('Last three hours', h('span', { class: 'soft' }, 'all occurrences still in job histories'), lately),
     h('div', { class: 'columns three' },
-      section('Recent changes', null, recentChanges.length ? h('ul', { class: 'log' }, recentChanges.slice(0, 10).map(each => h('li', null, renderTime(each.wallMs), h('div', null, each.line)))) : h('p', { class: 'soft' }, 'No changes yet.')),
+      section('Recent changes', null, changeList(recentChanges)),
       section('Agents', h('a', { href: '#/leases' }, 'All leases'), teams(now, reload)),
       section('Cluster', null, cluster(now, reload))),
     total > 0 && jobs(now, reload),
@@ -59,21 +57,18 @@ export function show(now, reload) {
 }
 
 // Summarize the state of the fleet in a few sentences.
-function summary(now) {
-  const phrases = describeCauses(now.causes), switches = Number(now.switchesTotal ?? 0)
-  const unreachable = (now.nodes ?? []).filter(node => !node.connected).map(node => node.nodeId)
+function summary(now, title) {
+  const totals = (now.attention ?? []).map(each => each.text).join(', ')
+  const switches = Number(now.switchesTotal ?? 0)
   const agents = (now.teams ?? []).reduce((sum, team) => sum + Number(team.agents ?? 0), 0)
-  const before = (now.teams ?? []).reduce((sum, team) => sum + Number(team.agentsMost ?? 0), 0)
-  const spent = (now.budgets ?? []).filter(isSpent)
+  const missing = (now.teams ?? []).reduce((sum, team) => sum + countMissingAgents(team), 0)
   const warnings = new Set([...now.status.warnings ?? [], ...(now.nodes ?? []).flatMap(node => node.warnings ?? [])])
   return [
     !now.status.ready && h('p', { class: 'wrong' }, now.status.notReadyReason),
     h('p', { class: 'say' }, [
-      phrases.length > 0 && `${phrases.join(', ')}. `,
+      totals && totals !== title && `${totals}. `,
       switches > 0 && `${switches.toLocaleString('en')} ${switches === 1 ? 'switch is' : 'switches are'} active. `,
-      unreachable.length > 0 && `${unreachable.join(' and ')} ${unreachable.length > 1 ? 'are' : 'is'} unreachable. `,
-      before > agents ? h('b', null, `${agents} of ${pluralize(before, 'agent')} connected.`) : `${pluralize(agents, 'agent')} connected.`]),
-    spent.length > 0 && h('p', { class: 'warning' }, h('a', { href: '#/budgets' }, `${pluralize(spent.length, 'budget')} exhausted`), `: ${spent.slice(0, 5).map(budget => budget.name + (budget.uses.map(use => unconfirmed(unconfirmedIn(use), ', where ')).find(Boolean) ?? '')).join('; ')}.`),
+      `${pluralize(agents, 'agent')} connected. `, missing > 0 && h('b', null, `${pluralize(missing, 'agent')} lost and not replaced.`)]),
     [...warnings].map(text => h('p', { class: 'warning' }, text)),
   ]
 }
@@ -101,27 +96,6 @@ function switchList(switches, total, reload) {
       h('p', { class: 'soft' }, `${pluralize(Number(each.suppressed ?? 0), 'occurrence')} skipped so far. `, Number(each.cancelled) > 0 && `${pluralize(Number(each.cancelled), 'queued occurrence')} cancelled. `, Number(each.remainingMs) ? ['The switch expires ', renderTime(clock() + Number(each.remainingMs)), '.'] : 'The switch stays active until someone resumes.')),
     h('div', { class: 'acts' }, canAct() && button('Resume…', () => resume(each, reload), `switch ${each.switchId}`))))
   return section('Stopped by a switch', null, foldedList(rows, total))
-}
-
-const CHANGE_VERBS = {
-  ApplyJobs: 'applied', DeleteJob: 'deleted', RollbackJob: 'rolled back', TriggerJob: 'triggered', BackfillJob: 'backfilled', RetryOccurrence: 'retried', SetSwitch: 'stopped', ClearSwitch: 'resumed',
-  InterruptRun: 'interrupted a run of', ResolveOccurrence: 'settled', ReleaseLease: 'revoked the lease', TransferLease: 'transferred the lease', TransferLeadership: 'transferred leadership to',
-  SetTenantShares: 'set the quotas of', TestHooks: 'sent a test message for', CreateToken: 'created the access token', RevokeToken: 'revoked the access token', ResolveRecord: 'settled',
-  SetBudget: 'set the budget', RaiseBudget: 'raised the budget', SettleRun: 'settled the cost of', SetLimit: 'set the limit', HoldLimit: 'changed the hold of the limit',
-  DecideApproval: 'decided on', CreateApprovalLink: 'created an approval link for', RedeemApprovalLink: 'used a link to decide on',
-}
-const TIMELINE_CALLS = ['ApplyJobs', 'DeleteJob', 'RollbackJob', 'SetSwitch', 'ClearSwitch']
-
-// Merge audit log entries and cluster events, newest first. Entries with `mark` also appear on the timeline.
-function changes(now) {
-  const made = (now.changes ?? []).map(({ wallMs, actor, identity, call: method, tenant, objects = [], reason, detail, arguments: given }) => {
-    const of = objects.slice(0, 3).join(', ') || tenant || 'everything', more = objects.length > 3 && ` and ${objects.length - 3} more`
-    const linked = objects.length === 1 && /Job|Switch|InterruptRun|Occurrence/.test(method) ? jobLink({ tenant, name: objects[0] }) : of
-    return { wallMs, mark: TIMELINE_CALLS.includes(method), text: `${of} ${CHANGE_VERBS[method]}`, line: [h('b', null, author(identity, actor)), ` ${CHANGE_VERBS[method] ?? method} `, linked, more, detail && ` (${detail}${given ? ` ${given}` : ''})`, reason && [': ', h('q', null, reason)]] }
-  })
-  // Lost nodes are recognised by the wording of their event, which comes from sidecar/duties/vitals.py.
-  const happened = (now.notes ?? []).map(({ wallMs, text }) => ({ wallMs, mark: isOutage(text), text, line: text }))
-  return [...made, ...happened].sort((one, other) => other.wallMs - one.wallMs)
 }
 
 function jobs(now, reload) {

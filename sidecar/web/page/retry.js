@@ -1,11 +1,10 @@
 // The dialogs that retry one occurrence, or the occurrences of a group of jobs. A retry continues the same occurrence.
 
 import { ApiError, call, listAll } from './api.js'
-import { checkbox, confirmAction, showNotice } from './dialog.js'
-import { describe, h, pluralize } from './dom.js'
+import { checkbox, confirmAction, showNotice, warning } from './dialog.js'
+import { describe, h, occurrenceUrl, pluralize } from './dom.js'
 import { explainOccurrence } from './occurrence/doubts.js'
-import { warnOfLaterEffects } from './occurrence/effects.js'
-import { needsNewerClient } from './reasons.js'
+import { effectList, getStory, warnOfLaterEffects } from './occurrence/effects.js'
 import { renderTime } from './units.js'
 
 // Browsers open at most six connections to one host, and the periodic refresh needs one of them.
@@ -16,12 +15,9 @@ const SHOWN_MAX = 3
 const FALLBACK_LIMIT = 'A call whose error the handler caught may be tried again. If a fallback has already done its work, both happen.'
 const SAME_WORK = 'keys, payload and checkpoint. Stored steps and completed effects are not repeated.'
 const AT_MOST_ONCE = 'Its handler starts again from the beginning, so anything that it did outside of steps and effects happens twice.'
-const RESTORED = 'Each effect without a record is in doubt, and must be settled before it runs.'
-const NOTHING_SINCE = 'Each effect without a record runs, even if it already happened.'
-const NOTHING_SINCE_LABEL = 'I checked that nothing ran after the backup'
+const RESTORED = 'Each effect without a record is in doubt, until you answer that the old cluster stopped before it.'
 
 const mayHaveStarted = row => row.attempt > 0 || Boolean(row.restored)
-const warning = text => h('b', { class: 'warning' }, `Warning: ${text}`)
 const identify = ({ tenant, job, dueWallMs, sequence, attempt = 0 }) => ({ tenant, job, dueWallMs, sequence, attempt })
 
 // Return a warning if any of these occurrences lacks step results.
@@ -53,25 +49,26 @@ export async function retry(job, about, reload, fromStep) {
   const { occurrence: row, job: now } = found
   if (!row?.canRetry) return showNotice(`Cannot retry: ${row?.whyNoRetry ?? 'the occurrence has been retried or removed in the meantime'}.`)
   const repeats = now.spec.delivery === 'DELIVERY_AT_MOST_ONCE' && mayHaveStarted(row)
-  const request = values => ({ ...identify(row), dropFromStep: fromStep?.key, repeatAtMostOnce: repeats, nothingSinceBackup: Boolean(values.nothingSince) })
+  const request = { ...identify(row), dropFromStep: fromStep?.key, repeatAtMostOnce: repeats }
   confirmAction({
     question: `Retry ${job.tenant}/${job.name}${fromStep ? ` from ${describe(fromStep)}` : ''}?`, submitLabel: 'Retry', reload,
     fields: [
       repeats && checkbox('repeat', 'Start this at-most-once handler again', true),
-      row.restored && [checkbox('restored', 'Retry it although it may have run after the backup', true), checkbox('nothingSince', NOTHING_SINCE_LABEL)],
-    ].flat().filter(Boolean),
-    preview: async values => {
-      const { fromStep: dropped } = await call('JobService.RetryOccurrence', { ...request(values), dryRun: true, actor: 'the page', reason: 'preview' })
-      return [await warnOfLaterEffects(row), ...dropped ? describeDrop(dropped) : [], h('span', null, 'The occurrence that was due ', renderTime(row.dueWallMs), ` continues with the same ${dropped ? SAME_WORK.replace('Stored', 'Earlier') : SAME_WORK}`),
+      row.restored && checkbox('restored', 'Retry it although it may have run after the backup', true),
+    ].filter(Boolean),
+    preview: async () => {
+      const story = await getStory(row)
+      const { fromStep: dropped } = await call('JobService.RetryOccurrence', { ...request, dryRun: true, actor: 'the page', reason: 'preview' })
+      return [story.laterEffects && effectList('Warning', story.laterEffects), ...dropped ? describeDrop(dropped) : [], h('span', null, 'The occurrence that was due ', renderTime(row.dueWallMs), ` continues with the same ${dropped ? SAME_WORK.replace('Stored', 'Earlier') : SAME_WORK}`),
         lossNote([row]),
         row.progress?.effects > 0 && FALLBACK_LIMIT,
         repeats && warning(`this job is at_most_once. ${AT_MOST_ONCE}`),
-        row.restored && warning(`this cluster was restored from a backup, and the occurrence may have run since. ${values.nothingSince ? NOTHING_SINCE : RESTORED}`),
-        needsNewerClient(row) && 'Upgrade an agent first: older clients could repeat its effects.',
+        row.restored && warning(`this cluster was restored from a backup, and the occurrence may have run since. ${RESTORED}`),
+        story.cause === 'CAUSE_OLD_CLIENTS' && story.advice,
         now.switchId ? `It stays queued until switch ${now.switchId} ends.` : !now.workers && 'No agent serves this job. The occurrence will wait for one.']
     },
-    perform: async (by, values) => {
-      await call('JobService.RetryOccurrence', { ...by, ...request(values) })
+    perform: async by => {
+      await call('JobService.RetryOccurrence', { ...by, ...request })
       return 'The occurrence is queued again.'
     },
   })
@@ -84,7 +81,11 @@ async function listOccurrences(group) {
   const filter = { tenant: group.example.tenant, jobPrefix: group.jobPrefix, heldOnly: group.example.cause === 'JOB_CAUSE_HELD', endedSinceWallMs: group.sinceWallMs }
   const [members, ...rows] = await Promise.all([listMembers(group), ...group.retryStates.map(state => listAll('JobService.ListOccurrences', { ...filter, state }, 'occurrences'))])
   const jobs = new Map(members.map(job => [job.name, job]))
-  const own = rows.flat().filter(row => jobs.has(row.job) && Number(row.endedWallMs) >= Number(jobs.get(row.job).sinceWallMs))
+  // A job can be in several groups: one for its failures, and one for each reason of its holds.
+  const examples = new Set(members.map(job => occurrenceUrl({ ...job, job: job.name })))
+  const reasons = new Set(rows.flat().filter(row => examples.has(occurrenceUrl(row))).map(row => row.reason))
+  const hasSameCause = row => filter.heldOnly ? reasons.has(row.reason) && !row.progress?.effectsInDoubt : !row.held
+  const own = rows.flat().filter(row => jobs.has(row.job) && hasSameCause(row) && Number(row.endedWallMs) >= Number(jobs.get(row.job).sinceWallMs))
   // A backfill shares its key with the scheduled occurrence, so only the newer of the two is retried.
   return [...new Map(own.reverse().map(row => [`${row.job}/${row.idempotencyKey}`, row])).values()]
     .map(row => ({ ...row, repeats: Boolean(jobs.get(row.job).atMostOnce) && mayHaveStarted(row), paused: Boolean(jobs.get(row.job).switchId) }))
@@ -111,7 +112,7 @@ export async function sendAll(items, send, progress) {
   return rejections
 }
 
-async function listLaterEffects(rows) {
+export async function listLaterEffects(rows) {
   const started = rows.filter(row => row.attempt > 0)
   const found = []
   await sendAll(started.slice(0, CHECKED_MAX), async (row, index) => { found[index] = await warnOfLaterEffects(row, `Warning for ${row.job}`) }, () => {})
@@ -133,8 +134,8 @@ export function retryGroup(group, reload) {
       const count = flag => rows.filter(row => row.canRetry && row[flag]).length
       if (!confirmations.children.length) confirmations.append(...[
         count('repeats') && checkbox('repeat', `Include ${pluralize(count('repeats'), 'occurrence')} of at-most-once jobs`),
-        count('restored') && [checkbox('restored', `Include ${pluralize(count('restored'), 'occurrence')} that may have run after the backup`), checkbox('nothingSince', NOTHING_SINCE_LABEL)],
-      ].flat().filter(Boolean))
+        count('restored') && checkbox('restored', `Include ${pluralize(count('restored'), 'occurrence')} that may have run after the backup`),
+      ].filter(Boolean))
       const chosen = choose(values), names = [...new Set(chosen.map(row => row.job))].sort(), paused = chosen.filter(row => row.paused).length
       const blocked = rows.filter(row => !row.canRetry)
       if (!chosen.length) throw new Error(rows.length > blocked.length ? 'These occurrences need the confirmation above.' : `Nothing can be retried: ${blocked[0]?.whyNoRetry ?? 'the group has changed in the meantime'}.`)
@@ -146,12 +147,12 @@ export function retryGroup(group, reload) {
         paused > 0 && `${paused} of them will stay queued until their pause ends.`,
         blocked.length > 0 && `${pluralize(blocked.length, 'occurrence')} cannot be retried. For ${blocked[0].job}, ${blocked[0].whyNoRetry}.`,
         values.repeat && warning(`an at_most_once job is included. ${AT_MOST_ONCE}`),
-        values.restored && warning(`this cluster was restored from a backup. ${values.nothingSince ? NOTHING_SINCE : RESTORED}`)]
+        values.restored && warning(`this cluster was restored from a backup. ${RESTORED}`)]
     },
     perform: async (by, values, progress) => {
       const chosen = choose(values)
       const rejections = await sendAll(chosen, (row, index) => call('JobService.RetryOccurrence', {
-        ...by, ...identify(row), requestId: `${by.requestId}-${index}`, repeatAtMostOnce: row.repeats, nothingSinceBackup: Boolean(row.restored && values.nothingSince),
+        ...by, ...identify(row), requestId: `${by.requestId}-${index}`, repeatAtMostOnce: row.repeats,
       }), progress)
       const left = rows.length - chosen.length
       return `${pluralize(chosen.length - rejections.length, 'occurrence')} queued again.${left ? ` ${left} left out.` : ''}${describeRejections(rejections)}`

@@ -11,8 +11,10 @@ export function effectList(title, { text, effects = [], omitted, advice }) {
     h('div', null, effects.map(item), omitted && h('p', null, `and ${count(omitted)} more`)), h('p', null, advice))
 }
 
+export const getStory = async ({ tenant, job, dueWallMs, sequence }) => (await call('StoryService.GetStory', { tenant, job, dueWallMs, sequence })).story
+
 // Return the warning for a dialog that lets the occurrence continue, if there is one.
-export async function warnOfLaterEffects({ tenant, job, dueWallMs, sequence }, title = 'Warning') {
-  const { story } = await call('StoryService.GetStory', { tenant, job, dueWallMs, sequence })
+export async function warnOfLaterEffects(row, title = 'Warning') {
+  const story = await getStory(row)
   return story.laterEffects && effectList(title, story.laterEffects)
 }

@@ -1,12 +1,12 @@
 // The occurrence view: what happened, the call that failed, the next action, and the timeline.
 
-import { backfill, interrupt, resume, settle, trigger } from '../actions.js'
+import { backfill, interrupt, resume, trigger } from '../actions.js'
 import { call, canAct, listAll } from '../api.js'
 import { decide, renderFacts } from '../approvals.js'
 import { isSpent, raise } from '../budgets.js'
 import { button } from '../dialog.js'
 import { describe, facts, h, jobLink, link, outcome, section } from '../dom.js'
-import { answers, describeDoubt, giveUp, pathHolds } from './doubts.js'
+import { answers, confirmAnswer, pathHolds, renderQuestion } from './doubts.js'
 import { effectList } from './effects.js'
 import { callName, periods, shapeOf, stateOf, sumCosts } from './periods.js'
 import { withoutHidden } from '../reasons.js'
@@ -74,33 +74,33 @@ export function show(data, reload, _, redraw) {
 // An agent loop stores its model calls as steps.
 const isStep = each => each.key && each.kind !== 'CALL_KIND_EFFECT'
 
-// Return the buttons for the story's advice. The first is the primary one.
-function nextActions({ story, row, job, definition, approval, reload }) {
-  const act = (text, action, ...values) => button(text, () => action(...values))
-  const entries = (row.progress?.entries ?? []).toSorted((one, other) => (other.key === story.failedCall?.key) - (one.key === story.failedCall?.key))
-  const again = row.canRetry && act('Retry…', retry, job, row, reload)
-  const input = story.lastInput
-  return {
-    SETTLE_EFFECT: () => [entries.filter(entry => !entry.lacksResult).map(entry => h('div', { class: 'acts doubt', 'data-key': entry.key }, describeDoubt(entry), answers(row, entry, reload))),
-      row.held && (pathHolds(row) > 0 || story.laterEffects) && act('Give up…', giveUp, row, reload)],
-    ADD_RESULT: () => [answers(row, entries.find(entry => entry.lacksResult), reload), again],
-    SETTLE_OCCURRENCE: () => [act('Settle…', settle, job, reload, row), again],
-    DECIDE_APPROVAL: () => approval && ['Approve', 'Reject'].map(verb => act(`${verb}…`, decide, approval, verb, reload)),
-    RETRY: () => [again, again && input && act(`Retry from the last ${input.name}…`, retry, job, row, reload, input)],
-    BACKFILL: () => act('Backfill…', backfill, job, reload, row),
-    TRIGGER: () => act('Run now…', trigger, job, reload),
-    INTERRUPT: () => act('Interrupt…', interrupt, row, reload),
-    END_SWITCH: () => act('Resume…', async () => {
-      const active = (await listAll('SwitchService.ListSwitches', {}, 'switches')).find(each => each.switchId === definition.switchId)
-      if (active) resume(active, reload)
-    }),
-    RAISE_BUDGET: () => act('Raise the budget…', async () => {
-      const own = ((await call('BudgetService.ListBudgets', { tenant: row.tenant })).budgets ?? []).filter(each => definition.cost?.budgets?.includes(each.name))
-      const budget = own.length === 1 ? own[0] : own.find(isSpent)
-      if (budget) raise(budget, reload)
-      else location.hash = '#/budgets'
-    }),
-  }[story.nextAction?.replace('NEXT_ACTION_', '')]?.()
+// Return the story's questions, and the buttons of its actions. The first is the primary one.
+function nextActions(view) {
+  const { row, reload, story: { questions = [], actions = [], afterwards } } = view
+  const isNew = (question, at) => `${question.notes}` !== `${questions[at - 1]?.notes}`
+  return [questions.map((each, at) => renderQuestion(row, each, isNew(each, at), reload)), afterwards && h('p', { class: 'soft' }, afterwards),
+    actions.filter(action => !action.blocked && dialogFor(action)).map(action => button(`${action.label}…`, () => dialogFor(action)(view, action)))]
+}
+
+const dialogFor = action => DIALOGS[action.kind.replace('NEXT_ACTION_', '')]
+const DIALOGS = {
+  SETTLE_OCCURRENCE: ({ row, reload }, action) => confirmAnswer(row, action, reload),
+  DECIDE_APPROVAL: ({ approval, reload }, action) => approval ? decide(approval, action.name === 'approve' ? 'Approve' : 'Reject', reload) : reload(),
+  RETRY: ({ job, row, story, reload }, action) => retry(job, row, reload, action.retryOccurrence.dropFromStep && story.lastInput),
+  BACKFILL: ({ job, row, reload }, action) => backfill(job, reload, { ...row, firstDueWallMs: action.backfillJob.fromWallMs }),
+  TRIGGER: ({ job, reload }) => trigger(job, reload),
+  INTERRUPT: ({ row, reload }) => interrupt(row, reload),
+  SETTLE_COST: () => location.assign('#/budgets'),
+  END_SWITCH: async ({ reload }, action) => {
+    const active = (await listAll('SwitchService.ListSwitches', {}, 'switches')).find(each => each.switchId === action.subject)
+    if (active) resume(active, reload)
+  },
+  RAISE_BUDGET: async ({ row, definition, reload }) => {
+    const own = ((await call('BudgetService.ListBudgets', { tenant: row.tenant })).budgets ?? []).filter(each => definition.cost?.budgets?.includes(each.name))
+    const budget = own.length === 1 ? own[0] : own.find(isSpent)
+    if (budget) raise(budget, reload)
+    else location.assign('#/budgets')
+  },
 }
 
 const labelled = (title, content) => content && h('div', { 'data-key': title }, h('h3', null, title), content)
@@ -109,12 +109,13 @@ const evidence = ({ arguments: given, traceback }) => [labelled('Arguments', giv
   labelled('Traceback', traceback && block(traceback, traceback.startsWith('Traceback') && 'tail'))]
 
 function callDetails(view, each, place) {
-  const { row, job, isOperator, reload } = view, entry = row.progress?.entries?.find(one => one.key === each.key)
+  const { row, job, isOperator, reload } = view
+  const question = view.story.questions?.find(one => one.entry.key === each.key)
   const dropped = isStep(each) && view.succeeded && !row.canRetry ? 'The results of steps are dropped once an occurrence has succeeded.' : 'No result is stored.'
   return h('div', { class: 'evidence' }, h('p', null, callName(each), h('span', { class: 'soft' }, `, started ${elapsed(number(each.offsetMs))} into the attempt`)),
     each.error && h('p', { class: 'error' }, each.error), evidence(each),
     isOperator && each.key && (each.hasResult ? labelled('Stored result', storedValue(view, place, each.key)) : h('p', { class: 'soft' }, dropped)),
-    isOperator && canAct() && h('div', { class: 'acts' }, entry && answers(row, entry, reload), isStep(each) && each.hasResult && row.canRetry && button('Retry from this step…', () => retry(job, row, reload, each), place)))
+    isOperator && canAct() && h('div', { class: 'acts' }, question && answers(row, question, reload), isStep(each) && each.hasResult && row.canRetry && button('Retry from this step…', () => retry(job, row, reload, each), place)))
 }
 
 // Render a <details> element, whose content is built only while it is open.

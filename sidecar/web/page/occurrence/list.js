@@ -1,0 +1,73 @@
+// The list of occurrences across jobs. Its filters are part of the URL, so that a search can be shared.
+
+import { call } from '../api.js'
+import { choice, field } from '../dialog.js'
+import { h, jobLink, occurrenceUrl, outcome, pluralize } from '../dom.js'
+import { doubtCount } from './doubts.js'
+import { describeNotDone, withoutHidden } from '../reasons.js'
+import { cost, renderTime, unconfirmed } from '../units.js'
+
+const PAGE_SIZE = 50
+// A filtered page can be short. This bounds the requests of one refresh.
+const REQUESTS_MAX = 20
+const STATES = ['Held', 'Failed', 'Missed', 'Unknown', 'Pending', 'Running', 'Retrying', 'Succeeded', 'Skipped', 'Cancelled']
+
+export const listUrl = ({ job = '', state = '', key = '' }, page = '') => `#/occurrences/${[job, state, key, page].map(encodeURIComponent).join('/')}`.replace(/\/+$/, '')
+
+export async function load(job = '', state = '', key = '', page = '') {
+  const request = {
+    newestFirst: true, triggerKey: key,
+    ...job.endsWith('*') ? { jobPrefix: job.slice(0, -1) } : { job },
+    ...state === 'held' ? { heldOnly: true } : state && { state: `OCCURRENCE_STATE_${state.toUpperCase()}` },
+  }
+  const found = { filter: { job, state, key }, page, rows: [], next: page }
+  try {
+    for (let sent = 0; sent < REQUESTS_MAX && found.rows.length < PAGE_SIZE; sent++) {
+      const { occurrences = [], nextPageToken } = await call('JobService.ListOccurrences', { ...request, pageSize: PAGE_SIZE - found.rows.length, pageToken: found.next })
+      found.rows.push(...occurrences)
+      found.next = nextPageToken
+      if (!nextPageToken) break
+    }
+  } catch (error) {
+    // The form stays, so that the filter can be corrected.
+    if (error.status === 400 || error.status === 404) return { ...found, next: '', problem: error.message }
+    throw error
+  }
+  return found
+}
+
+export function show({ filter, page, rows, next, problem }) {
+  document.title = 'Occurrences · Tenure'
+  const none = `No occurrence matches${next ? ' so far' : ''}. A job keeps only its recent occurrences, so an older one may still have run.${filter.key && ' A trigger key must match exactly.'}`
+  return [h('h1', { tabindex: -1 }, 'Occurrences'), filterForm(filter),
+    problem ? h('p', { class: 'wrong pages' }, problem) : !rows.length && h('p', { class: 'soft pages' }, none),
+    h('ol', { class: 'due across-jobs' }, rows.map(row => h('li', { 'data-key': occurrenceUrl(row) },
+      dueTime(row), outcome(row), h('div', null, jobLink({ tenant: row.tenant, name: row.job })), h('div', { class: 'story' }, summarize(row))))),
+    h('p', { class: 'acts pages' }, page && h('a', { href: listUrl(filter) }, 'Newest'), next && h('a', { href: listUrl(filter, next) }, 'Older'))]
+}
+
+function filterForm({ job, state, key }) {
+  const states = choice('state', { '': 'Any', ...Object.fromEntries(STATES.map(name => [name.toLowerCase(), name])) })
+  states.value = state
+  function onsubmit(event) {
+    event.preventDefault()
+    location.hash = listUrl(Object.fromEntries(new FormData(event.target)))
+  }
+  return h('form', { class: 'filters', role: 'search', onsubmit },
+    field('Trigger key', h('input', { id: 'search', type: 'search', name: 'key', value: key, placeholder: 'the whole key', autocapitalize: 'off' })),
+    field('Job', h('input', { type: 'search', name: 'job', value: job, placeholder: 'name, or prefix*', autocapitalize: 'off' })),
+    field('State', states), h('button', { class: 'go' }, 'Find'))
+}
+
+export const nameOccurrence = row => `the occurrence due ${new Date(Number(row.dueWallMs)).toISOString()}${Number(row.sequence) ? `, sequence ${row.sequence}` : ''}`
+export const dueTime = row => h('div', null, renderTime(row.dueWallMs), row.count > 1 && h('div', { class: 'soft' }, `and ${row.count - 1} earlier`))
+
+// Return the link to an occurrence's page, and its totals.
+export function summarize(row) {
+  const { steps = 0, effects = 0 } = row.progress ?? {}
+  const totals = [row.attempt > 1 && `${row.attempt} attempts`, steps > 0 && pluralize(Number(steps), 'step'), effects > 0 && pluralize(Number(effects), 'effect'), doubtCount(row) && `${doubtCount(row)} in doubt`, cost(row.cost, ''), unconfirmed(row.inDoubt)]
+  // In other states the error is that of an earlier attempt, or of a hold, which the page explains better.
+  const error = /_(FAILED|RETRYING)$/.test(row.state) && withoutHidden(row).error
+  return [h('a', { href: occurrenceUrl(row) }, error || describeNotDone(row) || 'What happened', h('span', { class: 'hidden' }, `: ${nameOccurrence(row)}`)),
+    h('div', { class: 'soft' }, totals.filter(Boolean).join(', '))]
+}

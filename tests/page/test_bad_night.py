@@ -1,0 +1,63 @@
+"""An operator clears a bad night with only the dashboard and the receivers' logs."""
+
+from __future__ import annotations
+
+import hashlib
+
+from playwright.async_api import expect
+from tenure.v1 import access_pb2, access_pb2_grpc
+
+from sidecar.dev.ports import free_ports
+from tests.page.test_dashboard import TOKEN, browser, confirm, open_dashboard
+from tests.page.test_repairs import assert_button_names_differ
+from tests.services.api import DEADLINE_S
+from tests.services.work import BY
+from tests.support.bad_night import bad_night
+
+__all__ = ["browser"]
+
+
+async def test_bad_night_is_cleared_in_six_actions(browser, tmp_path):
+    async with bad_night(tmp_path, free_ports(1)[0]) as night:
+        digest = hashlib.sha256(TOKEN.encode()).digest()
+        request = access_pb2.CreateTokenRequest(
+            name="ann", role="ACCESS_ROLE_OPERATOR", sha256=digest, expires_after_ms=600_000, **BY
+        )
+        await access_pb2_grpc.AccessServiceStub(night.stubs.channel).CreateToken(request, timeout=DEADLINE_S)
+        page = await open_dashboard(browser, night, TOKEN)
+        rows = page.locator(".attention > li")
+        await expect(page.locator(".say")).to_contain_text(
+            "1 node unavailable, 70 occurrences held for review, 9 occurrences failed, 1 budget exhausted"
+        )
+        await expect(rows).to_have_count(6)
+        await expect(rows.filter(has_text="send_email")).to_contain_text("agent was lost")
+        await assert_button_names_differ(page)
+
+        for function, service, count in (
+            ("send_email", "mail", 25),
+            ("refund", "payments", 30),
+            ("book_pickup", "carrier", 15),
+        ):
+            await rows.filter(has_text=function).get_by_role("button", name="Review and settle…").click()
+            await page.get_by_label("Select all").uncheck()
+            await page.get_by_label("select by ids").fill((night.receiver.logs / f"{service}.log").read_text())
+            await page.get_by_label("Answer for the selected").select_option("It happened")
+            await page.get_by_label("Answer for the others").select_option("It did not happen")
+            await confirm(page, "Settle", f"checked the log of {service}")
+            await expect(page.locator("#notice")).to_contain_text(f"{count} of {count} calls settled.")
+        await rows.filter(has_text="CRM is closed").get_by_role("button", name="Retry all…").click()
+        await confirm(page, "Retry all", "the CRM is back")
+        await page.get_by_role("button", name="Raise the budget…").click()
+        await page.get_by_label("Additional dollars").fill("10")
+        await confirm(page, "Raise", "the summaries are wanted")
+        await night.reaches(succeeded=85)
+        await expect(page.locator("h1")).to_have_text("1 node unavailable")
+        await expect(rows).to_contain_text(["Node n3"])
+        night.nodes["n3"].start()
+        await night.nodes["n3"].ready()
+
+        await expect(page.locator("h1")).to_have_text("All jobs are healthy")
+        await expect(rows).to_have_count(0)
+        await expect(page.locator(".log")).to_contain_text("settled 30 calls")
+        await expect(page.locator(".log")).not_to_contain_text("trigger", ignore_case=True)
+        night.receiver.assert_everything_happened_once()

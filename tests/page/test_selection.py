@@ -1,0 +1,70 @@
+"""The dialog that settles many effects in doubt, in Chromium."""
+
+from __future__ import annotations
+
+from playwright.async_api import expect
+from tenure.v1 import dedup_pb2
+
+from tests.cli.agent import Agent
+from tests.page.test_dashboard import HOSTILE, TOKEN, browser, cluster, confirm, held_for_doubts, open_dashboard, server
+from tests.services.api import DEADLINE_S, open_session
+from tests.services.work import BY
+
+__all__ = ["browser", "cluster", "server"]
+
+
+async def hold_each(cluster, *details):
+    return [(await held_for_doubts(cluster, detail))[0] for detail in details]
+
+
+async def states_of(cluster, keys):
+    requests = [dedup_pb2.GetRecordRequest(tenant="other", key=key) for key in keys]
+    records = [(await cluster.stubs().dedup.GetRecord(each, timeout=DEADLINE_S)).record for each in requests]
+    return [dedup_pb2.RecordState.Name(each.state).removeprefix("RECORD_STATE_") for each in records]
+
+
+async def test_only_previewed_and_selected_calls_are_settled(browser, server, cluster):
+    keys = await hold_each(cluster, "ann", HOSTILE + "w" * 100, "cy")
+    page = await open_dashboard(browser, server, TOKEN, 375)
+    dialog = page.get_by_role("dialog")
+    await page.get_by_role("button", name="Review and settle…").click()
+    await expect(page.get_by_role("button", name="Retry all…")).to_have_count(0)
+    await expect(dialog.locator("select:invalid")).to_have_count(1)
+    await expect(dialog).to_contain_text("@tenure.step")
+    assert await dialog.evaluate("each => each.scrollWidth <= each.clientWidth && !each.querySelector('img')")
+
+    # While the dialog is open, a new call is held, and a listed one comes into doubt a second time.
+    keys += await hold_each(cluster, "late")
+    stubs = cluster.stubs(local=True)
+    request = dedup_pb2.ResolveRecordRequest(
+        tenant="other", key=keys[2], attempt=1, resolution="RESOLUTION_RETRY", **BY
+    )
+    await stubs.dedup.ResolveRecord(request, timeout=DEADLINE_S)
+    agent = Agent(stubs.job, await open_session(stubs, tenant="other", ttl_ms=600_000), "other", stubs.dedup)
+    run = await agent.claim("mail")
+    assert await agent.doubt(run, "email", "cy", "TimeoutError") == keys[2]
+    await agent.complete(run)
+
+    await dialog.get_by_label(HOSTILE).uncheck()
+    await dialog.get_by_label("Answer for the selected").select_option("It did not happen")
+    await expect(dialog).to_contain_text("It did not happen, for 2 calls")
+    await expect(dialog).to_contain_text("1 call will stay held")
+    await confirm(page, "Settle", "not in the mail log")
+    await expect(page.locator("#notice")).to_contain_text("1 of 3 calls settled. 1 rejected")
+    assert await states_of(cluster, keys) == ["RETRYABLE", "UNKNOWN", "UNKNOWN", "UNKNOWN"]
+
+
+async def test_pasted_ids_match_whole_and_unambiguous_words(browser, server, cluster):
+    keys = await hold_each(cluster, "order 48", "order 481", "order A-48", "to ann@shop.test")
+    page = await open_dashboard(browser, server, TOKEN)
+    dialog = page.get_by_role("dialog")
+    await page.get_by_role("button", name="Review and settle…").click()
+    await dialog.get_by_label("Answer for the selected").select_option("It happened")
+    await dialog.get_by_label("select by ids").fill("order 4")
+    await expect(dialog).to_contain_text("several calls have it: order. Not in this list: 4.")
+    await expect(dialog.get_by_role("button", name="Settle")).to_be_disabled()
+    await dialog.get_by_label("select by ids").fill("48,\n<ann@shop.test>.")
+    await expect(dialog).to_contain_text("It happened, for 2 calls")
+    await dialog.get_by_label("Answer for the others").select_option("failed")
+    await confirm(page, "Settle", "from the mail log")
+    assert await states_of(cluster, keys) == ["COMPLETED", "FAILED", "FAILED", "COMPLETED"]
