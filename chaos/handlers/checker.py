@@ -231,7 +231,7 @@ class _Checker:
                 retried |= gone
                 before = [each for each in self._received if each.attempt < attempt]
                 later_tries = set(self._list_later_tries(attempt, retried))
-                void = {*retried, *self._list_outdated(attempt), *later_tries}
+                void = {*retried, *self._list_outdated(attempt), *later_tries, *self._list_unseen_errors()}
                 still_seen = {each.answer for each in self._select("saw") if each.attempt == self._last.attempt}
                 has_left_a_try = any(each.answer in later_tries - still_seen for each in before)
                 if has_left_a_try or not self._is_explained(before, without=void):
@@ -241,6 +241,11 @@ class _Checker:
                     return f"{new[0]}, which changed the order"
             permitted |= self._permit_retries(events)
         return ""
+
+    def _list_unseen_errors(self) -> set[str]:
+        """Return the errors that a kill has kept from the handler. No effect can have depended on them."""
+        answered = {each.answer for each in self._select("answered") if each.answer.startswith(ERRORS)}
+        return answered - {each.answer for each in self._select("saw")}
 
     def _has_decided_a_rank(self, sites: set[str], received: list[Event]) -> bool:
         """Return whether an effect has used the rank of a task that failed at these sites. A new try ends later."""
