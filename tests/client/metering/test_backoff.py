@@ -12,7 +12,7 @@ from tenure.providers import not_now, patient
 
 from sidecar.core.jobs.limits.shared_limits import SharedLimits
 from sidecar.core.jobs.occurrences import Occurrences
-from tests.client.test_budgets_sidecar import cluster, metric, serving  # noqa: F401
+from tests.client.test_budgets_sidecar import cluster, metric, serving, set_budget  # noqa: F401
 from tests.services.work import apply, definition, trigger
 from tests.support.waiting import eventually
 
@@ -130,6 +130,7 @@ async def test_500_inside_an_effect_holds_at_once(cluster):
 
 async def test_replica_joins_the_pause_and_defers_untried_runs(cluster):
     provider = Provider(502)
+    await set_budget(cluster.stubs(), amount=100_000)
     machine = cluster[0].runtime.proposer.machine
 
     async def handler(run):
