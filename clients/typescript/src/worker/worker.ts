@@ -241,7 +241,7 @@ export class Worker {
     const idle = (): boolean => !this.#runs.size;
     if (!idle() && !this.#aborted) {
       this.log.info(
-        `stopping: active runs (${this.#runs.size}) have ${finishMs / 1000} s to finish; a second signal aborts them`,
+        `stopping: active runs (${this.#runs.size}) have ${finishMs / 1000} s to finish or to be handed over; a second signal aborts them`,
       );
     }
     // A run that was assigned before this request has arrived by the time of its answer.

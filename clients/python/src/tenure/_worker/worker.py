@@ -268,9 +268,8 @@ class Worker(Feed):
         self._announce()
         await self._stopping.wait()
         if self._runs:
-            log.info(
-                "stopping: %d runs have %g s to finish; a second signal cancels them", len(self._runs), finish_timeout
-            )
+            message = "stopping: %d runs have %g s to finish or to be handed over; a second signal cancels them"
+            log.info(message, len(self._runs), finish_timeout)
         self._slots = 0
         self.slot_warning.cancel()
         for running in self._runs.values():
