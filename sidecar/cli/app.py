@@ -28,7 +28,7 @@ JOB = Group(
             "retry": "sidecar.cli.jobs.retry:retry",
             "backfill": "sidecar.cli.jobs.occurrences:backfill",
             "occurrences": "sidecar.cli.jobs.occurrences:occurrences",
-            "held": "sidecar.cli.jobs.occurrences:list_held",
+            "held": "sidecar.cli.jobs.held:list_held",
             "resolve": "sidecar.cli.jobs.occurrences:resolve",
             "import": Group(
                 "Convert a crontab or Kubernetes CronJobs into a job file.",

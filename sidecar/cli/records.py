@@ -6,14 +6,17 @@ from contextlib import suppress
 from enum import StrEnum
 from typing import Annotated
 
+import click
+
+from sidecar.cli import doubt_batch
 from sidecar.cli.jobs import later_effects, review
 from sidecar.cli.jobs.progress import describe
-from sidecar.cli.terminal import calls, output
+from sidecar.cli.terminal import calls, output, patterns
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
 from sidecar.cli.terminal.failures import UsageError
 from sidecar.cli.terminal.job_helpers import format_outcome, format_utc
-from sidecar.cli.terminal.options import Actor, AllTenants, Attempt, Limit, OneOf, Reason
+from sidecar.cli.terminal.options import Actor, AllTenants, Limit, OneOf
 from sidecar.cli.terminal.stubs import Channel, dedup_pb2, job_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.story import facts
@@ -29,6 +32,15 @@ class State(StrEnum):
     FAILED = "failed"
     UNKNOWN = "unknown"
     RETRYABLE = "retryable"
+
+
+class Cause(StrEnum):
+    AGENT_LOST = "agent-lost"
+    ERROR = "error"
+    RESTORED = "restored"
+    CHANGED_CALL = "changed-call"
+    HELD_TURN = "held-turn"
+    LEFT_PATH = "left-path"
 
 
 class ResolveAs(StrEnum):
@@ -104,30 +116,34 @@ async def get(target: Target, key: Key) -> None:
         output.line(f"result   {display.content(record.result)}")
     if not record.job or record.state != dedup_pb2.RECORD_STATE_UNKNOWN:
         return
-    if record.placement.whole_path:
-        async with target.channel() as channel:
-            found = await _find_occurrence(target, channel, record)
-        occurrence = found[0] if found else job_pb2.Occurrence(tenant=record.tenant)
-        output.lines(review.whole_path_lines(occurrence, record.key, record.attempt, target.connection_flags))
-        return
-    subject = (record.tenant, record.key, record.attempt, target.connection_flags)
-    # List the earlier record instead of getting it, because an operator may have forgotten it.
-    prefix = record.placement.stands_for
-    listing = dedup_pb2.ListRecordsRequest(tenant=record.tenant, prefix=prefix, page_size=1)
-    listed = (await calls.send(target, listing)).records if prefix else ()
-    if earlier := next((each for each in listed if each.key == prefix), None):
-        known = f"{describe(earlier.name or prefix, earlier.detail)}: {display.enum(earlier, 'state')}"
-        output.lines(review.changed_path_lines(*subject, known))
-    else:
-        output.lines(review.settle_lines(*subject))
+    async with target.channel() as channel:
+        output.lines(await _question_lines(target, channel, record))
+
+
+async def _question_lines(target: Target, channel: Channel, record: dedup_pb2.Record) -> list[str]:
+    import grpc
+
+    from sidecar.story.doubts import ask
+
+    occurrence = job_pb2.Occurrence(tenant=record.tenant)
+    with suppress(grpc.RpcError):  # A record can outlive its job.
+        if found := await _find_occurrence(target, channel, record):
+            occurrence = found[0]
+    unlisted = job_pb2.ProgressEntry(
+        key=record.key, name=record.name, detail=record.detail, record_attempt=record.attempt, error=record.error,
+        whole_path=record.placement.whole_path,
+    )  # fmt: skip
+    entry = next((each for each in facts.list_doubts(occurrence) if each.key == record.key), unlisted)
+    return review.question_lines(ask(occurrence, entry), occurrence, target.connection_flags)
 
 
 @calling
 async def resolve(
     target: Target,
-    key: Key,
+    actor: Actor,
+    key: Annotated[str | None, Argument("KEY", help="The idempotency key of one record.")] = None,
     as_: Annotated[
-        ResolveAs,
+        ResolveAs | None,
         Option(
             "--as",
             metavar="OUTCOME",
@@ -135,10 +151,27 @@ async def resolve(
             help="The outcome: completed, failed, retry (it may run again), forget (frees the key) or new-path (like "
             "retry, and a changed handler need no longer reach its earlier effects).",
         ),
-    ],
-    attempt: Attempt,
-    reason: Reason,
-    actor: Actor,
+    ] = None,
+    attempt: Annotated[
+        int | None,
+        Option("--attempt", min=0, max=2**31 - 1, help="The attempt of KEY that you checked. Protects later attempts."),
+    ] = None,
+    reason: Annotated[str | None, Option("--reason", help="The reason, for the audit log.")] = None,
+    job: Annotated[
+        str | None, Option("--job", metavar="JOB", help="Select by job, or by a pattern such as 'digest-*'.")
+    ] = None,
+    function: Annotated[str | None, Option("--function", metavar="NAME", help="Select by function.")] = None,
+    cause: Annotated[
+        Cause | None,
+        Option("--cause", metavar="CAUSE", parser=OneOf(Cause), help=f"Select by cause: {', '.join(Cause)}."),
+    ] = None,
+    exceptions: Annotated[
+        list[str] | None,
+        Option("--except", metavar="CALL", help="Leave out the effects with this call or key. Can be repeated."),
+    ] = None,
+    previewed: Annotated[
+        str, Option("--previewed", metavar="CODE", help="Settle what the preview with this code showed. Do not ask.")
+    ] = "",
     result: Annotated[
         str,
         Option(
@@ -152,14 +185,47 @@ async def resolve(
 ) -> None:
     """Settle a record that is in doubt. If an occurrence was held because of this record, it continues.
 
-    A record that was settled as completed without a result can get one later. An existing result never changes.
+    One record needs KEY, --attempt, --as and --reason. A record that was settled as completed without a result can get
+    one later. An existing result never changes.
+
+    Instead of KEY, select the effects of held occurrences with --job, --function or --cause. Without --as, the command
+    only lists them, with a command for each answer. Only effects that a preview has shown are settled.
     """
-    new_path, as_ = as_ is ResolveAs.NEW_PATH, ResolveAs.RETRY if as_ is ResolveAs.NEW_PATH else as_
+    is_selection = job is not None or function is not None or cause is not None
+    if not is_selection:
+        _require({"KEY": key, "--as": as_, "--attempt": attempt, "--reason": reason})
+    elif as_ or previewed:
+        _require({"--as": as_, "--reason": reason})
+    if (key is not None or attempt is not None) and (is_selection or exceptions or previewed):
+        raise UsageError("give either KEY and --attempt, or a selection, not both")
     request = dedup_pb2.ResolveRecordRequest(
-        tenant=target.tenant, key=key, attempt=attempt, result=result.encode(), error=error, actor=actor,
-        reason=reason, resolution=dedup_pb2.Resolution.Value(f"RESOLUTION_{as_.name}"),
-        request_id=calls.new_request_id(), new_path=new_path,
+        tenant=target.tenant, key=key or "", attempt=attempt or 0, result=result.encode(), error=error, actor=actor,
+        reason=reason or "", request_id=calls.new_request_id(), new_path=as_ is ResolveAs.NEW_PATH,
     )  # fmt: skip
+    if as_:
+        request.resolution = dedup_pb2.Resolution.Value(f"RESOLUTION_{'RETRY' if request.new_path else as_.name}")
+        if not is_selection:
+            await _resolve_one(target, request, as_, yes=yes)
+            return
+    if result:
+        _require_json(result)
+    async with target.channel() as channel:
+        jobs = await patterns.select(target, channel, "*" if job is None else job)
+        wanted = doubt_batch.Filter(jobs, function, cause, exceptions or ())
+        if as_:
+            await doubt_batch.settle(target, channel, wanted, request, previewed)
+        else:
+            await doubt_batch.preview(target, channel, wanted)
+
+
+def _require(values: dict[str, object]) -> None:
+    if missing := [f"'{name}'" for name, value in values.items() if value is None]:
+        raise click.UsageError(f"Missing {', '.join(missing)}.", click.get_current_context())
+
+
+async def _resolve_one(target: Target, request: dedup_pb2.ResolveRecordRequest, as_: ResolveAs, *, yes: bool) -> None:
+    key = request.key
+    result = request.result.decode()
     async with target.channel() as channel:
         # The response to a forget does not name the record's occurrence, so read the record first.
         before = (await calls.send(target, dedup_pb2.GetRecordRequest(tenant=target.tenant, key=key), channel)).record
@@ -185,7 +251,7 @@ async def resolve(
         output.line(f"It is skipped, and returns the result that {record.placement.stands_for} has now.")
     elif as_ is ResolveAs.COMPLETED and not result:
         output.line("It has no result, so the agent receives None. To add one, repeat this command with --result JSON.")
-    elif new_path and record.cleared:
+    elif request.new_path and record.cleared:
         output.line("It may start, and the handler need no longer reach the effects of its earlier attempts.")
     if found:
         output.lines(continuation_lines(*found, target.connection_flags, key))
@@ -249,7 +315,7 @@ async def _find_occurrence(
 def continuation_lines(occurrence: job_pb2.Occurrence, job: job_pb2.Job, flags: str, key: str = "") -> list[str]:
     """Return lines that report whether the occurrence continues now that the record ``key`` is settled."""
     subject = f"The occurrence of {occurrence.tenant}/{occurrence.job} due {format_utc(occurrence.due_wall_ms)}"
-    if any(entry.key == key for entry in review.list_doubts(occurrence)):
+    if any(entry.key == key for entry in facts.list_doubts(occurrence)):
         again = f"{subject} continued and tried the effect again. That attempt is in doubt too:"
         return [again, review.explain_command(occurrence, flags)]
     if facts.is_only_path_held(occurrence.progress):
@@ -258,9 +324,9 @@ def continuation_lines(occurrence: job_pb2.Occurrence, job: job_pb2.Job, flags: 
         held = "stays held, and " if occurrence.held else ""
         doubts = f"{subject} {held}still has {display.pluralize(left, 'effect')} in doubt:"
         return [doubts, review.explain_command(occurrence, flags)]
+    advice = review.advice_lines(review.diagnose(occurrence, job), occurrence, job, flags)
     if occurrence.held:
-        return [f"{subject} stays held ({in_words(occurrence.reason)}).", *review.outcome_lines(occurrence, job, flags)]
+        return [f"{subject} stays held ({in_words(occurrence.reason)}).", *advice]
     if occurrence.state < job_pb2.OCCURRENCE_STATE_SUCCEEDED:
         return [f"{subject} continues{f' once switch {job.switch_id} allows it' if job.switch_id else ''}."]
-    retry = review.retry_lines(occurrence, job, flags, "To continue it:") if occurrence.can_retry else []
-    return [f"{subject} has ended: {format_outcome(occurrence)}.", *retry]
+    return [f"{subject} has ended: {format_outcome(occurrence)}.", *(advice if occurrence.can_retry else ())]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import heapq
 from bisect import bisect_left
 from collections.abc import Collection, Container, Iterable, Iterator, Mapping
+from itertools import islice
 
 from sidecar.core import dry_runs
 from sidecar.core.commands import ApplyJobs, BackfillJob, Command, Limits, Stamp
@@ -47,7 +48,7 @@ from sidecar.core.kernel.costs import NOTHING, Cost
 from sidecar.core.kernel.event_history import EventHistory
 from sidecar.core.kernel.events import Event
 from sidecar.core.kernel.identity import Author
-from sidecar.core.kernel.levels import FeatureLevel
+from sidecar.core.kernel.levels import Feature, FeatureLevel
 from sidecar.core.kernel.results import Rejected, Result
 
 
@@ -263,10 +264,12 @@ class Reads:
         """Return whether the occurrence may have run after the backup that this cluster was restored from."""
         return self._restoration.may_have_run(row)
 
-    def why_no_retry(self, row: Occurrence) -> str:
-        """Return the reason why even an operator cannot retry the occurrence now, or "" if a retry is possible."""
-        refusal = self._retries.check_occurrence(row)
-        return "" if refusal is None else refusal.message
+    def why_no_retry(self, row: Occurrence) -> Rejected | None:
+        """Return the rejection that even an operator would get for a retry now, or None if a retry is possible."""
+        return self._retries.check_occurrence(row)
+
+    def can_drop_step(self, row: Occurrence, key: str) -> bool:
+        return self._context.has(Feature.REPAIRS) and self._retries.check_drop(row, key) is None
 
     def find_rejection(self, command: Command, by: Author, earlier: Growth) -> Rejected | None:
         """Return the rejection that a command would get, for a dry run (dry_runs.py)."""
@@ -297,7 +300,13 @@ class Reads:
         self, tenant: str, job: str, before: tuple[int, int] | None, limit: int, *, held: bool = False
     ) -> list[Occurrence]:
         """Return a page of occurrences, latest due time first. ``before`` is an exclusive (due_ms, sequence) cursor."""
-        return self._occurrences.page(tenant, job, before, limit, held=held)
+        return list(islice(self._occurrences.walk(tenant, job, before, held=held), limit))
+
+    def walk_occurrences(
+        self, tenant: str, job: str, before: tuple[int, int] | None = None, *, held: bool = False
+    ) -> Iterator[Occurrence]:
+        """Like ``occurrences``, without a limit. The iterator is valid until the next apply."""
+        return self._occurrences.walk(tenant, job, before, held=held)
 
     def undone_triggers(self, job: Job, state: OccurrenceState, since_ms: int) -> tuple[int, list[Occurrence]]:
         """Count the job's triggers that ended in ``state`` since a cluster time, and still have their payload.
@@ -318,10 +327,6 @@ class Reads:
     def held(self, tenant: str, limit: int) -> list[Occurrence]:
         """Return the tenant's occurrences that are held for review, longest held first."""
         return self._occurrences.held(tenant, limit)
-
-    def longest_held(self, tenant: str, job: str) -> Occurrence | None:
-        index = self._occurrences.by_job.get((tenant, job))
-        return self.occurrence(tenant, job, *index.held_since[0][1:]) if index and index.held_since else None
 
     @property
     def cluster_identity(self) -> str:
@@ -358,6 +363,9 @@ class Reads:
 
     def effects_of(self, row: Occurrence) -> list[Record]:
         return self._records.effects(progress_key(row))
+
+    def doubts_of(self, row: Occurrence) -> list[Record]:
+        return self._records.in_doubt(progress_key(row))
 
     def effect_counts(self, row: Occurrence | Run) -> tuple[int, int]:
         """Return how many effects the occurrence has, and how many of them are in doubt."""

@@ -25,7 +25,8 @@ from sidecar.services.translate import unconfirmed_costs
 from sidecar.services.translate.budget_specs import cost_message, cost_of
 from sidecar.services.translate.job_views import Views
 from sidecar.services.translate.later_effects import find_later_effects
-from sidecar.story import advice, effect_lists, facts
+from sidecar.story import effect_lists, facts
+from sidecar.story.actions import supports_retry
 from sidecar.story.periods import capitalize
 from sidecar.story.story import build_story
 
@@ -79,6 +80,7 @@ class Stories(Resource):
             occurrence.progress.entries.extend(entries)
         for step in occurrence.steps:
             step.reason = mark_stored(step.reason)
+        may_continue = row.held or row.awaits_actions or supports_retry(occurrence, shown or job_pb2.Job())
         story = build_story(
             occurrence,
             shown or job_pb2.Job(),
@@ -89,13 +91,12 @@ class Stories(Resource):
             self._results(row),
             "" if job is None else unconfirmed_costs.blocking_command(machine, row, job),
             self._list_rejected(row),
+            find_later_effects(machine, row) if row.attempt and may_continue else None,
+            lambda key: machine.can_drop_step(row, key),
         )
         if facts.count_not_done(occurrence):
             unused = [each.function for each in machine.unused_approvals(row)]
             story.notices.extend(effect_lists.list_unused_approvals(unused))
-        may_continue = row.held or row.awaits_actions or advice.supports_retry(occurrence)
-        if row.attempt and may_continue and (later := find_later_effects(machine, row)):
-            story.later_effects.CopyFrom(later)
         unconfirmed_costs.add_to_story(machine, row, story)
         brief = replace(row, error="") if story.failed_call.error or occurrence.progress.path_holds else row
         story.explanation = capitalize(without_advice(self._explainer.explain_occurrence(job, brief)))
@@ -147,6 +148,6 @@ def _read_call(call: job_pb2.Call, at: str) -> commands.Call:
         duration_ms=check.number(call.duration_ms, f"{at}.duration_ms", 0, field_bounds.STEP_DURATION_MAX_MS),
         cost=cost_of(call.cost, f"{at}.cost") if call.HasField("cost") else None,
         fatal=call.fatal,
-        notice=check.number(call.notice, f"{at}.notice", 0, job_pb2.CALL_NOTICE_SKIPPED),
+        notice=check.number(call.notice, f"{at}.notice", 0, max(job_pb2.CallNotice.values())),
         **{name: check.text(text, f"{at}.{name}", most) for name, most in TEXTS if (text := getattr(call, name))},
     )

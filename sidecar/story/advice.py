@@ -1,142 +1,203 @@
-"""Decides what a person should do next about an occurrence."""
+"""Turns the cause of an occurrence's state into a sentence and the next actions.
+
+Rules
+  * The CLI and the dashboard only render the result. The CLI also calls ``advise`` itself, for older sidecars.
+  * The cluster accepts each offered action as it is. One that must wait for an answer or a switch is ``blocked``.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from tenure.v1 import job_pb2, story_pb2, switch_pb2
+from tenure.v1 import job_pb2, story_pb2
 from tenure.v1.job_pb2 import Job, Occurrence
+from tenure.v1.story_pb2 import Story
 
 from sidecar.core.jobs import reasons
-from sidecar.core.jobs.reasons import Why
-from sidecar.story import facts
-from sidecar.text import sentences
+from sidecar.story import actions, causes, doubts, facts
 from sidecar.text.durations import duration
 
-Advice = tuple[story_pb2.NextAction.ValueType, str]
-NO_ACTION = story_pb2.NEXT_ACTION_UNSPECIFIED
-SETTLE = "An unconfirmed cost blocks it. Check the provider's bill, and settle that cost"
-FIX = "Fix the cause, then retry."
-PATH_HELD = (
-    "No effect is in doubt. If the effects that have happened are still right, accept the new path. Otherwise give "
-    "the occurrence up, and repair its work by hand."
-)
-NOT_DONE = "If the work that was left undone is still wanted, fix the cause, then retry."
+MISSING_RESULTS_MAX = 5
+_SETTLE = "An unconfirmed cost blocks it. Check the provider's bill, and settle that cost."
+_FINISHED = {
+    story_pb2.CAUSE_SUCCEEDED: "",
+    story_pb2.CAUSE_JOB_DELETED: "",
+    story_pb2.CAUSE_SUPERSEDED: "Another occurrence of this due time has taken over its work.",
+    story_pb2.CAUSE_REJECTED: "A reviewer rejected it, so nothing needs to be done.",
+}
+_UNFINISHED = {
+    story_pb2.CAUSE_RUNNING: "Nothing needs to be done. Interrupt the run if it must stop.",
+    story_pb2.CAUSE_QUEUED: "It continues by itself.",
+    story_pb2.CAUSE_AWAITS_APPROVAL: "Approve or reject the request.",
+    story_pb2.CAUSE_AWAITS_BUDGET: "Raise the budget, or wait for a window that can hold the run.",
+    story_pb2.CAUSE_AWAITS_COST: f"{_SETTLE} The occurrence then continues by itself.",
+    story_pb2.CAUSE_AWAITS_SWITCH: "End the switch that stops the job.",
+    story_pb2.CAUSE_AWAITS_WORKER: "No worker can run the job now. Start its agent.",
+}
+_IN_DOUBT = {
+    story_pb2.CAUSE_EFFECT_IN_DOUBT: (
+        "Ask the receiver whether the effect happened. It is repeated only if you record that it did not."
+    ),
+    story_pb2.CAUSE_CHANGED_CALL: "Decide whether the new call is the earlier one in another form.",
+    story_pb2.CAUSE_LEFT_PATH: (
+        "If the effects that have happened are still right, accept the new path. Otherwise give the occurrence up, and "
+        "repair its work by hand."
+    ),
+}
+_HELD = {
+    story_pb2.CAUSE_OUTCOME_UNKNOWN: "Find out what it did. Then continue it, or record its outcome.",
+    story_pb2.CAUSE_NEVER_STARTED: "It has never started, so it is safe to run.",
+    story_pb2.CAUSE_SETTLED_AT_MOST_ONCE: (
+        "Its effects are settled. An at_most_once job never starts again automatically."
+    ),
+    story_pb2.CAUSE_SETTLED_KILLED: "Its effects were settled while a kill switch was active, so it did not continue.",
+    story_pb2.CAUSE_DEFERRED_AT_MOST_ONCE: (
+        "Its handler deferred it without nothing_done=True, so it may have done part of its work."
+    ),
+    story_pb2.CAUSE_STOPPED_AT_MOST_ONCE: "Its agent shut down during the run, so it may have done part of its work.",
+    story_pb2.CAUSE_OLD_CLIENTS: (
+        "Only older clients serve the job, and they could repeat its effects. Upgrade an agent first."
+    ),
+}
+_WORK_LEFT = {
+    story_pb2.CAUSE_ERROR: "Fix the cause, then retry.",
+    story_pb2.CAUSE_TIMEOUT: "Fix what was slow or raise the job's timeout of {timeout}, then retry.",
+    story_pb2.CAUSE_OVER_CAP: "Raise the job's max_cost_micros or max_tokens, then retry.",
+    story_pb2.CAUSE_OVER_BUDGET: "Raise the budget, then retry.",
+    story_pb2.CAUSE_UNCONFIRMED_COST: f"{_SETTLE} Then retry.",
+    story_pb2.CAUSE_COST_SETTLED: "The unconfirmed cost that stopped it has been settled. Retry it.",
+    story_pb2.CAUSE_MISSING_RESULT: (
+        "An effect was settled without a result, so the handler receives none. If that caused the error, add the "
+        "result. Then retry."
+    ),
+    story_pb2.CAUSE_EFFECTS_NOT_DONE: "If the work that was left undone is still wanted, fix the cause, then retry.",
+    story_pb2.CAUSE_NOT_FINISHED: "Retry it if its work is still wanted.",
+}
+SENTENCES = _FINISHED | _UNFINISHED | _IN_DOUBT | _HELD | _WORK_LEFT
 
 
-def needs_review(occurrence: Occurrence) -> bool:
-    """Return whether an operator must record the occurrence's outcome or continue it.
-
-    A trigger or a backfill could repeat the effects of such an occurrence.
-    """
-    continuable = occurrence.state == job_pb2.OCCURRENCE_STATE_UNKNOWN and occurrence.reason in reasons.CONTINUABLE
-    return occurrence.held or continuable or occurrence.progress.effects_in_doubt > 0
-
-
-def supports_retry(occurrence: Occurrence) -> bool:
-    """Return whether the occurrence can be retried, at least once no effect is in doubt and no kill switch is on."""
-    return occurrence.can_retry or sentences.is_temporary_obstacle(occurrence.why_no_retry)
-
-
-def waits_for_budget(occurrence: Occurrence) -> bool:
-    changes = (step.what for step in reversed(occurrence.steps) if step.what != "late_outcome")
-    return next(changes, "") == Why.OVER_BUDGET
-
-
-def is_handlers_fault(occurrence: Occurrence, story: story_pb2.Story) -> bool:
-    """Return whether a failure has another cause than a limit or a reviewer."""
-    reason = reasons.parse(occurrence.reason)
-    limited = {reason.why, reason.detail} & {Why.OVER_CAP, Why.OVER_BUDGET, Why.TIMEOUT}
-    return not limited and not story.rejected_by_reviewer
+def advise(story: Story, occurrence: Occurrence, job: Job, same_time: Sequence[Occurrence] = ()) -> Story:
+    """Add the cause, the advice, the questions and the actions to a story, and return it."""
+    story.cause = causes.find_cause(story, occurrence, job, same_time)
+    story.advice = SENTENCES[story.cause].format(timeout=duration(job.spec.timeout_ms))
+    if story.cause in _UNFINISHED:
+        _advise_unfinished(story, occurrence, job)
+    elif story.cause in _IN_DOUBT:
+        _advise_doubts(story, occurrence, job)
+    elif story.cause in _HELD:
+        story.next_action = story_pb2.NEXT_ACTION_SETTLE_OCCURRENCE
+        _offer_outcomes(story, occurrence, job)
+    elif story.cause in _WORK_LEFT and actions.supports_retry(occurrence, job):
+        _advise_retry(story, occurrence, job)
+    elif story.cause in _WORK_LEFT:
+        _advise_without_retry(story, occurrence, job)
+    if story.actions and not story.next_action:
+        story.next_action = story.actions[0].kind
+    return story
 
 
-def advise(occurrence: Occurrence, job: Job, same_time: Sequence[Occurrence], story: story_pb2.Story) -> Advice:
-    """Return the next action, and a sentence about it. ``same_time`` are the occurrences of the same due time."""
-    if facts.is_only_path_held(occurrence.progress):
-        return story_pb2.NEXT_ACTION_SETTLE_EFFECT, PATH_HELD
-    if occurrence.progress.effects_in_doubt:
-        if story.failed_call.state == job_pb2.CALL_STATE_HELD and not occurrence.progress.path_holds:
-            return (
-                story_pb2.NEXT_ACTION_SETTLE_EFFECT,
-                "Decide whether the new call is the earlier one in another form.",
-            )
-        return (
-            story_pb2.NEXT_ACTION_SETTLE_EFFECT,
-            "Ask the receiver whether the effect happened. It is repeated only if you record that it did not.",
-        )
-    if occurrence.state < job_pb2.OCCURRENCE_STATE_SUCCEEDED:
-        return _advise_unfinished(occurrence, job, story)
-    if needs_review(occurrence):
-        return story_pb2.NEXT_ACTION_SETTLE_OCCURRENCE, "Find out what it did. Then continue it, or record its outcome."
-    sharing = [each for each in same_time if each.idempotency_key == occurrence.idempotency_key]
-    if facts.count_not_done(occurrence):
-        return _advise_not_done(occurrence, job)
-    if occurrence.state == job_pb2.OCCURRENCE_STATE_SUCCEEDED or not job.name:
-        return NO_ACTION, ""
-    if any(
-        needs_review(each) or each.state <= job_pb2.OCCURRENCE_STATE_SUCCEEDED or each.sequence > occurrence.sequence
-        for each in sharing
-    ):
-        return NO_ACTION, "Another occurrence of this due time has taken over its work."
-    if reasons.parse(occurrence.reason).why is Why.REJECTED or story.rejected_by_reviewer:
-        return NO_ACTION, "A reviewer rejected it, so nothing needs to be done."
-    return _advise_repair(occurrence, job, story)
+def _advise_unfinished(story: Story, occurrence: Occurrence, job: Job) -> None:
+    match story.cause:
+        case story_pb2.CAUSE_RUNNING:
+            story.actions.append(actions.interrupt(occurrence))
+        case story_pb2.CAUSE_AWAITS_APPROVAL:
+            story.actions.extend(actions.decide(occurrence, verb) for verb in ("Approve", "Reject"))
+        case story_pb2.CAUSE_AWAITS_COST:
+            story.actions.append(actions.settle_cost())
+        case story_pb2.CAUSE_AWAITS_SWITCH:
+            story.actions.append(actions.end_switch(job))
+        case story_pb2.CAUSE_AWAITS_WORKER:
+            story.next_action = story_pb2.NEXT_ACTION_START_AGENT
+        case story_pb2.CAUSE_AWAITS_BUDGET:
+            story.actions.append(actions.raise_budget())
+            # An attempt that a budget has stopped shows that the job has a cost.
+            if not (occurrence.attempt or job.spec.free or job.cost.total.ListFields()):
+                story.advice += " The job has never reported a cost. If it has none, set its option `free`."
 
 
-def _advise_unfinished(occurrence: Occurrence, job: Job, story: story_pb2.Story) -> Advice:
-    if occurrence.run_id:
-        return story_pb2.NEXT_ACTION_INTERRUPT, "Nothing needs to be done. Interrupt the run if it must stop."
-    if story.settle_command:
-        return story_pb2.NEXT_ACTION_SETTLE_COST, f"{SETTLE}. The occurrence then continues by itself."
-    if occurrence.approval_id:
-        return story_pb2.NEXT_ACTION_DECIDE_APPROVAL, "Approve or reject the request."
-    # Under a switch the budget is not checked again, so it may have enough left by now.
-    if job.switch_id:
-        return story_pb2.NEXT_ACTION_END_SWITCH, "End the switch that stops the job."
-    if waits_for_budget(occurrence):
-        return story_pb2.NEXT_ACTION_RAISE_BUDGET, "Raise the budget, or wait for a window that can hold the run."
-    if not job.workers:
-        return story_pb2.NEXT_ACTION_START_AGENT, "No worker can run the job now. Start its agent."
-    return NO_ACTION, "It continues by itself."
+def _advise_doubts(story: Story, occurrence: Occurrence, job: Job) -> None:
+    story.next_action = story_pb2.NEXT_ACTION_SETTLE_EFFECT
+    story.questions.extend(doubts.ask(occurrence, entry) for entry in facts.list_doubts(occurrence))
+    if unlisted := occurrence.progress.effects_in_doubt - len(story.questions):
+        story.advice += f" {unlisted} more are in doubt. They are listed once these are settled."
+    if occurrence.state != job_pb2.OCCURRENCE_STATE_UNKNOWN:
+        return
+    answered = "the new path is accepted" if story.cause == story_pb2.CAUSE_LEFT_PATH else "every effect is settled"
+    story.afterwards = f"When {answered}, the occurrence {_predict(occurrence, job)}."
+    if reasons.parse(occurrence.reason).why is not reasons.Why.IN_DOUBT:
+        _offer_outcomes(story, occurrence, job)
+    elif story.HasField("later_effects") and not occurrence.progress.path_holds:
+        story.actions.append(actions.give_up(occurrence))
 
 
-def _advise_not_done(occurrence: Occurrence, job: Job) -> Advice:
-    if not job.name or not supports_retry(occurrence):
-        why = occurrence.why_no_retry or "that needs release 0.5.0"
-        return NO_ACTION, f"It cannot be retried: {why}. Check with the receiver before you submit the rest again."
-    if job.switch_mode == switch_pb2.SWITCH_MODE_KILL:
-        return story_pb2.NEXT_ACTION_END_SWITCH, "End the kill switch, and then retry."
-    return story_pb2.NEXT_ACTION_RETRY, f"{NOT_DONE} Finished effects are not repeated."
+def _predict(occurrence: Occurrence, job: Job) -> str:
+    """Return what core/jobs/holds.py does with the occurrence after its last doubt."""
+    if reasons.parse(occurrence.reason).why is not reasons.Why.IN_DOUBT:
+        return "still waits until you continue it or record its outcome"
+    if occurrence.reason == reasons.IN_DOUBT_CANCELLED or occurrence.no_retry_cause == "superseded" or not job.name:
+        return "ends as cancelled"
+    if facts.is_at_most_once(job):
+        return "stays held until you retry it, because the job is at_most_once"
+    if actions.is_killed(job):
+        return "stays held until you retry it, because a kill switch stops the job"
+    return f"continues once switch {job.switch_id} has ended" if job.switch_id else "continues by itself"
 
 
-def _advise_repair(occurrence: Occurrence, job: Job, story: story_pb2.Story) -> Advice:
-    if not supports_retry(occurrence):
-        why = f"It cannot be retried: {occurrence.why_no_retry or 'the sidecar is older than release 0.3.0'}."
-        if occurrence.count > 1:
-            return story_pb2.NEXT_ACTION_BACKFILL, "Backfill these due times if their work is still wanted."
-        if occurrence.origin != job_pb2.OCCURRENCE_ORIGIN_TRIGGER:
-            return story_pb2.NEXT_ACTION_BACKFILL, f"{why} A backfill has the same keys, but not its checkpoint."
-        return story_pb2.NEXT_ACTION_TRIGGER, f"{why} A new trigger has new keys, so it repeats any effects."
-    if job.switch_mode == switch_pb2.SWITCH_MODE_KILL:
-        return story_pb2.NEXT_ACTION_END_SWITCH, "End the kill switch, and then retry."
-    failed = occurrence.state == job_pb2.OCCURRENCE_STATE_FAILED
-    if failed and any(each.lacks_result for each in occurrence.progress.entries):
-        why = "An effect was settled without a result, so the handler receives none."
-        return story_pb2.NEXT_ACTION_ADD_RESULT, f"{why} If that caused the error, add the result. Then retry."
-    reason = reasons.parse(occurrence.reason)
-    if story.settle_command:
-        first = f"{SETTLE}. Then retry."
-    elif Why.OVER_CAP in (reason.why, reason.detail):
-        first = "Raise the job's max_cost_micros or max_tokens, then retry."
-        if reasons.without_advice(occurrence.error) != occurrence.error and not occurrence.HasField("in_doubt"):
-            first = "The unconfirmed cost that stopped it has been settled. Retry it."
-    elif reason.why is Why.OVER_BUDGET:
-        first = "Raise the budget, then retry."
-    elif reason.why is Why.TIMEOUT:
-        first = f"Fix what was slow or raise the job's timeout of {duration(job.spec.timeout_ms)}, then retry."
+def _offer_outcomes(story: Story, occurrence: Occurrence, job: Job) -> None:
+    can_retry = actions.supports_retry(occurrence, job)
+    if not job.name:
+        story.advice = "The job was deleted, so the occurrence cannot continue. Record its outcome."
+    elif can_retry or occurrence.no_retry_cause in ("", "feature_level"):
+        if actions.is_killed(job):
+            story.actions.append(actions.end_switch(job))
+        build = actions.retry if can_retry else actions.retry_by_resolving
+        story.actions.append(build(occurrence, job, "checked that it is safe to continue"))
     else:
-        first = FIX if failed else "Retry it if its work is still wanted."
-    kept = " Finished steps and effects are not repeated." if occurrence.HasField("progress") else ""
-    if first == FIX and story.HasField("last_input"):
-        kept += f" If the stored result of the last {story.last_input.name} is the cause, retry from that step."
-    return story_pb2.NEXT_ACTION_RETRY, first + kept
+        story.advice = f"It cannot continue: {occurrence.why_no_retry}. Record its outcome."
+    if causes.why_held(occurrence) == story_pb2.CAUSE_OUTCOME_UNKNOWN:
+        story.actions.append(actions.record_success(occurrence))
+    story.actions.append(actions.give_up(occurrence))
+
+
+def _advise_retry(story: Story, occurrence: Occurrence, job: Job) -> None:
+    story.next_action = story_pb2.NEXT_ACTION_RETRY
+    if story.cause == story_pb2.CAUSE_MISSING_RESULT:
+        story.next_action = story_pb2.NEXT_ACTION_ADD_RESULT
+    if occurrence.state != job_pb2.OCCURRENCE_STATE_SUCCEEDED:
+        lacking = [each for each in occurrence.progress.entries if each.lacks_result]
+        story.questions.extend(doubts.ask_for_result(occurrence, each) for each in lacking[-MISSING_RESULTS_MAX:])
+        if earlier := lacking[:-MISSING_RESULTS_MAX]:
+            story.advice += f" {len(earlier)} earlier effects have no result either."
+    if actions.is_killed(job):
+        story.next_action = story_pb2.NEXT_ACTION_END_SWITCH
+        story.advice = f"End the kill switch first. {story.advice}"
+        story.actions.append(actions.end_switch(job))
+    if story.cause == story_pb2.CAUSE_UNCONFIRMED_COST:
+        story.actions.append(actions.settle_cost())
+    if story.cause == story_pb2.CAUSE_OVER_BUDGET:
+        story.actions.append(actions.raise_budget())
+    story.actions.append(actions.retry(occurrence, job))
+    if occurrence.HasField("progress"):
+        story.advice += " Finished steps and effects are not repeated."
+    if story.HasField("last_input"):
+        story.advice += f" If the stored result of the last {story.last_input.name} is the cause, retry from that step."
+        story.actions.append(actions.retry_from_step(occurrence, job, story.last_input))
+
+
+def _advise_without_retry(story: Story, occurrence: Occurrence, job: Job) -> None:
+    why = f"It cannot be retried: {occurrence.why_no_retry or 'that needs a newer release'}."
+    if story.cause == story_pb2.CAUSE_EFFECTS_NOT_DONE:
+        story.advice = f"{why} Check with the receiver before you submit the rest again."
+        return
+    if occurrence.origin == job_pb2.OCCURRENCE_ORIGIN_TRIGGER:
+        story.advice = f"{why} A new trigger has new keys, so it repeats any effects."
+        action = actions.trigger(job)
+    else:
+        story.advice = f"{why} A backfill has the same keys, but not its checkpoint."
+        action = actions.backfill(occurrence, job)
+    if occurrence.count > 1:
+        story.advice = "Backfill these due times if their work is still wanted."
+    if action.blocked:
+        story.actions.append(actions.end_switch(job))
+    story.actions.append(action)
+    story.next_action = action.kind

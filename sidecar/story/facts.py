@@ -9,7 +9,7 @@ from sidecar.core.jobs import reasons
 from sidecar.text import display
 
 if TYPE_CHECKING:
-    from tenure.v1.job_pb2 import Occurrence, Progress
+    from tenure.v1.job_pb2 import Job, Occurrence, Progress, ProgressEntry
 
 
 def count_not_done(occurrence: Occurrence) -> int:
@@ -33,3 +33,21 @@ def is_only_path_held(progress: Progress) -> bool:
 def is_held_turn(key: str) -> bool:
     """Return whether a hold has stopped a turn of an agent loop. The key of an effect ends with a digest instead."""
     return re.search(r"-turn-[0-9a-f]+-lost$", key) is not None
+
+
+def list_doubts(occurrence: Occurrence) -> list[ProgressEntry]:
+    return [entry for entry in occurrence.progress.entries if display.enum(entry, "state") == "in doubt"]
+
+
+def function_of(entry: ProgressEntry) -> str:
+    """Return the name of an effect's function, or "" if it has none and is listed under its key."""
+    return "" if entry.name == entry.key else entry.name
+
+
+def is_at_most_once(job: Job) -> bool:
+    return display.enum(job.spec, "delivery") == "at most once"
+
+
+def repeats_at_most_once(occurrence: Occurrence, job: Job) -> bool:
+    """Return whether a retry may start an at-most-once handler for the second time."""
+    return is_at_most_once(job) and (occurrence.attempt > 0 or occurrence.restored)

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 
 from tenure.v1 import job_pb2, story_pb2
 from tenure.v1.job_pb2 import Job, Occurrence
 
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.reasons import without_advice
-from sidecar.story import advice, calls, effect_lists, facts, path_holds
+from sidecar.story import advice, calls, causes, effect_lists, facts, path_holds
 from sidecar.story.periods import list_periods
 from sidecar.text import display, sentences
 
@@ -26,16 +26,21 @@ def build_story(
     with_result: Iterable[str] = (),
     settle_command: str = "",
     rejected: Container[str] = (),
+    later_effects: story_pb2.EffectList | None = None,
+    can_drop: Callable[[str], bool] = lambda _: True,
 ) -> story_pb2.Story:
     """Return the story, without its explanation.
 
     ``reported`` has the calls with their attempts, in order. ``settled`` and ``with_result`` are keys of steps and
     effects. ``settle_command`` is set if an unconfirmed cost keeps the occurrence from running. ``rejected`` has the
-    keys of the effects that a reviewer has rejected.
+    keys of the effects that a reviewer has rejected. ``can_drop`` tells whether a retry can start from a step.
     """
     periods = list_periods(occurrence.steps, now_ms, undecided=bool(occurrence.approval_id))
     story = story_pb2.Story(
-        status=_describe_status(occurrence).capitalize(), periods=periods, settle_command=settle_command
+        status=_describe_status(occurrence).capitalize(),
+        periods=periods,
+        settle_command=settle_command,
+        later_effects=later_effects,
     )
     by_number = {each.attempt: each for each in story.periods if each.kind == story_pb2.PERIOD_KIND_ATTEMPT}
     for attempt, call in reported:
@@ -59,12 +64,13 @@ def build_story(
         for call in (each for each in period.calls if each.error):
             call.error = without_advice(call.error)
     calls.mark_results(attempts, set(with_result))
-    _add_cause(story, occurrence, attempts, rejected)
-    story.next_action, story.advice = advice.advise(occurrence, job, same_time, story)
-    return story
+    _add_failed_call(story, occurrence, attempts, rejected)
+    if story.HasField("last_input") and not can_drop(story.last_input.key):
+        story.ClearField("last_input")
+    return advice.advise(story, occurrence, job, same_time)
 
 
-def _add_cause(
+def _add_failed_call(
     story: story_pb2.Story, occurrence: Occurrence, attempts: Sequence[story_pb2.Period], rejected: Container[str]
 ) -> None:
     if facts.is_only_path_held(occurrence.progress):
@@ -80,7 +86,7 @@ def _add_cause(
         story.rejected_by_reviewer = is_final and failed.key in rejected
     if (
         occurrence.state == job_pb2.OCCURRENCE_STATE_FAILED
-        and advice.is_handlers_fault(occurrence, story)
+        and causes.is_handlers_fault(occurrence, story)
         and attempts
         and (step := calls.find_last_step(attempts[-1]))
         and step.name != story.failed_call.name
@@ -96,7 +102,7 @@ def _describe_status(occurrence: Occurrence) -> str:
         return "held for review"
     if occurrence.approval_id:
         return "waiting for approval"
-    if advice.waits_for_budget(occurrence):
+    if causes.waits_for_budget(occurrence):
         return "waiting for its budget"
     if state == "retrying" and reasons.parse(occurrence.reason).why is reasons.Why.DEFERRED:
         return "deferred"

@@ -38,11 +38,6 @@ def is_moved_from_gap(clock_change: str) -> bool:
     return "in the gap" in clock_change
 
 
-def is_temporary_obstacle(why_no_retry: str) -> bool:
-    """Return whether a retry only has to wait until no effect is in doubt and no kill switch is active."""
-    return " is killed by switch " in why_no_retry or why_no_retry.startswith("the occurrence has effects in doubt")
-
-
 def after_field(message: str, field: str) -> str:
     """Return the rest of an error message whose subject is ``field``, or "" if it has another subject."""
     return message.removeprefix(field) if message.startswith(f"{field} is ") else ""

@@ -29,7 +29,7 @@ LOG_PREFIX = re.compile(r"tenure \w+: ")
 # Messages that name a command without advising to run it, and beginnings that other code completes.
 NOT_ADVICE = {
     "tenure job apply", "tenure job import", "tenure limit follow", "tenure dedup resolve", "tenure install",
-    "tenure backup restore", "tenure budget 1 --reason '...'", "tenure dedup resolve1 --tenant 1 --attempt 1",
+    "tenure backup restore", "tenure budget 1 --reason '...'",
     "tenure job resolve 1 --attempt 1",
     "tenure job delete 1", "tenure job rollback 1 --to 1", "tenure job retry 1 ",
 }  # fmt: skip

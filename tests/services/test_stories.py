@@ -153,6 +153,16 @@ async def test_notices_outlast_thousands_of_calls(scene):
     assert [(len(each.effects), each.omitted) for each in story.notices] == [(10, 2)]
 
 
+async def test_every_kind_of_notice_is_accepted(scene):
+    await scene.start()
+    notices = job_pb2.CallNotice.values()[1:]
+    async with agent(scene.stubs.address) as one:
+        run = await one.claim("mail")
+        for notice in notices:
+            await one.report(run, Call(number=notice, kind=STEP, state=REUSED, key=str(notice), notice=notice))
+    assert len((await scene.story()).notices) == len(notices)
+
+
 async def test_agent_name_cannot_pose_as_effects_not_done(scene):
     await scene.start()
     async with agent(scene.stubs.address, "effects_not_done: 3") as one:

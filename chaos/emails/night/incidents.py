@@ -191,7 +191,7 @@ class Incidents:
         await self._deployment.until_stopped()
         self._outcome.needed_person = set(self._outcome.states) - self._find("succeeded")
         if self._outcome.needed_person:
-            advice = read_advice(await self._shell.tenure("job held"))
+            advice = read_advice(await self._shell.tenure("job held -o wide"))
             await follow_advice(self._shell, advice, self._servers.has_delivered)
             await self._finish_unaided()
         (budget,) = json.loads(await self._shell.tenure("budget ls --json"))

@@ -185,7 +185,7 @@ class Incidents:
             held = {OccurrenceId(x.job, x.due_wall_ms, x.sequence) for x in await self._queue.find("unknown")}
             if held <= {self._queue.ids.get(self._left_for_review)}:
                 return
-            listed = read_advice(await self._shell.tenure("job held"))
+            listed = read_advice(await self._shell.tenure("job held -o wide"))
             advice = [each for each in listed if each.customer != self._left_for_review]
             settled = await follow_advice(self._shell, advice, self._servers.has_delivered)
             self._receipts.cases[Case.SETTLED_COMPLETED] += settled["completed"]

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 from sidecar.cli.approval_facts import fact_lines
 from sidecar.cli.jobs import later_effects, review
-from sidecar.cli.jobs.progress import describe, loss_lines
+from sidecar.cli.jobs.progress import loss_lines
 from sidecar.cli.jobs.timeline import effect_list_lines, failed_call_lines, timeline_lines
 from sidecar.cli.terminal import calls, job_helpers, output, sidecar_clock
 from sidecar.cli.terminal.calls import calling
@@ -15,7 +15,6 @@ from sidecar.cli.terminal.commands import Argument
 from sidecar.cli.terminal.failures import UsageError
 from sidecar.cli.terminal.job_helpers import (
     JobName,
-    format_cap,
     format_cost,
     format_unconfirmed,
     format_zoned_time,
@@ -27,7 +26,7 @@ from sidecar.cli.terminal.target import Target
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.reasons import OVERLAPPED, EndCause, Why, without_advice
 from sidecar.files import times
-from sidecar.story.facts import count_doubts
+from sidecar.story.facts import count_doubts, is_held_turn
 from sidecar.text import display, sentences
 
 # If a clock change skips the local time that the user asked for, the job is due at another time instead. This many due
@@ -58,7 +57,8 @@ async def explain(
     async with target.channel() as channel:
         due_ms = 0
         if time:
-            zone = (await job_helpers.get_job(target, channel, tenant, name)).spec.schedule.zone
+            # Unlike GetJob, this also works for the history and the holds of a deleted job.
+            zone = (await job_helpers.explain_at(target, channel, tenant, name, 0)).job.spec.schedule.zone
             due_ms = await resolve_due_time(target, channel, (tenant, name), zone, time)
         response = await job_helpers.explain_at(target, channel, tenant, name, due_ms)
         flags = target.connection_flags
@@ -85,6 +85,7 @@ async def fetch_story(
     """Return the story that the occurrence's page shows. If the sidecar has none, build it without reported calls."""
     import grpc
 
+    from sidecar.story.advice import advise
     from sidecar.story.story import build_story
 
     request = story_pb2.GetStoryRequest(
@@ -98,7 +99,10 @@ async def fetch_story(
     else:
         # The advice must fit the occurrence that is printed, which may have moved on since it was read.
         if (told.occurrence.state, told.occurrence.attempt) == (occurrence.state, occurrence.attempt):
-            return told.story
+            # A sidecar before 0.5.0 sends no cause and no actions.
+            return (
+                told.story if told.story.cause else advise(told.story, occurrence, response.job, response.occurrences)
+            )
     return build_story(occurrence, response.job, response.occurrences, sidecar_clock.now_ms())
 
 
@@ -121,21 +125,13 @@ def as_json(
     value = calls.as_dict(response)
     for occurrence, message, story in zip(value["occurrences"], response.occurrences, stories, strict=True):
         occurrence["story"] = calls.as_dict(story)
+        questions = {each.entry.key: each for each in story.questions}
         for entry in occurrence.get("progress", {}).get("entries", ()):
-            if entry["state"] != "PROGRESS_STATE_IN_DOUBT":
-                continue
-            if entry.get("whole_path"):
-                entry["commands"] = {
-                    "new_path": review.accept_path_command(
-                        message.tenant, entry["key"], entry["record_attempt"], flags
-                    ),
-                    "give_up": review.give_up_command(message, flags),
-                }
-            else:
-                tenant, key = occurrence["tenant"], entry["key"]
-                entry["commands"] = review.settle_commands(
-                    tenant, key, entry["record_attempt"], flags, changed_path="stands_for" in entry
-                )
+            if question := questions.get(entry["key"]):
+                entry["commands"] = {each.name: review.command(each, message, flags) for each in question.actions}
+                if is_held_turn(entry["key"]) and "not_happened" in entry["commands"]:
+                    # Scripts expect this field. For a held turn, both answers ask the model.
+                    entry["commands"].setdefault("happened", entry["commands"]["not_happened"])
     return value
 
 
@@ -224,23 +220,7 @@ def explanation_lines(
             + sentences.without_code(response.explanation)
         )
     advice = advice_lines(response, stories, flags, has_held=has_held)
-    return [*lines, *adjacent_due_lines(response, zone), *advice, *review_lines(response, flags)]
-
-
-def review_lines(response: job_pb2.ExplainOccurrenceResponse, flags: str) -> list[str]:
-    from sidecar.story.advice import needs_review
-
-    lines: list[str] = []
-    listed = set()
-    for occurrence in filter(needs_review, response.occurrences):
-        # A backfill shares its idempotency key, and so its effects, with the scheduled occurrence that it repeats. List
-        # the effects only once for each key.
-        if occurrence.idempotency_key not in listed:
-            lines += review.doubt_lines(occurrence, flags)
-            listed.add(occurrence.idempotency_key)
-        if outcome := review.outcome_lines(occurrence, response.job, flags):
-            lines += ["", *outcome]
-    return lines
+    return [*lines, *adjacent_due_lines(response, zone), *advice]
 
 
 def all_ended(response: job_pb2.ExplainOccurrenceResponse) -> bool:
@@ -301,7 +281,7 @@ def advice_lines(
     """Return the job's runbook and owner, and the suggested commands. Each command has a line to itself."""
     job = response.job
     if not job.name:
-        return [f"{label('job')}it has been deleted"]
+        return [f"{label('job')}it has been deleted", *story_lines(response, stories, flags)]
     name, do = display.quote(f"{job.tenant}/{job.name}"), label("do")
     lines = [f"{label('runbook')}{job.spec.runbook_url}", f"{label('owner')}{job.spec.owner}"]
     if job.switch_id:
@@ -311,9 +291,7 @@ def advice_lines(
     if lacks_worker(response) or (has_work and lacks_definer(job)):
         lines += [f"{do}No worker can run the job now. Start its agent. To list the connected agents:"]
         lines += [f"tenure session ls --tenant {display.quote(job.tenant)}{flags}"]
-    for occurrence, story in zip(response.occurrences, stories, strict=True):
-        lines += later_effects.warning_lines(occurrence, story, flags)
-        lines += action_lines(occurrence, story, job, flags)
+    lines += story_lines(response, stories, flags)
     if lacks_definer(job) and not has_work:  # a delete would cancel queued work, and held work could not continue
         lines += [f"{do}No running code defines the job. If its agents are down, start them."]
         lines += ["  Only if the job was removed from the code, delete it:"]
@@ -321,6 +299,23 @@ def advice_lines(
         lines += [f"tenure job prune --tenant {display.quote(job.tenant)} --dry-run{flags}"]
     if not response.occurrences and job.spec.schedule.HasField("manual"):
         lines += [f"{do}To run it:", f"tenure job trigger {name} --reason '...'{flags}"]
+    return lines
+
+
+def story_lines(
+    response: job_pb2.ExplainOccurrenceResponse, stories: Sequence[story_pb2.Story], flags: str
+) -> list[str]:
+    lines = []
+    asked = set()
+    # A backfill shares its effects with the occurrence that it repeats. Ask about them once, for the one that is held.
+    for occurrence, story in sorted(zip(response.occurrences, stories, strict=True), key=lambda each: not each[0].held):
+        lines += later_effects.warning_lines(occurrence, story, flags)
+        is_repeat = story.questions and occurrence.idempotency_key in asked
+        # The lines about the job cover a missing worker.
+        if not is_repeat and story.cause != story_pb2.CAUSE_AWAITS_WORKER:
+            lines += review.advice_lines(story, occurrence, response.job, flags)
+        if story.questions:
+            asked.add(occurrence.idempotency_key)
     return lines
 
 
@@ -336,46 +331,3 @@ def lacks_worker(response: job_pb2.ExplainOccurrenceResponse) -> bool:
         each.state in waiting or reasons.parse(each.reason).why in NO_WORKER_REASONS for each in response.occurrences
     )
     return bool(response.job.name) and not response.job.workers and any(affected)
-
-
-def action_lines(occurrence: job_pb2.Occurrence, story: story_pb2.Story, job: job_pb2.Job, flags: str) -> list[str]:
-    """Return the story's advice with its commands. review.py has those for occurrences that need review."""
-    tenant, advice = display.quote(occurrence.tenant), f"{label('do')}{story.advice}"
-    ended = occurrence.state >= job_pb2.OCCURRENCE_STATE_SUCCEEDED
-    settling = ["  If it was not billed:", story.settle_command + flags] if story.settle_command else []
-    match display.enum(story, "next_action"):
-        case "decide approval":
-            approval = f"{tenant}/{occurrence.approval_id}{flags}"
-            return [advice, f"tenure approval approve {approval}", f"tenure approval reject {approval}"]
-        case "settle cost":
-            return [advice, *settling]
-        case "raise budget":
-            lines = [f"{advice} To list the budgets:", f"tenure budget ls --tenant {tenant}{flags}"]
-            # An attempt that a budget has stopped shows that the job has a cost.
-            if not (occurrence.attempt or job.spec.free or job.cost.total.ListFields()):
-                lines += ["  The job has never reported a cost. If it has none, set its option `free`."]
-            return lines
-        case "interrupt":
-            return [advice, f"tenure interrupt {occurrence.run_id} --tenant {tenant} --reason '...'{flags}"]
-        case "retry" | "add result" | "end switch" if ended:
-            reason = reasons.parse(occurrence.reason)
-            capped = Why.OVER_CAP in (reason.why, reason.detail) and (job.spec.max_cost_micros or job.spec.max_tokens)
-            cap = [f"  The job's cap is {format_cap(job.spec)}, over all attempts."] if capped else []
-            heading = "  To continue it:" if occurrence.attempt else "  To run it:"
-            missing = review.missing_result_lines(occurrence, flags)
-            lines = [advice, *cap, *settling, *missing, *review.retry_lines(occurrence, job, flags, heading)]
-            if story.HasField("last_input"):
-                step = story.last_input
-                options = " --repeat-at-most-once" * review.repeats_at_most_once(occurrence, job)
-                options += f" --from-step {display.pasteable(step.key)}"
-                lines.append(f"  To run {describe(step.name, step.detail)} and the later steps again:")
-                lines.append(review.retry_command(occurrence, flags, options))
-            return lines
-        case "backfill":
-            return [advice, review.backfill_command(occurrence, flags)]
-        case "trigger":
-            command = f"tenure job trigger {display.quote(f'{job.tenant}/{job.name}')} --reason '...'{flags}"
-            return [f"{advice} It uses the job's payload unless you add --payload:", command]
-        case "unspecified" if ended and story.advice:
-            return [advice]
-    return []

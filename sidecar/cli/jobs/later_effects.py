@@ -23,7 +23,10 @@ def warning_lines(occurrence: job_pb2.Occurrence, story: story_pb2.Story, flags:
         return []
     lines = effect_list_lines("WARNING", story.later_effects)
     if occurrence.held:
-        lines += ["  To give it up, run this before you settle anything:", review.give_up_command(occurrence, flags)]
+        from sidecar.story.actions import give_up
+
+        lines.append("  To give it up, run this before you settle anything:")
+        lines.append(review.command(give_up(occurrence), occurrence, flags))
     return lines
 
 

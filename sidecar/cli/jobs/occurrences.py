@@ -1,4 +1,4 @@
-"""``tenure job trigger``, ``backfill``, ``occurrences``, ``held`` and ``resolve``."""
+"""``tenure job trigger``, ``backfill``, ``occurrences`` and ``resolve``."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from typing import Annotated
 
 from sidecar.cli.jobs import bulk_backfill, later_effects, repairs, retry_advice, retry_selection, review
 from sidecar.cli.jobs.left_out import unless_unsupported
-from sidecar.cli.jobs.progress import loss_lines
 from sidecar.cli.terminal import calls, job_groups, job_helpers, output, patterns, sidecar_clock
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
@@ -31,6 +30,7 @@ from sidecar.cli.terminal.patterns import JobOrPattern, Selection
 from sidecar.cli.terminal.stubs import Channel, job_pb2
 from sidecar.cli.terminal.target import Target, read_file
 from sidecar.files import times
+from sidecar.story import facts
 from sidecar.text import display, sentences
 
 POLL_S = 0.25
@@ -301,32 +301,6 @@ async def occurrences(
         target.print_notice(line)
 
 
-@calling
-async def list_held(target: Target, job: Jobs = "", limit: Limit = 0, everywhere: AllTenants = False) -> None:
-    """List occurrences that need review and their effects in doubt, with the commands that settle them."""
-    async with target.channel() as channel:
-        selection = await select_jobs(target, channel, job, everywhere=everywhere)
-        request = job_pb2.ListOccurrencesRequest(held_only=True)
-        found = await fetch_occurrences(target, channel, selection, request, limit)
-        jobs: dict[tuple[str, str], job_pb2.Job] = {}
-        for each in found:
-            if each.progress.effects_in_doubt or (each.tenant, each.job) not in jobs:
-                jobs[each.tenant, each.job] = await _add_doubts(target, channel, each)
-        warnings = await later_effects.batch_lines(target, channel, found)
-    print_occurrences(target, found, selection, empty="no occurrences need review")
-    if target.json:
-        return
-    flags = target.connection_flags
-    if warnings:
-        output.lines(["", *warnings])
-    for each in found:
-        output.lines(["", f"{each.tenant}/{each.job}, due {format_utc(each.due_wall_ms)}:"])
-        output.lines([*(f"  {line}" for line in loss_lines([each])), *review.doubt_lines(each, flags)])
-        output.lines(review.outcome_lines(each, jobs[each.tenant, each.job], flags))
-    if sum(each.can_retry for each in found) > 1:
-        output.lines(["", *repairs.list_footer(found, selection, "held", flags)])
-
-
 async def select_jobs(target: Target, channel: Channel, job: str, *, everywhere: bool) -> Selection:
     if job:
         return await patterns.select(target, channel, job)
@@ -359,21 +333,6 @@ def print_occurrences(target: Target, found: list[job_pb2.Occurrence], jobs: Sel
 def format_due_range(occurrence: job_pb2.Occurrence) -> str:
     due = times.rfc3339(occurrence.due_wall_ms)
     return f"{times.rfc3339(occurrence.first_due_wall_ms)} to {due}" if occurrence.count > 1 else due
-
-
-async def _add_doubts(target: Target, channel: Channel, occurrence: job_pb2.Occurrence) -> job_pb2.Job:
-    """Add the effects in doubt to a listed occurrence, which has only their number. Return its job."""
-    response = await job_helpers.explain_at(target, channel, occurrence.tenant, occurrence.job, occurrence.due_wall_ms)
-    current = next((each for each in response.occurrences if each.sequence == occurrence.sequence), occurrence)
-    if doubts := review.list_doubts(current):
-        occurrence.progress.CopyFrom(current.progress)
-        del occurrence.progress.entries[:]
-        occurrence.progress.entries.extend(doubts)
-    elif occurrence.HasField("progress"):
-        # The list call reported effects in doubt, but they have been settled since then.
-        occurrence.progress.effects_in_doubt = 0
-        occurrence.progress.path_holds = 0
-    return response.job
 
 
 @calling
@@ -409,7 +368,8 @@ async def resolve(
     """Settle an occurrence whose outcome is unknown, after you have checked what happened."""
     tenant, name = job_helpers.split_name(target, job)
     async with target.channel() as channel:
-        definition = await job_helpers.get_job(target, channel, tenant, name)
+        # A hold outlives its job, so the definition may be empty.
+        definition = (await job_helpers.explain_at(target, channel, tenant, name, 0)).job
         zone = definition.spec.schedule.zone
         await sidecar_clock.adopt(target, channel)
         due_ms = job_helpers.parse_time(time, zone, "TIME")
@@ -418,7 +378,7 @@ async def resolve(
         if as_ is ResolveAs.RETRY:
             named = job_pb2.Occurrence(tenant=tenant, job=name, due_wall_ms=due_ms, sequence=sequence, attempt=attempt)
             await later_effects.warn(target, channel, named, ask=not yes)
-    if as_ is ResolveAs.RETRY and review.is_at_most_once(definition):
+    if as_ is ResolveAs.RETRY and facts.is_at_most_once(definition):
         retry_advice.confirm_repeat(target, ask=not yes)
     request = job_pb2.ResolveOccurrenceRequest(
         tenant=tenant, job=name, due_wall_ms=due_ms, sequence=sequence, attempt=attempt,
@@ -442,5 +402,5 @@ async def find_held_sequence(target: Target, channel: Channel, tenant: str, name
     if len(held) > 1:
         choices = " or ".join(str(each.sequence) for each in held)
         message = f"{len(held)} occurrences at that time need review: add --sequence {choices}"
-        raise UsageError(message, todo="'tenure job held' shows each with its command")
+        raise UsageError(message, todo="'tenure job held -o wide' shows each with its command")
     return held[0].sequence if held else 0

@@ -13,6 +13,7 @@ from sidecar.cli.terminal.job_helpers import format_outcome, format_utc
 from sidecar.cli.terminal.patterns import Selection
 from sidecar.cli.terminal.stubs import Channel, job_pb2
 from sidecar.cli.terminal.target import Target
+from sidecar.story import facts
 from sidecar.text import display
 
 
@@ -39,7 +40,7 @@ async def warn_before_trigger(target: Target, channel: Channel, job: Selection, 
     target.print_notice(
         "A trigger has new idempotency keys, so it can repeat that occurrence's effects, such as emails."
     )
-    if occurrence.held or review.is_at_most_once(await job_helpers.get_job(target, channel, job.tenant, job.name)):
+    if occurrence.held or facts.is_at_most_once(await job_helpers.get_job(target, channel, job.tenant, job.name)):
         target.print_notice("To see how to continue that occurrence instead:")
         target.print_notice(review.explain_command(occurrence, flags))
     else:

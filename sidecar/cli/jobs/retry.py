@@ -15,6 +15,7 @@ from sidecar.cli.terminal.options import Actor, EndedSince
 from sidecar.cli.terminal.patterns import JobOrPattern
 from sidecar.cli.terminal.stubs import Channel, cluster_pb2, job_pb2
 from sidecar.cli.terminal.target import Target
+from sidecar.story import facts
 
 
 @calling
@@ -111,7 +112,7 @@ async def retry(
         elif len(found) > 1:
             raise _usage(f"{len(found)} occurrences of {selection} match: add --all, or select one with TIME")
         else:
-            if repeat_at_most_once and review.repeats_at_most_once(found[0], definition):
+            if repeat_at_most_once and facts.repeats_at_most_once(found[0], definition):
                 retry_advice.confirm_repeat(target, ask=not (yes or dry_run or from_step))
             if from_step:
                 template.drop_from_step = await retry_from_step.find_step(target, channel, found[0], from_step)

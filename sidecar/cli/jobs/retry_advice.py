@@ -10,6 +10,7 @@ from sidecar.cli.terminal import calls, prompts
 from sidecar.cli.terminal.failures import UNKNOWN, CliError
 from sidecar.cli.terminal.stubs import Channel, job_pb2, switch_pb2
 from sidecar.cli.terminal.target import Target
+from sidecar.story import cautions
 from sidecar.text import display
 
 SWITCHES_SHOWN_MAX = 3
@@ -26,12 +27,12 @@ async def notes(
         return []
     lines = loss_lines(occurrences)
     if any(each.progress.effects for each in occurrences):
-        lines.append(review.FALLBACK_LIMIT)
+        lines.append(cautions.FALLBACK)
     if restored := sum(each.restored for each in occurrences):
         subject = "The occurrence" if len(occurrences) == 1 else display.pluralize(restored, "occurrence")
         meaning = "With --nothing-since-backup, each effect without a record runs, even if it already happened."
-        meaning = meaning if request.nothing_since_backup else review.RESTORED_MEANING
-        lines.append(f"{subject} may have run after the backup that this cluster was restored from. {meaning}")
+        meaning = meaning if request.nothing_since_backup else cautions.RESTORED
+        lines.append(f"{subject} {cautions.AFTER_BACKUP} {meaning}")
     return lines + await _switch_lines(target, channel, occurrences)
 
 
@@ -55,7 +56,7 @@ async def _switch_lines(target: Target, channel: Channel, occurrences: Sequence[
 
 def confirm_repeat(target: Target, *, ask: bool) -> None:
     """Warn that an at-most-once handler will start again. Ask for confirmation only in an interactive terminal."""
-    target.print_notice(f"tenure: warning: {review.AT_MOST_ONCE_WARNING}")
+    target.print_notice(f"tenure: warning: {cautions.AT_MOST_ONCE}")
     if ask and prompts.is_interactive(target) and not prompts.confirm("Continue it?"):
         raise CliError("the occurrence was not continued", reason="NOT_CONFIRMED")
 
@@ -66,15 +67,9 @@ def next_step(target: Target, occurrence: job_pb2.Occurrence, failure: CliError)
     if failure.status == UNKNOWN:
         return "Run this command again. An occurrence that is already queued is not retried twice."
     if cause == "at_most_once":
-        return f"To confirm, add --repeat-at-most-once. {review.REPEAT_WARNING}"
+        return f"To confirm, add --repeat-at-most-once. {cautions.REPEAT}"
     if cause == "earlier_restore":
         return "Retry it without --nothing-since-backup, then settle the effects that are in doubt."
-    if cause == "forgotten":
-        backfill = review.backfill_command(occurrence, f" --repeat-forgotten{flags}")
-        first = ", resolve its hold as failed, and then run" if occurrence.held else ""
-        return f"If you have checked that its work may run again{first}:\n{backfill}"
-    if cause == "range":
-        return f"To run these due times:\n{review.backfill_command(occurrence, flags)}"
     if failure.reason == "OCCURRENCE_PROTECTED":
         return f"Ask an operator. To see your role:\ntenure auth whoami{flags}"
     if failure.reason == "JOB_NOT_FOUND":

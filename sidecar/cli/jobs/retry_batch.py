@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from sidecar.cli.jobs import later_effects, retry_advice, review
+from sidecar.cli.jobs import later_effects, retry_advice
 from sidecar.cli.terminal import calls, failures, output, prompts
 from sidecar.cli.terminal.batches import CONCURRENCY, NOT_SENT
 from sidecar.cli.terminal.failures import DONE, REFUSED, UNKNOWN, UNREACHABLE, USAGE, CliError
@@ -18,6 +18,7 @@ from sidecar.cli.terminal.options import OutputFormat
 from sidecar.cli.terminal.stubs import Channel, job_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.files import times
+from sidecar.story import cautions
 from sidecar.text import display, sentences
 from sidecar.text.reasons import in_words
 
@@ -78,7 +79,7 @@ async def retry_all(
         output.lines(await retry_advice.notes(target, channel, [item.occurrence for item in accepted], template))
         output.lines(await later_effects.batch_lines(target, channel, [item.occurrence for item in accepted]))
         if accepted and template.repeat_at_most_once:
-            output.line(f"Warning for at_most_once jobs: {review.REPEAT_WARNING}")
+            output.line(f"Warning for at_most_once jobs: {cautions.REPEAT}")
     if accepted and not template.dry_run:
         if not yes:
             confirm(target, len(accepted))

@@ -1,285 +1,142 @@
-"""Advice for occurrences that need review. Each command is complete, and has a line to itself so it can be pasted."""
+"""Renders the advice of a story. Each command is complete, and has a line to itself so that it can be pasted."""
 
 from __future__ import annotations
 
 from sidecar.cli.jobs.progress import describe
-from sidecar.cli.terminal.job_helpers import label
-from sidecar.cli.terminal.stubs import job_pb2, switch_pb2
-from sidecar.core.jobs import reasons
-from sidecar.core.jobs.reasons import Why
+from sidecar.cli.terminal.job_helpers import format_cap, label
+from sidecar.cli.terminal.stubs import dedup_pb2, job_pb2, story_pb2
 from sidecar.files import times
-from sidecar.story import facts
 from sidecar.text import display, sentences
 
-MISSING_RESULTS_MAX = 5
-REPEAT_WARNING = (
-    "The handler starts again from the beginning. Stored steps and completed effects are not repeated, but anything "
-    "else that it has already done happens twice."
-)
-AT_MOST_ONCE_WARNING = f"This job is at_most_once. {REPEAT_WARNING}"
-FALLBACK_LIMIT = (
-    "A call whose error the handler caught may be tried again. If a fallback has already done its work, both happen."
-)
-RESTORED_MEANING = (
-    "In a retry, each effect that the backup has no record of is in doubt, and is not repeated until it is settled. "
-    "If you have checked that nothing ran after the backup, add --nothing-since-backup."
-)
-# The reason codes with which an occurrence can stop and wait for an operator to continue it. Each code maps to two
-# texts: why the operator is needed, and what to suggest for --reason.
-_CONTINUABLE = {
-    reasons.SETTLED_AT_MOST_ONCE: (
-        "Its effects are settled. An at_most_once job never starts again automatically.",
-        "its effects are settled",
-    ),
-    reasons.SETTLED_KILLED: (
-        "Its effects were settled while a kill switch was active. The switch must be cleared first.",
-        "its effects are settled and the job is resumed",
-    ),
-    reasons.DEFERRED_AT_MOST_ONCE: (
-        "Its handler deferred it without nothing_done=True, so it may have done part of its work.",
-        "checked that it is safe to continue",
-    ),
-    reasons.STOPPED_AT_MOST_ONCE: (
-        "Its agent shut down during the run, so it may have done part of its work.",
-        "checked that it is safe to continue",
-    ),
-    Why.KEY_FORMAT: (
-        "Only older clients serve the job, and they could repeat its effects. Upgrade an agent first.",
-        "an upgraded agent serves the job",
-    ),
-}
+
+def diagnose(occurrence: job_pb2.Occurrence, job: job_pb2.Job) -> story_pb2.Story:
+    """Return a story that has only the advice, and needs no call to the sidecar."""
+    from sidecar.story.advice import advise  # It loads protobuf, which --help does not need.
+
+    return advise(story_pb2.Story(), occurrence, job)
 
 
-def list_doubts(occurrence: job_pb2.Occurrence) -> list[job_pb2.ProgressEntry]:
-    return [entry for entry in occurrence.progress.entries if entry.state == job_pb2.PROGRESS_STATE_IN_DOUBT]
+def advice_lines(story: story_pb2.Story, occurrence: job_pb2.Occurrence, job: job_pb2.Job, flags: str) -> list[str]:
+    lines = [f"{label('do')}{display.one_line(story.advice)}"] if story.advice else []
+    is_capped = job.spec.max_cost_micros or job.spec.max_tokens
+    if is_capped and display.enum(story, "cause") in ("over cap", "unconfirmed cost", "cost settled"):
+        lines.append(f"  The job's cap is {format_cap(job.spec)}, over all attempts.")
+    for question in story.questions:
+        lines += ["", *question_lines(question, occurrence, flags)]
+    if story.afterwards:
+        lines += ["", f"{label('then')}{story.afterwards}"]
+    for action in story.actions:
+        is_cost = action.kind == story_pb2.NEXT_ACTION_SETTLE_COST
+        lines += action_lines(action, story.settle_command + flags if is_cost else command(action, occurrence, flags))
+    return lines
 
 
-def settle_commands(tenant: str, key: str, attempt: int, flags: str, *, changed_path: bool = False) -> dict[str, str]:
-    """Return two commands: one records that an effect happened, and the other that it did not.
+def question_lines(question: story_pb2.Question, occurrence: job_pb2.Occurrence, flags: str) -> list[str]:
+    entry = question.entry
+    lines = [label(question.heading) + describe(entry.name or entry.key, entry.detail)]
+    if entry.HasField("stands_for") and not entry.whole_path:
+        earlier = entry.stands_for
+        lines.append(f"{label('earlier')}{describe(earlier.name, earlier.detail)}: {display.enum(earlier, 'state')}")
+    else:
+        if entry.started_wall_ms:
+            lines[0] += f", started {display.wall(entry.started_wall_ms)}"
+        if entry.error:
+            lines.append(f"  {display.one_line(sentences.without_command(entry.error))}")
+    lines += [f"  {display.one_line(note)}" for note in question.notes]
+    for action in question.actions:
+        lines += action_lines(action, command(action, occurrence, flags))
+    return lines
 
-    After a changed path, the question is whether the earlier call has done the effect's work. A third command accepts
-    the new path.
-    """
-    yes, no = (
-        ("the earlier call did this work", "it is new work") if changed_path else ("it happened", "it did not happen")
-    )
+
+def action_lines(action: story_pb2.Action, its_command: str) -> list[str]:
+    text = display.one_line(action.text)
+    if action.takes_result:
+        text += " Put the result as JSON after --result."
+    return [f"  {text.removesuffix('.')}:", *(f"  Warning: {each}" for each in action.warnings), its_command]
+
+
+def command(action: story_pb2.Action, occurrence: job_pb2.Occurrence, flags: str) -> str:
+    """Return the command that carries out an action of the occurrence."""
+    tenant = display.quote(occurrence.tenant)
+    match action.WhichOneof("request") or action.name:
+        case "resolve_record":
+            return _resolve_record_command(action, flags)
+        case "resolve_occurrence":
+            request = action.resolve_occurrence
+            options = f" --as {display.enum(request, 'resolution')} --reason {display.quote(request.reason)}"
+            return f"tenure job resolve {_select(occurrence)} --attempt {request.attempt}{options}{flags}"
+        case "retry_occurrence":
+            retry = action.retry_occurrence
+            options = " --repeat-at-most-once" * retry.repeat_at_most_once
+            if retry.drop_from_step:
+                options += f" --from-step {display.pasteable(retry.drop_from_step)}"
+            return retry_command(occurrence, flags, options, retry.reason or "...")
+        case "backfill_job":
+            return _backfill_command(action.backfill_job, flags)
+        case "trigger":
+            return f"tenure job trigger {_job(occurrence)} --reason '...'{flags}"
+        case "end_switch":
+            return f"tenure switch clear {action.subject} --reason '...'{flags}"
+        case "interrupt":
+            return f"tenure interrupt {action.subject} --tenant {tenant} --reason '...'{flags}"
+        case "approve":
+            return f"tenure approval approve {tenant}/{action.subject}{flags}"
+        case "reject":
+            return f"tenure approval reject {tenant}/{action.subject}{flags}"
+        case "raise_budget":
+            return f"tenure budget ls --tenant {tenant}{flags}"
+    return "  That needs a newer release of this command."
+
+
+def outcome_of(request: dedup_pb2.ResolveRecordRequest) -> str:
+    """Return the value of --as that stands for the request."""
+    return "new-path" if request.new_path else display.enum(request, "resolution")
+
+
+def answer_options(action: story_pb2.Action) -> str:
     # An empty result is no result, so the command is also right if it is pasted unchanged.
-    choices = {
-        "happened": ("completed" if changed_path else "completed --result ''", yes),
-        "not_happened": ("retry", no),
-    }
-    if changed_path:
-        choices["new_path"] = ("new-path", "the earlier calls are obsolete")
-    return {name: _resolve_command(tenant, key, attempt, flags, *choice) for name, choice in choices.items()}
+    result = " --result ''" * action.takes_result
+    return f" --as {outcome_of(action.resolve_record)}{result} --reason {display.quote(action.resolve_record.reason)}"
 
 
-def accept_path_command(tenant: str, key: str, attempt: int, flags: str) -> str:
-    return _resolve_command(tenant, key, attempt, flags, "new-path", "the earlier effects are still right")
+def _resolve_record_command(action: story_pb2.Action, flags: str) -> str:
+    request = action.resolve_record
+    options = f"--tenant {display.quote(request.tenant)} --attempt {request.attempt}{answer_options(action)}{flags}"
+    if request.key.startswith("-"):  # It looks like an option.
+        return f"tenure dedup resolve {options} -- {display.pasteable(request.key)}"
+    return f"tenure dedup resolve {display.pasteable(request.key)} {options}"
 
 
-def _resolve_command(tenant: str, key: str, attempt: int, flags: str, as_: str, why: str) -> str:
-    # A key that looks like an option must follow "--".
-    last = f" -- {display.pasteable(key)}" if key.startswith("-") else ""
-    first = "" if last else f" {display.pasteable(key)}"
-    start = f"tenure dedup resolve{first} --tenant {display.quote(tenant)} --attempt {attempt}"
-    return f"{start} --as {as_} --reason 'checked: {why}'{flags}{last}"
+def format_cause(cause: job_pb2.DoubtCause.ValueType) -> str:
+    """Return the value of --cause."""
+    return display.enum(job_pb2.DoubtKind(cause=cause), "cause").replace(" ", "-")
 
 
-def give_up_command(occurrence: job_pb2.Occurrence, flags: str) -> str:
-    return f"{_start_resolving(occurrence)} --as failed --reason 'not continued'{flags}"
+def preview_command(tenant: str, function: str, cause: job_pb2.DoubtCause.ValueType, flags: str) -> str:
+    """Return the command that lists one group of doubts, with the answers for all of them."""
+    options = f"--function {display.pasteable(function)} --cause {format_cause(cause)} --tenant {display.quote(tenant)}"
+    return f"tenure dedup resolve {options}{flags}"
 
 
-def whole_path_lines(occurrence: job_pb2.Occurrence, key: str, attempt: int, flags: str) -> list[str]:
-    """Explain a hold of the whole path, and return its one answer and the alternative."""
-    lines = [
-        "  This hold is not about an effect in doubt. Check that the effects that have happened are still right.",
-        "  If they are, accept the new path. They stay as they are, and all new calls run, even one that is an earlier",
-        "  effect in another form:",
-        accept_path_command(occurrence.tenant, key, attempt, flags),
-    ]
-    if occurrence.held:
-        lines += [
-            "  Otherwise give the occurrence up, and repair its work by hand:",
-            give_up_command(occurrence, flags),
-        ]
-    return lines
-
-
-def settle_lines(tenant: str, key: str, attempt: int, flags: str) -> list[str]:
-    commands = settle_commands(tenant, key, attempt, flags)
-    return [
-        "  If it happened, put its result as JSON after --result. Without one, the handler receives None:",
-        commands["happened"],
-        "  If it did not happen:",
-        commands["not_happened"],
-        "  If a fallback has replaced it, settle it as failed instead.",
-    ]
-
-
-def missing_result_lines(occurrence: job_pb2.Occurrence, flags: str) -> list[str]:
-    """Return the commands that add the results of the latest settled effects, unless the occurrence has succeeded."""
-    entries = [each for each in occurrence.progress.entries if each.lacks_result]
-    if occurrence.state == job_pb2.OCCURRENCE_STATE_SUCCEEDED:
-        return []
-    lines = []
-    for entry in entries[-MISSING_RESULTS_MAX:]:
-        what, answer = describe(entry.name or entry.key, entry.detail), "an error" if entry.error else "None"
-        lines += [
-            "",
-            f"{label('no result')}{what} is done, and gives the handler {answer}.",
-            "  If the handler needs the result, put it as JSON after --result, before you retry:",
-            settle_commands(occurrence.tenant, entry.key, entry.record_attempt, flags)["happened"],
-        ]
-    if len(entries) > MISSING_RESULTS_MAX:
-        lines.append(f"  {len(entries) - MISSING_RESULTS_MAX} earlier effects have no result either.")
-    return lines
-
-
-def changed_path_lines(tenant: str, key: str, attempt: int, flags: str, earlier: str) -> list[str]:
-    """Explain an effect that is held because it may repeat the call ``earlier``, and return the ways to settle it."""
-    commands = settle_commands(tenant, key, attempt, flags, changed_path=True)
-    if facts.is_held_turn(key):
-        return [
-            f"{label('earlier')}{earlier}",
-            "  The model has not been asked again, because it may choose that work in another form.",
-            "  To ask it, and hold its next new effect for review:",
-            commands["not_happened"],
-            "  To ask it, and perform whatever it chooses, which may repeat that work:",
-            commands["new_path"],
-        ]
-    return [
-        f"{label('earlier')}{earlier}",
-        "  The new call has not started. Its attempt did not reach the earlier call, so it may be the same work.",
-        "  Calls of an effect with a key are not held for their wording or their order.",
-        "  An answer covers only these arguments. If they change in every attempt, compute them in a step first.",
-        "  If the earlier call did this work, skip the new call and use the earlier result:",
-        commands["happened"],
-        "  If it is new work, run only this call. The next new call is held too, unless the earlier ones are reached:",
-        commands["not_happened"],
-        "  If the earlier calls are obsolete, run this and all later calls. Any that is an earlier one in another form",
-        "  is repeated:",
-        commands["new_path"],
-    ]
-
-
-def doubt_lines(occurrence: job_pb2.Occurrence, flags: str) -> list[str]:
-    lines = []
-    for entry in list_doubts(occurrence):
-        what = describe(entry.name or entry.key, entry.detail)
-        if entry.whole_path:
-            lines += ["", f"{label('new path')}The handler has left its recorded path at {what}."]
-            lines.append(f"  Cause: {display.one_line(entry.error)}")
-            lines += whole_path_lines(occurrence, entry.key, entry.record_attempt, flags)
-            continue
-        if entry.HasField("stands_for"):
-            earlier = entry.stands_for
-            known = f"{describe(earlier.name, earlier.detail)}: {display.enum(earlier, 'state')}"
-            lines += ["", f"{label('new call')}{what}"]
-            lines += changed_path_lines(occurrence.tenant, entry.key, entry.record_attempt, flags, known)
-            if occurrence.restored:
-                lines.append(
-                    "  Warning: the new call may have run after the backup that this cluster was restored from."
-                )
-            continue
-        lines += ["", f"{label('in doubt')}{what}, started {display.wall(entry.started_wall_ms)}"]
-        lines.append(
-            f"  {display.one_line(sentences.without_command(entry.error)) or 'Its agent was lost while it ran.'}"
-        )
-        lines += settle_lines(occurrence.tenant, entry.key, entry.record_attempt, flags)
-    if unlisted := occurrence.progress.effects_in_doubt - len(list_doubts(occurrence)):
-        lines.append(f"  {unlisted} more are in doubt. They are listed once these are settled.")
-    return lines
-
-
-def outcome_lines(occurrence: job_pb2.Occurrence, job: job_pb2.Job, flags: str) -> list[str]:
-    """Return what happens to the occurrence next, with a complete command for each choice that an operator has."""
-    from sidecar.story.advice import supports_retry  # It loads protobuf, which --help does not need.
-
-    if occurrence.state != job_pb2.OCCURRENCE_STATE_UNKNOWN:
-        return []
-    if reasons.parse(occurrence.reason).why is Why.IN_DOUBT:
-        return [f"{label('then')}{_after_settling(occurrence, job)}"]
-    heading = label("then" if occurrence.progress.effects_in_doubt else "do")
-    start = _start_resolving(occurrence)
-    why, reason = _CONTINUABLE.get(occurrence.reason, ("", "checked that it is safe to continue"))
-    ends = ["  To give it up:", give_up_command(occurrence, flags)]
-    may_have_run = occurrence.restored or reasons.parse(occurrence.reason).why in (Why.RECORD_UNKNOWN, Why.REPEAT)
-    if not why and (occurrence.attempt or may_have_run):
-        why = "Find out what the run did, then choose one command."
-        ends = ["  If it finished its work:", f"{start} --as succeeded --reason 'checked: it finished'{flags}", *ends]
-    if not job.name:
-        return [f"{heading}The job was deleted, so the occurrence cannot continue.", *ends]
-    lines = [f"{heading}{why or 'It has never started, so it is safe to run.'}"]
-    # Suggest `job retry` if possible. A cluster below feature level 3 lacks that command, so suggest `job resolve --as
-    # retry` there.
-    if supports_retry(occurrence):
-        return [*lines, *retry_lines(occurrence, job, flags, "  To continue it:", reason), *ends]
-    warning = [f"  Warning: {AT_MOST_ONCE_WARNING}"] if is_at_most_once(job) else []
-    return [*lines, *warning, "  To continue it:", f"{start} --as retry --reason {display.quote(reason)}{flags}", *ends]
-
-
-def retry_lines(
-    occurrence: job_pb2.Occurrence, job: job_pb2.Job, flags: str, heading: str, reason: str = "..."
-) -> list[str]:
-    """Return ``heading`` and the retry command, with the warnings and alternatives that apply."""
-    repeats = repeats_at_most_once(occurrence, job)
-    options = " --repeat-at-most-once" if repeats else ""
-    lines = [heading]
-    if job.switch_mode == switch_pb2.SWITCH_MODE_KILL:
-        clear = f"tenure switch clear {job.switch_id} --reason '...'{flags}"
-        lines = [f"{heading.removesuffix(':')}, first clear the kill switch:", clear, "  Then retry it:"]
-    if repeats:
-        lines.append(f"  Warning: {AT_MOST_ONCE_WARNING}")
-    if facts.count_not_done(occurrence):
-        lines.append(f"  Warning: {FALLBACK_LIMIT}")
-    lines.append(retry_command(occurrence, flags, options, reason))
-    if occurrence.restored:
-        lines.append(f"  It may have run after the backup that this cluster was restored from. {RESTORED_MEANING}")
-    return lines
+def _backfill_command(request: job_pb2.BackfillJobRequest, flags: str) -> str:
+    name = display.quote(f"{request.tenant}/{request.name}")
+    start = times.rfc3339(request.from_wall_ms)
+    options = " --repeat-forgotten" * request.repeat_forgotten + " --repeat-at-most-once" * request.repeat_at_most_once
+    return f"tenure job backfill {name} {start} {times.rfc3339(request.to_wall_ms)} --reason '...'{options}{flags}"
 
 
 def retry_command(occurrence: job_pb2.Occurrence, flags: str, options: str = "", reason: str = "...") -> str:
     return f"tenure job retry {_select(occurrence)}{options} --reason '{reason}'{flags}"
 
 
-def is_at_most_once(job: job_pb2.Job) -> bool:
-    return job.spec.delivery == job_pb2.DELIVERY_AT_MOST_ONCE
-
-
-def repeats_at_most_once(occurrence: job_pb2.Occurrence, job: job_pb2.Job) -> bool:
-    """Return whether a retry may start an at-most-once handler for the second time."""
-    return is_at_most_once(job) and (occurrence.attempt > 0 or occurrence.restored)
-
-
 def explain_command(occurrence: job_pb2.Occurrence, flags: str) -> str:
-    return f"tenure explain {_job_and_time(occurrence)}{flags}"
-
-
-def backfill_command(occurrence: job_pb2.Occurrence, flags: str) -> str:
-    """Return the command that backfills the occurrence. One occurrence can cover a range of due times."""
-    name = display.quote(f"{occurrence.tenant}/{occurrence.job}")
-    first = times.rfc3339(occurrence.first_due_wall_ms or occurrence.due_wall_ms)
-    return f"tenure job backfill {name} {first} {times.rfc3339(occurrence.due_wall_ms + 1)} --reason '...'{flags}"
-
-
-def _after_settling(occurrence: job_pb2.Occurrence, job: job_pb2.Job) -> str:
-    start = "When every effect is settled, the occurrence"
-    if facts.is_only_path_held(occurrence.progress):
-        start = "When the new path is accepted, the occurrence"
-    if occurrence.reason == reasons.IN_DOUBT_CANCELLED:
-        return f"{start} ends as cancelled."
-    if is_at_most_once(job):
-        return f"{start} stays held, because the job is at_most_once. The command then prints how to continue it."
-    return f"{start} continues by itself{', unless a switch stops the job' if job.switch_id else ''}."
-
-
-def _start_resolving(occurrence: job_pb2.Occurrence) -> str:
-    return f"tenure job resolve {_select(occurrence)} --attempt {occurrence.attempt}"
+    return f"tenure explain {_job(occurrence)} {times.rfc3339(occurrence.due_wall_ms)}{flags}"
 
 
 def _select(occurrence: job_pb2.Occurrence) -> str:
-    return _job_and_time(occurrence) + (f" --sequence {occurrence.sequence}" if occurrence.sequence else "")
+    sequence = f" --sequence {occurrence.sequence}" if occurrence.sequence else ""
+    return f"{_job(occurrence)} {times.rfc3339(occurrence.due_wall_ms)}{sequence}"
 
 
-def _job_and_time(occurrence: job_pb2.Occurrence) -> str:
-    return f"{display.quote(f'{occurrence.tenant}/{occurrence.job}')} {times.rfc3339(occurrence.due_wall_ms)}"
+def _job(occurrence: job_pb2.Occurrence) -> str:
+    return display.quote(f"{occurrence.tenant}/{occurrence.job}")

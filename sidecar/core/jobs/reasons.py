@@ -115,8 +115,6 @@ def write(keyword: str, detail: str = "", *, subject: str = "") -> str:
 IN_DOUBT_CANCELLED = write(Why.IN_DOUBT, "cancelled")
 SETTLED_AT_MOST_ONCE, SETTLED_KILLED = write(Why.SETTLED, Why.AT_MOST_ONCE), write(Why.SETTLED, Why.KILLED)
 DEFERRED_AT_MOST_ONCE, STOPPED_AT_MOST_ONCE = write(Why.AT_MOST_ONCE, "deferred"), write(Why.AT_MOST_ONCE, "stopped")
-# With these reasons, an occurrence is known to be unfinished, and waits for an operator to continue it.
-CONTINUABLE = (SETTLED_AT_MOST_ONCE, SETTLED_KILLED, DEFERRED_AT_MOST_ONCE, STOPPED_AT_MOST_ONCE, Why.KEY_FORMAT)
 
 
 class Waiting(NamedTuple):

@@ -120,7 +120,7 @@ class Retries(Part):
         if command.nothing_since_backup and 0 < row.due_ms <= self._restoration.earlier_wall_ms:
             message = "the occurrence was due before an earlier restore, which may have lost some of its effects too"
             return not_retryable(row, "earlier_restore", message)
-        if command.drop_from_step and (refusal := self._check_drop(row, command.drop_from_step)):
+        if command.drop_from_step and (refusal := self.check_drop(row, command.drop_from_step)):
             return refusal
         if command.repeat_at_most_once:
             return row
@@ -130,7 +130,7 @@ class Retries(Part):
         rows = self._occurrences.sharing_progress(progress_key(row))
         return self._repeats.refusal(row, rows, REVIEWED, restored=restored) or row
 
-    def _check_drop(self, row: Occurrence, key: str) -> Rejected | None:
+    def check_drop(self, row: Occurrence, key: str) -> Rejected | None:
         step = self._steps.of(progress_key(row)).get(key)
         if step is None or step.result is None:
             return not_retryable(

@@ -153,7 +153,7 @@ class Views:
         run = self._machine.run(row.run) if row.run else None
         all_done = row.state is OccurrenceState.SUCCEEDED and not row.succeeded_token
         left_work = row.state in ENDED and not all_done
-        why_no_retry = self._machine.why_no_retry(row) if left_work else ""
+        no_retry = self._machine.why_no_retry(row) if left_work else None
         return job_pb2.Occurrence(
             tenant=row.tenant,
             job=row.job,
@@ -185,8 +185,9 @@ class Views:
             approval_id=row.question.approval if row.question else "",
             progress=count_progress(self._machine, row),
             lost_steps=describe_loss(self._machine, progress_key(row)),
-            can_retry=left_work and not why_no_retry,
-            why_no_retry=why_no_retry,
+            can_retry=left_work and no_retry is None,
+            why_no_retry=no_retry.message if no_retry else "",
+            no_retry_cause=dict(no_retry.facts).get("cause", no_retry.reason.name.lower()) if no_retry else "",
             restored=not all_done and self._machine.is_restored(row),
             retries=row.retries,
         )

@@ -282,13 +282,14 @@ async def test_suggested_commands_resolve_effects_and_continue_occurrence(run: R
         assert "job trigger" not in story and "job backfill" not in story
         commands = advised(story, "tenure dedup resolve")
         assert commands == advised(held, "tenure dedup resolve")
-        assert story.count("tenure dedup") == held.count("tenure dedup") == 4
-        assert "tenure dedup" not in (await asyncio.to_thread(run, "status", "--all")).stdout
+        assert story.count("tenure dedup") == held.count("tenure dedup") == 6
+        status = (await asyncio.to_thread(run, "status", "--all")).stdout
+        assert status.count("tenure dedup") == status.count("tenure dedup resolve --function email --cause error") == 1
         assert "email (bob)" in await printed("dedup", "ls", "--tenant", "acme", "--state", "unknown")
-        assert advised(await printed("dedup", "get", ann, "--tenant", "acme"), "tenure dedup") == commands[:2]
+        assert advised(await printed("dedup", "get", ann, "--tenant", "acme"), "tenure dedup") == commands[:3]
 
         assert "stays held, and still has 1 effect in doubt" in await printed(*commands[0])
-        assert (await printed(*commands[3])).endswith(" continues.\n")
+        assert (await printed(*commands[4])).endswith(" continues.\n")
         second = await worker.claim("mail")
         assert second.idempotency_key == first.idempotency_key
         assert ": completed, attempt 1" in await printed("dedup", "get", ann, "--tenant", "acme")
@@ -305,7 +306,7 @@ async def test_explain_points_to_a_held_occurrence_behind_a_later_one(run: Run, 
                 await worker.doubt(current, "email", "ann", "TimeoutError")
             await worker.complete(current)
         (earlier,) = advised(ok(await asyncio.to_thread(run, "explain", "hidden")), "tenure explain")
-        happened, _ = advised(ok(await asyncio.to_thread(run, *earlier)), "tenure dedup resolve")
+        happened, _, _ = advised(ok(await asyncio.to_thread(run, *earlier)), "tenure dedup resolve")
         settled = parsed(await asyncio.to_thread(run, *happened, "--json"))
         assert settled["occurrence"]["state_text"] == "retrying"
         await worker.complete(await worker.claim("hidden"))
@@ -331,7 +332,7 @@ async def test_retrying_at_most_once_job_shows_warning(run: Run, address: str, t
         first = await worker.claim(name)
         await worker.doubt(first, "charge", "ann", "TimeoutError")
         await worker.complete(first)
-        _, not_happened = advised(ok(await asyncio.to_thread(run, "explain", name)), "tenure dedup resolve")
+        _, not_happened, _ = advised(ok(await asyncio.to_thread(run, "explain", name)), "tenure dedup resolve")
         settled = ok(await asyncio.to_thread(run, *not_happened))
         assert "stays held" in settled
         (retry,) = advised(settled, "tenure job retry")

@@ -5,8 +5,9 @@ import re
 
 import pytest
 import tenure
+from tenure.v1 import job_pb2
 
-from sidecar.cli.jobs.review import missing_result_lines
+from sidecar.cli.jobs import review
 from tests.client.effects.support import Async, triggered
 
 pytestmark = pytest.mark.process
@@ -14,6 +15,11 @@ pytestmark = pytest.mark.process
 
 def first_command(text):
     return next(line for line in text.splitlines() if line.startswith("tenure ")).removeprefix("tenure ")
+
+
+def missing_result_lines(occurrence, flags):
+    questions = review.diagnose(occurrence, job_pb2.Job(name=occurrence.job)).questions
+    return [line for each in questions for line in review.question_lines(each, occurrence, flags)]
 
 
 async def advice(job, result):

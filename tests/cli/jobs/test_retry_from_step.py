@@ -123,7 +123,7 @@ async def test_loop_is_held_only_if_effects_followed_the_turn(terminal, start, s
         assert "The model was not asked" in (await job.doubt()).error
         assert (len(agent.asked), len(mail.received)) == (4, 2)
         told = (await terminal.paste(f"explain {job.name}")).out
-        assert "To ask it" in told and "--as completed" not in told and "RECORD_UNKNOWN" not in told
+        assert "Ask the model" in told and "--as completed" not in told and "RECORD_UNKNOWN" not in told
         await job.accept_new_path()
         await job.reaches("FAILED")
     assert (len(agent.asked), len(mail.received)) == (6, 3)

@@ -6,12 +6,14 @@ import shlex
 import subprocess
 
 import pytest
-from tenure.v1 import job_pb2
+from tenure.v1 import job_pb2, story_pb2
 
 from sidecar.cli import records
 from sidecar.cli.jobs import explain, review
 from sidecar.cli.jobs.progress import progress_lines
 from sidecar.cli.terminal.target import Target
+from sidecar.story import cautions, doubts
+from sidecar.story.advice import SENTENCES
 from sidecar.text import display
 from tests.cli.test_display import stories_of, story, told
 
@@ -59,13 +61,14 @@ def test_a_long_list_is_summarised_but_shows_every_doubt() -> None:
     assert len(progress_lines(many, complete=True)) == 201
 
 
-def test_effect_in_doubt_gets_exactly_two_resolve_commands() -> None:
+def test_effect_in_doubt_gets_exactly_three_resolve_commands() -> None:
     response = held("effect_in_doubt", email("ann", IN_DOUBT, "TimeoutError"), email("bob"))
     text = story(response)
     start = ["tenure", "dedup", "resolve", "k/ann", "--tenant", "acme", "--attempt", "2", "--as"]
     assert commands(text) == [
         [*start, "completed", "--result", "", "--reason", "checked: it happened"],
         [*start, "retry", "--reason", "checked: it did not happen"],
+        [*start, "failed", "--reason", "checked: it must not be tried again"],
     ]
     assert "continues by itself" in text and "tenure job" not in text
     doubt, done = explain.as_json(response, stories_of(response), "")["occurrences"][0]["progress"]["entries"]
@@ -93,7 +96,7 @@ def test_held_occurrence_gets_retry_and_give_up_commands(reason: str) -> None:
     assert retry[:-1] == [*start, "retry", "--reason"] and give_up[:-1] == [*start, "failed", "--reason"]
     assert "Warning" not in story(response)
     response.job.spec.delivery = job_pb2.DELIVERY_AT_MOST_ONCE
-    assert review.AT_MOST_ONCE_WARNING in story(response)
+    assert cautions.AT_MOST_ONCE in story(response)
     response.ClearField("job")
     assert commands(story(response)) == [give_up]
 
@@ -103,7 +106,7 @@ def test_resolve_command_quoted_in_run_error_is_not_shown_again() -> None:
     response = held("effect_in_doubt", email("ann", IN_DOUBT, error))
     response.occurrences[0].error = error
     response.occurrences[0].steps.add(what="run_ended", reason=error)
-    assert story(response).count("tenure dedup resolve") == 2
+    assert story(response).count("tenure dedup resolve") == 3
 
 
 @pytest.mark.parametrize("advice", ["tenure dedup resolve k/a --as completed`. If not, run `...`", "tenure ded"])
@@ -121,13 +124,15 @@ def test_user_text_cannot_inject_a_command() -> None:
     forged = "x\ntenure kill --fleet"
     entry = job_pb2.ProgressEntry(kind=EFFECT, state=IN_DOUBT, name=forged, detail=forged, key=forged, error=forged)
     lines = story(held("effect_in_doubt", entry)).splitlines()
-    assert [line.split()[1] for line in lines if line.startswith("tenure ")] == ["dedup", "dedup"]
+    assert [line.split()[1] for line in lines if line.startswith("tenure ")] == ["dedup"] * 3
 
 
 @pytest.mark.process
 @pytest.mark.parametrize("key", ["a b", "it's $HOME `id` !x *", "ü\\n", "two\nlines\t'\\ \u202e!", "x" * 512, "-x"])
 def test_key_in_resolve_command_survives_shell_parsing(key: str) -> None:
-    command = display.foreign(review.settle_commands("acme", key, 1, "")["happened"])
+    occurrence = job_pb2.Occurrence(tenant="acme")
+    happened = doubts.ask(occurrence, job_pb2.ProgressEntry(key=key)).actions[0]
+    command = display.foreign(review.command(happened, occurrence, ""))
     script = 'tenure() { printf "%s\\0" "$@"; }; ' + command
     words = subprocess.run(["bash", "-c", script], capture_output=True, check=True).stdout.decode().split("\0")[:-1]
     assert "\n" not in command
@@ -162,6 +167,29 @@ def test_held_work_that_never_started_can_be_retried_or_given_up() -> None:
 def test_a_restored_occurrence_is_not_called_safe_to_run() -> None:
     text = story(retryable(state=UNKNOWN, reason="restored", held=True, restored=True))
     assert "--nothing-since-backup" in text and "never started" not in text
+
+
+def test_every_cause_has_words_and_an_option() -> None:
+    assert set(SENTENCES) == set(story_pb2.Cause.values()[1:])
+    causes = job_pb2.DoubtCause.values()[1:]
+    assert all(doubts.ask_group(each, "{0}").actions for each in causes)
+    assert list(map(review.format_cause, causes)) == list(records.Cause)
+
+
+@pytest.mark.parametrize("cause", ["superseded", "forgotten"])
+def test_hold_that_cannot_continue_offers_no_retry(cause: str) -> None:
+    response = told(state=UNKNOWN, reason="holder_lost", held=True, attempt=1, no_retry_cause=cause)
+    assert [each[8] for each in commands(story(response))] == ["succeeded", "failed"]
+
+
+def test_backfill_of_forgotten_work_warns_and_confirms() -> None:
+    text = story(told(state=job_pb2.OCCURRENCE_STATE_FAILED, no_retry_cause="forgotten"))
+    assert "happen twice" in text and commands(text)[0][-1] == "--repeat-forgotten"
+
+
+def test_long_range_is_backfilled_from_its_end() -> None:
+    (backfill,) = commands(story(told(state=job_pb2.OCCURRENCE_STATE_MISSED, count=1_001, first_due_wall_ms=1)))
+    assert backfill[4:6] == ["2026-03-29T07:00:00Z", "2026-03-29T07:00:00.001Z"]
 
 
 def test_a_backfill_is_advised_only_if_a_retry_cannot_work() -> None:

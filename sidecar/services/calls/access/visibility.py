@@ -40,6 +40,8 @@ _TABLE: Mapping[Visibility, str] = {
         Placement key_definition inside arguments
         ProgressEntry detail error
         Record fingerprint result error detail
+        ResolveOccurrenceRequest result error
+        ResolveRecordRequest result error
         Run payload checkpoint
     """,
     Visibility.WEBHOOK: """
@@ -62,10 +64,12 @@ _TABLE: Mapping[Visibility, str] = {
         Switch reason
     """,
     Visibility.PUBLIC: """
+        Action name label text warnings subject
         ActionDecision actor reason effect
         AgentInfo agent version host labels
         Approval approval_id tenant job explanation owner runbook_url description warnings function
         Attention text names
+        BackfillJobRequest tenant name actor reason request_id
         Budget tenant name source raised_by raised_reason warnings
         BudgetRevision actor reason
         BudgetRun tenant job run_id
@@ -116,6 +120,7 @@ _TABLE: Mapping[Visibility, str] = {
         Member node_id address
         NodeSummary node_id release not_ready_reason warnings
         Occurrence tenant job run_id session_id idempotency_key approval_id why_no_retry lost_steps
+        Occurrence no_retry_cause
         OccurrenceStep what run_id session_id agent host actor identity
         OperatorHold identity actor
         PeerStatus node_id address
@@ -123,14 +128,18 @@ _TABLE: Mapping[Visibility, str] = {
         Placement stands_for
         PreviewJobResponse schedule_text tzdata_version
         ProgressEntry name key
+        Question heading text notes
         Record tenant key owner_session_id job name
         Requester identity unverified_actor reason
+        ResolveOccurrenceRequest tenant job actor reason request_id
+        ResolveRecordRequest tenant key actor reason request_id
+        RetryOccurrenceRequest tenant job actor reason request_id drop_from_step
         Run run_id tenant job session_id idempotency_key traceparent interrupt_cause interrupt_reason agent host
         Run due_local zone parent_traceparent limits
         Schedule cron zone exclude
         SelectorTerm key values
         Session session_id tenant node_id
-        Story settle_command status advice
+        Story settle_command status advice afterwards
         Switch switch_id tenant job actor end_cause end_actor end_reason identity end_identity
         Team tenant
         Tenant tenant actor reason

@@ -8,6 +8,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from tenure.v1 import dedup_pb2 as _dedup_pb2
 from tenure.v1 import job_pb2 as _job_pb2
 from tenure.v1 import lease_pb2 as _lease_pb2
 import builtins as _builtins
@@ -91,6 +92,90 @@ NEXT_ACTION_SETTLE_COST: NextAction.ValueType  # 12
 """An unconfirmed cost blocks the occurrence. See `settle_command`."""
 Global___NextAction: _TypeAlias = NextAction  # noqa: Y015
 
+class _Cause:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _CauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Cause.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    CAUSE_UNSPECIFIED: _Cause.ValueType  # 0
+    """The sidecar is older than release 0.5.0."""
+    CAUSE_SUCCEEDED: _Cause.ValueType  # 1
+    """Nothing is left to do."""
+    CAUSE_JOB_DELETED: _Cause.ValueType  # 2
+    CAUSE_SUPERSEDED: _Cause.ValueType  # 3
+    CAUSE_REJECTED: _Cause.ValueType  # 4
+    CAUSE_RUNNING: _Cause.ValueType  # 5
+    """The occurrence is unfinished."""
+    CAUSE_QUEUED: _Cause.ValueType  # 6
+    CAUSE_AWAITS_APPROVAL: _Cause.ValueType  # 7
+    CAUSE_AWAITS_BUDGET: _Cause.ValueType  # 8
+    CAUSE_AWAITS_COST: _Cause.ValueType  # 9
+    CAUSE_AWAITS_SWITCH: _Cause.ValueType  # 10
+    CAUSE_AWAITS_WORKER: _Cause.ValueType  # 11
+    CAUSE_EFFECT_IN_DOUBT: _Cause.ValueType  # 12
+    """It needs review."""
+    CAUSE_CHANGED_CALL: _Cause.ValueType  # 13
+    CAUSE_LEFT_PATH: _Cause.ValueType  # 14
+    CAUSE_OUTCOME_UNKNOWN: _Cause.ValueType  # 15
+    CAUSE_NEVER_STARTED: _Cause.ValueType  # 16
+    CAUSE_SETTLED_AT_MOST_ONCE: _Cause.ValueType  # 17
+    CAUSE_SETTLED_KILLED: _Cause.ValueType  # 18
+    CAUSE_DEFERRED_AT_MOST_ONCE: _Cause.ValueType  # 19
+    CAUSE_STOPPED_AT_MOST_ONCE: _Cause.ValueType  # 20
+    CAUSE_OLD_CLIENTS: _Cause.ValueType  # 21
+    CAUSE_ERROR: _Cause.ValueType  # 22
+    """It has ended with work left."""
+    CAUSE_TIMEOUT: _Cause.ValueType  # 23
+    CAUSE_OVER_CAP: _Cause.ValueType  # 24
+    CAUSE_OVER_BUDGET: _Cause.ValueType  # 25
+    CAUSE_UNCONFIRMED_COST: _Cause.ValueType  # 26
+    CAUSE_COST_SETTLED: _Cause.ValueType  # 27
+    CAUSE_MISSING_RESULT: _Cause.ValueType  # 28
+    CAUSE_EFFECTS_NOT_DONE: _Cause.ValueType  # 29
+    CAUSE_NOT_FINISHED: _Cause.ValueType  # 30
+
+class Cause(_Cause, metaclass=_CauseEnumTypeWrapper):
+    """Why an occurrence is in its state, as far as that decides what to do next."""
+
+CAUSE_UNSPECIFIED: Cause.ValueType  # 0
+"""The sidecar is older than release 0.5.0."""
+CAUSE_SUCCEEDED: Cause.ValueType  # 1
+"""Nothing is left to do."""
+CAUSE_JOB_DELETED: Cause.ValueType  # 2
+CAUSE_SUPERSEDED: Cause.ValueType  # 3
+CAUSE_REJECTED: Cause.ValueType  # 4
+CAUSE_RUNNING: Cause.ValueType  # 5
+"""The occurrence is unfinished."""
+CAUSE_QUEUED: Cause.ValueType  # 6
+CAUSE_AWAITS_APPROVAL: Cause.ValueType  # 7
+CAUSE_AWAITS_BUDGET: Cause.ValueType  # 8
+CAUSE_AWAITS_COST: Cause.ValueType  # 9
+CAUSE_AWAITS_SWITCH: Cause.ValueType  # 10
+CAUSE_AWAITS_WORKER: Cause.ValueType  # 11
+CAUSE_EFFECT_IN_DOUBT: Cause.ValueType  # 12
+"""It needs review."""
+CAUSE_CHANGED_CALL: Cause.ValueType  # 13
+CAUSE_LEFT_PATH: Cause.ValueType  # 14
+CAUSE_OUTCOME_UNKNOWN: Cause.ValueType  # 15
+CAUSE_NEVER_STARTED: Cause.ValueType  # 16
+CAUSE_SETTLED_AT_MOST_ONCE: Cause.ValueType  # 17
+CAUSE_SETTLED_KILLED: Cause.ValueType  # 18
+CAUSE_DEFERRED_AT_MOST_ONCE: Cause.ValueType  # 19
+CAUSE_STOPPED_AT_MOST_ONCE: Cause.ValueType  # 20
+CAUSE_OLD_CLIENTS: Cause.ValueType  # 21
+CAUSE_ERROR: Cause.ValueType  # 22
+"""It has ended with work left."""
+CAUSE_TIMEOUT: Cause.ValueType  # 23
+CAUSE_OVER_CAP: Cause.ValueType  # 24
+CAUSE_OVER_BUDGET: Cause.ValueType  # 25
+CAUSE_UNCONFIRMED_COST: Cause.ValueType  # 26
+CAUSE_COST_SETTLED: Cause.ValueType  # 27
+CAUSE_MISSING_RESULT: Cause.ValueType  # 28
+CAUSE_EFFECTS_NOT_DONE: Cause.ValueType  # 29
+CAUSE_NOT_FINISHED: Cause.ValueType  # 30
+Global___Cause: _TypeAlias = Cause  # noqa: Y015
+
 @_typing.final
 class Period(_message.Message):
     """One row of an occurrence's timeline."""
@@ -165,6 +250,113 @@ class Period(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Period: _TypeAlias = Period  # noqa: Y015
+
+@_typing.final
+class Action(_message.Message):
+    """One thing that an operator can do."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    LABEL_FIELD_NUMBER: _builtins.int
+    TEXT_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    TAKES_RESULT_FIELD_NUMBER: _builtins.int
+    BLOCKED_FIELD_NUMBER: _builtins.int
+    SUBJECT_FIELD_NUMBER: _builtins.int
+    RESOLVE_RECORD_FIELD_NUMBER: _builtins.int
+    RESOLVE_OCCURRENCE_FIELD_NUMBER: _builtins.int
+    RETRY_OCCURRENCE_FIELD_NUMBER: _builtins.int
+    BACKFILL_JOB_FIELD_NUMBER: _builtins.int
+    kind: Global___NextAction.ValueType
+    name: _builtins.str
+    """Tells apart the actions of one list, such as "happened" or "give_up"."""
+    label: _builtins.str
+    """The text of a button."""
+    text: _builtins.str
+    """When to choose the action, and what follows."""
+    takes_result: _builtins.bool
+    """True if the operator can supply `resolve_record.result`, as JSON."""
+    blocked: _builtins.bool
+    """True if the action works only once the story's questions are answered and its switch has ended."""
+    subject: _builtins.str
+    """The id of the switch, the run or the approval, for an action without a request."""
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def resolve_record(self) -> _dedup_pb2.ResolveRecordRequest: ...
+    @_builtins.property
+    def resolve_occurrence(self) -> _job_pb2.ResolveOccurrenceRequest: ...
+    @_builtins.property
+    def retry_occurrence(self) -> _job_pb2.RetryOccurrenceRequest: ...
+    @_builtins.property
+    def backfill_job(self) -> _job_pb2.BackfillJobRequest: ...
+    def __init__(
+        self,
+        *,
+        kind: Global___NextAction.ValueType = ...,
+        name: _builtins.str = ...,
+        label: _builtins.str = ...,
+        text: _builtins.str = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
+        takes_result: _builtins.bool = ...,
+        blocked: _builtins.bool = ...,
+        subject: _builtins.str = ...,
+        resolve_record: _dedup_pb2.ResolveRecordRequest | None = ...,
+        resolve_occurrence: _job_pb2.ResolveOccurrenceRequest | None = ...,
+        retry_occurrence: _job_pb2.RetryOccurrenceRequest | None = ...,
+        backfill_job: _job_pb2.BackfillJobRequest | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["backfill_job", b"backfill_job", "request", b"request", "resolve_occurrence", b"resolve_occurrence", "resolve_record", b"resolve_record", "retry_occurrence", b"retry_occurrence"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backfill_job", b"backfill_job", "blocked", b"blocked", "kind", b"kind", "label", b"label", "name", b"name", "request", b"request", "resolve_occurrence", b"resolve_occurrence", "resolve_record", b"resolve_record", "retry_occurrence", b"retry_occurrence", "subject", b"subject", "takes_result", b"takes_result", "text", b"text", "warnings", b"warnings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["resolve_record", "resolve_occurrence", "retry_occurrence", "backfill_job"]  # noqa: Y015
+    _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
+
+Global___Action: _TypeAlias = Action  # noqa: Y015
+
+@_typing.final
+class Question(_message.Message):
+    """What only a person can know about an effect, with the possible answers."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ENTRY_FIELD_NUMBER: _builtins.int
+    HEADING_FIELD_NUMBER: _builtins.int
+    TEXT_FIELD_NUMBER: _builtins.int
+    NOTES_FIELD_NUMBER: _builtins.int
+    ACTIONS_FIELD_NUMBER: _builtins.int
+    heading: _builtins.str
+    """Such as "in doubt"."""
+    text: _builtins.str
+    """Neither this nor the notes repeat the entry's detail or error, which are hidden from viewers."""
+    @_builtins.property
+    def entry(self) -> _job_pb2.ProgressEntry:
+        """Unset if the question is about a group of effects. Its requests then lack the tenant, the key and the attempt."""
+
+    @_builtins.property
+    def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def actions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Action]: ...
+    def __init__(
+        self,
+        *,
+        entry: _job_pb2.ProgressEntry | None = ...,
+        heading: _builtins.str = ...,
+        text: _builtins.str = ...,
+        notes: _abc.Iterable[_builtins.str] | None = ...,
+        actions: _abc.Iterable[Global___Action] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actions", b"actions", "entry", b"entry", "heading", b"heading", "notes", b"notes", "text", b"text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Question: _TypeAlias = Question  # noqa: Y015
 
 @_typing.final
 class ListedEffect(_message.Message):
@@ -242,6 +434,10 @@ class Story(_message.Message):
     NOTICES_FIELD_NUMBER: _builtins.int
     LATER_EFFECTS_FIELD_NUMBER: _builtins.int
     REJECTED_BY_REVIEWER_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    QUESTIONS_FIELD_NUMBER: _builtins.int
+    AFTERWARDS_FIELD_NUMBER: _builtins.int
+    ACTIONS_FIELD_NUMBER: _builtins.int
     status: _builtins.str
     """The state in a few words, such as "Failed" or "Waiting for approval"."""
     explanation: _builtins.str
@@ -255,6 +451,9 @@ class Story(_message.Message):
     """The command that removes an unconfirmed cost which keeps the occurrence from running."""
     rejected_by_reviewer: _builtins.bool
     """True if `failed_call` has failed the occurrence because a reviewer rejected it."""
+    cause: Global___Cause.ValueType
+    afterwards: _builtins.str
+    """What happens once the questions are answered."""
     @_builtins.property
     def periods(self) -> _containers.RepeatedCompositeFieldContainer[Global___Period]: ...
     @_builtins.property
@@ -275,6 +474,14 @@ class Story(_message.Message):
     def later_effects(self) -> Global___EffectList:
         """The effects of later occurrences of the job that this one could repeat. Set only if it can still continue."""
 
+    @_builtins.property
+    def questions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Question]:
+        """One for each effect that is in doubt, or whose missing result may have failed the occurrence."""
+
+    @_builtins.property
+    def actions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Action]:
+        """The actions on the occurrence as a whole."""
+
     def __init__(
         self,
         *,
@@ -290,10 +497,14 @@ class Story(_message.Message):
         notices: _abc.Iterable[Global___EffectList] | None = ...,
         later_effects: Global___EffectList | None = ...,
         rejected_by_reviewer: _builtins.bool = ...,
+        cause: Global___Cause.ValueType = ...,
+        questions: _abc.Iterable[Global___Question] | None = ...,
+        afterwards: _builtins.str = ...,
+        actions: _abc.Iterable[Global___Action] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["failed_call", b"failed_call", "last_input", b"last_input", "later_effects", b"later_effects"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice", "explanation", b"explanation", "failed_call", b"failed_call", "has_payload", b"has_payload", "last_input", b"last_input", "later_effects", b"later_effects", "next_action", b"next_action", "notices", b"notices", "periods", b"periods", "rejected_by_reviewer", b"rejected_by_reviewer", "settle_command", b"settle_command", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actions", b"actions", "advice", b"advice", "afterwards", b"afterwards", "cause", b"cause", "explanation", b"explanation", "failed_call", b"failed_call", "has_payload", b"has_payload", "last_input", b"last_input", "later_effects", b"later_effects", "next_action", b"next_action", "notices", b"notices", "periods", b"periods", "questions", b"questions", "rejected_by_reviewer", b"rejected_by_reviewer", "settle_command", b"settle_command", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -4,7 +4,9 @@
 
 import type { GenEnum, GenFile, GenMessage, GenService } from "@bufbuild/protobuf/codegenv2";
 import { enumDesc, fileDesc, messageDesc, serviceDesc } from "@bufbuild/protobuf/codegenv2";
-import type { Call, Cost, Job, Occurrence } from "./job_pb.js";
+import type { ResolveRecordRequest } from "./dedup_pb.js";
+import { file_tenure_v1_dedup } from "./dedup_pb.js";
+import type { BackfillJobRequest, Call, Cost, Job, Occurrence, ProgressEntry, ResolveOccurrenceRequest, RetryOccurrenceRequest } from "./job_pb.js";
 import { file_tenure_v1_job } from "./job_pb.js";
 import type { Consistency, ReadInfo } from "./lease_pb.js";
 import { file_tenure_v1_lease } from "./lease_pb.js";
@@ -14,7 +16,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file tenure/v1/story.proto.
  */
 export const file_tenure_v1_story: GenFile = /*@__PURE__*/
-  fileDesc("ChV0ZW51cmUvdjEvc3RvcnkucHJvdG8SCXRlbnVyZS52MSLCAgoGUGVyaW9kEiMKBGtpbmQYASABKA4yFS50ZW51cmUudjEuUGVyaW9kS2luZBIXCg9zdGFydGVkX3dhbGxfbXMYAiABKAMSEwoLZHVyYXRpb25fbXMYAyABKAMSDAoEb3BlbhgEIAEoCBIMCgR0ZXh0GAUgASgJEg4KBmRldGFpbBgGIAEoCRIPCgdhdHRlbXB0GAcgASgFEg4KBnJ1bl9pZBgIIAEoCRIPCgdyZXBsaWNhGAkgASgJEg4KBmZhaWxlZBgKIAEoCBIeCgVjYWxscxgLIAMoCzIPLnRlbnVyZS52MS5DYWxsEhUKDWNhbGxzX29taXR0ZWQYDCABKAUSHQoEY29zdBgNIAEoCzIPLnRlbnVyZS52MS5Db3N0EiEKCGluX2RvdWJ0GBQgASgLMg8udGVudXJlLnYxLkNvc3QiOgoMTGlzdGVkRWZmZWN0EgwKBG5hbWUYASABKAkSDgoGZGV0YWlsGAIgASgJEgwKBG5vdGUYAyABKAkiZQoKRWZmZWN0TGlzdBIMCgR0ZXh0GAEgASgJEigKB2VmZmVjdHMYAiADKAsyFy50ZW51cmUudjEuTGlzdGVkRWZmZWN0Eg8KB29taXR0ZWQYAyABKAUSDgoGYWR2aWNlGAQgASgJIvgCCgVTdG9yeRIOCgZzdGF0dXMYASABKAkSEwoLZXhwbGFuYXRpb24YAiABKAkSIgoHcGVyaW9kcxgDIAMoCzIRLnRlbnVyZS52MS5QZXJpb2QSJAoLZmFpbGVkX2NhbGwYBCABKAsyDy50ZW51cmUudjEuQ2FsbBIqCgtuZXh0X2FjdGlvbhgFIAEoDjIVLnRlbnVyZS52MS5OZXh0QWN0aW9uEg4KBmFkdmljZRgGIAEoCRITCgtoYXNfcGF5bG9hZBgHIAEoCBIjCgpsYXN0X2lucHV0GAggASgLMg8udGVudXJlLnYxLkNhbGwSFgoOc2V0dGxlX2NvbW1hbmQYCSABKAkSJgoHbm90aWNlcxgKIAMoCzIVLnRlbnVyZS52MS5FZmZlY3RMaXN0EiwKDWxhdGVyX2VmZmVjdHMYCyABKAsyFS50ZW51cmUudjEuRWZmZWN0TGlzdBIcChRyZWplY3RlZF9ieV9yZXZpZXdlchgMIAEoCCKCAQoPR2V0U3RvcnlSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRILCgNqb2IYAiABKAkSEwoLZHVlX3dhbGxfbXMYAyABKAMSEAoIc2VxdWVuY2UYBCABKAMSKwoLY29uc2lzdGVuY3kYBSABKA4yFi50ZW51cmUudjEuQ29uc2lzdGVuY3kirwEKEEdldFN0b3J5UmVzcG9uc2USHwoFc3RvcnkYASABKAsyEC50ZW51cmUudjEuU3RvcnkSKQoKb2NjdXJyZW5jZRgCIAEoCzIVLnRlbnVyZS52MS5PY2N1cnJlbmNlEhsKA2pvYhgDIAEoCzIOLnRlbnVyZS52MS5Kb2ISDwoHd2FsbF9tcxgEIAEoAxIhCgRyZWFkGAUgASgLMhMudGVudXJlLnYxLlJlYWRJbmZvIpUBChVHZXRTdG9yZWRWYWx1ZVJlcXVlc3QSDgoGdGVuYW50GAEgASgJEgsKA2pvYhgCIAEoCRITCgtkdWVfd2FsbF9tcxgDIAEoAxIQCghzZXF1ZW5jZRgEIAEoAxILCgNrZXkYBSABKAkSKwoLY29uc2lzdGVuY3kYBiABKA4yFi50ZW51cmUudjEuQ29uc2lzdGVuY3kiWQoWR2V0U3RvcmVkVmFsdWVSZXNwb25zZRISCgV2YWx1ZRgBIAEoDEgAiAEBEiEKBHJlYWQYAiABKAsyEy50ZW51cmUudjEuUmVhZEluZm9CCAoGX3ZhbHVlKm8KClBlcmlvZEtpbmQSGwoXUEVSSU9EX0tJTkRfVU5TUEVDSUZJRUQQABIXChNQRVJJT0RfS0lORF9BVFRFTVBUEAESFAoQUEVSSU9EX0tJTkRfV0FJVBACEhUKEVBFUklPRF9LSU5EX0VWRU5UEAMqgQMKCk5leHRBY3Rpb24SGwoXTkVYVF9BQ1RJT05fVU5TUEVDSUZJRUQQABIdChlORVhUX0FDVElPTl9TRVRUTEVfRUZGRUNUEAESGgoWTkVYVF9BQ1RJT05fQUREX1JFU1VMVBACEiEKHU5FWFRfQUNUSU9OX1NFVFRMRV9PQ0NVUlJFTkNFEAMSHwobTkVYVF9BQ1RJT05fREVDSURFX0FQUFJPVkFMEAQSFQoRTkVYVF9BQ1RJT05fUkVUUlkQBRIYChRORVhUX0FDVElPTl9CQUNLRklMTBAGEhcKE05FWFRfQUNUSU9OX1RSSUdHRVIQBxIcChhORVhUX0FDVElPTl9SQUlTRV9CVURHRVQQCBIaChZORVhUX0FDVElPTl9FTkRfU1dJVENIEAkSGwoXTkVYVF9BQ1RJT05fU1RBUlRfQUdFTlQQChIZChVORVhUX0FDVElPTl9JTlRFUlJVUFQQCxIbChdORVhUX0FDVElPTl9TRVRUTEVfQ09TVBAMMqoBCgxTdG9yeVNlcnZpY2USQwoIR2V0U3RvcnkSGi50ZW51cmUudjEuR2V0U3RvcnlSZXF1ZXN0GhsudGVudXJlLnYxLkdldFN0b3J5UmVzcG9uc2USVQoOR2V0U3RvcmVkVmFsdWUSIC50ZW51cmUudjEuR2V0U3RvcmVkVmFsdWVSZXF1ZXN0GiEudGVudXJlLnYxLkdldFN0b3JlZFZhbHVlUmVzcG9uc2VCZwoJdGVudXJlLnYxQgpTdG9yeVByb3RvUAFaEnRlbnVyZS92MTt0ZW51cmV2MaoCCVRlbnVyZS5WMcoCCVRlbnVyZVxWMeICElRlbnVyZVxWMVxNZXRhZGF0YeoCClRlbnVyZTo6VjFiBnByb3RvMw", [file_tenure_v1_job, file_tenure_v1_lease]);
+  fileDesc("ChV0ZW51cmUvdjEvc3RvcnkucHJvdG8SCXRlbnVyZS52MSLCAgoGUGVyaW9kEiMKBGtpbmQYASABKA4yFS50ZW51cmUudjEuUGVyaW9kS2luZBIXCg9zdGFydGVkX3dhbGxfbXMYAiABKAMSEwoLZHVyYXRpb25fbXMYAyABKAMSDAoEb3BlbhgEIAEoCBIMCgR0ZXh0GAUgASgJEg4KBmRldGFpbBgGIAEoCRIPCgdhdHRlbXB0GAcgASgFEg4KBnJ1bl9pZBgIIAEoCRIPCgdyZXBsaWNhGAkgASgJEg4KBmZhaWxlZBgKIAEoCBIeCgVjYWxscxgLIAMoCzIPLnRlbnVyZS52MS5DYWxsEhUKDWNhbGxzX29taXR0ZWQYDCABKAUSHQoEY29zdBgNIAEoCzIPLnRlbnVyZS52MS5Db3N0EiEKCGluX2RvdWJ0GBQgASgLMg8udGVudXJlLnYxLkNvc3QioQMKBkFjdGlvbhIjCgRraW5kGAEgASgOMhUudGVudXJlLnYxLk5leHRBY3Rpb24SDAoEbmFtZRgCIAEoCRINCgVsYWJlbBgDIAEoCRIMCgR0ZXh0GAQgASgJEhAKCHdhcm5pbmdzGAUgAygJEhQKDHRha2VzX3Jlc3VsdBgGIAEoCBIPCgdibG9ja2VkGAcgASgIEg8KB3N1YmplY3QYCCABKAkSOQoOcmVzb2x2ZV9yZWNvcmQYCSABKAsyHy50ZW51cmUudjEuUmVzb2x2ZVJlY29yZFJlcXVlc3RIABJBChJyZXNvbHZlX29jY3VycmVuY2UYCiABKAsyIy50ZW51cmUudjEuUmVzb2x2ZU9jY3VycmVuY2VSZXF1ZXN0SAASPQoQcmV0cnlfb2NjdXJyZW5jZRgLIAEoCzIhLnRlbnVyZS52MS5SZXRyeU9jY3VycmVuY2VSZXF1ZXN0SAASNQoMYmFja2ZpbGxfam9iGAwgASgLMh0udGVudXJlLnYxLkJhY2tmaWxsSm9iUmVxdWVzdEgAQgkKB3JlcXVlc3QihQEKCFF1ZXN0aW9uEicKBWVudHJ5GAEgASgLMhgudGVudXJlLnYxLlByb2dyZXNzRW50cnkSDwoHaGVhZGluZxgCIAEoCRIMCgR0ZXh0GAMgASgJEg0KBW5vdGVzGAQgAygJEiIKB2FjdGlvbnMYBSADKAsyES50ZW51cmUudjEuQWN0aW9uIjoKDExpc3RlZEVmZmVjdBIMCgRuYW1lGAEgASgJEg4KBmRldGFpbBgCIAEoCRIMCgRub3RlGAMgASgJImUKCkVmZmVjdExpc3QSDAoEdGV4dBgBIAEoCRIoCgdlZmZlY3RzGAIgAygLMhcudGVudXJlLnYxLkxpc3RlZEVmZmVjdBIPCgdvbWl0dGVkGAMgASgFEg4KBmFkdmljZRgEIAEoCSL5AwoFU3RvcnkSDgoGc3RhdHVzGAEgASgJEhMKC2V4cGxhbmF0aW9uGAIgASgJEiIKB3BlcmlvZHMYAyADKAsyES50ZW51cmUudjEuUGVyaW9kEiQKC2ZhaWxlZF9jYWxsGAQgASgLMg8udGVudXJlLnYxLkNhbGwSKgoLbmV4dF9hY3Rpb24YBSABKA4yFS50ZW51cmUudjEuTmV4dEFjdGlvbhIOCgZhZHZpY2UYBiABKAkSEwoLaGFzX3BheWxvYWQYByABKAgSIwoKbGFzdF9pbnB1dBgIIAEoCzIPLnRlbnVyZS52MS5DYWxsEhYKDnNldHRsZV9jb21tYW5kGAkgASgJEiYKB25vdGljZXMYCiADKAsyFS50ZW51cmUudjEuRWZmZWN0TGlzdBIsCg1sYXRlcl9lZmZlY3RzGAsgASgLMhUudGVudXJlLnYxLkVmZmVjdExpc3QSHAoUcmVqZWN0ZWRfYnlfcmV2aWV3ZXIYDCABKAgSHwoFY2F1c2UYDSABKA4yEC50ZW51cmUudjEuQ2F1c2USJgoJcXVlc3Rpb25zGA4gAygLMhMudGVudXJlLnYxLlF1ZXN0aW9uEhIKCmFmdGVyd2FyZHMYDyABKAkSIgoHYWN0aW9ucxgQIAMoCzIRLnRlbnVyZS52MS5BY3Rpb24iggEKD0dldFN0b3J5UmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkSCwoDam9iGAIgASgJEhMKC2R1ZV93YWxsX21zGAMgASgDEhAKCHNlcXVlbmNlGAQgASgDEisKC2NvbnNpc3RlbmN5GAUgASgOMhYudGVudXJlLnYxLkNvbnNpc3RlbmN5Iq8BChBHZXRTdG9yeVJlc3BvbnNlEh8KBXN0b3J5GAEgASgLMhAudGVudXJlLnYxLlN0b3J5EikKCm9jY3VycmVuY2UYAiABKAsyFS50ZW51cmUudjEuT2NjdXJyZW5jZRIbCgNqb2IYAyABKAsyDi50ZW51cmUudjEuSm9iEg8KB3dhbGxfbXMYBCABKAMSIQoEcmVhZBgFIAEoCzITLnRlbnVyZS52MS5SZWFkSW5mbyKVAQoVR2V0U3RvcmVkVmFsdWVSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRILCgNqb2IYAiABKAkSEwoLZHVlX3dhbGxfbXMYAyABKAMSEAoIc2VxdWVuY2UYBCABKAMSCwoDa2V5GAUgASgJEisKC2NvbnNpc3RlbmN5GAYgASgOMhYudGVudXJlLnYxLkNvbnNpc3RlbmN5IlkKFkdldFN0b3JlZFZhbHVlUmVzcG9uc2USEgoFdmFsdWUYASABKAxIAIgBARIhCgRyZWFkGAIgASgLMhMudGVudXJlLnYxLlJlYWRJbmZvQggKBl92YWx1ZSpvCgpQZXJpb2RLaW5kEhsKF1BFUklPRF9LSU5EX1VOU1BFQ0lGSUVEEAASFwoTUEVSSU9EX0tJTkRfQVRURU1QVBABEhQKEFBFUklPRF9LSU5EX1dBSVQQAhIVChFQRVJJT0RfS0lORF9FVkVOVBADKoEDCgpOZXh0QWN0aW9uEhsKF05FWFRfQUNUSU9OX1VOU1BFQ0lGSUVEEAASHQoZTkVYVF9BQ1RJT05fU0VUVExFX0VGRkVDVBABEhoKFk5FWFRfQUNUSU9OX0FERF9SRVNVTFQQAhIhCh1ORVhUX0FDVElPTl9TRVRUTEVfT0NDVVJSRU5DRRADEh8KG05FWFRfQUNUSU9OX0RFQ0lERV9BUFBST1ZBTBAEEhUKEU5FWFRfQUNUSU9OX1JFVFJZEAUSGAoUTkVYVF9BQ1RJT05fQkFDS0ZJTEwQBhIXChNORVhUX0FDVElPTl9UUklHR0VSEAcSHAoYTkVYVF9BQ1RJT05fUkFJU0VfQlVER0VUEAgSGgoWTkVYVF9BQ1RJT05fRU5EX1NXSVRDSBAJEhsKF05FWFRfQUNUSU9OX1NUQVJUX0FHRU5UEAoSGQoVTkVYVF9BQ1RJT05fSU5URVJSVVBUEAsSGwoXTkVYVF9BQ1RJT05fU0VUVExFX0NPU1QQDCr1BQoFQ2F1c2USFQoRQ0FVU0VfVU5TUEVDSUZJRUQQABITCg9DQVVTRV9TVUNDRUVERUQQARIVChFDQVVTRV9KT0JfREVMRVRFRBACEhQKEENBVVNFX1NVUEVSU0VERUQQAxISCg5DQVVTRV9SRUpFQ1RFRBAEEhEKDUNBVVNFX1JVTk5JTkcQBRIQCgxDQVVTRV9RVUVVRUQQBhIZChVDQVVTRV9BV0FJVFNfQVBQUk9WQUwQBxIXChNDQVVTRV9BV0FJVFNfQlVER0VUEAgSFQoRQ0FVU0VfQVdBSVRTX0NPU1QQCRIXChNDQVVTRV9BV0FJVFNfU1dJVENIEAoSFwoTQ0FVU0VfQVdBSVRTX1dPUktFUhALEhkKFUNBVVNFX0VGRkVDVF9JTl9ET1VCVBAMEhYKEkNBVVNFX0NIQU5HRURfQ0FMTBANEhMKD0NBVVNFX0xFRlRfUEFUSBAOEhkKFUNBVVNFX09VVENPTUVfVU5LTk9XThAPEhcKE0NBVVNFX05FVkVSX1NUQVJURUQQEBIeChpDQVVTRV9TRVRUTEVEX0FUX01PU1RfT05DRRAREhgKFENBVVNFX1NFVFRMRURfS0lMTEVEEBISHwobQ0FVU0VfREVGRVJSRURfQVRfTU9TVF9PTkNFEBMSHgoaQ0FVU0VfU1RPUFBFRF9BVF9NT1NUX09OQ0UQFBIVChFDQVVTRV9PTERfQ0xJRU5UUxAVEg8KC0NBVVNFX0VSUk9SEBYSEQoNQ0FVU0VfVElNRU9VVBAXEhIKDkNBVVNFX09WRVJfQ0FQEBgSFQoRQ0FVU0VfT1ZFUl9CVURHRVQQGRIaChZDQVVTRV9VTkNPTkZJUk1FRF9DT1NUEBoSFgoSQ0FVU0VfQ09TVF9TRVRUTEVEEBsSGAoUQ0FVU0VfTUlTU0lOR19SRVNVTFQQHBIaChZDQVVTRV9FRkZFQ1RTX05PVF9ET05FEB0SFgoSQ0FVU0VfTk9UX0ZJTklTSEVEEB4yqgEKDFN0b3J5U2VydmljZRJDCghHZXRTdG9yeRIaLnRlbnVyZS52MS5HZXRTdG9yeVJlcXVlc3QaGy50ZW51cmUudjEuR2V0U3RvcnlSZXNwb25zZRJVCg5HZXRTdG9yZWRWYWx1ZRIgLnRlbnVyZS52MS5HZXRTdG9yZWRWYWx1ZVJlcXVlc3QaIS50ZW51cmUudjEuR2V0U3RvcmVkVmFsdWVSZXNwb25zZUJnCgl0ZW51cmUudjFCClN0b3J5UHJvdG9QAVoSdGVudXJlL3YxO3RlbnVyZXYxqgIJVGVudXJlLlYxygIJVGVudXJlXFYx4gISVGVudXJlXFYxXE1ldGFkYXRh6gIKVGVudXJlOjpWMWIGcHJvdG8z", [file_tenure_v1_dedup, file_tenure_v1_job, file_tenure_v1_lease]);
 
 /**
  * One row of an occurrence's timeline.
@@ -119,6 +121,148 @@ export const PeriodSchema: GenMessage<Period> = /*@__PURE__*/
   messageDesc(file_tenure_v1_story, 0);
 
 /**
+ * One thing that an operator can do.
+ *
+ * @generated from message tenure.v1.Action
+ */
+export type Action = Message<"tenure.v1.Action"> & {
+  /**
+   * @generated from field: tenure.v1.NextAction kind = 1;
+   */
+  kind: NextAction;
+
+  /**
+   * Tells apart the actions of one list, such as "happened" or "give_up".
+   *
+   * @generated from field: string name = 2;
+   */
+  name: string;
+
+  /**
+   * The text of a button.
+   *
+   * @generated from field: string label = 3;
+   */
+  label: string;
+
+  /**
+   * When to choose the action, and what follows.
+   *
+   * @generated from field: string text = 4;
+   */
+  text: string;
+
+  /**
+   * @generated from field: repeated string warnings = 5;
+   */
+  warnings: string[];
+
+  /**
+   * True if the operator can supply `resolve_record.result`, as JSON.
+   *
+   * @generated from field: bool takes_result = 6;
+   */
+  takesResult: boolean;
+
+  /**
+   * True if the action works only once the story's questions are answered and its switch has ended.
+   *
+   * @generated from field: bool blocked = 7;
+   */
+  blocked: boolean;
+
+  /**
+   * The id of the switch, the run or the approval, for an action without a request.
+   *
+   * @generated from field: string subject = 8;
+   */
+  subject: string;
+
+  /**
+   * Complete except for `actor` and `request_id`. Its `reason` is a suggestion, or empty.
+   *
+   * @generated from oneof tenure.v1.Action.request
+   */
+  request: {
+    /**
+     * @generated from field: tenure.v1.ResolveRecordRequest resolve_record = 9;
+     */
+    value: ResolveRecordRequest;
+    case: "resolveRecord";
+  } | {
+    /**
+     * @generated from field: tenure.v1.ResolveOccurrenceRequest resolve_occurrence = 10;
+     */
+    value: ResolveOccurrenceRequest;
+    case: "resolveOccurrence";
+  } | {
+    /**
+     * @generated from field: tenure.v1.RetryOccurrenceRequest retry_occurrence = 11;
+     */
+    value: RetryOccurrenceRequest;
+    case: "retryOccurrence";
+  } | {
+    /**
+     * @generated from field: tenure.v1.BackfillJobRequest backfill_job = 12;
+     */
+    value: BackfillJobRequest;
+    case: "backfillJob";
+  } | { case: undefined; value?: undefined };
+};
+
+/**
+ * Describes the message tenure.v1.Action.
+ * Use `create(ActionSchema)` to create a new message.
+ */
+export const ActionSchema: GenMessage<Action> = /*@__PURE__*/
+  messageDesc(file_tenure_v1_story, 1);
+
+/**
+ * What only a person can know about an effect, with the possible answers.
+ *
+ * @generated from message tenure.v1.Question
+ */
+export type Question = Message<"tenure.v1.Question"> & {
+  /**
+   * Unset if the question is about a group of effects. Its requests then lack the tenant, the key and the attempt.
+   *
+   * @generated from field: tenure.v1.ProgressEntry entry = 1;
+   */
+  entry?: ProgressEntry | undefined;
+
+  /**
+   * Such as "in doubt".
+   *
+   * @generated from field: string heading = 2;
+   */
+  heading: string;
+
+  /**
+   * Neither this nor the notes repeat the entry's detail or error, which are hidden from viewers.
+   *
+   * @generated from field: string text = 3;
+   */
+  text: string;
+
+  /**
+   * @generated from field: repeated string notes = 4;
+   */
+  notes: string[];
+
+  /**
+   * @generated from field: repeated tenure.v1.Action actions = 5;
+   */
+  actions: Action[];
+};
+
+/**
+ * Describes the message tenure.v1.Question.
+ * Use `create(QuestionSchema)` to create a new message.
+ */
+export const QuestionSchema: GenMessage<Question> = /*@__PURE__*/
+  messageDesc(file_tenure_v1_story, 2);
+
+/**
  * @generated from message tenure.v1.ListedEffect
  */
 export type ListedEffect = Message<"tenure.v1.ListedEffect"> & {
@@ -145,7 +289,7 @@ export type ListedEffect = Message<"tenure.v1.ListedEffect"> & {
  * Use `create(ListedEffectSchema)` to create a new message.
  */
 export const ListedEffectSchema: GenMessage<ListedEffect> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_story, 1);
+  messageDesc(file_tenure_v1_story, 3);
 
 /**
  * Effects that a person should look at.
@@ -183,7 +327,7 @@ export type EffectList = Message<"tenure.v1.EffectList"> & {
  * Use `create(EffectListSchema)` to create a new message.
  */
 export const EffectListSchema: GenMessage<EffectList> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_story, 2);
+  messageDesc(file_tenure_v1_story, 4);
 
 /**
  * @generated from message tenure.v1.Story
@@ -269,6 +413,32 @@ export type Story = Message<"tenure.v1.Story"> & {
    * @generated from field: bool rejected_by_reviewer = 12;
    */
   rejectedByReviewer: boolean;
+
+  /**
+   * @generated from field: tenure.v1.Cause cause = 13;
+   */
+  cause: Cause;
+
+  /**
+   * One for each effect that is in doubt, or whose missing result may have failed the occurrence.
+   *
+   * @generated from field: repeated tenure.v1.Question questions = 14;
+   */
+  questions: Question[];
+
+  /**
+   * What happens once the questions are answered.
+   *
+   * @generated from field: string afterwards = 15;
+   */
+  afterwards: string;
+
+  /**
+   * The actions on the occurrence as a whole.
+   *
+   * @generated from field: repeated tenure.v1.Action actions = 16;
+   */
+  actions: Action[];
 };
 
 /**
@@ -276,7 +446,7 @@ export type Story = Message<"tenure.v1.Story"> & {
  * Use `create(StorySchema)` to create a new message.
  */
 export const StorySchema: GenMessage<Story> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_story, 3);
+  messageDesc(file_tenure_v1_story, 5);
 
 /**
  * @generated from message tenure.v1.GetStoryRequest
@@ -313,7 +483,7 @@ export type GetStoryRequest = Message<"tenure.v1.GetStoryRequest"> & {
  * Use `create(GetStoryRequestSchema)` to create a new message.
  */
 export const GetStoryRequestSchema: GenMessage<GetStoryRequest> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_story, 4);
+  messageDesc(file_tenure_v1_story, 6);
 
 /**
  * @generated from message tenure.v1.GetStoryResponse
@@ -356,7 +526,7 @@ export type GetStoryResponse = Message<"tenure.v1.GetStoryResponse"> & {
  * Use `create(GetStoryResponseSchema)` to create a new message.
  */
 export const GetStoryResponseSchema: GenMessage<GetStoryResponse> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_story, 5);
+  messageDesc(file_tenure_v1_story, 7);
 
 /**
  * @generated from message tenure.v1.GetStoredValueRequest
@@ -400,7 +570,7 @@ export type GetStoredValueRequest = Message<"tenure.v1.GetStoredValueRequest"> &
  * Use `create(GetStoredValueRequestSchema)` to create a new message.
  */
 export const GetStoredValueRequestSchema: GenMessage<GetStoredValueRequest> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_story, 6);
+  messageDesc(file_tenure_v1_story, 8);
 
 /**
  * @generated from message tenure.v1.GetStoredValueResponse
@@ -424,7 +594,7 @@ export type GetStoredValueResponse = Message<"tenure.v1.GetStoredValueResponse">
  * Use `create(GetStoredValueResponseSchema)` to create a new message.
  */
 export const GetStoredValueResponseSchema: GenMessage<GetStoredValueResponse> = /*@__PURE__*/
-  messageDesc(file_tenure_v1_story, 7);
+  messageDesc(file_tenure_v1_story, 9);
 
 /**
  * @generated from enum tenure.v1.PeriodKind
@@ -546,6 +716,184 @@ export enum NextAction {
  */
 export const NextActionSchema: GenEnum<NextAction> = /*@__PURE__*/
   enumDesc(file_tenure_v1_story, 1);
+
+/**
+ * Why an occurrence is in its state, as far as that decides what to do next.
+ *
+ * @generated from enum tenure.v1.Cause
+ */
+export enum Cause {
+  /**
+   * The sidecar is older than release 0.5.0.
+   *
+   * @generated from enum value: CAUSE_UNSPECIFIED = 0;
+   */
+  UNSPECIFIED = 0,
+
+  /**
+   * Nothing is left to do.
+   *
+   * @generated from enum value: CAUSE_SUCCEEDED = 1;
+   */
+  SUCCEEDED = 1,
+
+  /**
+   * @generated from enum value: CAUSE_JOB_DELETED = 2;
+   */
+  JOB_DELETED = 2,
+
+  /**
+   * @generated from enum value: CAUSE_SUPERSEDED = 3;
+   */
+  SUPERSEDED = 3,
+
+  /**
+   * @generated from enum value: CAUSE_REJECTED = 4;
+   */
+  REJECTED = 4,
+
+  /**
+   * The occurrence is unfinished.
+   *
+   * @generated from enum value: CAUSE_RUNNING = 5;
+   */
+  RUNNING = 5,
+
+  /**
+   * @generated from enum value: CAUSE_QUEUED = 6;
+   */
+  QUEUED = 6,
+
+  /**
+   * @generated from enum value: CAUSE_AWAITS_APPROVAL = 7;
+   */
+  AWAITS_APPROVAL = 7,
+
+  /**
+   * @generated from enum value: CAUSE_AWAITS_BUDGET = 8;
+   */
+  AWAITS_BUDGET = 8,
+
+  /**
+   * @generated from enum value: CAUSE_AWAITS_COST = 9;
+   */
+  AWAITS_COST = 9,
+
+  /**
+   * @generated from enum value: CAUSE_AWAITS_SWITCH = 10;
+   */
+  AWAITS_SWITCH = 10,
+
+  /**
+   * @generated from enum value: CAUSE_AWAITS_WORKER = 11;
+   */
+  AWAITS_WORKER = 11,
+
+  /**
+   * It needs review.
+   *
+   * @generated from enum value: CAUSE_EFFECT_IN_DOUBT = 12;
+   */
+  EFFECT_IN_DOUBT = 12,
+
+  /**
+   * @generated from enum value: CAUSE_CHANGED_CALL = 13;
+   */
+  CHANGED_CALL = 13,
+
+  /**
+   * @generated from enum value: CAUSE_LEFT_PATH = 14;
+   */
+  LEFT_PATH = 14,
+
+  /**
+   * @generated from enum value: CAUSE_OUTCOME_UNKNOWN = 15;
+   */
+  OUTCOME_UNKNOWN = 15,
+
+  /**
+   * @generated from enum value: CAUSE_NEVER_STARTED = 16;
+   */
+  NEVER_STARTED = 16,
+
+  /**
+   * @generated from enum value: CAUSE_SETTLED_AT_MOST_ONCE = 17;
+   */
+  SETTLED_AT_MOST_ONCE = 17,
+
+  /**
+   * @generated from enum value: CAUSE_SETTLED_KILLED = 18;
+   */
+  SETTLED_KILLED = 18,
+
+  /**
+   * @generated from enum value: CAUSE_DEFERRED_AT_MOST_ONCE = 19;
+   */
+  DEFERRED_AT_MOST_ONCE = 19,
+
+  /**
+   * @generated from enum value: CAUSE_STOPPED_AT_MOST_ONCE = 20;
+   */
+  STOPPED_AT_MOST_ONCE = 20,
+
+  /**
+   * @generated from enum value: CAUSE_OLD_CLIENTS = 21;
+   */
+  OLD_CLIENTS = 21,
+
+  /**
+   * It has ended with work left.
+   *
+   * @generated from enum value: CAUSE_ERROR = 22;
+   */
+  ERROR = 22,
+
+  /**
+   * @generated from enum value: CAUSE_TIMEOUT = 23;
+   */
+  TIMEOUT = 23,
+
+  /**
+   * @generated from enum value: CAUSE_OVER_CAP = 24;
+   */
+  OVER_CAP = 24,
+
+  /**
+   * @generated from enum value: CAUSE_OVER_BUDGET = 25;
+   */
+  OVER_BUDGET = 25,
+
+  /**
+   * @generated from enum value: CAUSE_UNCONFIRMED_COST = 26;
+   */
+  UNCONFIRMED_COST = 26,
+
+  /**
+   * @generated from enum value: CAUSE_COST_SETTLED = 27;
+   */
+  COST_SETTLED = 27,
+
+  /**
+   * @generated from enum value: CAUSE_MISSING_RESULT = 28;
+   */
+  MISSING_RESULT = 28,
+
+  /**
+   * @generated from enum value: CAUSE_EFFECTS_NOT_DONE = 29;
+   */
+  EFFECTS_NOT_DONE = 29,
+
+  /**
+   * @generated from enum value: CAUSE_NOT_FINISHED = 30;
+   */
+  NOT_FINISHED = 30,
+}
+
+/**
+ * Describes the enum tenure.v1.Cause.
+ */
+export const CauseSchema: GenEnum<Cause> = /*@__PURE__*/
+  enumDesc(file_tenure_v1_story, 2);
 
 /**
  * What an occurrence did, arranged for people. The dashboard and `tenure explain` show it. Its sentences can change in

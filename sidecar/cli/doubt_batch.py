@@ -1,0 +1,170 @@
+"""Settles a selection of effects in doubt with one answer, after a preview.
+
+Rules
+  * Only previewed attempts are settled. A terminal shows them and asks. A script passes the code of its preview, which
+    has the start of the newest call and a digest of all. Newer calls are left out, and any other change is rejected.
+  * The code ignores --except, so that a person can add exceptions to a printed command.
+  * An answer must mean the same for every selected effect.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from sidecar.cli.jobs import held, later_effects, review
+from sidecar.cli.jobs.held import Doubt
+from sidecar.cli.jobs.progress import describe, loss_lines
+from sidecar.cli.terminal import calls, output, prompts
+from sidecar.cli.terminal.batches import Batch, JobRequest
+from sidecar.cli.terminal.failures import USAGE, CliError, UsageError
+from sidecar.cli.terminal.patterns import Selection
+from sidecar.cli.terminal.stubs import Channel, dedup_pb2, job_pb2, story_pb2
+from sidecar.cli.terminal.target import Target
+from sidecar.story import cautions, facts
+from sidecar.text import display, sentences
+
+
+@dataclass(frozen=True)
+class Filter:
+    jobs: Selection
+    function: str | None
+    cause: str | None
+    exceptions: Sequence[str]
+
+    async def fetch(self, target: Target, channel: Channel) -> list[Doubt]:
+        """Return the matching doubts, including the exceptions."""
+        return [
+            each
+            for each in held.list_doubts(await held.fetch_held(target, channel, self.jobs))
+            if self.function in (None, facts.function_of(each.entry))
+            and self.cause in (None, review.format_cause(each.entry.doubt_cause))
+        ]
+
+    def without_exceptions(self, doubts: Sequence[Doubt]) -> list[Doubt]:
+        # A mistyped exception would settle the very effect that it was meant to spare.
+        if unknown := set(self.exceptions).difference(*((each.entry.key, each.entry.detail) for each in doubts)):
+            todo = "give a key or a call as the preview shows it"
+            raise UsageError(f"--except {display.pasteable(min(unknown))} matches no selected effect", todo=todo)
+        return [each for each in doubts if {each.entry.key, each.entry.detail}.isdisjoint(self.exceptions)]
+
+    def command(self, flags: str) -> str:
+        given = [("job", str(self.jobs)), ("function", self.function), ("cause", self.cause)]
+        given += [("except", each) for each in self.exceptions]
+        options = "".join(f" --{name} {display.pasteable(value)}" for name, value in given if value is not None)
+        return f"tenure dedup resolve{options}{flags}"
+
+
+async def preview(target: Target, channel: Channel, wanted: Filter) -> None:
+    """Print the selected effects, and a command for each answer."""
+    found = await wanted.fetch(target, channel)
+    doubts = wanted.without_exceptions(found)
+    code = _encode(found)
+    flags = f" --previewed {code}{target.connection_flags}"
+    answers = _list_answers(doubts)
+    commands = {each.name: wanted.command(review.answer_options(each) + flags) for each in answers}
+    if target.json:
+        effects = [{"job": each.occurrence.job} | calls.as_dict(each.entry) for each in doubts]
+        target.print({"effects": effects, "previewed": code, "commands": commands})
+        return
+    await _print_doubts(target, channel, doubts)
+    if answers:
+        output.lines(["", "One answer settles all of them. To leave one out, add --except with its call or its key."])
+    else:
+        output.lines(held.group_lines(doubts, wanted.jobs, target.connection_flags))
+    for each in answers:
+        output.lines(review.action_lines(each, commands[each.name]))
+
+
+async def settle(
+    target: Target, channel: Channel, wanted: Filter, template: dedup_pb2.ResolveRecordRequest, code: str
+) -> None:
+    """Send ``template`` for each previewed effect. Without the ``code`` of a preview, show one and ask."""
+    todo = f"to see the selection, and the commands that settle it:\n{wanted.command(target.connection_flags)}"
+    if not code and not prompts.is_interactive(target):
+        raise CliError("settling a selection needs --previewed", reason="NOT_CONFIRMED", status=USAGE, todo=todo)
+    found = await wanted.fetch(target, channel)
+    doubts = wanted.without_exceptions(_keep_previewed(found, code, todo) if code else found)
+    outcome = review.outcome_of(template)
+    answers = {review.outcome_of(each.resolve_record): each for each in _list_answers(doubts)}
+    if doubts and outcome not in answers:
+        raise UsageError(f"--as {outcome} is not one answer to all selected effects", todo=todo)
+    items = [_build_item(template, each) for each in doubts]
+    batch = Batch(target, channel, wanted.jobs, "settle", items, dry_run=False, noun="effect")
+    if doubts and not code:
+        await _print_doubts(target, channel, doubts)
+        output.lines(["", f"Your answer for each: {answers[outcome].label}. {answers[outcome].text}"])
+        batch.confirm(yes=False)
+        # The cluster lets an operator overrule an answer, such as one that a colleague gave during the prompt.
+        still_open = {each.entry.key for each in await wanted.fetch(target, channel)}
+        for item in (each for each in items if each.request.key not in still_open):
+            item.unchanged = "it was settled meanwhile"
+            output.line(f"{item.request.key}: {item.unchanged}")
+    await batch.send()
+    rest = f"tenure job held {display.quote(str(wanted.jobs))}{target.connection_flags}"
+    batch.report(f"settled as {outcome}", "To see what still needs review:", rest)
+
+
+def _build_item(template: dedup_pb2.ResolveRecordRequest, doubt: Doubt) -> JobRequest:
+    request = dedup_pb2.ResolveRecordRequest()
+    request.CopyFrom(template)
+    request.tenant = doubt.occurrence.tenant
+    request.key = doubt.entry.key
+    request.attempt = doubt.entry.record_attempt
+    request.request_id = calls.new_request_id()
+    return JobRequest(request.key, request)
+
+
+def _encode(doubts: Sequence[Doubt]) -> str:
+    attempts = [(each.tenant, entry.key, entry.record_attempt, entry.started_wall_ms) for each, entry in doubts]
+    newest_ms = max((each.entry.started_wall_ms for each in doubts), default=0)
+    return f"{newest_ms}-{hashlib.sha256(ascii(attempts).encode()).hexdigest()[:12]}"
+
+
+def _keep_previewed(doubts: Sequence[Doubt], code: str, todo: str) -> list[Doubt]:
+    newest_ms = code.partition("-")[0]
+    if not newest_ms.isdecimal():
+        raise UsageError(f"--previewed: {code!r} is not the code of a preview", todo=todo)
+    previewed = [each for each in doubts if each.entry.started_wall_ms <= int(newest_ms)]
+    if _encode(previewed) != code:
+        message = "the selection has changed since that preview, so nothing was settled"
+        raise CliError(message, reason="NOT_CONFIRMED", todo=todo)
+    return previewed
+
+
+def _list_questions(doubts: Sequence[Doubt]) -> list[story_pb2.Question]:
+    from sidecar.story.doubts import ask_group
+
+    kinds = dict.fromkeys((each.entry.doubt_cause, facts.function_of(each.entry)) for each in doubts)
+    return [ask_group(*kind) for kind in kinds]
+
+
+def _list_answers(doubts: Sequence[Doubt]) -> list[story_pb2.Action]:
+    offers = [list(question.actions) for question in _list_questions(doubts)]
+    return [each for each in offers[0] if all(each in offer for offer in offers)] if offers else []
+
+
+async def _print_doubts(target: Target, channel: Channel, doubts: Sequence[Doubt]) -> None:
+    headings = ("job", "function", "call", "started", "why", "key")
+    rows = (
+        (each.job, facts.function_of(entry) or "-", entry.detail or "-", display.wall(entry.started_wall_ms),
+         _describe_why(entry), entry.key)
+        for each, entry in doubts
+    )  # fmt: skip
+    target.print_table(headings, rows, empty="no held occurrence has such effects in doubt", extra=("key",))
+    if doubts:
+        output.lines(["", f"{display.pluralize(len(doubts), 'effect')} selected."])
+    for question in _list_questions(doubts):
+        output.lines(f"  {display.one_line(text)}" for text in (question.text, *question.notes))
+    occurrences = list({each.idempotency_key: each for each, _ in doubts}.values())
+    output.lines(loss_lines(occurrences))
+    if any(each.restored and entry.HasField("stands_for") for each, entry in doubts):
+        output.line(f"Warning: a new call {cautions.AFTER_BACKUP}")
+    output.lines(await later_effects.batch_lines(target, channel, occurrences))
+
+
+def _describe_why(entry: job_pb2.ProgressEntry) -> str:
+    if entry.HasField("stands_for") and not entry.whole_path:
+        return f"earlier: {describe(entry.stands_for.name, entry.stands_for.detail)}"
+    return sentences.without_command(entry.error) or display.enum(entry, "doubt_cause")

@@ -1,0 +1,110 @@
+"""Finds the one cause that decides what a person should do about an occurrence."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from tenure.v1 import job_pb2, story_pb2
+from tenure.v1.job_pb2 import Job, Occurrence
+from tenure.v1.story_pb2 import Cause, Story
+
+from sidecar.core.jobs import reasons
+from sidecar.core.jobs.reasons import Why
+from sidecar.story import facts
+
+# With these reasons, an occurrence is known to be unfinished, and waits for an operator to continue it.
+_CONTINUABLE = {
+    reasons.SETTLED_AT_MOST_ONCE: story_pb2.CAUSE_SETTLED_AT_MOST_ONCE,
+    reasons.SETTLED_KILLED: story_pb2.CAUSE_SETTLED_KILLED,
+    reasons.DEFERRED_AT_MOST_ONCE: story_pb2.CAUSE_DEFERRED_AT_MOST_ONCE,
+    reasons.STOPPED_AT_MOST_ONCE: story_pb2.CAUSE_STOPPED_AT_MOST_ONCE,
+    Why.KEY_FORMAT: story_pb2.CAUSE_OLD_CLIENTS,
+}
+
+
+def find_cause(story: Story, occurrence: Occurrence, job: Job, same_time: Sequence[Occurrence]) -> Cause.ValueType:
+    """Return the cause. ``same_time`` are the occurrences of the same due time."""
+    if facts.is_only_path_held(occurrence.progress):
+        return story_pb2.CAUSE_LEFT_PATH
+    if occurrence.progress.effects_in_doubt:
+        changed = {each.HasField("stands_for") for each in facts.list_doubts(occurrence)}
+        return story_pb2.CAUSE_CHANGED_CALL if changed == {True} else story_pb2.CAUSE_EFFECT_IN_DOUBT
+    if occurrence.state < job_pb2.OCCURRENCE_STATE_SUCCEEDED:
+        return _why_unfinished(story, occurrence, job)
+    if _needs_review(occurrence):
+        return why_held(occurrence)
+    if facts.count_not_done(occurrence):
+        return story_pb2.CAUSE_EFFECTS_NOT_DONE
+    if occurrence.state == job_pb2.OCCURRENCE_STATE_SUCCEEDED:
+        return story_pb2.CAUSE_SUCCEEDED
+    if not job.name:
+        return story_pb2.CAUSE_JOB_DELETED
+    if occurrence.no_retry_cause == "superseded" or any(_supersedes(each, occurrence) for each in same_time):
+        return story_pb2.CAUSE_SUPERSEDED
+    if reasons.parse(occurrence.reason).why is Why.REJECTED or story.rejected_by_reviewer:
+        return story_pb2.CAUSE_REJECTED
+    return _why_unsuccessful(story, occurrence)
+
+
+def why_held(occurrence: Occurrence) -> Cause.ValueType:
+    """Return why an occurrence needs review, apart from its effects in doubt."""
+    if occurrence.reason in _CONTINUABLE:
+        return _CONTINUABLE[occurrence.reason]
+    may_have_run = occurrence.restored or reasons.parse(occurrence.reason).why in (Why.RECORD_UNKNOWN, Why.REPEAT)
+    return story_pb2.CAUSE_OUTCOME_UNKNOWN if occurrence.attempt or may_have_run else story_pb2.CAUSE_NEVER_STARTED
+
+
+def waits_for_budget(occurrence: Occurrence) -> bool:
+    changes = (step.what for step in reversed(occurrence.steps) if step.what != "late_outcome")
+    return next(changes, "") == Why.OVER_BUDGET
+
+
+def is_handlers_fault(occurrence: Occurrence, story: Story) -> bool:
+    """Return whether a failure has another cause than a limit or a reviewer."""
+    reason = reasons.parse(occurrence.reason)
+    limited = {reason.why, reason.detail} & {Why.OVER_CAP, Why.OVER_BUDGET, Why.TIMEOUT}
+    return not limited and not story.rejected_by_reviewer
+
+
+def _needs_review(occurrence: Occurrence) -> bool:
+    continuable = occurrence.state == job_pb2.OCCURRENCE_STATE_UNKNOWN and occurrence.reason in _CONTINUABLE
+    return occurrence.held or continuable or occurrence.progress.effects_in_doubt > 0
+
+
+def _supersedes(other: Occurrence, occurrence: Occurrence) -> bool:
+    has_the_work = _needs_review(other) or other.state <= job_pb2.OCCURRENCE_STATE_SUCCEEDED
+    is_later = other.sequence > occurrence.sequence
+    return other.idempotency_key == occurrence.idempotency_key and (has_the_work or is_later)
+
+
+def _why_unfinished(story: Story, occurrence: Occurrence, job: Job) -> Cause.ValueType:
+    if occurrence.run_id:
+        return story_pb2.CAUSE_RUNNING
+    if story.settle_command:
+        return story_pb2.CAUSE_AWAITS_COST
+    if occurrence.approval_id:
+        return story_pb2.CAUSE_AWAITS_APPROVAL
+    # Under a switch the budget is not checked again, so it may have enough left by now.
+    if job.switch_id:
+        return story_pb2.CAUSE_AWAITS_SWITCH
+    if waits_for_budget(occurrence):
+        return story_pb2.CAUSE_AWAITS_BUDGET
+    return story_pb2.CAUSE_QUEUED if job.workers else story_pb2.CAUSE_AWAITS_WORKER
+
+
+def _why_unsuccessful(story: Story, occurrence: Occurrence) -> Cause.ValueType:
+    reason = reasons.parse(occurrence.reason)
+    if story.settle_command:
+        return story_pb2.CAUSE_UNCONFIRMED_COST
+    if Why.OVER_CAP in (reason.why, reason.detail):
+        was_unconfirmed = reasons.without_advice(occurrence.error) != occurrence.error
+        is_settled = was_unconfirmed and not occurrence.HasField("in_doubt")
+        return story_pb2.CAUSE_COST_SETTLED if is_settled else story_pb2.CAUSE_OVER_CAP
+    if reason.why is Why.OVER_BUDGET:
+        return story_pb2.CAUSE_OVER_BUDGET
+    if Why.TIMEOUT in (reason.why, reason.detail):
+        return story_pb2.CAUSE_TIMEOUT
+    if occurrence.state != job_pb2.OCCURRENCE_STATE_FAILED:
+        return story_pb2.CAUSE_NOT_FINISHED
+    lacks_result = any(each.lacks_result for each in occurrence.progress.entries)
+    return story_pb2.CAUSE_MISSING_RESULT if lacks_result else story_pb2.CAUSE_ERROR

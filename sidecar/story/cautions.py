@@ -1,0 +1,15 @@
+"""The risks of a retry, for the story and for the CLI's previews. Loading this module does not load protobuf."""
+
+REPEAT = (
+    "The handler starts again from the beginning. Stored steps and completed effects are not repeated, but anything "
+    "else that it has already done happens twice."
+)
+AT_MOST_ONCE = f"This job is at_most_once. {REPEAT}"
+FALLBACK = (
+    "A call whose error the handler caught may be tried again. If a fallback has already done its work, both happen."
+)
+AFTER_BACKUP = "may have run after the backup that this cluster was restored from."
+RESTORED = (
+    "In a retry, each effect that the backup has no record of is in doubt, and is not repeated until it is settled. "
+    "If you have checked that nothing ran after the backup, add --nothing-since-backup."
+)

@@ -1,0 +1,179 @@
+"""The question that each cause of a doubt puts to a person, and its answers.
+
+Viewers can read these texts, so they never contain an effect's detail or error.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from tenure.v1 import job_pb2, story_pb2
+from tenure.v1.dedup_pb2 import RESOLUTION_COMPLETED, RESOLUTION_FAILED, RESOLUTION_RETRY, ResolveRecordRequest
+from tenure.v1.job_pb2 import DoubtCause, Occurrence, ProgressEntry
+from tenure.v1.story_pb2 import Action, Question
+
+from sidecar.story import actions, cautions, facts
+
+_HAPPENED = Action(
+    name="happened",
+    label="It happened",
+    text="If it happened, it is not repeated. You can give its result. Without one, the handler receives None.",
+    takes_result=True,
+    resolve_record=ResolveRecordRequest(resolution=RESOLUTION_COMPLETED, reason="checked: it happened"),
+)
+_NOT_HAPPENED = Action(
+    name="not_happened",
+    label="It did not happen",
+    text="If it did not happen, the next attempt performs it. If it did after all, it will happen twice.",
+    resolve_record=ResolveRecordRequest(resolution=RESOLUTION_RETRY, reason="checked: it did not happen"),
+)
+_FAILED = Action(
+    name="failed",
+    label="Do not try again",
+    text="If it would only fail again, or a fallback has replaced it, it is left undone. Its caller gets an error.",
+    resolve_record=ResolveRecordRequest(resolution=RESOLUTION_FAILED, reason="checked: it must not be tried again"),
+)
+_SAME_WORK = Action(
+    name="happened",
+    label="Same work",
+    text="If the earlier call did this work, skip the new call and use the earlier result.",
+    resolve_record=ResolveRecordRequest(
+        resolution=RESOLUTION_COMPLETED, reason="checked: the earlier call did this work"
+    ),
+)
+_NEW_WORK = Action(
+    name="not_happened",
+    label="New work",
+    text="If it is new work, run only this call. The next new call is held too, unless the earlier ones are reached.",
+    resolve_record=ResolveRecordRequest(resolution=RESOLUTION_RETRY, reason="checked: it is new work"),
+)
+_ASK_MODEL = Action(
+    name="not_happened",
+    label="Ask the model",
+    text="Ask the model, and hold its next new effect for review.",
+    resolve_record=_NEW_WORK.resolve_record,
+)
+_NEW_PATH = Action(
+    name="new_path",
+    label="New path",
+    text="If the earlier calls are obsolete, run this and all later calls. Any that is an earlier one in another form "
+    "is repeated.",
+    resolve_record=ResolveRecordRequest(
+        resolution=RESOLUTION_RETRY, new_path=True, reason="checked: the earlier calls are obsolete"
+    ),
+)
+_ACCEPT_PATH = Action(
+    name="new_path",
+    label="Accept the new path",
+    text="If the effects that have happened are right, they stay as they are. All new calls run, even one that is an "
+    "earlier effect in another form.",
+    resolve_record=ResolveRecordRequest(
+        resolution=RESOLUTION_RETRY, new_path=True, reason="checked: the earlier effects are still right"
+    ),
+)
+_ADD_RESULT = Action(
+    kind=story_pb2.NEXT_ACTION_ADD_RESULT,
+    name="add_result",
+    label="Add the result",
+    text="If the handler needs the result, add it before you retry. The effect is not repeated.",
+    takes_result=True,
+    resolve_record=_HAPPENED.resolve_record,
+)
+_OUTCOMES = (_HAPPENED, _NOT_HAPPENED, _FAILED)
+_ONLY_READS = (
+    "If {} only reads, answer that it did not happen, and mark it with @tenure.step (step() in TypeScript). A step is "
+    "never held."
+)
+
+
+class _Doubt(NamedTuple):
+    """The words for one cause. The function's name replaces the braces in ``question`` and ``notes``."""
+
+    why: str
+    answers: tuple[Action, ...]
+    notes: tuple[str, ...] = ()
+    heading: str = "in doubt"
+    question: str = "Did {} happen?"
+
+
+_DOUBTS = {
+    job_pb2.DOUBT_CAUSE_AGENT_LOST: _Doubt("its agent was lost while it ran", _OUTCOMES, (_ONLY_READS,)),
+    job_pb2.DOUBT_CAUSE_ERROR: _Doubt("it raised an error or was cancelled", _OUTCOMES, (_ONLY_READS,)),
+    job_pb2.DOUBT_CAUSE_RESTORED: _Doubt("it may have happened after the restored backup", _OUTCOMES),
+    job_pb2.DOUBT_CAUSE_CHANGED_CALL: _Doubt(
+        why="it may be an earlier call in another form",
+        heading="new call",
+        question="Is {} the same work as the earlier call?",
+        notes=(
+            "The new call has not started, because its attempt did not reach the earlier call.",
+            "Calls of an effect with a key are not held for their wording or their order.",
+            "An answer covers only these arguments. If they change in every attempt, compute them in a step first.",
+        ),
+        answers=(_SAME_WORK, _NEW_WORK, _NEW_PATH),
+    ),
+    job_pb2.DOUBT_CAUSE_HELD_TURN: _Doubt(
+        why="the model's recorded answer is lost",
+        heading="new call",
+        question="Ask the model again for {}?",
+        notes=("The model has not been asked again, because it may choose the earlier call in another form.",),
+        answers=(_ASK_MODEL, _NEW_PATH),
+    ),
+    job_pb2.DOUBT_CAUSE_LEFT_PATH: _Doubt(
+        why="the handler has left its recorded path",
+        heading="new path",
+        question="Are the effects that have happened still right?",
+        notes=("This hold is not about an effect in doubt.",),
+        answers=(_ACCEPT_PATH,),
+    ),
+}
+
+
+def cause_of(entry: ProgressEntry) -> DoubtCause.ValueType:
+    """Return the cause of a doubt, also if the sidecar's release states none that this one knows."""
+    if entry.doubt_cause in _DOUBTS:
+        return entry.doubt_cause
+    if entry.whole_path:
+        return job_pb2.DOUBT_CAUSE_LEFT_PATH
+    if entry.HasField("stands_for"):
+        return job_pb2.DOUBT_CAUSE_HELD_TURN if facts.is_held_turn(entry.key) else job_pb2.DOUBT_CAUSE_CHANGED_CALL
+    return job_pb2.DOUBT_CAUSE_ERROR if entry.error else job_pb2.DOUBT_CAUSE_AGENT_LOST
+
+
+def describe_cause(cause: DoubtCause.ValueType) -> str:
+    return _DOUBTS[cause].why
+
+
+def ask_group(cause: DoubtCause.ValueType, function: str) -> Question:
+    """Return the question about any call of ``function`` that is in doubt for this cause."""
+    doubt = _DOUBTS[cause]
+    name = function or "the effect"
+    question = Question(heading=doubt.heading, text=doubt.question.format(name), actions=doubt.answers)
+    question.notes.append(f"{doubt.why.capitalize()}.")
+    question.notes.extend(note.format(name) for note in doubt.notes)
+    for action in question.actions:
+        action.kind = story_pb2.NEXT_ACTION_SETTLE_EFFECT
+    return question
+
+
+def ask(occurrence: Occurrence, entry: ProgressEntry) -> Question:
+    question = _address(ask_group(cause_of(entry), facts.function_of(entry)), occurrence, entry)
+    if entry.whole_path and occurrence.held:
+        question.actions.append(actions.give_up(occurrence))
+    if entry.HasField("stands_for") and occurrence.restored:
+        question.notes.append(f"Warning: the new call {cautions.AFTER_BACKUP}")
+    return question
+
+
+def ask_for_result(occurrence: Occurrence, entry: ProgressEntry) -> Question:
+    question = Question(heading="no result", text=f"What did {entry.name} return?", actions=[_ADD_RESULT])
+    question.notes.append(f"It is done, and gives the handler {'an error' if entry.error else 'None'}.")
+    return _address(question, occurrence, entry)
+
+
+def _address(question: Question, occurrence: Occurrence, entry: ProgressEntry) -> Question:
+    question.entry.CopyFrom(entry)
+    for action in question.actions:
+        action.resolve_record.tenant = occurrence.tenant
+        action.resolve_record.key = entry.key
+        action.resolve_record.attempt = entry.record_attempt
+    return question
