@@ -166,6 +166,8 @@ async def approvals(agent: Agent) -> None:
     node, gated = agent.node, agent.scope._replace(job="gated")
     define(node, gated, approval=ApprovalPolicy(notify=HOOK))
     await agent.operate("TrustApprovalTarget", job=gated.job, notify=HOOK)
+    for name, notify in (("pattern", HOOK), ("withdraw pattern", "")):
+        await agent.operate("TrustApprovalTarget", name, job="care-*", notify=notify)
     for by_link in (True, False):
         await agent.operate("TriggerJob", "needing approval", name=gated.job)
         approval = (await agent.call("ListApprovals", "of one job", job=gated.job)).approvals[0].approval_id
@@ -251,6 +253,8 @@ async def listings(agent: Agent) -> None:
         await agent.list(
             "ListOccurrences", f"recent of {name}", **scope, ended_since_wall_ms=agent.node.clock.wall_ms()
         )
+    await agent.list("ListOccurrences", "across jobs", newest_first=True)
+    await agent.list("ListOccurrences", "across jobs by key", trigger_key="none")
     await agent.call("ExplainOccurrence", "latest", job=agent.job)
 
 

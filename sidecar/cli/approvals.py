@@ -68,14 +68,17 @@ async def trust(
     actor: Actor,
     reason: Reason = "",
 ) -> None:
-    """Send approval links, payloads and arguments to a job's approval.notify that no operator is known to have set."""
+    """Send approval links, payloads and arguments to a job's approval.notify that no operator is known to have set.
+
+    A JOB that ends with a star, such as 'care-*', covers present and future jobs. An empty URL withdraws that pattern.
+    """
     tenant, name = job_helpers.split_name(target, job)
     request = approval_pb2.TrustApprovalTargetRequest(
         tenant=tenant, job=name, notify=url, actor=actor, reason=reason, request_id=calls.new_request_id()
     )
     response: approval_pb2.TrustApprovalTargetResponse = await calls.send(target, request)
     result = "is now trusted" if response.warnings else "now gets approval links"
-    calls.print_result(target, response, f"{name}: approval.notify {result}")
+    calls.print_result(target, response, f"{name}: approval.notify {result if url else 'is no longer trusted'}")
 
 
 @calling

@@ -273,7 +273,7 @@ class Notifier:
             else:
                 record_attempt(Attempt(outcome.message if isinstance(outcome, Rejected) else ""))
 
-        why, payload = f"{row.job or row.budget} {row.what}", encode_payload(row, self._page_url)
+        why, payload = f"{row.job or row.budget} {row.event}", encode_payload(row, self._page_url)
         command = TriggerJob(tenant=row.tenant, name=row.target, actor=BY_HOOK, reason=why, payload=payload)
         self._propose(command, on_triggered, key)
 

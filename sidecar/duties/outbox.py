@@ -154,7 +154,7 @@ def _stream(row: Notification, receiver: Receiver) -> _Stream:
     if receiver is Receiver.GENERIC:
         return row.target, row.subject
     if receiver is Receiver.PAGERDUTY:
-        return row.target, row.shared_ms or row.subject
+        return row.target, row.shared_ms or (row.subject, row.is_review)
     # Each approval request has its own link, so it needs its own message.
     return row.target, row.approval if receiver in CHATS else ""
 

@@ -57,6 +57,7 @@ class ClusterEvent(NamedTuple):
 
     wall_ms: int
     text: str
+    outage: bool = False
 
 
 class Status(Protocol):
@@ -108,11 +109,11 @@ class VitalsDuty:
             self._leader = status.leader
         for peer, (connected, _, _) in status.peers.items():
             if connected != self._connected.get(peer, connected):
-                self._note(f"{peer} is {'back' if connected else 'unreachable'}")
+                self._note(f"{peer} is {'back' if connected else 'unreachable'}", outage=not connected)
             self._connected[peer] = connected
 
-    def _note(self, text: str) -> None:
-        self.notes.append(ClusterEvent(self._clock.wall_ms(), text))
+    def _note(self, text: str, *, outage: bool = False) -> None:
+        self.notes.append(ClusterEvent(self._clock.wall_ms(), text, outage))
 
 
 def memory_bytes() -> tuple[int, int]:

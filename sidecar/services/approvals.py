@@ -5,6 +5,7 @@ Only an operator of all tenants may let a run exceed a fleet budget, or create a
 
 from __future__ import annotations
 
+import sys
 from functools import partial
 
 from msgspec.structs import replace
@@ -13,14 +14,14 @@ from tenure.v1 import lease_pb2
 
 from sidecar.core import commands
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceKey
-from sidecar.core.jobs.specification import URL_BYTES_MAX, Decision
+from sidecar.core.jobs.specification import URL_BYTES_MAX, Decision, notify_of
 from sidecar.core.kernel import field_bounds
 from sidecar.core.kernel.identity import Role
 from sidecar.core.kernel.results import Reason
 from sidecar.duties.approval_links import digest_of, new_link
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Access, Answer, Caller, allows_empty_tenant
-from sidecar.services.calls.errors import rejection
+from sidecar.services.calls.errors import Problem, rejection
 from sidecar.services.calls.pages import Page
 from sidecar.services.calls.resource import Resource, revision_response
 from sidecar.services.translate import approval_views, webhooks
@@ -75,16 +76,28 @@ class Approvals(Resource):
         self._propose(command, caller.key(""), caller, answer, lambda _: pb.CreateApprovalLinkResponse(link=link))
 
     def trust_approval_target(self, request: pb.TrustApprovalTargetRequest, caller: Caller, answer: Answer) -> None:
-        command = commands.TrustApprovalTarget(
-            tenant=caller.tenant,
-            name=check.job_name(request.job, "job"),
-            notify=check.required_text(request.notify, "notify", URL_BYTES_MAX),
-            **caller.attribution(request, needs_reason=False),
-        )
-        warnings = [
-            *webhooks.warnings(self._runtime, caller.tenant, {"approval.notify": command.notify}),
-            *webhooks.no_link_warnings(self._runtime, command.notify),
-        ]
+        command: commands.TrustApprovalTarget | commands.TrustApprovalPattern
+        warnings: list[str] = []
+        if request.job.endswith("*"):
+            command = commands.TrustApprovalPattern(
+                tenant=caller.tenant,
+                name=_check_pattern(request.job),
+                notify=request.notify and check.url(request.notify, "notify"),
+                **caller.attribution(request, needs_reason=False),
+            )
+            jobs = self._machine.jobs(caller.tenant, command.name[:-1], "", sys.maxsize)
+            if command.notify and all(notify_of(job.spec) != command.notify for job in jobs):
+                warnings.append("no matching job has this address as its approval.notify yet")
+        else:
+            command = commands.TrustApprovalTarget(
+                tenant=caller.tenant,
+                name=check.job_name(request.job, "job"),
+                notify=check.required_text(request.notify, "notify", URL_BYTES_MAX),
+                **caller.attribution(request, needs_reason=False),
+            )
+        if command.notify:
+            warnings += webhooks.warnings(self._runtime, caller.tenant, {"approval.notify": command.notify})
+            warnings += webhooks.no_link_warnings(self._runtime, command.notify)
         respond = partial(pb.TrustApprovalTargetResponse, warnings=warnings)
         self._change(command, request, caller, answer, revision_response(respond))
 
@@ -139,3 +152,10 @@ def _parse_position(position: str) -> tuple[tuple[int, OccurrenceKey] | tuple[()
         return (), 0
     deadline_ms, due_ms, sequence, number, tenant, job = position.split("/", 5)
     return (int(deadline_ms), (tenant, job, int(due_ms), int(sequence))), int(number)
+
+
+def _check_pattern(pattern: str) -> str:
+    check.text(pattern, "job", field_bounds.JOB_NAME_BYTES_MAX)
+    if not pattern.isprintable() or set(pattern[:-1]) & set("*?[/"):
+        raise check.invalid(Problem.NAME_INVALID, "job", pattern, "a job's name, or the start of one followed by '*'")
+    return pattern

@@ -1,13 +1,11 @@
-"""Occurrence calls: trigger, backfill, retry, wait, list, explain and resolve."""
+"""Occurrence calls: trigger, backfill, retry, wait, explain and resolve."""
 
 from __future__ import annotations
 
 import asyncio
 import unicodedata
-from collections.abc import Iterator
 from contextlib import suppress
 from hashlib import blake2b
-from itertools import chain
 
 from google.protobuf.message import Message
 from msgspec.structs import replace
@@ -15,7 +13,7 @@ from tenure.v1 import job_pb2, lease_pb2
 
 from sidecar.core import commands
 from sidecar.core.jobs.jobs import Job
-from sidecar.core.jobs.occurrence_rows import UNFINISHED, Occurrence, OccurrenceKey, OccurrenceState
+from sidecar.core.jobs.occurrence_rows import UNFINISHED, Occurrence, OccurrenceKey
 from sidecar.core.jobs.repeats import SUPERSEDED
 from sidecar.core.jobs.specification import PAYLOAD_BYTES_MAX
 from sidecar.core.kernel import field_bounds, results
@@ -24,10 +22,8 @@ from sidecar.scheduling import schedules
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.access.audit_log import write_audit_line
 from sidecar.services.calls.access.secret_text import reveal
-from sidecar.services.calls.all_tenants import list_across_tenants
 from sidecar.services.calls.caller import Answer, Caller
 from sidecar.services.calls.errors import ApiError, Problem, error_from_rejection, problem, rejection
-from sidecar.services.calls.pages import SCAN_STEP, Page
 from sidecar.services.calls.resource import Resource
 from sidecar.services.explain import Explainer
 from sidecar.services.jobs import job_gone, schedule_in
@@ -37,7 +33,6 @@ from sidecar.services.translate.job_views import Views
 from sidecar.text import durations
 
 WAIT_MAX_MS = 60_000
-_NAME_FORM = r"-?\d{1,18}/\d{1,18}/.*"
 
 
 class Occurrences(Resource):
@@ -48,7 +43,7 @@ class Occurrences(Resource):
     # ---- trigger and backfill ---------------------------------------------------------------------------------------
 
     def trigger_job_once(self, request: job_pb2.TriggerJobOnceRequest, caller: Caller, answer: Answer) -> None:
-        self.trigger_job(request, caller, answer, _record_key(request.name, request.key))
+        self.trigger_job(request, caller, answer, trigger_record_key(request.name, hash_trigger_key(request.key)))
 
     def trigger_job(
         self,
@@ -171,7 +166,7 @@ class Occurrences(Resource):
         else:
             self._change(command, request, caller, answer, build_response)
 
-    # ---- wait, list, explain and resolve ----------------------------------------------------------------------------
+    # ---- wait, explain and resolve ----------------------------------------------------------------------------------
 
     async def get_occurrence(self, request: job_pb2.GetOccurrenceRequest, caller: Caller) -> Message:
         wait_ms = min(check.number(request.wait_ms, "wait_ms", 0, WAIT_MAX_MS), caller.timeout_ms)
@@ -197,49 +192,11 @@ class Occurrences(Resource):
         if not request.HasField("key"):
             sequence = check.number(request.sequence, "sequence", 0, field_bounds.COUNT_MAX)
             return tenant, job, check.wall_ms(request.due_wall_ms, "due_wall_ms"), sequence
-        record = self._machine.record(tenant, _record_key(job, request.key))
+        record = self._machine.record(tenant, trigger_record_key(job, hash_trigger_key(request.key)))
         if record is None or record.triggered is None:
             causes = "it was not used yet, has expired, or is newer than a backup that was restored"
             raise rejection(results.Reason.RECORD_NOT_FOUND, f"job {job} has no trigger with this key: {causes}")
         return record.triggered
-
-    @list_across_tenants("occurrences")
-    def list_occurrences(self, request: job_pb2.ListOccurrencesRequest, caller: Caller, answer: Answer) -> None:
-        job = check.job_name(request.job, "job") if request.job else ""
-        state = OccurrenceState(request.state) if check.enum(request, "state", required=False) else None
-        held = bool(request.held_only)
-        prefix = "" if job else check.text(request.job_prefix, "prefix", field_bounds.NAME_BYTES_MAX)
-        since_ms = check.wall_ms(request.ended_since_wall_ms, "ended_since_wall_ms")
-        filters = (prefix, str(since_ms)) if prefix or since_ms else ()
-        scope = ("occurrences", caller.tenant, job, str(request.state), str(held), *filters)
-        page = Page(scope, request.page_size, request.page_token, _NAME_FORM)
-
-        def produce(info: lease_pb2.ReadInfo) -> Message:
-            items = page.scan(
-                self._walk(caller.tenant, job, prefix, page.after, held=held),
-                lambda row: f"{row.due_ms}/{row.sequence}/{row.job}",
-                lambda row: (state is None or row.state is state) and row.ended_wall_ms >= since_ms,
-                lambda row: self._views.occurrence(row, listed=True),
-            )
-            return job_pb2.ListOccurrencesResponse(occurrences=items, next_page_token=page.next_token, read=info)
-
-        self._read(request, caller, answer, produce)
-
-    def _walk(self, tenant: str, job: str, prefix: str, after: str, *, held: bool) -> Iterator[Occurrence]:
-        """Yield the occurrences after the page position ``after``, ordered by job name and then newest first.
-
-        An empty ``job`` means all jobs whose names start with ``prefix``.
-        """
-        reached, before = _parse_position(after)
-        later = () if job else self._machine.jobs_with_history(tenant, prefix, reached, held=held)
-        for name in chain([job or reached], later):
-            position = before if name == reached else None
-            while True:
-                rows = self._machine.occurrences(tenant, name, position, SCAN_STEP, held=held)
-                yield from rows
-                if len(rows) < SCAN_STEP:
-                    break
-                position = (rows[-1].due_ms, rows[-1].sequence)
 
     def explain_occurrence(self, request: job_pb2.ExplainOccurrenceRequest, caller: Caller, answer: Answer) -> None:
         job = check.job_name(request.job, "job")
@@ -316,10 +273,13 @@ class Occurrences(Resource):
         return self._views.occurrence(row)
 
 
-def _record_key(job: str, key: str) -> str:
+def hash_trigger_key(key: str) -> str:
+    return blake2b(unicodedata.normalize("NFC", check.key(key)).encode(), digest_size=16).hexdigest()
+
+
+def trigger_record_key(job: str, key_hash: str) -> str:
     """Return the key of a trigger's record. Viewers can list records, so it has only a hash of the caller's key."""
-    digest = blake2b(unicodedata.normalize("NFC", check.key(key)).encode(), digest_size=16)
-    return f"trigger/{job}/{digest.hexdigest()}"
+    return f"trigger/{job}/{key_hash}"
 
 
 def _out_of_range(field: str, at_ms: int, why: str) -> ApiError:
@@ -343,11 +303,3 @@ def _find_adjacent_due_times(job: Job, at_ms: int) -> tuple[int, int]:
     except schedules.ScheduleError:
         return 0, 0
     return compiled.previous_at_or_before(at_ms - 1) or 0, compiled.next_after(at_ms) or 0
-
-
-def _parse_position(after: str) -> tuple[str, tuple[int, int] | None]:
-    """Parse a page position into the job name and (due time, sequence)."""
-    if not after:
-        return "", None
-    due_ms, sequence, job = after.split("/", 2)
-    return job, (int(due_ms), int(sequence))

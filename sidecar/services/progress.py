@@ -88,7 +88,7 @@ def describe_loss(machine: Machine, occurrence: ProgressKey) -> str:
 
 def list_progress(machine: Machine, row: Occurrence, now_ms: int) -> list[job_pb2.ProgressEntry]:
     """Return the steps and effects in the order in which they started."""
-    return _list_entries(machine, [*machine.steps_of(row).values(), *machine.effects_of(row)], now_ms)
+    return list_entries(machine, [*machine.steps_of(row).values(), *machine.effects_of(row)], now_ms)
 
 
 def preview_drop(machine: Machine, row: Occurrence, key: str, now_ms: int) -> job_pb2.Progress:
@@ -96,11 +96,11 @@ def preview_drop(machine: Machine, row: Occurrence, key: str, now_ms: int) -> jo
     first = machine.steps_of(row)[key]
     steps = machine.steps_since(first)
     effects = [each for each in machine.effects_of(row) if first.precedes(each) and not each.holds_whole_path]
-    entries = _list_entries(machine, [*steps, *effects], now_ms)
+    entries = list_entries(machine, [*steps, *effects], now_ms)
     return job_pb2.Progress(steps=len(steps), effects=len(effects), entries=entries)
 
 
-def _list_entries(machine: Machine, items: list[StoredStep | Record], now_ms: int) -> list[job_pb2.ProgressEntry]:
+def list_entries(machine: Machine, items: list[StoredStep | Record], now_ms: int) -> list[job_pb2.ProgressEntry]:
     if len(items) > ENTRIES_MAX:
         items = heapq.nlargest(ENTRIES_MAX, items, key=lambda item: (_is_in_doubt(item), _start(item)))
     items.sort(key=_start)

@@ -54,6 +54,7 @@ from sidecar.services.levels import Levels
 from sidecar.services.limits import Limits
 from sidecar.services.members import Members
 from sidecar.services.occurrences import Occurrences
+from sidecar.services.overview.occurrence_list import OccurrenceLists
 from sidecar.services.overview.operations import Overviews
 from sidecar.services.progress import Steps
 from sidecar.services.records import Records
@@ -68,7 +69,7 @@ from sidecar.services.webhooks import TestMessages
 
 RESOURCES = (
     Sessions, Leases, Records, Jobs, Occurrences, Runs, Switches, Watches, Cluster, Levels, Tenants, Overviews,
-    AccessControl, Audit, Limits, Budgets, Approvals, Members, Steps, Stories, TestMessages,
+    AccessControl, Audit, Limits, Budgets, Approvals, Members, Steps, Stories, TestMessages, OccurrenceLists,
 )  # fmt: skip
 API = (
     session_pb2, lease_pb2, dedup_pb2, job_pb2, switch_pb2, tenant_pb2, watch_pb2, cluster_pb2, overview_pb2,

@@ -40,7 +40,8 @@ BOUNDS = {
     "sidecar.services.approvals.LISTED_MAX": 3,
     "sidecar.services.calls.pages.SCAN_MAX": 8,
     "sidecar.services.translate.job_views.RECENT_SCAN_MAX": 5,
-    "sidecar.services.occurrences.SCAN_STEP": 4,
+    "sidecar.services.overview.changes.SCAN_MAX": 12,
+    "sidecar.services.overview.health.HELD_SCAN_MAX": 5,
     "sidecar.services.overview.health.RECENT_SCAN_MAX": 5,
     "sidecar.services.overview.history.SCAN_MAX": 8,
     "sidecar.services.overview.history.SCAN_STEP": 4,
@@ -54,6 +55,8 @@ PROPORTIONAL = {
     ("budget-waits", ".*", "(Set|Raise)Budget"): "a change of any budget releases each waiting row for a new check",
     ("jobs", ".* job", "ClearSwitch, dry run"): "it counts what waits in each job of the tenant",
     ("jobs", ".*", "GetOverview, .*"): "it summarizes all jobs, in a scan that is shared and yields to the event loop",
+    ("holds", ".*", "GetOverview, .*"): "that scan also groups the open holds",
+    ("jobs", ".*", "ListOccurrences, across jobs.*"): "it looks up one row of each job",
     ("jobs", ".*", "GetStatus, first in a minute"): "its warnings cover all jobs",
     ("jobs", ".*", "metrics sampler|notifier"): "they list all jobs, to pick a limited number of them",
 }

@@ -300,3 +300,67 @@ def test_a_backlog_is_not_read_again_for_each_message(monkeypatch):
         world.unanswered.pop()(Attempt())
         world.run(0.01, 10)
     assert len(world.tried) == 300 and sum(sizes) < 300 * 300 / 5
+
+
+def give_up(world, created):
+    where = {"tenant": "t", "job": "j", "due_ms": created.due_ms, "sequence": created.sequence, "attempt": 1}
+    world.do(c.ResolveOccurrence(**where, resolution=c.OccurrenceResolution.FAILED, **WHO))
+
+
+def pages_and_open(world):
+    world.run(5)
+    return len(pager(world).pages), len(pager(world).open)
+
+
+def test_hold_alert_outlasts_successes_and_hides_no_failure():
+    world = Notifying(5, on_failure=PAGER, on_recovery=URL)
+    holds = [world.end(error="no", hold=True) for _ in range(2)]
+    for pages in (2, 3):
+        world.end(error="no")
+        assert pages_and_open(world) == (pages, 2)
+        world.end()
+        assert pages_and_open(world) == (pages, 1)
+    world.change_leader()
+    give_up(world, holds[0])
+    assert pages_and_open(world) == (3, 1) and {each.url for each in world.delivered} == {PAGER}
+    give_up(world, holds[1])
+    assert pages_and_open(world) == (3, 0)
+    assert events(each for each in world.delivered if each.url == URL) == ["j recovered"]
+
+
+def test_settled_hold_resolves_at_once_and_next_one_pages():
+    world = Notifying(5, on_failure=PAGER)
+    world.created = world.end(error="no", hold=True)
+    assert pages_and_open(world) == (1, 1) and "needs review" in pager(world).pages[0]
+    world.settle("send")
+    assert pages_and_open(world) == (1, 0)
+    world.session = world.join(follows_paths=True)
+    world.effect("send", in_doubt=True)
+    world.fail()
+    assert pages_and_open(world) == (2, 1)
+
+
+def test_settling_holds_is_no_recovery_from_a_failure():
+    world = Notifying(5, on_failure=URL, on_recovery=URL)
+    held = world.end(error="no", hold=True)
+    world.end(error="no")
+    give_up(world, held)
+    world.run(5)
+    assert events(world.delivered) == ["j failed", "j failed"]
+    world.end()
+    world.run(5)
+    assert events(world.delivered)[2:] == ["j recovered"]
+
+
+@pytest.mark.parametrize("change", ["upgrade", "deletion"])
+def test_hold_alert_survives_until_it_is_settled(change):
+    world = Notifying(4 if change == "upgrade" else 5, on_failure=PAGER)
+    held = world.end(error="no", hold=True)
+    if change == "upgrade":
+        world.upgrade(5)
+        world.end()
+    else:
+        world.delete()
+    assert pages_and_open(world) == (1, 1)
+    give_up(world, held)
+    assert pages_and_open(world) == (1, 0)

@@ -269,3 +269,19 @@ async def test_a_viewers_diff_hides_only_payloads_and_notification_targets():
             "description": "new",
             **dict.fromkeys(("approval.notify", "on_failure", "payload"), HIDDEN),
         }
+
+
+async def test_later_job_gets_links_through_a_trusted_pattern():
+    async with running_fleet() as fleet:
+
+        def trust(pattern, url, metadata=()):
+            request = approval_pb2.TrustApprovalTargetRequest(tenant="default", job=pattern, notify=url, **BY)
+            return fleet.approvals.TrustApprovalTarget(request, timeout=DEADLINE_S, metadata=metadata)
+
+        assert (await refused(trust("*", fleet.theirs, fleet.as_agent))).code == Code.PERMISSION_DENIED
+        assert (await refused(trust("*j*", fleet.theirs))).reason == "NAME_INVALID"
+        assert "no matching job" in (await trust("j*", fleet.theirs)).warnings[0]
+        await fleet.agent_applies(approval={"notify": fleet.theirs})
+        assert "approval_path" in await fleet.notification(fleet.theirs, await fleet.agent_triggers(payload=b"1"))
+        await trust("j*", "")
+        assert "approval_path" not in await fleet.notification(fleet.theirs, await fleet.agent_triggers(payload=b"2"))

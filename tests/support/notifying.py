@@ -38,16 +38,21 @@ class Notifying(World):
             self.now_ms += step_ms
             self.duty.poll()
 
-    def end(self, name="j", error=""):
-        """Run a job once. It fails if an error is given."""
+    def end(self, name="j", error="", *, hold=False):
+        """Run a job once, and return the trigger. It fails if an error is given, and ``hold`` adds a doubt to that."""
         self.now_ms += 1
         session = self.do(c.OpenSession(tenant="t", suffix="x", connection="c", node="n1")).session
         self.do(c.ServeJobs(tenant="t", session=session, jobs=(name,), slots=1))
         created = self.do(c.TriggerJob(tenant="t", name=name, **WHO))
         run = self.machine.run(self.machine.occurrence("t", name, created.due_ms, created.sequence).run)
         holder = {"tenant": "t", "session": session, "run": run.run, "token": run.token}
+        if hold:
+            effect = {"tenant": "t", "session": session, "key": f"{self.machine.idempotency_key(run)}-send"}
+            self.do(c.BeginRecord(**effect, owner_loss=c.OwnerLoss.UNKNOWN))
+            self.do(c.FailRecord(**effect, attempt=1, retryable=False, in_doubt=True))
         self.do(c.FailRun(**holder, error=error, retryable=False) if error else c.CompleteRun(**holder))
         self.leave(session)
+        return created
 
     def _send(self, message, done):
         self.tried.append(message)

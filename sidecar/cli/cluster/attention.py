@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
+from sidecar.cli.jobs.review import preview_command
 from sidecar.cli.terminal import output
 from sidecar.cli.terminal.output import INDENT
 from sidecar.cli.terminal.stubs import job_pb2, overview_pb2
@@ -26,31 +27,35 @@ def print_attention(now: overview_pb2.GetOverviewResponse, flags: str) -> None:
     for group in groups:
         job = group.example
         label = "blocked" if job.cause in blocked else display.enum(job, "condition")
-        first, *rest = _describe_job(job) if group.count == 1 else _describe_group(group)
-        output.lines(["", f"{label.upper():<{INDENT}}{display.one_line(first)}"])
-        for line in (*rest, *(f"{name:<8}{command}{flags}" for name, command in _commands(group))):
+        output.lines(["", f"{label.upper():<{INDENT}}{display.one_line(_headline(group))}"])
+        for line in (*_describe(group), *(f"{name:<8}{command}{flags}" for name, command in _commands(group))):
             output.line(" " * INDENT + line)
-    if more := now.troubled_total - sum(group.count for group in groups):
-        causes = f" with {display.pluralize(now.groups_total - len(groups), 'other cause')}" if now.groups else ""
-        print(f"\nand {more} more{causes}")
+    if now.groups_total > len(groups):
+        print(f"\nand {display.pluralize(now.groups_total - len(groups), 'other cause')}")
+    elif not now.groups and now.troubled_total > len(groups):
+        print(f"\nand {now.troubled_total - len(groups)} more")
 
 
-def _describe_job(job: overview_pb2.JobSummary) -> Iterator[str]:
-    yield f"{_name(job)}, owner {job.owner}{_since(job.since_wall_ms)}"
-    yield job.explanation
+def _headline(group: overview_pb2.JobGroup) -> str:
+    job = group.example
+    jobs = _name(job) if group.count == 1 else f"{group.count} jobs of {job.tenant}"
+    owners = f"{group.owners} owners" if group.owners > 1 else f"owner {job.owner}" if job.owner else "deleted"
+    count = f"; {group.occurrences} occurrences" if group.occurrences > group.count else ""
+    return f"{jobs}, {owners}{count}{_since(group.since_wall_ms or job.since_wall_ms)}"
+
+
+def _describe(group: overview_pb2.JobGroup) -> Iterator[str]:
+    job = group.example
+    if group.count > 1 or group.HasField("doubt"):
+        yield f"cause   {display.one_line(group.summary)}"
+    if group.count > 1:
+        more = group.count - len(group.names)
+        yield f"jobs    {', '.join(map(display.quote, group.names))}" + (f" and {more} more" if more else "")
+    if not group.HasField("doubt"):
+        yield job.explanation if group.count == 1 else f"example {display.quote(job.name)}: {job.explanation}"
     yield f"if not handled: {job.otherwise}"
-    yield f"runbook {job.runbook_url}"
-
-
-def _describe_group(group: overview_pb2.JobGroup) -> Iterator[str]:
-    job, more = group.example, group.count - len(group.names)
-    owners = f"owner {job.owner}" if group.owners == 1 else f"{group.owners} owners"
-    yield f"{group.count} jobs of {job.tenant}, {owners}{_since(group.since_wall_ms)}"
-    yield f"cause   {group.summary}"
-    yield f"jobs    {', '.join(map(display.quote, group.names))}" + (f" and {more} more" if more else "")
-    yield f"example {display.quote(job.name)}: {job.explanation}"
-    yield f"if not handled: {job.otherwise}"
-    yield f"runbook {job.runbook_url}"
+    if job.runbook_url:
+        yield f"runbook {job.runbook_url}"
 
 
 def _commands(group: overview_pb2.JobGroup) -> Iterator[tuple[str, str]]:
@@ -58,7 +63,9 @@ def _commands(group: overview_pb2.JobGroup) -> Iterator[tuple[str, str]]:
     job, cause = group.example, group.example.cause
     tenant_flag, held = f"--tenant {display.quote(job.tenant)}", job.condition == overview_pb2.JOB_CONDITION_HELD
     lacks_workers = cause in (overview_pb2.JOB_CAUSE_NO_WORKER, overview_pb2.JOB_CAUSE_NO_FREE_SLOT)
-    if held:
+    if group.HasField("doubt"):
+        yield "next", preview_command(job.tenant, group.doubt.function, group.doubt.cause, "")
+    elif held:
         yield "next", f"tenure job held {tenant_flag}"
     elif lacks_workers or job.condition == overview_pb2.JOB_CONDITION_UNSERVED:
         yield "next", f"tenure session ls {tenant_flag}"

@@ -7,6 +7,7 @@ import sys
 from sidecar.cli.approvals import print_approvals
 from sidecar.cli.budgets import print_budgets
 from sidecar.cli.cluster.attention import print_attention
+from sidecar.cli.cluster.totals import print_totals
 from sidecar.cli.terminal import calls, output
 from sidecar.cli.terminal.failures import REFUSED
 from sidecar.cli.terminal.stubs import overview_pb2
@@ -35,6 +36,7 @@ def _print(target: Target, now: overview_pb2.GetOverviewResponse) -> None:
     needs = "needs" if 1 in (now.troubled_total, now.jobs_total) else "need"
     headline = f"{now.troubled_total or 'none'} of {display.pluralize(now.jobs_total, 'job')} {needs} attention"
     print(headline)
+    print_totals(now)
     print_attention(now, flags)
     if now.postponed:
         print("\ndeferred")
@@ -106,6 +108,7 @@ def _recent_rows(now: overview_pb2.GetOverviewResponse) -> list[tuple[str, ...]]
     rows = []
     for change in now.changes:
         of = "/".join(filter(None, (change.tenant, ", ".join(change.objects[:3]))))
+        of += f" and {len(change.objects) - 3} more" if len(change.objects) > 3 else ""
         author = display.author(change.identity, change.actor)
         rows.append((change.wall_ms, author, f"{change.call} {of}", change.reason or "-"))
     rows += [(note.wall_ms, "-", note.text, "-") for note in now.notes]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Annotated
 
+from sidecar.cli.cluster.totals import show_totals
 from sidecar.cli.terminal import calls, output
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
@@ -35,7 +36,7 @@ async def status(
         bool, Option("--all", help="Show an overview of all tenants. Exit status 1 if a job needs attention.")
     ] = False,
 ) -> None:
-    """Show the state of the sidecar and its view of the cluster. Works without a quorum."""
+    """Show the sidecar's view of the cluster, and count what needs attention. Works without a quorum."""
     if everything:
         from sidecar.cli.cluster.overview import show_all
 
@@ -66,6 +67,7 @@ async def status(
         output.line(f"access    {now.open_access}; docs/operate/access.md explains how to set up roles")
     for warning in now.warnings:
         output.line(f"WARNING   {warning}")
+    await show_totals(target)
     leads = now.role == cluster_pb2.NODE_ROLE_LEADER
     rows = (
         (p.node_id, p.address, "yes" if p.connected else "NO", p.match_index if leads else "-",
@@ -89,8 +91,6 @@ def print_work(now: cluster_pb2.GetStatusResponse) -> None:
     """Print the job counts, the active switches, and any problems of the scheduler."""
     kept = display.pluralize(now.occurrences, "occurrence")
     output.line(f"jobs      {display.pluralize(now.jobs, 'job')}, {now.runs} running, {kept} kept")
-    if now.jobs:
-        output.line(f"{'':{output.INDENT}}'tenure status --all' lists those that need attention")
     stopped = f"{now.switches} ACTIVE; see 'tenure switch ls'" if now.switches else "none active"
     output.line(f"switches  {stopped}; kill epoch {now.kill_epoch}")
     if now.schedule_held_reason:

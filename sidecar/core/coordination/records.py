@@ -539,6 +539,9 @@ class Records(Part):
         """Return how many effects of an occurrence are in doubt."""
         return len(self._doubts.get(occurrence, ()))
 
+    def in_doubt(self, occurrence: ProgressKey) -> list[Record]:
+        return [self.table[key] for key in sorted(self._doubts.get(occurrence, ()))]
+
     def open_path_holds(self, occurrence: ProgressKey) -> list[Record]:
         holds = (self.table[key] for key in sorted(self._path_holds.get(occurrence, ())))
         return [each for each in holds if each.state is RecordState.UNKNOWN]

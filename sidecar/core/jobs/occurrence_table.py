@@ -19,6 +19,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from bisect import bisect_left, bisect_right, insort
 from collections import Counter
+from collections.abc import Iterator
 
 from msgspec.structs import replace
 
@@ -214,14 +215,16 @@ class OccurrenceTable(Part, ABC):
                 found.append(row)
         return found
 
-    def page(
-        self, tenant: str, job: str, before: tuple[int, int] | None, limit: int, *, held: bool = False
-    ) -> list[Occurrence]:
-        """Return a page of occurrences, latest due time first. ``before`` is an exclusive (due_ms, sequence) cursor."""
+    def walk(self, tenant: str, job: str, before: tuple[int, int] | None, *, held: bool) -> Iterator[Occurrence]:
+        """Yield a job's occurrences, latest due time first. ``before`` is an exclusive (due_ms, sequence) cursor."""
         index = self.by_job.get((tenant, job))
         order = [] if index is None else index.held if held else index.order
-        end = len(order) if before is None else bisect_left(order, before)
-        return [self.table[(tenant, job, *position)] for position in reversed(order[max(0, end - limit) : end])]
+        for at in reversed(range(len(order) if before is None else bisect_left(order, before))):
+            yield self.table[(tenant, job, *order[at])]
+
+    def longest_held(self, key: Key) -> Occurrence | None:
+        index = self.by_job.get(key)
+        return self.table[(*key, *index.held_since[0][1:])] if index and index.held_since else None
 
     def held(self, tenant: str, limit: int) -> list[Occurrence]:
         """Return the tenant's occurrences that are held for review, longest held first."""
@@ -303,7 +306,7 @@ class OccurrenceTable(Part, ABC):
             else:
                 self._history += 1
                 insort(index.history, position)
-                if _is_undone_trigger(row):
+                if row.is_undone_trigger:
                     insort(index.undone.setdefault(row.state, []), position)
                 if not row.has_undone_payload:
                     insort(index.counted.setdefault(row.state, []), position)
@@ -345,7 +348,7 @@ class OccurrenceTable(Part, ABC):
             else:
                 self._history -= 1
                 del index.history[bisect_left(index.history, position)]
-                if _is_undone_trigger(row):
+                if row.is_undone_trigger:
                     del index.undone[row.state][bisect_left(index.undone[row.state], position)]
                 if not row.has_undone_payload:
                     del index.counted[row.state][bisect_left(index.counted[row.state], position)]
@@ -565,10 +568,6 @@ def _need_of(row: Occurrence) -> Need:
 def _is_special(row: Occurrence) -> bool:
     is_queued = row.state is OccurrenceState.PENDING and row.origin in (Origin.TRIGGER, Origin.BACKFILL)
     return not is_queued or row.waited or row.wait is not None or bool(row.needed) or row.canary or row.one_shot
-
-
-def _is_undone_trigger(row: Occurrence) -> bool:
-    return row.resumable and row.payload is not None and row.origin is Origin.TRIGGER
 
 
 def _has_droppable_bytes(row: Occurrence) -> bool:

@@ -63,6 +63,7 @@ def _alert(row: Notification, sender: Sender) -> dict[str, object]:
     labels = {"alertname": name, "severity": severity, "tenure_cluster": sender.cluster, "tenant": row.tenant}
     labels |= {"job_name": row.job, "budget": row.budget, "unit": row.unit, "window": row.window}
     labels["occurrence"] = row.subject.occurrence
+    labels["needs"] = "review" if row.is_review else ""
     found = links([row], sender)
     # Alertmanager's templates copy annotations into chats without escaping them.
     texts = {"summary": headline([row]), "description": cause_of(row), "owner": shorten(row.owner, NAME_MAX)}

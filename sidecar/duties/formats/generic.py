@@ -21,7 +21,7 @@ def encode_payload(row: Notification, page_url: str = "") -> bytes:
     if row.budget:
         kind, facts = row.what.replace("_", "."), _budget_facts(row)
     else:
-        kind, facts = TEST if row.what == TEST else f"job.{row.what}", _job_facts(row)
+        kind, facts = TEST if row.what == TEST else f"job.{row.event}", _job_facts(row)
     if page_url:
         facts["dashboard_url"] = dashboard_url([row], page_url)
     # Slack-compatible receivers display ``text``, so it is escaped for them.

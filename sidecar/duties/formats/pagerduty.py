@@ -33,7 +33,7 @@ def body(rows: Sequence[Notification], sender: Sender) -> object:
         "source": "tenure" if last.shared_ms else break_links(name_of(last)) or "tenure",
         "severity": severity(rows),
         "timestamp": iso(last.wall_ms),
-        "class": last.what,
+        "class": last.event,
         "custom_details": {"details": "\n".join(lines)},
     }
     found = [{"href": url, "text": label} for label, url in links(rows, sender).items()]

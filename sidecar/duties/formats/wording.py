@@ -26,6 +26,7 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 # The phrase for one subject, and for several.
 _PHRASES = {
     kinds.FAILED: ("failed", "failed"),
+    kinds.NEEDS_REVIEW: ("needs review", "need review"),
     kinds.MISSED: ("missed a run", "missed a run"),
     kinds.LATE: ("is late", "are late"),
     kinds.HELD: ("is blocked", "are blocked"),
@@ -62,7 +63,7 @@ def cause_of(row: Notification) -> str:
     if row.what == kinds.RECOVERED:
         return ""
     reason, error = map(without_advice, (row.reason, row.error))
-    reason = in_words(reason) if row.what in (kinds.FAILED, kinds.MISSED) else reason
+    reason = in_words(reason) if row.event in (kinds.FAILED, kinds.MISSED) else reason
     if row.what == kinds.HELD and (parsed := parse(reason)).why is Why.KEY_FORMAT:
         reason = parsed.detail  # The other causes of a blocked job are ordinary words.
     # Each part is shortened by itself, so that a long reason cannot push out the error.

@@ -16,6 +16,7 @@ from tenure.v1.overview_pb2 import JobCause
 
 from sidecar.core.jobs.occurrence_rows import OccurrenceState
 from sidecar.services.overview.health import JobHealth
+from sidecar.story.doubts import ask_group
 
 GROUPS_MAX, NAMES_MAX = 20, 3
 # Only the start of each error is used to group jobs, so that long errors do not slow down a scan.
@@ -70,8 +71,14 @@ class Group(NamedTuple):
             job_prefix=os.path.commonprefix(names),  # noqa: RUF071 (these are not paths)
             since_wall_ms=min((health.since_ms for health in self.members if health.since_ms), default=0),
             owners=len({health.job.spec.owner for health in self.members}),
+            occurrences=sum(health.occurrences for health in self.members),
         )
-        if (state := _retry_state(first)) is not None:
+        if first.doubt is not None:
+            message.doubt.function = first.doubt.function
+            message.doubt.cause = first.doubt.cause
+            message.question.CopyFrom(ask_group(first.doubt.cause, first.doubt.function))
+        can_retry = example.can_retry or first.cause != JobCause.JOB_CAUSE_HELD
+        if can_retry and (state := _retry_state(first)) is not None:
             message.retry_state = job_pb2.OccurrenceState.ValueType(state)
             states = sorted({state, *(row.state for health in self.members for row in health.failed_triggers.examples)})
             message.retry_states.extend(job_pb2.OccurrenceState.ValueType(each) for each in states)
@@ -82,9 +89,9 @@ class Group(NamedTuple):
         return message
 
 
-def group_by_cause(scan: Iterable[JobHealth]) -> list[Group]:
-    """Group those jobs of one tenant that need attention."""
-    candidates = [(health, _keys(health)) for health in scan if health.troubled]
+def group_by_cause(problems: Iterable[JobHealth]) -> list[Group]:
+    """Group the problems of one tenant's jobs."""
+    candidates = [(health, _keys(health)) for health in sorted(problems, key=lambda each: each.job.name)]
     sizes = Counter(key for _, keys in candidates for key in keys)
     members: dict[tuple[object, ...], list[JobHealth]] = {}
     for health, keys in candidates:

@@ -1,9 +1,10 @@
-"""Decides whether a job needs attention, and for which cause."""
+"""Decides whether a job needs attention, and for which causes. holds.py adds its held occurrences."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import takewhile
+from functools import lru_cache
+from itertools import islice, takewhile
 from typing import NamedTuple
 
 from tenure.v1.overview_pb2 import JobCause, JobCondition
@@ -18,12 +19,15 @@ from sidecar.core.kernel.identity import Role
 from sidecar.core.machine import Machine
 from sidecar.core.wiring import CLUSTER_ACTOR
 from sidecar.scheduling.expected import expected_ms
+from sidecar.services.translate.doubts import DoubtKind
 from sidecar.services.translate.job_views import Views
-from sidecar.text.reasons import LEFT_PATH, describe, in_words
+from sidecar.text.reasons import describe, in_words
 
 # An occurrence that has waited longer than this is late.
 LATE_MS = 60_000
 RECENT_SCAN_MAX = 30
+# The most held occurrences that the search for a failure passes over.
+HELD_SCAN_MAX = 1_000
 # A failed or missed trigger with its own payload needs attention for this long, unless it is retried.
 FAILED_TRIGGER_HOURS = 24
 
@@ -34,7 +38,8 @@ _NEUTRAL_STATES = (OccurrenceState.SKIPPED, OccurrenceState.CANCELLED)
 # which cannot print a condition that they do not know.
 _LATE = JobCondition.JOB_CONDITION_LATE
 _LEAST_TROUBLE = JobCondition.JOB_CONDITION_UNSERVED
-_HEALTHY = (JobCondition.JOB_CONDITION_FINE, JobCondition.JOB_CONDITION_RUNNING)
+# A failing job is often late or in a backoff as well, which is no second problem.
+_SYMPTOMS = (JobCause.JOB_CAUSE_OVERDUE, JobCause.JOB_CAUSE_WAITING)
 
 
 class FailedTriggers(NamedTuple):
@@ -46,7 +51,7 @@ class FailedTriggers(NamedTuple):
 
 
 class JobHealth(NamedTuple):
-    """A job's condition at the last scan."""
+    """One problem of a job at the last scan, or its condition if it has none."""
 
     job: Job
     condition: JobCondition.ValueType
@@ -61,6 +66,9 @@ class JobHealth(NamedTuple):
     # A deferred occurrence, if any.
     postponed: Occurrence | None = None
     failed_triggers: FailedTriggers = FailedTriggers()
+    # The number of held, failed or missed occurrences.
+    occurrences: int = 0
+    doubt: DoubtKind | None = None
 
     @property
     def troubled(self) -> bool:
@@ -75,21 +83,25 @@ class HealthCheck:
     def __init__(self, machine: Machine, views: Views) -> None:
         self._machine, self._views = machine, views
 
-    def assess(self, job: Job) -> JobHealth:
+    def assess(self, job: Job, holds: list[JobHealth]) -> list[JobHealth]:
+        """Return all problems of the job, or else its condition. The first entry stands for the job as a whole."""
         waiting = self._machine.first_waiting(job.tenant, job.name)
-        health = (
-            _check_held(self._machine, job, self._machine.longest_held(job.tenant, job.name))
-            or self._check_switch(job, waiting)
-            or self._check_budget_exists(job, waiting)
-            or self._check_last_outcome(job)
-            or self._check_budget_left(job, waiting)
-            or self._check_progress(job, waiting)
-        )
-        # Earlier failures come last, so that they do not hide what keeps the job from running now.
-        if health.condition in _HEALTHY and (triggers := self._find_failed_triggers(job)).total:
-            health = _describe_failure(job, triggers.examples[0], triggers.examples[-1].ended_wall_ms, triggers)
+        first, *rest = *holds, *self._check_all(job, waiting)
         is_deferred = waiting is not None and waiting.is_deferred and not waiting.wait
-        return health._replace(postponed=waiting) if is_deferred else health
+        return [first._replace(postponed=waiting) if is_deferred else first, *(each for each in rest if each.troubled)]
+
+    def _check_all(self, job: Job, waiting: Occurrence | None) -> list[JobHealth]:
+        stopped = self._check_switch(job, waiting) or self._check_budget_exists(job, waiting)
+        if stopped and not stopped.troubled:
+            return [stopped]
+        current = stopped or self._check_budget_left(job, waiting) or self._check_progress(job, waiting)
+        if not stopped and (failure := self._check_last_outcome(job)):
+            return [failure] if current.cause in _SYMPTOMS else [failure, current]
+        triggers = self._find_failed_triggers(job)
+        if not triggers.total:
+            return [current]
+        earlier = _describe_failure(job, triggers.examples[0], triggers.examples[-1].ended_wall_ms, triggers)
+        return [current, earlier] if current.troubled else [earlier]
 
     def _check_switch(self, job: Job, waiting: Occurrence | None) -> JobHealth | None:
         switch = self._machine.effective_switch(job.tenant, job.name)
@@ -108,12 +120,17 @@ class HealthCheck:
     def _check_last_outcome(self, job: Job) -> JobHealth | None:
         if not (job.failed or job.missed or job.unknown):
             return None
-        streak = list(takewhile(lambda row: row.state in _BAD_STATES, self._list_finished(job)))
+        streak = list(takewhile(_is_open_failure, self._list_finished(job)))
         if not streak:
             return None
         triggers = self._find_failed_triggers(job)
         since_ms = min(row.ended_wall_ms for row in (*streak, *triggers.examples))
-        return _describe_failure(job, streak[0], since_ms, triggers)
+        start_ms = self._failed_triggers_start_ms()
+        others = sum(row.count for row in streak if not (row.is_undone_trigger and row.ended_ms >= start_ms))
+        return _describe_failure(job, streak[0], since_ms, triggers, others)
+
+    def _failed_triggers_start_ms(self) -> int:
+        return self._views.now_ms() - FAILED_TRIGGER_HOURS * 3_600_000
 
     def _find_failed_triggers(self, job: Job) -> FailedTriggers:
         """Return the recent failed or missed triggers that still have their own payload.
@@ -122,7 +139,7 @@ class HealthCheck:
         """
         if not (job.failed or job.missed):
             return FailedTriggers()
-        since_ms = self._views.now_ms() - FAILED_TRIGGER_HOURS * 3_600_000
+        since_ms = self._failed_triggers_start_ms()
         failed, failed_rows = self._machine.undone_triggers(job, OccurrenceState.FAILED, since_ms)
         missed, missed_rows = self._machine.undone_triggers(job, OccurrenceState.MISSED, since_ms)
         examples = sorted(failed_rows + missed_rows, key=lambda row: row.ended_wall_ms, reverse=True)
@@ -182,33 +199,35 @@ class HealthCheck:
         return JobHealth(job, _LATE, JobCause.JOB_CAUSE_WAITING, waiting, waiting.due_ms, detail)
 
     def _list_finished(self, job: Job) -> Iterator[Occurrence]:
-        """Yield a job's recent finished occurrences, newest first, except for skipped and cancelled occurrences."""
-        newest = self._machine.occurrences(job.tenant, job.name, None, RECENT_SCAN_MAX)
+        """Yield a job's recent finished occurrences, newest first, except for held, skipped and cancelled ones."""
+        rows = islice(self._machine.walk_occurrences(job.tenant, job.name), RECENT_SCAN_MAX + HELD_SCAN_MAX)
+        newest = islice((row for row in rows if not row.held), RECENT_SCAN_MAX)
         return (row for row in newest if row.state in ENDED and row.state not in _NEUTRAL_STATES)
 
 
-def _check_held(machine: Machine, job: Job, held: Occurrence | None) -> JobHealth | None:
-    if held is None:
-        return None
-    condition, cause = JobCondition.JOB_CONDITION_HELD, JobCause.JOB_CAUSE_HELD
-    has_left_path = 0 < machine.count_path_holds(held) == machine.effect_counts(held)[1]
-    detail = LEFT_PATH if has_left_path else _describe_reason(held)
-    return JobHealth(job, condition, cause, held, held.ended_wall_ms, detail)
+def _is_open_failure(row: Occurrence) -> bool:
+    """Return whether the occurrence ended badly. One that an operator has given up needs nobody any more."""
+    return row.state in _BAD_STATES and not row.is_resolved
 
 
-def _describe_failure(job: Job, last: Occurrence, since_ms: int, triggers: FailedTriggers) -> JobHealth:
+def _describe_failure(
+    job: Job, last: Occurrence, since_ms: int, triggers: FailedTriggers, others: int = 0
+) -> JobHealth:
     if last.state is OccurrenceState.MISSED:
         condition, cause = JobCondition.JOB_CONDITION_MISSED, JobCause.JOB_CAUSE_MISSED
-        detail = _describe_reason(last)
+        detail = describe_reason(last.reason)
     else:
         condition, cause = JobCondition.JOB_CONDITION_FAILING, JobCause.JOB_CAUSE_FAILED
         # If there is an error, leave out the reason why the attempts ended. Jobs with the same error then share a
         # group, even if their retry policies differ.
-        detail = "" if last.error else _describe_reason(last)
-    return JobHealth(job, condition, cause, last, since_ms, detail, failed_triggers=triggers)
+        detail = "" if last.error else describe_reason(last.reason)
+    return JobHealth(
+        job, condition, cause, last, since_ms, detail, failed_triggers=triggers, occurrences=triggers.total + others
+    )
 
 
-def _describe_reason(row: Occurrence) -> str:
+@lru_cache(maxsize=256)
+def describe_reason(stored: str) -> str:
     """Describe why an occurrence ended, without the details that differ from job to job."""
-    reason = reasons.parse(row.reason)
+    reason = reasons.parse(stored)
     return describe(reason._replace(detail=reasons.parse(reason.detail).head))

@@ -61,7 +61,7 @@ class Nodes:
             for node, heard in self._collect_vitals().items()
         )
         rows = sorted((*vitals.notes, *started), reverse=True)[:NOTES_MAX]
-        return [overview_pb2.ClusterNote(wall_ms=row.wall_ms, text=row.text) for row in rows]
+        return [overview_pb2.ClusterNote(wall_ms=row.wall_ms, text=row.text, outage=row.outage) for row in rows]
 
     def limits(self, tenants: Collection[str]) -> list[overview_pb2.LimitUse]:
         usages = self._runtime.proposer.machine.usage.items()

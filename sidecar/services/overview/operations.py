@@ -10,15 +10,15 @@ import asyncio
 import heapq
 import sys
 from collections import Counter
-from collections.abc import Iterable, Iterator
-from itertools import islice
+from collections.abc import Generator, Iterable, Iterator
+from dataclasses import dataclass, field
+from itertools import chain, islice
 
 from tenure.v1 import cluster_pb2, job_pb2, overview_pb2
 from tenure.v1.overview_pb2 import JobCause, JobCondition
 
 from sidecar.core.jobs.occurrence_rows import ENDED, OccurrenceState
 from sidecar.core.jobs.specification import Delivery
-from sidecar.services import audit
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Caller, allows_empty_tenant
 from sidecar.services.calls.notices import FLEET
@@ -28,9 +28,12 @@ from sidecar.services.cluster import Cluster
 from sidecar.services.explain import Explainer, describe_default_decision, describe_deferral
 from sidecar.services.leases import Leases
 from sidecar.services.limits import Limits
+from sidecar.services.overview.attention import list_attention
+from sidecar.services.overview.changes import list_changes
 from sidecar.services.overview.groups import Group, group_by_cause, most_important
 from sidecar.services.overview.health import FAILED_TRIGGER_HOURS, RECENT_SCAN_MAX, HealthCheck, JobHealth
 from sidecar.services.overview.history import AgentHistory, OccurrenceCounts, first_bucket
+from sidecar.services.overview.holds import JobHolds
 from sidecar.services.overview.nodes import Nodes
 from sidecar.services.translate import approval_views, budget_views, job_specs
 from sidecar.services.translate.job_views import Views
@@ -40,13 +43,23 @@ SCAN_INTERVAL_S = 1.0
 # After a scan, wait at least this many times as long as the scan took. This bounds the share of CPU time for scans.
 SCAN_PAUSE_FACTOR = 10
 JOBS_STEP = 200
-SHOWN_MAX, PAGE_MAX, CHANGES_MAX = 200, 500, 12
+HOLDS_STEP = 500
+SHOWN_MAX, PAGE_MAX = 200, 500
 QUEUES_MAX, HOLDERS_MAX, LOST_MAX = 5, 3, 10
 RECENT_MAX = 12
 COSTLIEST_MAX = 10
 SEARCH_BYTES_MAX = 256
 # The number of cached responses. Each can take about 300 kB.
 ANSWERS_MAX = 20
+
+
+@dataclass
+class _Scan:
+    """The result of scanning one tenant."""
+
+    jobs: list[JobHealth] = field(default_factory=list)  # one entry for each job, sorted by name
+    groups: list[Group] = field(default_factory=list)  # all problems of these jobs
+    held: int = 0
 
 
 class Overviews(Resource):
@@ -57,8 +70,7 @@ class Overviews(Resource):
         self._views, self._explainer = Views(self._runtime), Explainer(self._runtime)
         self._nodes, self._agent_history = Nodes(self._runtime), AgentHistory(self._runtime)
         self._occurrence_counts = OccurrenceCounts(self._runtime)
-        self._health: dict[str, list[JobHealth]] = {}  # by tenant, sorted by job name
-        self._groups: dict[str, list[Group]] = {}  # by tenant
+        self._scans: dict[str, _Scan] = {}  # by tenant
         self._health_check = HealthCheck(self._machine, self._views)
         self._first = 0  # the oldest time bucket shown
         self._good_until_s = 0.0
@@ -97,36 +109,66 @@ class Overviews(Resource):
         self._scan_task = None
 
     async def _scan_all(self) -> None:
-        clock, scan, groups = self._runtime.clock, {}, {}
-        took_s, first = 0.0, first_bucket(self._views.wall_ms())
-        for tenant in self._runtime.settings.tenants:
-            scan[tenant], after = list[JobHealth](), ""
-            while True:
-                began_s = clock.monotonic_s()
-                rows = self._machine.jobs(tenant, "", after, JOBS_STEP)
-                scan[tenant] += map(self._health_check.assess, rows)
-                for job in rows:
-                    self._occurrence_counts.update_job(job, first)
+        clock = self._runtime.clock
+        first = first_bucket(self._views.wall_ms())
+        scans = {tenant: _Scan() for tenant in self._runtime.settings.tenants}
+        took_s = 0.0
+        began_s = clock.monotonic_s()
+        for tenant, scan in scans.items():
+            for _ in self._scan_tenant(tenant, scan, first):
                 took_s += clock.monotonic_s() - began_s
-                if len(rows) < JOBS_STEP:
-                    break
-                after = rows[-1].name
                 await asyncio.sleep(0)
-            groups[tenant] = group_by_cause(scan[tenant])
+                began_s = clock.monotonic_s()
+        took_s += clock.monotonic_s() - began_s
         self._occurrence_counts.forget(first)
-        self._health, self._groups, self._first = scan, groups, first
+        self._scans = scans
+        self._first = first
         self._answers.clear()
         self._good_until_s = clock.monotonic_s() + max(SCAN_INTERVAL_S, took_s * SCAN_PAUSE_FACTOR)
+
+    def _scan_tenant(self, tenant: str, scan: _Scan, first: int) -> Iterator[None]:
+        """Fill ``scan``. Yield after each batch, so that the event loop can run."""
+        holds = yield from self._scan_holds(tenant, scan)
+        problems: list[JobHealth] = []
+        after = ""
+        while rows := self._machine.jobs(tenant, "", after, JOBS_STEP):
+            for job in rows:
+                found = self._health_check.assess(job, holds.pop(job.name, []))
+                scan.jobs.append(found[0])
+                problems += (each for each in found if each.troubled)
+                self._occurrence_counts.update_job(job, first)
+            after = rows[-1].name
+            if len(rows) == JOBS_STEP:
+                yield
+        # The remaining holds are those of deleted jobs.
+        scan.groups = group_by_cause(chain(problems, *holds.values()))
+
+    def _scan_holds(self, tenant: str, scan: _Scan) -> Generator[None, None, dict[str, list[JobHealth]]]:
+        found = {}
+        for name in list(self._machine.jobs_with_history(tenant, "", "", held=True)):
+            holds = JobHolds(self._machine, tenant, name)
+            before = None
+            while rows := self._machine.occurrences(
+                tenant, name, before, HOLDS_STEP - scan.held % HOLDS_STEP, held=True
+            ):
+                for row in rows:
+                    holds.add(row)
+                before = (rows[-1].due_ms, rows[-1].sequence)
+                scan.held += len(rows)
+                if not scan.held % HOLDS_STEP:
+                    yield
+            found[name] = list(holds.describe())
+        return found
 
     # ---- building the response ---------------------------------------------------------------------------------------
 
     def _answer(
         self, request: overview_pb2.GetOverviewRequest, caller: Caller, status: cluster_pb2.GetStatusResponse
     ) -> overview_pb2.GetOverviewResponse:
-        tenants = [tenant for tenant in sorted(caller.tenants) if tenant in self._health]
-        scan = [health for tenant in tenants for health in self._health[tenant]]
+        tenants = [tenant for tenant in sorted(caller.tenants) if tenant in self._scans]
+        scan = [health for tenant in tenants for health in self._scans[tenant].jobs]
         troubled = sorted((health for health in scan if health.troubled), key=lambda health: -health.condition)
-        groups = [group for tenant in tenants for group in self._groups[tenant]]
+        groups = [group for tenant in tenants for group in self._scans[tenant].groups]
         selected = next((group.members for group in groups if group.group_id == request.group_id), [])
         wanted = list(
             _matching(selected if request.group_id else scan, request.search.casefold(), set(request.conditions))
@@ -137,8 +179,11 @@ class Overviews(Resource):
         rest = [health for health in wanted if (health.job.tenant, health.job.name) > after] if page.after else wanted
         switches = [row for row in self._machine.switches(None, False, "", sys.maxsize) if row.tenant in ("", *tenants)]
         postponed = [health for health in scan if health.postponed]
-        causes = Counter(health.cause for health in troubled)
-        changes = (row for row in self._machine.audit_entries() if row.tenant in (FLEET, *tenants) and not row.refusal)
+        problems = [health for group in groups for health in group.members]
+        causes = Counter(cause for cause, _ in {(health.cause, health.name) for health in problems})
+        held = sum(self._scans[tenant].held for tenant in tenants)
+        nodes = list(self._nodes.all(warnings=not caller.peer.access.tenant))
+        approvals_total = self._machine.count_approvals(tenants)
         budgets = budget_views.budgets(self._machine, tenants, self._views.wall_ms())
         budget_views.hide_targets(budgets)
         shared = [each for each in self._machine.shared_limits(None) if each[0].tenant in (FLEET, *tenants)]
@@ -154,8 +199,8 @@ class Overviews(Resource):
             jobs_total=len(wanted),
             next_page_token=page.next_token,
             wall_ms=self._views.wall_ms(),
-            changes=[audit.change_message(row) for row in islice(changes, CHANGES_MAX)],
-            nodes=self._nodes.all(warnings=not caller.peer.access.tenant),
+            changes=list_changes(self._machine.audit_entries(), {FLEET, *tenants}),
+            nodes=nodes,
             notes=self._nodes.notes(),
             limits=self._nodes.limits(tenants),
             waited_for=[
@@ -168,14 +213,15 @@ class Overviews(Resource):
             budgets=sorted(budgets, key=budget_views.urgency, reverse=True)[:SHOWN_MAX],
             budgets_total=len(budgets),
             approvals=[approval_views.approval(self._machine, row, listed=True) for row in approvals],
-            approvals_total=self._machine.count_approvals(tenants),
+            approvals_total=approvals_total,
             shared_limits=[self._limits.limit_message(*each) for each in shared[:SHOWN_MAX]],
             shared_limits_total=len(shared),
             costliest=[self._summary(health) for health in self._costliest(scan)],
             groups=[
-                group.message(self._summary(group.members[0]), self._health[group.tenant])
+                group.message(self._summary(group.members[0]), self._scans[group.tenant].jobs)
                 for group in most_important(groups)
             ],
+            attention=list_attention(problems, held, nodes, budgets, approvals_total),
             groups_total=len(groups),
             causes=[overview_pb2.CauseCount(cause=cause, jobs=jobs) for cause, jobs in sorted(causes.items())],
         )
@@ -190,7 +236,7 @@ class Overviews(Resource):
         at_work = self._machine.worker_counts()
         for tenant in tenants:
             workers, free_slots, runs = at_work.get(tenant, (0, 0, 0))
-            scan = self._health[tenant]
+            scan = self._scans[tenant].jobs
             team = overview_pb2.Team(
                 tenant=tenant,
                 jobs=len(scan),
@@ -250,7 +296,7 @@ class Overviews(Resource):
         if health.cause == JobCause.JOB_CAUSE_BUDGET_MISSING:
             return f"it cannot run, because its budget {job.spec.budget} does not exist"
         if about is not None:
-            return self._explainer.explain_occurrence(job, about)
+            return self._explainer.explain_occurrence(self._machine.job(job.tenant, job.name), about)
         if health.shortage is not None:
             return f"its next occurrence cannot start, because the budget {health.shortage.text}"
         if health.cause != JobCause.JOB_CAUSE_NO_WORKER:

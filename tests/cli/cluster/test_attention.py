@@ -12,7 +12,7 @@ from tenure.v1 import overview_pb2
 from sidecar.cli.cluster.attention import print_attention
 from tests.cli.shell import Shell
 from tests.services.cluster import running_cluster
-from tests.services.overview.outage import fail_jobs, fail_triggers_then_succeed, overview_with, provider_errors
+from tests.services.overview.outage import fail_jobs, fail_triggers_then_succeed, hold, overview_with, provider_errors
 from tests.services.work import apply, definition, get_job
 
 
@@ -67,3 +67,20 @@ def test_jobs_are_listed_one_by_one_if_the_sidecar_does_not_group_them(capsys: p
     print_attention(overview_pb2.GetOverviewResponse(troubled=[job], troubled_total=3), "")
     text = capsys.readouterr().out
     assert "FAILING   a/b, owner c" in text and "tenure explain a/b" in text and text.endswith("and 2 more\n")
+
+
+@pytest.mark.process
+async def test_plain_status_counts_and_leads_to_each_doubt(tmp_path: Path) -> None:
+    async with running_cluster(tmp_path) as cluster:
+        await fail_triggers_then_succeed(cluster, "orders", [b"one"])
+        for function in ("send", "send", ""):
+            await hold(cluster, "orders", function)
+        shell = Shell(cluster[0].address, "default")
+        plain = await asyncio.to_thread(shell.paste, f"tenure status --address {shell.address}")
+        assert "ATTENTION 3 occurrences held for review\nATTENTION 1 occurrence failed\n" in plain.text
+        [command] = re.findall(r"tenure status --all.*", plain.text)
+        status = await asyncio.to_thread(shell.paste, command, status=1)
+        assert "FAILING   other/orders" in status.text
+        named, unnamed = re.findall(r"tenure dedup resolve .*", status.text)
+        assert "send" in (await asyncio.to_thread(shell.paste, named)).text
+        assert "send" not in (await asyncio.to_thread(shell.paste, unnamed)).text

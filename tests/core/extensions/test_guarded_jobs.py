@@ -95,3 +95,43 @@ def test_operator_webhook_stays_trusted_until_it_is_replaced(required, kept):
     approve = {"approval": row.question.approval, "decision": Decision.APPROVE}
     life.do(c.DecideApproval(tenant="t", **approve, actor="ann", reason="fine"), OPERATOR)
     assert life.machine.job("t", "j").trusted_notify == (ours if kept else "")
+
+
+def notifying(name):
+    return ApprovalPolicy(required=ApprovalCondition.OVER_BUDGET, notify=f"http://127.0.0.1/{name}")
+
+
+def trust_pattern(life, pattern, name=""):
+    notify = name and notifying(name).notify
+    return life.do(c.TrustApprovalPattern(tenant="t", name=pattern, notify=notify, actor="ann"), OPERATOR)
+
+
+def trusted(life):
+    check_derived(life.machine)
+    return {job.name: job.trusted_notify.rpartition("/")[2] for job in life.machine.all_jobs() if job.trusted_notify}
+
+
+def test_pattern_covers_only_its_jobs_and_its_address():
+    life = Life()
+    life.apply("care-old", "other", by=AGENT, approval=notifying("chat"))
+    life.apply("care-vip", by=OPERATOR, approval=notifying("boss"))
+    trust_pattern(life, "care-*", "chat")
+    life.apply("care-new", "care-vip", "car", by=AGENT, approval=notifying("chat"))
+    life.apply("care-foreign", tenant="u", by=AGENT, approval=notifying("chat"))
+    life.apply("care-own", "care-old", by=AGENT, approval=notifying("own"))
+    assert trusted(life) == {"care-old": "chat", "care-new": "chat", "care-vip": "boss"}
+    trust_pattern(life, "care-*", "next")
+    life.apply("care-new", by=AGENT, approval=notifying("next"))
+    assert trusted(life)["care-new"] == "next"
+
+
+def test_withdrawn_pattern_ends_trust_unless_another_covers_it():
+    life = Life()
+    trust_pattern(life, "*", "chat")
+    trust_pattern(life, "b*", "chat")
+    life.apply("a", "b", by=AGENT, approval=notifying("chat"))
+    assert trust_pattern(life, "a*").message.endswith("trusted patterns: *, b*")
+    trust_pattern(life, "*")
+    life.apply("c", by=AGENT, approval=notifying("chat"))
+    assert trusted(life) == {"b": "chat"}
+    assert not any(each.notify_trusted for each in life.machine.job_revisions("t", "a"))

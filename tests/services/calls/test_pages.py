@@ -115,14 +115,14 @@ async def test_list_across_many_tenants_pages_and_yields(tmp_path: Path, monkeyp
         foreign = job_pb2.ListJobsRequest(page_token=pages.encode_page_token(("jobs",), "zz\n"))
         assert (await refused(stubs.job.ListJobs(foreign, timeout=DEADLINE_S))).reason == "PAGE_TOKEN_INVALID"
 
-        order, scan = list[str](), Machine.occurrences
+        order, scan = list[str](), Machine.walk_occurrences
 
         def noting(*arguments: object, **options: bool) -> object:
             order.append("scan")
             asyncio.get_running_loop().call_soon(order.append, "other work")
             return scan(*arguments, **options)
 
-        monkeypatch.setattr(Machine, "occurrences", noting)
+        monkeypatch.setattr(Machine, "walk_occurrences", noting)
         local = job_pb2.ListOccurrencesRequest(consistency="CONSISTENCY_LOCAL")
         await stubs.job.ListOccurrences(local, timeout=DEADLINE_S)
         assert order == ["scan", "other work"] * len(tenants)

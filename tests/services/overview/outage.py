@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from tenure.v1 import overview_pb2, overview_pb2_grpc
+from tenure.v1 import job_pb2, overview_pb2, overview_pb2_grpc
 
 from sidecar.core.kernel.levels import LEVEL
 from tests.cli.agent import Agent
@@ -67,3 +67,15 @@ async def overview_with(cluster: Cluster, **causes: int) -> overview_pb2.GetOver
 
     await eventually(matches, what=f"an overview with {causes}")
     return found
+
+
+async def hold(cluster: Cluster, name: str, *functions: str) -> job_pb2.Run:
+    """Hold one trigger of a job of the tenant "other", with a doubt about each function."""
+    stubs = cluster.stubs(local=True)
+    agent = Agent(stubs.job, await open_session(stubs, tenant="other", ttl_ms=600_000), "other", stubs.dedup)
+    await trigger(stubs, name, "other", payload=b"order")
+    run = await agent.claim(name)
+    for number, function in enumerate(functions):
+        await agent.doubt(run, function, str(number), "timed out")
+    await agent.fail(run, "timed out", retryable=True)
+    return run

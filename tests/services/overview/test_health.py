@@ -43,17 +43,18 @@ async def test_each_cause_of_blocked_job_is_reported(cluster: Cluster) -> None:
             await trigger(stubs, name)
         await assigned(one)
         now = await overview_with(
-            cluster, automatic_pause=1, budget_missing=1, budget_exhausted=2, no_worker=1, no_free_slot=1
+            cluster, failed=1, automatic_pause=1, budget_missing=1, budget_exhausted=2, no_worker=1, no_free_slot=1
         )
     assert [(list(group.names), group.summary) for group in now.groups] == [
+        (["flaky"], "failed with the same error"),
         (["flaky"], "paused after repeated failures, with work queued"),
         (["typo"], "the budget lba does not exist"),
         (["dear", "dear-later"], "the budget lab is exhausted"),
         (["gpu"], "no agent serves them and matches the selector gpu=yes"),
         (["queued"], "no free slot: start more agents, or give them more slots"),
     ]
-    assert "the selector requires 'yes'" in now.groups[3].example.explanation
-    assert now.groups[4].example.otherwise.startswith("it is held for review in")
+    assert "the selector requires 'yes'" in now.groups[4].example.explanation
+    assert now.groups[5].example.otherwise.startswith("it is held for review in")
 
 
 async def test_succeeding_job_needs_attention_only_for_failed_payloads(

@@ -8,25 +8,49 @@ Rules
   * ``approval.notify`` is trusted if an operator has introduced the target, or has confirmed it. An
     operator's edit or rollback that merely carries an agent's target along does not make it trusted. The trusted
     target outlasts an agent's change of it, unless a person approves that change.
+  * An operator can also trust a target for a pattern of names. A matching job trusts it whenever it names that target,
+    unless it has a trusted target that no pattern covers.
 """
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from msgspec.structs import replace
 
+from sidecar.core.extensions.approvals.commands import TrustApprovalPattern
 from sidecar.core.extensions.approvals.policies import within_ms_of
 from sidecar.core.jobs.jobs import ChangeReview, Job, Jobs
 from sidecar.core.jobs.specification import ApprovalCondition, notify_of
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.identity import Role
 from sidecar.core.kernel.levels import Feature
-from sidecar.core.kernel.part import Part
+from sidecar.core.kernel.part import Handlers, Part
+from sidecar.core.kernel.results import Done, Reason, Rejected, reject
+from sidecar.core.kernel.snapshot import Saved, Table
+
+PATTERNS_MAX = 100  # per tenant
+
+
+class TrustedPattern(NamedTuple):
+    prefix: str
+    notify: str
+
+
+PATTERNS = Table(41, list[tuple[str, tuple[TrustedPattern, ...]]], since=Feature.TRUSTED_PATTERNS)
 
 
 class JobChanges(Part, ChangeReview):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._jobs = context.part(Jobs)
+        self.patterns = dict(context.stored.rows(PATTERNS))  # by tenant
+
+    def handlers(self) -> Handlers:
+        return {TrustApprovalPattern: self.trust_pattern}
+
+    def collect_state(self) -> Saved:
+        return {PATTERNS: list(self.patterns.items())}
 
     def is_reviewed(self, job: Job) -> bool:
         policy = job.unapproved or job.spec.approval
@@ -58,7 +82,7 @@ class JobChanges(Part, ChangeReview):
                 trusted = notify
         if before is not None and within_ms_of(job.spec) != within_ms_of(before.spec):
             floor_ms = 0 if by_operator else floor_ms or within_ms_of(before.spec)
-        job = replace(job, trusted_notify=trusted, within_floor_ms=floor_ms)
+        job = replace(job, trusted_notify=self._apply_patterns(job, trusted), within_floor_ms=floor_ms)
         self._jobs.put(job)
         return job
 
@@ -75,6 +99,47 @@ class JobChanges(Part, ChangeReview):
         # A timeout never approves a change that replaces the target, so a person has agreed to that.
         if job.unapproved is not None and job.unapproved.notify == trusted != notify_of(job.spec):
             trusted = ""
-        job = replace(job, unapproved=None, approved_revision=0, trusted_notify=trusted)
+        job = replace(job, unapproved=None, approved_revision=0, trusted_notify=self._apply_patterns(job, trusted))
         self._jobs.put(job)
         return job
+
+    def trust_pattern(self, command: TrustApprovalPattern) -> Done | Rejected:
+        new = TrustedPattern(command.name.removesuffix("*"), command.notify)
+        if not new.notify:
+            return self._withdraw(command.tenant, new.prefix)
+        patterns = tuple(dict.fromkeys((*self.patterns.get(command.tenant, ()), new)))
+        if len(patterns) > PATTERNS_MAX:
+            message = f"a tenant can trust at most {PATTERNS_MAX} addresses by pattern; withdraw a pattern first"
+            return reject(Reason.INVALID_COMMAND, message)
+        self.patterns[command.tenant] = patterns
+        for job in self._jobs.page(command.tenant, new.prefix, "", len(self._jobs.table)):
+            if notify_of(job.spec) == new.notify:
+                self.trust_notify(job)
+        return Done(revision=self._context.revision)
+
+    def _withdraw(self, tenant: str, prefix: str) -> Done | Rejected:
+        patterns = self.patterns.get(tenant, ())
+        targets = [each.notify for each in patterns if each.prefix == prefix]
+        if not targets:
+            known = ", ".join(sorted(dict.fromkeys(f"{each.prefix}*" for each in patterns))[:10]) or "none"
+            message = f"no address is trusted for the pattern {prefix}*; trusted patterns: {known}"
+            return reject(Reason.APPROVAL_TARGET_MISMATCH, message, job=f"{prefix}*")
+        self.patterns[tenant] = tuple(each for each in patterns if each.prefix != prefix)
+        for job in self._jobs.page(tenant, prefix, "", len(self._jobs.table)):
+            # A rollback must not bring the trust back.
+            self._jobs.revisions[tenant, job.name] = tuple(
+                replace(each, notify_trusted=False) if notify_of(each.spec) in targets else each
+                for each in self._jobs.revisions[tenant, job.name]
+            )
+            if job.trusted_notify in targets and not self._is_covered(job, job.trusted_notify):
+                self._jobs.put(replace(job, trusted_notify=self._apply_patterns(job, "")))
+        return Done(revision=self._context.revision)
+
+    def _apply_patterns(self, job: Job, trusted: str) -> str:
+        """Return the target that the job trusts, given the one that it would trust without patterns."""
+        notify = notify_of(job.spec)
+        return notify if self._is_covered(job, notify) and (not trusted or self._is_covered(job, trusted)) else trusted
+
+    def _is_covered(self, job: Job, notify: str) -> bool:
+        patterns = self.patterns.get(job.tenant, ())
+        return any(each.notify == notify and job.name.startswith(each.prefix) for each in patterns)

@@ -45,3 +45,16 @@ class TrustApprovalTarget(Command, frozen=True, tag=107):
     notify: ReasonText
     actor: Actor
     reason: ReasonText = ""
+
+
+class TrustApprovalPattern(Command, frozen=True, tag=114):
+    """Trust ``notify`` for present and future jobs. If it is empty, withdraw the pattern's targets instead."""
+
+    LEVEL = Feature.TRUSTED_PATTERNS
+    REQUIRED = ("tenant", "name", "actor")
+
+    tenant: Tenant
+    name: JobName  # a prefix, followed by "*"
+    notify: ReasonText
+    actor: Actor
+    reason: ReasonText = ""

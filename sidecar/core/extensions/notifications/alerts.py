@@ -6,7 +6,7 @@ Rules
   * PagerDuty pages once for each alert. So if a tenant has three open alerts there from the last ten minutes, further
     jobs share one. It accepts jobs for ten minutes, and is resolved with the last of them.
   * Alerts are assigned before anything is sent, so every leader uses the same ones.
-  * A job or budget has a limited number of open alerts. One more resolves its oldest.
+  * A job or budget has a limited number of open alerts. One more resolves its oldest, but spares that of its holds.
 """
 
 from __future__ import annotations
@@ -43,7 +43,8 @@ class Alerts:
         """Open or repeat an alert. Return the notification for it, and any alert that must be resolved instead."""
         others = self._by_source.get((row.tenant, row.job, row.budget), {})
         known = others.get((row.target, row.alert))
-        evicted = self._close([next(iter(others.values()))]) if known is None and len(others) >= OPEN_MAX else []
+        is_full = known is None and len(others) >= OPEN_MAX
+        evicted = self._close([min(others.values(), key=lambda alert: alert.is_review)]) if is_full else []
         row = replace(row, shared_ms=known.shared_ms if known else self._choose_shared(row))
         stored = replace(row, reason=row.reason[:CAUSE_MAX], error=row.error[:CAUSE_MAX])
         self._put(replace(stored, number=known.number, created_ms=known.created_ms) if known else stored)

@@ -10,6 +10,7 @@ from sidecar.core.kernel.levels import Feature, Since
 
 FAILED, MISSED, LATE, RECOVERED = "failed", "missed", "late", "recovered"
 NEEDS_APPROVAL = "needs_approval"
+NEEDS_REVIEW = "needs_review"
 HELD = "held"
 BUDGET_WARNING, BUDGET_EXHAUSTED, BUDGET_RECOVERED = "budget_warning", "budget_exhausted", "budget_recovered"
 
@@ -24,7 +25,8 @@ class Subject(NamedTuple):
     occurrence: str  # only for an approval request
 
 
-# The identity of an alert. A budget's warning and its exhaustion are two alerts, and a job has one for all causes.
+# The identity of an alert. A budget's warning and its exhaustion are two alerts, and so are a job's holds and all
+# its other problems.
 Alert = tuple[Subject, str]
 
 
@@ -87,4 +89,14 @@ class Notification(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
     @property
     def alert(self) -> Alert:
-        return self.subject, (self.ends or self.what) if self.budget else ""
+        return self.subject, (self.ends or self.what) if self.budget or self.is_review else ""
+
+    @property
+    def is_review(self) -> bool:
+        """True if the notification opens or ends the alert about a job's held occurrences."""
+        return NEEDS_REVIEW in (self.what, self.ends)
+
+    @property
+    def event(self) -> str:
+        """The kind as programs receive it. They route on it, and know a hold as a failure."""
+        return FAILED if self.what == NEEDS_REVIEW else self.what

@@ -13,6 +13,8 @@ Rules
   * A notification is also abandoned if its receiver is gone, or if a later one has overtaken it (duties/outbox.py).
   * A job's repeated failure is counted in its pending notification to a chat or pager, so an outage does not fill the
     outbox. Pagers also get the end of each alert (alerts.py).
+  * A job has recovered once none of its occurrences is held, and a success has followed every other problem. In pagers,
+    its holds have their own alert, so that a failure still pages. That alert ends with the last hold.
   * Each tenant has its own quota in the outbox. A tenant at its quota loses its oldest notification to a new one. The
     end of an alert in PagerDuty goes later, because nothing else resolves that alert.
   * A run that a notification started never triggers another job, and a job never notifies itself. Notifications
@@ -23,6 +25,7 @@ from __future__ import annotations
 
 from collections import Counter
 from itertools import islice
+from typing import Annotated
 
 import msgspec
 from msgspec.structs import replace
@@ -37,6 +40,7 @@ from sidecar.core.extensions.notifications.notifications import (
     LATE,
     MISSED,
     NEEDS_APPROVAL,
+    NEEDS_REVIEW,
     RECOVERED,
     Notification,
 )
@@ -44,10 +48,11 @@ from sidecar.core.extensions.notifications.receivers import PAGERS, Receiver, re
 from sidecar.core.jobs.interfaces import JobListener
 from sidecar.core.jobs.jobs import Job, Jobs
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState
+from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.specification import WebhookTargets
 from sidecar.core.jobs.waits import ApprovalRequest
 from sidecar.core.kernel.context import Context
-from sidecar.core.kernel.levels import Feature
+from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.ordering import Key, unindex
 from sidecar.core.kernel.part import Handlers
 from sidecar.core.kernel.results import Done
@@ -80,7 +85,7 @@ class DefaultTargets(msgspec.Struct, frozen=True, kw_only=True, array_like=True)
 
 
 class Incident(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
-    """A job that failed, was missed or was late, and has not succeeded since.
+    """A job that has had a problem, and has not recovered since.
 
     Such a row exists only if the job has a notification target.
     """
@@ -89,6 +94,7 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     job: str
     since_ms: int  # wall time
     late_ms: int = 0  # the success deadline (wall time) that the last "late" notification was about
+    needs_success: Annotated[bool, Since(Feature.REVIEW_ALERTS)] = True  # False if only holds delay the recovery
 
 
 SCOPES = Table(20, list[DefaultTargets], since=Feature.WEBHOOKS)
@@ -102,6 +108,7 @@ class Notifications(JobListener):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._jobs, self._tenants = context.part(Jobs), context.part(Tenants)
+        self._occurrences = context.part(Occurrences)
         self.scopes = {row.tenant: row for row in context.stored.rows(SCOPES)}
         self.troubles = {(row.tenant, row.job): row for row in context.stored.rows(TROUBLES)}
         self.notifications = {row.number: row for row in context.stored.rows(NOTIFICATIONS)}
@@ -215,16 +222,62 @@ class Notifications(JobListener):
 
     def notify_ended(self, row: Occurrence) -> None:
         key = (row.tenant, row.job)
-        job, what = self._jobs.table.get(key), _EVENT_OF_STATE.get(row.state)
-        if row.state is OccurrenceState.SUCCEEDED and key in self.troubles:
-            what = RECOVERED
+        job = self._jobs.table.get(key)
+        what = NEEDS_REVIEW if self._is_held(row) else _EVENT_OF_STATE.get(row.state)
         if job is not None and what is not None:
             self._notify(job, what, row.due_ms, row)
+        elif row.state is OccurrenceState.SUCCEEDED:
+            self._on_success(key, row)
+        else:
+            self._recover_if_settled(key, row)
+
+    def on_occurrence_queued(self, job: Job, row: Occurrence) -> None:
+        # The last hold may have ended. Whether the job has recovered depends on how this occurrence ends.
+        self._end_review((job.tenant, job.name))
+
+    def on_occurrence_resolved(self, row: Occurrence) -> None:
+        self._recover_if_settled((row.tenant, row.job), row)
+        self._end_review((row.tenant, row.job))
+
+    def _on_success(self, key: Key, row: Occurrence) -> None:
+        if key not in self.troubles or self._longest_held(key) is None:
+            self._recover(key, row)
+        else:
+            self.troubles[key] = replace(self.troubles[key], needs_success=False, late_ms=0)
+            self._end_failures(key)
+
+    def _recover_if_settled(self, key: Key, row: Occurrence) -> None:
+        trouble = self.troubles.get(key)
+        if trouble is not None and not trouble.needs_success and self._longest_held(key) is None:
+            self._recover(key, row)
+
+    def _recover(self, key: Key, row: Occurrence) -> None:
+        if key in self.troubles and key in self._jobs.table:
+            self._notify(self._jobs.table[key], RECOVERED, row.due_ms, row)
         # An alert also ends if the job no longer has any target.
-        if row.state is OccurrenceState.SUCCEEDED:
-            self._stop_repeats(key)
-            if self.alerts.table:
-                self._resolve(self.alerts.close(*key, "", lambda alert: not alert.approval))
+        self._end_failures(key)
+
+    def _end_failures(self, key: Key) -> None:
+        def has_ended(alert: Notification) -> bool:
+            # A hold from before REVIEW_ALERTS has the alert of a failure.
+            about = self._occurrences.table.get((*key, alert.due_ms, alert.sequence))
+            is_hold = alert.is_review or (alert.what == FAILED and about is not None and self._is_held(about))
+            return not (alert.approval or is_hold)
+
+        self._stop_repeats(key, of_review=False)
+        if self.alerts.table:
+            self._resolve(self.alerts.close(*key, "", has_ended))
+
+    def _end_review(self, key: Key) -> None:
+        if (self.alerts.table or self._repeated) and self._longest_held(key) is None:
+            self._stop_repeats(key, of_review=True)
+            self._resolve(self.alerts.close(*key, "", lambda alert: alert.is_review))
+
+    def _is_held(self, row: Occurrence) -> bool:
+        return row.held and self._context.has(Feature.REVIEW_ALERTS)
+
+    def _longest_held(self, key: Key) -> Occurrence | None:
+        return self._occurrences.longest_held(key) if self._context.has(Feature.REVIEW_ALERTS) else None
 
     def end_approval_alerts(self, row: Occurrence) -> None:
         """Resolve the alerts about the approval requests of an occurrence that no longer waits for them."""
@@ -242,14 +295,19 @@ class Notifications(JobListener):
         key, hooks = (job.tenant, job.name), self.of(job)
         if not any(hooks):
             return
-        wall_ms = self._context.stamp.wall_ms
-        trouble = self.troubles.get(key) or Incident(tenant=job.tenant, job=job.name, since_ms=wall_ms)
+        # Within one ``since_ms``, the same news is only a reminder (duties/outbox.py). So each alert has its own.
+        fresh = Incident(tenant=job.tenant, job=job.name, since_ms=self._context.stamp.wall_ms)
         if what == RECOVERED:
-            del self.troubles[key]
+            since_ms = self.troubles.pop(key).since_ms
+        elif what == NEEDS_REVIEW and (oldest := self._longest_held(key)):
+            self.troubles.setdefault(key, replace(fresh, needs_success=False))
+            since_ms = oldest.ended_wall_ms
         else:
-            self.troubles[key] = trouble
-        target = {FAILED: hooks.on_failure, RECOVERED: hooks.on_recovery}.get(what, hooks.on_missed)
-        self._queue(job, target, what, due_ms, trouble.since_ms, row, reason=reason)
+            if not self.troubles.setdefault(key, fresh).needs_success:
+                self.troubles[key] = fresh
+            since_ms = self.troubles[key].since_ms
+        targets = {FAILED: hooks.on_failure, NEEDS_REVIEW: hooks.on_failure, RECOVERED: hooks.on_recovery}
+        self._queue(job, targets.get(what, hooks.on_missed), what, due_ms, since_ms, row, reason=reason)
 
     def on_approval_requested(self, job: Job, row: Occurrence, question: ApprovalRequest, target: str) -> None:
         row = replace(row, reason=question.text)
@@ -309,8 +367,9 @@ class Notifications(JobListener):
 
     def on_job_removed(self, key: Key) -> None:
         self.troubles.pop(key, None)
-        self._stop_repeats(key)
-        self._resolve(self.alerts.close(*key, "", lambda alert: True))
+        self._stop_repeats(key, of_review=False)
+        # Holds outlast their job.
+        self._resolve(self.alerts.close(*key, "", lambda alert: not alert.is_review))
 
     # ---- chats and pagers ----------------------------------------------------------------------------------------
 
@@ -360,10 +419,11 @@ class Notifications(JobListener):
                 replace(alert, what=what, ends=alert.what, wall_ms=self._context.stamp.wall_ms, reason="", error="")
             )
 
-    def _stop_repeats(self, key: Key) -> None:
-        """Keep a job's next failure out of the notifications that precede its recovery."""
-        for number in self._repeated.pop(key, {}).values():
-            self._put(replace(self.notifications[number], takes_repeats=False))
+    def _stop_repeats(self, key: Key, *, of_review: bool) -> None:
+        """Keep a job's next failure or hold out of the notifications that precede the end of its alert."""
+        for number in list(self._repeated.get(key, {}).values()):
+            if self.notifications[number].is_review == of_review:
+                self._put(replace(self.notifications[number], takes_repeats=False))
 
     # ---- eviction and cleanup ------------------------------------------------------------------------------------
 

@@ -201,7 +201,7 @@ UNRESTRICTED: Mapping[str, str] = {
         CreateToken: name sha256 expires_after_ms
         RevokeToken: name cascade id
         DecideApproval: decision
-        TrustApprovalTarget: job notify is_prefix
+        TrustApprovalTarget: job notify
         SetBudget: name spec source
         BudgetSpec: caps zone parent all_jobs when_spent default_estimate owner runbook_url notify
         BudgetCap: unit window amount

@@ -493,19 +493,18 @@ class TrustApprovalTargetRequest(_message.Message):
     ACTOR_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
-    IS_PREFIX_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     job: _builtins.str
+    """A name, or from feature level 5 on a prefix followed by "*". A pattern covers each job that has the address as its
+    `approval.notify`, now or later.
+    """
     notify: _builtins.str
-    """The address to trust. The call fails with APPROVAL_TARGET_MISMATCH unless it is the job's `approval.notify`."""
+    """The address to trust. For a name, the call fails with APPROVAL_TARGET_MISMATCH unless it is the job's
+    `approval.notify`. For a pattern, an empty address withdraws those that were trusted for it.
+    """
     actor: _builtins.str
     reason: _builtins.str
     request_id: _builtins.str
-    is_prefix: _builtins.bool
-    """If true, `job` is a prefix, which may be empty. The address is trusted for each job with that prefix that has it as
-    its `approval.notify`, now or later. It replaces the prefix's earlier address, whose jobs stop trusting that one. An
-    empty `notify` only withdraws the earlier address. Needs feature level 5.
-    """
     def __init__(
         self,
         *,
@@ -515,11 +514,10 @@ class TrustApprovalTargetRequest(_message.Message):
         actor: _builtins.str = ...,
         reason: _builtins.str = ...,
         request_id: _builtins.str = ...,
-        is_prefix: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "is_prefix", b"is_prefix", "job", b"job", "notify", b"notify", "reason", b"reason", "request_id", b"request_id", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "job", b"job", "notify", b"notify", "reason", b"reason", "request_id", b"request_id", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1625,6 +1625,7 @@ class Occurrence(_message.Message):
     PROGRESS_FIELD_NUMBER: _builtins.int
     CAN_RETRY_FIELD_NUMBER: _builtins.int
     WHY_NO_RETRY_FIELD_NUMBER: _builtins.int
+    NO_RETRY_CAUSE_FIELD_NUMBER: _builtins.int
     RESTORED_FIELD_NUMBER: _builtins.int
     RETRIES_FIELD_NUMBER: _builtins.int
     LOST_STEPS_FIELD_NUMBER: _builtins.int
@@ -1663,6 +1664,8 @@ class Occurrence(_message.Message):
     """True if RetryOccurrence can continue the occurrence now. It may need the operator role, or `repeat_at_most_once`."""
     why_no_retry: _builtins.str
     """The reason why an occurrence that ended without success cannot be retried. Empty otherwise."""
+    no_retry_cause: _builtins.str
+    """That reason as a code: the `cause` with which RetryOccurrence would fail, "switched_off" or "job_not_found"."""
     restored: _builtins.bool
     """True if this cluster was restored from a backup, and the occurrence may have run after that backup was taken. Any
     effect of the occurrence that has no record may then have happened, so it counts as in doubt.
@@ -1719,6 +1722,7 @@ class Occurrence(_message.Message):
         progress: Global___Progress | None = ...,
         can_retry: _builtins.bool = ...,
         why_no_retry: _builtins.str = ...,
+        no_retry_cause: _builtins.str = ...,
         restored: _builtins.bool = ...,
         retries: _builtins.int = ...,
         lost_steps: _builtins.str = ...,
@@ -1726,7 +1730,7 @@ class Occurrence(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cost", b"cost", "in_doubt", b"in_doubt", "progress", b"progress"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "attempt", b"attempt", "can_retry", b"can_retry", "canary", b"canary", "cost", b"cost", "count", b"count", "created_wall_ms", b"created_wall_ms", "due_wall_ms", b"due_wall_ms", "ended_wall_ms", b"ended_wall_ms", "error", b"error", "first_due_wall_ms", b"first_due_wall_ms", "held", b"held", "idempotency_key", b"idempotency_key", "in_doubt", b"in_doubt", "job", b"job", "job_revision", b"job_revision", "lost_steps", b"lost_steps", "origin", b"origin", "progress", b"progress", "reason", b"reason", "restored", b"restored", "result", b"result", "result_type", b"result_type", "retries", b"retries", "run_id", b"run_id", "sequence", b"sequence", "session_id", b"session_id", "shadow", b"shadow", "state", b"state", "steps", b"steps", "tenant", b"tenant", "why_no_retry", b"why_no_retry"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "attempt", b"attempt", "can_retry", b"can_retry", "canary", b"canary", "cost", b"cost", "count", b"count", "created_wall_ms", b"created_wall_ms", "due_wall_ms", b"due_wall_ms", "ended_wall_ms", b"ended_wall_ms", "error", b"error", "first_due_wall_ms", b"first_due_wall_ms", "held", b"held", "idempotency_key", b"idempotency_key", "in_doubt", b"in_doubt", "job", b"job", "job_revision", b"job_revision", "lost_steps", b"lost_steps", "no_retry_cause", b"no_retry_cause", "origin", b"origin", "progress", b"progress", "reason", b"reason", "restored", b"restored", "result", b"result", "result_type", b"result_type", "retries", b"retries", "run_id", b"run_id", "sequence", b"sequence", "session_id", b"session_id", "shadow", b"shadow", "state", b"state", "steps", b"steps", "tenant", b"tenant", "why_no_retry", b"why_no_retry"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -15,6 +15,7 @@ from tenure.v1 import cluster_pb2 as _cluster_pb2
 from tenure.v1 import job_pb2 as _job_pb2
 from tenure.v1 import lease_pb2 as _lease_pb2
 from tenure.v1 import limit_pb2 as _limit_pb2
+from tenure.v1 import story_pb2 as _story_pb2
 from tenure.v1 import switch_pb2 as _switch_pb2
 import builtins as _builtins
 import sys
@@ -289,6 +290,7 @@ class JobGroup(_message.Message):
     RETRY_STATES_FIELD_NUMBER: _builtins.int
     OCCURRENCES_FIELD_NUMBER: _builtins.int
     DOUBT_FIELD_NUMBER: _builtins.int
+    QUESTION_FIELD_NUMBER: _builtins.int
     group_id: _builtins.str
     """Selects the group in GetOverviewRequest. It is valid on the responding node until that node restarts."""
     count: _builtins.int
@@ -327,6 +329,10 @@ class JobGroup(_message.Message):
     def doubt(self) -> _job_pb2.DoubtKind:
         """Set if the occurrences are held for effects in doubt. ListOccurrencesRequest.doubt lists them."""
 
+    @_builtins.property
+    def question(self) -> _story_pb2.Question:
+        """With `doubt`: what a person must decide about each of those effects."""
+
     def __init__(
         self,
         *,
@@ -345,10 +351,11 @@ class JobGroup(_message.Message):
         retry_states: _abc.Iterable[_job_pb2.OccurrenceState.ValueType] | None = ...,
         occurrences: _builtins.int = ...,
         doubt: _job_pb2.DoubtKind | None = ...,
+        question: _story_pb2.Question | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["doubt", b"doubt", "example", b"example"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["doubt", b"doubt", "example", b"example", "question", b"question"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "count", b"count", "doubt", b"doubt", "example", b"example", "fleet_budget", b"fleet_budget", "group_id", b"group_id", "job_prefix", b"job_prefix", "names", b"names", "occurrences", b"occurrences", "owners", b"owners", "prefix_is_exact", b"prefix_is_exact", "retry_state", b"retry_state", "retry_states", b"retry_states", "since_wall_ms", b"since_wall_ms", "summary", b"summary"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "count", b"count", "doubt", b"doubt", "example", b"example", "fleet_budget", b"fleet_budget", "group_id", b"group_id", "job_prefix", b"job_prefix", "names", b"names", "occurrences", b"occurrences", "owners", b"owners", "prefix_is_exact", b"prefix_is_exact", "question", b"question", "retry_state", b"retry_state", "retry_states", b"retry_states", "since_wall_ms", b"since_wall_ms", "summary", b"summary"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -799,7 +806,7 @@ class GetOverviewResponse(_message.Message):
     @_builtins.property
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[_audit_pb2.Change]:
         """Recent entries of the audit log, newest first, without triggers. Consecutive entries with the same call, author
-        and reason are merged into the newest.
+        and reason are merged into the newest, which lists up to 100 of their objects.
         """
 
     @_builtins.property

@@ -1,0 +1,37 @@
+"""The totals of what needs a person, as both forms of ``tenure status`` print them."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from sidecar.cli.terminal import calls, failures, output
+from sidecar.cli.terminal.stubs import overview_pb2
+from sidecar.cli.terminal.target import Target
+from sidecar.text import display
+
+WAIT_S = 5.0
+
+
+async def show_totals(target: Target) -> None:
+    """Fetch and print the totals. Failing to get them must not fail ``status``, whose exit status scripts rely on."""
+    request = overview_pb2.GetOverviewRequest(page_size=1, omit_troubled=True)
+    try:
+        now = await calls.send(replace(target, timeout=min(target.timeout, WAIT_S)), request, ready=False)
+    except Exception as error:
+        if failures.explain(error) is None:
+            raise
+        output.line("attention not known; try 'tenure status --all'")
+        return
+    if now.attention:
+        print_totals(now)
+    elif now.troubled_total:  # A sidecar before release 0.5.0 counts only jobs.
+        output.line(f"ATTENTION {display.pluralize(now.troubled_total, 'job')}")
+    else:
+        return
+    output.line(f"next      tenure status --all{target.connection_flags}")
+
+
+def print_totals(now: overview_pb2.GetOverviewResponse) -> None:
+    for total in now.attention:
+        names = f": {display.one_line(', '.join(total.names))}" if total.names else ""
+        output.line(f"ATTENTION {total.text}{names}")

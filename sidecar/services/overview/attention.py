@@ -1,0 +1,55 @@
+"""Totals everything that needs a person. ``tenure status`` and the dashboard only render this list."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+
+from tenure.v1 import budget_pb2
+from tenure.v1 import overview_pb2 as pb
+
+from sidecar.services.overview.health import JobHealth
+from sidecar.text.display import pluralize
+
+NAMES_MAX = 20
+
+
+def list_attention(
+    problems: Iterable[JobHealth],
+    held: int,
+    nodes: Sequence[pb.NodeSummary],
+    budgets: Sequence[budget_pb2.Budget],
+    approvals: int,
+) -> list[pb.Attention]:
+    """Return the totals that are not 0. ``held`` is separate, because one hold can be part of several problems."""
+    occurrences = Counter[int]()
+    blocked = 0
+    exhausted = {(each.tenant, each.name) for each in budgets if any(map(_is_used_up, each.uses))}
+    for problem in problems:
+        occurrences[problem.cause] += problem.occurrences
+        blocked += not problem.occurrences
+        if problem.shortage is not None:
+            exhausted.add(problem.shortage.budget.key)
+    budget_names = ["/".join(filter(None, key)) for key in sorted(exhausted)]
+    down = [node.node_id for node in nodes if node.not_ready_reason or not node.connected]
+    totals = (
+        _total(pb.ATTENTION_KIND_NODES, len(down), "node", "unavailable", down),
+        _total(pb.ATTENTION_KIND_HELD, held, "occurrence", "held for review"),
+        _total(pb.ATTENTION_KIND_FAILED, occurrences[pb.JOB_CAUSE_FAILED], "occurrence", "failed"),
+        _total(pb.ATTENTION_KIND_MISSED, occurrences[pb.JOB_CAUSE_MISSED], "occurrence", "missed"),
+        _total(pb.ATTENTION_KIND_BUDGETS, len(exhausted), "budget", "exhausted", budget_names),
+        _total(pb.ATTENTION_KIND_BLOCKED, blocked, "job", "blocked or late"),
+        _total(pb.ATTENTION_KIND_APPROVALS, approvals, "approval", "pending"),
+    )
+    return [each for each in totals if each.count]
+
+
+def _is_used_up(use: budget_pb2.BudgetUse) -> bool:
+    """Ignore reservations, which end by themselves."""
+    return use.spent - use.overrun >= use.cap.amount + use.raised
+
+
+def _total(
+    kind: pb.AttentionKind.ValueType, count: int, noun: str, state: str, names: Sequence[str] = ()
+) -> pb.Attention:
+    return pb.Attention(kind=kind, count=count, text=f"{pluralize(count, noun)} {state}", names=names[:NAMES_MAX])

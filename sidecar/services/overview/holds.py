@@ -1,0 +1,63 @@
+"""Sorts the occurrences of a job that are held for review by what a person must decide about them."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+
+from tenure.v1.overview_pb2 import JobCause, JobCondition
+
+from sidecar.core.jobs.jobs import Job
+from sidecar.core.jobs.occurrence_rows import Occurrence
+from sidecar.core.jobs.specification import JobSpec, Schedule, ScheduleKind
+from sidecar.core.machine import Machine
+from sidecar.services.overview.health import JobHealth, describe_reason
+from sidecar.services.translate.doubts import DoubtKind, kind_of
+from sidecar.story.doubts import describe_cause
+
+_NO_SPEC = JobSpec(owner="", runbook_url="", schedule=Schedule(kind=ScheduleKind.MANUAL))
+
+
+class JobHolds:
+    """Counts an occurrence once for each kind of effect in doubt. Without such an effect, its reason is its kind."""
+
+    def __init__(self, machine: Machine, tenant: str, name: str) -> None:
+        self._machine = machine
+        self._job = machine.job(tenant, name) or _deleted_job(tenant, name)
+        self._counts = Counter[DoubtKind | str]()
+        self._oldest: dict[DoubtKind | str, Occurrence] = {}
+
+    def add(self, row: Occurrence) -> None:
+        kinds: list[DoubtKind | str] = [kind_of(each) for each in self._machine.doubts_of(row)]
+        for kind in dict.fromkeys(kinds or [describe_reason(row.reason)]):
+            self._counts[kind] += 1
+            if row.ended_ms <= self._oldest.get(kind, row).ended_ms:
+                self._oldest[kind] = row
+
+    def describe(self) -> Iterator[JobHealth]:
+        """Yield one problem for each kind, longest held first."""
+        for kind, row in sorted(self._oldest.items(), key=lambda item: item[1].ended_ms):
+            yield JobHealth(
+                self._job,
+                JobCondition.JOB_CONDITION_HELD,
+                JobCause.JOB_CAUSE_HELD,
+                row,
+                row.ended_wall_ms,
+                kind if isinstance(kind, str) else f"{kind.function or 'an effect'}: {describe_cause(kind.cause)}",
+                occurrences=self._counts[kind],
+                doubt=None if isinstance(kind, str) else kind,
+            )
+
+
+def _deleted_job(tenant: str, name: str) -> Job:
+    """Return a stand-in for a job whose holds have outlasted it."""
+    return Job(
+        tenant=tenant,
+        name=name,
+        revision=0,
+        spec=_NO_SPEC,
+        created_wall_ms=0,
+        changed_wall_ms=0,
+        changed_by="",
+        settled_ms=0,
+    )

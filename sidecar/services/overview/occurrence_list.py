@@ -1,0 +1,137 @@
+"""Lists occurrences, of one job or across jobs."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterator, Sequence
+from itertools import chain
+
+from google.protobuf.message import Message
+from tenure.v1 import job_pb2, lease_pb2
+
+from sidecar.core.coordination.records import Record
+from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState
+from sidecar.core.kernel import field_bounds
+from sidecar.core.machine import Machine
+from sidecar.services.calls import fields as check
+from sidecar.services.calls.all_tenants import list_across_tenants
+from sidecar.services.calls.caller import Answer, Caller, allows_empty_tenant
+from sidecar.services.calls.pages import Page
+from sidecar.services.calls.resource import Resource
+from sidecar.services.occurrences import hash_trigger_key, trigger_record_key
+from sidecar.services.progress import list_entries
+from sidecar.services.translate.doubts import DoubtKind, kind_of
+from sidecar.services.translate.job_views import Views
+
+DOUBTS_MAX = 200
+_NAME_FORM = r"-?\d{1,18}/\d{1,18}/.*"
+
+
+class OccurrenceLists(Resource):
+    def _set_up(self) -> None:
+        self._views = Views(self._runtime)
+
+    @allows_empty_tenant
+    def list_occurrences(self, request: job_pb2.ListOccurrencesRequest, caller: Caller, answer: Answer) -> None:
+        if request.newest_first:
+            self._list(request, caller, answer)
+        else:
+            self._list_by_tenant(request, caller, answer)
+
+    def _list(self, request: job_pb2.ListOccurrencesRequest, caller: Caller, answer: Answer) -> None:
+        query = _Query(self._machine, request)
+        page = Page(("occurrences", caller.tenant, *query.scope), request.page_size, request.page_token, _NAME_FORM)
+
+        def convert(row: Occurrence) -> job_pb2.Occurrence:
+            occurrence = self._views.occurrence(row, listed=True)
+            if doubts := query.find_doubts(row)[:DOUBTS_MAX]:
+                occurrence.progress.entries.extend(list_entries(self._machine, [*doubts], self._views.now_ms()))
+            return occurrence
+
+        def produce(info: lease_pb2.ReadInfo) -> Message:
+            if request.newest_first:
+                rows = query.walk_by_time([caller.tenant] if caller.tenant else sorted(caller.tenants), page.after)
+            else:
+                rows = query.walk_by_job(caller.tenant, page.after)
+            items = page.scan(rows, query.position_of, query.matches, convert)
+            return job_pb2.ListOccurrencesResponse(occurrences=items, next_page_token=page.next_token, read=info)
+
+        self._read(request, caller, answer, produce)
+
+    _list_by_tenant = list_across_tenants("occurrences")(_list)
+
+
+class _Query:
+    """The filters and the order of one request."""
+
+    def __init__(self, machine: Machine, request: job_pb2.ListOccurrencesRequest) -> None:
+        self._machine = machine
+        self._job = check.job_name(request.job, "job") if request.job else ""
+        self._prefix = "" if self._job else check.text(request.job_prefix, "prefix", field_bounds.NAME_BYTES_MAX)
+        self._state = OccurrenceState(request.state) if check.enum(request, "state", required=False) else None
+        self._since_ms = check.wall_ms(request.ended_since_wall_ms, "ended_since_wall_ms")
+        key = check.text(request.trigger_key, "trigger_key", field_bounds.KEY_BYTES_MAX)
+        self._key_hash = key and hash_trigger_key(key)
+        self._doubt = _read_doubt(request.doubt) if request.HasField("doubt") else None
+        self._held = request.held_only or self._doubt is not None
+        self._by_time = request.newest_first
+        # Unused filters are left out, so that nodes of earlier releases accept the same page tokens.
+        self.scope = [self._job, str(request.state), str(self._held)]
+        if self._prefix or self._since_ms:
+            self.scope += [self._prefix, str(self._since_ms)]
+        if self._key_hash or self._doubt or self._by_time:
+            self.scope += [self._key_hash, str(self._by_time), *map(str, self._doubt or ())]
+
+    def matches(self, row: Occurrence) -> bool:
+        if self._state not in (None, row.state) or row.ended_wall_ms < self._since_ms or (self._held and not row.held):
+            return False
+        return self._doubt is None or bool(self.find_doubts(row))
+
+    def find_doubts(self, row: Occurrence) -> list[Record]:
+        doubts = self._machine.doubts_of(row) if self._held else ()
+        return [each for each in doubts if self._doubt in (None, kind_of(each))]
+
+    def position_of(self, row: Occurrence) -> str:
+        name = f"{row.tenant}/{row.job}" if self._by_time else row.job
+        return f"{row.due_ms}/{row.sequence}/{name}"
+
+    def walk_by_job(self, tenant: str, after: str) -> Iterator[Occurrence]:
+        """Yield the occurrences after a page position, ordered by job name and then newest first."""
+        reached, before = _parse_position(after)
+        for name in [self._job] if self._job else chain([reached], self._list_jobs(tenant, reached)):
+            yield from self._walk(tenant, name, before if name == reached else None)
+
+    def walk_by_time(self, tenants: Sequence[str], after: str) -> Iterator[Occurrence]:
+        """Yield the occurrences after a page position, newest first. Ties are ordered by tenant and job."""
+        reached, before = _parse_position(after)
+        last = tuple(reached.split("/", 1))
+        including = before and (before[0], before[1] + 1)
+        walks = (
+            self._walk(tenant, name, including if (tenant, name) > last else before)
+            for tenant in tenants
+            for name in ([self._job] if self._job else self._list_jobs(tenant, ""))
+        )
+        return iter(heapq.merge(*walks, key=lambda row: (-row.due_ms, -row.sequence)))
+
+    def _list_jobs(self, tenant: str, after: str) -> Iterator[str]:
+        return self._machine.jobs_with_history(tenant, self._prefix, after, held=self._held)
+
+    def _walk(self, tenant: str, job: str, before: tuple[int, int] | None) -> Iterator[Occurrence]:
+        if not self._key_hash:
+            return self._machine.walk_occurrences(tenant, job, before, held=self._held)
+        record = self._machine.record(tenant, trigger_record_key(job, self._key_hash))
+        row = self._machine.occurrence(*record.triggered) if record and record.triggered else None
+        return iter([row] if row and (before is None or (row.due_ms, row.sequence) < before) else [])
+
+
+def _read_doubt(doubt: job_pb2.DoubtKind) -> DoubtKind:
+    check.enum(doubt, "cause")
+    return DoubtKind(check.text(doubt.function, "doubt.function", field_bounds.INFO_FIELD_BYTES_MAX), doubt.cause)
+
+
+def _parse_position(after: str) -> tuple[str, tuple[int, int] | None]:
+    """Parse a page position into the job name and (due time, sequence)."""
+    if not after:
+        return "", None
+    due_ms, sequence, job = after.split("/", 2)
+    return job, (int(due_ms), int(sequence))
