@@ -250,30 +250,6 @@ test("a provider's own 500 is free, and defers a patient run", async () => {
   assert.equal((await useOf("down")).spent, 0);
 });
 
-test("after three unconfirmed failures, runs wait without sending", async () => {
-  for (const fault of ["reset", { status: 504, error: { message: "late" } }] satisfies Fault[]) {
-    const model = `down-${handlers.size}`;
-    const { all } = callers({ price: PRICE }, { model });
-    server.bill.requests = 0;
-    for (const call of [all.chat, all.aiChat, all.aiChatStream]) {
-      server.faults.push(fault);
-      assert.equal((await runJob(patient(call), WAITS)).state, "retrying");
-    }
-    const name = limitName(`${server.url}/v1/chat/completions`, model);
-    await eventually(async () => {
-      const { limits } = await operator.unary(LimitService.method.listLimits, {});
-      return limits.some((each) => each.name === name);
-    });
-    await holdLimit(operator, name, 3_600_000); // The first pause may end before a slow test does.
-    for (const call of [all.chat, all.aiChat, all.aiChatStream, patient(all.chatStream)]) {
-      const { state, error } = await runJob(call, WAITS);
-      assert.equal(state, "retrying");
-      assert.match(error ?? "", /has not answered recent requests/);
-    }
-    assert.equal(server.bill.requests, 3);
-  }
-});
-
 test("failed attempts that only replay cost nothing", async () => {
   await setBudget("replays", 1);
   let job = "";
@@ -781,4 +757,29 @@ test("a deployment or a router is priced as the model that it is mapped to", asy
     await callers({ models, provider: "openrouter" }, { model: "openrouter/auto" }).all.chat();
   };
   assert.equal((await succeed(work, { maxCost: 1 })).cost.usd, billed());
+});
+
+// This comes last, because its holds would show in the other tests' lists of limits.
+test("after three unconfirmed failures, runs wait without sending", async () => {
+  for (const fault of ["reset", { status: 504, error: { message: "late" } }] satisfies Fault[]) {
+    const model = `down-${handlers.size}`;
+    const { all } = callers({ price: PRICE }, { model });
+    server.bill.requests = 0;
+    for (const call of [all.chat, all.aiChat, all.aiChatStream]) {
+      server.faults.push(fault);
+      assert.equal((await runJob(patient(call), WAITS)).state, "retrying");
+    }
+    const name = limitName(`${server.url}/v1/chat/completions`, model);
+    await eventually(async () => {
+      const { limits } = await operator.unary(LimitService.method.listLimits, {});
+      return limits.some((each) => each.name === name);
+    });
+    await holdLimit(operator, name, 3_600_000); // The first pause may end before a slow test does.
+    for (const call of [all.chat, all.aiChat, all.aiChatStream, patient(all.chatStream)]) {
+      const { state, error } = await runJob(call, WAITS);
+      assert.equal(state, "retrying");
+      assert.match(error ?? "", /has not answered recent requests/);
+    }
+    assert.equal(server.bill.requests, 3);
+  }
 });
