@@ -171,7 +171,10 @@ ALLOWED: list[tuple[str, tuple[str, ...]]] = [
         ),
     ),
     ("sidecar.text", ("sidecar.text", "sidecar.core.jobs.reasons", "tenure._escaping")),
-    ("sidecar.story", ("tenure.v1", "sidecar.core.jobs.reasons", "sidecar.story", "sidecar.text")),
+    (
+        "sidecar.story",
+        ("tenure.v1", "sidecar.core.jobs.reasons", "sidecar.core.kernel.field_bounds", "sidecar.story", "sidecar.text"),
+    ),
     (
         "sidecar.files",
         (
