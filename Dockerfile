@@ -16,7 +16,7 @@ WORKDIR /src
 RUN python3 -m venv /opt/tenure
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1
 COPY clients/python/src /src/clients/python/src
-COPY docs/operate/runbook-sidecars.md docs/operate/runbook-jobs.md /src/docs/operate/
+COPY docs/operate/on-call.md docs/operate/runbook-sidecars.md docs/operate/runbook-jobs.md /src/docs/operate/
 COPY examples /src/examples
 COPY sidecar /src/sidecar
 COPY pyproject.toml README.md LICENSE /src/

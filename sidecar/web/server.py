@@ -50,7 +50,7 @@ TYPES = {
 # The runbooks are in the package if Tenure is installed, and in the repository if it runs from a checkout.
 PACKAGED, CHECKOUT = (Path(__file__).resolve().parents[number] for number in (1, 2))
 DOCS = max((PACKAGED / "packaged" / "docs", CHECKOUT / "docs"), key=Path.exists) / "operate"
-RUNBOOKS = ("runbook-jobs.md", "runbook-sidecars.md")
+RUNBOOKS = ("on-call.md", "runbook-jobs.md", "runbook-sidecars.md")
 HEADERS = (
     (
         "Content-Security-Policy",

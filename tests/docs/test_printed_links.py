@@ -18,7 +18,7 @@ pytestmark = pytest.mark.process
 SHIPPED = ("sidecar", "clients/python/src", "clients/typescript/src", "clients/*/README.md", "proto", "deploy")
 PAGE_LINK = r"docs/[A-Za-z0-9_/-]+\.md(#[A-Za-z0-9_-]+)?"
 # The dashboard renders the runbooks, and the alert rules link to them there.
-DASHBOARD_LINK = r"#/(runbook|cluster)/[A-Za-z0-9_-]+"
+DASHBOARD_LINK = r"#/(oncall|runbook|cluster)/[A-Za-z0-9_-]+"
 VERSIONS = [*RELEASES, "today"]
 MOVES = read_moves(ROOT / "docs")
 

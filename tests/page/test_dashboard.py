@@ -347,6 +347,10 @@ async def test_forgotten_due_time_is_backfilled_only_if_confirmed(
 async def test_alert_links_to_its_runbook_section(browser: Browser, server: DashboardServer) -> None:
     page = await open_dashboard(browser, server)
     await page.locator("li.need").get_by_role("link", name="What to do").click()
+    await expect(page.locator("h2:focus")).to_have_text("Occurrences failed")
+    await page.get_by_role("link", name="Add the result").click()
+    await expect(page.locator("h2:focus")).to_have_text("Add a missing result")
+    await page.goto(f"http://127.0.0.1:{server.port}/#/runbook/TenureJobFailed")
     await expect(page.locator("h3:focus")).to_have_text("TenureJobFailed")
     await expect(page.locator("article")).not_to_contain_text("<!--")
     await page.get_by_role("link", name="look up the reason").click()

@@ -9,21 +9,15 @@ import { settleGroup } from './occurrence/selection.js'
 import { describeRejections, listMembers, retryGroup, sendAll } from './retry.js'
 import { number, renderTime, renderTimes } from './units.js'
 
-// The section of the runbook for each cause.
+// The section of the on-call page for each cause. Every other cause keeps a job from running on time.
 const SECTIONS = {
-  HELD: 'TenureJobHeld',
-  FAILED: 'TenureJobFailed',
-  MISSED: 'TenureJobMissed',
-  AUTOMATIC_PAUSE: 'TenureJobFailed',
-  BUDGET_MISSING: 'why-did-it-not-run',
-  BUDGET_EXHAUSTED: 'TenureBudgetSpent',
-  NO_WORKER: 'TenureJobWithoutWorker',
-  NO_FREE_SLOT: 'TenureJobLate',
-  WAITING: 'TenureJobLate',
-  OVERDUE: 'TenureJobNotDoneInTime',
+  HELD: '#/oncall/occurrences-are-held',
+  FAILED: '#/oncall/occurrences-failed',
+  AUTOMATIC_PAUSE: '#/oncall/occurrences-failed',
+  BUDGET_EXHAUSTED: '#/oncall/a-budget-is-exhausted',
 }
-const whatToDo = name => name && h('a', { href: `#/runbook/${name}` }, 'What to do')
-export const runbookLink = ({ cause = '' }) => whatToDo(SECTIONS[cause.replace('JOB_CAUSE_', '')])
+const whatToDo = href => h('a', { href }, 'What to do')
+export const runbookLink = ({ cause }) => cause && whatToDo(SECTIONS[cause.replace('JOB_CAUSE_', '')] ?? '#/oncall/a-job-is-late-or-did-not-run')
 
 const budgetName = (tenant, name) => tenant ? `${tenant}/${name}` : name
 const budgetOf = group => group.budget && budgetName(!group.fleetBudget && group.example.tenant, group.budget)
@@ -51,7 +45,7 @@ const nodeRow = (node, nodes) => row({
   subject: [h('b', null, `Node ${node.nodeId}`), !node.connected && node.heardWallMs && soft('last report ', renderTime(node.heardWallMs))],
   diagnosis: [h('p', null, node.connected ? node.notReadyReason : 'Check its machine and its network, and start its sidecar if it has stopped.'),
     soft(`${nodes.filter(each => each.connected).length} of ${pluralize(nodes.length, 'node')} reachable. Jobs run as long as a majority is.`)],
-  actions: whatToDo(node.connected ? 'TenureNotReady' : 'TenureAway'),
+  actions: whatToDo('#/oncall/a-node-is-down'),
 })
 
 const raiseButton = (budget, subject, reload) => canAct() && budget && button('Raise the budget…', () => raise(budget, reload), subject)

@@ -20,7 +20,7 @@ let currentAddress = '', lastResponseAt = 0, latestRequest = 0, liveTimer = 0, r
 function route() {
   const [, page, ...rest] = location.hash.split('/')
   const of = rest.map(part => /%(?![0-9a-f]{2})/i.test(part) ? part : decodeURIComponent(part))
-  if (page === 'runbook' || page === 'cluster') return [runbook, page, ...of]
+  if (Object.hasOwn(runbook.FILES, page)) return [runbook, page, ...of]
   if (page === 'budgets') return [budgets]
   if (page === 'occurrences') return [occurrences, ...of]
   if (page === 'leases') return [leases]

@@ -2,7 +2,7 @@
 
 import { h } from './dom.js'
 
-const FILES = { runbook: 'runbook-jobs.md', cluster: 'runbook-sidecars.md' }
+export const FILES = { oncall: 'on-call.md', runbook: 'runbook-jobs.md', cluster: 'runbook-sidecars.md' }
 const texts = {}
 
 export async function load(page, section = '') {
