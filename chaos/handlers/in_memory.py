@@ -15,8 +15,8 @@ from typing import Any, cast
 from tenure._connection import causes
 from tenure._connection.connection import Connection
 from tenure._effects.drivers import run_blocking
+from tenure._marks import Suspension
 from tenure._runtime.spawned import SpawnTracker
-from tenure._runtime.suspensions import Suspension
 from tenure._worker.reports import Reports
 from tenure.run import Run, SyncRun, enter, state_of
 from tenure.testing._explore.connection import MemoryConnection

@@ -2,7 +2,7 @@
 
 from enum import Enum
 
-__all__ = ["Mark"]
+__all__ = ["HandedOver", "Mark", "Suspension"]
 
 
 class Mark(Enum):
@@ -24,3 +24,11 @@ class Mark(Enum):
 
     def is_on(self, error: BaseException) -> bool:
         return vars(error).get(self.value) is True
+
+
+class Suspension(BaseException):
+    """Ends an attempt between two calls. Like a cancellation, it passes through ``except Exception``."""
+
+
+class HandedOver(Suspension):
+    """Ends an attempt on a replica that is stopping."""

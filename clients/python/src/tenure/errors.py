@@ -16,7 +16,7 @@ from google.protobuf.message import DecodeError, Message
 
 from tenure._compat.forwarding import forward_old_names
 from tenure._escaping import escape_lines
-from tenure._runtime.suspensions import Suspension
+from tenure._marks import Suspension
 from tenure.v1 import error_pb2
 
 __all__ = [

@@ -34,12 +34,12 @@ from tenure._effects.idempotency import InDoubt, effect_options
 from tenure._effects.serialization import JsonSerializer
 from tenure._effects.state import RunState
 from tenure._effects.unawaited import CHECKPOINT_CALL, as_coroutine_function
+from tenure._marks import HandedOver
 from tenure._metering.notices import warn_once
 from tenure._providers.errors import Verdict, find_delay, has_left_limit, mark_left_limit
 from tenure._providers.retry_after import Answer
 from tenure._runtime.host_process import pass_to_thread_pools
 from tenure._runtime.spawned import SpawnTracker
-from tenure._runtime.suspensions import HandedOver
 from tenure.budgets import Reservation, amounts, warn_unreadable
 from tenure.dedup import Classify, ErrorOutcome
 from tenure.durations import Seconds

@@ -25,7 +25,7 @@ from tenure._effects.path import POLL_S
 from tenure._effects.replay.journal import Outcome, StoppedCall
 from tenure._effects.state import RunState
 from tenure._effects.turns import Turn
-from tenure._runtime.suspensions import HandedOver
+from tenure._marks import HandedOver
 
 __all__ = ["check_may_start", "wait_for_cancellation"]
 

@@ -22,7 +22,7 @@ from tenure._effects.replay.order import Position, Rank
 from tenure._effects.replay.trails import current_trail, find_trail
 from tenure._effects.state import RunState
 from tenure._effects.tracebacks import identify_error, list_causes
-from tenure._runtime.suspensions import Suspension
+from tenure._marks import Suspension
 
 __all__ = ["Turn"]
 

@@ -39,7 +39,7 @@ from tenure._loops.identity import digest_texts, plain_values
 from tenure._loops.numbering import Numbering, Place
 from tenure._loops.prompts import Prompt
 from tenure._loops.tools import Kind, ToolCall, find_stop, tool_key
-from tenure._runtime.suspensions import Suspension
+from tenure._marks import Suspension
 from tenure.effects import find_run
 from tenure.v1 import job_pb2
 

@@ -27,7 +27,7 @@ from tenure._effects.idempotency import TOOL_OPTIONS
 from tenure._effects.state import RunState
 from tenure._effects.steps import Step
 from tenure._effects.turns import Turn
-from tenure._runtime.suspensions import Suspension
+from tenure._marks import Suspension
 from tenure._worker.handler_errors import unwrap
 from tenure.run import Permanent, Retry
 from tenure.v1 import job_pb2

@@ -9,6 +9,7 @@ from __future__ import annotations
 from contextvars import ContextVar
 
 from tenure import errors
+from tenure._marks import Suspension
 from tenure._metering.rejections import rejection_in
 from tenure._providers.error_outcomes import IN_DOUBT, NOT_DONE, outcome_of, outcome_of_response, outcome_of_status
 from tenure._providers.errors import classify, is_own_error
@@ -16,7 +17,6 @@ from tenure._providers.names import is_model_request
 from tenure._providers.retry_after import attribute, headers_of, status_of
 from tenure._runtime.host_process import OnRequestEnd, pass_to_thread_pools, watch_requests
 from tenure._runtime.sent_requests import SentRequest
-from tenure._runtime.suspensions import Suspension
 
 __all__ = ["RequestLog", "cause_of", "current_logs", "was_rejected"]
 

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from tenure import errors
-from tenure._marks import Mark
+from tenure._marks import Mark, Suspension
 from tenure._metering.rejections import rejection_in
 from tenure._providers.errors import WITHHELD, classify
-from tenure._runtime.suspensions import Suspension
 from tenure.run import NotNow, Permanent, Retry
 
 __all__ = ["is_deferral", "is_deferred", "unwrap"]

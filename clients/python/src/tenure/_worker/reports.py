@@ -42,10 +42,9 @@ from tenure._connection.session import ACKNOWLEDGE, COMPLETE_RUN, FAIL_RUN, Kind
 from tenure._effects.arguments import shorten
 from tenure._effects.state import RunState
 from tenure._effects.unawaited import CHECKPOINT_CALL
-from tenure._marks import Mark
+from tenure._marks import HandedOver, Mark
 from tenure._metering.notices import warn_once
 from tenure._providers.deferrals import delay_source, find_hold
-from tenure._runtime.suspensions import HandedOver
 from tenure._worker.endings import check_success, close_journal
 from tenure._worker.handler_errors import is_deferral, unwrap
 from tenure._worker.rehearsals import choose_requests, explain_withheld
