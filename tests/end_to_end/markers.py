@@ -39,7 +39,7 @@ def words(text: str) -> frozenset[str]:
 # Fields that hold no free text: ids that the cluster has issued, and values with a fixed format.
 NOT_FREE_TEXT = words("""
     tenant trusted_tenants session_id to_session_id run_id approval_id switch_id reason_for_switch_id link socket_id
-    id sha256 traceparent cron zone exclude expected_by page_token
+    id sha256 traceparent cron zone exclude expected_by page_token lost_session_id
 """)
 # Fields that the viewers of the same tenant may read.
 NOT_SECRET = words("""
