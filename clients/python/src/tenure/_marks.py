@@ -1,4 +1,4 @@
-"""The marks that one part of the client leaves on an exception for another part."""
+"""The marks that one part of the client leaves on an exception for another part, and the suspensions."""
 
 from enum import Enum
 

@@ -112,9 +112,8 @@ class RunState:
         self.requests: dict[str, job_pb2.ActionRequest] = {}
         # The attempts at effects whose outcome the cluster may not know yet.
         self.open_effects: set[Any] = set()
-        self.last_tries: dict[
-            str, int
-        ] = {}  # for each effect's key, the number of the last try that this run has begun
+        # For each effect's key, the number of the last try that this run has begun.
+        self.last_tries: dict[str, int] = {}
         self.stopping = Stopping()
         self.has_raised_wait = False  # true once the handler may have caught AwaitingApproval
         self.replayed_step = self.ended = False

@@ -219,7 +219,8 @@ def is_present(target: object, edit: Edit, value: Any) -> bool:
                 return bool(parts[key : key + len(value)] == value)
             case "splice":
                 start, end, length = key
-                return len(parts) == length - (end - start) + len(value) and parts[start : start + len(value)] == value
+                has_new_length = len(parts) == length - (end - start) + len(value)
+                return bool(has_new_length and parts[start : start + len(value)] == value)
             case "add":
                 return bool(parts.issuperset(value))
             case "discard":

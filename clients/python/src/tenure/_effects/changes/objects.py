@@ -46,7 +46,7 @@ BUFFER_BYTES_MAX = 4_000_000
 _MACHINERY = {"asyncio", "_asyncio", "concurrent", "threading", "_thread", "logging", "unittest", "random"}
 _EXTRA = "__pydantic_extra__"
 
-layout_of = functools.lru_cache(maxsize=1_024)(Layout)
+layout_of: Callable[[type], Layout] = functools.lru_cache(maxsize=1_024)(Layout)
 
 
 def read_parts(value: Any) -> Any:

@@ -162,8 +162,8 @@ class Tracker:
     def is_shared(self, values: Iterable[object]) -> bool:
         """Return whether another run may use one of these objects."""
         ids = set(map(id, values))
-        others = (root.first for each in _roots.copy() if (root := each()) and root.run is not self.identity)
-        return any(not each.keys().isdisjoint(ids) for each in itertools.chain([self.older], others))
+        others = (root.first.keys() for each in _roots.copy() if (root := each()) and root.run is not self.identity)
+        return not self.older.keys().isdisjoint(ids) or any(not each.isdisjoint(ids) for each in others)
 
     def mark(self, label: str, roots: Sequence[Root], targets: list[object]) -> None:
         mark = Mark(_tick(), [each.first_digest for each in roots], [each.value for each in roots], targets)

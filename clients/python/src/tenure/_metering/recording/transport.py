@@ -117,14 +117,14 @@ class Recording:
             with step.run.account.saving(step.key):
                 tape = await self._fetch(self._request)
         except RequestFailed as error:
-            if self._response.status_code in EXPIRED and background.pop(self._url, None):
+            if self._response.status_code in EXPIRED and background.pop(self._url, False):
                 step.fail(str(error))
             return self._response
         if tape.is_success:
             stored = tape.pack(step.identity.dates, self._url.rpartition("/")[2])
             await step.save(self._driver, stored)
             background[self._url] = stored
-        elif tape.has_failed and background.pop(self._url, None):
+        elif tape.has_failed and background.pop(self._url, False):
             step.fail("the background response has failed")
         return self._response
 
