@@ -49,6 +49,7 @@ class ResolveAs(StrEnum):
     RETRY = "retry"
     FORGET = "forget"
     NEW_PATH = "new-path"
+    STOPPED_BEFORE = "stopped-before"
 
 
 @calling
@@ -148,8 +149,9 @@ async def resolve(
             "--as",
             metavar="OUTCOME",
             parser=OneOf(ResolveAs),
-            help="The outcome: completed, failed, retry (it may run again), forget (frees the key) or new-path (like "
-            "retry, and a changed handler need no longer reach its earlier effects).",
+            help="The outcome: completed, failed, retry (it may run again), forget (frees the key), new-path (like "
+            "retry, and a changed handler need no longer reach its earlier effects) or stopped-before (like retry, "
+            "and after a restore, the remaining effects of its occurrence have not happened either).",
         ),
     ] = None,
     attempt: Annotated[
@@ -201,9 +203,11 @@ async def resolve(
     request = dedup_pb2.ResolveRecordRequest(
         tenant=target.tenant, key=key or "", attempt=attempt or 0, result=result.encode(), error=error, actor=actor,
         reason=reason or "", request_id=calls.new_request_id(), new_path=as_ is ResolveAs.NEW_PATH,
+        stopped_before=as_ is ResolveAs.STOPPED_BEFORE,
     )  # fmt: skip
     if as_:
-        request.resolution = dedup_pb2.Resolution.Value(f"RESOLUTION_{'RETRY' if request.new_path else as_.name}")
+        resolution = ResolveAs.RETRY if request.new_path or request.stopped_before else as_
+        request.resolution = dedup_pb2.Resolution.Value(f"RESOLUTION_{resolution.name}")
         if not is_selection:
             await _resolve_one(target, request, as_, yes=yes)
             return
@@ -253,6 +257,8 @@ async def _resolve_one(target: Target, request: dedup_pb2.ResolveRecordRequest, 
         output.line("It has no result, so the agent receives None. To add one, repeat this command with --result JSON.")
     elif request.new_path and record.cleared:
         output.line("It may start, and the handler need no longer reach the effects of its earlier attempts.")
+    elif request.stopped_before and found and found[0].restored:
+        output.line("This sidecar's release has taken that as --as retry, so the next effect is held too.")
     if found:
         output.lines(continuation_lines(*found, target.connection_flags, key))
 

@@ -63,6 +63,7 @@ from sidecar.core.jobs.limits.shared_limits import SharedLimits
 from sidecar.core.jobs.limits.start_rate import StartRate
 from sidecar.core.jobs.restored import Restored, next_safe_value
 from sidecar.core.jobs.runs.ends import RunEnds
+from sidecar.core.jobs.runs.progress import Progress
 from sidecar.core.jobs.runs.starts import RunStarts
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Event, Kind
@@ -292,6 +293,8 @@ class Machine(Reads):
         last_token = mark.first_token - 1 if mark.first_token else next_safe_value(self.last_token, wall_ms)
         self._leases.last_token = max(self.last_token, last_token)
         self._switches.kill_epoch = next_safe_value(self.kill_epoch, wall_ms)
+        if self._context.has(Feature.RESTORE_ANSWERS):
+            self._context.part(Progress).doubt_running_effects()
         self._ends.forget_outcomes()
         if self._context.has(Feature.SAFE_REPEATS):
             self._occurrences.withdraw_statements()

@@ -119,6 +119,7 @@ class Records(Resource):
             error=check.text(request.error, "error", field_bounds.ERROR_BYTES_MAX),
             **caller.attribution(request),
             new_path=request.new_path,
+            stopped_before=request.stopped_before,
         )
 
         def build_response(result: results.Done) -> Message:

@@ -10,6 +10,6 @@ FALLBACK = (
 )
 AFTER_BACKUP = "may have run after the backup that this cluster was restored from."
 RESTORED = (
-    "In a retry, each effect that the backup has no record of is in doubt, and is not repeated until it is settled. "
-    "If you have checked that nothing ran after the backup, add --nothing-since-backup."
+    "In a retry, each effect that the backup has no record of is in doubt, until you answer that the old cluster "
+    "stopped before one of them."
 )

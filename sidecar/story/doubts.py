@@ -17,7 +17,8 @@ from sidecar.story import actions, cautions, facts
 _HAPPENED = Action(
     name="happened",
     label="It happened",
-    text="If it happened, it is not repeated. You can give its result. Without one, the handler receives None.",
+    text="If it happened, it is not repeated. You can give its result. Without one, the handler receives None, and a "
+    "model is told that its tool succeeded.",
     takes_result=True,
     resolve_record=ResolveRecordRequest(resolution=RESOLUTION_COMPLETED, reason="checked: it happened"),
 )
@@ -32,6 +33,15 @@ _FAILED = Action(
     label="Do not try again",
     text="If it would only fail again, or a fallback has replaced it, it is left undone. Its caller gets an error.",
     resolve_record=ResolveRecordRequest(resolution=RESOLUTION_FAILED, reason="checked: it must not be tried again"),
+)
+_STOPPED_BEFORE = Action(
+    name="stopped_before",
+    label="The old cluster stopped before it",
+    text="If neither it nor any remaining effect of its occurrence happened, they run without new questions. Any that "
+    "did happen is repeated, so check parallel work too.",
+    resolve_record=ResolveRecordRequest(
+        resolution=RESOLUTION_RETRY, stopped_before=True, reason="checked: the old cluster stopped before it"
+    ),
 )
 _SAME_WORK = Action(
     name="happened",
@@ -99,7 +109,11 @@ class _Doubt(NamedTuple):
 _DOUBTS = {
     job_pb2.DOUBT_CAUSE_AGENT_LOST: _Doubt("its agent was lost while it ran", _OUTCOMES, (_ONLY_READS,)),
     job_pb2.DOUBT_CAUSE_ERROR: _Doubt("it raised an error or was cancelled", _OUTCOMES, (_ONLY_READS,)),
-    job_pb2.DOUBT_CAUSE_RESTORED: _Doubt("it may have happened after the restored backup", _OUTCOMES),
+    job_pb2.DOUBT_CAUSE_RESTORED: _Doubt(
+        why="it may have happened after the restored backup",
+        notes=("Each later effect of the occurrence is held too, until you answer where the old cluster stopped.",),
+        answers=(_HAPPENED, _STOPPED_BEFORE, _NOT_HAPPENED, _FAILED),
+    ),
     job_pb2.DOUBT_CAUSE_CHANGED_CALL: _Doubt(
         why="it may be an earlier call in another form",
         heading="new call",

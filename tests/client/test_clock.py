@@ -56,6 +56,15 @@ def test_dead_sidecar_does_not_shorten_validity() -> None:
     assert state.safe_until == pytest.approx(114.85)
 
 
+def test_remaining_time_allows_for_an_unnoticed_exit() -> None:
+    state = validity()
+    state.renewed(100.05, 15_000)
+    state.disconnected(101.0)
+    assert state.describe_remaining(101.0) == "up to 13.9 s (1.0 s unless the sidecar has exited)"
+    state.sidecar_gone(101.0)
+    assert state.describe_remaining(101.0) == "up to 13.9 s"
+
+
 def test_sidecar_death_does_not_undo_earlier_disconnect() -> None:
     state = validity()
     state.renewed(100.0, 15_000)

@@ -15,6 +15,7 @@ import {
 import { z } from "zod";
 import { type DurableOptions, durable } from "../src/ai/index.js";
 import { effect, meteredFetch, NotDone, NotNow, RecordUnknown, type Run, step } from "../src/index.js";
+import { SETTLED } from "../src/loops/tools.js";
 import { runHandler } from "../src/testing/index.js";
 import { settle, start } from "./support/occurrences.js";
 import { runAgain, runScript, using } from "./support/scripts.js";
@@ -357,7 +358,18 @@ describe("tools", { concurrency: true }, () => {
     const [, key = ""] = /at "([^"]+)" is in doubt/.exec(job.lines.join()) ?? [];
     await sidecar.cli("dedup", "resolve", key, "--as", "completed", "--attempt", "1", "--reason", "checked");
     await eventually(async () => (await job.ended()).state === "succeeded");
-    assert.deepEqual([shop.paid, shop.done, shop.told], [[0, 1], ["ticket"], ["null"]]);
+    assert.deepEqual([shop.paid, shop.done, shop.told], [[0, 1], ["ticket"], [SETTLED]]);
+  });
+
+  test("a wrapped tool that is settled as done tells the model so", async (t) => {
+    const { shop, settings } = await setUp(t, [["act"]]);
+    const { act } = only(effect("act", async (_: Words) => assert.fail("no answer")));
+    const tools = { act: { ...act, toModelOutput: () => ({ type: "text", value: "order undefined" }) } };
+    const job = await start(t, sidecar, () => generate({ ...settings, tools }));
+    assert.ok((await job.ended()).held);
+    await settle(t, sidecar, job.name, "completed");
+    await eventually(async () => (await job.ended()).state === "succeeded");
+    assert.deepEqual(shop.told, [SETTLED]);
   });
 
   test("a generator streams live, and replays its last value", async (t) => {

@@ -103,7 +103,8 @@ def verify(
         output.print_json(facts)
         return
     print(f"{'the backup' if str(file) == '-' else file} is intact, and this release can restore it")
-    print(f"cluster   {header.cluster_id}, saved {display.wall(facts['saved_wall_ms'])} by node {header.node_id}")
+    print(f"cluster   {header.cluster_id}, saved by node {header.node_id}")
+    print(f"state     as of {display.wall(facts['state_wall_ms'])}; anything later is missing")
     print(f"release   {header.release or 'not known'}; feature level {machine.level}")
     kept = ("job", "occurrence", "lease", "record")
     print(f"holds     {', '.join(display.pluralize(facts[f'{noun}s'], noun) for noun in kept)}")
@@ -130,6 +131,8 @@ def summarize_backup(header: Header, machine: Machine) -> dict[str, Any]:
         "release": header.release,
         "feature_level": machine.level,
         "saved_wall_ms": header.wall_ms or machine.stamp.wall_ms,
+        # A node that has fallen behind saves an old state, so only this time says what the backup lacks.
+        "state_wall_ms": machine.stamp.wall_ms,
         **{name: counts[name] for name in kept},
         "tenants": sorted({tenant for usage in machine.usage.values() for tenant in usage.used if tenant}),
         "last_token": machine.last_token,
@@ -187,15 +190,17 @@ def restore(context: click.Context) -> None:
         raise UsageError(message)
     # Every node must store an identical record of the restore, so the record contains neither the user's name nor the
     # current time.
-    saved = display.wall(header.wall_ms or machine.stamp.wall_ms)
+    as_of = display.wall(machine.stamp.wall_ms)
     mark = Restored(
-        "tenure backup restore", f"restored from a backup of {saved}: review 'tenure job held', then resume", first
+        "tenure backup restore", f"restored from a backup of {as_of}: review 'tenure job held', then resume", first
     )
     try:
         restoring.restore(settings, header, machine, mark)
     except StoreError as error:
         raise CliError(str(error), reason="STORE") from error
     print(f"{settings.data_dir} is ready for node {settings.node_id} of the new cluster {settings.cluster_id}")
+    if given.file:
+        print(f"Its state is as of {as_of}. Anything later is missing.")
     others = ", ".join(settings.peer_ids)
     if others:
         print(f"Do the same, with the same file, for {others}. Then start all of them.")
@@ -228,6 +233,9 @@ def describe_restored(machine: Machine) -> list[str]:
     ]
     retry = ["To continue it (effects that the backup does not record are in doubt, and are not repeated):"]
     retry += [f"  tenure job retry '{tenant}/*' --state held --reason '...'" for tenant in tenants if held[tenant]]
-    retry.append("Add --nothing-since-backup if you have checked that this work did nothing after the backup.")
+    answer = [
+        "Each occurrence is held at its first such effect. To answer whether the old cluster stopped before it:",
+        *(f"  tenure dedup resolve --cause restored --tenant {tenant}" for tenant in tenants if held[tenant]),
+    ]
     # A kill switch makes retries fail, so in that case list the resume command before the retry commands.
-    return [*lines, *resume, *retry] if killed else [*lines, *retry, *resume]
+    return [*lines, *resume, *retry, *answer] if killed else [*lines, *retry, *resume, *answer]

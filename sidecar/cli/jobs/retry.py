@@ -47,7 +47,8 @@ async def retry(
         bool,
         Option(
             "--nothing-since-backup",
-            help="After a restore: you checked that the work did nothing after the backup, so no effect is in doubt.",
+            help="After a restore: you checked that the work did nothing after the backup's state, whose time "
+            "'backup verify' prints. No effect is then in doubt.",
         ),
     ] = False,
     from_step: Annotated[

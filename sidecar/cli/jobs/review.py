@@ -90,6 +90,8 @@ def command(action: story_pb2.Action, occurrence: job_pb2.Occurrence, flags: str
 
 def outcome_of(request: dedup_pb2.ResolveRecordRequest) -> str:
     """Return the value of --as that stands for the request."""
+    if request.stopped_before:
+        return "stopped-before"
     return "new-path" if request.new_path else display.enum(request, "resolution")
 
 

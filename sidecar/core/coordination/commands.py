@@ -314,6 +314,7 @@ class ResolveRecord(Command, frozen=True, tag=33):
     actor: Actor = ""
     reason: ReasonText = ""
     new_path: Annotated[bool, Since(Feature.RECORDED_PATHS)] = False
+    stopped_before: Annotated[bool, Since(Feature.RESTORE_ANSWERS)] = False
 
 
 class SwitchMode(IntEnum):

@@ -351,7 +351,7 @@ class Records(Part):
         return begun
 
     def put_in_doubt(self, tenant: str, key: str, error: str) -> RecordBegun:
-        """Mark the outcome of an attempt that has just begun as unknown. Return the result that ``begin`` now gives."""
+        """Mark the outcome of a running attempt as unknown. Return the result that ``begin`` now gives."""
         record = self._with_outcome(self.table[(tenant, key)], RecordState.UNKNOWN, error=error)
         self._put(record)
         self._emit(Kind.RECORD_FAILED, record, cause="in doubt")

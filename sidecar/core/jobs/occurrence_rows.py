@@ -167,7 +167,7 @@ class Occurrence(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
     # attempts, so ``attempts_before_retry`` stores how many attempts were used before the latest retry.
     retries: Annotated[int, Since(Feature.ACCEPTED_WORK)] = 0
     attempts_before_retry: Annotated[int, Since(Feature.ACCEPTED_WORK)] = 0
-    # True if an operator has stated that the occurrence did nothing between a backup and its restore.
+    # True if an operator has stated that no effect without a record happened before the last restore.
     nothing_since_backup: Annotated[bool, Since(Feature.SAFE_RESTORE)] = False
     # True if the job was a one-shot job when the occurrence was created. Such an occurrence is queued instead of
     # skipped, even if the job later gets a recurring schedule ("Accepted work" in occurrences.py).

@@ -13,10 +13,11 @@ Rules
   * An occurrence is held for review if it had started, or if it was a queued trigger, backfill or one-shot. The old
     cluster may have run it after the backup was taken.
   * Any occurrence that was due before the restore may have had effects that the backup lacks. If it runs again, each
-    effect without an outcome is in doubt (progress.py), unless an operator states that the occurrence did nothing since
-    the backup.
-  * That statement is about one backup. The next restore withdraws it, and it cannot be made for an occurrence that was
-    due before an earlier restore, because the effects that were lost then are missing from all later backups too.
+    effect without an outcome is in doubt (progress.py), until an operator answers that the old cluster stopped before
+    one of them. Doubts that are open by then stay open, because parallel calls may have had another order.
+  * A retry can state instead that the occurrence did nothing since the backup. That is rejected if it was due before an
+    earlier restore, because the effects that were lost then are missing from all later backups too.
+  * The next restore withdraws both statements.
   * All sessions end. If there are jobs, the fleet is paused until an operator resumes it. If the fleet was killed, the
     kill stays active instead, and no longer expires.
 """

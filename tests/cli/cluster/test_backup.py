@@ -10,11 +10,12 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from sidecar.cli.app import run
 from sidecar.consensus.log_store import SqliteLogStore
 from sidecar.consensus.ports import StoreIdentity
-from sidecar.consensus.snapshots import FileSnapshotStore, decode_backup
+from sidecar.consensus.snapshots import FileSnapshotStore, decode_backup, encode_header, new_hash
 from sidecar.core.commands import Request, Stamp, Tick
 from sidecar.core.machine import Machine
 from sidecar.proposer.proposer import decode_snapshot
@@ -70,6 +71,21 @@ def test_backup_of_each_release_can_be_restored(tmp_path: Path, capsys: pytest.C
     assert machine.kill_epoch == NOW_MS * 1_000 <= machine.last_token < 2**53
     switch = machine.effective_switch("", "")
     assert switch is not None and "restored from a backup of 2027-01-15" in switch.reason
+
+
+def test_backup_of_a_lagging_node_is_dated_by_its_state(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    header, payload = decode_backup(KEPT, KEPT.read_bytes())
+    content = encode_header(replace(header, wall_ms=NOW_MS)) + bytes(payload)
+    file = tmp_path / "late.backup"
+    file.write_bytes(content + new_hash(content).digest())
+    assert run(["backup", "verify", str(file), "--json"]) == 0
+    facts = json.loads(capsys.readouterr().out)
+    assert facts["state_wall_ms"] < facts["saved_wall_ms"] == NOW_MS
+    for command in ("verify", "restore"):
+        assert run(["backup", command, str(file)]) == 0
+        assert "as of 2027-01-15" in capsys.readouterr().out
+    switch = begun(tmp_path / "data").effective_switch("", "")
+    assert switch is not None and "backup of 2027-01-15" in switch.reason
 
 
 def test_restored_nodes_have_identical_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -134,7 +150,7 @@ def test_snapshot_file_works_as_backup(tmp_path: Path, capsys: pytest.CaptureFix
     assert run(["backup", "restore", str(KEPT)]) == 0
     (snapshot,) = (tmp_path / "data" / "snapshots").glob("*.snapshot")
     assert run(["backup", "verify", str(snapshot)]) == 0
-    assert "cluster   again, saved 2027-01-15" in capsys.readouterr().out
+    assert "cluster   again, saved by node n2\nstate     as of 2027-01-15" in capsys.readouterr().out
     other = ["--cluster-id", "third", "--data-dir", str(tmp_path / "other")]
     assert run(["backup", "restore", str(snapshot), *other]) == 0
 

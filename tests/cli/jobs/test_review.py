@@ -166,7 +166,7 @@ def test_held_work_that_never_started_can_be_retried_or_given_up() -> None:
 
 def test_a_restored_occurrence_is_not_called_safe_to_run() -> None:
     text = story(retryable(state=UNKNOWN, reason="restored", held=True, restored=True))
-    assert "--nothing-since-backup" in text and "never started" not in text
+    assert "the old cluster stopped before" in text and "never started" not in text
 
 
 def test_every_cause_has_words_and_an_option() -> None:

@@ -1,6 +1,7 @@
 """Commands that start work again, seen from a mail server that counts."""
 
 import json
+import shlex
 
 import pytest
 import tenure
@@ -79,3 +80,27 @@ async def test_vouching_for_one_backup_does_not_cover_the_next(folder, mail):
         await job.settle(happened=True)
         await job.reaches("SUCCEEDED")
     assert mail.received == ["ann"]
+
+
+async def test_one_printed_answer_finishes_a_restored_occurrence(folder, mail):
+    send = Async().effect(mail.send)
+
+    async def handler(run):
+        for name in ("ann", "bob", "cat"):
+            await send(name)
+
+    async with running(sidecars.one(folder)) as address, tenure.connect(address) as client:
+        await client.apply_job("mail", **OPTIONS)
+        await client.trigger_job("mail")
+        await command("backup", "save", folder / "backup", address=address)
+    (folder / "new").mkdir()
+    node = sidecars.one(folder / "new", cluster_id="new", bootstrap="false")
+    preview = (await command("backup", "restore", folder / "backup", **node.settings)).splitlines()[-1]
+    async with running(node) as address, serving(address, "mail", handler) as job:
+        await command("job", "retry", "mail", "--state", "held", "--reason", "restored", "--yes", address=address)
+        await command("resume", "--fleet", "--reason", "restored", "--yes", address=address)
+        await job.doubt()
+        answers = json.loads(await command(*shlex.split(preview)[1:], "--json", address=address))["commands"]
+        await command(*shlex.split(answers["stopped_before"])[1:], address=address)
+        await job.reaches("SUCCEEDED")
+    assert mail.received == ["ann", "bob", "cat"]

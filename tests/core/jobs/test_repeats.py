@@ -339,6 +339,65 @@ def test_statement_before_any_restore_has_no_effect():
     assert world.begin("ann").outcome is BeginOutcome.UNKNOWN
 
 
+def continue_after_restore(world, *effects):
+    world.retry()
+    world.resume_fleet()
+    for name in effects:
+        assert world.begin(name).outcome is BeginOutcome.UNKNOWN
+
+
+@pytest.mark.parametrize("is_held", [False, True])
+@pytest.mark.parametrize("first_answer", [c.Resolution.COMPLETED, c.Resolution.RETRY])
+def test_stopped_before_ends_the_questions_at_any_time(first_answer, is_held):
+    world = restored_trigger(level=5)
+    continue_after_restore(world, "ann")
+    world.complete()
+    world.settle("ann", first_answer)
+    assert world.begin("bob").outcome is BeginOutcome.UNKNOWN
+    if is_held:
+        world.complete()
+    world.settle("bob", stopped_before=True)
+    assert [world.begin(name).outcome for name in ("bob", "cat", "dan")] == [BeginOutcome.NEW] * 3
+
+
+def test_stopped_before_leaves_parallel_doubts_open():
+    world = restored_trigger(level=5)
+    continue_after_restore(world, "ann", "bob")
+    world.complete()
+    world.settle("ann", stopped_before=True)
+    assert world.row.held
+    world.settle("bob", c.Resolution.COMPLETED)
+    assert world.begin("cat").outcome is BeginOutcome.NEW
+
+
+def test_stopped_before_needs_the_resolution_retry():
+    world = restored_trigger(level=5)
+    continue_after_restore(world, "ann")
+    world.settle("ann", c.Resolution.COMPLETED, stopped_before=True)
+    assert world.begin("bob").outcome is BeginOutcome.UNKNOWN
+
+
+def test_each_restore_needs_its_own_stopped_before():
+    world = restored_trigger(level=5)
+    continue_after_restore(world, "ann")
+    world.settle("ann", stopped_before=True)
+    world.restore()
+    continue_after_restore(world, "ann")
+    world.settle("ann", stopped_before=True)
+    assert world.begin("bob").outcome is BeginOutcome.NEW
+
+
+def test_effect_running_in_the_backup_takes_stopped_before():
+    world = History(level=5)
+    world.trigger()
+    world.begin("ann")
+    world.restore()
+    assert "restored from a backup" in world.machine.record("t", world.key("ann")).error
+    world.settle("ann", stopped_before=True)
+    continue_after_restore(world)
+    assert [world.begin(name).outcome for name in ("ann", "bob")] == [BeginOutcome.NEW] * 2
+
+
 # ---- history from level 3 --------------------------------------------------------------------------------------------
 
 

@@ -8,6 +8,7 @@ import uuid
 import grpc
 import pytest
 import tenure
+from tenure._loops.tools import SETTLED
 from tenure.v1 import job_pb2, job_pb2_grpc, story_pb2, story_pb2_grpc
 
 from tests.recipes.loops.jobs import fail_first, triggered
@@ -148,6 +149,7 @@ async def test_doubt_stops_the_loop(framework, address, world, mode, decorate):
         await job.client.settle_effect(doubt, happened=True, reason="checked")
         await job.reaches("succeeded")
     assert (case.turns, case.done) == ([1, 2, 3], ["email", "refund", "refund"])
+    assert sorted(case.told[1]) == [SETTLED, "email done"]
 
 
 @all_modes

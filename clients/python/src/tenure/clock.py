@@ -135,6 +135,13 @@ class Validity:
         """The time at which the holder must have stopped acting."""
         return self._renewed_until if self._cut_at is None else min(self._renewed_until, self._cut_until)
 
+    def describe_remaining(self, at: float) -> str:
+        """Describe the time left. A sidecar's exit, which lifts the grace period, may be noticed only later."""
+        text = f"up to {max(self._renewed_until - at, 0.0):.1f} s"
+        if self.safe_until < self._renewed_until:
+            text += f" ({max(self.safe_until - at, 0.0):.1f} s unless the sidecar has exited)"
+        return text
+
     @property
     def cancel_at(self) -> float:
         """The time at which to cancel a ``with`` block, so that it can clean up while it still holds the lease."""

@@ -8,7 +8,7 @@ import { get } from "../effects/outcomes.js";
 import { NotDone } from "../errors.js";
 import type { Loop } from "../loops/loop.js";
 import type { Prompt } from "../loops/prompts.js";
-import { isTold } from "../loops/tools.js";
+import { isTold, SETTLED } from "../loops/tools.js";
 
 /** The tool calls of the last turn that have not started, by their positions in its response. */
 export type OpenCalls = Map<number | string, { toolCallId: string; toolName: string; input: string }>;
@@ -62,8 +62,9 @@ export function recordTool(name: string, tool: Tool, loop: Loop, calls: OpenCall
       },
     });
 
-  // An operator who settles a doubt may supply text or nothing, where the tool's own conversion expects an object.
+  // An operator who settles a doubt may supply text or a number, where the tool's own conversion expects an object.
   const toModelOutput: Tool["toModelOutput"] = async (result) => {
+    if (result.output === SETTLED) return { type: "text", value: SETTLED };
     try {
       return await (tool as Required<Tool>).toModelOutput(result);
     } catch (error) {

@@ -143,8 +143,8 @@ class Keeper {
       post({ type: "detached", failure });
       if (!this.sessionId || this.lostAt !== undefined) return;
       this.lostAt = now();
-      const left = ((this.validity.safeUntil - this.lostAt) / 1_000).toFixed(1);
-      const message = `no sidecar answers; leases and runs stay valid for ${left} s: ${failure.message}`;
+      const left = this.validity.describeRemaining(this.lostAt);
+      const message = `no sidecar answers; leases and runs stay valid for ${left}: ${failure.message}`;
       post({ type: "log", level: "warn", message });
     }
   }

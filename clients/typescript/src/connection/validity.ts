@@ -40,6 +40,13 @@ export class Validity {
     this.publish();
   }
 
+  /** Describes the time left. A sidecar's exit, which lifts the grace period, may be noticed only later. */
+  describeRemaining(at: number): string {
+    const left = (until: number) => `${(Math.max(until - at, 0) / 1_000).toFixed(1)} s`;
+    const grace = this.safeUntil < this.renewedUntil ? ` (${left(this.safeUntil)} unless the sidecar has exited)` : "";
+    return `up to ${left(this.renewedUntil)}${grace}`;
+  }
+
   /** Makes the session invalid permanently. */
   end(): void {
     this.safeUntil = 0;

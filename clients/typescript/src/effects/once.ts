@@ -392,6 +392,8 @@ class EffectCall<T> {
     else if (first !== rules.arguments) {
       state.conflict(call, "one key and different arguments", "Add what tells the calls apart to the key");
     } else if (call.isWrapped) state.notices.add(CallNotice.MERGED, this.#effect);
+    const parent = this.#effect.inside.at(-1);
+    if (parent && begun.record?.resolved) state.aroundSettled.add(parent);
     const changes = readChanges(begun.record?.result);
     if (!changes && begun.record?.resolved) this.turn.changes?.notice(); // An operator supplies only the result.
     await this.turn.changes?.load(changes);

@@ -91,6 +91,8 @@ export class RunState {
   readonly finished = new Set<string>();
   /** The ids of the tool calls whose errors the model was told. It may try their work again. */
   readonly abandoned = new Set<string>();
+  /** The ids of the calls directly around an effect that an operator has settled as done. */
+  readonly aroundSettled = new Set<string>();
   /** The effects that still run, or have failed and may have happened. A tool that ends around one stops its loop. */
   readonly doubts = new Map<string, Failure>();
   /** For each step, the end of its latest call, and who has stored or replayed it. Calls of one step take turns. */

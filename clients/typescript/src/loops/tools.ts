@@ -37,6 +37,9 @@ export interface Told {
   $told: { name: string; message: string };
 }
 
+/** The result of a tool that was settled as done without one. A model would take an empty result for a failure. */
+export const SETTLED = "This call succeeded, but its result is not available. Do not repeat it.";
+
 const RULES = { policy: { decorated: true, isTool: true, repeat: false }, arguments: "", keyDefinition: "" };
 
 export function isTold(value: unknown): value is Told {
@@ -95,11 +98,15 @@ export function performTool(state: RunState, which: string, { name, input, kind,
     return kind === "wrapped" ? value : storable(value);
   }
 
+  function fillIfSettled(value: unknown): unknown {
+    return kind !== "step" && state.aroundSettled.has(callId(key)) ? (value ?? SETTLED) : value;
+  }
+
   function work(): Promise<unknown> {
     callLog.current.isWrapper = kind !== "step";
     const done =
       kind === "effect" ? performEffect(state, { ...call, work: act, keepsError }, `${name}/${which}`, RULES) : act();
-    return done.catch(tell);
+    return done.then(fillIfSettled, tell);
   }
 
   const shown = { input, kind: kind === "effect" ? CallKind.EFFECT : CallKind.STEP };

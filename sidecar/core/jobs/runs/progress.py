@@ -91,6 +91,13 @@ class Progress(Part):
             return False
         return self._restoration.may_have_run(self._runs.occurrence_of(run))
 
+    def doubt_running_effects(self) -> None:
+        """Record the restore as the cause of doubt for the effects that were running in the backup."""
+        for _, run in sorted(self._runs.table.items()):
+            for record in sorted(self._records.effects(progress_key(run)), key=lambda each: each.key):
+                if record.state is RecordState.IN_PROGRESS and record.owner_loss is not OwnerLoss.RETRY:
+                    self._records.put_in_doubt(record.tenant, record.key, UNRECORDED)
+
     def resolve_record(self, command: ResolveRecord) -> Done | Rejected:
         before = self._records.find(command.tenant, command.key)
         if before is not None and before.effect is not None and self._adds_result(command, before):
@@ -98,8 +105,17 @@ class Progress(Part):
         resolved = self._records.resolve(command)
         if isinstance(resolved, Rejected) or before is None or before.effect is None:
             return resolved
+        if command.stopped_before and command.resolution is Resolution.RETRY:
+            self._trust_records(before.effect.occurrence)
         self.on_settled(before, command.actor, command.reason)
         return Done(revision=self._context.revision)
+
+    def _trust_records(self, occurrence: ProgressKey) -> None:
+        """Note that no effect of the occurrence has happened without a record, despite the restore."""
+        for row in self._occurrences.sharing_progress(occurrence):
+            # The next restore withdraws this from the rows that it holds, which include all that have started.
+            if row.attempt and self._restoration.may_have_run(row):
+                self._occurrences.put(replace(row, nothing_since_backup=True))
 
     def on_settled(self, before: Record, actor: str, reason: str) -> None:
         """Continue the occurrence of an effect that has got an outcome. ``before`` is its record until then."""

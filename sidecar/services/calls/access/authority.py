@@ -209,7 +209,7 @@ UNRESTRICTED: Mapping[str, str] = {
         ExactCost: usd_micros tokens
         SetLimit: name bounds source
         Bounds: runs_at_once starts_per_minute requests_per_minute tokens_per_minute
-        ResolveRecord: key attempt resolution result error new_path
+        ResolveRecord: key attempt resolution result error new_path stopped_before
         RollbackJob: name to_revision
         BackfillJob: name from_wall_ms to_wall_ms repeat_forgotten repeat_at_most_once
         ResolveOccurrence: job due_wall_ms sequence attempt resolution result error

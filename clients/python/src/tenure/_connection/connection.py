@@ -499,8 +499,8 @@ class Connection:
     def _log_lost(self, session: Session, error: errors.TenureError) -> None:
         if self._ever_attached and self._lost_at is None:
             self._lost_at = self.options.clock()
-            left = max(session.validity.safe_until - self._lost_at, 0.0) if session.id else 0.0
-            log.warning("no sidecar answers; leases and runs stay valid for %.1f s: %s", left, error.message)
+            left = session.validity.describe_remaining(self._lost_at) if session.id else "0 s"
+            log.warning("no sidecar answers; leases and runs stay valid for %s: %s", left, error.message)
 
     def _fatal(self, error: errors.TenureError) -> bool:
         """Return whether to stop dialing: the rejection is permanent, and the client has never been attached."""

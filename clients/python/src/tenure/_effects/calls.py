@@ -85,6 +85,7 @@ class Call:
         self.is_tool = self.has_begun = False
         self.is_model = False  # True for a model call of a loop
         self.is_wrapper = False  # True for a tool call whose work is an inner step or effect
+        self.has_settled_effect = False  # True if an operator has settled an effect directly inside it as done
         self.watch: Watch | None = None
         # As in `Watch`. A loop starts a new one in each turn.
         self.ended_tools: dict[str, list[Change]] = {} if self.parent is None else self.parent.ended_tools

@@ -337,6 +337,8 @@ class Effect:
             state.calls.notice(job_pb2.CALL_NOTICE_OTHER_ARGUMENTS, call.name, call.detail, call.key)
         if finished and call.arguments and is_repeat:
             state.calls.notice(job_pb2.CALL_NOTICE_MERGED, call.name, call.detail, call.key)
+        if finished and self._was_settled and call.parent is not None:
+            call.parent.has_settled_effect = True
         state.account.has_replayed = True
         try:
             state.calls.current().mark_reused()

@@ -4,7 +4,7 @@ Rules
   * A tool is an effect, unless it only reads or has a decorator of its own.
   * An error that the model is told is stored as a step, so a replay tells the same without running the tool.
   * The model is never told of an effect in doubt, even if the tool has caught the error. It would try the same work in
-    other words.
+    other words. For the same reason, an effect that was settled as done never gives the model an empty result.
 """
 
 from __future__ import annotations
@@ -36,6 +36,7 @@ __all__ = ["Kind", "Told", "ToolCall", "find_stop", "kind_of", "may_repeat", "re
 
 # The key under which a `Told` is stored. A plain result is stored as it is, so that an operator can supply one.
 TOLD = "$told"
+SETTLED = "This call succeeded, but its result is not available. Do not repeat it."
 
 
 class Kind(Enum):
@@ -125,7 +126,7 @@ class ToolCall:
                     on_stop(stop)
             if stop is not None:
                 raise stop
-            return value
+            return SETTLED if is_wrapper and self._call.has_settled_effect and _is_empty(value) else value
 
         step = Step(self._state, self._call, bind_work(driver, answer), keeps)
         step.kind = job_pb2.CALL_KIND_EFFECT if is_effect else job_pb2.CALL_KIND_STEP
@@ -195,6 +196,11 @@ def _is_refusal(error: BaseException) -> bool:
     """Return whether ``error`` is an effect's final answer: a person has rejected it, or it has failed for good."""
     failed = isinstance(error, errors.RecordFailed) and not isinstance(error, errors.ResultNotKept)
     return failed or isinstance(error, errors.ApprovalRejected)
+
+
+def _is_empty(value: object) -> bool:
+    """Return whether a result is None, which the framework may already have turned into text."""
+    return value is None or (isinstance(value, str) and value in ("", "null"))
 
 
 def _pack(value: Any) -> Any:

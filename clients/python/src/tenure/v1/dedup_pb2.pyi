@@ -609,6 +609,7 @@ class ResolveRecordRequest(_message.Message):
     ACTOR_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     NEW_PATH_FIELD_NUMBER: _builtins.int
+    STOPPED_BEFORE_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     key: _builtins.str
     request_id: _builtins.str
@@ -623,6 +624,10 @@ class ResolveRecordRequest(_message.Message):
     """With RESOLUTION_RETRY, for an effect that stands for an earlier one: accepts the handler's new path. No call then
     waits for the effects of the earlier attempts, so one that the handler makes in another form is repeated.
     """
+    stopped_before: _builtins.bool
+    """With RESOLUTION_RETRY, after a restore: the old cluster stopped before this effect. The effects that its occurrence
+    has not begun yet then run without being in doubt. Other doubts stay open. Needs feature level 5.
+    """
     def __init__(
         self,
         *,
@@ -636,10 +641,11 @@ class ResolveRecordRequest(_message.Message):
         actor: _builtins.str = ...,
         reason: _builtins.str = ...,
         new_path: _builtins.bool = ...,
+        stopped_before: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "attempt", b"attempt", "error", b"error", "key", b"key", "new_path", b"new_path", "reason", b"reason", "request_id", b"request_id", "resolution", b"resolution", "result", b"result", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "attempt", b"attempt", "error", b"error", "key", b"key", "new_path", b"new_path", "reason", b"reason", "request_id", b"request_id", "resolution", b"resolution", "result", b"result", "stopped_before", b"stopped_before", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
