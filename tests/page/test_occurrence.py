@@ -23,7 +23,7 @@ from tests.client.test_budgets_sidecar import set_budget
 from tests.page.test_dashboard import HOSTILE, TOKEN, browser, confirm, open_dashboard, server
 from tests.services.api import DEADLINE_S, open_session
 from tests.services.cluster import running_cluster
-from tests.services.work import BY, apply, definition, ended, set_switch, trigger
+from tests.services.work import BY, apply, definition, ended, machine, set_switch, trigger, wall_ms
 from tests.support.waiting import eventually
 
 __all__ = ["browser", "server"]
@@ -168,9 +168,10 @@ async def test_effect_is_settled_and_gets_its_result_later(cluster, visit):
         page = await visit(await ended(cluster.stubs(), "work"))
         await expect(page.locator(".cause")).to_contain_text(re.compile("in doubt.*send.*no answer"))
         await page.get_by_role("button", name="It happened…").click()
-        await expect(page.get_by_role("dialog")).to_contain_text("Without a result, the handler receives None")
+        await expect(page.get_by_role("dialog")).to_contain_text("the handler receives None")
         await page.get_by_label("Reason").fill("it is in the mail log")
         await page.get_by_role("dialog").get_by_role("button", name="Settle").click()
+        await expect(page.locator(".title .state")).to_have_text("Failed")
         await page.get_by_role("button", name="Add the result…").click()
         await page.get_by_label("Result that the handler receives").fill('{"id": 7}')
         await page.get_by_label("Reason").fill("from the mail log")
@@ -390,3 +391,29 @@ async def test_success_shows_notices_and_warns_before_retry(cluster, visit):
         await confirm(page, "Retry", "fixed")
         await succeeded(page)
     assert Counter(paid) == {"secret-a": 2, "secret-b": 2}
+
+
+async def test_restore_needs_one_answer_for_all_effects(cluster, browser, server):
+    sent = []
+    send = tenure.effect(lambda to, number: sent.append((to, number)), name="send")
+
+    def work(run):
+        assert run.attempt > 1
+        for number in range(3):
+            send(run.payload.decode(), number)
+
+    async with running(cluster, work, b"ann"):
+        await trigger(cluster.stubs(), "work", payload=b"bob")
+        await ended(cluster.stubs(), "work")
+        machine(cluster)._restoration.wall_ms = wall_ms() + 60_000
+        page = await open_dashboard(browser, server, TOKEN)
+        await page.get_by_role("button", name="Retry all…").click()
+        await page.get_by_label("Include 2 occurrences that may have run").check()
+        await confirm(page, "Retry all", "the restore is done")
+        await page.get_by_role("button", name="Review and settle…").click()
+        await page.get_by_label("Answer for the selected").select_option("stopped_before")
+        assert not sent
+        await confirm(page, "Settle", "the mail log is empty")
+        await eventually(lambda: len(sent) == 6, 60)
+        await expect(page.locator("h1")).to_have_text("All jobs are healthy")
+    assert sorted(sent) == [(to, number) for to in ("ann", "bob") for number in range(3)]

@@ -83,7 +83,7 @@ async def test_deploy_and_fleet_resume_look_healthy(
     await expect(page.locator(".say b")).to_have_count(0)
     lost = "1"
     await page.reload()
-    await expect(page.locator(".say b")).to_have_text("1 agent lost and not replaced.")
+    await expect(page.locator(".say b")).to_have_text("1 agent recently lost.")
     await page.unroute_all(behavior="wait")
 
 

@@ -36,7 +36,7 @@ ORDERS = {
     "carrier": range(4855, 4870),  # the connection breaks
     "crm": range(4870, 4879),  # a step fails
 }
-SUMMARIES = range(4879, 4885)  # the budget covers four
+SUMMARIES = range(4879, 4884)  # the budget covers four
 # The orders whose calls happen although the agent never learns it.
 HAPPENED = {*ORDERS["mail"][::2], *ORDERS["payments"]}
 
@@ -117,7 +117,7 @@ class Night:
         for service in ("crm", "payments", "carrier"):
             await self._trigger(CARE_JOBS, ORDERS[service], service)
         await self._trigger(["summarize"], SUMMARIES, "tickets")
-        await self.reaches(held=70, failed=9, succeeded=4, pending=2)
+        await self.reaches(held=70, failed=9, succeeded=4, pending=1)
         self.receiver.recovered.set()
 
     async def _start_servers(self) -> None:

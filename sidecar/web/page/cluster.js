@@ -6,7 +6,7 @@ import { button } from './dialog.js'
 import { h, pluralize, state, table } from './dom.js'
 import { duration, now as clock, renderTime } from './units.js'
 
-// Count the agents that were lost and not replaced. One that stopped gracefully, as in a deploy, is not missing.
+// Count the lost agents by which a tenant is below its peak. One that stopped gracefully, as in a deploy, is not lost.
 export const countMissingAgents = ({ agents = 0, agentsMost = 0, agentsLost = 0 }) => Math.max(0, Math.min(agentsLost, agentsMost - agents))
 
 export function teams({ teams: all = [], lost = [], waitedFor = [] }, reload) {

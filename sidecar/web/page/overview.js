@@ -68,7 +68,7 @@ function summary(now, title) {
     h('p', { class: 'say' }, [
       totals && totals !== title && `${totals}. `,
       switches > 0 && `${switches.toLocaleString('en')} ${switches === 1 ? 'switch is' : 'switches are'} active. `,
-      `${pluralize(agents, 'agent')} connected. `, missing > 0 && h('b', null, `${pluralize(missing, 'agent')} lost and not replaced.`)]),
+      `${pluralize(agents, 'agent')} connected. `, missing > 0 && h('b', null, `${pluralize(missing, 'agent')} recently lost.`)]),
     [...warnings].map(text => h('p', { class: 'warning' }, text)),
   ]
 }
