@@ -16,6 +16,8 @@ Features that level 4 lacks
   * OUTAGES: a deferral for a provider's failure is like any other.
   * RESOLVED_CALLS: if an operator resolves an occurrence as succeeded, its reported calls give way like those of a
     success only on nodes that have loaded a snapshot since.
+  * RESTORE_ANSWERS: no answer covers the remaining effects of a restored occurrence, and an effect that was running
+    in the backup counts as lost with its agent.
   * RETRIED_SUCCESSES: every success drops its payload, checkpoint, step results and decisions, and cannot be retried.
   * REVIEW_ALERTS: a hold is notified as a failure, and any success of its job is a recovery.
   * TRUSTED_PATTERNS: an approval target is trusted for one job at a time.
