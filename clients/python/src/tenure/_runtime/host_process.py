@@ -11,6 +11,7 @@ serves a tested guarantee, and ``TENURE_DISABLE_PATCHES`` turns it off by name (
 * ``inspection``: reads the stacks of anyio's worker threads and of a blocked event loop, and on Python 3.11 the context
   of a task. A replay also reads the arguments of a handler's tasks, and whether its tasks and threads only wait.
   To find the class of a caught error, it reads the variables of its callers, and looks for botocore's clients.
+  With an adapter, a replay follows the references from its handler, to find the objects that other runs share.
 * ``forks``: in a forked child, closes inherited connections to sidecars, detaches inherited event loops, and keeps
   inherited gRPC objects from being finalized.
 * ``exit``: exits the process when a signal requested a shutdown and the shutdown has run out of time.
@@ -58,6 +59,7 @@ __all__ = [
     "exit_now",
     "find_in_callers",
     "list_instances",
+    "list_referents",
     "pass_to_thread_pools",
     "replace_builtin_method",
     "task_arguments",
@@ -301,11 +303,15 @@ def _call_contexts(worker: threading.Thread, frame: FrameType | None) -> list[Co
     return [value for value in list(frame.f_locals.values()) if type(value) is Context]
 
 
+def list_referents(value: object) -> list[Any]:
+    """Return the objects that an object refers to, without running any of its code."""
+    return gc.get_referents(value) if enabled("inspection") else []
+
+
 def task_context(task: asyncio.Task[Any]) -> Context | None:
     if sys.version_info >= (3, 12):
         return task.get_context()
-    referents = gc.get_referents(task) if enabled("inspection") else []
-    return next((each for each in referents if type(each) is Context), None)
+    return next((each for each in list_referents(task) if type(each) is Context), None)
 
 
 def task_arguments(task: asyncio.Task[Any]) -> list[object]:

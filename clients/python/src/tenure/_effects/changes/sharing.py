@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextvars
-import gc
 import sys
 from collections import deque
 from collections.abc import Iterable
@@ -12,6 +11,7 @@ from typing import Any
 
 from tenure._effects.changes.objects import SCALARS
 from tenure._effects.state import RunState
+from tenure._runtime import host_process
 
 __all__ = ["note_older_objects", "predates"]
 
@@ -55,7 +55,7 @@ def _list_reachable(value: Any) -> list[Any]:
         return []
     if str(cls.__module__).partition(".")[0] in _HUBS and not callable(value):
         return []
-    return gc.get_referents(value)
+    return host_process.list_referents(value)
 
 
 def _list_used(function: FunctionType) -> list[Any]:
