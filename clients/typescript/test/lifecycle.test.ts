@@ -91,7 +91,8 @@ function createActions(sent: string[]): Record<string, (argument: string, run: R
     usage: countUsage,
     model: patient((name: string) => {
       const { status, headers, body } = SHARED.responses[name];
-      throw Object.assign(new Error(name), { status, headers, error: body.error });
+      const url = "https://model.example/v1/responses";
+      throw Object.assign(new Error(name), { url, status, headers, error: body.error });
     }),
   };
 }
