@@ -43,9 +43,19 @@ def is_importable(module: str) -> bool:
     return module not in OPTIONAL or find_spec(OPTIONAL[module]) is not None
 
 
+def read_source(module: str) -> str:
+    return (PACKAGE / f"{module.replace('.', '/')}.py").read_text()
+
+
+def is_forwarded(module: str, name: str) -> bool:
+    target = ALIASES.get(f"{module}:{name}")
+    forwards = read_source(module).endswith("\nforward_old_names(__name__)\n")
+    return forwards and target is not None and has_name(*target.split(":"))
+
+
 def has_name(module: str, name: str) -> bool:
     if not is_importable(module):
-        return name in list_public_names(ast.parse((PACKAGE / f"{module.replace('.', '/')}.py").read_text()))
+        return name in list_public_names(ast.parse(read_source(module))) or is_forwarded(module, name)
     return hasattr(import_module(f"tenure.{module}".rstrip(".")), name)
 
 
@@ -107,7 +117,9 @@ def test_alias_table_is_sorted_and_maps_old_paths_to_current() -> None:
         assert old_module in released, old
         current = import_module(f"tenure.{new_module}")
         assert "__file__" in vars(current), f"{new} is an alias itself"
-        if old_name:
+        if not is_importable(old_module):
+            assert is_forwarded(old_module, old_name), old
+        elif old_name:
             assert getattr(import_module(f"tenure.{old_module}"), old_name) is vars(current)[new_name], old
         else:
             assert "__file__" not in vars(import_module(f"tenure.{old_module}")), f"{old} still exists"

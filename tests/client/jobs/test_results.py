@@ -48,6 +48,8 @@ async def test_keys_and_waits_survive_loss_of_every_node(folder: Path) -> None:
         assert [(each.ref, each.repeated) for each in await trigger_everywhere()] == [(one.ref, True) for one in first]
         async with working(worker):
             assert await asyncio.wait_for(waits, 60) == [4, 4, 4]
+            # The triggers were concurrent, so the awaited occurrence need not be the last in the queue.
+            await asyncio.wait_for(asyncio.gather(*map(worker.wait_for_result, first)), 60)
     assert runs == dict.fromkeys(range(5), 1)
 
 
