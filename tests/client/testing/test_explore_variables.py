@@ -74,7 +74,40 @@ def test_global_is_lost_in_a_crash(setup: Any) -> None:
     result = crash(shop, setup=setup)
     assert_lost(result, "CART")
     assert "['milk']" in str(result)
-    assert (CART, sys.getprofile(), threading.getprofile()) == ([], None, None)
+    assert (set(CART), sys.getprofile(), threading.getprofile()) == (set(ITEMS), None, None)
+
+
+@pytest.mark.parametrize("is_checked_in_setup", [False, True])
+def test_bookkeeping_stays_intact(is_checked_in_setup: bool) -> None:
+    drafts: list[list[str]] = []
+    counts: list[int] = []
+
+    def setup() -> None:
+        assert not is_checked_in_setup or all(drafts)
+        drafts.append([])
+
+    def handler(run: tenure.SyncRun) -> None:
+        tenure.step(lambda: drafts[-1].extend(["tea"] * 500), name="draft")()
+        counts.append(len(drafts[-1]))
+        order("tea")
+
+    result = crash(handler, setup=setup)
+    result.assert_ok()
+    assert ("variables were not checked" in str(result)) == is_checked_in_setup
+    assert len(drafts) > result.scenarios
+    assert all(drafts)
+    assert all(counts)
+
+
+def test_dict_behind_a_tests_function_gets_only_a_note() -> None:
+    rows: dict[str, int] = {}
+    fakes = {"save": lambda item: rows.update({item: 1}), "load": lambda: list(rows)}
+    application: dict[str, Any] = {"__name__": "shop", "tenure": tenure, "order": order, **fakes}
+    source = "def handler(run): tenure.step(lambda: save('tea'), name='add')(); order(load())"
+    exec(compile(source, "shop.py", "exec"), application)  # noqa: S102
+    result = crash(application["handler"], setup=rows.clear)
+    result.assert_ok()
+    assert '"add" changes the variable rows' in str(result)
 
 
 def test_declared_state_survives_a_crash() -> None:

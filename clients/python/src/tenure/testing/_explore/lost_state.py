@@ -114,11 +114,9 @@ class LostState:
                 at_start.extend(Snapshot(each.variable.read()) for each in self._lasting)
             self._restore(at_start)
 
-        initial = [each.initial for each in self._lasting]
-        self._restore(initial)
+        self._restore([each.initial for each in self._lasting])
         scenario = self._play_scenario(plan, Trial(start_process, is_approved=is_undisturbed))
         self._collect(scenario, sent)
-        self._restore(initial)
         return _Outcome(scenario, sent)
 
     def _restore(self, snapshots: list[Snapshot]) -> None:

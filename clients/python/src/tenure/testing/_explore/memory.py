@@ -5,11 +5,12 @@ Rules
     leaves out a fake's own counter or script.
   * Whatever the test has named in ``effects`` or ``state`` is durable, and so is each object that contains it.
   * A variable that outlives the handler *may be a fake* service if it has methods, or if a decorated effect or a mock
-    changes it.
+    changes it. So may a variable of a test's function that the application calls.
 """
 
 from __future__ import annotations
 
+import re
 import sys
 import threading
 from collections import defaultdict
@@ -24,6 +25,8 @@ from tenure.run import current
 from tenure.testing._explore.tripwire import is_user_file
 from tenure.testing._explore.variables import Snapshot, Variable, list_variables
 from tenure.testing._explore.world import FunctionSource, World
+
+_TEST_FILE = re.compile(r"(^|[/\\])(test_\w*|\w*_test|tests|conftest)\.py$")
 
 
 class _Actor(NamedTuple):
@@ -42,11 +45,12 @@ class Suspect:
     is_local: bool  # True if each attempt creates it
     # For each actor that has changed it: whether it has ever done more than to remove items.
     writers: dict[_Actor, bool] = field(default_factory=dict)
+    is_of_stand_in: bool = False  # True if a test's function uses it on behalf of the application
 
     @property
     def may_be_fake(self) -> bool:
         is_service = self.initial.has_methods or any(each.acts_outside and adds for each, adds in self.writers.items())
-        return is_service and not self.is_local
+        return (is_service or self.is_of_stand_in) and not self.is_local
 
     def __str__(self) -> str:
         return f'"{next(each.call for each in self.writers if each.call)}" changes the variable {self.variable.name}'
@@ -83,13 +87,31 @@ class MemoryWatch:
             passing = filter(self._passes_data, self._watched.values())
             return [each for each in passing if durable.isdisjoint(each.initial.containers)]
 
+    @contextmanager
+    def preserving(self) -> Iterator[None]:
+        """Undo what the block does to the variables that the handler changes. The test may keep its records there."""
+        with self._lock:
+            changed = [each for each in self._watched.values() if each.writers and not self._has_durable_user(each)]
+        # A variable may have been assigned since, and the test may still have its first containers.
+        first = Snapshot([part for each in changed for part, _ in each.initial.containers.values()], sys.maxsize)
+        latest = [(each.variable, Snapshot(each.variable.read(), sys.maxsize)) for each in changed]
+        try:
+            yield
+        finally:
+            first.refill()
+            for variable, snapshot in latest:
+                variable.restore(snapshot)
+
+    def _has_durable_user(self, suspect: Suspect) -> bool:
+        return any(each.is_durable for each in (*self._users[suspect.variable.name], *suspect.writers))
+
     def _list_parts(self, container: object) -> list[int]:
         # An effect's entry may be the handler's own object.
         return [] if id(container) in self._world.lists else list(Snapshot(container).containers)
 
     def _passes_data(self, suspect: Suspect) -> bool:
         users = {*self._users[suspect.variable.name], *suspect.writers}
-        if any(each.is_durable for each in users) or not any(each.call for each in suspect.writers):
+        if self._has_durable_user(suspect) or not any(each.call for each in suspect.writers):
             return False
         return len({suspect.writers.get(each) for each in users}) > 1
 
@@ -116,9 +138,9 @@ class MemoryWatch:
         actor = stack[-1][1]
         if (code, actor) not in self._seen:
             self._seen.add((code, actor))
-            self._discover(frame, actor)
+            self._discover(frame, actor, is_stand_in=_is_in_test(frame) and not _is_in_test(stack[-1][0]))
 
-    def _discover(self, frame: FrameType, actor: _Actor) -> None:
+    def _discover(self, frame: FrameType, actor: _Actor, *, is_stand_in: bool) -> None:
         code = frame.f_code
         for name in code.co_cellvars:
             self._locals.add((code.co_filename, name))
@@ -129,6 +151,7 @@ class MemoryWatch:
                 snapshot = Snapshot(variable.read())
                 is_local = variable.name in code.co_freevars and (code.co_filename, variable.name) in self._locals
                 self._watched[variable.key] = Suspect(variable, snapshot, snapshot, is_local)
+            self._watched[variable.key].is_of_stand_in |= is_stand_in
 
     def _attribute_changes(self, actor: _Actor) -> None:
         for each in self._watched.values():
@@ -137,6 +160,10 @@ class MemoryWatch:
                 before = each.latest
                 each.latest = Snapshot(value)
                 each.writers[actor] = each.writers.get(actor, False) or each.latest.size >= before.size
+
+
+def _is_in_test(frame: FrameType) -> bool:
+    return _TEST_FILE.search(frame.f_code.co_filename) is not None
 
 
 def _identify_actor(code: CodeType, caller: FrameType) -> _Actor:

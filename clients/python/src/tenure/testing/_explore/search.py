@@ -183,7 +183,9 @@ class _Search:
                     raise AssertionError(f"the handler has no point for these faults: {', '.join(self.faults)}")
                 checker = self._check(scenarios)
                 count = len(scenarios) + self._check_next_occurrence(checker, scenarios)
-                self._check_variables(checker, scenarios, suspects)
+                if suspects:
+                    with memory.preserving(), self._noting_failed_setup():
+                        self._check_variables(checker, scenarios, suspects)
         used_seed = seed if sampled else None
         return Exploration(checker.problems(), count, len(checker.failing), used_seed, (*checker.notes(), *self.notes))
 
@@ -207,6 +209,14 @@ class _Search:
             self.notes.append(f"Note: in a new process, {found[1].summary} {found[1].hint}")
         elif certain and failing:
             self.notes.append(f"Note: {explain(certain)}")
+
+    @contextmanager
+    def _noting_failed_setup(self) -> Iterator[None]:
+        """A test's setup may examine the records of the previous scenario, which have been reset."""
+        try:
+            yield
+        except (AssertionError, LookupError) as error:
+            self.notes.append(f"Note: variables were not checked, because setup fails after their reset: {error!r}")
 
     def _try(self, plan: Plan, trial: Trial) -> Scenario:
         """Play a scenario in which variables are reset. The test's own assertions need not hold there."""

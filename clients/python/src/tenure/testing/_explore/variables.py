@@ -24,8 +24,9 @@ _CONTAINERS = (list, dict, set, deque)
 class Snapshot:
     """The items of each container in a value. It copies no item, and compares them by identity."""
 
-    def __init__(self, value: object) -> None:
+    def __init__(self, value: object, items_max: int = ITEMS_MAX) -> None:
         self.value = value
+        self._items_max = items_max
         self.containers: dict[int, tuple[Any, list[Any]]] = {}
         self.has_methods = False
         self.size = 0
@@ -36,9 +37,9 @@ class Snapshot:
     def _visit(self, value: Any) -> list[Any]:
         kind: type = type(value)
         if issubclass(kind, tuple):
-            return list(value[:ITEMS_MAX])
+            return list(value[: self._items_max])
         if issubclass(kind, _CONTAINERS):
-            if id(value) in self.containers or self.size + len(value) > ITEMS_MAX:
+            if id(value) in self.containers or self.size + len(value) > self._items_max:
                 return []
             items = _list_items(value)
             self.containers[id(value)] = (value, items)
@@ -51,13 +52,12 @@ class Snapshot:
         return [vars(value)]
 
     def is_current(self, value: object) -> bool:
-        pairs = ((_list_items(container), items) for container, items in self.containers.values())
-        return value is self.value and all(
-            len(now) == len(old) and all(map(operator.is_, now, old)) for now, old in pairs
-        )
+        return value is self.value and all(itertools.starmap(_has_items, self.containers.values()))
 
     def refill(self) -> None:
         for container, items in self.containers.values():
+            if _has_items(container, items):  # It may be read-only.
+                continue
             container.clear()
             if isinstance(container, dict):
                 container.update(dict(zip(items[::2], items[1::2], strict=True)))
@@ -114,6 +114,11 @@ def _read_cell(cell: Any) -> object:
     with suppress(ValueError):  # It has not been assigned yet.
         return cell.cell_contents
     return None
+
+
+def _has_items(container: Any, items: list[Any]) -> bool:
+    now = _list_items(container)
+    return len(now) == len(items) and all(map(operator.is_, now, items))
 
 
 def _list_items(container: Any) -> list[Any]:
