@@ -167,7 +167,8 @@ class Explainer:
             error = _error(row, "; the last attempt ended")
             return f"{LEFT_PATH}{error}; it is held until an operator accepts the new path or gives it up"
         reason = reasons.parse(mark_stored(row.reason))
-        text = "outcome unknown" if row.state is OccurrenceState.UNKNOWN else row.state.name.lower()
+        unknown = "held" if row.held else "outcome unknown"
+        text = unknown if row.state is OccurrenceState.UNKNOWN else row.state.name.lower()
         if row.count > 1:
             text += f", with {row.count - 1} other consecutive occurrences since {utc(row.first_due_ms)}"
         if reason.switch:

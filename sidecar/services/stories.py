@@ -27,6 +27,7 @@ from sidecar.services.translate.job_views import Views
 from sidecar.services.translate.later_effects import find_later_effects
 from sidecar.story import effect_lists, facts
 from sidecar.story.actions import supports_retry
+from sidecar.story.calls import SettledDoubt
 from sidecar.story.periods import capitalize
 from sidecar.story.story import build_story
 
@@ -93,6 +94,7 @@ class Stories(Resource):
             self._list_rejected(row),
             find_later_effects(machine, row) if row.attempt and may_continue else None,
             lambda key: machine.can_drop_step(row, key),
+            self._list_past_doubts(row),
         )
         if facts.count_not_done(occurrence):
             unused = [each.function for each in machine.unused_approvals(row)]
@@ -108,6 +110,10 @@ class Stories(Resource):
         return story_pb2.GetStoryResponse(
             story=story, occurrence=occurrence, job=shown, wall_ms=views.wall_ms(), read=info
         )
+
+    def _list_past_doubts(self, row: Occurrence) -> list[SettledDoubt]:
+        effects = ((each.key, each.effect) for each in self._machine.effects_of(row) if each.effect is not None)
+        return [SettledDoubt(key, **asdict(doubt)) for key, effect in effects for doubt in effect.past_doubts]
 
     def _list_rejected(self, row: Occurrence) -> set[str]:
         """Return the keys of the effects that a reviewer has rejected, and has not approved with other arguments."""

@@ -4,13 +4,15 @@ Rules
   * What is stored wins over a report, which can be a second old, and cannot know what was settled later.
   * A stored step or effect that has no report is listed in the attempt in which it started. Older clients report
     nothing, and a replica that is killed does not report its last calls.
+  * A client reports an effect in doubt as failed. It is shown as in doubt, because a failure invites a repeat.
 """
 
 from __future__ import annotations
 
 import re
 from bisect import bisect_right
-from collections.abc import Container, Sequence
+from collections.abc import Container, Iterable, Sequence
+from typing import NamedTuple
 
 from tenure.v1 import job_pb2
 from tenure.v1.job_pb2 import Call, ProgressEntry
@@ -27,6 +29,14 @@ _STATES = {
 UNSETTLED = (job_pb2.CALL_STATE_IN_DOUBT, job_pb2.CALL_STATE_HELD)
 FINISHED = (job_pb2.CALL_STATE_DONE, job_pb2.CALL_STATE_REUSED, job_pb2.CALL_STATE_SETTLED)
 UNFINISHED = job_pb2.CALL_STATE_UNFINISHED
+_NO_OUTCOME = (job_pb2.CALL_STATE_FAILED, UNFINISHED)
+
+
+class SettledDoubt(NamedTuple):
+    key: str
+    begun_wall_ms: int
+    duration_ms: int
+    settled_wall_ms: int
 
 
 def add_stored(attempts: Sequence[Period], entries: Sequence[ProgressEntry], settled: Container[str]) -> None:
@@ -44,23 +54,43 @@ def add_stored(attempts: Sequence[Period], entries: Sequence[ProgressEntry], set
         attempt, offset_ms = attempts[at], max(0, entry.started_wall_ms - starts[at])
         call, state = reported[at].get(entry.key), _state_of(entry, entry.key in settled)
         if call is None and (offset_ms > latest_ms[at] or state in UNSETTLED):
-            call = attempt.calls.add(
-                number=attempt.calls[-1].number + 1 if attempt.calls else 1,
-                kind=job_pb2.CALL_KIND_STEP if is_step else job_pb2.CALL_KIND_EFFECT,
-                state=job_pb2.CALL_STATE_RUNNING,
-                key=entry.key,
-                name=entry.name or entry.key,
-                detail=entry.detail,
-                offset_ms=offset_ms,
-            )
+            call = _add_call(attempt, entry, offset_ms)
         if call is None or call.state == job_pb2.CALL_STATE_REUSED:
             continue
-        if call.state == job_pb2.CALL_STATE_RUNNING:
+        if call.state == job_pb2.CALL_STATE_RUNNING or (call.state == UNFINISHED and state == job_pb2.CALL_STATE_DONE):
             call.state, call.duration_ms, call.error = state, entry.duration_ms, entry.error
         elif state not in (job_pb2.CALL_STATE_RUNNING, job_pb2.CALL_STATE_FAILED):
             call.state, call.error = state, call.error or entry.error
     for attempt in attempts:
         _finish(attempt)
+
+
+def mark_doubts(attempts: Sequence[Period], entries: Sequence[ProgressEntry], settled: Iterable[SettledDoubt]) -> None:
+    """Show each doubt in the attempt in which it arose, and in the attempts that it has stopped."""
+    starts = [each.started_wall_ms for each in attempts]
+    stored = {each.key: each for each in entries}
+    by_key: dict[str, list[tuple[int, Call]]] = {}
+    for at, attempt in enumerate(attempts):
+        for call in attempt.calls:
+            by_key.setdefault(call.key, []).append((at, call))
+    for doubt in (each for each in settled if each.key in stored):
+        entry = stored[doubt.key]
+        first = bisect_right(starts, doubt.begun_wall_ms) - 1
+        # The stored outcome describes only the latest try.
+        is_overwritten = doubt.begun_wall_ms != entry.started_wall_ms
+        own = by_key.setdefault(doubt.key, [])
+        if is_overwritten and first >= 0 and all(at != first for at, _ in own):
+            call = _add_call(attempts[first], entry, doubt.begun_wall_ms - starts[first])
+            call.state = job_pb2.CALL_STATE_IN_DOUBT
+            call.duration_ms = doubt.duration_ms
+        for at, call in own:
+            is_later = at > first or (at == first and is_overwritten)
+            if is_later and starts[at] + call.offset_ms < doubt.settled_wall_ms and call.state in _NO_OUTCOME:
+                call.state = job_pb2.CALL_STATE_IN_DOUBT
+    for entry in (each for each in entries if each.state == job_pb2.PROGRESS_STATE_IN_DOUBT):
+        for at, call in by_key.get(entry.key, ()):
+            if starts[at] > entry.started_wall_ms and call.state in _NO_OUTCOME:
+                call.state = _state_of(entry, is_settled=False)
 
 
 def excuse(attempt: Period, detail: str) -> None:
@@ -70,6 +100,9 @@ def excuse(attempt: Period, detail: str) -> None:
         call.fatal = False
         if call.kind == job_pb2.CALL_KIND_HANDLER or call.state == UNFINISHED:
             call.state = job_pb2.CALL_STATE_DEFERRED
+        if call.state == job_pb2.CALL_STATE_DEFERRED:
+            # The exception is only the client's way to stop the handler.
+            call.error = call.traceback = ""
 
 
 def find_failed(attempts: Sequence[Period]) -> Call | None:
@@ -100,6 +133,18 @@ def find_last_step(attempt: Period) -> Call | None:
     """Return the attempt's last stored step. An agent loop stores its model calls as steps."""
     return next(
         (each for each in reversed(attempt.calls) if each.has_result and each.kind != job_pb2.CALL_KIND_EFFECT), None
+    )
+
+
+def _add_call(attempt: Period, entry: ProgressEntry, offset_ms: int) -> Call:
+    return attempt.calls.add(
+        number=attempt.calls[-1].number + 1 if attempt.calls else 1,
+        kind=job_pb2.CALL_KIND_STEP if entry.kind == job_pb2.PROGRESS_KIND_STEP else job_pb2.CALL_KIND_EFFECT,
+        state=job_pb2.CALL_STATE_RUNNING,
+        key=entry.key,
+        name=entry.name or entry.key,
+        detail=entry.detail,
+        offset_ms=offset_ms,
     )
 
 

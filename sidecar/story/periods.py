@@ -35,9 +35,10 @@ ENDS: dict[str, str] = {
 FAULTS = (EndCause.FAILED, EndCause.LOST, EndCause.TIMEOUT, "unknown")
 
 
-def list_periods(steps: Sequence[job_pb2.OccurrenceStep], now_ms: int, *, undecided: bool) -> list[Period]:
+def list_periods(steps: Sequence[job_pb2.OccurrenceStep], now_ms: int, *, undecided: bool, held: bool) -> list[Period]:
     """Return the periods by their start. ``undecided`` is true if the occurrence is waiting for an approval."""
-    timeline = _Timeline()
+    ends = (step for step in reversed(steps) if step.what == "ended")
+    timeline = _Timeline(next(ends, None) if held else None)
     for at, step in enumerate(steps):
         more_decisions = steps[at + 1].what in DECISIONS if at + 1 < len(steps) else undecided
         timeline.add(step, more_decisions=more_decisions)
@@ -51,7 +52,8 @@ def list_periods(steps: Sequence[job_pb2.OccurrenceStep], now_ms: int, *, undeci
 
 
 class _Timeline:
-    def __init__(self) -> None:
+    def __init__(self, hold: job_pb2.OccurrenceStep | None) -> None:
+        self._hold = hold  # the entry since which the occurrence is held
         self.periods: list[Period] = []
         self.current: Period | None = None  # the attempt or wait that has not ended
         self._attempts = 0
@@ -65,7 +67,7 @@ class _Timeline:
             self._end_attempt(attempt or self._append(PERIOD_KIND_ATTEMPT, step, ""), step)
         elif what == "ended":
             self._end_current(step)
-            self._append(PERIOD_KIND_EVENT, step, _describe_outcome(step))
+            self._append(PERIOD_KIND_EVENT, step, _describe_outcome(step, held=step == self._hold))
         elif what == "acknowledged":
             if attempt is not None and step.reason != "stopped":  # A client sends that word if it has nothing to add.
                 attempt.detail = sentences.without_command(step.reason)
@@ -98,7 +100,7 @@ class _Timeline:
         reason = reasons.parse(step.cause)
         attempt.attempt, attempt.failed = step.attempt, reason.head in FAULTS
         if step.what == "ended":
-            attempt.text = _describe_outcome(step)
+            attempt.text = _describe_outcome(step, held=step == self._hold)
         else:
             attempt.text = ENDS.get(step.cause) or capitalize(describe(reason))
             attempt.detail = sentences.without_command(step.reason) or attempt.detail
@@ -121,8 +123,10 @@ def capitalize(text: str) -> str:
     return text[:1].upper() + text[1:]
 
 
-def _describe_outcome(step: job_pb2.OccurrenceStep) -> str:
-    outcome = "Outcome unknown" if step.cause == "unknown" else capitalize(step.cause)
+def _describe_outcome(step: job_pb2.OccurrenceStep, *, held: bool) -> str:
+    outcome = capitalize(step.cause)
+    if step.cause == "unknown":
+        outcome = "Held for review" if held or reasons.parse(step.reason).why is Why.IN_DOUBT else "Outcome unknown"
     return f"{outcome}: {describe(reasons.parse(step.reason))}" if step.reason else outcome
 
 

@@ -28,6 +28,7 @@ def build_story(
     rejected: Container[str] = (),
     later_effects: story_pb2.EffectList | None = None,
     can_drop: Callable[[str], bool] = lambda _: True,
+    past_doubts: Iterable[calls.SettledDoubt] = (),
 ) -> story_pb2.Story:
     """Return the story, without its explanation.
 
@@ -35,7 +36,7 @@ def build_story(
     effects. ``settle_command`` is set if an unconfirmed cost keeps the occurrence from running. ``rejected`` has the
     keys of the effects that a reviewer has rejected. ``can_drop`` tells whether a retry can start from a step.
     """
-    periods = list_periods(occurrence.steps, now_ms, undecided=bool(occurrence.approval_id))
+    periods = list_periods(occurrence.steps, now_ms, undecided=bool(occurrence.approval_id), held=occurrence.held)
     story = story_pb2.Story(
         status=_describe_status(occurrence).capitalize(),
         periods=periods,
@@ -65,6 +66,8 @@ def build_story(
             call.error = without_advice(call.error)
     calls.mark_results(attempts, set(with_result))
     _add_failed_call(story, occurrence, attempts, rejected)
+    # This comes second, so that a doubt which is settled is not taken for the failed call.
+    calls.mark_doubts(attempts, occurrence.progress.entries, past_doubts)
     if story.HasField("last_input") and not can_drop(story.last_input.key):
         story.ClearField("last_input")
     return advice.advise(story, occurrence, job, same_time)

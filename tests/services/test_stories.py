@@ -231,15 +231,17 @@ async def test_hand_over_is_no_failure(scene):
     async with agent(scene.stubs.address) as one:
         run = await one.claim("mail")
         await one.report(run, Call(number=1, kind=STEP, name="loop"), state=RUNNING)
+        await one.report(run, Call(number=2, kind=STEP, error="HandedOver"), state=job_pb2.CALL_STATE_DEFERRED)
         await one.fail(run, "before send", retryable=True, worker_stopped=True, handed_over=True)
     story = await scene.story()
     (attempt,) = attempts(story)
     assert attempt.text.startswith("Handed over") and attempt.detail == "before send"
+    assert [each.error for each in attempt.calls] == ["", ""]
     assert not attempt.failed and not story.HasField("failed_call")
 
 
 @pytest.mark.parametrize("happened", [True, False])
-async def test_late_outcome_is_listed(scene, happened):
+async def test_late_outcome_is_listed(cluster, scene, happened):
     await scene.start()
     async with agent(scene.stubs.address) as lost:
         about = {"tenant": "default", "key": f"{(await lost.claim('mail')).idempotency_key}/send"}
@@ -258,3 +260,39 @@ async def test_late_outcome_is_listed(scene, happened):
     assert calls(attempts(story)[0]) == [("send", "done" if happened else "failed")]
     text = f"A lost replica reconnected and reported: send {'happened' if happened else 'can be retried'}"
     assert text in [each.text for each in story.periods]
+    record = machine(cluster).record("default", about["key"])
+    assert attempts(story)[0].calls[0].duration_ms == record.ended_ms - record.begun_ms
+
+
+@pytest.mark.parametrize(
+    ("answer", "expected"),
+    [
+        ("RETRY", ["in doubt", "in doubt", "failed"]),
+        ("COMPLETED", ["settled", "in doubt", "reused"]),
+        ("FAILED", ["failed", "in doubt", "failed"]),
+    ],
+)
+async def test_unreported_doubt_stays_in_its_attempts(scene, answer, expected):
+    await scene.start()
+    async with agent(scene.stubs.address) as lost:
+        about = {"tenant": "default", "key": f"{(await lost.claim('mail')).idempotency_key}/send"}
+        policy = dedup_pb2.OWNER_LOSS_POLICY_UNKNOWN
+        begin = dedup_pb2.BeginRecordRequest(**about, session_id=lost.session, name="send", owner_loss=policy)
+        await lost.dedup.BeginRecord(begin, timeout=DEADLINE_S)
+    send = Call(number=1, kind=job_pb2.CALL_KIND_EFFECT, key=about["key"], name="send")
+    async with agent(scene.stubs.address) as other:
+        run = await other.claim("mail")
+        await other.report(run, send, state=FAILED)
+        await other.fail(run, "in doubt", retryable=True)
+        assert list(map(calls, attempts(await scene.story()))) == [[("send", "in doubt")]] * 2
+        settle = dedup_pb2.ResolveRecordRequest(**about, attempt=1, resolution=f"RESOLUTION_{answer}", **BY)
+        await scene.stubs.dedup.ResolveRecord(settle, timeout=DEADLINE_S)
+        run = await other.claim("mail")
+        if answer == "RETRY":
+            await other.reject(about["key"])
+        await other.report(run, send, state=REUSED if answer == "COMPLETED" else FAILED)
+        await other.fail(run, "a bug", retryable=False)
+    story = await scene.story()
+    assert [state for each in attempts(story) for _, state in calls(each)] == expected
+    assert attempts(story)[1].text == "Held for review: an effect is in doubt"
+    assert not story.HasField("failed_call")

@@ -89,6 +89,7 @@ LATE = "late"  # the reason in the event of a late outcome
 # An expired record is kept while the occurrence that began it can still be retried. Its expiry is then postponed by
 # this much at a time.
 RETAINED_MS = 86_400_000
+PAST_DOUBTS_MAX = 3  # for each effect
 
 # Identifies the occurrence that steps and effects belong to: tenant, job, due time, and the sequence of a trigger
 # (otherwise 0). Occurrences that share an idempotency key also share this key.
@@ -102,6 +103,14 @@ class RecordState(IntEnum):
     FAILED = 3
     UNKNOWN = 4
     RETRYABLE = 5
+
+
+class PastDoubt(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
+    """An attempt at an effect whose outcome was unknown for a time. Only the occurrence's story reads it."""
+
+    begun_wall_ms: int
+    duration_ms: int
+    settled_wall_ms: int
 
 
 class Effect(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
@@ -123,6 +132,8 @@ class Effect(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fals
     rejected: Annotated[bool, Since(Feature.RECORDED_PATHS)] = False
     # True if an operator has accepted the new path on which the effect was held.
     cleared: Annotated[bool, Since(Feature.RECORDED_PATHS)] = False
+    # The next attempt overwrites the record, and an agent that was lost may never have reported its call.
+    past_doubts: Annotated[tuple[PastDoubt, ...], Since(Feature.PAST_DOUBTS)] = ()
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
@@ -347,6 +358,8 @@ class Records(Part):
             effect = replace(effect, cleared=True)
         if record.effect is not None and record.effect.placement.after_loss:
             effect = replace(effect, placement=_as_required(effect.placement, after_loss=True))
+        if record.effect is not None and record.effect.past_doubts:
+            effect = replace(effect, past_doubts=record.effect.past_doubts)
         self._put(replace(record, effect=effect))
         return begun
 
@@ -625,6 +638,8 @@ class Records(Part):
         expires_ms = 0 if state is RecordState.UNKNOWN else now_ms + record.retention_ms
         if state is RecordState.UNKNOWN and record.effect is not None:
             record = replace(record, effect=replace(record.effect, stopped_ms=record.ended_ms or now_ms))
+        elif record.state is RecordState.UNKNOWN:
+            record = self._with_past_doubt(record)
         if (
             record.state is RecordState.IN_PROGRESS
             and record.effect is not None
@@ -634,6 +649,18 @@ class Records(Part):
         return replace(
             record, state=state, ended_ms=now_ms, expires_ms=expires_ms, result=result, error=error, orphaned=False
         )
+
+    def _with_past_doubt(self, record: Record) -> Record:
+        """Note that the record's doubt ends now. An effect that stands for another one has never started."""
+        effect = record.effect
+        if effect is None or effect.placement.stands_for or not self._context.has(Feature.PAST_DOUBTS):
+            return record
+        doubt = PastDoubt(
+            begun_wall_ms=effect.begun_wall_ms,
+            duration_ms=max(0, effect.stopped_ms - record.begun_ms),
+            settled_wall_ms=self._context.stamp.wall_ms,
+        )
+        return replace(record, effect=replace(effect, past_doubts=(*effect.past_doubts, doubt)[-PAST_DOUBTS_MAX:]))
 
     def _has_ample_capacity(self) -> bool:
         return all(usage.total < usage.limit // 4 for usage in (self._rows, self._bytes))
