@@ -12,11 +12,15 @@ if TYPE_CHECKING:
     from tenure.v1.job_pb2 import Job, Occurrence, Progress, ProgressEntry
 
 
+def is_resolved(occurrence: Occurrence) -> bool:
+    """Return whether an operator has given the occurrence its outcome."""
+    return reasons.parse(occurrence.reason).why is reasons.Why.RESOLVED
+
+
 def count_not_done(occurrence: Occurrence) -> int:
     """Return how many effects a success has left undone."""
     # Other reasons can end with a name that an agent or an operator has chosen.
-    is_resolved = reasons.parse(occurrence.reason).why is reasons.Why.RESOLVED
-    if is_resolved or display.enum(occurrence, "state") != "succeeded":
+    if is_resolved(occurrence) or display.enum(occurrence, "state") != "succeeded":
         return 0
     return reasons.split_not_done(occurrence.reason)[1]
 

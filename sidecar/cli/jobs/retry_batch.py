@@ -18,7 +18,7 @@ from sidecar.cli.terminal.options import OutputFormat
 from sidecar.cli.terminal.stubs import Channel, job_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.files import times
-from sidecar.story import cautions
+from sidecar.story import cautions, facts
 from sidecar.text import display, sentences
 from sidecar.text.reasons import in_words
 
@@ -167,7 +167,13 @@ def _preview_lines(target: Target, items: Sequence[Item]) -> list[str]:
     lines += [f"{count:>7}  {example[key]}{EXAMPLE_NOTE if key in varied else ''}" for key, count in groups]
     if others := len(items) - sum(count for _, count in groups):
         lines.append(f"{others:>7}  with other causes")
-    return lines + _example_lines(target, occurrences)
+    lines += _example_lines(target, occurrences)
+    if given_up := list(filter(facts.is_resolved, occurrences)):
+        lines.append(
+            f"Warning: this includes {display.pluralize(len(given_up), 'occurrence')} that an operator gave up:"
+        )
+        lines += _example_lines(target, given_up)
+    return lines
 
 
 def _cause(occurrence: job_pb2.Occurrence) -> str:

@@ -183,3 +183,17 @@ async def test_error_advice_targets_same_tenant_and_job(shell: Shell, worker: Ag
 )
 def test_wrong_usage_is_explained(shell: Shell, arguments: str, message: str) -> None:
     assert message in shell.tenure(arguments, status=2).text
+
+
+async def test_preview_warns_of_work_that_was_given_up(shell: Shell, worker: Agent) -> None:
+    apply(shell, "given-up", delivery="at_most_once")
+    async with agent(shell.address, tenant=TENANT) as lost:
+        run = await start(lost, "given-up")
+    give_up = job_pb2.ResolveOccurrenceRequest(
+        tenant=TENANT, job=run.job, due_wall_ms=run.due_wall_ms, sequence=run.sequence, attempt=1,
+        resolution=job_pb2.OCCURRENCE_RESOLUTION_FAILED, actor="ann", reason="test",
+    )  # fmt: skip
+    await worker.stub.ResolveOccurrence(give_up, timeout=30)
+    await fail(worker, "given-up")
+    preview = shell.tenure("job retry given-up --all --state failed --since 1h --repeat-at-most-once --dry-run").text
+    assert "includes 1 occurrence that an operator gave up" in preview and "2 would be retried" in preview
