@@ -17,8 +17,8 @@ from sidecar.story import actions, cautions, facts
 _HAPPENED = Action(
     name="happened",
     label="It happened",
-    text="If it happened, it is not repeated. You can give its result. Without one, the handler receives None, and a "
-    "model is told that its tool succeeded.",
+    text="If it happened, it is not repeated. Without a result, the handler receives None, and a model is told "
+    "that its tool succeeded.",
     takes_result=True,
     resolve_record=ResolveRecordRequest(resolution=RESOLUTION_COMPLETED, reason="checked: it happened"),
 )

@@ -31,7 +31,13 @@ async def test_bad_night_is_cleared_in_six_actions(browser, tmp_path):
         )
         await expect(rows).to_have_count(6)
         await expect(rows.filter(has_text="send_email")).to_contain_text("agent was lost")
+        await expect(rows).to_contain_text(["Node n3", "models is exhausted", "Held", "Held", "Held", "Failing"])
+        await expect(rows.locator(".wrong")).to_contain_text(["504", "CRM is closed"])
+        await expect(page.locator(".timeline + ul")).to_contain_text("9 failed, 70 held")
+        await expect(page.locator(".timeline + ul")).to_contain_text("was due between")
+        await expect(page.locator("main")).not_to_contain_text("unknown")
         await assert_button_names_differ(page)
+        await page.screenshot(path=tmp_path / "overview.png", full_page=True)
 
         for function, service, count in (
             ("send_email", "mail", 25),
@@ -39,7 +45,6 @@ async def test_bad_night_is_cleared_in_six_actions(browser, tmp_path):
             ("book_pickup", "carrier", 15),
         ):
             await rows.filter(has_text=function).get_by_role("button", name="Review and settle…").click()
-            await page.get_by_label("Select all").uncheck()
             await page.get_by_label("select by ids").fill((night.receiver.logs / f"{service}.log").read_text())
             await page.get_by_label("Answer for the selected").select_option("It happened")
             await page.get_by_label("Answer for the others").select_option("It did not happen")
@@ -49,6 +54,7 @@ async def test_bad_night_is_cleared_in_six_actions(browser, tmp_path):
         await confirm(page, "Retry all", "the CRM is back")
         await page.get_by_role("button", name="Raise the budget…").click()
         await confirm(page, "Raise", "the summaries are wanted")
+        await expect(page.locator("#notice")).to_contain_text("models is raised.")
         await night.reaches(succeeded=84)
         await expect(page.locator("h1")).to_have_text("1 node unavailable")
         await expect(rows).to_contain_text(["Node n3"])
@@ -60,3 +66,11 @@ async def test_bad_night_is_cleared_in_six_actions(browser, tmp_path):
         await expect(page.locator(".log")).to_contain_text("settled 30 calls")
         await expect(page.locator(".log")).not_to_contain_text("trigger", ignore_case=True)
         night.receiver.assert_everything_happened_once()
+
+        await page.get_by_role("link", name="Occurrences").click()
+        await page.get_by_label("Trigger key").fill("order-4821")
+        await page.get_by_role("button", name="Find").click()
+        await expect(page.locator(".across-jobs > li")).to_have_count(1)
+        await page.get_by_role("link", name="What happened").click()
+        emails = page.locator(".periods summary").filter(has_text="send_email")
+        await expect(emails.locator(".state")).to_have_text(["in doubt", "in doubt", "done"])

@@ -155,7 +155,7 @@ async def test_rollback_works_by_keyboard_alone(browser: Browser, server: Dashbo
     await expect(page.get_by_role("dialog")).to_contain_text("description new old")
     await page.keyboard.type("the new one fails")
     await page.keyboard.press("Enter")
-    await expect(page.locator("#notice")).to_contain_text("Done: roll back")
+    await expect(page.locator("#notice")).to_contain_text("Done. default/broken is rolled back.")
     assert (await get_job(cluster.stubs(), "broken")).spec.description == "old"
 
 
@@ -173,7 +173,9 @@ async def confirm(page: Page, act: str, reason: str) -> None:
     await expect(dialog.get_by_role("listitem").first).to_be_visible()
     await dialog.get_by_label("Reason").fill(reason)
     await dialog.get_by_role("button", name=act, exact=True).click()
-    await expect(page.locator("#notice")).to_contain_text(f"Done: {act.lower()}")
+    await expect(dialog).to_be_hidden()
+    await expect(page.locator("#notice")).to_contain_text("Done.")
+    await expect(page.locator("#notice")).not_to_contain_text("undefined")
 
 
 async def held_for_doubts(cluster: Cluster, *details: str, steps: int = 1, **spec: object) -> list[str]:

@@ -42,7 +42,7 @@ async def test_occurrences_are_found_by_key_job_and_state(browser, server, clust
     await find(job="ship-0")
     await expect(jobs).to_have_count(26)
     await find(key="order")
-    await expect(page.locator("main")).to_contain_text("A trigger key must match exactly")
+    await expect(page.locator("main")).to_contain_text("A trigger key must match exactly. If “order” is only a part")
     await find(key=request.key)
     await page.reload()
     await expect(jobs).to_have_text(["other/ship-1"])

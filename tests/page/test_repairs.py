@@ -14,7 +14,7 @@ from sidecar.web.server import DashboardServer
 from tests.page.test_dashboard import TOKEN, browser, cluster, confirm, open_dashboard, server
 from tests.services.api import DEADLINE_S
 from tests.services.cluster import Cluster
-from tests.services.overview.outage import fail_jobs, fail_triggers_then_succeed, overview_with, provider_errors
+from tests.services.overview.outage import fail_jobs, fail_triggers_then_succeed, hold, overview_with, provider_errors
 from tests.services.work import (
     BY,
     apply,
@@ -88,11 +88,17 @@ async def test_one_button_retries_all_failed_triggers(
     browser: Browser, server: DashboardServer, cluster: Cluster
 ) -> None:
     await fail_triggers_then_succeed(cluster, "orders", [b"one", b"two"])
+    run = await hold(cluster, "orders", "send")
+    give_up = job_pb2.ResolveOccurrenceRequest(
+        tenant="other", job=run.job, due_wall_ms=run.due_wall_ms, sequence=run.sequence, attempt=1,
+        resolution=job_pb2.OCCURRENCE_RESOLUTION_FAILED, **BY,
+    )  # fmt: skip
+    await cluster.stubs(local=True).job.ResolveOccurrence(give_up, timeout=DEADLINE_S)
     await overview_with(cluster, failed=2, no_worker=1)
     page = await open_dashboard(browser, server, TOKEN)
     await page.get_by_role("button", name="Retry all… other/orders").click()
     await confirm(page, "Retry all", "the route is back")
-    await expect(page.locator("#notice")).to_contain_text("2 occurrences queued again.")
+    await expect(page.locator("#notice > span")).to_have_text("Done. 2 occurrences queued again.")
 
 
 async def test_a_restored_occurrence_needs_a_confirmation(

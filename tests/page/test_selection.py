@@ -45,6 +45,9 @@ async def test_only_previewed_and_selected_calls_are_settled(browser, server, cl
     assert await agent.doubt(run, "email", "cy", "TimeoutError") == keys[2]
     await agent.complete(run)
 
+    await expect(dialog).to_contain_text("0 of 3 selected")
+    await expect(dialog).not_to_contain_text("give its result")
+    await dialog.get_by_label("Select all").check()
     await dialog.get_by_label(HOSTILE).uncheck()
     await dialog.get_by_label("Answer for the selected").select_option("It did not happen")
     await expect(dialog).to_contain_text("It did not happen, for 2 calls")

@@ -11,6 +11,7 @@ from sidecar.cli.terminal.output import INDENT
 from sidecar.cli.terminal.stubs import job_pb2, overview_pb2
 from sidecar.files import times
 from sidecar.text import display
+from sidecar.text.redacted import HIDDEN
 
 REASON = "--reason 'the cause is fixed'"
 
@@ -53,6 +54,8 @@ def _describe(group: overview_pb2.JobGroup) -> Iterator[str]:
         yield f"jobs    {', '.join(map(display.quote, group.names))}" + (f" and {more} more" if more else "")
     if not group.HasField("doubt"):
         yield job.explanation if group.count == 1 else f"example {display.quote(job.name)}: {job.explanation}"
+    elif group.example_error not in ("", HIDDEN):
+        yield f"example {display.one_line(group.example_error)}"
     yield f"if not handled: {job.otherwise}"
     if job.runbook_url:
         yield f"runbook {job.runbook_url}"

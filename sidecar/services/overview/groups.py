@@ -15,8 +15,11 @@ from tenure.v1 import job_pb2, overview_pb2
 from tenure.v1.overview_pb2 import JobCause
 
 from sidecar.core.jobs.occurrence_rows import OccurrenceState
+from sidecar.core.jobs.reasons import without_advice
 from sidecar.services.overview.health import JobHealth
 from sidecar.story.doubts import ask_group
+from sidecar.text.durations import shorten
+from sidecar.text.sentences import without_command
 
 GROUPS_MAX, NAMES_MAX = 20, 3
 # Only the start of each error is used to group jobs, so that long errors do not slow down a scan.
@@ -72,6 +75,7 @@ class Group(NamedTuple):
             since_wall_ms=min((health.since_ms for health in self.members if health.since_ms), default=0),
             owners=len({health.job.spec.owner for health in self.members}),
             occurrences=sum(health.occurrences for health in self.members),
+            example_error=shorten(without_advice(without_command(first.error))),
         )
         if first.doubt is not None:
             message.doubt.function = first.doubt.function
@@ -103,7 +107,7 @@ def group_by_cause(problems: Iterable[JobHealth]) -> list[Group]:
 
 
 def most_important(groups: Iterable[Group]) -> list[Group]:
-    """Return the groups to show, most severe first.
+    """Return the groups to show, in the order in which to repair them.
 
     Only GROUPS_MAX groups are shown, so they are picked from each kind of cause in turn. Otherwise thousands of groups
     for distinct errors could push out the only group for another cause, such as a missing budget.
@@ -114,7 +118,13 @@ def most_important(groups: Iterable[Group]) -> list[Group]:
         seen[group.members[0].cause] += 1
         turns.append((seen[group.members[0].cause], group))
     shown = [group for _, group in sorted(turns, key=lambda turn: turn[0])[:GROUPS_MAX]]
-    return sorted(shown, key=lambda group: (group.members[0].cause, -len(group.members), group.members[0].name))
+    return sorted(shown, key=_repair_order)
+
+
+def _repair_order(group: Group) -> tuple[bool, int, int, str]:
+    """Put exhausted budgets first, because work that is settled or retried may need them."""
+    first = group.members[0]
+    return first.cause != JobCause.JOB_CAUSE_BUDGET_EXHAUSTED, first.cause, -len(group.members), first.name
 
 
 def error_signature(error: str) -> str:

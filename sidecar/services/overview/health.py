@@ -69,6 +69,8 @@ class JobHealth(NamedTuple):
     # The number of held, failed or missed occurrences.
     occurrences: int = 0
     doubt: DoubtKind | None = None
+    # The error of one failed occurrence, or of one effect in doubt.
+    error: str = ""
 
     @property
     def troubled(self) -> bool:
@@ -221,8 +223,9 @@ def _describe_failure(
         # If there is an error, leave out the reason why the attempts ended. Jobs with the same error then share a
         # group, even if their retry policies differ.
         detail = "" if last.error else describe_reason(last.reason)
+    count = triggers.total + others
     return JobHealth(
-        job, condition, cause, last, since_ms, detail, failed_triggers=triggers, occurrences=triggers.total + others
+        job, condition, cause, last, since_ms, detail, failed_triggers=triggers, occurrences=count, error=last.error
     )
 
 

@@ -51,6 +51,8 @@ class OccurrenceCounts:
             for row in self._since(job, first):
                 for bucket, count in _spread(row, first):
                     counts[bucket, _KINDS.get(row.state, "open")] += count
+                    if row.held:
+                        counts[bucket, "held"] += count
             total.update(counts)
             self._by_job[key] = (job, counts)
 
@@ -66,7 +68,7 @@ class OccurrenceCounts:
     def summarize(self, tenant: str, first: int) -> overview_pb2.Lately:
         total = self._by_tenant.get(tenant, Counts())
         buckets = range(first, first + BUCKETS)
-        lists = {kind: [total[at, kind] for at in buckets] for kind in {*_KINDS.values(), "open"}}
+        lists = {kind: [total[at, kind] for at in buckets] for kind in {*_KINDS.values(), "open", "held"}}
         return overview_pb2.Lately(from_wall_ms=first * EVERY_MS, every_ms=EVERY_MS, **lists)
 
     def _since(self, job: Job, first: int) -> Iterator[Occurrence]:

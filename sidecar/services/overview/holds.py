@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 
+from tenure.v1.job_pb2 import DOUBT_CAUSE_ERROR
 from tenure.v1.overview_pb2 import JobCause, JobCondition
 
 from sidecar.core.jobs.jobs import Job
@@ -46,7 +47,14 @@ class JobHolds:
                 kind if isinstance(kind, str) else f"{kind.function or 'an effect'}: {describe_cause(kind.cause)}",
                 occurrences=self._counts[kind],
                 doubt=None if isinstance(kind, str) else kind,
+                error=self._find_error(row, kind),
             )
+
+    def _find_error(self, row: Occurrence, kind: DoubtKind | str) -> str:
+        """Return the error that an effect has raised. With other causes, the record's error only restates the cause."""
+        if isinstance(kind, str) or kind.cause != DOUBT_CAUSE_ERROR:
+            return ""
+        return next((each.error for each in self._machine.doubts_of(row) if kind_of(each) == kind), "")
 
 
 def _deleted_job(tenant: str, name: str) -> Job:

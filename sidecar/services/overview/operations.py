@@ -254,7 +254,7 @@ class Overviews(Resource):
         job, about = health.job, health.about
         _, _, workers, free_slots = self._machine.job_counts(job.tenant, job.name)
         newest = self._machine.occurrences(job.tenant, job.name, None, RECENT_SCAN_MAX)
-        recent = list(islice((row.state for row in newest if row.state in ENDED), RECENT_MAX))
+        recent = list(islice((row for row in newest if row.state in ENDED), RECENT_MAX))
         switch = self._machine.effective_switch(job.tenant, job.name)
         summary = overview_pb2.JobSummary(
             tenant=job.tenant,
@@ -267,7 +267,8 @@ class Overviews(Resource):
             last_success_wall_ms=job.last_success_ms,
             workers=workers,
             free_slots=free_slots,
-            recent=[job_pb2.OccurrenceState.ValueType(state) for state in reversed(recent)],
+            recent=[job_pb2.OccurrenceState.ValueType(row.state) for row in reversed(recent)],
+            recent_held=[row.held for row in reversed(recent)],
             revision=job.revision,
             cost=budget_views.job_cost(self._machine, job),
             cause=health.cause,

@@ -44,7 +44,7 @@ export async function stop(job, reload) {
   const scopes = { '': 'The whole fleet', ...Object.fromEntries(teams.map(team => [team.tenant, `All jobs of ${team.tenant}`])) }
   const fields = [!job && field('Scope', choice('tenant', scopes)), field('Mode', choice('mode', MODES))].filter(Boolean)
   confirmAction({
-    question: job ? `Stop ${fullName(job)}?` : 'Stop jobs?', submitLabel: 'Stop', reload, needsReason: false, fields,
+    question: job ? `Stop ${fullName(job)}?` : 'Stop jobs?', submitLabel: 'Stop', outcomeText: job ? `${fullName(job)} is stopped.` : 'The jobs are stopped.', reload, needsReason: false, fields,
     preview: async ({ tenant, mode }) => {
       const now = job && (await call('JobService.GetJob', { tenant: job.tenant, name: job.name })).job
       return [`${pluralize(now ? now.running ?? 0 : await countTenantRuns(tenant), 'active run')} will ${mode === 'KILL' ? 'be interrupted' : 'continue'}.`,
@@ -70,7 +70,7 @@ async function nextDue(job) {
 export function resume(each, reload) {
   const what = [each.tenant, each.job].filter(Boolean).join('/') || 'the whole fleet'
   confirmAction({
-    question: `Resume ${what}?`, submitLabel: 'Resume', reload,
+    question: `Resume ${what}?`, submitLabel: 'Resume', outcomeText: `Resumed ${what}.`, reload,
     preview: async () => {
       const now = (await call('SwitchService.GetSwitch', { tenant: each.tenant, switchId: each.switchId })).switch
       return [`It was stopped by ${author(now.identity, now.actor)} ${now.reason ? `with the reason “${now.reason}”` : 'without giving a reason'}.`,
@@ -88,7 +88,7 @@ export function resume(each, reload) {
 
 export function trigger(job, reload) {
   confirmAction({
-    question: `Run ${fullName(job)} now?`, submitLabel: 'Run', reload,
+    question: `Run ${fullName(job)} now?`, submitLabel: 'Run', outcomeText: `${fullName(job)} is triggered.`, reload,
     preview: async () => {
       const now = (await call('JobService.GetJob', { tenant: job.tenant, name: job.name })).job
       return [h('b', { class: 'warning' }, 'Warning: this creates a new occurrence with new keys. It could repeat the effects of earlier ones, such as emails that they sent. To repair an occurrence, use Retry instead.'),
@@ -125,7 +125,7 @@ export async function rollBack(job, revision, reload) {
   const target = revisions.find(each => revision ? Number(each.revision) === Number(revision) : Number(each.revision) < Number(revisions[0].revision))
   if (!target) return showNotice(`No older revision of ${fullName(job)} is available.`)
   confirmAction({
-    question: `Roll ${fullName(job)} back to revision ${target.revision}?`, submitLabel: 'Roll back', reload,
+    question: `Roll ${fullName(job)} back to revision ${target.revision}?`, submitLabel: 'Roll back', outcomeText: `${fullName(job)} is rolled back.`, reload,
     preview: async () => {
       const now = (await call('JobService.GetJob', { tenant: job.tenant, name: job.name })).job
       return [h('span', null, `That revision was created by ${author(target.identity, target.actor)} `, renderTime(target.wallMs), target.reason ? `: “${target.reason}”.` : '.'),
@@ -140,7 +140,7 @@ export async function rollBack(job, revision, reload) {
 
 export function interrupt(run, reload) {
   confirmAction({
-    question: `Interrupt this run of ${run.tenant}/${run.job}?`, submitLabel: 'Interrupt', reload,
+    question: `Interrupt this run of ${run.tenant}/${run.job}?`, submitLabel: 'Interrupt', outcomeText: 'The run was asked to stop.', reload,
     preview: async () => {
       const now = (await call('JobService.GetRun', { tenant: run.tenant, runId: run.runId })).run
       return [`${now.agent || now.sessionId} on ${now.host || 'an unknown host'} will be asked to stop. Its later writes will be rejected.`,
@@ -174,7 +174,7 @@ export function backfill(job, reload, row) {
   const onlyCreated = due => due.filter(each => each.what === 'created')
   const confirmations = h('div', { class: 'fields' })
   confirmAction({
-    question: `Backfill ${fullName(job)}?`, submitLabel: 'Backfill', reload, fields: [...row ? [] : [field('Period', choice('hours', PERIODS))], confirmations],
+    question: `Backfill ${fullName(job)}?`, submitLabel: 'Backfill', outcomeText: 'The backfill is queued.', reload, fields: [...row ? [] : [field('Period', choice('hours', PERIODS))], confirmations],
     preview: async values => {
       const { due = [] } = await call('JobService.BackfillJob', { ...request(values), dryRun: true, actor: 'the page', reason: 'preview' })
       const leftOut = Object.entries(LEFT_OUT).flatMap(([what, [why, flag]]) => {
@@ -197,7 +197,7 @@ export function backfill(job, reload, row) {
 export function revokeLease(lease, holder, reload) {
   const of = { tenant: lease.tenant, name: lease.name }
   confirmAction({
-    question: `Revoke the lease ${fullName(lease)}?`, submitLabel: 'Revoke', reload,
+    question: `Revoke the lease ${fullName(lease)}?`, submitLabel: 'Revoke', outcomeText: 'The lease is revoked.', reload,
     preview: async () => {
       const now = (await call('LeaseService.GetLease', of)).lease
       return [`${holder.agent || holder.sessionId} on ${holder.host || 'an unknown host'} holds the lease. The holder will be notified, and its fencing token will be rejected.`,
@@ -216,7 +216,7 @@ export function revokeLease(lease, holder, reload) {
 
 export function transferLeadership(leader, reload) {
   confirmAction({
-    question: 'Transfer leadership?', submitLabel: 'Transfer', reload, needsReason: false,
+    question: 'Transfer leadership?', submitLabel: 'Transfer', outcomeText: 'Leadership is transferred.', reload, needsReason: false,
     preview: async () => {
       const { peers = [] } = await call('ClusterService.GetStatus')
       return [`${leader} is the leader. The most up-to-date follower will take over within moments, without data loss.`, peers.some(peer => !peer.connected) && 'A node is unreachable. If another node fails, the cluster may lose its quorum and all jobs would stall.']

@@ -62,7 +62,7 @@ function summarize(waiting, total) {
 export function decide(approval, verb, reload) {
   const { tenant, approvalId } = approval
   confirmAction({
-    question: `${verb} ${describeSubject(approval)}?`, submitLabel: verb, reload,
+    question: `${verb} ${describeSubject(approval)}?`, submitLabel: verb, outcomeText: `The request is ${verb === 'Approve' ? 'approved' : 'rejected'}.`, reload,
     preview: async () => {
       const [now] = (await call('ApprovalService.ListApprovals', { tenant, approvalId })).approvals
       return [h('span', null, 'The occurrence was due ', renderTime(now.dueWallMs), ': ', renderTimes(now.explanation), '.'), renderFacts(now),

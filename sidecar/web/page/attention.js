@@ -1,4 +1,4 @@
-// The list of what needs a person: unavailable nodes, one row for each cause among the jobs, and exhausted budgets.
+// The list of what needs a person: unavailable nodes, exhausted budgets, and one row for each cause among the jobs.
 
 import { jobActions } from './actions.js'
 import { call, canAct } from './api.js'
@@ -6,6 +6,7 @@ import { describeUsage, raise } from './budgets.js'
 import { button, confirmAction } from './dialog.js'
 import { condition, h, jobLink, link, occurrenceUrl, pluralize, section, state } from './dom.js'
 import { settleGroup } from './occurrence/selection.js'
+import { withoutHidden } from './reasons.js'
 import { describeRejections, listMembers, retryGroup, sendAll } from './retry.js'
 import { number, renderTime, renderTimes } from './units.js'
 
@@ -28,8 +29,8 @@ export function attentionList({ attention = [], groups = [], groupsTotal, nodes 
   const findBudget = name => budgets.find(each => budgetName(each.tenant, each.name) === name)
   const rows = [
     ...nodes.filter(node => named('NODES').includes(node.nodeId)).map(node => nodeRow(node, nodes)),
-    ...groups.map((group, index) => groupRow(group, index, findBudget(budgetOf(group)), showJobs, reload)),
     ...named('BUDGETS').filter(name => !groups.some(group => budgetOf(group) === name)).map(name => budgetRow(name, findBudget(name), reload)),
+    ...groups.map((group, index) => groupRow(group, index, findBudget(budgetOf(group)), showJobs, reload)),
   ]
   const hidden = Number(groupsTotal) > groups.length && h('span', { class: 'soft' }, `${groups.length} of ${pluralize(Number(groupsTotal), 'cause')}. The table of all jobs has the rest.`)
   return rows.length > 0 && section('Needs attention', hidden, h('ul', { class: 'attention' }, rows))
@@ -69,6 +70,9 @@ function groupRow(group, index, budget, showJobs, reload) {
   const isMany = count > 1 || group.occurrences > 1 || job.failedTriggers > 0
   const forAll = canAct() && isMany && (group.doubt ? action('Review and settle…', () => settleGroup(group, reload)) : group.retryState && action('Retry all…', () => retryGroup(group, reload)))
   const resumeAll = canAct() && job.cause === 'JOB_CAUSE_AUTOMATIC_PAUSE' && action('Resume all…', () => resumeGroup(group, reload))
+  const { exampleError } = withoutHidden(group)
+  // The explanation is about one occurrence. It would bury the error that many have in common.
+  const explains = !group.doubt && !(exampleError && group.occurrences > 1)
   return row({
     key: group.groupId,
     kind: count > 1 ? 'group' : '',
@@ -77,8 +81,8 @@ function groupRow(group, index, budget, showJobs, reload) {
       count > 1 ? [jobs, h('span', { class: 'soft' }, ': ', group.names.join(', '), more > 0 && ` and ${more.toLocaleString('en')} more`)] : jobLink(job),
       soft(group.owners > 1 ? `${group.owners} owners` : job.owner && `owner ${job.owner}`)],
     diagnosis: [(count > 1 || group.doubt || group.budget) && h('p', null, h('b', null, group.summary)),
-      // The summary of a doubt says it all, and its dialog has the error of each call.
-      h('p', null, count > 1 && ['For example, ', jobLink(job), ': '], !group.doubt && [renderTimes(job.explanation), '. '], storyLink(job)),
+      exampleError && h('div', { class: 'wrong' }, group.occurrences > 1 && h('span', { class: 'soft' }, 'Such as '), exampleError),
+      h('p', null, count > 1 && ['For example, ', jobLink(job), ': '], explains && [renderTimes(job.explanation), '. '], storyLink(job)),
       budget && describeUsage(budget), soft('If no one acts: ', renderTimes(job.otherwise), '.')],
     actions: [raiseButton(budget, subject, reload), count > 1 ? [forAll, resumeAll, action('Show jobs', () => showJobs(group))] : jobActions(job, reload, subject, forAll),
       h('p', { class: 'links' }, group.budget && budgetsLink(), runbookLink(job), link(job.runbookUrl, 'Job runbook'))],

@@ -135,7 +135,7 @@ export function raise(each, reload) {
   const of = { tenant: each.tenant, name: each.name }, money = each.uses.find(isMoney), other = each.uses.find(use => !isMoney(use))
   const suggestRaise = use => number(use.raised) + Math.ceil(number(use.cap.amount) / 2)
   confirmAction({
-    question: `Raise the budget ${fullName(each)}?`, submitLabel: 'Raise', reload,
+    question: `Raise the budget ${fullName(each)}?`, submitLabel: 'Raise', outcomeText: `The budget ${fullName(each)} is raised.`, reload,
     fields: [money && field('Additional dollars', input('usd', suggestRaise(money) / 1e6, 'any')), other && field('Additional tokens', input('tokens', suggestRaise(other), 1)),
       field('Duration', choice('hours', { 1: 'an hour', 4: '4 hours', 24: 'a day', 168: '7 days' }))].filter(Boolean),
     preview: async values => [
@@ -151,7 +151,7 @@ export function raise(each, reload) {
 function settle(run, reload) {
   const most = unit => run.spent ? number(run.spent[unit]) : number(run.reported?.[unit]) + number(run.inDoubt?.[unit])
   confirmAction({
-    question: `What did run ${run.runId} of ${run.tenant}/${run.job} cost?`, submitLabel: 'Settle', reload,
+    question: `What did run ${run.runId} of ${run.tenant}/${run.job} cost?`, submitLabel: 'Settle', outcomeText: 'The cost is settled.', reload,
     fields: [field('Total dollars', input('usd', most('usdMicros') / 1e6, 'any')), field('Total tokens', input('tokens', most('tokens'), 1))],
     preview: async () => [h('span', null, 'The run ended ', renderTime(run.endedWallMs ?? run.lostWallMs), `${unconfirmed(run.inDoubt, '; ')}.`), 'The budget windows that it was charged to will count the new total.'],
     perform: async (by, values) => { await call('BudgetService.SettleRun', { ...by, tenant: run.tenant, runId: run.runId, exact: enteredCost(values) }) },
@@ -161,7 +161,7 @@ function settle(run, reload) {
 function reopen(each, reload) {
   const of = { tenant: each.tenant, name: each.name }
   confirmAction({
-    question: `Reopen the limit ${fullName(each)} now?`, submitLabel: 'Reopen', reload,
+    question: `Reopen the limit ${fullName(each)} now?`, submitLabel: 'Reopen', outcomeText: 'The limit is open again.', reload,
     preview: async () => ['Runs that are waiting for this limit will start.', 'If the provider is still overloaded, its next rejection puts the limit on hold again.'],
     perform: async by => {
       await call('LimitService.HoldLimit', { ...by, ...of })

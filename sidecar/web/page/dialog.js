@@ -16,8 +16,8 @@ export const choice = (name, options) => h('select', { name }, Object.entries(op
 // `preview(values)` returns lines that describe what would happen. It is called again whenever a field changes.
 // `perform(by, values, progress)` performs the action. `by` holds the request fields `actor`, `reason` and `requestId`.
 // An action with many calls reports them with `progress(done, total)`.
-// It may return an undo as [label, function], or a sentence that describes the outcome.
-export function confirmAction({ question, preview, fields = [], submitLabel, perform, reload, needsReason = true }) {
+// It may return an undo as [label, function], or a sentence that describes the outcome. `outcomeText` is the sentence otherwise.
+export function confirmAction({ question, preview, fields = [], submitLabel, outcomeText, perform, reload, needsReason = true }) {
   const dialog = $('dialog'), errorText = h('p', { class: 'wrong', role: 'alert' }), previewList = h('ul', { 'aria-live': 'polite' })
   const reason = h('input', { name: 'reason', maxlength: 1000, required: needsReason, autocomplete: 'off' })
   const submit = h('button', { class: 'go' }, submitLabel)
@@ -54,8 +54,8 @@ export function confirmAction({ question, preview, fields = [], submitLabel, per
     try {
       const outcome = await perform({ actor: ACTOR, reason: reason.value, requestId }, values(), progress)
       if (form.isConnected) dialog.close()
-      if (typeof outcome === 'string') showNotice(`Done: ${submitLabel.toLowerCase()}. ${outcome}`)
-      else showNotice(`Done: ${submitLabel.toLowerCase()}.`, outcome, reload)
+      if (typeof outcome === 'string') showNotice(`Done. ${outcome}`)
+      else showNotice(`Done. ${outcomeText}`, outcome, reload)
       reload()
     } catch (error) {
       const rejected = error instanceof ApiError

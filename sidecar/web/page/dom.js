@@ -117,9 +117,9 @@ export function outcome(row, text) {
 }
 
 // Render recent outcomes as a row of icons, with a text equivalent for screen readers.
-export function recent(states = []) {
+export function recent({ recent: states = [], recentHeld = [] }) {
   const names = states.map(name => name.replace('OCCURRENCE_STATE_', ''))
-  const spoken = names.length ? `last ${names.length}: ${names.join(', ').toLowerCase()}` : 'none yet'
+  const spoken = names.length ? `last ${names.length}: ${names.map((name, at) => recentHeld[at] ? 'held' : name).join(', ').toLowerCase()}` : 'none yet'
   return h('span', { class: 'recent' }, names.map(name => icon(OUTCOME_SHAPES[name])), h('span', { class: 'hidden' }, spoken))
 }
 

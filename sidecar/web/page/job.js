@@ -51,7 +51,7 @@ export function show({ job, occurrences, hasOlder, revisions, runs, next, summar
     facts(about),
     waiting.length > 0 && approvals(waiting, waitingTotal, reload),
     h('div', { class: 'columns' },
-      section('Occurrences', recent(summary.recent), h('ol', { class: 'due' }, occurrenceList(job, occurrences, held, revisions, next, reload)),
+      section('Occurrences', recent(summary), h('ol', { class: 'due' }, occurrenceList(job, occurrences, held, revisions, next, reload)),
         hasOlder && h('p', { class: 'soft pages' }, 'Older occurrences are not shown. ', h('a', { href: listUrl({ job: job.name }) }, 'List them all'))),
       h('div', null, activeRuns(runs, reload),
         definition(job),

@@ -2,8 +2,11 @@
 // The format of stored reasons is defined in core/jobs/reasons.py.
 import { pluralize } from './dom.js'
 
+// Whether an operator has given the occurrence its outcome.
+export const isResolved = ({ reason = '' }) => reason.startsWith('resolved by')
+
 export function describeNotDone({ state, reason = '' }) {
-  const found = state === 'OCCURRENCE_STATE_SUCCEEDED' && !reason.startsWith('resolved by') && /effects_not_done: (\d+)$/.exec(reason)
+  const found = state === 'OCCURRENCE_STATE_SUCCEEDED' && !isResolved({ reason }) && /effects_not_done: (\d+)$/.exec(reason)
   return found && `${pluralize(Number(found[1]), 'effect')} not done`
 }
 

@@ -5,6 +5,7 @@ import { checkbox, confirmAction, showNotice, warning } from './dialog.js'
 import { describe, h, occurrenceUrl, pluralize } from './dom.js'
 import { explainOccurrence } from './occurrence/doubts.js'
 import { effectList, getStory, warnOfLaterEffects } from './occurrence/effects.js'
+import { isResolved } from './reasons.js'
 import { renderTime } from './units.js'
 
 // Browsers open at most six connections to one host, and the periodic refresh needs one of them.
@@ -81,10 +82,11 @@ async function listOccurrences(group) {
   const filter = { tenant: group.example.tenant, jobPrefix: group.jobPrefix, heldOnly: group.example.cause === 'JOB_CAUSE_HELD', endedSinceWallMs: group.sinceWallMs }
   const [members, ...rows] = await Promise.all([listMembers(group), ...group.retryStates.map(state => listAll('JobService.ListOccurrences', { ...filter, state }, 'occurrences'))])
   const jobs = new Map(members.map(job => [job.name, job]))
-  // A job can be in several groups: one for its failures, and one for each reason of its holds.
+  // A job can be in several groups: one for its failures, and one for each reason of its holds. No group counts
+  // an occurrence that was given up.
   const examples = new Set(members.map(job => occurrenceUrl({ ...job, job: job.name })))
   const reasons = new Set(rows.flat().filter(row => examples.has(occurrenceUrl(row))).map(row => row.reason))
-  const hasSameCause = row => filter.heldOnly ? reasons.has(row.reason) && !row.progress?.effectsInDoubt : !row.held
+  const hasSameCause = row => filter.heldOnly ? reasons.has(row.reason) && !row.progress?.effectsInDoubt : !row.held && !isResolved(row)
   const own = rows.flat().filter(row => jobs.has(row.job) && hasSameCause(row) && Number(row.endedWallMs) >= Number(jobs.get(row.job).sinceWallMs))
   // A backfill shares its key with the scheduled occurrence, so only the newer of the two is retried.
   return [...new Map(own.reverse().map(row => [`${row.job}/${row.idempotencyKey}`, row])).values()]

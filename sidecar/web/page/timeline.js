@@ -1,15 +1,17 @@
 // The timeline of the last three hours: the outcomes of each tenant's occurrences, with markers for changes.
 
 import { h, icon } from './dom.js'
-import { now, renderTime } from './units.js'
+import { now } from './units.js'
 
 // Ordered by severity. Each interval shows a single icon, for its worst outcome.
-const KINDS = { failed: 'failing', missed: 'missed', open: 'late', succeeded: 'ran', skipped: 'skipped' }
+const KINDS = { failed: 'failing', held: 'held', missed: 'missed', open: 'late', succeeded: 'ran', skipped: 'skipped' }
 const MARKS_MAX = 4
 const minutes = ms => Math.round(ms / 60_000)
+// The API counts held occurrences among the failed ones.
+const separateHeld = ({ tenant, lately }) => ({ tenant, lately: { ...lately, failed: lately.failed.map((count, at) => count - (lately.held?.[at] ?? 0)) } })
 
 export function timeline(teams, marks) {
-  const rows = teams.filter(team => Object.keys(KINDS).some(kind => team.lately?.[kind]?.some(Boolean)))
+  const rows = teams.filter(team => Object.keys(KINDS).some(kind => team.lately?.[kind]?.some(Boolean))).map(separateHeld)
   if (!rows.length) return null
   const { fromWallMs, everyMs, succeeded } = rows[0].lately
   const from = Number(fromWallMs), every = Number(everyMs), intervals = succeeded.length
@@ -33,7 +35,7 @@ export function timeline(teams, marks) {
       const worst = kinds.find(kind => kind !== 'open' || at < intervals - 1) ?? kinds[0]
       if (!worst) return null
       const counts = kinds.map(kind => `${lately[kind][at]} ${kind}`).join(', ')
-      return place(h('span', { title: `${clock(from + at * every)}: ${counts}` }, icon(KINDS[worst])), at, row)
+      return place(h('span', { title: `Due ${describeInterval(lately, at)}: ${counts}` }, icon(KINDS[worst])), at, row)
     })]
   })
   const grid = h('div', { class: 'timeline', 'aria-hidden': 'true' }, lines, cells, axis(from, every, intervals, first + rows.length, place))
@@ -42,6 +44,7 @@ export function timeline(teams, marks) {
 }
 
 const clock = ms => new Date(ms).toLocaleTimeString('en-GB', { hour: '2-digit', minute: '2-digit' })
+const describeInterval = ({ fromWallMs, everyMs }, at) => `between ${[at, at + 1].map(edge => clock(Number(fromWallMs) + edge * everyMs)).join(' and ')}`
 
 function axis(from, every, intervals, row, place) {
   const hours = [[3, '3 h ago'], [2, '2 h ago'], [1, '1 h ago'], [0, 'now']]
@@ -55,5 +58,5 @@ function screenReaderSummary({ tenant, lately }) {
   const sums = Object.keys(KINDS).map(kind => [kind, (lately[kind] ?? []).reduce((sum, each) => sum + each, 0)]).filter(([, sum]) => sum)
   const last = Math.max((lately.failed ?? []).findLastIndex(Boolean), (lately.missed ?? []).findLastIndex(Boolean))
   return h('li', null, `${tenant}: ${sums.map(([kind, sum]) => `${sum} ${kind}`).join(', ')}`,
-    last >= 0 && [', last failure or miss', renderTime(Number(lately.fromWallMs) + last * Number(lately.everyMs))], `, in ${minutes(lately.everyMs * lately.succeeded.length)} minutes`)
+    `, in ${minutes(lately.everyMs * lately.succeeded.length)} minutes`, last >= 0 && `. The last failed or missed one was due ${describeInterval(lately, last)}.`)
 }

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from tenure.v1 import budget_pb2, job_pb2, overview_pb2
 
+from sidecar.services.calls.access.redaction import for_caller
 from sidecar.services.overview.attention import list_attention
 from tests.services.api import DEADLINE_S
 from tests.services.cluster import Cluster
@@ -25,6 +26,10 @@ async def test_holds_hide_no_failure_and_no_blocker(cluster: Cluster, monkeypatc
     assert [each.text for each in now.attention] == totals and now.troubled_total == 2
     groups = [(each.doubt.function, each.count, each.occurrences, bool(each.retry_state)) for each in now.groups]
     assert groups == [("send", 2, 4, False), ("book", 1, 1, False), ("", 2, 3, True), ("", 1, 0, False)]
+    assert [each.example_error for each in now.groups] == ["timed out", "timed out", "no route", ""]
+    assert "timed out" not in for_caller(now, is_viewer=True).groups[0].example_error
+    assert sum(sum(team.lately.held) for team in now.teams) == 4
+    assert now.groups[0].example.recent_held == [False, True, True, True]
     assert "TriggerJob" not in {each.call for each in now.changes} and now.changes[0].objects == ["b", "a"]
     request = job_pb2.ListOccurrencesRequest(doubt=now.groups[1].doubt)
     [member] = (await cluster.stubs().job.ListOccurrences(request, timeout=DEADLINE_S)).occurrences

@@ -46,10 +46,10 @@ async def test_each_cause_of_blocked_job_is_reported(cluster: Cluster) -> None:
             cluster, failed=1, automatic_pause=1, budget_missing=1, budget_exhausted=2, no_worker=1, no_free_slot=1
         )
     assert [(list(group.names), group.summary) for group in now.groups] == [
+        (["dear", "dear-later"], "the budget lab is exhausted"),
         (["flaky"], "failed with the same error"),
         (["flaky"], "paused after repeated failures, with work queued"),
         (["typo"], "the budget lba does not exist"),
-        (["dear", "dear-later"], "the budget lab is exhausted"),
         (["gpu"], "no agent serves them and matches the selector gpu=yes"),
         (["queued"], "no free slot: start more agents, or give them more slots"),
     ]

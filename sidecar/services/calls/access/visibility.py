@@ -31,6 +31,7 @@ _TABLE: Mapping[Visibility, str] = {
         Call detail error arguments traceback
         Change arguments
         FieldChange before after
+        JobGroup example_error
         JobSpec payload
         Limit held_reason
         ListedEffect detail

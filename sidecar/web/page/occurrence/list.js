@@ -38,9 +38,10 @@ export async function load(job = '', state = '', key = '', page = '') {
 
 export function show({ filter, page, rows, next, problem }) {
   document.title = 'Occurrences · Tenure'
-  const none = `No occurrence matches${next ? ' so far' : ''}. A job keeps only its recent occurrences, so an older one may still have run.${filter.key && ' A trigger key must match exactly.'}`
+  const none = [filter.key && h('b', null, `A trigger key must match exactly. If “${filter.key}” is only a part of it, enter the whole key, with any prefix. `),
+    `No occurrence matches${next ? ' so far' : ''}. A job keeps only its recent occurrences, so an older one may still have run.`]
   return [h('h1', { tabindex: -1 }, 'Occurrences'), filterForm(filter),
-    problem ? h('p', { class: 'wrong pages' }, problem) : !rows.length && h('p', { class: 'soft pages' }, none),
+    problem ? h('p', { class: 'wrong pages' }, problem) : !rows.length && h('p', { class: 'pages' }, none),
     h('ol', { class: 'due across-jobs' }, rows.map(row => h('li', { 'data-key': occurrenceUrl(row) },
       dueTime(row), outcome(row), h('div', null, jobLink({ tenant: row.tenant, name: row.job })), h('div', { class: 'story' }, summarize(row))))),
     h('p', { class: 'acts pages' }, page && h('a', { href: listUrl(filter) }, 'Newest'), next && h('a', { href: listUrl(filter, next) }, 'Older'))]

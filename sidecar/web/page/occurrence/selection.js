@@ -14,7 +14,7 @@ const nameSome = words => `${words.slice(0, NAMED_MAX).join(', ')}${words.length
 
 export async function settleGroup({ example: { tenant }, doubt, question }, reload) {
   const rows = await listAll('JobService.ListOccurrences', { tenant, doubt }, 'occurrences')
-  const calls = rows.flatMap(row => (row.progress?.entries ?? []).map(entry => ({ row, entry, box: h('input', { type: 'checkbox', checked: true }) })))
+  const calls = rows.flatMap(row => (row.progress?.entries ?? []).map(entry => ({ row, entry, box: h('input', { type: 'checkbox' }) })))
   if (!calls.length) return showNotice('These calls have been settled in the meantime.')
   calls.sort((one, other) => one.row.dueWallMs - other.row.dueWallMs)
   const actions = question.actions.filter(action => action.resolveRecord)
@@ -35,7 +35,7 @@ export async function settleGroup({ example: { tenant }, doubt, question }, relo
       if (!previewed.length) throw new Error('Select at least one call.')
       const left = calls.length - previewed.length
       return [...[...Map.groupBy(previewed, each => each.action)].flatMap(([action, own]) => describeAction(action, `${action.label}, for ${pluralize(own.length, 'call')}. `)),
-        previewed.some(each => each.action.takesResult) && 'No results are given here. If a handler needs one, settle that call on the page of its occurrence.',
+        previewed.some(each => each.action.takesResult) && 'If a handler needs the result, leave that call held, and settle it on the page of its occurrence.',
         left > 0 && `${pluralize(left, 'call')} will stay held.`, ...warnings, 'Only the calls that are listed here are settled. This cannot be undone.']
     },
     perform: async (by, _, progress) => {

@@ -187,6 +187,7 @@ class JobSummary(_message.Message):
     AT_MOST_ONCE_FIELD_NUMBER: _builtins.int
     SWITCH_ID_FIELD_NUMBER: _builtins.int
     FAILED_TRIGGERS_FIELD_NUMBER: _builtins.int
+    RECENT_HELD_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     name: _builtins.str
     owner: _builtins.str
@@ -230,6 +231,10 @@ class JobSummary(_message.Message):
     def cost(self) -> _job_pb2.JobCost:
         """Unset if the job has no budget and has reported no cost."""
 
+    @_builtins.property
+    def recent_held(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]:
+        """For each entry of `recent`, whether that occurrence is held for review."""
+
     def __init__(
         self,
         *,
@@ -258,10 +263,64 @@ class JobSummary(_message.Message):
         at_most_once: _builtins.bool = ...,
         switch_id: _builtins.str = ...,
         failed_triggers: _builtins.int = ...,
+        recent_held: _abc.Iterable[_builtins.bool] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cost", b"cost"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_most_once", b"at_most_once", "can_retry", b"can_retry", "cause", b"cause", "condition", b"condition", "cost", b"cost", "due_wall_ms", b"due_wall_ms", "explanation", b"explanation", "failed_triggers", b"failed_triggers", "free_slots", b"free_slots", "last_success_wall_ms", b"last_success_wall_ms", "name", b"name", "next_due_wall_ms", b"next_due_wall_ms", "otherwise", b"otherwise", "owner", b"owner", "postponed_by", b"postponed_by", "postponed_until_wall_ms", b"postponed_until_wall_ms", "recent", b"recent", "revision", b"revision", "runbook_url", b"runbook_url", "schedule_text", b"schedule_text", "sequence", b"sequence", "since_wall_ms", b"since_wall_ms", "switch_id", b"switch_id", "tenant", b"tenant", "workers", b"workers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal[
+        "at_most_once",
+        b"at_most_once",
+        "can_retry",
+        b"can_retry",
+        "cause",
+        b"cause",
+        "condition",
+        b"condition",
+        "cost",
+        b"cost",
+        "due_wall_ms",
+        b"due_wall_ms",
+        "explanation",
+        b"explanation",
+        "failed_triggers",
+        b"failed_triggers",
+        "free_slots",
+        b"free_slots",
+        "last_success_wall_ms",
+        b"last_success_wall_ms",
+        "name",
+        b"name",
+        "next_due_wall_ms",
+        b"next_due_wall_ms",
+        "otherwise",
+        b"otherwise",
+        "owner",
+        b"owner",
+        "postponed_by",
+        b"postponed_by",
+        "postponed_until_wall_ms",
+        b"postponed_until_wall_ms",
+        "recent",
+        b"recent",
+        "recent_held",
+        b"recent_held",
+        "revision",
+        b"revision",
+        "runbook_url",
+        b"runbook_url",
+        "schedule_text",
+        b"schedule_text",
+        "sequence",
+        b"sequence",
+        "since_wall_ms",
+        b"since_wall_ms",
+        "switch_id",
+        b"switch_id",
+        "tenant",
+        b"tenant",
+        "workers",
+        b"workers",
+    ]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -291,6 +350,7 @@ class JobGroup(_message.Message):
     OCCURRENCES_FIELD_NUMBER: _builtins.int
     DOUBT_FIELD_NUMBER: _builtins.int
     QUESTION_FIELD_NUMBER: _builtins.int
+    EXAMPLE_ERROR_FIELD_NUMBER: _builtins.int
     group_id: _builtins.str
     """Selects the group in GetOverviewRequest. It is valid on the responding node until that node restarts."""
     count: _builtins.int
@@ -313,6 +373,8 @@ class JobGroup(_message.Message):
     """The number of distinct owners of the jobs."""
     occurrences: _builtins.int
     """The number of held, failed or missed occurrences. 0 for other causes."""
+    example_error: _builtins.str
+    """The start of the error of one failed occurrence, or of one effect in doubt. Hidden from viewers."""
     @_builtins.property
     def example(self) -> Global___JobSummary:
         """The group's first job by name. All jobs of the group have the same tenant, condition and cause as this job."""
@@ -352,10 +414,46 @@ class JobGroup(_message.Message):
         occurrences: _builtins.int = ...,
         doubt: _job_pb2.DoubtKind | None = ...,
         question: _story_pb2.Question | None = ...,
+        example_error: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["doubt", b"doubt", "example", b"example", "question", b"question"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "count", b"count", "doubt", b"doubt", "example", b"example", "fleet_budget", b"fleet_budget", "group_id", b"group_id", "job_prefix", b"job_prefix", "names", b"names", "occurrences", b"occurrences", "owners", b"owners", "prefix_is_exact", b"prefix_is_exact", "question", b"question", "retry_state", b"retry_state", "retry_states", b"retry_states", "since_wall_ms", b"since_wall_ms", "summary", b"summary"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal[
+        "budget",
+        b"budget",
+        "count",
+        b"count",
+        "doubt",
+        b"doubt",
+        "example",
+        b"example",
+        "example_error",
+        b"example_error",
+        "fleet_budget",
+        b"fleet_budget",
+        "group_id",
+        b"group_id",
+        "job_prefix",
+        b"job_prefix",
+        "names",
+        b"names",
+        "occurrences",
+        b"occurrences",
+        "owners",
+        b"owners",
+        "prefix_is_exact",
+        b"prefix_is_exact",
+        "question",
+        b"question",
+        "retry_state",
+        b"retry_state",
+        "retry_states",
+        b"retry_states",
+        "since_wall_ms",
+        b"since_wall_ms",
+        "summary",
+        b"summary",
+    ]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -389,7 +487,9 @@ class Attention(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "kind", b"kind", "names", b"names", "text", b"text"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal[
+        "count", b"count", "kind", b"kind", "names", b"names", "text", b"text"
+    ]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -468,7 +568,30 @@ class Team(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["lately", b"lately"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agents", b"agents", "agents_lost", b"agents_lost", "agents_most", b"agents_most", "free_slots", b"free_slots", "jobs", b"jobs", "lately", b"lately", "runs", b"runs", "since_wall_ms", b"since_wall_ms", "tenant", b"tenant", "troubled", b"troubled", "workers", b"workers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal[
+        "agents",
+        b"agents",
+        "agents_lost",
+        b"agents_lost",
+        "agents_most",
+        b"agents_most",
+        "free_slots",
+        b"free_slots",
+        "jobs",
+        b"jobs",
+        "lately",
+        b"lately",
+        "runs",
+        b"runs",
+        "since_wall_ms",
+        b"since_wall_ms",
+        "tenant",
+        b"tenant",
+        "troubled",
+        b"troubled",
+        "workers",
+        b"workers",
+    ]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -489,6 +612,7 @@ class Lately(_message.Message):
     MISSED_FIELD_NUMBER: _builtins.int
     SKIPPED_FIELD_NUMBER: _builtins.int
     OPEN_FIELD_NUMBER: _builtins.int
+    HELD_FIELD_NUMBER: _builtins.int
     from_wall_ms: _builtins.int
     every_ms: _builtins.int
     @_builtins.property
@@ -507,6 +631,10 @@ class Lately(_message.Message):
     def open(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Occurrences that are still waiting or running."""
 
+    @_builtins.property
+    def held(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The part of `failed` that is held for review."""
+
     def __init__(
         self,
         *,
@@ -517,10 +645,28 @@ class Lately(_message.Message):
         missed: _abc.Iterable[_builtins.int] | None = ...,
         skipped: _abc.Iterable[_builtins.int] | None = ...,
         open: _abc.Iterable[_builtins.int] | None = ...,
+        held: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["every_ms", b"every_ms", "failed", b"failed", "from_wall_ms", b"from_wall_ms", "missed", b"missed", "open", b"open", "skipped", b"skipped", "succeeded", b"succeeded"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal[
+        "every_ms",
+        b"every_ms",
+        "failed",
+        b"failed",
+        "from_wall_ms",
+        b"from_wall_ms",
+        "held",
+        b"held",
+        "missed",
+        b"missed",
+        "open",
+        b"open",
+        "skipped",
+        b"skipped",
+        "succeeded",
+        b"succeeded",
+    ]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -560,7 +706,20 @@ class LostAgent(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "host", b"host", "node_id", b"node_id", "silent", b"silent", "tenant", b"tenant", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal[
+        "agent",
+        b"agent",
+        "host",
+        b"host",
+        "node_id",
+        b"node_id",
+        "silent",
+        b"silent",
+        "tenant",
+        b"tenant",
+        "wall_ms",
+        b"wall_ms",
+    ]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -627,13 +786,50 @@ class NodeSummary(_message.Message):
         memory_max_bytes: _builtins.int = ...,
         certificate_ends_wall_ms: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_clock_offset_ms", b"_clock_offset_ms", "clock_offset_ms", b"clock_offset_ms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal[
+        "_clock_offset_ms", b"_clock_offset_ms", "clock_offset_ms", b"clock_offset_ms"
+    ]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_clock_offset_ms", b"_clock_offset_ms", "certificate_ends_wall_ms", b"certificate_ends_wall_ms", "clock_offset_ms", b"clock_offset_ms", "connected", b"connected", "disk_free_bytes", b"disk_free_bytes", "disk_total_bytes", b"disk_total_bytes", "heard_wall_ms", b"heard_wall_ms", "leader", b"leader", "memory_bytes", b"memory_bytes", "memory_max_bytes", b"memory_max_bytes", "node_id", b"node_id", "not_ready_reason", b"not_ready_reason", "release", b"release", "started_wall_ms", b"started_wall_ms", "warnings", b"warnings", "write_ms", b"write_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal[
+        "_clock_offset_ms",
+        b"_clock_offset_ms",
+        "certificate_ends_wall_ms",
+        b"certificate_ends_wall_ms",
+        "clock_offset_ms",
+        b"clock_offset_ms",
+        "connected",
+        b"connected",
+        "disk_free_bytes",
+        b"disk_free_bytes",
+        "disk_total_bytes",
+        b"disk_total_bytes",
+        "heard_wall_ms",
+        b"heard_wall_ms",
+        "leader",
+        b"leader",
+        "memory_bytes",
+        b"memory_bytes",
+        "memory_max_bytes",
+        b"memory_max_bytes",
+        "node_id",
+        b"node_id",
+        "not_ready_reason",
+        b"not_ready_reason",
+        "release",
+        b"release",
+        "started_wall_ms",
+        b"started_wall_ms",
+        "warnings",
+        b"warnings",
+        "write_ms",
+        b"write_ms",
+    ]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__clock_offset_ms: _TypeAlias = _typing.Literal["clock_offset_ms"]  # noqa: Y015
     _WhichOneofArgType__clock_offset_ms: _TypeAlias = _typing.Literal["_clock_offset_ms", b"_clock_offset_ms"]  # noqa: Y015
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__clock_offset_ms) -> _WhichOneofReturnType__clock_offset_ms | None: ...
+    def WhichOneof(
+        self, oneof_group: _WhichOneofArgType__clock_offset_ms
+    ) -> _WhichOneofReturnType__clock_offset_ms | None: ...
 
 Global___NodeSummary: _TypeAlias = NodeSummary  # noqa: Y015
 
@@ -690,7 +886,9 @@ class LimitUse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["limit", b"limit", "of", b"of", "tenant", b"tenant", "used", b"used"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal[
+        "limit", b"limit", "of", b"of", "tenant", b"tenant", "used", b"used"
+    ]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -735,7 +933,22 @@ class GetOverviewRequest(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["conditions", b"conditions", "group_id", b"group_id", "omit_troubled", b"omit_troubled", "page_size", b"page_size", "page_token", b"page_token", "search", b"search", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal[
+        "conditions",
+        b"conditions",
+        "group_id",
+        b"group_id",
+        "omit_troubled",
+        b"omit_troubled",
+        "page_size",
+        b"page_size",
+        "page_token",
+        b"page_token",
+        "search",
+        b"search",
+        "tenant",
+        b"tenant",
+    ]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -896,7 +1109,66 @@ class GetOverviewResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approvals", b"approvals", "approvals_total", b"approvals_total", "attention", b"attention", "budgets", b"budgets", "budgets_total", b"budgets_total", "causes", b"causes", "changes", b"changes", "costliest", b"costliest", "groups", b"groups", "groups_total", b"groups_total", "jobs", b"jobs", "jobs_total", b"jobs_total", "limits", b"limits", "lost", b"lost", "next_page_token", b"next_page_token", "nodes", b"nodes", "notes", b"notes", "postponed", b"postponed", "postponed_total", b"postponed_total", "shared_limits", b"shared_limits", "shared_limits_total", b"shared_limits_total", "status", b"status", "switches", b"switches", "switches_total", b"switches_total", "teams", b"teams", "troubled", b"troubled", "troubled_total", b"troubled_total", "waited_for", b"waited_for", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal[
+        "approvals",
+        b"approvals",
+        "approvals_total",
+        b"approvals_total",
+        "attention",
+        b"attention",
+        "budgets",
+        b"budgets",
+        "budgets_total",
+        b"budgets_total",
+        "causes",
+        b"causes",
+        "changes",
+        b"changes",
+        "costliest",
+        b"costliest",
+        "groups",
+        b"groups",
+        "groups_total",
+        b"groups_total",
+        "jobs",
+        b"jobs",
+        "jobs_total",
+        b"jobs_total",
+        "limits",
+        b"limits",
+        "lost",
+        b"lost",
+        "next_page_token",
+        b"next_page_token",
+        "nodes",
+        b"nodes",
+        "notes",
+        b"notes",
+        "postponed",
+        b"postponed",
+        "postponed_total",
+        b"postponed_total",
+        "shared_limits",
+        b"shared_limits",
+        "shared_limits_total",
+        b"shared_limits_total",
+        "status",
+        b"status",
+        "switches",
+        b"switches",
+        "switches_total",
+        b"switches_total",
+        "teams",
+        b"teams",
+        "troubled",
+        b"troubled",
+        "troubled_total",
+        b"troubled_total",
+        "waited_for",
+        b"waited_for",
+        "wall_ms",
+        b"wall_ms",
+    ]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
