@@ -342,7 +342,8 @@ async def fork_work(address: str, rounds: str) -> None:
         await client.trigger_job("beside")
         for job in ("thread", "loop"):
             await client.trigger_job(job)
-            await eventually(functools.partial(succeeded, job))
+            # Each child has its own ten seconds, and `reap` reports one that needs more.
+            await eventually(functools.partial(succeeded, job), timeout_s=10 * (int(rounds) + 1))
         waiting.set()
         client.stop_work()
         await working

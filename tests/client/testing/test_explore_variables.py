@@ -104,7 +104,7 @@ def test_dict_behind_a_tests_function_gets_only_a_note() -> None:
     fakes = {"save": lambda item: rows.update({item: 1}), "load": lambda: list(rows)}
     application: dict[str, Any] = {"__name__": "shop", "tenure": tenure, "order": order, **fakes}
     source = "def handler(run): tenure.step(lambda: save('tea'), name='add')(); order(load())"
-    exec(compile(source, "shop.py", "exec"), application)  # noqa: S102
+    exec(compile(source, "shop.py", "exec"), application)
     result = crash(application["handler"], setup=rows.clear)
     result.assert_ok()
     assert '"add" changes the variable rows' in str(result)
