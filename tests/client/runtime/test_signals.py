@@ -16,8 +16,9 @@ from tests.client.double import Double
 from tests.support.waiting import eventually
 
 PROGRAM = """
-import asyncio, sys, time, tenure
+import asyncio, signal, sys, time, tenure
 address, kind = sys.argv[1:]
+signal.signal(signal.SIGINT, signal.SIG_IGN if "background" in kind else signal.default_int_handler)
 
 def say(*words):
     print(*words, flush=True)
@@ -32,7 +33,7 @@ async def main():
             while not client._worker._stop_requests:
                 await asyncio.sleep(0.01)
             return "done"
-        if kind == "beside":
+        if "beside" in kind:
             working = asyncio.create_task(client.work())
             await asyncio.Event().wait()
         await client.work()
@@ -62,7 +63,9 @@ GOES_ON, ENDS = b"goes on\n", b""
         ("async", signal.SIGINT, 0, GOES_ON),
         ("blocked", signal.SIGTERM, 0, GOES_ON),
         ("blocked", signal.SIGINT, 0, GOES_ON),
+        ("background", signal.SIGTERM, 0, GOES_ON),  # A shell script's `&` makes a program ignore Ctrl-C.
         # Something else may keep the program up.
+        ("background beside", signal.SIGTERM, 128 + signal.SIGTERM, ENDS),
         ("beside", signal.SIGTERM, 128 + signal.SIGTERM, ENDS),
         ("beside", signal.SIGINT, 128 + signal.SIGINT, ENDS),
         ("sync", signal.SIGTERM, 0, GOES_ON),

@@ -12,6 +12,7 @@ serves a tested guarantee, and ``TENURE_DISABLE_PATCHES`` turns it off by name (
   of a task. A replay also reads the arguments of a handler's tasks, and whether its tasks and threads only wait.
   To find the class of a caught error, it reads the variables of its callers, and looks for botocore's clients.
   With an adapter, a replay follows the references from its handler, to find the objects that other runs share.
+  `work` may look on its own stack for the main task of ``asyncio.run``.
 * ``forks``: in a forked child, closes inherited connections to sidecars, detaches inherited event loops, and keeps
   inherited gRPC objects from being finalized.
 * ``exit``: exits the process when a signal requested a shutdown and the shutdown has run out of time.
@@ -58,6 +59,7 @@ __all__ = [
     "endpoint_of",
     "exit_now",
     "find_in_callers",
+    "find_main_task",
     "list_instances",
     "list_referents",
     "pass_to_thread_pools",
@@ -390,6 +392,14 @@ def find_in_callers(candidates: list[type]) -> type | None:
                     return each
         frame = frame.f_back
     return None
+
+
+def find_main_task() -> object:
+    """Return the task that ``asyncio.run`` waits for in this thread, if any."""
+    frame = inspect.currentframe() if enabled("inspection") else None
+    while frame is not None and frame.f_globals is not vars(asyncio.runners):
+        frame = frame.f_back
+    return None if frame is None else frame.f_locals.get("task")
 
 
 def list_instances(cls: type | None) -> list[Any]:

@@ -25,6 +25,8 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from tenure._runtime import host_process
+
 __all__ = ["Interrupted", "handle_signals"]
 
 Handler = Any  # a signal handler, as accepted and returned by signal.signal
@@ -112,4 +114,6 @@ def _in_main_task() -> bool:
         task = asyncio.current_task()
     except RuntimeError:
         return True
-    return task is not None and _main_task_of(signal.getsignal(signal.SIGINT)) is task
+    # asyncio installs no handler if Ctrl-C is ignored, as in a background process, or if the application handles it.
+    main = _main_task_of(signal.getsignal(signal.SIGINT)) or host_process.find_main_task()
+    return task is not None and main is task

@@ -321,6 +321,8 @@ class Worker(Feed):
                 each.cancel()
         self._taking = False
         self._cancel_deadline = self._cancel_deadline or time.monotonic() + CANCEL_TIMEOUT_S
+        # Begun effects may have outlasted the timeout, and that must not shorten the rest of the shutdown.
+        self._exit_deadline = max(self._exit_deadline, time.monotonic() + CANCEL_TIMEOUT_S + FORCE_EXIT_DELAY_S)
         self._cancel_all(causes.STOPPED)
         await self._wait_for_final_reports()
         self._stopping = None
