@@ -267,60 +267,7 @@ class JobSummary(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cost", b"cost"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal[
-        "at_most_once",
-        b"at_most_once",
-        "can_retry",
-        b"can_retry",
-        "cause",
-        b"cause",
-        "condition",
-        b"condition",
-        "cost",
-        b"cost",
-        "due_wall_ms",
-        b"due_wall_ms",
-        "explanation",
-        b"explanation",
-        "failed_triggers",
-        b"failed_triggers",
-        "free_slots",
-        b"free_slots",
-        "last_success_wall_ms",
-        b"last_success_wall_ms",
-        "name",
-        b"name",
-        "next_due_wall_ms",
-        b"next_due_wall_ms",
-        "otherwise",
-        b"otherwise",
-        "owner",
-        b"owner",
-        "postponed_by",
-        b"postponed_by",
-        "postponed_until_wall_ms",
-        b"postponed_until_wall_ms",
-        "recent",
-        b"recent",
-        "recent_held",
-        b"recent_held",
-        "revision",
-        b"revision",
-        "runbook_url",
-        b"runbook_url",
-        "schedule_text",
-        b"schedule_text",
-        "sequence",
-        b"sequence",
-        "since_wall_ms",
-        b"since_wall_ms",
-        "switch_id",
-        b"switch_id",
-        "tenant",
-        b"tenant",
-        "workers",
-        b"workers",
-    ]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_most_once", b"at_most_once", "can_retry", b"can_retry", "cause", b"cause", "condition", b"condition", "cost", b"cost", "due_wall_ms", b"due_wall_ms", "explanation", b"explanation", "failed_triggers", b"failed_triggers", "free_slots", b"free_slots", "last_success_wall_ms", b"last_success_wall_ms", "name", b"name", "next_due_wall_ms", b"next_due_wall_ms", "otherwise", b"otherwise", "owner", b"owner", "postponed_by", b"postponed_by", "postponed_until_wall_ms", b"postponed_until_wall_ms", "recent", b"recent", "recent_held", b"recent_held", "revision", b"revision", "runbook_url", b"runbook_url", "schedule_text", b"schedule_text", "sequence", b"sequence", "since_wall_ms", b"since_wall_ms", "switch_id", b"switch_id", "tenant", b"tenant", "workers", b"workers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -418,42 +365,7 @@ class JobGroup(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["doubt", b"doubt", "example", b"example", "question", b"question"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal[
-        "budget",
-        b"budget",
-        "count",
-        b"count",
-        "doubt",
-        b"doubt",
-        "example",
-        b"example",
-        "example_error",
-        b"example_error",
-        "fleet_budget",
-        b"fleet_budget",
-        "group_id",
-        b"group_id",
-        "job_prefix",
-        b"job_prefix",
-        "names",
-        b"names",
-        "occurrences",
-        b"occurrences",
-        "owners",
-        b"owners",
-        "prefix_is_exact",
-        b"prefix_is_exact",
-        "question",
-        b"question",
-        "retry_state",
-        b"retry_state",
-        "retry_states",
-        b"retry_states",
-        "since_wall_ms",
-        b"since_wall_ms",
-        "summary",
-        b"summary",
-    ]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "count", b"count", "doubt", b"doubt", "example", b"example", "example_error", b"example_error", "fleet_budget", b"fleet_budget", "group_id", b"group_id", "job_prefix", b"job_prefix", "names", b"names", "occurrences", b"occurrences", "owners", b"owners", "prefix_is_exact", b"prefix_is_exact", "question", b"question", "retry_state", b"retry_state", "retry_states", b"retry_states", "since_wall_ms", b"since_wall_ms", "summary", b"summary"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -487,9 +399,7 @@ class Attention(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal[
-        "count", b"count", "kind", b"kind", "names", b"names", "text", b"text"
-    ]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "kind", b"kind", "names", b"names", "text", b"text"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -568,30 +478,7 @@ class Team(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["lately", b"lately"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal[
-        "agents",
-        b"agents",
-        "agents_lost",
-        b"agents_lost",
-        "agents_most",
-        b"agents_most",
-        "free_slots",
-        b"free_slots",
-        "jobs",
-        b"jobs",
-        "lately",
-        b"lately",
-        "runs",
-        b"runs",
-        "since_wall_ms",
-        b"since_wall_ms",
-        "tenant",
-        b"tenant",
-        "troubled",
-        b"troubled",
-        "workers",
-        b"workers",
-    ]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agents", b"agents", "agents_lost", b"agents_lost", "agents_most", b"agents_most", "free_slots", b"free_slots", "jobs", b"jobs", "lately", b"lately", "runs", b"runs", "since_wall_ms", b"since_wall_ms", "tenant", b"tenant", "troubled", b"troubled", "workers", b"workers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -649,24 +536,7 @@ class Lately(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal[
-        "every_ms",
-        b"every_ms",
-        "failed",
-        b"failed",
-        "from_wall_ms",
-        b"from_wall_ms",
-        "held",
-        b"held",
-        "missed",
-        b"missed",
-        "open",
-        b"open",
-        "skipped",
-        b"skipped",
-        "succeeded",
-        b"succeeded",
-    ]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["every_ms", b"every_ms", "failed", b"failed", "from_wall_ms", b"from_wall_ms", "held", b"held", "missed", b"missed", "open", b"open", "skipped", b"skipped", "succeeded", b"succeeded"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -706,20 +576,7 @@ class LostAgent(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal[
-        "agent",
-        b"agent",
-        "host",
-        b"host",
-        "node_id",
-        b"node_id",
-        "silent",
-        b"silent",
-        "tenant",
-        b"tenant",
-        "wall_ms",
-        b"wall_ms",
-    ]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "host", b"host", "node_id", b"node_id", "silent", b"silent", "tenant", b"tenant", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -786,50 +643,13 @@ class NodeSummary(_message.Message):
         memory_max_bytes: _builtins.int = ...,
         certificate_ends_wall_ms: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal[
-        "_clock_offset_ms", b"_clock_offset_ms", "clock_offset_ms", b"clock_offset_ms"
-    ]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_clock_offset_ms", b"_clock_offset_ms", "clock_offset_ms", b"clock_offset_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal[
-        "_clock_offset_ms",
-        b"_clock_offset_ms",
-        "certificate_ends_wall_ms",
-        b"certificate_ends_wall_ms",
-        "clock_offset_ms",
-        b"clock_offset_ms",
-        "connected",
-        b"connected",
-        "disk_free_bytes",
-        b"disk_free_bytes",
-        "disk_total_bytes",
-        b"disk_total_bytes",
-        "heard_wall_ms",
-        b"heard_wall_ms",
-        "leader",
-        b"leader",
-        "memory_bytes",
-        b"memory_bytes",
-        "memory_max_bytes",
-        b"memory_max_bytes",
-        "node_id",
-        b"node_id",
-        "not_ready_reason",
-        b"not_ready_reason",
-        "release",
-        b"release",
-        "started_wall_ms",
-        b"started_wall_ms",
-        "warnings",
-        b"warnings",
-        "write_ms",
-        b"write_ms",
-    ]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_clock_offset_ms", b"_clock_offset_ms", "certificate_ends_wall_ms", b"certificate_ends_wall_ms", "clock_offset_ms", b"clock_offset_ms", "connected", b"connected", "disk_free_bytes", b"disk_free_bytes", "disk_total_bytes", b"disk_total_bytes", "heard_wall_ms", b"heard_wall_ms", "leader", b"leader", "memory_bytes", b"memory_bytes", "memory_max_bytes", b"memory_max_bytes", "node_id", b"node_id", "not_ready_reason", b"not_ready_reason", "release", b"release", "started_wall_ms", b"started_wall_ms", "warnings", b"warnings", "write_ms", b"write_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__clock_offset_ms: _TypeAlias = _typing.Literal["clock_offset_ms"]  # noqa: Y015
     _WhichOneofArgType__clock_offset_ms: _TypeAlias = _typing.Literal["_clock_offset_ms", b"_clock_offset_ms"]  # noqa: Y015
-    def WhichOneof(
-        self, oneof_group: _WhichOneofArgType__clock_offset_ms
-    ) -> _WhichOneofReturnType__clock_offset_ms | None: ...
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__clock_offset_ms) -> _WhichOneofReturnType__clock_offset_ms | None: ...
 
 Global___NodeSummary: _TypeAlias = NodeSummary  # noqa: Y015
 
@@ -886,9 +706,7 @@ class LimitUse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal[
-        "limit", b"limit", "of", b"of", "tenant", b"tenant", "used", b"used"
-    ]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["limit", b"limit", "of", b"of", "tenant", b"tenant", "used", b"used"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -933,22 +751,7 @@ class GetOverviewRequest(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal[
-        "conditions",
-        b"conditions",
-        "group_id",
-        b"group_id",
-        "omit_troubled",
-        b"omit_troubled",
-        "page_size",
-        b"page_size",
-        "page_token",
-        b"page_token",
-        "search",
-        b"search",
-        "tenant",
-        b"tenant",
-    ]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["conditions", b"conditions", "group_id", b"group_id", "omit_troubled", b"omit_troubled", "page_size", b"page_size", "page_token", b"page_token", "search", b"search", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1109,66 +912,7 @@ class GetOverviewResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal[
-        "approvals",
-        b"approvals",
-        "approvals_total",
-        b"approvals_total",
-        "attention",
-        b"attention",
-        "budgets",
-        b"budgets",
-        "budgets_total",
-        b"budgets_total",
-        "causes",
-        b"causes",
-        "changes",
-        b"changes",
-        "costliest",
-        b"costliest",
-        "groups",
-        b"groups",
-        "groups_total",
-        b"groups_total",
-        "jobs",
-        b"jobs",
-        "jobs_total",
-        b"jobs_total",
-        "limits",
-        b"limits",
-        "lost",
-        b"lost",
-        "next_page_token",
-        b"next_page_token",
-        "nodes",
-        b"nodes",
-        "notes",
-        b"notes",
-        "postponed",
-        b"postponed",
-        "postponed_total",
-        b"postponed_total",
-        "shared_limits",
-        b"shared_limits",
-        "shared_limits_total",
-        b"shared_limits_total",
-        "status",
-        b"status",
-        "switches",
-        b"switches",
-        "switches_total",
-        b"switches_total",
-        "teams",
-        b"teams",
-        "troubled",
-        b"troubled",
-        "troubled_total",
-        b"troubled_total",
-        "waited_for",
-        b"waited_for",
-        "wall_ms",
-        b"wall_ms",
-    ]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approvals", b"approvals", "approvals_total", b"approvals_total", "attention", b"attention", "budgets", b"budgets", "budgets_total", b"budgets_total", "causes", b"causes", "changes", b"changes", "costliest", b"costliest", "groups", b"groups", "groups_total", b"groups_total", "jobs", b"jobs", "jobs_total", b"jobs_total", "limits", b"limits", "lost", b"lost", "next_page_token", b"next_page_token", "nodes", b"nodes", "notes", b"notes", "postponed", b"postponed", "postponed_total", b"postponed_total", "shared_limits", b"shared_limits", "shared_limits_total", b"shared_limits_total", "status", b"status", "switches", b"switches", "switches_total", b"switches_total", "teams", b"teams", "troubled", b"troubled", "troubled_total", b"troubled_total", "waited_for", b"waited_for", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
