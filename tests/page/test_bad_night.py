@@ -37,7 +37,6 @@ async def test_bad_night_is_cleared_in_six_actions(browser, tmp_path):
         await expect(page.locator(".timeline + ul")).to_contain_text("was due between")
         await expect(page.locator("main")).not_to_contain_text("unknown")
         await assert_button_names_differ(page)
-        await page.screenshot(path=tmp_path / "overview.png", full_page=True)
 
         for function, service, count in (
             ("send_email", "mail", 25),

@@ -19,7 +19,7 @@ from sidecar.core.jobs.reasons import without_advice
 from sidecar.services.overview.health import JobHealth
 from sidecar.story.doubts import ask_group
 from sidecar.text.durations import shorten
-from sidecar.text.sentences import without_command
+from sidecar.text.redacted import cut_command
 
 GROUPS_MAX, NAMES_MAX = 20, 3
 # Only the start of each error is used to group jobs, so that long errors do not slow down a scan.
@@ -75,7 +75,7 @@ class Group(NamedTuple):
             since_wall_ms=min((health.since_ms for health in self.members if health.since_ms), default=0),
             owners=len({health.job.spec.owner for health in self.members}),
             occurrences=sum(health.occurrences for health in self.members),
-            example_error=shorten(without_advice(without_command(first.error))),
+            example_error=shorten(cut_command(without_advice(first.error), "…")),
         )
         if first.doubt is not None:
             message.doubt.function = first.doubt.function
