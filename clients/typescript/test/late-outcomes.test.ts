@@ -10,11 +10,11 @@ import { settle } from "./support/occurrences.js";
 import { eventually, startSidecar } from "./support/sidecar.js";
 
 /** Kills the sidecar during the effect "a", and waits until the agent has lost its session. */
-async function loseSession(t: TestContext, handler = "effects", settings = {}) {
+async function loseSession(t: TestContext, handler = "effects", settings = {}, finishTimeout?: string) {
   const sidecar = await startSidecar(settings);
   t.after(() => sidecar.stop());
   const job = await deploy(t, sidecar, handler, ["a"]);
-  const replica = job.start({ ttl: "9s" });
+  const replica = job.start({ ttl: "9s", finishTimeout });
   await job.receiver.gets("a");
   await sidecar.kill();
   await replica.says(/its leases and runs are lost/);
@@ -41,7 +41,8 @@ describe("after a lost session", { concurrency: 4 }, () => {
   });
 
   test("a stopping agent waits to report", async (t) => {
-    const { sidecar, replica, receiver, start, result } = await loseSession(t);
+    // The agent waits until its deadline, and on a busy machine a restart can outlast the default one.
+    const { sidecar, replica, receiver, start, result } = await loseSession(t, "effects", {}, "5m");
     await replica.stop();
     receiver.answer("a");
     await sidecar.restart();
