@@ -413,6 +413,7 @@ async def test_restore_needs_one_answer_for_all_effects(cluster, browser, server
         await page.get_by_role("button", name="Review and settle…").click()
         await page.get_by_label("Answer for the selected").select_option("stopped_before")
         assert not sent
+        await page.get_by_label("Select all").check()
         await confirm(page, "Settle", "the mail log is empty")
         await eventually(lambda: len(sent) == 6, 60)
         await expect(page.locator("h1")).to_have_text("All jobs are healthy")
