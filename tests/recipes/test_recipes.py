@@ -65,7 +65,8 @@ def test_celery_recipe_charges_once(cluster: testing.Cluster) -> None:
     program = recipe("Celery", "celery")
     from celery.contrib.testing.worker import start_worker
 
-    with start_worker(program.app, perform_ping_check=False):
+    # The worker sets the root logger's level for good, and its default would hide the warnings of later tests.
+    with start_worker(program.app, perform_ping_check=False, loglevel="WARNING"):
         outcomes = [program.charge.delay(7) for _ in range(2)]
         assert [each.get(timeout=30) for each in outcomes] == ["receipt for order 7"] * 2
     assert list(cluster.sidecar.records) == ["charge/7"]

@@ -41,7 +41,7 @@ async def test_added_result_unblocks_later_customers(terminal, style, mail):
     async with triggered(terminal.address(), style.handler(handler), attempts_max=2) as job:
         await job.doubt()
         text = (await terminal.paste(f"job held {job.name}")).out
-        assert "Without one, the handler receives None" in text
+        assert "Without a result, the handler receives None" in text
         settle = first_command(text[text.index("If it happened") :])
         assert "It has no result" in (await terminal.paste(settle)).out
         assert "NoneType" in (await job.reaches("FAILED")).error
