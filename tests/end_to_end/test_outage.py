@@ -30,7 +30,7 @@ CUSTOMERS = ("ann", "bob", "eve")
 
 
 class Server:
-    """A model that answers 500 to its next ``failures`` requests, and a chat."""
+    """A model that answers 502 to its next ``failures`` requests, and a chat."""
 
     def __init__(self):
         self.bill, self.failures, self.chat = 0, 0, []
@@ -42,7 +42,7 @@ class Server:
         if head.startswith("POST /chat "):
             self.chat.append(read_slack(body)[0])
         elif self.failures:
-            status, self.failures = 500, self.failures - 1
+            status, self.failures = 502, self.failures - 1
         else:
             self.bill += ANSWER_MICROS
             answer = json.dumps({"object": "chat.completion", "model": "m", "choices": [], "usage": USAGE}).encode()
@@ -129,11 +129,11 @@ def spent(cluster):
 
 async def test_outage_is_named_and_one_command_repairs_it(folder):
     async with outage(folder, 4) as (cluster, server):
-        named = "$0.10 is unconfirmed (5 calls got HTTP 500)"
+        named = "$0.10 is unconfirmed (5 calls got HTTP 502)"
         await eventually(lambda: any(named in each for each in server.chat), 60)
         chat = server.chat[0]
         explained = await run(cluster, "tenure explain eve")
-        assert named in explained and "(1 call got HTTP 500)" in explained and "Raise" not in explained
+        assert named in explained and "(1 call got HTTP 502)" in explained and "Raise" not in explained
         assert named in (await last(cluster.stubs(), "eve")).error, "the client's error"
         assert named in await run(cluster, "tenure status --all", status=1)
         stub, request = budget_pb2_grpc.BudgetServiceStub(cluster.stubs().channel), {"page_size": 2}
@@ -145,7 +145,7 @@ async def test_outage_is_named_and_one_command_repairs_it(folder):
         assert command in explained.splitlines() and explained.count(command) == 1
 
         preview = await run(cluster, command, status=2)
-        assert "3 runs to settle" in preview and "(5 calls got HTTP 500)" in preview
+        assert "3 runs to settle" in preview and "(5 calls got HTTP 502)" in preview
         for selection, count in (("--budget bob", 1), ("--job '[ae]*'", 2), ("--until 1h", 0), ("--cause lost", 0)):
             text = await run(cluster, f"tenure budget settle --not-billed {selection} --dry-run --json")
             assert len(json.loads(text)["changed"]) == count
