@@ -70,6 +70,10 @@ def test_handed_over_handlers_end_as_undisturbed(with_loops: bool) -> None:
             assert_no_finding(play_sync, case)
 
 
+def test_sub_agent_finds_its_turns_beside_parallel_tools() -> None:
+    assert_no_finding(play_async, generate(Random(566), with_loops=True, with_hand_overs=True))
+
+
 def test_seed_repeats_its_history() -> None:
     for seed in range(10):
         assert play_async(generate(Random(seed))) == play_async(generate(Random(seed)))

@@ -35,9 +35,10 @@ from tenure._effects.state import RunState
 from tenure._effects.steps import MISSING, Step
 from tenure._effects.tracebacks import identify_error
 from tenure._effects.turns import Turn
-from tenure._loops.identity import digest_texts, plain_values
+from tenure._loops.identity import digest_texts
 from tenure._loops.numbering import Numbering, Place
 from tenure._loops.prompts import Prompt
+from tenure._loops.shared_data import identify_data
 from tenure._loops.tools import Kind, ToolCall, find_stop, tool_key
 from tenure._marks import Suspension
 from tenure.effects import find_run
@@ -80,11 +81,14 @@ class Loop:
         if (run := find_run()) is None:
             return None
         try:
-            subject = digest([digest_texts(messages), plain_values(data)] if key is None else ["key", key])
+            subject = digest([digest_texts(messages), identify_data(run, data)] if key is None else ["key", key])
         except (TypeError, ValueError, RecursionError) as error:
             message = f"the loop of agent {agent!r} cannot be identified ({error}). Pass a key= that returns plain data"
             raise run.reject(errors.UnsupportedType(message, facts={"field": "key"})) from None
         run.stopping.has_loop = True
+        if key is not None:
+            with suppress(Exception):  # A sub-agent without a key goes by the present values.
+                identify_data(run, data)
         loop = cls(run, framework, agent or "agent", subject, key)
         loop._roots = loop._with_roots(state)
         loop._roots = loop._with_roots(counters, is_counter=True)

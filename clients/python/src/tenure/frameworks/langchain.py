@@ -17,8 +17,9 @@ from uuid import uuid4
 from tenure._compat.forwarding import forward_old_names
 from tenure._effects.drivers import IN_LOOP, IN_THREAD, Driver, bind_work, call_either, run_blocking
 from tenure._effects.graphs.arguments import list_configured, stabilize
-from tenure._loops.identity import plain_values
+from tenure._effects.state import RunState
 from tenure._loops.loop import Framework, Loop
+from tenure._loops.shared_data import identify_data
 from tenure._loops.tools import Kind, Told
 from tenure.effects import find_run
 
@@ -79,10 +80,10 @@ class TenureMiddleware(AgentMiddleware):
     wrap_tool_call, awrap_tool_call = wrap_model_call, awrap_model_call
 
     async def _wrap(self, driver: Driver, request: Any, handler: Handler) -> Any:
-        if find_run() is None:
+        if (run := find_run()) is None:
             return await call_either(lambda: handler(request))
         graph = find_graph()
-        loop = graph.loop or self._start(graph, request)
+        loop = graph.loop or self._start(run, graph, request)
         with _starting:  # Parallel tools come first if the graph resumes from a checkpoint.
             graph.loop = graph.loop or loop
         try:
@@ -93,14 +94,14 @@ class TenureMiddleware(AgentMiddleware):
             let_stop_pass(error)
             raise
 
-    def _start(self, graph: Chain, request: Any) -> Loop:
+    def _start(self, run: RunState, graph: Chain, request: Any) -> Loop:
         state, runtime, inputs = request.state, request.runtime, graph.inputs
         config, given = get_config(), inputs.get("messages") if isinstance(inputs, dict) else None
         # A summary may already have replaced the given messages.
         given = convert_to_messages(given if isinstance(given, list) else [])
         texts = [*list_user_contents([*state["messages"], *given]), *(each.text for each in given if each.type == "ai")]
         # A sub-agent inherits files whose names and times can be new in a replay. Its enclosing call identifies it.
-        data = None if is_delegated() else _list_data(request, config)
+        data = None if is_delegated() else _list_data(run, request, config)
         key = self._key(state, runtime) if callable(self._key) else self._key
         loop = Loop.start(
             FRAMEWORK, _find_name(graph, config), texts, data, key, state=list_loop_state(runtime, config)
@@ -116,10 +117,10 @@ def _find_name(graph: Chain, config: Any) -> str:
     return str(config["metadata"].get("lc_agent_name", "" if own == "LangGraph" else own) or "")
 
 
-def _list_data(request: Any, config: Any) -> dict[str, object]:
+def _list_data(run: RunState, request: Any, config: Any) -> dict[str, object]:
     passed = {f"config.{name}": each for name, each in list_configured(config).items()}
     channels = stabilize({**request.state, "messages": None, "structured_response": None})
-    return {**passed, **channels, "runtime.context": plain_values(request.runtime.context)}
+    return {**passed, **channels, "runtime.context": identify_data(run, request.runtime.context)}
 
 
 def _list_restored_calls(

@@ -146,6 +146,8 @@ class Tracker:
         self.token = token
         self.lock = threading.RLock()
         self.identity = object()
+        # Each loop's data with its plain values at the start, by its id (_loops/shared_data.py).
+        self.first_values: dict[int, tuple[object, object]] = {}
         self.older: dict[int, object] = {}  # see sharing.py
         self.loaded: dict[str, Any] = {}  # the stored changes of other calls, by their keys (overlaps.py)
         self._nodes: dict[int, _Node] = {}
@@ -153,6 +155,7 @@ class Tracker:
 
     def end(self) -> None:
         self.older = {}
+        self.first_values = {}
         self.loaded = {}
         self._marks = {}
 
