@@ -196,7 +196,7 @@ async def test_read_only_mcp_tool_is_a_step(framework, address, world):
         address, handler_for(framework, "async", case, [], then=fail_first, mcp_url=case.mcp_url)
     ) as job:
         await job.reaches("succeeded")
-        assert await job.effects() == ["notify"]
+        assert await job.effects() == (["notify"] if getattr(framework, "HAS_MCP_HINTS", True) else ["notify", "stock"])
     assert case.done == ["notify", "stock"]
 
 

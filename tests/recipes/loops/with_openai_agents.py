@@ -11,6 +11,8 @@ from tenure import metering
 from tenure.frameworks.openai_agents import Runner
 
 ANSWER = tenure.NotDone
+# Older versions drop the hints of MCP tools, which are then all effects.
+HAS_MCP_HINTS = tuple(map(int, agents.__version__.split(".")[:2])) >= (0, 24)
 
 
 def explain(_, error):
