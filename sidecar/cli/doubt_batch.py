@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 from sidecar.cli.jobs import held, later_effects, review
 from sidecar.cli.jobs.held import Doubt
-from sidecar.cli.jobs.progress import describe, loss_lines
+from sidecar.cli.jobs.progress import describe
 from sidecar.cli.terminal import calls, output, prompts
 from sidecar.cli.terminal.batches import Batch, JobRequest
 from sidecar.cli.terminal.failures import USAGE, CliError, UsageError
@@ -23,6 +23,7 @@ from sidecar.cli.terminal.patterns import Selection
 from sidecar.cli.terminal.stubs import Channel, dedup_pb2, job_pb2, story_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.story import cautions, facts
+from sidecar.story.cautions import loss_lines
 from sidecar.text import display, sentences
 
 

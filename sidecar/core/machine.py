@@ -86,7 +86,7 @@ from sidecar.core.kernel.results import (
 from sidecar.core.kernel.snapshot import Captured, Saved, SnapshotError, Stored, never_yield
 from sidecar.core.legacy.level_2 import accept_queued_work
 from sidecar.core.legacy.level_3 import assume_forgotten
-from sidecar.core.legacy.level_4 import rank_resolved_calls
+from sidecar.core.legacy.level_4 import rank_resolved_calls, record_cap_causes
 from sidecar.core.reads import Reads
 from sidecar.core.wiring import CLUSTER_ACTOR, PARTS, Wiring
 
@@ -357,6 +357,8 @@ class Machine(Reads):
             assume_forgotten(context)
         if before < Feature.RESOLVED_CALLS <= context.level:
             rank_resolved_calls(context)
+        if before < Feature.CAP_CAUSES <= context.level:
+            record_cap_causes(context)
         return self._done_result()
 
     def _attach(self, command: AttachSession) -> SessionAttached | Rejected:

@@ -91,6 +91,8 @@ class Notifier:
         self._proposer, self._node, self._clock, self._send = proposer, node, clock, send
         self._machine = proposer.machine
         self._page_url, self._cluster = page_url, cluster
+        # Adds the advice to the rows of a message. The server sets it, because stories are read in a higher layer.
+        self.diagnose: Callable[[Sequence[Notification]], Sequence[Notification]] = lambda rows: rows
         self._tenants: defaultdict[str, _TenantDeliveries] = defaultdict(_TenantDeliveries)
         self._quiet_ms: dict[str, int] = {}  # by target, the cluster time before which it gets no message
         self._stale: dict[tuple[str, str], list[int]] = {}  # by (tenant, target), the alerts to send again
@@ -273,7 +275,8 @@ class Notifier:
             else:
                 record_attempt(Attempt(outcome.message if isinstance(outcome, Rejected) else ""))
 
-        why, payload = f"{row.job or row.budget} {row.event}", encode_payload(row, self._page_url)
+        why = f"{row.job or row.budget} {row.event}"
+        payload = encode_payload(self.diagnose([row])[0], self._page_url)
         command = TriggerJob(tenant=row.tenant, name=row.target, actor=BY_HOOK, reason=why, payload=payload)
         self._propose(command, on_triggered, key)
 
@@ -281,7 +284,7 @@ class Notifier:
         if wrong := check_options(rows[0].target):
             done(Attempt(f"not sent: {wrong}"))
         else:
-            self._send(render(rows, Sender(self._clock.wall_ms(), self._page_url, self._cluster)), done)
+            self._send(render(self.diagnose(rows), Sender(self._clock.wall_ms(), self._page_url, self._cluster)), done)
 
     def _send_with_link(self, row: Notification, record_attempt: Callable[[Attempt], None]) -> None:
         link = new_link(row.approval)

@@ -10,6 +10,7 @@ import contextlib
 import random
 import secrets
 from collections.abc import Callable
+from functools import partial
 
 from sidecar.clock import SystemClock
 from sidecar.config.settings import Settings
@@ -39,6 +40,8 @@ from sidecar.server.garbage import collect_gradually
 from sidecar.server.restoring import mark_older_restore
 from sidecar.server.second_cluster import SecondClusterGuard
 from sidecar.services import members
+from sidecar.services.stories import StoryReader
+from sidecar.services.translate.diagnoses import diagnose
 from sidecar.tls.contexts import PeerContexts
 from sidecar.version import VERSION
 from sidecar.watch import WatchHub
@@ -204,6 +207,7 @@ class Assembly:
         self._duties = [DutyTimer(scheduler, clock), *timers]
         self.runtime = Runtime(settings, clock, node, proposer, hub, scheduler, levels, vitals, self.metrics)
         self.runtime.started_s = clock.monotonic_s()
+        notifier.diagnose = partial(diagnose, proposer.machine, StoryReader(self.runtime).tell)
         vitals.own = self.runtime.vitals_now
         self.runtime.readiness_checks.append(self.transport.describe_rejection)
         self.runtime.warnings.append(node.other_clusters.warnings)

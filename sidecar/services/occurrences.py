@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import unicodedata
 from contextlib import suppress
-from hashlib import blake2b
 
 from google.protobuf.message import Message
 from msgspec.structs import replace
@@ -30,6 +28,8 @@ from sidecar.services.jobs import job_gone, schedule_in
 from sidecar.services.progress import describe_loss, list_progress, preview_drop
 from sidecar.services.translate import traces, webhooks
 from sidecar.services.translate.job_views import Views
+from sidecar.services.translate.trigger_keys import hash_trigger_key, trigger_record_key, words_to_store
+from sidecar.story import cautions
 from sidecar.text import durations
 
 WAIT_MAX_MS = 60_000
@@ -43,7 +43,9 @@ class Occurrences(Resource):
     # ---- trigger and backfill ---------------------------------------------------------------------------------------
 
     def trigger_job_once(self, request: job_pb2.TriggerJobOnceRequest, caller: Caller, answer: Answer) -> None:
-        self.trigger_job(request, caller, answer, trigger_record_key(request.name, hash_trigger_key(request.key)))
+        key = trigger_record_key(request.name, hash_trigger_key(request.key))
+        key_words = words_to_store(request.key) if self._machine.level >= Feature.KEY_WORDS else b""
+        self.trigger_job(request, caller, answer, key, key_words)
 
     def trigger_job(
         self,
@@ -51,6 +53,7 @@ class Occurrences(Resource):
         caller: Caller,
         answer: Answer,
         key: str = "",
+        key_words: bytes = b"",
     ) -> None:
         payload = check.payload(request.payload, "payload", PAYLOAD_BYTES_MAX) if request.HasField("payload") else None
         for_fleet = request.despite_pause and not caller.peer.access.tenant
@@ -63,6 +66,7 @@ class Occurrences(Resource):
             traceparent=traces.check_traceparent(request.traceparent) if self._machine.level >= Feature.TRACING else "",
             for_fleet=for_fleet and self._machine.level >= Feature.OPERATOR_RIGHTS,
             key=key,
+            key_words=key_words,
         )
 
         def build_response(result: results.OccurrenceCreated) -> Message:
@@ -159,6 +163,11 @@ class Occurrences(Resource):
             row = self._machine.occurrence(caller.tenant, command.job, command.due_ms, command.sequence)
             if row is not None and request.dry_run and (key := command.drop_from_step):
                 response.from_step.CopyFrom(preview_drop(self._machine, row, key, self._views.now_ms()))
+                response.notes.append(" ".join(cautions.drop_lines(response.from_step)))
+            if request.dry_run and (job := self._machine.job(caller.tenant, command.job)) is not None:
+                response.warnings.extend(cautions.list_warnings(response.occurrence, self._views.job(job, listed=True)))
+                notes = cautions.list_notes([response.occurrence])
+                response.notes.extend(each for each in notes if each not in response.warnings)
             return response
 
         if request.dry_run:
@@ -271,15 +280,6 @@ class Occurrences(Resource):
         if row is None:
             return job_pb2.Occurrence(tenant=tenant, job=job, due_wall_ms=due_ms, sequence=sequence)
         return self._views.occurrence(row)
-
-
-def hash_trigger_key(key: str) -> str:
-    return blake2b(unicodedata.normalize("NFC", check.key(key)).encode(), digest_size=16).hexdigest()
-
-
-def trigger_record_key(job: str, key_hash: str) -> str:
-    """Return the key of a trigger's record. Viewers can list records, so it has only a hash of the caller's key."""
-    return f"trigger/{job}/{key_hash}"
 
 
 def _out_of_range(field: str, at_ms: int, why: str) -> ApiError:

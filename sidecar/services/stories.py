@@ -14,6 +14,7 @@ from sidecar.core.jobs.holds import occurrence_not_found
 from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence, OccurrenceState, Origin
 from sidecar.core.jobs.reasons import without_advice
 from sidecar.core.kernel import field_bounds
+from sidecar.runtime import Runtime
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.access.secret_text import mark_stored
 from sidecar.services.calls.caller import Answer, Caller
@@ -40,7 +41,7 @@ TEXTS = (
 
 class Stories(Resource):
     def _set_up(self) -> None:
-        self._views, self._explainer = Views(self._runtime), Explainer(self._runtime)
+        self._reader = StoryReader(self._runtime)
 
     def report_calls(self, request: job_pb2.ReportCallsRequest, caller: Caller, answer: Answer) -> None:
         check.number(len(request.calls), "calls", 0, field_bounds.CALLS_MAX)
@@ -50,13 +51,13 @@ class Stories(Resource):
         self._change(command, request, caller, answer, revision_response(job_pb2.ReportCallsResponse))
 
     def get_story(self, request: story_pb2.GetStoryRequest, caller: Caller, answer: Answer) -> None:
-        self._read_occurrence(request, caller, answer, self._tell)
+        self._read_occurrence(request, caller, answer, self._reader.tell)
 
     def get_stored_value(self, request: story_pb2.GetStoredValueRequest, caller: Caller, answer: Answer) -> None:
         key = check.text(request.key, "key", field_bounds.KEY_BYTES_MAX)
 
         def produce(row: Occurrence, info: lease_pb2.ReadInfo) -> Message:
-            value = self._results(row).get(key) if key else self._payload(row)
+            value = self._reader.results(row).get(key) if key else self._reader.payload(row)
             return story_pb2.GetStoredValueResponse(value=value, read=info)
 
         self._read_occurrence(request, caller, answer, produce)
@@ -73,7 +74,16 @@ class Stories(Resource):
 
         self._read(request, caller, answer, produce)
 
-    def _tell(self, row: Occurrence, info: lease_pb2.ReadInfo) -> Message:
+
+class StoryReader:
+    """Reads stories from this node's state, for the API and for notifications."""
+
+    def __init__(self, runtime: Runtime) -> None:
+        self._machine = runtime.proposer.machine
+        self._views = Views(runtime)
+        self._explainer = Explainer(runtime)
+
+    def tell(self, row: Occurrence, info: lease_pb2.ReadInfo | None = None) -> story_pb2.GetStoryResponse:
         machine, views = self._machine, self._views
         job, occurrence = machine.job(row.tenant, row.job), views.occurrence(row)
         shown = None if job is None else views.job(job, listed=True)
@@ -89,7 +99,7 @@ class Stories(Resource):
             views.wall_ms(),
             [(each.attempt, _write_call(each.call)) for each in machine.calls_of(row)],
             {each.key for each in machine.effects_of(row) if each.resolved},
-            self._results(row),
+            self.results(row),
             "" if job is None else unconfirmed_costs.blocking_command(machine, row, job),
             self._list_rejected(row),
             find_later_effects(machine, row) if row.attempt and may_continue else None,
@@ -102,7 +112,7 @@ class Stories(Resource):
         unconfirmed_costs.add_to_story(machine, row, story)
         brief = replace(row, error="") if story.failed_call.error or occurrence.progress.path_holds else row
         story.explanation = capitalize(without_advice(self._explainer.explain_occurrence(job, brief)))
-        story.has_payload = bool(self._payload(row))
+        story.has_payload = bool(self.payload(row))
         del occurrence.steps[:], occurrence.progress.entries[:]
         occurrence.progress.entries.extend(
             each for each in entries if each.lacks_result or each.state == job_pb2.PROGRESS_STATE_IN_DOUBT
@@ -126,11 +136,11 @@ class Stories(Resource):
             rejected -= {each.key for each in self._machine.effects_of(row)}
         return rejected - {each.effect for each in actions if each.approved}
 
-    def _results(self, row: Occurrence) -> dict[str, bytes]:
+    def results(self, row: Occurrence) -> dict[str, bytes]:
         steps = {key: step.result for key, step in self._machine.steps_of(row).items() if step.result is not None}
         return steps | {each.key: each.result for each in self._machine.effects_of(row) if each.result}
 
-    def _payload(self, row: Occurrence) -> bytes | None:
+    def payload(self, row: Occurrence) -> bytes | None:
         """Return the occurrence's payload. A success drops a trigger's own, so the job's must not stand in for it."""
         is_kept = row.state not in ENDED or row.resumable or row.state is OccurrenceState.UNKNOWN
         if row.payload is not None or (row.origin is Origin.TRIGGER and not is_kept):

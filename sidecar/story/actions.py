@@ -32,11 +32,7 @@ def retry(occurrence: Occurrence, job: Job, reason: str = "") -> Action:
     _address(action.retry_occurrence, occurrence, reason)
     if facts.repeats_at_most_once(occurrence, job):
         action.retry_occurrence.repeat_at_most_once = True
-        action.warnings.append(cautions.AT_MOST_ONCE)
-    if facts.count_not_done(occurrence):
-        action.warnings.append(cautions.FALLBACK)
-    if occurrence.restored:
-        action.warnings.append(f"It {cautions.AFTER_BACKUP} {cautions.RESTORED}")
+    action.warnings.extend(cautions.list_warnings(occurrence, job))
     return action
 
 

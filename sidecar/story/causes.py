@@ -10,7 +10,7 @@ from tenure.v1.story_pb2 import Cause, Story
 
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.reasons import Why
-from sidecar.story import facts
+from sidecar.story import facts, legacy
 
 # With these reasons, an occurrence is known to be unfinished, and waits for an operator to continue it.
 _CONTINUABLE = {
@@ -55,6 +55,8 @@ def why_held(occurrence: Occurrence) -> Cause.ValueType:
 
 
 def waits_for_budget(occurrence: Occurrence) -> bool:
+    if occurrence.HasField("waits_for_budget") and not occurrence.waits_for_budget:
+        return False  # The timeline has no entry for the end of a wait.
     changes = (step.what for step in reversed(occurrence.steps) if step.what != "late_outcome")
     return next(changes, "") == Why.OVER_BUDGET
 
@@ -96,8 +98,8 @@ def _why_unsuccessful(story: Story, occurrence: Occurrence) -> Cause.ValueType:
     reason = reasons.parse(occurrence.reason)
     if story.settle_command:
         return story_pb2.CAUSE_UNCONFIRMED_COST
-    if Why.OVER_CAP in (reason.why, reason.detail):
-        was_unconfirmed = reasons.without_advice(occurrence.error) != occurrence.error
+    if reason.is_over_cap:
+        was_unconfirmed = occurrence.capped_by_unconfirmed or legacy.is_capped_by_unconfirmed(occurrence)
         is_settled = was_unconfirmed and not occurrence.HasField("in_doubt")
         return story_pb2.CAUSE_COST_SETTLED if is_settled else story_pb2.CAUSE_OVER_CAP
     if reason.why is Why.OVER_BUDGET:

@@ -176,8 +176,9 @@ async def test_no_raise_is_advised_after_a_repair_under_a_pause(folder):
         assert "A switch stops the job" in explained and "Raise" not in explained
 
 
-async def test_occurrence_at_its_cap_needs_only_a_retry_after_a_repair(folder):
-    async with outage(folder, 4, max_cost_micros=30_000) as (cluster, _):
+@pytest.mark.parametrize("level", [4, 5])
+async def test_occurrence_at_its_cap_needs_only_a_retry_after_a_repair(folder, level):
+    async with outage(folder, level, max_cost_micros=30_000) as (cluster, _):
 
         async def has_failed():
             return (await last(cluster.stubs(), "eve")).state == job_pb2.OCCURRENCE_STATE_FAILED

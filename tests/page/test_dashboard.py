@@ -282,7 +282,7 @@ async def test_retrying_at_most_once_job_requires_confirmation(
     await confirm(page, "Settle", "it is not in the mail log")
     await expect(page.locator("#notice")).to_contain_text("stays held")
     await page.get_by_role("button", name="Retry…").click()
-    await expect(page.get_by_role("dialog")).to_contain_text("Warning: this job is at_most_once")
+    await expect(page.get_by_role("dialog")).to_contain_text("Warning: This job is at_most_once")
     await page.get_by_label("Reason").fill("it is safe to continue")
     await page.get_by_role("dialog").get_by_role("button", name="Retry").click()
     await expect(page.locator("dialog input:invalid")).to_have_count(1)

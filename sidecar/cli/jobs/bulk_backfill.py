@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
-from sidecar.cli.jobs.progress import loss_lines
 from sidecar.cli.terminal import calls
 from sidecar.cli.terminal.batches import Batch, JobRequest
 from sidecar.cli.terminal.failures import CliError
 from sidecar.cli.terminal.patterns import Selection
 from sidecar.cli.terminal.stubs import Channel, job_pb2
 from sidecar.cli.terminal.target import Target
+from sidecar.story.cautions import loss_lines
 from sidecar.text import display
 
 _IF_CHECKED = "If you have checked that the work may run again, add"

@@ -7,7 +7,6 @@ from typing import Annotated, Any
 
 from sidecar.cli.approval_facts import fact_lines
 from sidecar.cli.jobs import later_effects, review
-from sidecar.cli.jobs.progress import loss_lines
 from sidecar.cli.jobs.timeline import effect_list_lines, failed_call_lines, timeline_lines
 from sidecar.cli.terminal import calls, job_helpers, output, sidecar_clock
 from sidecar.cli.terminal.calls import calling
@@ -26,6 +25,7 @@ from sidecar.cli.terminal.target import Target
 from sidecar.core.jobs import reasons
 from sidecar.core.jobs.reasons import OVERLAPPED, EndCause, Why, without_advice
 from sidecar.files import times
+from sidecar.story.cautions import loss_lines
 from sidecar.story.facts import count_doubts, is_held_turn
 from sidecar.text import display, sentences
 

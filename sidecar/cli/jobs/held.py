@@ -8,7 +8,6 @@ from typing import NamedTuple
 
 from sidecar.cli.jobs import later_effects, repairs, review
 from sidecar.cli.jobs.occurrences import Jobs, fetch_occurrences, print_occurrences, select_jobs
-from sidecar.cli.jobs.progress import loss_lines
 from sidecar.cli.terminal import job_helpers, output
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.options import AllTenants, Limit, OutputFormat
@@ -17,6 +16,7 @@ from sidecar.cli.terminal.stubs import Channel, job_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.core.jobs import reasons
 from sidecar.story import facts
+from sidecar.story.cautions import loss_lines
 from sidecar.text import display, sentences
 from sidecar.text.durations import shorten
 from sidecar.text.reasons import in_words

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
 
 from sidecar.cli.terminal import output
 from sidecar.cli.terminal.job_helpers import label
@@ -33,18 +32,6 @@ def progress_lines(progress: job_pb2.Progress, *, complete: bool = False) -> lis
         entries = [entry for at, entry in enumerate(entries) if at in kept or _state(entry) == "in doubt"]
         lines.append(f"  {len(entries)} of them follow; -o wide lists all")
     return lines + _align_rows([_format_row(entry) for entry in entries])
-
-
-def loss_lines(items: Iterable[job_pb2.Occurrence | job_pb2.BackfilledDueTime]) -> list[str]:
-    """Return a warning if any of these occurrences lacks step results."""
-    lost = [display.one_line(each.lost_steps) for each in items if each.lost_steps]
-    if not lost:
-        return []
-    what = lost[0] if len(lost) == 1 else f"results of {len(lost)} occurrences, such as {lost[0]}"
-    return [
-        f"Evicted from the full step store, or never stored: {what}.",
-        "Those steps run again. If a later effect then changes or is skipped, the occurrence is held for review.",
-    ]
 
 
 def describe(name: str, detail: str) -> str:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from sidecar.cli.jobs import review
-from sidecar.cli.jobs.progress import loss_lines
 from sidecar.cli.terminal import calls, prompts
 from sidecar.cli.terminal.failures import UNKNOWN, CliError
 from sidecar.cli.terminal.stubs import Channel, job_pb2, switch_pb2
@@ -25,9 +24,7 @@ async def notes(
     """Return what the user must know about retrying these occurrences, which all belong to one tenant."""
     if not occurrences:
         return []
-    lines = loss_lines(occurrences)
-    if any(each.progress.effects for each in occurrences):
-        lines.append(cautions.FALLBACK)
+    lines = cautions.list_notes(occurrences)
     if restored := sum(each.restored for each in occurrences):
         subject = "The occurrence" if len(occurrences) == 1 else display.pluralize(restored, "occurrence")
         meaning = "With --nothing-since-backup, each effect without a record runs, even if it already happened."

@@ -8,6 +8,7 @@ from sidecar.cli.terminal import calls
 from sidecar.cli.terminal.failures import USAGE, CliError
 from sidecar.cli.terminal.stubs import Channel, job_pb2
 from sidecar.cli.terminal.target import Target
+from sidecar.story import cautions
 from sidecar.text import display
 
 CHOICES_MAX = 10
@@ -46,13 +47,7 @@ def preview_lines(dropped: job_pb2.Progress) -> list[str]:
     effects = [each for each in dropped.entries if each.kind == job_pb2.PROGRESS_KIND_EFFECT]
     lines = ["These steps are dropped and run again. Earlier steps, also those inside them, keep their results:"]
     lines += progress_lines(job_pb2.Progress(steps=dropped.steps, entries=steps))[1:]
-    if not dropped.effects:
-        return [*lines, "No effect followed that step. Earlier effects are not repeated."]
-    return [
-        *lines,
-        f"{display.pluralize(dropped.effects, 'effect')} followed that step:",
-        *progress_lines(job_pb2.Progress(effects=dropped.effects, entries=effects), complete=True)[1:],
-        "Finished effects stay finished, so a step inside one does not run again.",
-        "If the retry skips one of them or changes its arguments, the occurrence is held for review, also with key=.",
-        "You can then accept the new path, or give the occurrence up.",
-    ]
+    if dropped.effects:
+        lines.append(f"{display.pluralize(dropped.effects, 'effect')} followed that step:")
+        lines += progress_lines(job_pb2.Progress(effects=dropped.effects, entries=effects), complete=True)[1:]
+    return lines + cautions.drop_lines(dropped)

@@ -84,6 +84,9 @@ class Gates(Part, StartChecks):
         if (unit := run_caps.exhausted_unit(job.spec, row)) is not None:
             booked = total(each.booked for each in self._costs.unconfirmed_of(row))
             error = run_caps.describe_exhaustion(unit, job.spec, row, booked)
+            if self._context.has(Feature.CAP_CAUSES):
+                missing = run_caps.missing_to_start(unit, job.spec, row)
+                row = replace(row, capped_by_unconfirmed=run_caps.settling_helps(unit, missing, booked))
             self._occurrences.end(row, OccurrenceState.FAILED, Why.OVER_CAP, error=error)
             return None
         if self._approvals.review(row, job):

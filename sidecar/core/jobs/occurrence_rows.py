@@ -202,6 +202,10 @@ class Occurrence(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
     handed_over: Annotated[int, Since(Feature.HAND_OVERS)] = 0
     # When a provider first failed among ``deferrals_in_a_row``, or 0. It has no meaning while there are none.
     outage_since_ms: Annotated[int, Since(Feature.OUTAGES)] = 0
+    # The hashes of the words in the trigger's key, by which a person can search.
+    key_words: Annotated[bytes, Since(Feature.KEY_WORDS)] = b""
+    # True if the job's cap has ended the occurrence, and would have sufficed without its unconfirmed cost.
+    capped_by_unconfirmed: Annotated[bool, Since(Feature.CAP_CAUSES)] = False
 
     @property
     def needs_newer_client(self) -> bool:

@@ -135,6 +135,10 @@ class ParsedReason(NamedTuple):
     switch: str = ""
 
     @property
+    def is_over_cap(self) -> bool:
+        return Why.OVER_CAP in (self.why, self.detail)
+
+    @property
     def unacknowledged(self) -> bool:
         """True if the holder was asked to stop and did not acknowledge."""
         return self.detail == NO_ACKNOWLEDGEMENT

@@ -79,6 +79,7 @@ class Retries(Part):
             held=False,
             resumable=False,
             cancelled_for="",
+            capped_by_unconfirmed=False,
             despite_pause=False,
             approved_revision=row.approved_revision if role >= Role.OPERATOR else 0,
             awaits_report=False,

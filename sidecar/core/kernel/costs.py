@@ -78,6 +78,8 @@ class Allowance(msgspec.Struct, frozen=True, array_like=True, gc=False):
     cap: Annotated[Cost, Since(Feature.RUN_CAPS)] = UNCAPPED
     cap_reached: Annotated[bool, Since(Feature.RUN_CAPS)] = False
     causes: Annotated[Causes, Since(Feature.COST_CAUSES)] = ()  # of ``in_doubt``
+    # With ``cap_reached``, whether the cap would have sufficed without the occurrence's unconfirmed cost.
+    capped_by_unconfirmed: Annotated[bool, Since(Feature.CAP_CAUSES)] = False
 
     @property
     def held(self) -> Cost:

@@ -4,12 +4,14 @@ Features that level 4 lacks
   * BOUND_APPROVALS: an action does not name its effect. So a success does not count an approved call that never
     happened, and the request claims nothing for its job. That stays so for these actions after the upgrade.
   * CALL_NOTICES: a reported call has no notice.
+  * CAP_CAUSES: only an occurrence's error says that an unconfirmed cost has filled its cap. The upgrade reads it once.
   * FREE_REPLAYS: a run without a reported cost is free only if it is deferred, or succeeds after an attempt that had
     reported one by its end.
   * HAND_OVERS: every attempt whose worker stops is disturbed.
   * JOB_SCOPE: an effect is known only to its own occurrence.
   * JOB_TURNS: a job's latest start is not stored, so occurrences of equal priority start by their ready time.
   * JOURNAL: the step store has no pages, and no attempt is restarted at no cost.
+  * KEY_WORDS: only its whole key finds a trigger. That stays so for these occurrences after the upgrade.
   * LATE_OUTCOMES: a record whose session has ended takes no report. That stays so for these records after the upgrade.
   * LOST_ANSWERS: effects have no argument digests and no ``after_loss``, and there is no hold of a whole path. After an
     eviction, later attempts must reach all effects, even those with a key that finished before the first step.
@@ -27,6 +29,10 @@ Features that level 4 lacks
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
+from sidecar.core.jobs import reasons
+from sidecar.core.jobs.occurrence_rows import Occurrence
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.runs.call_log import CallLog
 from sidecar.core.kernel.context import Context
@@ -37,3 +43,15 @@ def rank_resolved_calls(context: Context) -> None:
     log = context.part(CallLog)
     for row in context.part(Occurrences).table.values():
         log.on_occurrence_ended(row)
+
+
+def is_capped_by_unconfirmed(row: Occurrence) -> bool:
+    return reasons.ADVICE in row.error and reasons.parse(row.reason).is_over_cap
+
+
+def record_cap_causes(context: Context) -> None:
+    """At the upgrade to level 5, store the fact that only the errors have stated."""
+    table = context.part(Occurrences).table
+    for key, row in table.items():
+        if is_capped_by_unconfirmed(row):
+            table[key] = replace(row, capped_by_unconfirmed=True)  # No index depends on it.

@@ -20,7 +20,7 @@ from sidecar.core.extensions.notifications.notifications import (
 )
 from sidecar.duties.formats.decisions import decision_lines
 from sidecar.duties.formats.escaping import escape_slack
-from sidecar.duties.formats.wording import NAME_MAX, TEST, Sender, cause_of, headline, iso, links, shorten
+from sidecar.duties.formats.wording import NAME_MAX, TEST, Sender, advice_lines, cause_of, headline, iso, links, shorten
 
 # An alert expires this long after it was last sent. It is long, so that an outage of Tenure resolves nothing.
 EXPIRY_MS = 86_400_000
@@ -65,8 +65,9 @@ def _alert(row: Notification, sender: Sender) -> dict[str, object]:
     labels["occurrence"] = row.subject.occurrence
     labels["needs"] = "review" if row.is_review else ""
     found = links([row], sender)
+    description = "\n".join([cause_of(row), *advice_lines([row])])
     # Alertmanager's templates copy annotations into chats without escaping them.
-    texts = {"summary": headline([row]), "description": cause_of(row), "owner": shorten(row.owner, NAME_MAX)}
+    texts = {"summary": headline([row]), "description": description, "owner": shorten(row.owner, NAME_MAX)}
     annotations = {key: escape_slack(text) for key, text in texts.items()} | {"runbook_url": found.get("Runbook", "")}
     annotations["description"] = "\n".join([annotations["description"], *decision_lines([row], escape_slack)]).strip()
     alert: dict[str, object] = {

@@ -8,7 +8,7 @@ import json
 from sidecar.core.extensions.notifications.notifications import LATE, Notification
 from sidecar.duties.formats.decisions import decision_lines
 from sidecar.duties.formats.escaping import escape_slack
-from sidecar.duties.formats.wording import TEST, dashboard_url, headline, iso
+from sidecar.duties.formats.wording import TEST, advice_lines, dashboard_url, headline, iso
 
 
 def message_id(row: Notification) -> str:
@@ -22,10 +22,13 @@ def encode_payload(row: Notification, page_url: str = "") -> bytes:
         kind, facts = row.what.replace("_", "."), _budget_facts(row)
     else:
         kind, facts = TEST if row.what == TEST else f"job.{row.event}", _job_facts(row)
+    if row.facts:
+        facts |= json.loads(row.facts)
     if page_url:
         facts["dashboard_url"] = dashboard_url([row], page_url)
     # Slack-compatible receivers display ``text``, so it is escaped for them.
-    text = "\n".join([escape_slack(headline([row])), *decision_lines([row], escape_slack)])
+    lines = [headline([row]), *advice_lines([row])]
+    text = "\n".join([*map(escape_slack, lines), *decision_lines([row], escape_slack)])
     message = {"type": kind, "timestamp": iso(row.wall_ms), "data": facts, "text": text}
     return json.dumps(message, ensure_ascii=False, separators=(",", ":")).encode()
 
@@ -44,8 +47,6 @@ def _job_facts(row: Notification) -> dict[str, object]:
         facts |= {"reason": row.reason, "error": row.error}
     if row.approval:
         facts["approval_id"] = row.approval
-    if row.facts:
-        facts |= json.loads(row.facts)
     if row.link:
         facts["approval_path"] = f"/approve.html#{row.link}"
     return facts

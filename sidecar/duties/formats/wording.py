@@ -11,15 +11,16 @@ from itertools import groupby
 from urllib.parse import quote
 
 from sidecar.core.extensions.approvals.actions import NOTIFIED_MAX
-from sidecar.core.extensions.budgets import unconfirmed
 from sidecar.core.extensions.notifications import notifications as kinds
 from sidecar.core.extensions.notifications.notifications import Notification, Subject
 from sidecar.core.jobs.reasons import Why, parse, without_advice
+from sidecar.duties.formats.advice import advise_settling, describe_advice
 from sidecar.duties.formats.decisions import decision_lines
 from sidecar.text.reasons import in_words
 
 TEST = "test"
 NAME_MAX, CAUSE_MAX, ARGUMENTS_MAX = 150, 300, 600
+ADVICE_MAX = 600
 # A message about more jobs than this lists their names, and not a line for each.
 DETAILED_MAX = 3
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -87,23 +88,12 @@ def headline(rows: Sequence[Notification]) -> str:
     cause = next(filter(None, map(cause_of, reversed(rows))), "").rstrip(".")
     line += "." if not cause else f": {cause}." if cause_of(last) else f". The cause was: {cause}."
     line += f" Owner: {shorten(last.owner, NAME_MAX)}." if last.owner else ""
-    return line + _time(last.wall_ms) + _advise_settling([last])
+    return line + _time(last.wall_ms) + advise_settling([last])
 
 
-def _advise_settling(rows: Iterable[Notification]) -> str:
-    """Return one sentence that settles the unconfirmed costs of all rows. It is last, so that it can be copied."""
-    tenants, causes = set(), list[tuple[str, int]]()
-    for row in rows:
-        for tenant, found in map(unconfirmed.read_advice, (row.reason, row.error)):
-            # An error is an agent's text, which must not name another tenant.
-            if found and tenant in ("", row.tenant):
-                tenants.add(tenant)
-                causes += found
-    return (
-        f" {unconfirmed.advise(min(tenants) if len(tenants) == 1 else '', unconfirmed.combine(causes))}"
-        if causes
-        else ""
-    )
+def advice_lines(rows: Iterable[Notification]) -> list[str]:
+    advice = describe_advice(rows)
+    return [shorten(advice, ADVICE_MAX)] if advice else []
 
 
 def _time(wall_ms: int) -> str:
@@ -141,7 +131,8 @@ def describe(rows: Sequence[Notification], escape: Callable[[str], str], most: i
     most -= sum(length(line) + 1 for line in decision)
     subjects = by_subject(rows)
     if len(subjects) <= DETAILED_MAX:
-        lines = [headline(each) for each in subjects] + _approval_facts(rows[-1])
+        lines = [line for each in subjects for line in (headline(each), *advice_lines(each[-1:]))]
+        lines += _approval_facts(rows[-1])
     else:
         lines = _summarize(subjects)
     for done, at in enumerate(sorted(range(len(lines)), key=lambda at: len(lines[at]))):
@@ -178,8 +169,8 @@ def _summarize(subjects: Sequence[Sequence[Notification]]) -> list[str]:
     owners = Counter(shorten(each[-1].owner, NAME_MAX) for each in subjects if each[-1].owner)
     first_line = "; ".join(counts) + "." + _most_common("Cause", causes, 1) + _most_common("Owner", owners, 5)
     lists = (f"{count}: {', '.join(names)}" for count, names in zip(counts, outcomes.values(), strict=True))
-    first_line += _time(max(each[-1].wall_ms for each in subjects)) + _advise_settling(each[-1] for each in subjects)
-    return [first_line, *lists]
+    first_line += _time(max(each[-1].wall_ms for each in subjects)) + advise_settling(each[-1] for each in subjects)
+    return [first_line, *lists, *advice_lines(each[-1] for each in subjects)]
 
 
 def _most_common(label: str, counts: Counter[str], most: int) -> str:

@@ -18,7 +18,12 @@ from sidecar.scheduling.expected import expected_ms
 from sidecar.services.progress import count_progress, describe_loss
 from sidecar.services.translate import budget_views, job_specs, limit_warnings, traces, webhooks
 from sidecar.services.translate.budget_specs import cost_message
-from sidecar.services.translate.unconfirmed_costs import booked_by, unconfirmed_message, unconfirmed_of_occurrence
+from sidecar.services.translate.unconfirmed_costs import (
+    booked_by,
+    is_capped_by_unconfirmed,
+    unconfirmed_message,
+    unconfirmed_of_occurrence,
+)
 
 RECENT_MAX = 5
 # The number of occurrences to scan for a job's recent results. Unfinished occurrences are skipped.
@@ -182,6 +187,8 @@ class Views:
             steps=() if listed else map(_step, row.steps),
             cost=cost_message(row.cost if run is None else row.cost + run.share.spent),
             in_doubt=unconfirmed_of_occurrence(self._machine, row),
+            capped_by_unconfirmed=is_capped_by_unconfirmed(self._machine, row),
+            waits_for_budget=row.wait is not None and row.wait.budget is not None and row.question is None,
             approval_id=row.question.approval if row.question else "",
             progress=count_progress(self._machine, row),
             lost_steps=describe_loss(self._machine, progress_key(row)),

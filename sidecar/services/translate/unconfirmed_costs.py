@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from typing import NamedTuple
 
 from tenure.v1 import budget_pb2, job_pb2, story_pb2
 
@@ -15,7 +16,9 @@ from sidecar.core.jobs.occurrence_rows import Occurrence
 from sidecar.core.jobs.reasons import Why
 from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.kernel.costs import Causes
+from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Key
+from sidecar.core.legacy import level_4
 from sidecar.core.machine import Machine
 from sidecar.services.translate.budget_specs import cost_message
 
@@ -45,23 +48,40 @@ def unconfirmed_of_occurrence(machine: Machine, row: Occurrence) -> job_pb2.Cost
     return unconfirmed_message(costs) if costs else None
 
 
+class Settlement(NamedTuple):
+    """A selection of unconfirmed costs. Tenant "" means all tenants."""
+
+    tenant: str
+    causes: Causes
+
+
+def is_capped_by_unconfirmed(machine: Machine, row: Occurrence) -> bool | None:
+    """Return None unless the job's cap has ended the occurrence."""
+    if not reasons.parse(row.reason).is_over_cap:
+        return None
+    return row.capped_by_unconfirmed if machine.level >= Feature.CAP_CAUSES else level_4.is_capped_by_unconfirmed(row)
+
+
 def blocking_command(machine: Machine, row: Occurrence, job: Job) -> str:
-    """Return the command that settles the unconfirmed cost which keeps the occurrence from running, or ""."""
-    reason = reasons.parse(row.reason)
-    if Why.OVER_CAP in (reason.why, reason.detail):
-        _, causes = unconfirmed.read_advice(row.error)
-        is_open = causes and machine.run_costs.unconfirmed_of(row)
-        return unconfirmed.settle_command(row.tenant, causes) if is_open else ""
+    found = find_blocking(machine, row, job)
+    return unconfirmed.settle_command(*found) if found else ""
+
+
+def find_blocking(machine: Machine, row: Occurrence, job: Job) -> Settlement | None:
+    """Return the unconfirmed costs that keep the occurrence from running."""
+    if is_capped_by_unconfirmed(machine, row):
+        costs = [each.booked for each in machine.run_costs.unconfirmed_of(row)]
+        return Settlement(row.tenant, total(costs).causes) if costs else None
     if row.wait is not None and row.wait.budget is not None:
         shortage = machine.budgets.shortage(row.tenant, [row.wait.budget], row.wait.need)
-    elif reason.why is Why.OVER_BUDGET:
+    elif reasons.parse(row.reason).why is Why.OVER_BUDGET:
         allowance = machine.spending.estimate(job)
         shortage = machine.budgets.shortage(row.tenant, allowance.budgets, allowance.granted.at_least(row.needed))
     else:
-        return ""
+        return None
     if shortage is None or not shortage.is_unconfirmed:
-        return ""
-    return unconfirmed.settle_command(shortage.budget.tenant, shortage.budget.account(shortage.cap).causes)
+        return None
+    return Settlement(shortage.budget.tenant, shortage.budget.account(shortage.cap).causes)
 
 
 def add_to_story(machine: Machine, row: Occurrence, story: story_pb2.Story) -> None:

@@ -1,4 +1,5 @@
 // The dialogs that retry one occurrence, or the occurrences of a group of jobs. A retry continues the same occurrence.
+// Its risks are worded in sidecar/story, and arrive with a dry run.
 
 import { ApiError, call, listAll } from './api.js'
 import { checkbox, confirmAction, showNotice, warning } from './dialog.js'
@@ -13,19 +14,35 @@ const CONCURRENCY = 5
 // Each check for the effects of later occurrences reads a whole story.
 const CHECKED_MAX = 100
 const SHOWN_MAX = 3
-const FALLBACK_LIMIT = 'A call whose error the handler caught may be tried again. If a fallback has already done its work, both happen.'
 const SAME_WORK = 'keys, payload and checkpoint. Stored steps and completed effects are not repeated.'
-const AT_MOST_ONCE = 'Its handler starts again from the beginning, so anything that it did outside of steps and effects happens twice.'
-const RESTORED = 'Each effect without a record is in doubt, until you answer that the old cluster stopped before it.'
 
 const mayHaveStarted = row => row.attempt > 0 || Boolean(row.restored)
 const identify = ({ tenant, job, dueWallMs, sequence, attempt = 0 }) => ({ tenant, job, dueWallMs, sequence, attempt })
 
-// Return a warning if any of these occurrences lacks step results.
-function lossNote(rows) {
-  const lost = rows.map(row => row.lostSteps).filter(Boolean)
-  const what = lost.length > 1 ? `results of ${lost.length} occurrences, such as ${lost[0]}` : lost[0]
-  return what && `Evicted from the full step store, or never stored: ${what}. Those steps run again. If a later effect then changes or is skipped, the occurrence is held for review.`
+const dryRun = request => call('JobService.RetryOccurrence', { ...request, dryRun: true, actor: 'the page', reason: 'preview' })
+
+// Give each occurrence its `cautions`. Those that are alike share one dry run, because a group can have thousands.
+async function addCautions(rows) {
+  const known = new Map()
+  for (const row of rows.filter(each => each.canRetry)) {
+    const kind = [row.state, row.repeats, row.restored, Boolean(row.lostSteps), row.progress?.effects > 0].join()
+    try {
+      if (!known.has(kind)) known.set(kind, await dryRun({ ...identify(row), repeatAtMostOnce: row.repeats }))
+      row.cautions = known.get(kind)
+    } catch (error) {
+      if (!(error instanceof ApiError && error.status < 500) || [401, 403].includes(error.status)) throw error
+      Object.assign(row, { canRetry: false, whyNoRetry: error.message })
+    }
+  }
+  return rows
+}
+
+// Return each of the occurrences' warnings or notes once.
+function listCautions(rows, field) {
+  return [...new Set(rows.flatMap(row => row.cautions[field] ?? []))].map(text => {
+    const concerned = rows.filter(row => row.cautions[field]?.includes(text))
+    return `${concerned[0].job}${concerned.length > 1 ? ` and ${concerned.length - 1} more` : ''}: ${text}`
+  })
 }
 
 // Say which steps a retry drops, and which effects followed the first of them.
@@ -34,7 +51,7 @@ function describeDrop({ steps, effects = 0, entries = [] }) {
     const names = entries.filter(entry => entry.kind === `PROGRESS_KIND_${kind}`).slice(0, 10).map(describe)
     return `${names.join(', ')}${total > names.length ? ` and ${total - names.length} more` : ''}`
   }
-  return [effects > 0 ? warning(`${pluralize(Number(effects), 'effect')} followed this step: ${list('EFFECT', effects)}. Finished effects stay finished, even if the step now returns something else. If the retry skips one or changes its arguments, the occurrence is held for review. You can then accept the new path, or give it up.`) : 'No effect followed this step. Earlier effects are not repeated.',
+  return [effects > 0 && warning(`${pluralize(Number(effects), 'effect')} followed this step: ${list('EFFECT', effects)}.`),
     `${pluralize(Number(steps), 'step')} will be dropped and run again: ${list('STEP', steps)}.`]
 }
 
@@ -59,12 +76,9 @@ export async function retry(job, about, reload, fromStep) {
     ].filter(Boolean),
     preview: async () => {
       const story = await getStory(row)
-      const { fromStep: dropped } = await call('JobService.RetryOccurrence', { ...request, dryRun: true, actor: 'the page', reason: 'preview' })
+      const { fromStep: dropped, warnings = [], notes = [] } = await dryRun(request)
       return [story.laterEffects && effectList('Warning', story.laterEffects), ...dropped ? describeDrop(dropped) : [], h('span', null, 'The occurrence that was due ', renderTime(row.dueWallMs), ` continues with the same ${dropped ? SAME_WORK.replace('Stored', 'Earlier') : SAME_WORK}`),
-        lossNote([row]),
-        row.progress?.effects > 0 && FALLBACK_LIMIT,
-        repeats && warning(`this job is at_most_once. ${AT_MOST_ONCE}`),
-        row.restored && warning(`this cluster was restored from a backup, and the occurrence may have run since. ${RESTORED}`),
+        ...notes, ...warnings.map(warning),
         story.cause === 'CAUSE_OLD_CLIENTS' && story.advice,
         now.switchId ? `It stays queued until switch ${now.switchId} ends.` : !now.workers && 'No agent serves this job. The occurrence will wait for one.']
     },
@@ -131,7 +145,7 @@ export function retryGroup(group, reload) {
   confirmAction({
     question: `Retry ${pluralize(Number(group.count), 'job')} of ${group.example.tenant}?`, submitLabel: 'Retry all', reload, fields: [confirmations],
     preview: async values => {
-      rows ??= await listOccurrences(group)
+      rows ??= await addCautions(await listOccurrences(group))
       laterEffects ??= await listLaterEffects(rows.filter(row => row.canRetry))
       const count = flag => rows.filter(row => row.canRetry && row[flag]).length
       if (!confirmations.children.length) confirmations.append(...[
@@ -143,13 +157,11 @@ export function retryGroup(group, reload) {
       if (!chosen.length) throw new Error(rows.length > blocked.length ? 'These occurrences need the confirmation above.' : `Nothing can be retried: ${blocked[0]?.whyNoRetry ?? 'the group has changed in the meantime'}.`)
       return [`${pluralize(chosen.length, 'occurrence')} of ${pluralize(names.length, 'job')} will continue: ${names.slice(0, 3).join(', ')}${names.length > 3 ? ` and ${(names.length - 3).toLocaleString('en')} more` : ''}.`,
         `Each keeps its ${SAME_WORK}`,
-        lossNote(chosen),
-        chosen.some(row => row.progress?.effects > 0) && FALLBACK_LIMIT,
+        ...listCautions(chosen, 'notes'),
         ...laterEffects,
         paused > 0 && `${paused} of them will stay queued until their pause ends.`,
         blocked.length > 0 && `${pluralize(blocked.length, 'occurrence')} cannot be retried. For ${blocked[0].job}, ${blocked[0].whyNoRetry}.`,
-        values.repeat && warning(`an at_most_once job is included. ${AT_MOST_ONCE}`),
-        values.restored && warning(`this cluster was restored from a backup. ${RESTORED}`)]
+        ...listCautions(chosen, 'warnings').map(warning)]
     },
     perform: async (by, values, progress) => {
       const chosen = choose(values)

@@ -10,6 +10,8 @@ from sidecar.core.extensions.budgets import run_costs
 from sidecar.core.extensions.budgets.specification import Window
 from sidecar.core.kernel.costs import CAUSES_MAX
 from sidecar.duties.formats import Sender, render
+from sidecar.services.translate.diagnoses import diagnose
+from sidecar.services.translate.unconfirmed_costs import is_capped_by_unconfirmed
 from tests.core.cost_world import CostWorld, usd
 from tests.support.receivers import CHATS
 
@@ -49,6 +51,29 @@ def test_job_cap_names_the_unconfirmed_cost():
     report = c.ExtendAllowance(**world.start(), spent=usd(9), in_doubt=usd(8), causes=ERRORS, needed=usd(11))
     text = world.do(report).explanation
     assert "$8 is unconfirmed (5 calls got HTTP 500)" in text and text.endswith(COMMAND) and "Raise" not in text
+
+
+def fail_at_cap(level, unconfirmed, error):
+    world = CostWorld(level, max_cost_micros=usd(10).usd_micros)
+    report = {**world.start(), "spent": usd(9), "in_doubt": usd(unconfirmed), "causes": ERRORS}
+    text = world.do(c.ExtendAllowance(**report, needed=usd(12))).explanation
+    world.do(c.FailRun(**report, error=error or text, retryable=True, not_now=True))
+    return world
+
+
+@pytest.mark.parametrize("error", ["reworded", f"(x). If the unconfirmed cost was not billed, run: {COMMAND}"])
+@pytest.mark.parametrize("unconfirmed", [1, 2])
+def test_cause_of_a_reached_cap_does_not_depend_on_the_error(unconfirmed, error):
+    world = fail_at_cap(5, unconfirmed, error)
+    assert is_capped_by_unconfirmed(world.machine, world.row) is (unconfirmed == 2)
+
+
+@pytest.mark.parametrize("unconfirmed", [1, 2])
+def test_cause_of_a_reached_cap_survives_the_upgrade(unconfirmed):
+    world = fail_at_cap(4, unconfirmed, "")
+    assert is_capped_by_unconfirmed(world.machine, world.row) is (unconfirmed == 2)
+    world.do(c.SetLevel(level=5, release="0.5.0", actor="ann", reason="test"))
+    assert is_capped_by_unconfirmed(world.machine, world.row) is (unconfirmed == 2)
 
 
 def test_settling_keeps_a_need_that_omits_the_failed_calls():
@@ -116,7 +141,8 @@ def test_runs_beyond_the_unsettled_table_are_still_listed(monkeypatch):
 def test_chat_message_has_the_cause_and_a_command(chat, budgets):
     world = world_with_budget()
     fail(world, 10, 80)
-    rows = [replace(alerts(world)[0], target=f"{URL}#format={chat}", budget=f"b{at}") for at in range(budgets)]
+    (alert,) = diagnose(world.machine, None, alerts(world))
+    rows = [replace(alert, target=f"{URL}#format={chat}", budget=f"b{at}") for at in range(budgets)]
     text, _ = CHATS[chat](render(rows, Sender(0, "https://tenure.example")).body)
     assert "$80 is unconfirmed (5 calls got HTTP 500)" in text
     assert shlex.split(text[text.index("tenure budget") :].splitlines()[0]) == shlex.split(COMMAND)

@@ -177,11 +177,14 @@ class Coverage(JobListener):
             command = replace(command, needed=NOTHING, wanted=NOTHING)  # only record the spending
         share, shortage = self._spending.extend(job, run.share, command, withdrawn)
         if over is not None or not needed.fits(run.share.granted):
-            share = replace(share, cap_reached=over is not None)
+            share = replace(share, cap_reached=over is not None, capped_by_unconfirmed=False)
         self._runs.put(replace(run, share=share))
         if over is not None:
             earlier = self._costs.unconfirmed_of(run)
             booked = total((*(each.booked for each in earlier), Booked(share.spent, share.in_doubt, share.causes)))
+            missing = (needed - share.cap).of(over)
+            if self._context.has(Feature.CAP_CAUSES) and run_caps.settling_helps(over, missing, booked):
+                self._runs.put(replace(run, share=replace(share, capped_by_unconfirmed=True)))
             text = run_caps.describe_refusal(over, share.cap, needed, run.tenant, booked)
             return AllowanceExtended(
                 budgets=share.budgets, granted=share.granted, refused_by=run_caps.OPTIONS[over], explanation=text

@@ -42,6 +42,14 @@ def exhausted_unit(spec: JobSpec, row: Occurrence) -> Unit | None:
     return None if left is UNCAPPED else exceeded_unit(left, Cost(1, 1))
 
 
+def missing_to_start(unit: Unit, spec: JobSpec, row: Occurrence) -> int:
+    return (row.cost + row.lost_allowance - cap_of(spec)).of(unit) + 1
+
+
+def settling_helps(unit: Unit, missing: int, booked: Booked) -> bool:
+    return bool(booked.causes) and booked.in_doubt.of(unit) >= missing
+
+
 def describe_refusal(unit: Unit, cap: Cost, needed: Cost, tenant: str, booked: Booked) -> str:
     """Say why an attempt may not spend ``needed``. ``booked`` has the unconfirmed cost of all attempts."""
     most, need = format_amount(unit, cap.of(unit)), format_amount(unit, needed.of(unit))
@@ -52,13 +60,13 @@ def describe_refusal(unit: Unit, cap: Cost, needed: Cost, tenant: str, booked: B
 def describe_exhaustion(unit: Unit, spec: JobSpec, row: Occurrence, booked: Booked) -> str:
     most, spent, lost = (format_amount(unit, each.of(unit)) for each in (cap_of(spec), row.cost, row.lost_allowance))
     doubt = f", and lost attempts may have spent {lost} more" if row.lost_allowance.of(unit) else ""
-    remedy = _remedy(unit, (row.cost + row.lost_allowance - cap_of(spec)).of(unit) + 1, row.tenant, booked)
+    remedy = _remedy(unit, missing_to_start(unit, spec, row), row.tenant, booked)
     return f"the job's {OPTIONS[unit]} is {most}. Earlier attempts have spent {spent}{doubt}{remedy}"
 
 
 def _remedy(unit: Unit, missing: int, tenant: str, booked: Booked) -> str:
     amount = booked.in_doubt.of(unit) if booked.causes else 0
     note = f"; {unconfirmed.describe(format_amount(unit, amount), booked.causes)}" if amount else ""
-    if amount >= missing:
+    if settling_helps(unit, missing, booked):
         return f"{note}. {unconfirmed.advise(tenant, booked.causes)}"
     return f"{note}. Raise {OPTIONS[unit]}, then retry the occurrence"

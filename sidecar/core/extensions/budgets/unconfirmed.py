@@ -69,12 +69,3 @@ def settle_command(tenant: str, causes: Causes) -> str:
 
 def advise(tenant: str, causes: Causes) -> str:
     return ADVICE + settle_command(tenant, causes)
-
-
-def read_advice(text: str) -> tuple[str, Causes]:
-    """Return the tenant and the causes that the advice in a text names, or no causes."""
-    command = text.rpartition(ADVICE)[2]
-    codes, _, scope = command.partition(" --cause ")[2].partition(" ")
-    tenant = scope.partition("--tenant ")[2].partition(" ")[0]
-    causes = tuple((code, 1) for code in codes.split(",") if is_code(code))
-    return (tenant, causes) if causes and command.startswith(settle_command(tenant, causes)) else ("", ())

@@ -201,6 +201,8 @@ class RunEnds(JobListener):
         elif self._stop_for_doubts(run, command.error):
             return self._failure_result(run)
         why_not = Why.OVER_CAP if over_cap else self._why_no_retry(row, command)
+        if why_not == Why.OVER_CAP:
+            row = replace(row, capped_by_unconfirmed=run.share.capped_by_unconfirmed)
         if why_not:
             self._end_occurrence(run, row, OccurrenceState.FAILED, why_not, error=command.error)
         else:

@@ -1621,6 +1621,8 @@ class Occurrence(_message.Message):
     STEPS_FIELD_NUMBER: _builtins.int
     COST_FIELD_NUMBER: _builtins.int
     IN_DOUBT_FIELD_NUMBER: _builtins.int
+    CAPPED_BY_UNCONFIRMED_FIELD_NUMBER: _builtins.int
+    WAITS_FOR_BUDGET_FIELD_NUMBER: _builtins.int
     APPROVAL_ID_FIELD_NUMBER: _builtins.int
     PROGRESS_FIELD_NUMBER: _builtins.int
     CAN_RETRY_FIELD_NUMBER: _builtins.int
@@ -1658,6 +1660,10 @@ class Occurrence(_message.Message):
     created_wall_ms: _builtins.int
     canary: _builtins.bool
     shadow: _builtins.bool
+    capped_by_unconfirmed: _builtins.bool
+    """Set if the job's cap has ended the occurrence. True if the cap would have sufficed without the unconfirmed cost."""
+    waits_for_budget: _builtins.bool
+    """True while the occurrence waits for a budget. Unset by sidecars before 0.5.0."""
     approval_id: _builtins.str
     """The approval that the occurrence is waiting for, if any. Of several actions, the first that is undecided."""
     can_retry: _builtins.bool
@@ -1718,6 +1724,8 @@ class Occurrence(_message.Message):
         steps: _abc.Iterable[Global___OccurrenceStep] | None = ...,
         cost: Global___Cost | None = ...,
         in_doubt: Global___Cost | None = ...,
+        capped_by_unconfirmed: _builtins.bool | None = ...,
+        waits_for_budget: _builtins.bool | None = ...,
         approval_id: _builtins.str = ...,
         progress: Global___Progress | None = ...,
         can_retry: _builtins.bool = ...,
@@ -1728,11 +1736,18 @@ class Occurrence(_message.Message):
         lost_steps: _builtins.str = ...,
         result_type: Global___ResultType.ValueType = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cost", b"cost", "in_doubt", b"in_doubt", "progress", b"progress"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_capped_by_unconfirmed", b"_capped_by_unconfirmed", "_waits_for_budget", b"_waits_for_budget", "capped_by_unconfirmed", b"capped_by_unconfirmed", "cost", b"cost", "in_doubt", b"in_doubt", "progress", b"progress", "waits_for_budget", b"waits_for_budget"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "attempt", b"attempt", "can_retry", b"can_retry", "canary", b"canary", "cost", b"cost", "count", b"count", "created_wall_ms", b"created_wall_ms", "due_wall_ms", b"due_wall_ms", "ended_wall_ms", b"ended_wall_ms", "error", b"error", "first_due_wall_ms", b"first_due_wall_ms", "held", b"held", "idempotency_key", b"idempotency_key", "in_doubt", b"in_doubt", "job", b"job", "job_revision", b"job_revision", "lost_steps", b"lost_steps", "no_retry_cause", b"no_retry_cause", "origin", b"origin", "progress", b"progress", "reason", b"reason", "restored", b"restored", "result", b"result", "result_type", b"result_type", "retries", b"retries", "run_id", b"run_id", "sequence", b"sequence", "session_id", b"session_id", "shadow", b"shadow", "state", b"state", "steps", b"steps", "tenant", b"tenant", "why_no_retry", b"why_no_retry"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_capped_by_unconfirmed", b"_capped_by_unconfirmed", "_waits_for_budget", b"_waits_for_budget", "approval_id", b"approval_id", "attempt", b"attempt", "can_retry", b"can_retry", "canary", b"canary", "capped_by_unconfirmed", b"capped_by_unconfirmed", "cost", b"cost", "count", b"count", "created_wall_ms", b"created_wall_ms", "due_wall_ms", b"due_wall_ms", "ended_wall_ms", b"ended_wall_ms", "error", b"error", "first_due_wall_ms", b"first_due_wall_ms", "held", b"held", "idempotency_key", b"idempotency_key", "in_doubt", b"in_doubt", "job", b"job", "job_revision", b"job_revision", "lost_steps", b"lost_steps", "no_retry_cause", b"no_retry_cause", "origin", b"origin", "progress", b"progress", "reason", b"reason", "restored", b"restored", "result", b"result", "result_type", b"result_type", "retries", b"retries", "run_id", b"run_id", "sequence", b"sequence", "session_id", b"session_id", "shadow", b"shadow", "state", b"state", "steps", b"steps", "tenant", b"tenant", "waits_for_budget", b"waits_for_budget", "why_no_retry", b"why_no_retry"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__capped_by_unconfirmed: _TypeAlias = _typing.Literal["capped_by_unconfirmed"]  # noqa: Y015
+    _WhichOneofArgType__capped_by_unconfirmed: _TypeAlias = _typing.Literal["_capped_by_unconfirmed", b"_capped_by_unconfirmed"]  # noqa: Y015
+    _WhichOneofReturnType__waits_for_budget: _TypeAlias = _typing.Literal["waits_for_budget"]  # noqa: Y015
+    _WhichOneofArgType__waits_for_budget: _TypeAlias = _typing.Literal["_waits_for_budget", b"_waits_for_budget"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__capped_by_unconfirmed) -> _WhichOneofReturnType__capped_by_unconfirmed | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__waits_for_budget) -> _WhichOneofReturnType__waits_for_budget | None: ...
 
 Global___Occurrence: _TypeAlias = Occurrence  # noqa: Y015
 
@@ -3010,6 +3025,8 @@ class RetryOccurrenceResponse(_message.Message):
     OCCURRENCE_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
     FROM_STEP_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    NOTES_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
     @_builtins.property
     def occurrence(self) -> Global___Occurrence: ...
@@ -3017,16 +3034,24 @@ class RetryOccurrenceResponse(_message.Message):
     def from_step(self) -> Global___Progress:
         """Only in a dry run with `drop_from_step`: the steps that would be dropped, and the effects that followed the first."""
 
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Only in a dry run: the risks of the retry, and what else a person should know. The sentences can change."""
+
+    @_builtins.property
+    def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
         occurrence: Global___Occurrence | None = ...,
         revision: _builtins.int = ...,
         from_step: Global___Progress | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
+        notes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["from_step", b"from_step", "occurrence", b"occurrence"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["from_step", b"from_step", "occurrence", b"occurrence", "revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["from_step", b"from_step", "notes", b"notes", "occurrence", b"occurrence", "revision", b"revision", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3063,7 +3088,9 @@ class ListOccurrencesRequest(_message.Message):
     ended_since_wall_ms: _builtins.int
     """Lists only occurrences that ended at or after this UTC wall time in milliseconds. 0 means no bound."""
     trigger_key: _builtins.str
-    """Lists only the occurrences that TriggerJobOnce has created for exactly this key."""
+    """Lists only the occurrences that TriggerJobOnce has created for this key. Unless the caller is a viewer, whole
+    consecutive words or numbers of a key match too, in any case, if it was used at feature level 5 or later.
+    """
     newest_first: _builtins.bool
     """Orders by due time across jobs and tenants, and not by tenant and job."""
     @_builtins.property

@@ -1,0 +1,73 @@
+"""Adds to the notifications of one message what a person should do about them. It is read when the message is sent."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Sequence
+
+from msgspec.structs import replace
+from tenure.v1.story_pb2 import GetStoryResponse, Story
+
+from sidecar.core.extensions.notifications import notifications as kinds
+from sidecar.core.extensions.notifications.notifications import Notification
+from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence
+from sidecar.core.machine import Machine
+from sidecar.services.translate.unconfirmed_costs import Settlement, find_blocking
+from sidecar.text import display
+
+# A story reads all calls of its occurrence, on the leader's thread. A larger message gets no advice.
+STORIES_MAX = 20
+
+
+def diagnose(
+    machine: Machine, tell: Callable[[Occurrence], GetStoryResponse], rows: Sequence[Notification]
+) -> list[Notification]:
+    diagnosed = []
+    for row in rows:
+        facts = json.loads(row.facts or b"{}")
+        occurrence = _find_occurrence(machine, row)
+        # A request for approval has its own lines for the decision.
+        if occurrence is not None and not row.approval and len(rows) <= STORIES_MAX:
+            facts["diagnosis"] = _summarize(tell(occurrence).story)
+        if (found := _find_unconfirmed(machine, row, occurrence)) and found.causes:
+            facts["unconfirmed"] = {"tenant": found.tenant, "causes": dict(found.causes)}
+        diagnosed.append(replace(row, facts=json.dumps(facts).encode()) if facts else row)
+    return diagnosed
+
+
+def _summarize(story: Story) -> dict[str, object]:
+    answers = [action for question in story.questions for action in question.actions]
+    return {
+        "cause": display.enum(story, "cause").replace(" ", "_"),
+        "advice": story.advice,
+        "actions": list(dict.fromkeys(each.label for each in (*answers, *story.actions) if not each.blocked)),
+    }
+
+
+def _find_occurrence(machine: Machine, row: Notification) -> Occurrence | None:
+    """Return the occurrence that a notification is about, unless it has moved on."""
+    if row.budget or row.is_ending or row.what == kinds.LATE:
+        return None
+    found = list(machine.occurrences_at(row.tenant, row.job, row.due_ms))
+    # A notification that counts repeats has the due time of the last one, and the sequence of the first.
+    if row.times == 1:
+        found = [each for each in found if (each.sequence, each.attempt) == (row.sequence, row.attempt)]
+    if row.what == kinds.NEEDS_REVIEW:
+        found = [each for each in found if each.held]
+    elif row.what in (kinds.FAILED, kinds.MISSED):
+        found = [each for each in found if each.state in ENDED]
+    return found[0] if len(found) == 1 else None
+
+
+def _find_unconfirmed(machine: Machine, row: Notification, occurrence: Occurrence | None) -> Settlement | None:
+    if occurrence is not None and (job := machine.job(row.tenant, row.job)) is not None:
+        return find_blocking(machine, occurrence, job)
+    budget = machine.budgets.table.get((row.tenant, row.budget))
+    if budget is None or row.is_ending:
+        return None
+    for cap in budget.spec.caps:
+        account = budget.seen_by("").account(cap)
+        is_meant = (cap.unit.name.lower(), cap.window.name.lower()) == (row.unit, row.window)
+        if is_meant and account.unconfirmed_in(cap.unit):
+            return Settlement(budget.tenant, account.causes)
+    return None
