@@ -31,6 +31,8 @@ async def test_bad_night_is_cleared_in_six_actions(browser, tmp_path):
         )
         await expect(rows).to_have_count(6)
         await expect(rows.filter(has_text="send_email")).to_contain_text("agent was lost")
+        await expect(rows.filter(has_text="refund")).to_contain_text("raised an error")
+        await expect(rows.filter(has_text="book_pickup")).to_contain_text("in another form")
         await expect(rows).to_contain_text(["Node n3", "models is exhausted", "Held", "Held", "Held", "Failing"])
         await expect(rows.locator(".wrong")).to_contain_text(["504", "CRM is closed"])
         await expect(page.locator(".timeline + ul")).to_contain_text("9 failed, 70 held")
@@ -38,15 +40,15 @@ async def test_bad_night_is_cleared_in_six_actions(browser, tmp_path):
         await expect(page.locator("main")).not_to_contain_text("unknown")
         await assert_button_names_differ(page)
 
-        for function, service, count in (
-            ("send_email", "mail", 25),
-            ("refund", "payments", 30),
-            ("book_pickup", "carrier", 15),
+        for function, service, count, logged, others in (
+            ("send_email", "mail", 25, "It happened", "It did not happen"),
+            ("refund", "payments", 30, "It happened", "It did not happen"),
+            ("book_pickup", "carrier", 15, "Same work", "New work"),
         ):
             await rows.filter(has_text=function).get_by_role("button", name="Review and settle…").click()
             await page.get_by_label("select by ids").fill((night.receiver.logs / f"{service}.log").read_text())
-            await page.get_by_label("Answer for the selected").select_option("It happened")
-            await page.get_by_label("Answer for the others").select_option("It did not happen")
+            await page.get_by_label("Answer for the selected").select_option(logged)
+            await page.get_by_label("Answer for the others").select_option(others)
             await confirm(page, "Settle", f"checked the log of {service}")
             await expect(page.locator("#notice")).to_contain_text(f"{count} of {count} calls settled.")
         await rows.filter(has_text="CRM is closed").get_by_role("button", name="Retry all…").click()
@@ -67,7 +69,7 @@ async def test_bad_night_is_cleared_in_six_actions(browser, tmp_path):
         night.receiver.assert_everything_happened_once()
 
         await page.get_by_role("link", name="Occurrences").click()
-        await page.get_by_label("Trigger key").fill("order-4821")
+        await page.get_by_label("Trigger key").fill("4821")
         await page.get_by_role("button", name="Find").click()
         await expect(page.locator(".across-jobs > li")).to_have_count(1)
         await page.get_by_role("link", name="What happened").click()

@@ -33,7 +33,7 @@ WAIT_S = 120
 ORDERS = {
     "mail": range(4800, 4825),  # the agent dies with its node while it waits for the responses
     "payments": range(4825, 4855),  # a gateway responds with HTTP 504
-    "carrier": range(4855, 4870),  # the connection breaks
+    "carrier": range(4855, 4870),  # the agent dies after these calls, and its successor words them differently
     "crm": range(4870, 4879),  # a step fails
 }
 SUMMARIES = range(4879, 4884)  # the budget covers four
@@ -57,18 +57,16 @@ class Receiver:
     async def handle(self, request: web.BaseRequest) -> web.Response:
         service = request.url.parts[1]
         order = int(request.url.name)
-        works = self.recovered.is_set() or service == "tickets"
-        if works or order in HAPPENED:
+        works = self.recovered.is_set() or service in ("tickets", "carrier")
+        if service != "tracking" and (works or order in HAPPENED):
             self.done[service, order] += 1
             with (self.logs / f"{service}.log").open("a") as log:
                 print(f"accepted order {order}", file=log)
         if works:
             return web.Response()
-        if service == "mail":
+        if service in ("mail", "tracking"):
             self.unanswered += 1
             await self.recovered.wait()
-        if service == "carrier" and request.transport:
-            request.transport.abort()
         return web.Response(status=504)
 
     def assert_everything_happened_once(self) -> None:
@@ -108,13 +106,14 @@ class Night:
         await self._start_servers()
         await self._define_jobs()
         doomed = self._start_agent("n3")
-        await self._trigger(CARE_JOBS, ORDERS["mail"], "mail")
-        await eventually(lambda: self.receiver.unanswered == len(ORDERS["mail"]), WAIT_S)
+        for service in ("mail", "carrier"):
+            await self._trigger(CARE_JOBS, ORDERS[service], service)
+        await eventually(lambda: self.receiver.unanswered == len(ORDERS["mail"]) + len(ORDERS["carrier"]), WAIT_S)
         doomed.kill()
         self.nodes["n3"].kill()
         self._start_agent("n1")
-        await self.reaches(held=25)
-        for service in ("crm", "payments", "carrier"):
+        await self.reaches(held=40)
+        for service in ("crm", "payments"):
             await self._trigger(CARE_JOBS, ORDERS[service], service)
         await self._trigger(["summarize"], SUMMARIES, "tickets")
         await self.reaches(held=70, failed=9, succeeded=4, pending=1)

@@ -29,8 +29,17 @@ def serve(address: str, host: str, receiver: str) -> None:
         await post("payments", order)
 
     @tenure.effect(name="book_pickup")
-    async def book_pickup(order: int) -> None:
+    async def book_pickup(order: int, note: str) -> None:
         await post("carrier", order)
+
+    @tenure.step(name="track_parcel")
+    async def track_parcel(order: int) -> None:
+        await post("tracking", order)
+
+    async def ship(order: int) -> None:
+        # The author's mistake: on another host, this is another call.
+        await book_pickup(order, f"booked by {host}")
+        await track_parcel(order)
 
     @tenure.step(name="find_customer")
     async def find_customer(order: int) -> None:
@@ -39,7 +48,7 @@ def serve(address: str, host: str, receiver: str) -> None:
         except aiohttp.ClientResponseError:
             raise LookupError(f"the CRM is closed for maintenance, so order {order} has no customer") from None
 
-    calls = {"mail": send_email, "payments": refund, "carrier": book_pickup, "crm": find_customer}
+    calls = {"mail": send_email, "payments": refund, "carrier": ship, "crm": find_customer}
 
     async def care(run: tenure.Run) -> None:
         ticket = json.loads(run.payload)
@@ -50,7 +59,7 @@ def serve(address: str, host: str, receiver: str) -> None:
         await open_ticket(json.loads(run.payload)["order"])
         run.spend(usd=2.5)
 
-    agent = tenure.Agent("shop", address, slots=32, host=host, ttl_ms=10_000)
+    agent = tenure.Agent("shop", address, slots=48, host=host, ttl_ms=10_000)
     for name in CARE_JOBS:
         agent.job(name)(care)
     agent.job("summarize")(summarize)

@@ -85,6 +85,8 @@ def _commands(group: overview_pb2.JobGroup) -> Iterator[tuple[str, str]]:
         # Suggest only a dry run. The pattern can also match jobs that an operator stopped on purpose, and a real resume
         # would restart them.
         yield "preview", f"tenure resume {_pattern(group)} --dry-run"
+    elif job.switch_id and not group.retry_state:
+        return  # A kill switch rejects every retry.
     elif (job.can_retry or job.failed_triggers) and group.count > 1:
         yield _retry_group(group)
     elif job.failed_triggers and not job.at_most_once:

@@ -222,9 +222,11 @@ class TriggerJob(Command, frozen=True, tag=45):
     for_fleet: Annotated[bool, Since(Feature.OPERATOR_RIGHTS)] = False
     # The key of the idempotency record that makes a repeat return the first occurrence.
     key: Annotated[str, Since(Feature.TRIGGER_KEYS), Bound(0, bounds.KEY_BYTES_MAX)] = ""
+    # The hashes of the words in the caller's key.
+    key_words: Annotated[bytes, Since(Feature.KEY_WORDS), Bound(0, bounds.KEY_WORDS_BYTES_MAX)] = b""
 
     def normalized(self) -> Self:
-        return replace(self, for_fleet=False)
+        return replace(self, for_fleet=False, key_words=b"")
 
     def problem(self) -> str | None:
         too_large = self.payload is not None and len(self.payload) > specification.PAYLOAD_BYTES_MAX

@@ -232,6 +232,7 @@ class Occurrences(OccurrenceTable):
             reason=command.reason,
             despite_pause=command.despite_pause,
             traceparent=command.traceparent,
+            key_words=command.key_words,
         )
         if overrides and (pauses := tuple(row.switch for row in self._switches.pauses_over(job.tenant, job.name))):
             return PauseOverridden(due_ms=due_ms, sequence=sequence, revision=self._context.revision, switches=pauses)
@@ -322,6 +323,7 @@ class Occurrences(OccurrenceTable):
         was_off: Switch | None = None,
         despite_pause: bool = False,
         traceparent: str = "",
+        key_words: bytes = b"",
     ) -> None:
         """Create an occurrence, and skip it if a switch or the overlap policy requires that.
 
@@ -334,8 +336,8 @@ class Occurrences(OccurrenceTable):
         row = self._new_row(job, due_ms, sequence, origin, payload, actor, reason)
         if not scheduled and (by := self._context.by) is not None and self._context.has(Feature.AUTHORS):
             row = replace(row, triggered_by=by.identity, by_operator=by.role >= Role.OPERATOR)
-        if traceparent:
-            row = replace(row, traceparent=traceparent)
+        if traceparent or key_words:
+            row = replace(row, traceparent=traceparent, key_words=key_words)
         checked = origin is Origin.BACKFILL and self._context.has(Feature.SAFE_REPEATS)
         if checked and self._repeats.is_forgotten(job, due_ms, self._evidence(job, due_ms)):
             row = replace(row, forgotten=((due_ms, due_ms),))  # The operator's confirmation ends with this row.

@@ -147,7 +147,7 @@ def _keys(health: JobHealth) -> list[tuple[object, ...]]:
 
 
 def _retry_state(health: JobHealth) -> OccurrenceState | None:
-    return health.about.state if health.about is not None and health.cause in _RETRYABLE else None
+    return health.about.state if health.about is not None and health.cause in _RETRYABLE and not health.killed else None
 
 
 def _is_exact(prefix: str, names: set[str], state: OccurrenceState, scan: Sequence[JobHealth]) -> bool:

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from tenure.v1.overview_pb2 import JobCause, JobCondition
 
+from sidecar.core.coordination.commands import SwitchMode
 from sidecar.core.extensions.budgets.budgets import Shortage
 from sidecar.core.extensions.budgets.specification import WhenSpent
 from sidecar.core.jobs import reasons
@@ -26,8 +27,8 @@ from sidecar.text.reasons import describe, in_words
 # An occurrence that has waited longer than this is late.
 LATE_MS = 60_000
 RECENT_SCAN_MAX = 30
-# The most held occurrences that the search for a failure passes over.
-HELD_SCAN_MAX = 1_000
+# The most held, skipped and cancelled occurrences that the search for a failure passes over.
+PASSED_OVER_MAX = 1_000
 # A failed or missed trigger with its own payload needs attention for this long, unless it is retried.
 FAILED_TRIGGER_HOURS = 24
 
@@ -71,6 +72,8 @@ class JobHealth(NamedTuple):
     doubt: DoubtKind | None = None
     # The error of one failed occurrence, or of one effect in doubt.
     error: str = ""
+    # True if a kill switch keeps the failed or missed occurrences from being retried.
+    killed: bool = False
 
     @property
     def troubled(self) -> bool:
@@ -94,16 +97,22 @@ class HealthCheck:
 
     def _check_all(self, job: Job, waiting: Occurrence | None) -> list[JobHealth]:
         stopped = self._check_switch(job, waiting) or self._check_budget_exists(job, waiting)
-        if stopped and not stopped.troubled:
-            return [stopped]
         current = stopped or self._check_budget_left(job, waiting) or self._check_progress(job, waiting)
-        if not stopped and (failure := self._check_last_outcome(job)):
+        if failure := self._check_last_outcome(job):
+            failure = self._note_kill(failure)
+            if stopped and stopped.troubled:
+                return [stopped, failure]
             return [failure] if current.cause in _SYMPTOMS else [failure, current]
         triggers = self._find_failed_triggers(job)
         if not triggers.total:
             return [current]
         earlier = _describe_failure(job, triggers.examples[0], triggers.examples[-1].ended_wall_ms, triggers)
+        earlier = self._note_kill(earlier)
         return [current, earlier] if current.troubled else [earlier]
+
+    def _note_kill(self, failure: JobHealth) -> JobHealth:
+        switch = self._machine.effective_switch(failure.job.tenant, failure.job.name)
+        return failure._replace(killed=switch is not None and switch.mode is SwitchMode.KILL)
 
     def _check_switch(self, job: Job, waiting: Occurrence | None) -> JobHealth | None:
         switch = self._machine.effective_switch(job.tenant, job.name)
@@ -202,9 +211,9 @@ class HealthCheck:
 
     def _list_finished(self, job: Job) -> Iterator[Occurrence]:
         """Yield a job's recent finished occurrences, newest first, except for held, skipped and cancelled ones."""
-        rows = islice(self._machine.walk_occurrences(job.tenant, job.name), RECENT_SCAN_MAX + HELD_SCAN_MAX)
-        newest = islice((row for row in rows if not row.held), RECENT_SCAN_MAX)
-        return (row for row in newest if row.state in ENDED and row.state not in _NEUTRAL_STATES)
+        rows = islice(self._machine.walk_occurrences(job.tenant, job.name), RECENT_SCAN_MAX + PASSED_OVER_MAX)
+        newest = islice((row for row in rows if not row.held and row.state not in _NEUTRAL_STATES), RECENT_SCAN_MAX)
+        return (row for row in newest if row.state in ENDED)
 
 
 def _is_open_failure(row: Occurrence) -> bool:

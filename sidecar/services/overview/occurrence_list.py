@@ -10,7 +10,7 @@ from google.protobuf.message import Message
 from tenure.v1 import job_pb2, lease_pb2
 
 from sidecar.core.coordination.records import Record
-from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState
+from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceKey, OccurrenceState, row_key
 from sidecar.core.kernel import field_bounds
 from sidecar.core.machine import Machine
 from sidecar.services.calls import fields as check
@@ -18,10 +18,10 @@ from sidecar.services.calls.all_tenants import list_across_tenants
 from sidecar.services.calls.caller import Answer, Caller, allows_empty_tenant
 from sidecar.services.calls.pages import Page
 from sidecar.services.calls.resource import Resource
-from sidecar.services.occurrences import hash_trigger_key, trigger_record_key
 from sidecar.services.progress import list_entries
 from sidecar.services.translate.doubts import DoubtKind, kind_of
 from sidecar.services.translate.job_views import Views
+from sidecar.services.translate.trigger_keys import hash_trigger_key, hash_words, trigger_record_key
 
 DOUBTS_MAX = 200
 _NAME_FORM = r"-?\d{1,18}/\d{1,18}/.*"
@@ -39,7 +39,7 @@ class OccurrenceLists(Resource):
             self._list_by_tenant(request, caller, answer)
 
     def _list(self, request: job_pb2.ListOccurrencesRequest, caller: Caller, answer: Answer) -> None:
-        query = _Query(self._machine, request)
+        query = _Query(self._machine, request, caller)
         page = Page(("occurrences", caller.tenant, *query.scope), request.page_size, request.page_token, _NAME_FORM)
 
         def convert(row: Occurrence) -> job_pb2.Occurrence:
@@ -64,7 +64,7 @@ class OccurrenceLists(Resource):
 class _Query:
     """The filters and the order of one request."""
 
-    def __init__(self, machine: Machine, request: job_pb2.ListOccurrencesRequest) -> None:
+    def __init__(self, machine: Machine, request: job_pb2.ListOccurrencesRequest, caller: Caller) -> None:
         self._machine = machine
         self._job = check.job_name(request.job, "job") if request.job else ""
         self._prefix = "" if self._job else check.text(request.job_prefix, "prefix", field_bounds.NAME_BYTES_MAX)
@@ -72,6 +72,8 @@ class _Query:
         self._since_ms = check.wall_ms(request.ended_since_wall_ms, "ended_since_wall_ms")
         key = check.text(request.trigger_key, "trigger_key", field_bounds.KEY_BYTES_MAX)
         self._key_hash = key and hash_trigger_key(key)
+        # Keys are hidden from viewers, who could otherwise guess one word by word.
+        self._words = b"" if caller.is_viewer else hash_words(key)
         self._doubt = _read_doubt(request.doubt) if request.HasField("doubt") else None
         self._held = request.held_only or self._doubt is not None
         self._by_time = request.newest_first
@@ -84,6 +86,8 @@ class _Query:
 
     def matches(self, row: Occurrence) -> bool:
         if self._state not in (None, row.state) or row.ended_wall_ms < self._since_ms or (self._held and not row.held):
+            return False
+        if self._words not in row.key_words and row_key(row) != self._find_by_whole_key(row.tenant, row.job):
             return False
         return self._doubt is None or bool(self.find_doubts(row))
 
@@ -117,11 +121,15 @@ class _Query:
         return self._machine.jobs_with_history(tenant, self._prefix, after, held=self._held)
 
     def _walk(self, tenant: str, job: str, before: tuple[int, int] | None) -> Iterator[Occurrence]:
-        if not self._key_hash:
+        if self._words or not self._key_hash:
             return self._machine.walk_occurrences(tenant, job, before, held=self._held)
-        record = self._machine.record(tenant, trigger_record_key(job, self._key_hash))
-        row = self._machine.occurrence(*record.triggered) if record and record.triggered else None
+        triggered = self._find_by_whole_key(tenant, job)
+        row = self._machine.occurrence(*triggered) if triggered else None
         return iter([row] if row and (before is None or (row.due_ms, row.sequence) < before) else [])
+
+    def _find_by_whole_key(self, tenant: str, job: str) -> OccurrenceKey | None:
+        record = self._machine.record(tenant, trigger_record_key(job, self._key_hash))
+        return record.triggered if record else None
 
 
 def _read_doubt(doubt: job_pb2.DoubtKind) -> DoubtKind:

@@ -318,6 +318,8 @@ class Overviews(Resource):
             return "its work stays queued until an operator ends the pause"
         if health.cause == JobCause.JOB_CAUSE_BUDGET_MISSING:
             return "it does not run until the budget is created"
+        if switch := self._machine.effective_switch(job.tenant, job.name):
+            return f"it does not run again until switch {switch.switch} ends"
         if health.shortage is not None and health.shortage.is_unconfirmed:
             end = utc(health.shortage.ends_wall_ms)
             return f"it can run again when the budget's unconfirmed cost is settled, or its window ends at {end}"

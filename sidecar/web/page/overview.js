@@ -105,7 +105,7 @@ function jobs(now, reload) {
   const search = h('input', { id: 'search', type: 'search', placeholder: 'Find a job', 'aria-label': 'Find a job', value: filter.search,
     maxlength: 100, onchange: event => choose({ search: event.target.value }) })
   const rows = (now.jobs ?? []).map(job => [condition(job), [jobLink(job), h('div', { class: 'soft small' }, job.owner)], job.scheduleText, recent(job),
-    renderTime(job.lastSuccessWallMs, 'never'), job.condition === 'JOB_CONDITION_STOPPED' ? 'stopped' : renderTime(job.nextDueWallMs), job.workers ?? h('b', { class: 'unserved' }, 'none')])
+    renderTime(job.lastSuccessWallMs, 'never'), job.switchId ? 'stopped' : renderTime(job.nextDueWallMs), job.workers ?? h('b', { class: 'unserved' }, 'none')])
   return section('All jobs', h('div', { class: 'tools' }, filters, search),
     filter.group && h('p', { class: 'pages' }, `Only the jobs of ${filter.group.example.tenant} with this cause: ${filter.group.summary}.`),
     table([['State'], ['Job'], ['Schedule', 'wide'], ['Recent', 'wide'], ['Last success', 'wide'], ['Next due'], ['Agents', 'wide']], rows, 'jobs'),

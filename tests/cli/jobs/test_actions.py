@@ -1,6 +1,7 @@
 """Every action that a story offers works: as the command that the CLI prints, and as the request in the story."""
 
 import uuid
+from contextlib import AsyncExitStack
 
 import grpc.aio
 import pytest
@@ -10,19 +11,31 @@ from sidecar.cli.jobs import review
 from sidecar.cli.terminal.stubs import find_rpc
 from sidecar.text import display
 from tests.cli.agent import agent
+from tests.cli.jobs.conftest import Terminal
+from tests.client.test_budgets_sidecar import set_budget
+from tests.end_to_end.test_backup import command as run_command
 from tests.services.work import BY, definition
+from tests.support import sidecars
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.process
+
+UNCONFIRMED = {"tokens": 1_000, "causes": [{"code": "timeout", "count": 1}]}
 
 
 class Scene:
     """A job with one occurrence. Each method from ``at_most_once`` on is a word of the table below."""
 
-    def __init__(self, terminal, channel, worker):
-        self.terminal = terminal
-        self.channel = channel
-        self.worker = worker
+    def __init__(self, folders, capsys, cleanup):
+        self.folders = folders
+        self.capsys = capsys
+        self.cleanup = cleanup
         self.name = f"job-{uuid.uuid4().hex}"
+
+    async def connect(self, terminal):
+        self.terminal = terminal
+        self.channel = await self.cleanup.enter_async_context(grpc.aio.insecure_channel(terminal.address()))
+        self.worker = await self.cleanup.enter_async_context(agent(terminal.address()))
 
     async def send(self, request):
         return await find_rpc(self.channel, request)(request, timeout=10)
@@ -37,10 +50,17 @@ class Scene:
     async def carry_out(self, action, *, by_command):
         field = action.WhichOneof("request")
         if by_command or not field:
-            command = review.command(action, self.row, "")
+            told = await self.tell()
+            command = review.command(action, told.occurrence, "")
+            if action.name == "settle_cost":
+                command = told.story.settle_command
             assert command in (await self.terminal.paste(f"explain {self.name} {self.row.due_wall_ms}")).out
-            confirmation = " --yes" * (action.name == "retry_from_step")
-            await self.terminal.paste(command.removeprefix("tenure ").replace("''", "7") + confirmation)
+            confirmation = " --yes" * (action.name in ("retry_from_step", "settle_cost"))
+            ended = await self.terminal.paste(command.removeprefix("tenure ").replace("''", "7") + confirmation)
+            if action.name == "raise_budget":
+                # The command only finds the budget, because a person chooses the amount.
+                assert self.name in ended.out
+                await self.terminal.paste(f"budget raise {self.name} --tokens 5000 --for 1h --reason x")
             return
         request = getattr(action, field)
         request.MergeFrom(type(request)(**BY))
@@ -57,8 +77,56 @@ class Scene:
         )
         await self.send(dedup_pb2.FailRecordRequest(**owner, attempt=1, in_doubt=True))
 
+    async def exhaust(self, when_spent, **report):
+        await set_budget(self, self.name, 1_000, when_spent=when_spent)
+        await self.apply(budget=self.name, estimated_tokens=100)
+        await self.start()
+        await self.send(job_pb2.CompleteRunRequest(**self.worker._named(self.run), spent={"tokens": 1_000}, **report))
+
+    async def claim_nothing(self):
+        """The budget is checked when a worker could start the run."""
+        claim = job_pb2.ClaimRunRequest(tenant="default", session_id=self.worker.session, jobs=[self.name], wait_ms=0)
+        assert not (await self.send(claim)).HasField("run")
+
     async def at_most_once(self):
         await self.apply(delivery=job_pb2.DELIVERY_AT_MOST_ONCE)
+
+    async def needs_approval(self):
+        await self.apply(approval={"required": "APPROVAL_REQUIRED_ALWAYS"})
+
+    async def budget_waits(self):
+        await self.exhaust("WHEN_SPENT_WAIT")
+
+    async def budget_asks(self):
+        await self.exhaust("WHEN_SPENT_ASK")
+
+    async def cost_waits(self):
+        await self.exhaust("WHEN_SPENT_WAIT", in_doubt=UNCONFIRMED)
+
+    async def ask(self):
+        refund = job_pb2.ActionRequest(key="ann", function="refund", arguments="{}")
+        await self.worker.fail(self.run, "asked", retryable=True, actions=[refund])
+
+    async def restore(self):
+        """Move to a new cluster that starts from a backup of this one, and resume its fleet."""
+        folder = self.folders.mktemp("r")
+        await self.terminal.paste(f"backup save {folder}/backup")
+        socket = folder / "operator.sock"
+        node = sidecars.one(folder, cluster_id="c2", socket=socket, tenants="default,acme,big")
+        await run_command("backup", "restore", folder / "backup", **node.settings)
+        node.start()
+        self.cleanup.callback(node.kill)
+        await node.ready()
+        await self.connect(Terminal(folder, self.capsys))
+        await self.terminal.paste("resume --fleet --reason x")
+
+    async def retry(self):
+        actions = {each.name: each for each in (await self.tell()).story.actions}
+        await self.carry_out(actions["retry"], by_command=False)
+
+    async def begin(self):
+        owner = {"tenant": "default", "session_id": self.worker.session, "key": f"{self.run.idempotency_key}/email"}
+        await self.send(dedup_pb2.BeginRecordRequest(**owner, name="email", owner_loss="OWNER_LOSS_POLICY_UNKNOWN"))
 
     async def trigger(self):
         self.row = (await self.send(job_pb2.TriggerJobRequest(tenant="default", name=self.name, **BY))).occurrence
@@ -122,9 +190,10 @@ class Scene:
 
 
 @pytest.fixture
-async def scene(terminal):
-    async with grpc.aio.insecure_channel(terminal.address()) as channel, agent(terminal.address()) as worker:
-        made = Scene(terminal, channel, worker)
+async def scene(terminal, tmp_path_factory, capsys):
+    async with AsyncExitStack() as cleanup:
+        made = Scene(tmp_path_factory, capsys, cleanup)
+        await made.connect(terminal)
         await made.apply()
         yield made
 
@@ -160,6 +229,17 @@ SCENES = [
     ("start step checkpoint fail", "error", {"retry": "pending"}),
     ("start doubt complete settle claim fail", "missing result", {"add_result": "failed", "retry": "pending"}),
     ("start reject complete", "effects not done", {"retry": "pending"}),
+    ("budget_waits trigger claim_nothing", "awaits budget", {"raise_budget": "pending"}),
+    ("cost_waits trigger claim_nothing", "awaits cost", {"settle_cost": "pending"}),
+    ("budget_asks trigger claim_nothing", "awaits approval", {"approve": "pending", "reject": "skipped"}),
+    ("needs_approval trigger", "awaits approval", {"approve": "pending", "reject": "skipped"}),
+    ("start ask", "awaits approval", {"approve": "retrying", "reject": "retrying"}),
+    ("trigger restore", "outcome unknown", {"succeeded": "succeeded", **CONTINUE}),
+    (
+        "start restore retry claim begin complete",
+        "effect in doubt",
+        dict.fromkeys((*OUTCOMES, "stopped_before"), "retrying"),
+    ),
 ]
 
 
@@ -179,6 +259,29 @@ async def test_offered_action_works(scene, events, cause, states, name, by_comma
     assert name == "interrupt" or actions[name] not in offered(told.story)
     if story.afterwards and name != "give_up":
         assert {"retrying": "continues"}.get(states[name], states[name]) in story.afterwards
+
+
+@pytest.mark.parametrize(("in_doubt", "remedy"), [(None, "raise_budget"), (UNCONFIRMED, "settle_cost")])
+async def test_work_that_a_budget_skipped_runs_after_its_actions(scene, in_doubt, remedy):
+    await scene.exhaust("WHEN_SPENT_SKIP", in_doubt=in_doubt)
+    # A budget skips only recurring work.
+    await scene.apply(budget=scene.name, estimated_tokens=100, schedule={"interval": {"every_ms": 1_000}})
+    request = job_pb2.ListOccurrencesRequest(tenant="default", job=scene.name, state="OCCURRENCE_STATE_SKIPPED")
+
+    async def has_skipped():
+        await scene.claim_nothing()
+        return bool((await scene.send(request)).occurrences)
+
+    await eventually(has_skipped)
+    await scene.apply(budget=scene.name, estimated_tokens=100)
+    await scene.claim_nothing()
+    scene.row = (await scene.send(request)).occurrences[-1]
+    actions = (await scene.tell()).story.actions
+    assert [each.name for each in actions] == [remedy, "retry"]
+    for action in actions:
+        await scene.carry_out(action, by_command=True)
+    await scene.claim()
+    assert state_of(await scene.tell()) == "running"
 
 
 @pytest.mark.parametrize("origin", ["trigger", "backfill"])

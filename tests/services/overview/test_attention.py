@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import pytest
-from tenure.v1 import budget_pb2, job_pb2, overview_pb2
+from tenure.v1 import budget_pb2, job_pb2, overview_pb2, switch_pb2
 
 from sidecar.services.calls.access.redaction import for_caller
 from sidecar.services.overview.attention import list_attention
 from tests.services.api import DEADLINE_S
 from tests.services.cluster import Cluster
 from tests.services.overview.outage import fail_jobs, fail_triggers_then_succeed, hold, overview_with
-from tests.services.work import apply, definition
+from tests.services.work import apply, definition, set_switch, trigger
 
 
 async def test_holds_hide_no_failure_and_no_blocker(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -34,6 +34,23 @@ async def test_holds_hide_no_failure_and_no_blocker(cluster: Cluster, monkeypatc
     request = job_pb2.ListOccurrencesRequest(doubt=now.groups[1].doubt)
     [member] = (await cluster.stubs().job.ListOccurrences(request, timeout=DEADLINE_S)).occurrences
     assert [(each.name, each.doubt_cause) for each in member.progress.entries] == [("book", job_pb2.DOUBT_CAUSE_ERROR)]
+
+
+@pytest.mark.parametrize("mode", ["PAUSE", "DRAIN", "KILL"])
+async def test_switch_hides_no_failure(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, mode: str) -> None:
+    monkeypatch.setattr("sidecar.services.overview.health.RECENT_SCAN_MAX", 2)
+    await fail_jobs(cluster, {"a": "no route"})
+    await fail_triggers_then_succeed(cluster, "b", [b"one", b"two"])
+    await fail_triggers_then_succeed(cluster, "well", [])
+    for _ in range(3):  # They overlap, so skipped occurrences follow the failure.
+        await trigger(cluster.stubs(), "a", tenant="other")
+    switch_mode = switch_pb2.SwitchMode.Value(f"SWITCH_MODE_{mode}")
+    await set_switch(cluster.stubs(), switch_pb2.SWITCH_SCOPE_TENANT, switch_mode, tenant="other")
+    now = await overview_with(cluster, failed=2)
+    assert [each.text for each in now.attention] == ["3 occurrences failed"] and now.troubled_total == 2
+    assert now.groups[0].example.otherwise == f"it does not run again until switch {now.switches[0].switch_id} ends"
+    assert [bool(each.retry_state) for each in now.groups] == [mode != "KILL"]
+    assert now.jobs[-1].condition == overview_pb2.JOB_CONDITION_STOPPED
 
 
 async def test_hold_outlasts_its_job_but_not_its_resolution(cluster: Cluster) -> None:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from tenure.v1 import job_pb2
 
 from sidecar.core.kernel.levels import LEVEL
 from tests.services.api import DEADLINE_S
 from tests.services.cluster import Cluster
 from tests.services.overview.test_large import every
-from tests.services.work import apply, definition, machine
+from tests.services.work import BY, apply, definition, machine
 from tests.support.waiting import eventually
 
 JOBS = (("default", "b"), ("other", "a"), ("default", "a"))
@@ -34,9 +35,27 @@ async def test_filters_combine_in_both_orders(cluster: Cluster) -> None:
     assert await find(cluster, trigger_key="order-1") == sorted(JOBS)
     assert await find(cluster, newest_first=True, tenant="default", job="a") == [("default", "a")] * 2
     assert await find(cluster, newest_first=True, job_prefix="b", trigger_key="order-2") == [("default", "b")]
-    assert not await find(cluster, trigger_key="order")
+    assert await find(cluster, trigger_key="order") == sorted(JOBS * 2)
     assert not await find(cluster, trigger_key="order-1", held_only=True)
     assert not await find(cluster, newest_first=True, state=job_pb2.OCCURRENCE_STATE_FAILED)
+
+
+async def test_words_of_a_key_match_within_bounded_scans(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sidecar.services.calls.pages.SCAN_MAX", 2)
+    await eventually(lambda: machine(cluster).level == LEVEL)
+    stubs = cluster.stubs()
+    long = "w-" * 250
+    keys = {"a": "order-4821", "b": "ORD4821_Zoë", "c": "order-48210", "d": "--", "e": f"{long}7"}
+    await apply(stubs, *map(definition, keys), actor="ann")
+    for name, key in keys.items():
+        trigger = job_pb2.TriggerJobOnceRequest(tenant="default", name=name, key=key, **BY)
+        await stubs.job.TriggerJobOnce(trigger, timeout=DEADLINE_S)
+    parts = {"4821": "ab", " Order #4821": "a", "zoe\u0308": "b", "7": "e", "482": "", "-": "", f"x-{long}7": ""}
+    for text, jobs in (parts | {key: name for name, key in keys.items()}).items():
+        assert await find(cluster, trigger_key=text) == [("default", job) for job in jobs], text
+    request = job_pb2.ListOccurrencesRequest(newest_first=True, trigger_key="4821")
+    first = await stubs.job.ListOccurrences(request, timeout=DEADLINE_S)
+    assert first.next_page_token and not first.occurrences
 
 
 async def test_equal_due_times_are_each_listed_once(cluster: Cluster) -> None:

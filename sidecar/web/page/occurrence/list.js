@@ -1,6 +1,6 @@
 // The list of occurrences across jobs. Its filters are part of the URL, so that a search can be shared.
 
-import { call } from '../api.js'
+import { call, canAct } from '../api.js'
 import { choice, field } from '../dialog.js'
 import { h, jobLink, occurrenceUrl, outcome, pluralize } from '../dom.js'
 import { doubtCount } from './doubts.js'
@@ -23,8 +23,10 @@ export async function load(job = '', state = '', key = '', page = '') {
   const found = { filter: { job, state, key }, page, rows: [], next: page }
   try {
     for (let sent = 0; sent < REQUESTS_MAX && found.rows.length < PAGE_SIZE; sent++) {
-      const { occurrences = [], nextPageToken } = await call('JobService.ListOccurrences', { ...request, pageSize: PAGE_SIZE - found.rows.length, pageToken: found.next })
-      found.rows.push(...occurrences)
+      // The API counts holds as unknown. A small page could be filled by them again and again.
+      const pageSize = state === 'unknown' ? PAGE_SIZE : PAGE_SIZE - found.rows.length
+      const { occurrences = [], nextPageToken } = await call('JobService.ListOccurrences', { ...request, pageSize, pageToken: found.next })
+      found.rows.push(...occurrences.filter(row => state !== 'unknown' || !row.held))
       found.next = nextPageToken
       if (!nextPageToken) break
     }
@@ -38,10 +40,11 @@ export async function load(job = '', state = '', key = '', page = '') {
 
 export function show({ filter, page, rows, next, problem }) {
   document.title = 'Occurrences · Tenure'
-  const none = [filter.key && h('b', null, `A trigger key must match exactly. If “${filter.key}” is only a part of it, enter the whole key, with any prefix. `),
+  const none = [filter.key && h('b', null, canAct() ? 'Only whole words and numbers of a key match. If a part finds nothing, try the whole key. ' : 'With read-only access, enter the whole key, with any prefix. '),
     `No occurrence matches${next ? ' so far' : ''}. A job keeps only its recent occurrences, so an older one may still have run.`]
   return [h('h1', { tabindex: -1 }, 'Occurrences'), filterForm(filter),
     problem ? h('p', { class: 'wrong pages' }, problem) : !rows.length && h('p', { class: 'pages' }, none),
+    rows.length > 0 && h('p', { class: 'soft' }, filter.key && h('b', null, `These have “${filter.key}” in their trigger key. `), 'Keys are stored as hashes, so they can be searched but not shown.'),
     h('ol', { class: 'due across-jobs' }, rows.map(row => h('li', { 'data-key': occurrenceUrl(row) },
       dueTime(row), outcome(row), h('div', null, jobLink({ tenant: row.tenant, name: row.job })), h('div', { class: 'story' }, summarize(row))))),
     h('p', { class: 'acts pages' }, page && h('a', { href: listUrl(filter) }, 'Newest'), next && h('a', { href: listUrl(filter, next) }, 'Older'))]
@@ -55,7 +58,7 @@ function filterForm({ job, state, key }) {
     location.hash = listUrl(Object.fromEntries(new FormData(event.target)))
   }
   return h('form', { class: 'filters', role: 'search', onsubmit },
-    field('Trigger key', h('input', { id: 'search', type: 'search', name: 'key', value: key, placeholder: 'the whole key', autocapitalize: 'off' })),
+    field('Trigger key', h('input', { id: 'search', type: 'search', name: 'key', value: key, placeholder: canAct() ? 'order-4821, or 4821' : 'the whole key', autocapitalize: 'off' })),
     field('Job', h('input', { type: 'search', name: 'job', value: job, placeholder: 'name, or prefix*', autocapitalize: 'off' })),
     field('State', states), h('button', { class: 'go' }, 'Find'))
 }
