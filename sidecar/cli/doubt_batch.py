@@ -10,8 +10,9 @@ Rules
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from sidecar.cli.jobs import held, later_effects, review
 from sidecar.cli.jobs.held import Doubt
@@ -25,6 +26,8 @@ from sidecar.cli.terminal.target import Target
 from sidecar.story import cautions, facts
 from sidecar.story.cautions import loss_lines
 from sidecar.text import display, sentences
+
+_WORD = re.compile(r"\w+")
 
 
 @dataclass(frozen=True)
@@ -43,10 +46,13 @@ class Filter:
             and self.cause in (None, review.format_cause(each.entry.doubt_cause))
         ]
 
-    def without_exceptions(self, doubts: Sequence[Doubt]) -> list[Doubt]:
+    def without_exceptions(self, doubts: Sequence[Doubt], flags: str) -> list[Doubt]:
         # A mistyped exception would settle the very effect that it was meant to spare.
         if unknown := set(self.exceptions).difference(*((each.entry.key, each.entry.detail) for each in doubts)):
-            todo = "give a key or a call as the preview shows it"
+            todo = "give a key or a whole call as the preview shows it"
+            closest = [_find_closest(each, doubts) if doubts and each in unknown else each for each in self.exceptions]
+            if unknown.isdisjoint(closest):
+                todo += f". To preview without the most similar:\n{replace(self, exceptions=closest).command(flags)}"
             raise UsageError(f"--except {display.pasteable(min(unknown))} matches no selected effect", todo=todo)
         return [each for each in doubts if {each.entry.key, each.entry.detail}.isdisjoint(self.exceptions)]
 
@@ -60,7 +66,7 @@ class Filter:
 async def preview(target: Target, channel: Channel, wanted: Filter) -> None:
     """Print the selected effects, and a command for each answer."""
     found = await wanted.fetch(target, channel)
-    doubts = wanted.without_exceptions(found)
+    doubts = wanted.without_exceptions(found, target.connection_flags)
     code = _encode(found)
     flags = f" --previewed {code}{target.connection_flags}"
     answers = _list_answers(doubts)
@@ -71,11 +77,13 @@ async def preview(target: Target, channel: Channel, wanted: Filter) -> None:
         return
     await _print_doubts(target, channel, doubts)
     if answers:
-        output.lines(["", "One answer settles all of them. To leave one out, add --except with its call or its key."])
+        output.lines(["", "One answer settles all of them. To leave one out, add --except with its whole call or key."])
     else:
         output.lines(held.group_lines(doubts, wanted.jobs, target.connection_flags))
     for each in answers:
         output.lines(review.action_lines(each, commands[each.name]))
+    for remark in dict.fromkeys(each.remark for each in _list_questions(doubts) if each.remark):
+        output.lines(["", remark])
 
 
 async def settle(
@@ -86,7 +94,7 @@ async def settle(
     if not code and not prompts.is_interactive(target):
         raise CliError("settling a selection needs --previewed", reason="NOT_CONFIRMED", status=USAGE, todo=todo)
     found = await wanted.fetch(target, channel)
-    doubts = wanted.without_exceptions(_keep_previewed(found, code, todo) if code else found)
+    doubts = wanted.without_exceptions(_keep_previewed(found, code, todo) if code else found, target.connection_flags)
     outcome = review.outcome_of(template)
     answers = {review.outcome_of(each.resolve_record): each for each in _list_answers(doubts)}
     if doubts and outcome not in answers:
@@ -105,6 +113,12 @@ async def settle(
     await batch.send()
     rest = f"tenure job held {display.quote(str(wanted.jobs))}{target.connection_flags}"
     batch.report(f"settled as {outcome}", "To see what still needs review:", rest)
+
+
+def _find_closest(given: str, doubts: Sequence[Doubt]) -> str:
+    words = set(_WORD.findall(given))
+    closest = max((each.entry for each in doubts), key=lambda entry: len(words & set(_WORD.findall(entry.detail))))
+    return closest.detail if words & set(_WORD.findall(closest.detail)) else given
 
 
 def _build_item(template: dedup_pb2.ResolveRecordRequest, doubt: Doubt) -> JobRequest:

@@ -17,15 +17,15 @@ from sidecar.story import actions, cautions, facts
 _HAPPENED = Action(
     name="happened",
     label="It happened",
-    text="If it happened, it is not repeated. Without a result, the handler receives None, and a model is told "
-    "that its tool succeeded.",
+    text="Choose this if the call took effect. It is not repeated. Without a result, the handler receives None, and a "
+    "model is told that its tool succeeded.",
     takes_result=True,
     resolve_record=ResolveRecordRequest(resolution=RESOLUTION_COMPLETED, reason="checked: it happened"),
 )
 _NOT_HAPPENED = Action(
     name="not_happened",
     label="It did not happen",
-    text="If it did not happen, the next attempt performs it. If it did after all, it will happen twice.",
+    text="Choose this if the call had no effect. The next attempt performs it, so a wrong answer repeats it.",
     resolve_record=ResolveRecordRequest(resolution=RESOLUTION_RETRY, reason="checked: it did not happen"),
 )
 _FAILED = Action(
@@ -91,8 +91,8 @@ _ADD_RESULT = Action(
 )
 _OUTCOMES = (_HAPPENED, _NOT_HAPPENED, _FAILED)
 _ONLY_READS = (
-    "If {} only reads, answer that it did not happen, and mark it with @tenure.step (step() in TypeScript). A step is "
-    "never held."
+    "For the job's author: a function that changes nothing can be marked with @tenure.step (step() in TypeScript), "
+    "and is then never held."
 )
 
 
@@ -104,11 +104,12 @@ class _Doubt(NamedTuple):
     notes: tuple[str, ...] = ()
     heading: str = "in doubt"
     question: str = "Did {} happen?"
+    remark: str = ""
 
 
 _DOUBTS = {
-    job_pb2.DOUBT_CAUSE_AGENT_LOST: _Doubt("its agent was lost while it ran", _OUTCOMES, (_ONLY_READS,)),
-    job_pb2.DOUBT_CAUSE_ERROR: _Doubt("it raised an error or was cancelled", _OUTCOMES, (_ONLY_READS,)),
+    job_pb2.DOUBT_CAUSE_AGENT_LOST: _Doubt("its agent was lost while it ran", _OUTCOMES, remark=_ONLY_READS),
+    job_pb2.DOUBT_CAUSE_ERROR: _Doubt("it raised an error or was cancelled", _OUTCOMES, remark=_ONLY_READS),
     job_pb2.DOUBT_CAUSE_RESTORED: _Doubt(
         why="it may have happened after the restored backup",
         notes=("Each later effect of the occurrence is held too, until you answer where the old cluster stopped.",),
@@ -164,6 +165,7 @@ def ask_group(cause: DoubtCause.ValueType, function: str) -> Question:
     question = Question(heading=doubt.heading, text=doubt.question.format(name), actions=doubt.answers)
     question.notes.append(f"{doubt.why.capitalize()}.")
     question.notes.extend(note.format(name) for note in doubt.notes)
+    question.remark = doubt.remark
     for action in question.actions:
         action.kind = story_pb2.NEXT_ACTION_SETTLE_EFFECT
     return question

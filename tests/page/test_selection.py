@@ -30,7 +30,8 @@ async def test_only_previewed_and_selected_calls_are_settled(browser, server, cl
     await page.get_by_role("button", name="Review and settle…").click()
     await expect(page.get_by_role("button", name="Retry all…")).to_have_count(0)
     await expect(dialog.locator("select:invalid")).to_have_count(1)
-    await expect(dialog).to_contain_text("@tenure.step")
+    await expect(dialog.get_by_role("listitem").last).to_contain_text("@tenure.step")
+    await expect(dialog).not_to_contain_text("answer that")
     assert await dialog.evaluate("each => each.scrollWidth <= each.clientWidth && !each.querySelector('img')")
 
     # While the dialog is open, a new call is held, and a listed one comes into doubt a second time.
@@ -64,10 +65,55 @@ async def test_pasted_ids_match_whole_and_unambiguous_words(browser, server, clu
     await page.get_by_role("button", name="Review and settle…").click()
     await dialog.get_by_label("Answer for the selected").select_option("It happened")
     await dialog.get_by_label("select by ids").fill("order 4")
-    await expect(dialog).to_contain_text("several calls have it: order. Not in this list: 4.")
+    await expect(dialog).to_contain_text("Not understood: “order 4”.")
     await expect(dialog.get_by_role("button", name="Settle")).to_be_disabled()
     await dialog.get_by_label("select by ids").fill("48,\n<ann@shop.test>.")
     await expect(dialog).to_contain_text("It happened, for 2 calls")
     await dialog.get_by_label("Answer for the others").select_option("failed")
     await confirm(page, "Settle", "from the mail log")
     assert await states_of(cluster, keys) == ["COMPLETED", "FAILED", "FAILED", "COMPLETED"]
+
+
+async def test_paste_that_is_not_understood_settles_nothing(browser, server, cluster):
+    keys = await hold_each(cluster, *(f'{{"order": {4800 + n}, "amount": {70 + n}}}' for n in range(3)))
+    page = await open_dashboard(browser, server, TOKEN, 375)
+    dialog = page.get_by_role("dialog")
+    await page.get_by_role("button", name="Review and settle…").click()
+    await dialog.get_by_label("Answer for the selected").select_option("It happened")
+    await dialog.get_by_label("Answer for the others").select_option("It did not happen")
+    for text, ticked, can_settle in (
+        ("order-4800\norder-4802", [0, 2], True),
+        ("", [], False),
+        ("4800, order-4801", [0, 1], True),
+        ("size=4801", [], False),
+        ("4800\nORD4802", [0], False),
+        ("order 4800\norder 04802", [0], False),
+        ("order 4800 and 4802", [], False),
+        ("order-4800 ordr-4802", [], False),
+        ("4800-4802", [], False),
+        ("order 4700 amount 71", [], False),
+        ("accepted order 4700", [], False),
+        ('{"id": 9, "order": "4802"}', [2], True),
+        ("accepted order 4700\n\n03:10 accepted order=4800 size=4801\n", [0], True),
+    ):
+        await dialog.get_by_label("select by ids").fill(text)
+        await expect(dialog.locator(".calls label:has(:checked)")).to_contain_text([str(4800 + n) for n in ticked])
+        await expect(dialog).to_contain_text(f"{len(ticked)} of 3 selected")
+        await expect(dialog.get_by_role("button", name="Settle")).to_be_enabled(enabled=can_settle)
+    await expect(dialog.locator(".fields .warning")).to_have_count(0)
+    await confirm(page, "Settle", "from the mail log")
+    assert await states_of(cluster, keys) == ["COMPLETED", "RETRYABLE", "RETRYABLE"]
+
+
+async def test_notice_has_its_own_room_and_stays_on_its_page(browser, server):
+    page = await open_dashboard(browser, server, TOKEN, 375)
+    await expect(page.locator("h1")).to_be_visible()
+    await page.evaluate("import('./dialog.js').then(each => each.showNotice('Done. 9 of 9 were queued again.'))")
+    notice = page.locator("#notice")
+    await expect(notice).to_be_in_viewport()
+    assert await notice.evaluate("""each => {
+        scrollTo(0, document.body.scrollHeight)
+        return each.getBoundingClientRect().top >= document.querySelector('main').getBoundingClientRect().bottom - 1
+    }""")
+    await page.get_by_role("link", name="Occurrences").click()
+    await expect(notice).to_be_hidden()

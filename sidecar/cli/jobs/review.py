@@ -28,6 +28,8 @@ def advice_lines(story: story_pb2.Story, occurrence: job_pb2.Occurrence, job: jo
     for action in story.actions:
         is_cost = action.kind == story_pb2.NEXT_ACTION_SETTLE_COST
         lines += action_lines(action, story.settle_command + flags if is_cost else command(action, occurrence, flags))
+    for remark in dict.fromkeys(each.remark for each in story.questions if each.remark):
+        lines += ["", display.one_line(remark)]
     return lines
 
 

@@ -110,7 +110,7 @@ addEventListener('keydown', event => {
 })
 // Some buttons need a response before they can open their dialog.
 addEventListener('unhandledrejection', event => showNotice(event.reason.message))
-addEventListener('hashchange', () => { $('dialog').close(); updateActions(); refresh() })
+addEventListener('hashchange', () => { $('dialog').close(); $('#notice').replaceChildren(); updateActions(); refresh() })
 document.addEventListener('visibilitychange', poll)
 updateActions()
 $('#stop').addEventListener('click', () => stop(null, refreshAfterAction))

@@ -107,6 +107,21 @@ async def test_repeated_command_spares_the_next_attempt(terminal, night):
     assert "joe" in await night.left()
 
 
+async def test_partial_exception_is_answered_with_the_whole_call(terminal, night):
+    calls = [json.dumps({"order": order, "note": "booked by a host " * 5}) for order in (48550, 4855)]
+    run = await night.start("shop")
+    for call in calls:
+        await night.worker.doubt(run, "book", call, "TimeoutError")
+    await night.worker.complete(run)
+    preview = await night.preview("--function book")
+    assert preview.index("@tenure.step") > preview.rindex("--as ")
+    command = printed(preview, "--as retry")
+    error = (await terminal.paste(f"{command} --except 4855", status=2)).err
+    corrected = (await terminal.paste(error.partition("tenure ")[2].strip())).out
+    await terminal.paste(printed(corrected, "--as retry"))
+    assert await night.left() & set(calls) == {calls[1]}
+
+
 async def test_exceptions_stay_in_doubt(terminal, night):
     command = printed(await night.preview(), "--as retry")
     assert "matches no selected" in (await terminal.paste(f"{command} --except anne", status=2)).err

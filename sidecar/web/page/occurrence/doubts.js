@@ -19,7 +19,8 @@ export function renderQuestion(row, question, showsNotes, reload) {
   return h('div', { class: 'acts doubt', 'data-key': entry.key },
     h('p', null, h('b', null, text), !entry.wholePath && entry.detail && [' ', h('code', null, entry.detail)]),
     entry.standsFor && h('p', null, `Earlier call: ${describe(entry.standsFor)}`),
-    showsNotes && h('p', { class: 'soft' }, notes.join(' ')), answers(row, question, reload))
+    showsNotes && h('p', { class: 'soft' }, notes.join(' ')), answers(row, question, reload),
+    showsNotes && question.remark && h('p', { class: 'soft' }, question.remark))
 }
 
 export const answers = (row, question, reload) => question.actions.filter(action => !action.blocked)

@@ -5,12 +5,14 @@ import { call, listAll } from '../api.js'
 import { choice, confirmAction, field, showNotice } from '../dialog.js'
 import { describe, h, occurrenceUrl, pluralize } from '../dom.js'
 import { describeAction } from './doubts.js'
+import { readPasted } from './pasted.js'
 import { describeRejections, listLaterEffects, sendAll } from '../retry.js'
 import { renderTime } from '../units.js'
 
-const NAMED_MAX = 5
-const wordsOf = (text = '') => new Set(text.match(/[\p{L}\p{N}_]+(?:[-.@+][\p{L}\p{N}_]+)*/gu))
-const nameSome = words => `${words.slice(0, NAMED_MAX).join(', ')}${words.length > NAMED_MAX ? ` and ${words.length - NAMED_MAX} more` : ''}`
+const QUOTED_MAX = 3
+const QUOTE_LENGTH_MAX = 80
+const quote = line => `“${line.slice(0, QUOTE_LENGTH_MAX)}${line.length > QUOTE_LENGTH_MAX ? '…' : ''}”`
+const quoteSome = lines => `${lines.slice(0, QUOTED_MAX).map(quote).join(', ')}${lines.length > QUOTED_MAX ? ` and ${lines.length - QUOTED_MAX} more` : ''}`
 
 export async function settleGroup({ example: { tenant }, doubt, question }, reload) {
   const rows = await listAll('JobService.ListOccurrences', { tenant, doubt }, 'occurrences')
@@ -22,17 +24,20 @@ export async function settleGroup({ example: { tenant }, doubt, question }, relo
   const forSelected = Object.assign(choice('selected', { '': 'Choose…', ...labels }), { required: true })
   const forOthers = choice('others', { '': 'Leave them held', ...labels })
   const answerFor = ({ box }) => actions.find(action => action.name === (box.checked ? forSelected : forOthers).value)
+  const { controls, isUnderstood } = checklist(calls)
   let laterEffects = null
   let previewed = []
   confirmAction({
     question: `Settle ${pluralize(calls.length, 'call')}${doubt.function ? ` of ${doubt.function}` : ''}`, submitLabel: 'Settle', reload,
-    fields: [h('p', null, [question.text, ...question.notes ?? []].join(' ')), ...checklist(calls),
+    fields: [h('p', null, [question.text, ...question.notes ?? []].join(' ')), ...controls,
       h('div', { class: 'filters' }, field('Answer for the selected calls', forSelected), field('Answer for the others', forOthers))],
     preview: async () => {
       const warnings = await (laterEffects ??= listLaterEffects(rows))
       previewed = calls.map(each => ({ ...each, action: answerFor(each) })).filter(each => each.action)
-      if (!forSelected.value) return actions.map(action => [h('b', null, `${action.label}: `), action.text])
-      if (!previewed.length) throw new Error('Select at least one call.')
+      if (!isUnderstood()) throw new Error('Correct or remove the pasted lines that were not understood. Or empty the field, and tick the calls by hand.')
+      if (!forSelected.value) return [...actions.map(action => [h('b', null, `${action.label}: `), action.text]), question.remark]
+      // Otherwise a paste that names no call would give all calls the answer for the others.
+      if (!calls.some(each => each.box.checked)) throw new Error('Select at least one call.')
       const left = calls.length - previewed.length
       return [...[...Map.groupBy(previewed, each => each.action)].flatMap(([action, own]) => describeAction(action, `${action.label}, for ${pluralize(own.length, 'call')}. `)),
         previewed.some(each => each.action.takesResult) && 'If a handler needs the result, leave that call held, and settle it on the page of its occurrence.',
@@ -47,12 +52,12 @@ export async function settleGroup({ example: { tenant }, doubt, question }, relo
   })
 }
 
-// Return the list of calls, and the controls that select from it.
+// Return the list of calls with the controls that select from it, and a test of the pasted text.
 function checklist(calls) {
   const all = h('input', { type: 'checkbox', 'aria-label': 'Select all', onchange: () => select(() => all.checked) })
   const total = h('span')
-  const ignored = h('p', { class: 'warning', role: 'status' })
-  const byWord = Map.groupBy(calls.flatMap(each => Array.from(wordsOf(each.entry.detail || each.entry.key), word => [word, each])), ([word]) => word)
+  const report = h('p', { role: 'status' })
+  let understood = true
   function count() {
     const selected = calls.filter(each => each.box.checked).length
     all.checked = selected === calls.length
@@ -60,21 +65,24 @@ function checklist(calls) {
     total.textContent = `${selected} of ${calls.length} selected`
   }
   function select(isWanted) {
-    for (const each of calls) each.box.checked = isWanted(each)
+    for (const [index, each] of calls.entries()) each.box.checked = isWanted(index)
     count()
   }
-  // A word that several calls share, such as the name of an argument, identifies none of them.
   function selectByIds({ target }) {
-    const { one = [], several, none } = Object.groupBy(wordsOf(target.value), word => ['none', 'one'][byWord.get(word)?.length ?? 0] ?? 'several')
-    const named = new Set(one.map(word => byWord.get(word)[0][1]))
-    select(each => named.has(each))
-    ignored.textContent = ['Check the selection: only the text shown above is searched.', several && `Ignored, because several calls have it: ${nameSome(several)}.`, none && `Not in this list: ${nameSome(none)}.`].filter(Boolean).join(' ')
+    const { named, unlisted, unclear } = readPasted(target.value, calls.map(({ entry }) => entry.detail || entry.key))
+    select(index => named.has(index))
+    understood = !unclear.length
+    report.className = understood ? 'soft' : 'warning'
+    report.textContent = [named.size && `The text names ${pluralize(named.size, 'call')}. What it says about their outcome is not read.`,
+      unlisted.length && `Not in this list: ${quoteSome(unlisted)}.`,
+      unclear.length && `Not understood: ${quoteSome(unclear)}. Give ids as the list shows them, each of which only one call has.`].filter(Boolean).join(' ')
     // The preview must follow at once, and not when the click on Settle takes the focus away.
     target.dispatchEvent(new Event('change', { bubbles: true }))
   }
   count()
-  return [h('label', { class: 'check' }, all, total), h('div', { class: 'calls', role: 'group', 'aria-label': 'Calls', onchange: count }, calls.map(callLine)),
-    field('Or select by ids, pasted from the receiver’s records', h('textarea', { rows: 2, spellcheck: 'false', oninput: selectByIds })), ignored]
+  const controls = [h('label', { class: 'check' }, all, total), h('div', { class: 'calls', role: 'group', 'aria-label': 'Calls', onchange: count }, calls.map(callLine)),
+    field('Or select by ids, pasted from the receiver’s records', h('textarea', { rows: 2, spellcheck: 'false', oninput: selectByIds })), report]
+  return { controls, isUnderstood: () => understood }
 }
 
 const callLine = ({ row, entry, box }) => h('div', null,

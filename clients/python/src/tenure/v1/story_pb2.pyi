@@ -329,10 +329,13 @@ class Question(_message.Message):
     TEXT_FIELD_NUMBER: _builtins.int
     NOTES_FIELD_NUMBER: _builtins.int
     ACTIONS_FIELD_NUMBER: _builtins.int
+    REMARK_FIELD_NUMBER: _builtins.int
     heading: _builtins.str
     """Such as "in doubt"."""
     text: _builtins.str
     """Neither this nor the notes repeat the entry's detail or error, which are hidden from viewers."""
+    remark: _builtins.str
+    """Advice for the job's author. It has no bearing on the answer, so show it last."""
     @_builtins.property
     def entry(self) -> _job_pb2.ProgressEntry:
         """Unset if the question is about a group of effects. Its requests then lack the tenant, the key and the attempt."""
@@ -349,10 +352,11 @@ class Question(_message.Message):
         text: _builtins.str = ...,
         notes: _abc.Iterable[_builtins.str] | None = ...,
         actions: _abc.Iterable[Global___Action] | None = ...,
+        remark: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actions", b"actions", "entry", b"entry", "heading", b"heading", "notes", b"notes", "text", b"text"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actions", b"actions", "entry", b"entry", "heading", b"heading", "notes", b"notes", "remark", b"remark", "text", b"text"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
