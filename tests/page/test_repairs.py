@@ -110,7 +110,7 @@ async def test_a_restored_occurrence_needs_a_confirmation(
     page = await open_dashboard(browser, server, TOKEN)
     dialog = page.get_by_role("dialog")
     await page.get_by_role("button", name="Retry… default/broken").click()
-    await expect(dialog).to_contain_text("Each effect without a record is in doubt")
+    await expect(dialog).to_contain_text("each effect that the backup has no record of is in doubt")
     await expect(dialog.locator("input[type=checkbox]:invalid")).to_have_count(1)
     await page.get_by_label("Retry it although").check()
     await confirm(page, "Retry", "the logs are empty")
