@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from decimal import Decimal
 from typing import Annotated
 
 from sidecar.cli.jobs import unbilled_costs
@@ -138,6 +139,9 @@ def _list_details(budget: budget_pb2.Budget, flags: str) -> Iterator[tuple[str, 
     for costly in budget.costliest_runs:
         ended = f"{costly.run_id} of {costly.tenant}/{costly.job}, ended {format_utc(costly.ended_wall_ms)}"
         yield "run", f"{format_cost(costly.spent)} by {ended}{format_unconfirmed(costly.in_doubt, '; ')}"
+    for use in (each for each in budget.uses if each.shortfall):
+        lacking = format_amount(use.cap.unit, use.shortfall)
+        yield "waiting", f"starting all waiting work needs {lacking} more than {_format_cap(use)}"
     if budget.waiting or not all(use.left for use in budget.uses):
         first = "If the unconfirmed cost was billed, and you want" if any(use.in_doubt for use in budget.uses) else ""
         yield "do", f"{first} to allow more spending for a while, adapt and run:".strip().capitalize()
@@ -160,17 +164,20 @@ def _list_details(budget: budget_pb2.Budget, flags: str) -> Iterator[tuple[str, 
 
 
 def _raise_command(budget: budget_pb2.Budget, flags: str) -> str:
-    """Return a command that raises the budget for four hours, by a tenth of each unit's smallest cap."""
+    """Return a command that raises the budget by what waiting work lacks, and at least a tenth of its smallest cap."""
     uses = sorted(budget.uses, key=lambda use: -use.cap.amount)
     # A new raise replaces the current one, so it must include that amount.
     more = {Unit(use.cap.unit): use.raised + max(1, use.cap.amount // 10) for use in uses}
+    for use in uses:
+        unit = Unit(use.cap.unit)
+        more[unit] = max(more[unit], use.raised + use.shortfall)
     amount_flags = _amount_flags(more.get(Unit.USD_MICROS), more.get(Unit.TOKENS))
     scope_flag = f" --tenant {budget.tenant}" if budget.tenant else " --fleet"
     return f"tenure budget raise {display.quote(budget.name)}{amount_flags} --for 4h{scope_flag} --reason '...'{flags}"
 
 
 def _amount_flags(usd_micros: int | None, tokens: int | None) -> str:
-    dollars = format_amount(Unit.USD_MICROS, usd_micros or 0).lstrip("$").replace(",", "")
+    dollars = Decimal(usd_micros or 0) / 10**6  # A rounded amount could be too little.
     return ("" if usd_micros is None else f" --usd {dollars}") + ("" if tokens is None else f" --tokens {tokens}")
 
 

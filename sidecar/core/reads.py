@@ -450,6 +450,11 @@ class Reads:
         waiting = sum(len(self._occurrences.approval_order.get((tenant, job), ())) for tenant in tenants)
         return waiting + self._actions.count_further_requests(tenants, job)
 
+    def list_budget_needs(self, budget: tuple[str, str]) -> list[tuple[str, Cost, int]]:
+        """Group the occurrences that wait for the budget. Return each group's tenant, need per occurrence, and size."""
+        queues = self._occurrences.budget_waiters.get(budget, {})
+        return [(tenant, need, len(queue)) for (tenant, need, _), queue in queues.items()]
+
     def count_budget_waiters(self, budget: tuple[str, str]) -> int:
         """Return how many occurrences are waiting for this budget."""
         return sum(map(len, self._occurrences.budget_waiters.get(budget, {}).values()))

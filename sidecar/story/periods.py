@@ -24,6 +24,17 @@ EVENTS = {
 }  # fmt: skip
 WAITS = {"approval_asked": "Waiting for approval", Why.OVER_BUDGET.value: "Waiting for its budget"}
 SETTLEMENTS = {"retry": "for another attempt"}
+# The effect's name replaces the braces.
+ANSWERS = {
+    "answered_happened": "{} happened",
+    "answered_not_happened": "{} did not happen",
+    "answered_failed": "{} must not be tried again",
+    "answered_forget": "the record of {} is to be forgotten",
+    "answered_same_work": "{} is the same work as an earlier call",
+    "answered_new_work": "{} is new work",
+    "answered_new_path": "the new path is accepted",
+    "answered_stopped_before": "the old cluster stopped before {}",
+}
 ENDS: dict[str, str] = {
     EndCause.FAILED: "Failed", EndCause.DEFERRED: "Deferred", EndCause.ASKED: "Stopped to ask for approval",
     EndCause.LOST: "Its replica was lost", EndCause.STOPPED: "Its replica shut down",
@@ -57,6 +68,7 @@ class _Timeline:
         self.periods: list[Period] = []
         self.current: Period | None = None  # the attempt or wait that has not ended
         self._attempts = 0
+        self._answered_ms: int | None = None
 
     def add(self, step: job_pb2.OccurrenceStep, *, more_decisions: bool) -> None:
         what = step.what
@@ -73,6 +85,11 @@ class _Timeline:
                 attempt.detail = sentences.without_command(step.reason)
         elif what == "retrying":
             self._wait(step, BACKOFF if step.reason else QUEUED)
+        elif what in ANSWERS:
+            self._answered_ms = step.wall_ms
+            self._append(PERIOD_KIND_EVENT, step, _describe_event(step))
+        elif (what, step.cause, step.wall_ms) == ("resolved", "retry", self._answered_ms):
+            self._wait(step, QUEUED)  # The answer has already said who settled it, and why.
         elif what in WAITS:
             self._wait(step, f"{WAITS[what]}: {step.reason}" if step.reason else WAITS[what])
         elif what != "assigned" and step.cause != Why.TIMEOUT:
@@ -134,6 +151,8 @@ def _describe_event(step: job_pb2.OccurrenceStep) -> str:
     text = EVENTS.get(step.cause if step.what == "created" else step.what) or capitalize(step.what.replace("_", " "))
     if step.what == "resolved":
         text += f" {SETTLEMENTS.get(step.cause, f'as {step.cause}')}"
+    elif step.what in ANSWERS:
+        text = f"Settled: {ANSWERS[step.what].format(step.cause or 'an effect')}"
     elif step.what == "interrupted":
         text += f", because {describe(reasons.parse(step.cause))}"
     elif step.what == "retried" and step.cause:

@@ -16,6 +16,7 @@ from sidecar.text import display
 
 RECENT_MAX, LOST_MAX, ROWS_MAX = 10, 3, 10
 NEARLY_FULL = 0.8
+NODE_RUNBOOK = "docs/operate/on-call.md#a-node-is-down"
 
 
 async def show_all(target: Target) -> None:
@@ -37,6 +38,7 @@ def _print(target: Target, now: overview_pb2.GetOverviewResponse) -> None:
     headline = f"{now.troubled_total or 'none'} of {display.pluralize(now.jobs_total, 'job')} {needs} attention"
     print(headline)
     print_totals(now)
+    _print_unavailable_nodes(now)
     print_attention(now, flags)
     if now.postponed:
         print("\ndeferred")
@@ -73,7 +75,7 @@ def _print(target: Target, now: overview_pb2.GetOverviewResponse) -> None:
     )
     target.print_table(headings, teams)
     for agent in now.lost[:LOST_MAX]:
-        how = "connected but silent" if agent.silent else "its connection broke"
+        how = "it or its sidecar stopped responding" if agent.silent else "its connection broke"
         via_node = f" with {agent.node_id}" if agent.node_id else ""
         name = display.one_line(f"{agent.tenant}/{agent.agent or '?'} on {agent.host or '?'}")
         output.line(f"lost      {name}{via_node} at {display.wall(agent.wall_ms)}: {how}")
@@ -98,6 +100,21 @@ def _print(target: Target, now: overview_pb2.GetOverviewResponse) -> None:
         print(f"\n{headline}; see above")
 
 
+def _print_unavailable_nodes(now: overview_pb2.GetOverviewResponse) -> None:
+    names = {name for total in now.attention if display.enum(total, "kind") == "nodes" for name in total.names}
+    reachable = f"{sum(node.connected for node in now.nodes)} of {display.pluralize(len(now.nodes), 'node')} reachable"
+    for node in (each for each in now.nodes if each.node_id in names):
+        if node.connected:
+            state = f"not ready: {node.not_ready_reason}"
+            action = "run 'tenure status' on its machine, and read its sidecar's log"
+        else:
+            state = "unreachable"
+            action = "check its machine and its network, and start its sidecar if it has stopped"
+        output.lines(["", f"NODE      {node.node_id} is {state}"])
+        details = (f"{reachable}. Jobs run as long as a majority is.", f"next    {action}", f"runbook {NODE_RUNBOOK}")
+        output.lines(" " * output.INDENT + each for each in details)
+
+
 def _print_rest(total: int, hint: str = "", shown: int = ROWS_MAX) -> None:
     if total > shown:
         output.line(f"and {total - shown} more{hint}")
@@ -107,8 +124,11 @@ def _recent_rows(now: overview_pb2.GetOverviewResponse) -> list[tuple[str, ...]]
     """Return table rows for recent audited changes and cluster events, newest first."""
     rows = []
     for change in now.changes:
-        of = "/".join(filter(None, (change.tenant, ", ".join(change.objects[:3]))))
-        of += f" and {len(change.objects) - 3} more" if len(change.objects) > 3 else ""
+        if change.call == "ResolveRecord":  # The keys of records are long, and mean nothing to a reader.
+            of = f"{display.pluralize(len(change.objects), 'call')} of {change.tenant}"
+        else:
+            of = "/".join(filter(None, (change.tenant, ", ".join(change.objects[:3]))))
+            of += f" and {len(change.objects) - 3} more" if len(change.objects) > 3 else ""
         author = display.author(change.identity, change.actor)
         rows.append((change.wall_ms, author, f"{change.call} {of}", change.reason or "-"))
     rows += [(note.wall_ms, "-", note.text, "-") for note in now.notes]

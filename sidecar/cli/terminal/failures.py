@@ -20,10 +20,10 @@ if TYPE_CHECKING:
 DONE, REFUSED, USAGE, UNKNOWN, UNREACHABLE, INTERRUPTED = 0, 1, 2, 3, 4, 130
 
 MEANING = {
-    REFUSED: "definite: it did not happen",
+    REFUSED: "definite: the request was rejected",
     USAGE: "definite: nothing was tried",
-    UNKNOWN: "indefinite: it may have happened; check the current state before you retry",
-    UNREACHABLE: "definite: it did not happen, because no sidecar, leader or quorum could be reached",
+    UNKNOWN: "indefinite: the request may have been applied; check the current state before you retry",
+    UNREACHABLE: "definite: the request was not applied, because no sidecar, leader or quorum could be reached",
 }
 
 # A fact is a named detail of an error. A fact is not printed if the error message already contains its value. A value

@@ -16,7 +16,7 @@ Features that level 4 lacks
   * LOST_ANSWERS: effects have no argument digests and no ``after_loss``, and there is no hold of a whole path. After an
     eviction, later attempts must reach all effects, even those with a key that finished before the first step.
   * OUTAGES: a deferral for a provider's failure is like any other.
-  * PAST_DOUBTS: a settled doubt leaves no trace once its effect is tried again.
+  * PAST_DOUBTS: a settled doubt leaves no trace once its effect is tried again. Timelines omit the answer.
   * RESOLVED_CALLS: if an operator resolves an occurrence as succeeded, its reported calls give way like those of a
     success only on nodes that have loaded a snapshot since.
   * RESTORE_ANSWERS: no answer covers the remaining effects of a restored occurrence, and an effect that was running

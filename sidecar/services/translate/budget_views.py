@@ -15,7 +15,7 @@ from sidecar.core.extensions.budgets.specification import Cap
 from sidecar.core.jobs.jobs import Job
 from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.jobs.specification import JobSpec
-from sidecar.core.kernel.costs import NOTHING, UNCAPPED, Cost, Unit, format_amount
+from sidecar.core.kernel.costs import NOTHING, SUM_MAX, UNCAPPED, Cost, Unit, format_amount
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.machine import Machine
 from sidecar.services.translate.budget_specs import budget_message, cap_message, cost_message
@@ -113,7 +113,7 @@ def _budget(machine: Machine, row: Budget, tenants: Collection[str], lost: Itera
         tenant=row.tenant,
         name=row.name,
         spec=budget_message(row.spec),
-        uses=[_use(row, cap, machine.budgets.reserved(row.key), tenants) for cap in row.spec.caps],
+        uses=[_use(machine, row, cap, tenants) for cap in row.spec.caps],
         source=row.source,
         raised_until_wall_ms=row.raised.until_wall_ms,
         raised_by=row.raised.actor,
@@ -139,7 +139,18 @@ def _spender(machine: Machine, row: Budget, spender: Spender) -> budget_pb2.Budg
     )
 
 
-def _use(row: Budget, cap: Cap, reserved: Cost, tenants: Collection[str]) -> budget_pb2.BudgetUse:
+def _shortfall(machine: Machine, row: Budget, cap: Cap, tenants: Collection[str]) -> int:
+    needs = [each for each in machine.list_budget_needs(row.key) if each[0] in tenants]
+    needed = sum(need.of(cap.unit) * count for _, need, count in needs)
+    if not needed:
+        return 0
+    spent = max(row.account(cap).seen_by(tenant).spent.of(cap.unit) for tenant in {each[0] for each in needs})
+    missing = spent + machine.budgets.reserved(row.key).of(cap.unit) + needed - row.most(cap)
+    return min(max(0, missing), SUM_MAX)
+
+
+def _use(machine: Machine, row: Budget, cap: Cap, tenants: Collection[str]) -> budget_pb2.BudgetUse:
+    reserved = machine.budgets.reserved(row.key)
     account = row.account(cap)
     seen = ((amount.of(cap.unit), tenant) for tenant, amount in account.overruns if tenant in tenants)
     return budget_pb2.BudgetUse(
@@ -150,6 +161,7 @@ def _use(row: Budget, cap: Cap, reserved: Cost, tenants: Collection[str]) -> bud
         causes=cause_messages(account.causes) if account.in_doubt.of(cap.unit) else (),
         reserved=reserved.of(cap.unit),
         left=row.seen_by("").remaining_under(cap, reserved),
+        shortfall=_shortfall(machine, row, cap, tenants),
         overrun=overruns.total(account.overruns).of(cap.unit),
         overruns=[
             budget_pb2.TenantOverrun(tenant=tenant, amount=amount)

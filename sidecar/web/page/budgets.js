@@ -133,7 +133,7 @@ const enteredCost = values => ({ usdMicros: String(Math.round(number(values.usd)
 
 export function raise(each, reload) {
   const of = { tenant: each.tenant, name: each.name }, money = each.uses.find(isMoney), other = each.uses.find(use => !isMoney(use))
-  const suggestRaise = use => number(use.raised) + Math.ceil(number(use.cap.amount) / 2)
+  const suggestRaise = use => number(use.raised) + Math.max(Math.ceil(number(use.cap.amount) / 2), ...each.uses.filter(one => isMoney(one) === isMoney(use)).map(one => number(one.shortfall)))
   confirmAction({
     question: `Raise the budget ${fullName(each)}?`, submitLabel: 'Raise', outcomeText: `The budget ${fullName(each)} is raised.`, reload,
     fields: [money && field('Additional dollars', input('usd', suggestRaise(money) / 1e6, 'any')), other && field('Additional tokens', input('tokens', suggestRaise(other), 1)),

@@ -45,6 +45,7 @@ def test_every_view_shows_old_and_new_effect_call(terminal: Terminal) -> None:
         assert f"use the earlier result:\n{same}\n" in text and f"are reached:\n{new}\n" in text
         assert f"is repeated:\n{path}\n" in text and "--as new-path" in path
         assert "If it happened" not in text
+        assert "if the call took effect" not in text
 
 
 def test_resolving_as_completed_reuses_earlier_result(terminal: Terminal) -> None:

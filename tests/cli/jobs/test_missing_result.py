@@ -42,7 +42,7 @@ async def test_added_result_unblocks_later_customers(terminal, style, mail):
         await job.doubt()
         text = (await terminal.paste(f"job held {job.name}")).out
         assert "Without a result, the handler receives None" in text
-        settle = first_command(text[text.index("If it happened") :])
+        settle = first_command(text[text.index("Choose this if the call took") :])
         assert "It has no result" in (await terminal.paste(settle)).out
         assert "NoneType" in (await job.reaches("FAILED")).error
 

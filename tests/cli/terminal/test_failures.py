@@ -67,7 +67,7 @@ def test_error_is_rendered_as_text(capsys: pytest.CaptureFixture[str]) -> None:
         "",
         "tenure: 'nightly' is held [LEASE_HELD]\n"
         "  holder session id: s1\n"
-        "  definite: it did not happen\n"
+        "  definite: the request was rejected\n"
         "  trying again may help after 1500 ms\n",
     )
 

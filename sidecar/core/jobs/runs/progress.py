@@ -27,7 +27,7 @@ from sidecar.core.coordination.commands import BeginRecord, OwnerLoss, Resolutio
 from sidecar.core.coordination.records import Effect, ProgressKey, Record, Records, RecordState
 from sidecar.core.coordination.steps import Steps, StoredStep
 from sidecar.core.jobs.holds import Holds
-from sidecar.core.jobs.occurrence_rows import OccurrenceState, progress_key
+from sidecar.core.jobs.occurrence_rows import UNFINISHED, OccurrenceState, progress_key
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.restored import Restoration
 from sidecar.core.jobs.runs.commands import CheckpointRun, SaveStep
@@ -41,6 +41,21 @@ from sidecar.core.kernel.part import Handlers, Part
 from sidecar.core.kernel.results import BeginOutcome, Done, Reason, RecordBegun, RecordShared, Rejected, reject
 
 UNRECORDED = "the cluster was restored from a backup, and the effect may have happened after that backup was taken"
+
+
+def _name_answer(command: ResolveRecord, effect: Effect) -> str:
+    is_changed = bool(effect.placement.stands_for)
+    if command.resolution is Resolution.FORGET:
+        return "answered_forget"
+    if command.resolution is Resolution.FAILED:
+        return "answered_failed"
+    if command.resolution is Resolution.COMPLETED:
+        return "answered_same_work" if is_changed else "answered_happened"
+    if command.new_path:
+        return "answered_new_path"
+    if command.stopped_before:
+        return "answered_stopped_before"
+    return "answered_new_work" if is_changed else "answered_not_happened"
 
 
 class Progress(Part):
@@ -107,8 +122,18 @@ class Progress(Part):
             return resolved
         if command.stopped_before and command.resolution is Resolution.RETRY:
             self._trust_records(before.effect.occurrence)
+        if self._context.has(Feature.PAST_DOUBTS):
+            self._note_answer(command, before.effect)
         self.on_settled(before, command.actor, command.reason)
         return Done(revision=self._context.revision)
+
+    def _note_answer(self, command: ResolveRecord, effect: Effect) -> None:
+        """Add the answer to the timeline, because the next attempt can overwrite the effect's record."""
+        what = _name_answer(command, effect)
+        facts = {"cause": effect.name, "actor": command.actor, "reason": command.reason}
+        for row in self._occurrences.sharing_progress(effect.occurrence):
+            if row.attempt and (row.held or row.state in UNFINISHED):
+                self._occurrences.put(self._occurrences.with_timeline_entry(row, what, **facts))
 
     def _trust_records(self, occurrence: ProgressKey) -> None:
         """Note that no effect of the occurrence has happened without a record, despite the restore."""

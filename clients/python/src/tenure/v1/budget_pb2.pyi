@@ -185,6 +185,7 @@ class BudgetUse(_message.Message):
     OVERRUN_FIELD_NUMBER: _builtins.int
     OVERRUNS_FIELD_NUMBER: _builtins.int
     CAUSES_FIELD_NUMBER: _builtins.int
+    SHORTFALL_FIELD_NUMBER: _builtins.int
     raised: _builtins.int
     spent: _builtins.int
     in_doubt: _builtins.int
@@ -203,6 +204,8 @@ class BudgetUse(_message.Message):
     """In a fleet budget, the part of `spent` that tenants have spent beyond their own caps. An overrun counts only
     against its own tenant.
     """
+    shortfall: _builtins.int
+    """How much more the cap must allow for all waiting occurrences to start. It covers the tenants that the caller may see."""
     @_builtins.property
     def cap(self) -> Global___BudgetCap: ...
     @_builtins.property
@@ -227,10 +230,11 @@ class BudgetUse(_message.Message):
         overrun: _builtins.int = ...,
         overruns: _abc.Iterable[Global___TenantOverrun] | None = ...,
         causes: _abc.Iterable[_job_pb2.CostCause] | None = ...,
+        shortfall: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cap", b"cap"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cap", b"cap", "causes", b"causes", "ends_wall_ms", b"ends_wall_ms", "in_doubt", b"in_doubt", "left", b"left", "overrun", b"overrun", "overruns", b"overruns", "raised", b"raised", "reserved", b"reserved", "spent", b"spent", "starts_wall_ms", b"starts_wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cap", b"cap", "causes", b"causes", "ends_wall_ms", b"ends_wall_ms", "in_doubt", b"in_doubt", "left", b"left", "overrun", b"overrun", "overruns", b"overruns", "raised", b"raised", "reserved", b"reserved", "shortfall", b"shortfall", "spent", b"spent", "starts_wall_ms", b"starts_wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
