@@ -41,7 +41,9 @@ async function addCautions(rows) {
 function listCautions(rows, field) {
   return [...new Set(rows.flatMap(row => row.cautions[field] ?? []))].map(text => {
     const concerned = rows.filter(row => row.cautions[field]?.includes(text))
-    return `${concerned[0].job}${concerned.length > 1 ? ` and ${concerned.length - 1} more` : ''}: ${text}`
+    const jobs = [...new Set(concerned.map(each => each.job))]
+    const others = jobs.length > 1 ? ` and ${jobs.length - 1} more` : ''
+    return `${jobs[0]}${others}: ${text}`
   })
 }
 
