@@ -37,7 +37,9 @@ ATTEMPTS_POLL_S = 0.02
 class ClientState:
     def __init__(self, connection: Connection, with_session: bool) -> None:
         self.connection, self.with_session = connection, with_session
-        self.leases, self.worker, self.every_replica = Leases(connection), Worker(connection), EveryReplica(connection)
+        self.leases = Leases(connection)
+        self.worker = Worker(connection, self.leases)
+        self.every_replica = EveryReplica(connection)
         connection.feed(self.worker)
         self.closed: asyncio.Task[None] | None = None  # exists once closing has started
         connection.io_thread.open[self] = functools.partial(self.close, threading.main_thread())
@@ -93,6 +95,7 @@ class ClientState:
 
     async def _close(self, closer: Owner | None) -> None:
         self.connection.limit_work(WORK_TIMEOUT_AFTER_WORK if self.worker.recently_cancelled else WORK_TIMEOUT)
+        self.leases.waits.close()
         await self.worker.close()
         await self.leases.stop_blocks()
         await self._wait_for_attempts(closer)

@@ -2,7 +2,8 @@
 
 * Creating an `Agent` opens nothing. It connects at first use, once per process and event loop. All threads without an
   event loop share one client.
-* `Agent.work` and `Agent.lifespan` start even without a sidecar. Jobs then wait for one, and the log explains why.
+* `Agent.work` and `Agent.lifespan` start even without a sidecar. Jobs, leaders and leases with a ``wait`` then wait
+  for one, and the log explains why.
 * Idle clients are closed before the process forks, so that parent and child each reconnect. A client that serves jobs
   or holds a lease stays open. The child then cannot use gRPC, and gets an error if it tries (_runtime/forks.py).
 """
@@ -14,6 +15,7 @@ import functools
 import logging
 import os
 import threading
+import time
 import weakref
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager, suppress
@@ -21,18 +23,20 @@ from datetime import timedelta
 from types import TracebackType
 from typing import Any, ParamSpec, TypedDict, TypeVar, Unpack, cast
 
-from tenure import errors
+from tenure import durations, errors
 from tenure._compat.forwarding import forward_old_names
 from tenure._connection import addresses
-from tenure._connection.connection import Connection, Options
+from tenure._connection.connection import REACHABLE_POLL_S, Connection, Options
 from tenure._effects.idempotency import Idempotency, decorate, decorate_sync
 from tenure._jobs.calls import FINISH_TIMEOUT, JobDecorator, handler_spec
 from tenure._jobs.messages import ShortTraceback
+from tenure._leases.state import LeaseState
 from tenure._runtime import forks
 from tenure._runtime.async_with import NeedsAsyncWith
 from tenure._runtime.scopes import wait_uninterrupted
 from tenure._worker.handler_specs import remember_spec
 from tenure._worker.handlers import Handler, Handlers, job_name, returns_awaitable
+from tenure._worker.leaders import Leader, check_function, leader_name
 from tenure.client import Client, ConnectOptions, read_options, state_of
 from tenure.dedup import (
     BeginResult,
@@ -71,7 +75,7 @@ class LeaseOptions(TypedDict, total=False):
     """The keyword arguments of `Agent.lease`, which are those of `Client.acquire`."""
 
     wait: Seconds | None
-    """Seconds to wait in the lease's queue. The default, 0, tries once. None sets no limit."""
+    """Seconds to wait for a sidecar and in the lease's queue. The default, 0, tries once. None sets no limit."""
     priority: int
     """Waiters with a higher priority are served first. Defaults to 0."""
     capacity: int
@@ -81,7 +85,7 @@ class LeaseOptions(TypedDict, total=False):
     metadata: str
     """Text that operators see with the lease."""
     timeout: Seconds | None
-    """Seconds to wait for the response, in addition to ``wait``."""
+    """Seconds that a connected sidecar has to respond, in addition to ``wait``."""
 
 
 class IdempotentOptions(TypedDict, total=False):
@@ -141,6 +145,38 @@ class _LazyClient:
             raise errors.ClientClosed("the client was closed before it was connected", reason="CLIENT_CLOSED")
         self._opening.result()
 
+    async def ready_for(self, wait: float) -> None:
+        """Like `ready`, for a lease that may take ``wait`` seconds. Without a wait, ``connect_timeout`` applies."""
+        if not wait:
+            await self.ready()
+            return
+        warning = self.connection.spawn(self.warn_while_waiting("a lease is"))
+        try:
+            async with self.state.leases.waits.until_shutdown():
+                with suppress(errors.ConnectError):
+                    await self.ready(wait)
+                # Even the shortest wait lets the first dial finish.
+                while not self.attached and not self.connection.is_unreachable:
+                    with suppress(errors.ConnectError):
+                        await self.ready(REACHABLE_POLL_S)
+        except errors.ClientClosed as error:
+            raise self.rejection or error from None
+        finally:
+            warning.cancel()
+        if not self.attached:
+            raise self.rejection or self.connection.not_reached(round(wait, 2))
+
+    async def warn_while_waiting(self, subject: str) -> None:
+        interval = WARN_AFTER_S
+        # Ignore a rejection by the sidecar here, because the waiting call raises it.
+        with suppress(errors.TenureError):
+            while not self.attached:
+                try:
+                    await self.connection.io_thread.run_async(functools.partial(self.ready, interval))
+                except errors.ConnectError as error:
+                    log.warning("%s waiting for a sidecar: %s", subject, error.message)
+                    interval = WARN_AGAIN_S
+
     @property
     def usable(self) -> bool:
         orphaned = self.connection.orphaned
@@ -155,7 +191,7 @@ class _LazyClient:
         """True if the client can be closed without disturbing any work."""
         connection, worker = self.connection, self.state.worker
         busy = worker.busy or any(attempt.at_work for attempt in list(connection.attempts))
-        holds = connection.session.leases or connection.session.in_flight
+        holds = connection.session.leases or connection.session.in_flight or self.state.leases.waits
         return not (self.handed_out or busy or holds)
 
 
@@ -199,6 +235,7 @@ class Agent:
         self._tenant = read_options(address or "unix:/not/used", options).tenant
         self._handlers = Handlers()
         self._jobs: dict[str, Callable[[Client], object]] = {}
+        self._leaders: dict[str, Leader] = {}
         self._opened: dict[asyncio.AbstractEventLoop | None, _LazyClient] = {}
         self._lifespans: dict[asyncio.AbstractEventLoop, _Lifespan] = {}
         _agents.add(self)
@@ -219,6 +256,8 @@ class Agent:
                 if loop is not None:
                     for register in self._jobs.values():
                         register(opened.client)
+                    for leader in self._leaders.values():
+                        opened.state.worker.leaders.add(leader)
         return opened
 
     def _forget_unusable(self) -> None:
@@ -227,10 +266,10 @@ class Agent:
             if opened.open:  # a test has redirected the address, so the old connection must not be used
                 opened.connection.io_thread.post(opened.state.begin_close)
 
-    async def _reach(self) -> _LazyClient:
+    async def _reach(self, wait: float = 0.0) -> _LazyClient:
         opened = self._begin(asyncio.get_running_loop())
         if not opened.attached:
-            await opened.connection.io_thread.run_async(opened.ready)
+            await opened.connection.io_thread.run_async(lambda: opened.ready_for(wait))
         return opened
 
     async def connect(self) -> Client:
@@ -242,10 +281,10 @@ class Agent:
         opened.handed_out = True
         return opened.client
 
-    def _reach_sync(self) -> SyncClient:
+    def _reach_sync(self, wait: float = 0.0) -> SyncClient:
         opened = self._begin(None)
         if not opened.attached:
-            opened.connection.io_thread.run(opened.ready)
+            opened.connection.io_thread.run(lambda: opened.ready_for(wait))
         return SyncClient(opened.client)
 
     def connect_sync(self) -> SyncClient:
@@ -259,6 +298,15 @@ class Agent:
         opened = self._opened.pop(asyncio.get_running_loop(), None)
         if opened is not None:
             await opened.client.close()
+
+    async def _shut_down(self) -> None:
+        """Close this loop's client. Unless another loop still serves, also interrupt the leases of other threads."""
+        own = asyncio.get_running_loop()
+        others = [opened for loop, opened in list(self._opened.items()) if loop is not own and opened.usable]
+        if not self._lifespans and not any(opened.state.worker.busy for opened in others):
+            for opened in others:
+                opened.connection.io_thread.post(opened.state.leases.interrupt)
+        await self.close()
 
     # ---- jobs --------------------------------------------------------------------------------------------------
 
@@ -302,13 +350,14 @@ class Agent:
         stop: asyncio.Event | None = None,
         finish_timeout: Seconds | None = FINISH_TIMEOUT,
     ) -> None:
-        """Serve the jobs as `Client.work` does, but first wait for a sidecar if none is reachable.
+        """Serve the jobs and leaders as `Client.work` does, but first wait for a sidecar if none is reachable.
 
         ``slots`` defaults to the agent's. Raises a TenureError if the sidecar rejects the agent, for example because
         its tenant does not exist.
         """
         opened = self._begin(asyncio.get_running_loop())
-        waiting = asyncio.create_task(self._warn_while_waiting(opened))
+        served = "jobs" if self._jobs else "leaders"
+        waiting = asyncio.create_task(opened.warn_while_waiting(f"the {served} of {self.name} are"))
         try:
             await opened.client.work(slots=slots or self._slots, stop=stop, finish_timeout=finish_timeout)
         except errors.ClientClosed:
@@ -319,32 +368,21 @@ class Agent:
         if opened.rejection is not None:
             raise opened.rejection
 
-    async def _warn_while_waiting(self, opened: _LazyClient) -> None:
-        interval = WARN_AFTER_S
-        # Ignore a rejection by the sidecar here, because `work` raises it to the caller.
-        with suppress(errors.TenureError):
-            while not opened.attached:
-                try:
-                    await opened.connection.io_thread.run_async(functools.partial(opened.ready, interval))
-                except errors.ConnectError as error:
-                    log.warning("the jobs of %s are waiting for a sidecar: %s", self.name, error.message)
-                    interval = WARN_AGAIN_S
-
     def run(self, *, slots: int | None = None, finish_timeout: Seconds | None = FINISH_TIMEOUT) -> None:
-        """Serve the jobs in a new event loop, and block until SIGTERM or Ctrl-C. See `work`."""
+        """Serve the jobs and leaders in a new event loop, and block until SIGTERM or Ctrl-C. See `work`."""
 
         async def work() -> None:
             try:
                 await self.work(slots=slots, finish_timeout=finish_timeout)
             finally:
-                await self.close()
+                await self._shut_down()
 
         with ShortTraceback(only_rejections=True):
             asyncio.run(work())
 
     @asynccontextmanager
     async def lifespan(self, app: object = None) -> AsyncIterator[None]:
-        """Serve the jobs for as long as an application runs: ``FastAPI(lifespan=agent.lifespan)``.
+        """Serve the jobs and leaders for as long as an application runs: ``FastAPI(lifespan=agent.lifespan)``.
 
         The application starts immediately, even if no sidecar is reachable. Other programs can use
         ``async with agent.lifespan():``.
@@ -353,7 +391,7 @@ class Agent:
         self._begin(loop)
         lifespan = self._lifespans.setdefault(loop, _Lifespan())
         lifespan.applications += 1
-        if lifespan.serving is None and self._jobs:
+        if lifespan.serving is None and (self._jobs or self._leaders):
             lifespan.serving = asyncio.create_task(self._work_with_retries(lifespan.stop))
         try:
             yield
@@ -370,7 +408,7 @@ class Agent:
         cancelled = None
         if lifespan.serving is not None:
             cancelled = await wait_uninterrupted(lifespan.serving, lifespan.serving.cancel)
-        await self.close()
+        await self._shut_down()
         if cancelled is not None:
             raise cancelled
 
@@ -387,6 +425,29 @@ class Agent:
                 return
 
     # ---- leases, switches and idempotency keys -------------------------------------------------------------------
+
+    def leader(self, name: str) -> JobDecorator:
+        """Decorate a function that runs on one replica at a time, while that replica holds the lease ``name``.
+
+        `run`, `work` and `lifespan` wait for the lease, and call the function with it. Pass ``lease.token`` along with
+        every write. The function is cancelled before the lease can expire, by a kill switch, and at shutdown. When it
+        has ended for any reason, the replica releases the lease and waits for it again.
+
+        A plain function gets a `SyncLease` and runs in a thread, which cannot be cancelled. It must return by itself:
+        ``while not lease.wait_cancelled(5): ...``. The function is returned unchanged.
+        """
+        name = leader_name(name)
+
+        def register(function: Handler) -> None:
+            with _opening:
+                check_function(name, function, self._leaders.get(name))
+                leader = self._leaders.setdefault(name, Leader(name, function, _make_lease_handle))
+                leader.function = function
+                for loop, opened in list(self._opened.items()):
+                    if loop is not None and opened.usable:
+                        opened.state.worker.leaders.add(leader)
+
+        return JobDecorator(register)
 
     def lease(self, name: str, **options: Unpack[LeaseOptions]) -> AgentLease:
         """Hold a lease for a block: ``async with agent.lease(name) as lease``. See `Client.lease`.
@@ -432,9 +493,13 @@ class Agent:
         return apply
 
 
-async def borrow_client(agent: Agent, *, blocking: bool) -> Client | SyncClient:
+def _make_lease_handle(function: Handler, state: LeaseState) -> Lease | SyncLease:
+    return Lease(state) if returns_awaitable(function) else SyncLease(Lease(state))
+
+
+async def borrow_client(agent: Agent, *, blocking: bool, wait: float = 0.0) -> Client | SyncClient:
     """Return the agent's client for one call. Unlike after `Agent.connect`, a fork may still close it when idle."""
-    return agent._reach_sync() if blocking else (await agent._reach()).client
+    return agent._reach_sync(wait) if blocking else (await agent._reach(wait)).client
 
 
 def _split_idempotent_options(
@@ -470,10 +535,21 @@ class AgentLease:
         self._context: LeaseContext | None = None
         self._sync: AbstractContextManager[SyncLease] | None = None
 
+    @property
+    def _wait(self) -> float:
+        return durations.seconds(self._options.get("wait", 0.0), "wait")
+
+    def _deduct_time_since(self, started_at: float) -> LeaseOptions:
+        """Return the options with the part of the wait that connecting has left."""
+        if self._wait >= durations.LONGEST:
+            return self._options
+        return {**self._options, "wait": max(started_at + self._wait - time.monotonic(), 0.0)}
+
     async def __aenter__(self) -> Lease:
-        client = (await self._agent._reach()).client
+        started_at = time.monotonic()
+        client = (await self._agent._reach(self._wait)).client
         _reject_reentry("lease", self._context or self._sync)
-        self._context = client.lease(self._name, **self._options)
+        self._context = client.lease(self._name, **self._deduct_time_since(started_at))
         return await self._context.__aenter__()
 
     async def __aexit__(
@@ -486,9 +562,10 @@ class AgentLease:
         with suppress(RuntimeError):
             asyncio.get_running_loop()
             raise TypeError("'with' would block this event loop: async with agent.lease(name) as lease")
-        client = self._agent._reach_sync()
+        started_at = time.monotonic()
+        client = self._agent._reach_sync(self._wait)
         _reject_reentry("lease", self._context or self._sync)
-        self._sync = client.lease(self._name, **self._options)
+        self._sync = client.lease(self._name, **self._deduct_time_since(started_at))
         return self._sync.__enter__()
 
     def __exit__(

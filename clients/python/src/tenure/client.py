@@ -336,9 +336,10 @@ class Client(JobCalls):
         * ``capacity``: the number of sessions that can hold the lease at once. More than 1 makes it a semaphore.
         * ``lock_delay_ms``: how long the lease stays unavailable if this holder's session expires. At most an hour.
         * ``metadata``: text that operators see with the lease.
-        * ``timeout``: seconds to wait for the response, in addition to ``wait``.
+        * ``timeout``: seconds that a connected sidecar has to respond, in addition to ``wait``.
 
         Raises LeaseHeld if another session, or another task of this client, still holds the lease after the wait.
+        The wait continues through outages and lost sessions. Closing the client ends it with ClientClosed.
         """
         return Lease(await self._state.acquire(name, wait, priority, capacity, lock_delay_ms, metadata, timeout))
 

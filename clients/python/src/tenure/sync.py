@@ -17,7 +17,7 @@ from datetime import timedelta
 from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, TypeVar, Unpack
 
-from tenure import errors
+from tenure import durations, errors
 from tenure._compat.forwarding import forward_old_names
 from tenure._connection.session import LeaseEvent
 from tenure._effects.idempotency import Idempotency, decorate_sync
@@ -80,7 +80,19 @@ class SyncLease:
     @property
     def valid(self) -> bool:
         """True if the holder may act now. The check is cheap and works from any thread."""
-        return self._lease.valid
+        return self._lease.valid and state_of(self._lease).dismissal is None
+
+    @property
+    def cancelled(self) -> bool:
+        """True once the holder must stop: its lease has ended or is about to, or its agent is shutting down."""
+        return state_of(self._lease).cancel_event.is_set() or not self.valid
+
+    def wait_cancelled(self, seconds: Seconds | None) -> bool:
+        """Sleep for ``seconds``, or until `cancelled` is true. Return True if the holder must stop."""
+        timeout = durations.seconds(seconds, "seconds")
+        if not self.cancelled:
+            state_of(self._lease).cancel_event.wait(timeout)
+        return self.cancelled
 
     @property
     def safe_until(self) -> float:
@@ -91,11 +103,13 @@ class SyncLease:
 
     @property
     def lost(self) -> errors.LeaseLost | None:
-        return self._lease.lost
+        return self._lease.lost or state_of(self._lease).dismissal
 
     def raise_if_lost(self) -> None:
         """Raise LeaseLost if the lease is lost. Call this before each important step."""
-        self._lease.raise_if_lost()
+        self._io_thread.owner.check()
+        if (lost := self.lost) is not None:
+            raise lost
 
     def on_jeopardy(self, callback: Callable[[SyncLease], object]) -> None:
         """Call ``callback`` in a callback thread each time that session renewals stop being confirmed."""
@@ -456,7 +470,7 @@ def _register_plain(decorator: JobDecorator, function: Callable[..., Any]) -> No
 
 
 def _no_way_to_stop() -> None:
-    """Do nothing, because a thread cannot be cancelled. The block must check its lease or ``client.closing``."""
+    """Do nothing, because a thread cannot be cancelled. The block must check ``lease.cancelled``."""
 
 
 forward_old_names(__name__)

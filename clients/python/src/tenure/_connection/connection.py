@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 import uuid
 import weakref
@@ -68,6 +69,8 @@ PAUSE_RECOVERY = 0.3
 # The error reason that a sidecar sends on the old stream when a new stream has attached the same session.
 TAKEN_OVER = "SESSION_TAKEN_OVER"
 RETIRED_MAX = 16
+# How often a call whose wait is over checks that a sidecar can still answer it.
+REACHABLE_POLL_S = 0.1
 
 
 def is_task_cancelled() -> bool:
@@ -230,6 +233,11 @@ class Connection:
     @property
     def closed(self) -> bool:
         return self._closed
+
+    @property
+    def is_unreachable(self) -> bool:
+        """True from a broken stream or a failed dial until the next attach."""
+        return self._carried is None and self.last_error is not None
 
     @property
     def node_id(self) -> str:
@@ -618,6 +626,7 @@ class Connection:
         session: Session | None = None,
         accept: Callable[[Session, Response], Any] | None = None,
         undo: Callable[[Any | None], None] | None = None,
+        wait: float = math.inf,
     ) -> Any:
         """Send one operation on the stream. Retry for up to ``timeout`` seconds if it cannot take effect twice.
 
@@ -628,7 +637,8 @@ class Connection:
         * ``undo`` is called once if the call raises. It receives the value if the operation took effect anyway, or
           None.
 
-        ``session`` pins the call to one session. Without it, a retry may use a new session.
+        ``session`` pins the call to one session. Without it, a retry may use a new session. After ``wait`` seconds,
+        the call continues only while a sidecar is reachable.
         """
         timeout = min(timeout, CALL_MAX)
         expires_at = time.monotonic() + timeout
@@ -637,7 +647,7 @@ class Connection:
         try:
             while True:
                 self.check_usable()
-                attempt = _Try(self, kind, request, session, accept, undo, expires_at, timeout)
+                attempt = _Try(self, kind, request, session, accept, undo, expires_at, timeout, wait)
                 try:
                     return await attempt.outcome()
                 except (errors.Unavailable, errors.Overloaded, errors.SessionLost) as error:
@@ -647,7 +657,7 @@ class Connection:
                         raise
                     rejections += 1
                     delay = self._delay(error, rejections)
-                    if time.monotonic() + delay >= expires_at:
+                    if attempt.given_up or time.monotonic() + delay >= expires_at:
                         raise
                     await asyncio.sleep(delay)
         except BaseException:
@@ -784,8 +794,10 @@ class _Try(Operation[Response]):
         undo: Callable[[Any | None], None] | None,
         expires_at: float,
         timeout: float,
+        wait: float = math.inf,
     ) -> None:
         super().__init__(kind, expires_at)
+        self._wait = wait
         self.target, self.undo = session or connection.session, undo
         self.given_up = False
         self._connection, self._build_request, self._accept, self._timeout = connection, request, accept, timeout
@@ -800,6 +812,7 @@ class _Try(Operation[Response]):
         except asyncio.CancelledError:
             self.given_up = True
             io_thread.post(self.target.abandon, self)
+            io_thread.post(io_thread.deadlines.discard, self)  # A lease's deadline can be a day away.
             raise
 
     def _submit(self) -> None:
@@ -808,7 +821,23 @@ class _Try(Operation[Response]):
         except Exception as error:  # noqa: BLE001  re-raised in the caller
             self.settle(None, error)
         else:
-            self._connection.io_thread.deadlines.add(self, self.expires_at, self._on_timeout)
+            self._check_at(self.expires_at - self._timeout + self._wait)
+
+    def refresh(self) -> None:
+        if self._wait < math.inf:  # The request states how much of the wait is left.
+            self.request = self._build_request()
+
+    def _check_at(self, at: float) -> None:
+        check = self._on_wait_over if at < self.expires_at else self._on_timeout
+        self._connection.io_thread.deadlines.add(self, min(at, self.expires_at), check)
+
+    def _on_wait_over(self) -> None:
+        connection = self._connection
+        if not connection.is_unreachable:
+            self._check_at(time.monotonic() + REACHABLE_POLL_S)
+            return
+        waited = round(self._wait, 1)
+        self._give_up(connection.timed_out(self.kind, True, waited) if self.sent else connection.not_reached(waited))
 
     def accept(self, response: Response) -> Any:
         return response if self._accept is None else self._accept(self.target, response)
@@ -822,10 +851,12 @@ class _Try(Operation[Response]):
             self._mailbox.post(self._complete, value, error)
 
     def _on_timeout(self) -> None:
+        self._give_up(self._connection.timed_out(self.kind, self.sent > 0, self._timeout))
+
+    def _give_up(self, error: errors.TenureError) -> None:
         self.given_up = True
-        sent = self.sent > 0
         self.target.abandon(self)
-        self.deliver(None, self._connection.timed_out(self.kind, sent, self._timeout))
+        self.deliver(None, error)
 
     def _complete(self, value: Any, error: Exception | None) -> None:
         """Complete the caller's future in its event loop, unless the caller was cancelled."""

@@ -154,6 +154,9 @@ class Operation(Generic[Response]):
         self.abandoned = self.answered = False
         self.value: Any = None
 
+    def refresh(self) -> None:
+        """Update a request that has waited for a stream, and was never sent."""
+
     def accept(self, response: Response) -> Any:
         """Convert the response into the call's return value. Called as soon as the response arrives."""
         return response
@@ -270,6 +273,8 @@ class Session:
         for operation in list(self._pending.values()):
             if operation.abandoned and operation.undo is None:
                 del self._pending[operation.id]
+            elif not operation.sent:
+                operation.refresh()
         self._outbox = deque(self._pending)
         self._cancelled = [each.id for each in self._pending.values() if each.abandoned and each.kind is ACQUIRE]
         self.forget_keepalives()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
+import math
 import time
 from collections.abc import Callable
 from typing import Any
@@ -16,6 +17,8 @@ from tenure._effects.records import WAIT_MAX
 from tenure._leases.local_queue import LocalQueue
 from tenure._leases.state import LeaseState
 from tenure._leases.unclaimed import UnclaimedLeases
+from tenure._leases.waits import Waits
+from tenure.durations import LONGEST
 from tenure.v1 import lease_pb2
 
 __all__ = ["Leases"]
@@ -29,14 +32,20 @@ class Leases:
         # The tasks that are inside a ``with`` block of a lease, and the leases of such blocks.
         self.block_tasks: set[asyncio.Task[Any]] = set()
         self._under: set[LeaseState] = set()
+        self.waits = Waits()
         self.on_granted: Callable[[LeaseState], object] | None = None
         self._unclaimed = UnclaimedLeases(connection, self._queue)
         connection.on_granted, connection.on_unknown_killed = self._accept_transfer, self._unclaimed.add
 
-    async def stop_blocks(self) -> None:
-        """Stop the ``with`` blocks of all leases, and wait until they have ended."""
+    def interrupt(self) -> None:
+        """End all waits, and ask the ``with`` blocks of all leases to stop."""
+        self.waits.end()
         for lease in list(self._under):
             lease.interrupt()
+
+    async def stop_blocks(self) -> None:
+        """Stop the ``with`` blocks of all leases, and wait until they have ended."""
+        self.interrupt()
         for lease in list(self._under):
             if lease.block_done is not None:
                 await lease.block_done.wait()
@@ -45,6 +54,14 @@ class Leases:
         self, wanted: lease_pb2.AcquireLeaseRequest, wait: float, timeout: float, stop_block: Callable[[], None] | None
     ) -> LeaseState:
         """Wait up to ``wait`` seconds for a lease. For a ``with`` block, ``stop_block`` stops the block."""
+        if not wait:
+            return await self._acquire(wanted, wait, timeout, stop_block)
+        async with self.waits.until_shutdown():
+            return await self._acquire(wanted, math.inf if wait >= LONGEST else wait, timeout, stop_block)
+
+    async def _acquire(
+        self, wanted: lease_pb2.AcquireLeaseRequest, wait: float, timeout: float, stop_block: Callable[[], None] | None
+    ) -> LeaseState:
         name, wait_until = wanted.name, time.monotonic() + wait
 
         def wait_left() -> float:
@@ -74,13 +91,21 @@ class Leases:
             leave = self._queue.leave_once(name)
             try:
                 lease: LeaseState = await self._connection.call(
-                    ACQUIRE, request, timeout=time_left, accept=accept, undo=functools.partial(undo, leave)
+                    ACQUIRE,
+                    request,
+                    timeout=time_left,
+                    accept=accept,
+                    undo=functools.partial(undo, leave),
+                    wait=wait_left() if wait else math.inf,
                 )
                 return lease
             except errors.Definite as error:
                 # `undo` runs later, on the I/O thread. Leave now, or the caller's next acquire could find its own turn.
                 leave()
-                if not (again and isinstance(error, errors.LeaseHeld)):
+                if not (again and isinstance(error, errors.LeaseHeld | errors.Unavailable | errors.Overloaded)):
+                    raise
+            except errors.Indefinite:
+                if not again:
                     raise
 
     def _new_lease(

@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
+import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -69,6 +70,8 @@ class LeaseState:
         # This event is set when the lease's ``with`` block has ended. It is None if there is no block.
         self.block_done = None if stop_block is None else asyncio.Event()
         self._stop_block = stop_block
+        self.cancel_event = threading.Event()  # set once the holder must stop, for a thread to wait on
+        self.dismissal: errors.LeaseLost | None = None  # set once a leader must stop, although it may still hold this
         self._releasing = False
         self._was_held: bool | None = None  # once the release has finished: whether the lease was still held
         self._waiting: tuple[Callable[[bool | None], object], ...] = ()
@@ -117,6 +120,7 @@ class LeaseState:
 
     def interrupt(self) -> None:
         """Stop the ``with`` block now, so that it ends before ``safe_until``."""
+        self.cancel_event.set()
         stop, self._stop_block = self._stop_block, None
         if stop is not None:
             stop()
@@ -145,6 +149,7 @@ class LeaseState:
 
     def _end(self, state: str) -> None:
         self.phase = state
+        self.cancel_event.set()
         self.session.drop(self)
         if self.block_done is None:
             self._free()
@@ -203,7 +208,7 @@ class LeaseState:
             self._free()
 
     def give_up(self) -> None:
-        """Release a lease that was granted but never reached its caller."""
+        """Release a lease that no code uses, without waiting for the confirmation."""
         self.start_release()
         self._mark_block_done()
 

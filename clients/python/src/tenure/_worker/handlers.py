@@ -132,7 +132,7 @@ def check_handler(handler: Handler, job: str) -> None:
     """Raise TypeError unless ``handler`` is a non-generator callable that accepts one argument."""
     if not callable(handler) or yields(handler):
         raise TypeError(f"the handler of job {job!r} must be a function or coroutine function, not {handler!r}")
-    if not _takes_one_argument(handler):
+    if not takes_one_argument(handler):
         raise TypeError(f"the handler of job {job!r} must take one argument, the run: {handler!r} does not")
 
 
@@ -151,7 +151,7 @@ class Handlers:
 
     def add(self, name: str, handler: Handler) -> None:
         check_handler(handler, name)
-        if name in self._by_name and not _is_redefinition(self._by_name[name], handler):
+        if name in self._by_name and not is_redefinition(self._by_name[name], handler):
             raise ValueError(f"job {name!r} has a handler already")
         self._by_name[name] = handler
 
@@ -235,7 +235,7 @@ class Handlers:
         return threading.current_thread() in self._threads
 
 
-def _takes_one_argument(handler: Handler) -> bool:
+def takes_one_argument(handler: Handler) -> bool:
     try:
         inspect.signature(handler).bind(None)
     except TypeError:
@@ -245,7 +245,7 @@ def _takes_one_argument(handler: Handler) -> bool:
     return True
 
 
-def _is_redefinition(old: Handler, new: Handler) -> bool:
+def is_redefinition(old: Handler, new: Handler) -> bool:
     """Return whether ``new`` redefines ``old``, as happens when a module or notebook cell runs again."""
     if old is new or not isinstance(old, FunctionType) or not isinstance(new, FunctionType):
         return False

@@ -35,12 +35,14 @@ from tenure._connection import causes
 from tenure._connection.connection import Connection
 from tenure._connection.session import SERVE, Feed, Session
 from tenure._effects.state import RunState
+from tenure._leases.leases import Leases
 from tenure._runtime import host_process
 from tenure._runtime.loop import wait
 from tenure._runtime.scopes import wait_uninterrupted
 from tenure._runtime.signals import Interrupted, handle_signals
 from tenure._worker import begun_effects, deadlines
 from tenure._worker.handlers import CallerContext, Handler, HandlerCall, Handlers
+from tenure._worker.leaders import Leaders
 from tenure._worker.leftovers import Leftovers
 from tenure._worker.reports import Reports
 from tenure._worker.slot_warning import Load, SlotWarning
@@ -100,10 +102,11 @@ class _Running:
 class Worker(Feed):
     """Runs the job handlers of one client. The module docstring lists the rules."""
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: Connection, leases: Leases) -> None:
         self._connection = connection
         self._switches = connection.switches
         self.handlers = Handlers()
+        self.leaders = Leaders(connection, leases)
         self._definitions: dict[str, Define] = {}
         self._undefined: dict[str, Define] = {}
         self._defined_in = ""  # the id of the session in which the jobs were last defined
@@ -224,8 +227,8 @@ class Worker(Feed):
         self._connection.check_usable()
         if not 1 <= slots <= SLOTS_MAX:
             raise ValueError(f"slots must be 1 to {SLOTS_MAX}, not {slots}")
-        if not self.handlers.names:
-            raise ValueError("no handler: decorate a function with client.job(...) first")
+        if not self.handlers.names and not self.leaders.registered:
+            raise ValueError("no handler: decorate a function with client.job(...) or agent.leader(...) first")
         if self._serving:
             raise RuntimeError("work() is already running on this client")
         self._serving, self._caller, self._stop_requests, self._stop_pending = True, caller, 0, False
@@ -261,6 +264,8 @@ class Worker(Feed):
         self._stopping, self._rejection = asyncio.Event(), None
         if self._stop_pending:  # `stop` was called before this task started
             self._stopping.set()
+        else:
+            self.leaders.start(self._caller)
         self._cancel_deadline = None
         self._slots, self._taking = slots, True
         self._undefined = dict(self._definitions)
@@ -278,6 +283,8 @@ class Worker(Feed):
         await self._finish(finish_timeout)
         if self._signal is not None and host_process.enabled("exit"):
             left = max(self._exit_deadline - time.monotonic(), FORCE_EXIT_DELAY_S)
+            if self.leaders.leading:  # Exit before `close` lets another replica lead beside this one.
+                left = FORCE_EXIT_DELAY_S
             self._exit_timer = asyncio.get_running_loop().call_later(left, self._force_exit)
         if self._rejection is not None:
             raise self._rejection
@@ -285,7 +292,7 @@ class Worker(Feed):
     def _end_serving(self) -> None:
         """Record that `work` has returned. Cancel the forced exit unless a handler is still running."""
         self._serving = False
-        if not any(running.active for running in list(self._runs.values())):
+        if not self.leaders.leading and not any(running.active for running in list(self._runs.values())):
             self._connection.io_thread.post(self._cancel_exit)
 
     def _cancel_exit(self) -> None:
@@ -295,7 +302,7 @@ class Worker(Feed):
     def _force_exit(self) -> None:
         """Terminate the process, as an unhandled signal would, because the shutdown has run out of time."""
         assert self._signal is not None
-        active = [running.run.job for running in self._runs.values() if running.active]
+        active = [running.run.job for running in self._runs.values() if running.active] + self.leaders.leading
         what = f"the handlers of {', '.join(active)} are still running" if active else "the event loop is blocked"
         log.error("shutdown after signal %d timed out because %s; exiting now", self._signal, what)
         self._connection.io_thread.writer.flush(FLUSH_TIMEOUT_S)
@@ -303,6 +310,7 @@ class Worker(Feed):
 
     def stop(self) -> None:
         self._stop_pending = True
+        self.leaders.stop()
         if self._stopping is not None:
             self._stopping.set()
 
@@ -337,6 +345,7 @@ class Worker(Feed):
             await asyncio.gather(
                 *(begun_effects.cancel_when_overdue(each.run, each.over) for each in self._runs.values())
             )
+        await self.leaders.wait_until_stopped(deadline - asyncio.get_running_loop().time())
 
     async def _wait_for_announcement(self, deadline: float) -> None:
         """Wait briefly for the cluster to accept a pending announcement. Skip the wait if there is no session."""
@@ -362,6 +371,7 @@ class Worker(Feed):
             _, unfinished = await asyncio.wait(waiters, timeout=timeout)
             for waiter in unfinished:
                 waiter.cancel()
+        await self.leaders.wait_until_stopped((self._cancel_deadline or 0) - time.monotonic())
         for running in self._runs.values():
             self._log_stuck(running)
         deadline = loop.time() + FLUSH_TIMEOUT_S
@@ -391,7 +401,9 @@ class Worker(Feed):
         await self._wait_for_final_reports()
 
     def runs_user_code(self, task: asyncio.Task[Any] | None) -> bool:
-        """Return whether ``task`` runs a handler or a guarded block. Such a task must not wait for `close`."""
+        """Return whether ``task`` runs a handler, a leader or a guarded block. It must not wait for `close`."""
+        if task is not None and self.leaders.runs_in(task):
+            return True
         handler_tasks = [running.call.task for running in list(self._runs.values())]
         return task is not None and (task in handler_tasks or any(guard.task is task for guard in list(self.guards)))
 
@@ -403,7 +415,7 @@ class Worker(Feed):
 
     def _announce(self) -> None:
         """Start a background task that creates the defined jobs and announces the served jobs to the cluster."""
-        if not self._closing and (self._announcing is None or self._announcing.done()):
+        if self.handlers.names and not self._closing and (self._announcing is None or self._announcing.done()):
             self._announcing = self._connection.spawn(self._announce_until_known())
             self._announcing.add_done_callback(self._announcing_ended)
 
@@ -507,7 +519,7 @@ class Worker(Feed):
         """
         mine = [each.run for each in self._runs.values() if each.run.session is session]
         nearest = float("inf")
-        if mine or self.guards:
+        if mine or self.guards or self.leaders.leading:
             if self._switches.stops():
                 for run in mine:
                     # Do not cancel a run that has just arrived for an unknown switch state. The cluster checked the
@@ -539,6 +551,7 @@ class Worker(Feed):
     def _check_guards(self) -> None:
         for guard in list(self.guards):
             guard.check_switches()
+        self.leaders.check_switches()
 
     def watch_switches(self) -> None:
         """Adjust the keepalive rate after a `Client.guard` block starts or ends."""

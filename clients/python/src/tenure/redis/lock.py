@@ -135,17 +135,18 @@ class _Lock(Generic[L]):
         why = hold.lease.lost or "its timeout has passed, or Redis has lost it"
         return LockNotOwnedError(f"the lock {self.name!r} is no longer held here: {why}")
 
-    async def _client(self) -> Any:
+    async def _client(self, wait: float = 0.0) -> Any:
         if not isinstance(self._tenure, Agent):
             return self._tenure
-        return await borrow_client(self._tenure, blocking=self._threads)
+        return await borrow_client(self._tenure, blocking=self._threads, wait=wait)
 
     async def _acquire(self, sleep: float, blocking: bool | None, wait: float | None, token: str | bytes) -> bool:
         wait = self.blocking_timeout if wait is None else wait
         wait = seconds(wait, "blocking_timeout") if (self.blocking if blocking is None else blocking) else 0.0
         deadline = time.monotonic() + wait
         while True:
-            client, left = await self._client(), max(deadline - time.monotonic(), 0.0)
+            client = await self._client(max(deadline - time.monotonic(), 0.0))
+            left = max(deadline - time.monotonic(), 0.0)
             try:
                 hold = _Hold(await await_if_needed(client.acquire(self.name, wait=left, metadata=text(token))))
             except errors.LeaseHeld:
