@@ -28,6 +28,8 @@ from sidecar.text.packages import install_command
 CLUSTER_SIZES = (1, 3, 5, 7)
 # The kernel allows 108 bytes, including the final NUL. The socket is first created under a slightly longer name.
 SOCKET_PATH_BYTES_MAX = 100
+# The systemd unit and the Compose file create these for the sidecar's user when they start it.
+SUPERVISED_DIRECTORIES = (Path("/var/lib/tenure"), Path("/var/lib/tenure-backups"), Path("/run/tenure"))
 
 Violation = tuple[str, str, str]  # The setting's name, its value, and the requirement that it violates.
 
@@ -41,7 +43,9 @@ class _Checks:
 
     settings: Settings
     invalid: set[str]
+    check_only: bool
     violations: list[Violation] = field(default_factory=list)
+    unprepared: set[Path] = field(default_factory=set)
 
     def are_valid(self, *names: str) -> bool:
         return not self.invalid.intersection(names)
@@ -51,11 +55,12 @@ class _Checks:
             self.violations.append((name, format_setting(name, getattr(self.settings, name)), allowed))
 
 
-def cross_check(settings: Settings, invalid: set[str]) -> list[Violation]:
-    checks = _Checks(settings, invalid)
+def cross_check(settings: Settings, invalid: set[str], *, check_only: bool) -> tuple[list[Violation], set[Path]]:
+    """Return the violations, and the directories that ``check_only`` leaves to the sidecar's supervisor."""
+    checks = _Checks(settings, invalid, check_only)
     if settings.join or "join" in invalid:
         _check_relay(settings, checks)
-        return checks.violations
+        return checks.violations, checks.unprepared
     for check in (
         _check_identity,
         _check_timing,
@@ -65,7 +70,7 @@ def cross_check(settings: Settings, invalid: set[str]) -> list[Violation]:
         _check_directories,
     ):
         check(settings, checks)
-    return checks.violations
+    return checks.violations, checks.unprepared
 
 
 def _check_identity(s: Settings, checks: _Checks) -> None:
@@ -247,22 +252,40 @@ def _check_directories(s: Settings, checks: _Checks) -> None:
     if checks.are_valid("data_dir"):
         _check_directory(checks, "data_dir", s.data_dir)
     if s.backup_dir is not None:
-        checks.require(s.backup_dir.is_dir(), "backup_dir", "must be an existing directory")
-        _check_directory(checks, "backup_dir", s.backup_dir)
+        _check_directory(checks, "backup_dir", s.backup_dir, must_exist=True)
     for name in SOCKETS:
         path = Path(getattr(s, name))
         if checks.are_valid(*SOCKETS, "data_dir") and path.is_absolute():
             _check_directory(checks, name, path.parent)
 
 
-def _check_directory(checks: _Checks, name: str, directory: Path) -> None:
+def _awaits_supervisor(directory: Path) -> bool:
+    """Return True if the unit or the Compose file would create the directory, or hand it to the sidecar's user."""
+    if directory not in SUPERVISED_DIRECTORIES:
+        return False
+    if not os.path.isdir(directory):
+        return not os.path.lexists(directory)
+    return not _is_read_only(directory) and not os.access(directory, os.W_OK | os.X_OK)
+
+
+def _is_read_only(directory: Path) -> bool:
+    return bool(os.statvfs(directory).f_flag & os.ST_RDONLY)
+
+
+def _check_directory(checks: _Checks, name: str, directory: Path, *, must_exist: bool = False) -> None:
     """Check that the directory is writable. If it does not exist yet, check its nearest existing ancestor."""
+    if checks.check_only and _awaits_supervisor(directory):
+        checks.unprepared.add(directory)
+        return
+    # Unlike os.path, Path raises an error below a directory that this user cannot enter.
+    if must_exist:
+        checks.require(os.path.isdir(directory), name, "must be an existing directory")
     existing = directory
-    while not existing.exists() and existing != existing.parent:
+    while not os.path.exists(existing) and existing != existing.parent:
         existing = existing.parent
-    if not existing.is_dir():
+    if not os.path.isdir(existing):
         checks.require(False, name, f"{existing} is not a directory")
-    elif os.statvfs(existing).f_flag & os.ST_RDONLY:
+    elif _is_read_only(existing):
         remedy = "add it to ReadWritePaths= under systemd, or mount a writable volume there"
         checks.require(False, name, f"{directory} is on a read-only file system: {remedy}")
     else:
@@ -273,4 +296,6 @@ def _check_directory(checks: _Checks, name: str, directory: Path) -> None:
 def _check_file(s: Settings, checks: _Checks, name: str) -> None:
     path: Path | None = getattr(s, name)
     if path is not None and checks.are_valid(name):
-        checks.require(path.is_file() and os.access(path, os.R_OK), name, "must be a file that this user can read")
+        checks.require(
+            os.path.isfile(path) and os.access(path, os.R_OK), name, "must be a file that this user can read"
+        )

@@ -99,6 +99,7 @@ class Loaded:
     settings: Settings
     sources: Mapping[str, str]  # For each setting that was given: FLAG, ENVIRONMENT or FILE.
     file: Path | None = None
+    unprepared: Sequence[Path] = ()  # See ``check_only`` of ``load``.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -128,11 +129,14 @@ def effective(loaded: Loaded) -> list[EffectiveSetting]:
     ]
 
 
-def load(flags: Mapping[str, object] | None = None, file: Path | None = None) -> Loaded:
+def load(flags: Mapping[str, object] | None = None, file: Path | None = None, *, check_only: bool = False) -> Loaded:
     """Load the settings from flags, the environment, the settings file and the defaults, in that order of precedence.
 
     A flag whose value is None counts as not given. ``file`` defaults to the path in TENURE_CONFIG.
     Raise ConfigError with all problems found.
+
+    With ``check_only``, the sidecar may run later, on another host or as another user. The directories that its
+    supervisor prepares are then no problem, and are listed in ``unprepared`` if this user cannot use them.
     """
     file = file or (Path(os.environ[f"{PREFIX}CONFIG"]) if os.environ.get(f"{PREFIX}CONFIG") else None)
     problems: list[Problem] = []
@@ -157,7 +161,8 @@ def load(flags: Mapping[str, object] | None = None, file: Path | None = None) ->
     wrong += invalid
     unread = any(problem.setting == "config" for problem in problems)
     problems += wrong
-    for name, value, allowed in cross_check(settings, invalid_names(wrong)):
+    violations, unprepared = cross_check(settings, invalid_names(wrong), check_only=check_only)
+    for name, value, allowed in violations:
         source = sources.get(name, DEFAULT)
         # If the settings file was unreadable, skip problems with default values. The file may set other values for
         # those settings, so the errors would mislead.
@@ -167,7 +172,7 @@ def load(flags: Mapping[str, object] | None = None, file: Path | None = None) ->
         raise ConfigError(problems)
     if "page_listen" not in values and not settings.join and _may_need_dashboard_port(settings):
         settings, _ = _validate(values | {"page_listen": ANY_FREE_PORT}, sources)
-    return Loaded(settings, sources, file)
+    return Loaded(settings, sources, file, sorted(unprepared))
 
 
 def _may_need_dashboard_port(settings: Settings) -> bool:
@@ -240,11 +245,11 @@ def _read_file(file: Path, problems: list[Problem]) -> Mapping[str, object]:
 
 
 def _find_keys_beside(file: Path, values: Mapping[str, object]) -> dict[str, object]:
-    """Look beside the settings file for the keys and certificates that are not in the working directory."""
+    """Prefer the keys and certificates beside the settings file. The working directory may hold another cluster's."""
     found = dict(values)
     for name, value in values.items():
-        missing = isinstance(value, str) and name.endswith(("_cert", "_key", "_ca")) and not os.path.exists(value)
-        if missing and os.path.isfile(beside := file.parent / str(value)):
+        is_key = isinstance(value, str) and name.endswith(("_cert", "_key", "_ca"))
+        if is_key and os.path.isfile(beside := file.parent / str(value)):
             found[name] = str(beside)
     return found
 

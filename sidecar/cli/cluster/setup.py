@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -129,7 +130,7 @@ def build_check_parser() -> argparse.ArgumentParser:
 def check(context: click.Context) -> None:
     """Show the settings that 'tenure serve' would use and their sources, or list all configuration errors."""
     arguments = list(context.args)
-    loaded = load_settings(build_check_parser(), arguments)
+    loaded = load_settings(build_check_parser(), arguments, check_only=True)
     from sidecar.config.loading import effective
 
     check_certificates(loaded.settings)
@@ -137,13 +138,24 @@ def check(context: click.Context) -> None:
     settings = effective(loaded)
     if "--json" in arguments:
         output.print_json({s.setting: {"value": s.value, "source": s.source} for s in settings})
+        _note_unprepared(loaded.unprepared)
         return
     output.print_table(("setting", "value", "from"), ((s.setting, s.value, s.source) for s in settings))
     from sidecar.server.sizing import shortages_here
 
     for shortage in () if loaded.settings.join else shortages_here(loaded.settings.limits, loaded.settings.data_dir):
         output.line(f"\nWARNING: {shortage}")
+    _note_unprepared(loaded.unprepared)
     print("\nno errors found")
+
+
+def _note_unprepared(directories: Sequence[Path]) -> None:
+    if directories:
+        print(
+            f"\nNOTE: missing here, or not writable by this user: {', '.join(map(str, directories))}.\n"
+            "The systemd unit and the Compose file prepare them. Otherwise, create them for the sidecar's user.",
+            file=sys.stderr,
+        )
 
 
 def _check_webhook_keys(settings: Settings) -> None:

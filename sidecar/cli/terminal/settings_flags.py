@@ -44,7 +44,7 @@ def build_parser(command: str, description: str, *, every: bool = False) -> argp
     return parser
 
 
-def load_settings(parser: argparse.ArgumentParser, arguments: Sequence[str]) -> Loaded:
+def load_settings(parser: argparse.ArgumentParser, arguments: Sequence[str], *, check_only: bool = False) -> Loaded:
     """Load the settings from the arguments, the environment and the file. Exit with status 2 on an unknown flag."""
     from sidecar.config.loading import load
     from sidecar.config.settings import SETTINGS
@@ -53,4 +53,4 @@ def load_settings(parser: argparse.ArgumentParser, arguments: Sequence[str]) -> 
     if given["help_all"]:
         build_parser(parser.prog.removeprefix("tenure "), parser.description or "", every=True).print_help()
         raise SystemExit(0)
-    return load({name: given[name] for name in SETTINGS}, given["config"])
+    return load({name: given[name] for name in SETTINGS}, given["config"], check_only=check_only)

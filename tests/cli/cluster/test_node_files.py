@@ -1,5 +1,6 @@
 """`tenure config init` writes complete directories, and changes none that exists."""
 
+import os
 import shutil
 import tomllib
 from pathlib import Path
@@ -9,8 +10,11 @@ import yaml
 from tenure.version import __version__
 
 from sidecar.cli.app import run
+from sidecar.config import checks
+from sidecar.config.loading import ConfigError, load
 
 THREE = "n1=a.example n2=10.0.0.2:9000 n3=[fd00::3]"
+SEVEN = " ".join(f"n{number}=h{number}" for number in range(1, 8))
 
 
 @pytest.fixture(autouse=True)
@@ -20,6 +24,10 @@ def in_empty_directory(tmp_path, monkeypatch):
 
 def init(words, out="prod"):
     return run(["config", "init", "--cluster", "prod", "--out", out, *words.split()])
+
+
+def check(directory, *flags):
+    return run(["config", "check", "--config", f"{directory}/tenure.toml", *flags])
 
 
 def settings(node):
@@ -39,8 +47,53 @@ def test_copied_directory_passes_config_check(node, listen):
     assert {key.name: key.stat().st_mode & 0o777 for key in Path("prod", node).glob("*.key")} == {f"{node}.key": 0o600}
     shutil.move(f"prod/{node}", "host")
     shutil.rmtree("prod")
-    local = ["--data-dir", "data", "--backup-dir", ".", "--agent-socket", "", "--operator-socket", ""]
-    assert run(["config", "check", "--config", "host/tenure.toml", *local]) == 0
+    assert check("host") == 0
+
+
+@pytest.mark.parametrize(
+    "calls",
+    [
+        ["n1=localhost"],
+        ["1=My_Host:65534"],
+        ["n1=127.0.0.1:7070 n2=127.0.0.1:7080 n3=[::1]:7090 --json"],
+        ["n1=a", "n1=a n2=b"],
+        [SEVEN, f"{SEVEN} n8=h8"],
+    ],
+)
+def test_files_pass_config_check_as_written(calls, monkeypatch):
+    access = os.access
+    # An ordinary user can write to no system directory.
+    monkeypatch.setattr(os, "access", lambda path, mode: not mode & os.W_OK and access(path, mode))
+    for words in calls:
+        assert init(words) == 0
+        assert check(max(Path("prod").glob("*/tenure.toml")).parent) == 0
+
+
+@pytest.mark.parametrize("directory", ["/", "prod", "prod/n1", "prod/n2", "other", "other/n2"])
+def test_config_check_passes_in_any_directory(directory, tmp_path, monkeypatch):
+    init(THREE)
+    init(f"{THREE} --cluster other", out="other")
+    monkeypatch.chdir(directory)
+    assert check(os.path.relpath(tmp_path / "prod/n1")) == 0
+
+
+def test_keys_that_are_not_beside_the_file_come_from_the_working_directory():
+    init(THREE)
+    Path("prod/n1/n1.key").rename("n1.key")
+    assert check("prod/n1") == 0
+
+
+def test_only_config_check_excuses_only_supervised_directories(tmp_path, monkeypatch, capsys):
+    backups = tmp_path / "backups"
+    monkeypatch.setattr(checks, "SUPERVISED_DIRECTORIES", (*checks.SUPERVISED_DIRECTORIES, backups))
+    init(THREE)
+    assert check("prod/n1", f"--backup-dir={backups}") == 0
+    assert str(backups) in capsys.readouterr().err
+    with pytest.raises(ConfigError, match="must be an existing directory"):
+        load({"backup_dir": str(backups)}, Path("prod/n1/tenure.toml"))
+    assert check("prod/n1", "--backup-dir=mistyped") == 2
+    backups.touch()
+    assert check("prod/n1", f"--backup-dir={backups}") == 2
 
 
 def test_compose_file_mounts_what_the_settings_name():
