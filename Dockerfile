@@ -13,16 +13,23 @@ ARG BUILD_BASE=${BASE}
 
 FROM ${BUILD_BASE} AS build
 WORKDIR /src
-RUN python3 -m venv /opt/tenure
+RUN python3 -m venv /opt/build && python3 -m venv --without-pip /opt/tenure
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1
+# Only this step downloads. Build isolation is off, because it would fetch build tools that are not locked.
+COPY deploy/image/build.txt deploy/image/requirements.txt /locks/
+RUN /opt/build/bin/pip install -q --require-hashes -r /locks/build.txt \
+    && /opt/build/bin/pip wheel -q --require-hashes --no-build-isolation -w /wheels -r /locks/requirements.txt
 COPY clients/python/src /src/clients/python/src
 COPY docs/operate/on-call.md docs/operate/runbook-sidecars.md docs/operate/runbook-jobs.md /src/docs/operate/
 COPY examples /src/examples
 COPY sidecar /src/sidecar
 COPY pyproject.toml README.md LICENSE /src/
-RUN /opt/tenure/bin/python -m pip install -q '/src[otel]' \
-    && /opt/tenure/bin/python -m pip uninstall -q -y setuptools pip \
+RUN /opt/build/bin/pip wheel -q --no-index --no-deps --no-build-isolation -w /wheels /src \
+    && /opt/build/bin/pip --python /opt/tenure/bin/python install -q --no-index -f /wheels 'tenure-sidecar[otel]' \
     && /opt/tenure/bin/python -m compileall -q /opt/tenure/lib
+COPY deploy/image/serve-or-wait.sh /serve-or-wait
+# The checkout's umask may have shut out the image's user.
+RUN chmod 0755 /serve-or-wait
 
 FROM ${BASE} AS installed
 ARG UID=10001
@@ -56,6 +63,7 @@ ENTRYPOINT ["python3", "-m", "chaos"]
 CMD ["live", "--help"]
 
 FROM installed
+COPY --from=build /serve-or-wait /usr/local/bin/
 ENV TENURE_DATA_DIR=/var/lib/tenure \
     TENURE_HTTP_LISTEN=127.0.0.1:8321
 # Agents share /run/tenure. The socket for operators lies with the data: docker exec CONTAINER tenure status

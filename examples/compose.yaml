@@ -14,6 +14,9 @@ x-sidecar: &sidecar
   # Slightly longer than drain_timeout_ms.
   stop_grace_period: 30s
   restart: unless-stopped
+  # After wrong settings, or a store that this node must not use, the container turns unhealthy and does not restart.
+  entrypoint: [serve-or-wait]
+  command: [serve]
 
 x-environment: &environment
   TENURE_CLUSTER_ID: demo

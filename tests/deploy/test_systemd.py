@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from sidecar.cli.cluster.node_files import TEMPLATES
+from sidecar.config.checks import SUPERVISED_DIRECTORIES
 from sidecar.config.settings import SETTINGS
 from sidecar.server.process import Status
 
@@ -29,6 +30,8 @@ def test_unit_file_matches_sidecar_settings(path: Path) -> None:
     assert SETTINGS["data_dir"].default == data
     assert f'backup_dir = "{backups}"' in (TEMPLATES / "tenure.toml").read_text()
     assert Path(SETTINGS["agent_socket"].default).parent == Path("/run") / service["RuntimeDirectory"]
+    assert service["RuntimeDirectoryPreserve"] == "yes"
+    assert (data, backups, Path("/run", service["RuntimeDirectory"])) == SUPERVISED_DIRECTORIES
     assert int(service["TimeoutStopSec"]) * 1_000 > SETTINGS["drain_timeout_ms"].default
 
 

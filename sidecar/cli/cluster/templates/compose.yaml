@@ -24,6 +24,9 @@ services:
     environment: {TENURE_CONFIG: /etc/tenure/tenure.toml}
     read_only: true
     restart: unless-stopped
+    # After wrong settings, or a store that this node must not use, the container turns unhealthy and does not restart.
+    entrypoint: [serve-or-wait]
+    command: [serve]
     # A little more than drain_timeout_ms.
     stop_grace_period: 30s
     volumes:
