@@ -14,6 +14,7 @@ import { toJobSpec } from "./jobs/definitions.js";
 import * as listing from "./jobs/listing.js";
 import type { JobOptions } from "./jobs/options.js";
 import { type ResultOptions, waitForResult } from "./jobs/results.js";
+import { Leader, leaderName, leadingIn } from "./leases/leader.js";
 import { acquireLease, type Lease, type LeaseOptions, stopLeases } from "./leases.js";
 import { acquireLimit, type LimitOptions, type LimitSlot } from "./limits.js";
 import { type Logger, neverThrowing, standardError } from "./log.js";
@@ -66,6 +67,7 @@ export class Agent implements AsyncDisposable {
   readonly #log: Logger;
   readonly #slots: number;
   readonly #jobs = new Map<string, Job>();
+  readonly #leaders = new Map<string, Leader>();
   #worker: Worker | undefined;
   #served: Promise<unknown> | undefined;
   #running: Promise<void> | undefined;
@@ -116,18 +118,48 @@ export class Agent implements AsyncDisposable {
   }
 
   /**
-   * Serves the jobs until SIGTERM, SIGINT, `signal` or `close`. Then it shuts down gracefully, and closes the agent.
+   * Registers a function that `run` calls on one replica at a time, with the lease of this name. Returns the function.
+   *
+   * It must stop when `lease.signal` aborts: before the lease can expire, on a kill, and at shutdown. Whenever it has
+   * ended, the replica releases the lease and campaigns again. It uses no slot.
+   * Once the agent serves, another call for the same name stops and replaces the function, as a hot reload needs.
+   */
+  leader<F extends (lease: Lease) => unknown>(name: string, fn: F): F {
+    const key = leaderName(name);
+    const label = `leader ${JSON.stringify(key)}`;
+    if (typeof fn !== "function") {
+      throw new InvalidArgument(`${label} needs a function: write agent.leader(name, async (lease) => { ... })`);
+    }
+    if (fn.constructor.name.includes("Generator")) {
+      throw new InvalidArgument(`${label} is a generator, which would never run. Use an async function`);
+    }
+    const known = this.#leaders.get(key);
+    if (known && !this.#worker) throw new InvalidArgument(`${label} has a function already`);
+    if (known) {
+      known.replace(fn);
+    } else {
+      const leader = new Leader(this.#connection, key, fn, this.#log);
+      this.#leaders.set(key, leader);
+      this.#worker?.addLeader(leader);
+    }
+    return fn;
+  }
+
+  /**
+   * Serves jobs and leaders until SIGTERM, SIGINT, `signal` or `close`. Then it shuts down gracefully, and closes the agent.
    *
    * It waits until a sidecar is reachable, and rejects if the sidecar rejects the agent or a definition.
    * Another call waits for the first, whose options apply. If `NODE_ENV` is "development", the agent replaces an
-   * earlier one of this process that has the same name and a job in common.
+   * earlier one of this process that has the same name and a job or leader in common.
    */
   async run(options: ServeOptions = {}): Promise<void> {
     const types = { finishTimeout: "any", signal: "signal", handleSignals: "boolean", forceExit: "boolean" } as const;
     checkOptions(options, "run", types);
     const finishMs = options.finishTimeout == null ? undefined : toMs(options.finishTimeout, "finishTimeout");
     if (this.#closed) throw new AgentClosed("the agent is closed. Create a new one", { reason: "CLIENT_CLOSED" });
-    if (!this.#jobs.size) throw new InvalidArgument("the agent has no handler: call agent.job(...) before run()");
+    if (!this.#jobs.size && !this.#leaders.size) {
+      throw new InvalidArgument("the agent has no handler: call agent.job(...) or agent.leader(...) before run()");
+    }
     this.#running ??= this.#serve(finishMs, options);
     return this.#running;
   }
@@ -151,9 +183,10 @@ export class Agent implements AsyncDisposable {
       worker.stop();
     };
     const identity = JSON.stringify([info.agent, tenant, addresses]);
-    const afterServing = startServing({ identity, jobs: this.#jobs, replace }, this.#log);
+    const afterServing = startServing({ identity, jobs: this.#jobs, leaders: this.#leaders, replace }, this.#log);
     try {
       this.#served = worker.serve(finishMs);
+      for (const leader of this.#leaders.values()) worker.addLeader(leader);
       await this.#served;
     } finally {
       signal?.removeEventListener("abort", stop);
@@ -166,8 +199,9 @@ export class Agent implements AsyncDisposable {
   /** Aborts the handlers, waits up to 25 s for them and for idempotent calls, and releases everything. Never rejects. */
   close(): Promise<void> {
     const closed = this.#close();
-    // A handler must not wait for its own end.
-    return currentRun.getStore()?.context.connection === this.#connection ? Promise.resolve() : closed;
+    // A handler or a leader must not wait for its own end.
+    const callers = [currentRun.getStore()?.context.connection, leadingIn.getStore()];
+    return callers.includes(this.#connection) ? Promise.resolve() : closed;
   }
 
   /** Calls `close` at the end of an `await using` block. */
@@ -177,7 +211,7 @@ export class Agent implements AsyncDisposable {
 
   /** Acquires a lease, which at most `capacity` replicas hold at once. Rejects with `LeaseHeld` if it is taken. */
   lease(name: string, options?: LeaseOptions): Promise<Lease> {
-    return acquireLease(this.#connection, name, options);
+    return acquireLease(this.#connection, name, options, this.#log);
   }
 
   /** Puts work outside a run under the kill switches of a job, or of the tenant. Rejects with `SwitchedOff`. */
@@ -258,7 +292,8 @@ export class Agent implements AsyncDisposable {
   #close(): Promise<void> {
     this.#closed ??= Promise.allSettled([this.#served, finishCalls(this.#connection, CLOSE_CLEAN_UP_MS)])
       .then(() => stopLeases(this.#connection))
-      .then(() => this.#connection.close());
+      // If a leader ignores its signal, the forced exit must come before the lease passes on.
+      .then(() => this.#connection.close({ releases: ![...this.#leaders.values()].some((each) => each.working) }));
     this.#worker?.abortAll(CLOSE_CLEAN_UP_MS);
     return this.#closed;
   }

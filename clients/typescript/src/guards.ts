@@ -1,7 +1,7 @@
 /** Guards, which subject work outside of runs to the kill switches. */
 
 import { checkOptions, jobName } from "./arguments.js";
-import type { Connection } from "./connection/types.js";
+import type { Connection, Session } from "./connection/types.js";
 import { AgentClosed, SwitchedOff } from "./errors.js";
 import { type Switch, SwitchMode, SwitchScope } from "./generated/tenure/v1/switch_pb.js";
 
@@ -25,7 +25,15 @@ export const kills = (each: Switch): boolean => each.mode !== SwitchMode.PAUSE &
 
 export const appliesTo = (each: Switch, job?: string): boolean => each.scope !== SwitchScope.JOB || each.job === job;
 
-function switchedOff(subject: string, { switchId, mode: number, actor, reason }: Switch): SwitchedOff {
+/** Calls `listener` with the switches that apply to a name, at once and after each change. Returns an unsubscribe. */
+export function watchSwitches(session: Session, name: string | undefined, listener: (applying: Switch[]) => void) {
+  return session.subscribe((event) => {
+    const list = event.case === "attached" ? event.value.switches : event.case === "switches" ? event.value : undefined;
+    if (list) listener(list.switches.filter((each) => appliesTo(each, name)));
+  });
+}
+
+export function switchedOff(subject: string, { switchId, mode: number, actor, reason }: Switch): SwitchedOff {
   const mode = (SwitchMode[number] ?? "kill").toLowerCase();
   const message = `${subject} is switched off (${mode}) by ${JSON.stringify(actor)}: ${JSON.stringify(reason)}`;
   return new SwitchedOff(message, { reason: "SWITCHED_OFF", facts: { switch_id: switchId, mode, actor, reason } });
@@ -41,9 +49,7 @@ export async function openGuard(connection: Connection, job?: string, options: G
   let isOpen = true;
   let hasStarted = false;
 
-  const unsubscribe = session.subscribe((event) => {
-    const list = event.case === "attached" ? event.value.switches : event.case === "switches" ? event.value : undefined;
-    const applying = list?.switches.filter((each) => appliesTo(each, name)) ?? [];
+  const unsubscribe = watchSwitches(session, name, (applying) => {
     const forbidding = applying.find(kills) ?? (hasStarted ? undefined : applying[0]);
     if (forbidding) stopped.abort(switchedOff(subject, forbidding));
   });

@@ -41,6 +41,10 @@ export class SidecarConnection implements Connection, SessionHost {
     this.lateOutcomes = new LateOutcomes(log);
   }
 
+  get problem(): Connection["problem"] {
+    return this.current?.problem;
+  }
+
   async session(options: CallOptions = {}): Promise<Session> {
     const expiresAt = now() + timeoutOf(options, this.settings);
     for (let left = options; ; left = { ...options, timeoutMs: expiresAt - now() }) {
@@ -61,9 +65,10 @@ export class SidecarConnection implements Connection, SessionHost {
     return this.calls.call(method, request, options);
   }
 
-  close(): Promise<void> {
+  /** Unless it `releases` what the session holds, the session expires as after a crash. */
+  close({ releases = true } = {}): Promise<void> {
     this.closing ??= Promise.resolve().then(async () => {
-      await this.current?.close();
+      await this.current?.close({ releases });
       this.finished = true;
       this.lateOutcomes.giveUp(closed().message);
       this.calls.close(closed());

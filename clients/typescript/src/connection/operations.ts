@@ -23,6 +23,8 @@ interface Call {
   readonly body: Operation["body"];
   readonly size: number;
   readonly expiresAt: number;
+  /** The end of an acquire's wait in the queue. Sending it again must not start the wait over. */
+  readonly waitsUntil: number;
   readonly deadline: NodeJS.Timeout;
   /** The operation's id, or 0 while no try is open. */
   id: bigint;
@@ -66,7 +68,19 @@ export class Operations {
       Math.max(expiresAt - now(), 1),
     );
     const size = operation.length;
-    const call: Call = { number, body, size, expiresAt, deadline, id: 0n, sent: 0, rejections: 0, abandoned: false };
+    const waitsUntil = now() + (body.case === "acquireLease" ? Number(body.value.waitMs ?? 0) : 0);
+    const call: Call = {
+      number,
+      body,
+      size,
+      expiresAt,
+      waitsUntil,
+      deadline,
+      id: 0n,
+      sent: 0,
+      rejections: 0,
+      abandoned: false,
+    };
     this.awaited.set(number, call);
     this.unsent.add(call);
     this.wake();
@@ -101,6 +115,9 @@ export class Operations {
         break;
       }
       const timeoutMs = BigInt(call.abandoned ? UNDO_TIMEOUT_MS : Math.max(Math.floor(call.expiresAt - now()), 1));
+      if (call.body.case === "acquireLease" && call.body.value.waitMs) {
+        call.body.value.waitMs = BigInt(Math.max(Math.ceil(call.waitsUntil - now()), 1));
+      }
       message.operations.push(create(OperationSchema, { id: call.id, timeoutMs, body: call.body }));
       if (call.abandoned && call.body.case === "acquireLease") this.cancelled.add(call.id);
       call.sent += 1;

@@ -65,7 +65,7 @@ export class ThreadSession implements Session {
     (name, token) => this.undo("releaseLease", { name, token }),
   );
   private lastCall = 0;
-  private problem: Failure | undefined;
+  problem: Failure | undefined;
   private readonly begins = new Begins();
   private observed: { sentAt: number; clusterMs: bigint } | undefined;
   private closing: Promise<void> | undefined;
@@ -141,8 +141,8 @@ export class ThreadSession implements Session {
     return () => void this.listeners.delete(listener);
   }
 
-  close(): Promise<void> {
-    this.end(new AgentClosed("the agent has closed its session", { reason: "CLIENT_CLOSED" }), true);
+  close({ releases = true } = {}): Promise<void> {
+    this.end(new AgentClosed("the agent has closed its session", { reason: "CLIENT_CLOSED" }), releases);
     return this.closing as Promise<void>;
   }
 

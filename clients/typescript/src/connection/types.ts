@@ -63,6 +63,8 @@ export interface Connection {
   readonly quietMs?: number;
   /** The outcomes that wait for a session, or for the cluster's answer. */
   readonly lateOutcomes?: { ended(): Promise<void> };
+  /** The reason why no sidecar is connected, once a try to connect has failed. */
+  readonly problem?: { readonly message: string; readonly reason: string };
   /** Returns the current session, or opens one. Rejects with `Unavailable` if no sidecar answers in time. */
   session(options?: CallOptions): Promise<Session>;
   /** Makes a unary call, and repeats it while that is safe. An empty `tenant` and `requestId` are filled in. */

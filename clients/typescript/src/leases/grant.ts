@@ -2,7 +2,7 @@
 
 import { setTimeout as sleep } from "node:timers/promises";
 import type { CallOptions, OperationRequest, Session } from "../connection/types.js";
-import { SwitchMode, SwitchScope } from "../generated/tenure/v1/switch_pb.js";
+import { appliesTo, kills } from "../guards.js";
 import { HeldLease, persist } from "./lease.js";
 
 const POLL_MS = 50;
@@ -24,9 +24,7 @@ export async function requestLease(
     } else if (kind === "attached" && value.heldComplete) {
       if (value.held.some((each) => each.name === name && each.token === lease?.token)) return;
       const all = value.switches?.switches ?? [];
-      lease?.lose(
-        all.some((each) => each.mode === SwitchMode.KILL && each.scope !== SwitchScope.JOB) ? "killed" : "lost",
-      );
+      lease?.lose(all.some((each) => kills(each) && appliesTo(each, name)) ? "killed" : "lost");
     }
   });
   try {

@@ -1,11 +1,11 @@
 /** The handle of a lease. */
 
-import { setTimeout as sleep } from "node:timers/promises";
 import { now } from "../clock.js";
 import type { Session } from "../connection/types.js";
 import { Indefinite, LeaseLost, TenureError, Unavailable } from "../errors.js";
+import { pause } from "./signals.js";
 
-/** A lease that this agent holds or has held. `agent.lease` creates it. */
+/** A lease that this agent holds or has held. `agent.lease` and `agent.leader` create it. */
 export interface Lease extends AsyncDisposable {
   readonly name: string;
   /** The fencing token, which grows with every grant of this name. Pass it along with each write. */
@@ -37,7 +37,7 @@ export async function persist<T>(session: Session, call: () => Promise<T>, onDel
       const delayMs = error instanceof TenureError ? error.retryDelayMs : 0;
       if (!(delayMs || error instanceof Unavailable || error instanceof Indefinite)) break;
       onDelay?.();
-      await sleep(Math.max(delayMs, RETRY_DELAY_MS), undefined, { signal: session.signal }).catch(() => {});
+      await pause(Math.max(delayMs, RETRY_DELAY_MS), session.signal);
     }
   }
   return undefined;

@@ -13,6 +13,8 @@ interface Serving {
   /** The agent's name, tenant and addresses. */
   readonly identity: string;
   readonly jobs: ReadonlyMap<string, unknown>;
+  /** Earlier releases have none. */
+  readonly leaders?: ReadonlyMap<string, unknown>;
   replace(): void;
 }
 
@@ -24,9 +26,11 @@ export function startServing(agent: Serving, log: Logger): () => void {
   const serving = shared[KEY] ?? new Set();
   shared[KEY] = serving;
   for (const other of serving) {
-    const job = other.identity === agent.identity && [...agent.jobs.keys()].find((name) => other.jobs.has(name));
-    if (!job) continue;
-    const found = `an earlier agent of this name serves ${JSON.stringify(job)} in this process`;
+    const common =
+      [...agent.jobs.keys()].find((name) => other.jobs.has(name)) ??
+      [...(agent.leaders?.keys() ?? [])].find((name) => other.leaders?.has(name));
+    if (other.identity !== agent.identity || !common) continue;
+    const found = `an earlier agent of this name serves ${JSON.stringify(common)} in this process`;
     if (process.env.NODE_ENV !== "development") {
       log.warn(`${found}, and keeps doing so. After a hot reload, close it, or set NODE_ENV=development to replace it`);
       break;

@@ -1,11 +1,12 @@
 /**
- * Announces the served jobs in each session, starts the assigned runs, and shuts down gracefully.
+ * Announces the served jobs in each session, starts the assigned runs and the leaders, and shuts down gracefully.
  *
  * A run starts only once, even if it arrives both in a push and in the list of a new stream. A run that is missing
  * from that list is lost (requirement 14). A lost run keeps its slot until its handler has ended.
  */
 
 import { AsyncLocalStorage } from "node:async_hooks";
+import { setMaxListeners } from "node:events";
 import { setTimeout as sleep } from "node:timers/promises";
 import { supports } from "../compat/sidecars.js";
 import type { Connection, Session, SessionEvent } from "../connection/types.js";
@@ -15,6 +16,7 @@ import type { Run as RunMessage } from "../generated/tenure/v1/job_pb.js";
 import { appliesTo, kills } from "../guards.js";
 import { deployJobs } from "../jobs/definitions.js";
 import type { JobOptions } from "../jobs/options.js";
+import type { Leader } from "../leases/leader.js";
 import type { Logger } from "../log.js";
 import { Attempt } from "./attempt.js";
 import { execute, type Served } from "./execution.js";
@@ -44,6 +46,7 @@ export class Worker {
   readonly #byId = new Map<string, Attempt>();
   readonly #started = new Set<string>();
   readonly #checked = new Set<string>();
+  readonly #leaders = new Set<Leader>();
   readonly #stop = new AbortController();
   readonly #waiters = new Set<() => void>();
   /** Gives handlers the context of the code that serves, and not that of the call which opened the session. */
@@ -61,11 +64,13 @@ export class Worker {
     private readonly jobs: ReadonlyMap<string, Job>,
     private readonly slots: number,
     private readonly log: Logger,
-  ) {}
+  ) {
+    setMaxListeners(0, this.#stop.signal);
+  }
 
-  /** True while a handler is running. */
+  /** True while a handler or a leader's function is running. */
   get working(): boolean {
-    return [...this.#runs].some((attempt) => attempt.working);
+    return [...this.#runs, ...this.#leaders].some((each) => each.working);
   }
 
   /** Serves until `stop`, and then shuts down. Rejects if the sidecar rejects the agent or its jobs. */
@@ -78,7 +83,13 @@ export class Worker {
     }
   }
 
-  /** Takes no further runs, and lets the handlers finish. */
+  /** Lets a leader campaign until `stop`. */
+  addLeader(leader: Leader): void {
+    this.#leaders.add(leader);
+    void this.#inCallersContext(() => leader.serve(this.#stop.signal)).finally(() => this.wake());
+  }
+
+  /** Takes no further runs, stops the leaders, and lets the handlers finish. */
   stop(): void {
     this.#stop.abort();
     this.wake();
@@ -116,7 +127,7 @@ export class Worker {
         if (!(lost || error instanceof Unavailable || error instanceof Indefinite)) throw error;
         if (performance.now() - warnedAt >= WARN_AGAIN_MS) {
           warnedAt = performance.now();
-          this.log.warn(`cannot serve jobs yet, retrying: ${error.message}`);
+          this.log.warn(`cannot ${this.jobs.size ? "serve jobs" : "campaign"} yet, retrying: ${error.message}`);
         }
         await sleep(RETRY_MS, undefined, { signal }).catch(() => {});
       }
@@ -131,6 +142,7 @@ export class Worker {
     if (this.connection.lateOutcomes) await this.#unlessStopped(this.connection.lateOutcomes.ended());
     const over = (): boolean => signal.aborted || session.signal.aborted;
     const free = (): number => Math.max(this.slots - [...this.#runs].filter((each) => each.lost).length, 0);
+    if (!this.jobs.size) await this.#until(() => over() || this.jobs.size > 0);
     for (let deployed = new Set<Job>(); !over(); ) {
       const jobs = [...this.jobs];
       const added = jobs.flatMap(([name, job]) =>
@@ -238,8 +250,8 @@ export class Worker {
   async #finish(explicitMs: number | undefined): Promise<void> {
     const finishMs = explicitMs ?? FINISH_MS;
     const deadline = performance.now() + finishMs;
-    const idle = (): boolean => !this.#runs.size;
-    if (!idle() && !this.#aborted) {
+    const idle = (): boolean => !this.#runs.size && !this.working;
+    if (this.#runs.size && !this.#aborted) {
       this.log.info(
         `stopping: active runs (${this.#runs.size}) have ${finishMs / 1000} s to finish or to be handed over; a second signal aborts them`,
       );
@@ -266,7 +278,7 @@ export class Worker {
   /** Gives up the slots, and returns after the first try. The cluster accepts hand-overs only once one has succeeded. */
   async #withdraw(): Promise<void> {
     const session = this.#session;
-    if (!session) return;
+    if (!session || !this.jobs.size) return;
     const request = { jobs: [...this.jobs.keys()], slots: 0, plainKeys: true, followsPaths: this.#followsPaths };
     const send = () => session.call("serveJobs", request, { timeoutMs: FLUSH_MS });
     await send().catch(() => void persist(session, send, () => this.working).catch(() => {}));
