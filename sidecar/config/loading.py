@@ -245,11 +245,14 @@ def _read_file(file: Path, problems: list[Problem]) -> Mapping[str, object]:
 
 
 def _find_keys_beside(file: Path, values: Mapping[str, object]) -> dict[str, object]:
-    """Prefer the keys and certificates beside the settings file. The working directory may hold another cluster's."""
+    """Look beside the settings file for the keys and certificates that are not in the working directory."""
     found = dict(values)
     for name, value in values.items():
         is_key = isinstance(value, str) and name.endswith(("_cert", "_key", "_ca"))
-        if is_key and os.path.isfile(beside := file.parent / str(value)):
+        # The working directory comes first, because running nodes may have their renewed certificates only there.
+        is_missing = is_key and not os.path.exists(str(value))
+        beside = file.parent / str(value)
+        if is_missing and os.path.isfile(beside):
             found[name] = str(beside)
     return found
 

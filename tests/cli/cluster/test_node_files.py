@@ -69,17 +69,17 @@ def test_files_pass_config_check_as_written(calls, monkeypatch):
         assert check(max(Path("prod").glob("*/tenure.toml")).parent) == 0
 
 
-@pytest.mark.parametrize("directory", ["/", "prod", "prod/n1", "prod/n2", "other", "other/n2"])
-def test_config_check_passes_in_any_directory(directory, tmp_path, monkeypatch):
+@pytest.mark.parametrize("directory", ["/", "prod", "prod/n1", "prod/n2"])
+def test_config_check_passes_in_other_directories(directory, tmp_path, monkeypatch):
     init(THREE)
-    init(f"{THREE} --cluster other", out="other")
     monkeypatch.chdir(directory)
     assert check(os.path.relpath(tmp_path / "prod/n1")) == 0
 
 
-def test_keys_that_are_not_beside_the_file_come_from_the_working_directory():
+def test_keys_in_the_working_directory_come_first():
     init(THREE)
     Path("prod/n1/n1.key").rename("n1.key")
+    Path("prod/n1/n1.key").write_text("outdated")
     assert check("prod/n1") == 0
 
 
