@@ -49,7 +49,7 @@ SWITCH = Group(
     },
 )
 LEASE = Group(
-    "Inspect, release and transfer leases.",
+    "Show who leads and who waits; release and transfer leases.",
     {
         "": {
             "ls": "sidecar.cli.leases:list_",
@@ -159,17 +159,19 @@ DEV = Group(
 SHORT_HELP = """\
 Usage: tenure COMMAND [ARGS]...
 
-Schedule jobs across an agent's replicas.
+Elect leaders and schedule jobs across an agent's replicas.
 
 Everyday commands:
   dev        Run a local cluster.
   status     Show the cluster's health, and what needs attention.
   dashboard  Print a link to the dashboard.
+  lock       Run a command on one replica at a time.
+  lease      Show who leads and who waits.
   job        List, define, trigger and retry jobs.
   explain    Show why a job failed or did not run, and what to do.
   runs       List the current runs.
   pause      Start no new runs of a job, a tenant or the fleet.
-  kill       Also stop the current runs, and cancel queued work.
+  kill       Also stop the current runs or a leader, and cancel queued work.
   resume     End a pause or a kill.
   approval   Approve or reject waiting work.
   budget     Show and raise spending caps.

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from typing import Annotated
 
+from sidecar.cli.switches import reports
+from sidecar.cli.switches.scopes import Scope, fetch_active
 from sidecar.cli.terminal import calls, output
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
 from sidecar.cli.terminal.completion import name_completer
+from sidecar.cli.terminal.lease_helpers import format_replica, format_switch, get_lease
 from sidecar.cli.terminal.options import Actor, AllTenants, Limit, Reason
-from sidecar.cli.terminal.stubs import lease_pb2
+from sidecar.cli.terminal.stubs import Channel, lease_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
 from sidecar.text.durations import rounded_duration
@@ -25,39 +28,53 @@ async def list_(
     limit: Limit = 0,
     everywhere: AllTenants = False,
 ) -> None:
-    """List the leases that have holders or waiters."""
+    """List the leases that are in use or stopped, with their holders. A leader holds the lease of its name."""
     request = lease_pb2.ListLeasesRequest(tenant="" if everywhere else target.tenant, prefix=prefix)
     leases = await calls.fetch_all(target, request, "leases", limit=limit)
     rows: list[tuple[object, ...]] = []
     for lease in leases:
         name = display.qualified_name(lease, lease.name, everywhere=everywhere)
-        about = (f"{lease.holder_count}/{lease.capacity}", lease.waiter_count)
-        rows += [
-            (name, h.session_id, h.agent or "-", h.token, rounded_duration(h.remaining_ms), *about)
-            for h in lease.holders
-        ] or [(name, "-", "-", "-", "-", *about)]
-    headings = ("lease", "holder", "agent", "token", "remaining", "held", "waiting")
+        about = (f"{lease.holder_count}/{lease.capacity or 1}", lease.waiter_count)
+        switch = format_switch(lease)
+        for holder in lease.holders:
+            who = (holder.session_id, holder.agent or "-", holder.token, rounded_duration(holder.remaining_ms))
+            state = "stopping" if holder.killed_by else switch or "active"
+            rows.append((name, *who, *about, holder.host or "-", state))
+        if not lease.holders:
+            rows.append((name, "-", "-", "-", "-", *about, "-", switch or "vacant"))
+    headings = ("lease", "holder", "agent", "token", "remaining", "held", "waiting", "host", "state")
     empty = "no lease has holders or waiters" + ("" if everywhere else f" in tenant {target.tenant}")
-    calls.print_list(target, leases, headings, rows, empty=empty, extra=("agent", "waiting", "held", "remaining"))
+    calls.print_list(target, leases, headings, rows, empty=empty, extra=("held", "remaining", "token"))
 
 
 @calling
 async def get(target: Target, name: Name) -> None:
-    """Show the holders and waiters of a lease."""
-    request = lease_pb2.GetLeaseRequest(tenant=target.tenant, name=name)
-    response: lease_pb2.GetLeaseResponse = await calls.send(target, request)
+    """Show who holds a lease (the leader), who waits for it, and which switch stops it."""
+    async with target.channel() as channel:
+        await show_lease(target, channel, target.tenant, name)
+
+
+async def show_lease(target: Target, channel: Channel, tenant: str, name: str) -> None:
+    response = await get_lease(target, channel, tenant, name)
     if target.json:
         target.print(calls.as_dict(response))
         return
     lease = response.lease
     output.line(f"lease    {name}: {lease.holder_count} of {lease.capacity or 1} held, {lease.waiter_count} waiting")
     for holder in lease.holders:
-        output.line(f"holder   {holder.session_id} ({holder.agent or 'no name'} on {holder.host or 'unknown host'})")
-        output.line(f"         token {holder.token}, lasts {rounded_duration(holder.remaining_ms)} unless renewed")
+        output.line(f"{'stopping' if holder.killed_by else 'holder':<9}{format_replica(holder)}")
+        token = f"{holder.token} (stale since switch {holder.killed_by})" if holder.killed_by else holder.token
+        output.line(f"         token {token}, lasts {rounded_duration(holder.remaining_ms)} unless renewed")
         if holder.metadata:
             output.line(f"         {holder.metadata}")
     for place, waiter in enumerate(lease.waiters, 1):
-        output.line(f"waiter   {place}. {waiter.session_id}, priority {waiter.priority}")
+        output.line(f"waiter   {place}. {format_replica(waiter)}, priority {waiter.priority}")
+    if lease.switch_id:
+        output.line(f"switch   {format_switch(lease)}")
+        for switch in await fetch_active(target, channel, tenant):
+            if switch.switch_id == lease.switch_id:
+                output.line(f"         set by {reports.format_actor(switch)}: {switch.reason}")
+                output.line(reports.resume_line(target, Scope(switch.tenant, switch.job).arguments))
 
 
 @calling

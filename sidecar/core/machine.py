@@ -425,19 +425,20 @@ class Machine(Reads):
     def _set_switch(self, command: SetSwitch) -> Result:
         """Set a switch and apply it to the occurrences and runs in its scope.
 
-        An unknown job is rejected, because a kill with a mistyped name must not appear to have worked.
+        An unknown name is rejected, because a kill with a mistyped name must not appear to have worked.
         """
         if command.reason_for:
             return self._switches.explain(command)
         key = (command.tenant, command.job)
         if (refusal := self._jobs.check_switch(command, self._context.by)) is not None:
             return refusal
-        result = self._switches.set(command, runs_at_set=self._runs.count_in_scope(*key))
+        of_lease = bool(command.job) and key not in self._jobs.table
+        result = self._switches.set(command, runs_at_set=self._runs.count_in_scope(*key), of_lease=of_lease)
         if isinstance(result, Rejected):
             return result
         row = self._switches.table[result.switch]
         kill = row.mode is SwitchMode.KILL
-        if kill and row.job:
+        if kill and key in self._jobs.table:
             self._jobs.put(replace(self._jobs.table[key], kill_floor=row.kill_epoch))
         for each in self._occurrences.jobs_with_unfinished(*key):
             self._occurrences.on_switch_set(each)

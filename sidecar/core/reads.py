@@ -9,7 +9,7 @@ from itertools import islice
 
 from sidecar.core import dry_runs
 from sidecar.core.commands import ApplyJobs, BackfillJob, Command, Limits, Stamp
-from sidecar.core.coordination.leases import Lease, Leases
+from sidecar.core.coordination.leases import Holder, Lease, Leases
 from sidecar.core.coordination.records import ProgressKey, Record, Records, RecordState
 from sidecar.core.coordination.requests import Requests
 from sidecar.core.coordination.sessions import Session, Sessions
@@ -158,6 +158,14 @@ class Reads:
         The kill epoch is a counter that every kill increments.
         """
         return self._switches.killed_by(tenant, kill_epoch)
+
+    def holder_killed_by(self, tenant: str, name: str, holder: Holder) -> str:
+        """Return the kill switch that makes the fencing token of a lease's holder stale, or "" if there is none."""
+        return self._leases.killed_by((tenant, name), holder)
+
+    def switch_over_lease(self, tenant: str, name: str) -> Switch | None:
+        """Return the strongest active switch of the fleet, the tenant or the lease itself."""
+        return self._switches.effective(tenant, name if self._switches.of_lease(tenant, name) else "")
 
     def switch(self, tenant: str, switch: str) -> Switch | None:
         """Return an active or recently ended switch. Tenant "" means the fleet."""

@@ -128,7 +128,9 @@ class Wiring(SessionCallbacks, SwitchCallbacks, SharedLimitCallbacks, JobCallbac
 
         Occurrences that the switch skipped are not run afterwards.
         """
-        if not row.job:
+        if row.of_lease:
+            self._leases.resume_lease((row.tenant, row.job))
+        elif not row.job:
             self._leases.resume_after_kill(row.tenant)
         for key in self._occurrences.jobs_with_unfinished(row.tenant, row.job):
             self._occurrences.on_switch_ended(key)

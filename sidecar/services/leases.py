@@ -17,6 +17,8 @@ Rules:
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator, Sequence
+from itertools import chain, islice
 
 from google.protobuf.message import Message
 from msgspec.structs import replace
@@ -24,8 +26,7 @@ from tenure.v1 import lease_pb2
 
 from sidecar.core import commands
 from sidecar.core.commands import AcquireLease, CancelWait, RequestKey
-from sidecar.core.coordination.leases import Holder, Lease
-from sidecar.core.coordination.sessions import Session
+from sidecar.core.coordination.leases import Holder, Lease, Waiter
 from sidecar.core.kernel import field_bounds, results
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.kernel.results import Done, LeaseGranted, LeaseQueued, Reason, Rejected
@@ -126,7 +127,7 @@ class Leases(Resource):
             for holder in lease.holders if lease is not None else ():
                 # A kill switch makes a holder's fencing token stale without removing the holder from the lease. Such a
                 # token must not be reported as current.
-                killed_by = self._machine.killed_by(caller.tenant, holder.kill_epoch)
+                killed_by = self._machine.holder_killed_by(caller.tenant, name, holder)
                 if not killed_by:
                     current[holder.token] = holder.session
                 elif holder.token == token:
@@ -156,7 +157,10 @@ class Leases(Resource):
         page = Page(("leases", caller.tenant, prefix), request.page_size, request.page_token)
 
         def produce(info: lease_pb2.ReadInfo) -> Message:
-            rows = self._machine.leases(caller.tenant, prefix, page.after, page.limit)
+            used = self._machine.leases(caller.tenant, prefix, page.after, page.limit)
+            stopped = islice(self._walk_stopped(caller.tenant, prefix, page.after), page.limit)
+            by_name = {row.name: row for row in chain(used, stopped)}
+            rows = [by_name[name] for name in sorted(by_name)[: page.limit]]
             items = page.fill(rows, lambda row: row.name, lambda row: self.lease_message(row, SHOWN_IN_LIST_MAX))
             return lease_pb2.ListLeasesResponse(leases=items, next_page_token=page.next_token, read=info)
 
@@ -195,44 +199,68 @@ class Leases(Resource):
 
     def _current_lease(self, tenant: str, name: str) -> lease_pb2.Lease:
         """Build a lease's message from this node's current state."""
-        row = self._machine.lease(tenant, name)
-        return lease_pb2.Lease(tenant=tenant, name=name) if row is None else self.lease_message(row, SHOWN_MAX)
+        return self.lease_message(self._find_row(tenant, name), SHOWN_MAX)
+
+    def _find_row(self, tenant: str, name: str) -> Lease:
+        return self._machine.lease(tenant, name) or Lease(tenant=tenant, name=name, capacity=0)
+
+    def _walk_stopped(self, tenant: str, prefix: str = "", after: str = "") -> Iterator[Lease]:
+        """Yield the leases that have a switch of their own, by name. They stay visible after their agents have left."""
+        for switch in self._machine.switches_concerning(tenant):
+            if switch.job > after and switch.job.startswith(prefix) and switch.of_lease:
+                yield self._find_row(tenant, switch.job)
+
+    def select_notable(self, tenants: Sequence[str], limit: int) -> list[Lease]:
+        """Return the leases for an overview: stopped ones, then those with the longest queues, then others."""
+        stopped = (row for tenant in tenants for row in self._walk_stopped(tenant))
+        others = (row for tenant in tenants for row in self._machine.leases(tenant, "", "", limit))
+        found: dict[tuple[str, str], Lease] = {}
+        for row in chain(stopped, self._machine.longest_queues(tenants, limit), others):
+            found[row.tenant, row.name] = row
+            if len(found) == limit:
+                break
+        return list(found.values())
 
     def lease_message(self, row: Lease, shown_max: int) -> lease_pb2.Lease:
+        switch = self._machine.switch_over_lease(row.tenant, row.name)
         now_ms = self._proposer.cluster_now_ms()
         return lease_pb2.Lease(
             tenant=row.tenant,
             name=row.name,
             capacity=row.capacity,
-            holders=[
-                _holder(holder, self._machine.session(holder.session), now_ms) for holder in row.holders[:shown_max]
-            ],
-            waiters=[
-                lease_pb2.LeaseWaiter(
-                    session_id=waiter.session,
-                    priority=waiter.priority,
-                    queued_ms=waiter.queued_ms,
-                    deadline_ms=waiter.deadline_ms,
-                )
-                for waiter in row.waiters[:shown_max]
-            ],
+            holders=[self._holder_message(row, holder, now_ms) for holder in row.holders[:shown_max]],
+            waiters=[self._waiter_message(waiter) for waiter in row.waiters[:shown_max]],
+            switch_id=switch.switch if switch else "",
+            switch_mode=switch.mode.name.lower() if switch else "",
             delayed_until_ms=row.delayed_until_ms,
             holder_count=len(row.holders),
             waiter_count=len(row.waiters),
         )
 
+    def _holder_message(self, row: Lease, holder: Holder, now_ms: int) -> lease_pb2.LeaseHolder:
+        owner = self._machine.session(holder.session)
+        return lease_pb2.LeaseHolder(
+            session_id=holder.session,
+            token=holder.token,
+            granted_ms=holder.granted_ms,
+            deadline_ms=owner.deadline_ms if owner else 0,
+            remaining_ms=max(0, owner.deadline_ms - now_ms) if owner else 0,
+            metadata=holder.metadata,
+            agent=owner.agent if owner else "",
+            host=owner.host if owner else "",
+            killed_by=self._machine.holder_killed_by(row.tenant, row.name, holder),
+        )
 
-def _holder(holder: Holder, owner: Session | None, now_ms: int) -> lease_pb2.LeaseHolder:
-    return lease_pb2.LeaseHolder(
-        session_id=holder.session,
-        token=holder.token,
-        granted_ms=holder.granted_ms,
-        deadline_ms=owner.deadline_ms if owner else 0,
-        remaining_ms=max(0, owner.deadline_ms - now_ms) if owner else 0,
-        metadata=holder.metadata,
-        agent=owner.agent if owner else "",
-        host=owner.host if owner else "",
-    )
+    def _waiter_message(self, waiter: Waiter) -> lease_pb2.LeaseWaiter:
+        owner = self._machine.session(waiter.session)
+        return lease_pb2.LeaseWaiter(
+            session_id=waiter.session,
+            priority=waiter.priority,
+            queued_ms=waiter.queued_ms,
+            deadline_ms=waiter.deadline_ms,
+            agent=owner.agent if owner else "",
+            host=owner.host if owner else "",
+        )
 
 
 def _operator(
@@ -358,7 +386,7 @@ class AcquireCall(WaitingCall[AcquireLease]):
             self._answer(self._lost_error(grant.token))
         elif self._given_up and not grant.already_held:
             self._undo()
-        elif self._proposer.machine.killed_by(self._command.tenant, holder.kill_epoch):
+        elif self._proposer.machine.holder_killed_by(self._command.tenant, self._command.name, holder):
             self._answer(self._lost_error(grant.token))
         elif grant.already_held and holder.request is not None and holder.request != self._adopted:
             self._adopt(holder, grant)

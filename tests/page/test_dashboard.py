@@ -299,7 +299,7 @@ async def test_a_lease_is_revoked_and_returned(browser: Browser, server: Dashboa
     await acquire(stubs, holder, "ledger", request_id="first")
     waiting = asyncio.create_task(acquire(stubs, other, "ledger", request_id="second", wait_ms=60_000, timeout_s=60))
     page = await open_dashboard(browser, server, TOKEN)
-    await expect(page.locator("main")).to_contain_text("1 agent is waiting for the lease default/ledger")
+    await expect(page.locator("li.lease", has_text="default/ledger")).to_contain_text("Waiting: bob")
     await page.get_by_role("button", name="Revoke…").click()
     await expect(page.get_by_role("dialog")).to_contain_text("The queue has 1 agent. The first in the queue gets")
     await confirm(page, "Revoke", "it hangs")

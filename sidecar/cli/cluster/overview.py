@@ -7,7 +7,7 @@ import sys
 from sidecar.cli.approvals import print_approvals
 from sidecar.cli.budgets import print_budgets
 from sidecar.cli.cluster.attention import print_attention
-from sidecar.cli.cluster.totals import print_totals
+from sidecar.cli.cluster.totals import print_leases, print_totals
 from sidecar.cli.terminal import calls, output
 from sidecar.cli.terminal.failures import REFUSED
 from sidecar.cli.terminal.stubs import overview_pb2
@@ -79,12 +79,7 @@ def _print(target: Target, now: overview_pb2.GetOverviewResponse) -> None:
         via_node = f" with {agent.node_id}" if agent.node_id else ""
         name = display.one_line(f"{agent.tenant}/{agent.agent or '?'} on {agent.host or '?'}")
         output.line(f"lost      {name}{via_node} at {display.wall(agent.wall_ms)}: {how}")
-    for lease in now.waited_for:
-        held = ", ".join(f"{holder.agent or holder.session_id} (token {holder.token})" for holder in lease.holders)
-        waiting = display.pluralize(lease.waiter_count, "agent")
-        output.line(
-            display.one_line(f"waiting   {waiting} for {lease.tenant}/{lease.name}, held by {held or 'nobody'}")
-        )
+    print_leases(target, now)
     print()
     headings = ("node", "state", "version", "clock", "write latency", "disk free", "memory", "started (UTC)")
     target.print_table(headings, map(_node_row, now.nodes))

@@ -1,10 +1,10 @@
-"""The totals of what needs a person, as both forms of ``tenure status`` print them."""
+"""The leases, and the totals of what needs a person, as both forms of ``tenure status`` print them."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 
-from sidecar.cli.terminal import calls, failures, output
+from sidecar.cli.terminal import calls, failures, lease_helpers, output
 from sidecar.cli.terminal.stubs import overview_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
@@ -22,6 +22,7 @@ async def show_totals(target: Target) -> None:
             raise
         output.line("attention not known; try 'tenure status --all'")
         return
+    print_leases(target, now)
     if now.attention:
         print_totals(now)
     elif now.troubled_total:  # A sidecar before release 0.5.0 counts only jobs.
@@ -29,6 +30,17 @@ async def show_totals(target: Target) -> None:
     else:
         return
     output.line(f"next      tenure status --all{target.connection_flags}")
+
+
+def print_leases(target: Target, now: overview_pb2.GetOverviewResponse) -> None:
+    # A sidecar before release 0.5.0 sends only the leases that have waiters.
+    for lease in now.leases or now.waited_for:
+        output.line(f"lease     {lease_helpers.summarize(lease)}")
+    if now.more_leases:
+        output.line(f"          and more: tenure lease ls --all-tenants{target.connection_flags}")
+    elif queued := next((each for each in now.leases if each.waiter_count), None):
+        command = lease_helpers.format_command(target, "get", queued.tenant, queued.name)
+        output.line(f"          to see who waits: {command}")
 
 
 def print_totals(now: overview_pb2.GetOverviewResponse) -> None:

@@ -8,7 +8,8 @@ from typing import Annotated, Any
 from sidecar.cli.approval_facts import fact_lines
 from sidecar.cli.jobs import later_effects, review
 from sidecar.cli.jobs.timeline import effect_list_lines, failed_call_lines, timeline_lines
-from sidecar.cli.terminal import calls, job_helpers, output, sidecar_clock
+from sidecar.cli.leases import show_lease
+from sidecar.cli.terminal import calls, job_helpers, lease_helpers, output, sidecar_clock
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument
 from sidecar.cli.terminal.failures import UsageError
@@ -52,9 +53,15 @@ async def explain(
         ),
     ] = "",
 ) -> None:
-    """Explain an occurrence: who ran it, what happened and its outcome, or why it did not run and what to do."""
+    """Explain an occurrence: who ran it, what happened and its outcome, or why it did not run and what to do.
+
+    For the name of a leader or another lease, show who holds it and who waits.
+    """
     tenant, name = job_helpers.split_name(target, job)
     async with target.channel() as channel:
+        if not time and await lease_helpers.is_only_lease(target, channel, tenant, name):
+            await show_lease(target, channel, tenant, name)
+            return
         due_ms = 0
         if time:
             # Unlike GetJob, this also works for the history and the holds of a deleted job.

@@ -1,4 +1,4 @@
-"""Connects a worker to a cluster that may still be starting."""
+"""Connects a worker or a lock to a cluster that may still be starting."""
 
 from __future__ import annotations
 

@@ -14,10 +14,13 @@ import os
 import shutil
 import signal
 import sys
+from collections.abc import Awaitable
+from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Annotated, NoReturn
 
 from tenure._commands.child import GuardedChild, NotStarted
 
+from sidecar.cli.programs.lease_wait import LeaseWait
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
 from sidecar.cli.terminal.failures import USAGE, CliError
@@ -28,7 +31,6 @@ from sidecar.cli.terminal.target import Target
 if TYPE_CHECKING:
     import tenure
     from tenure import Lease
-    from tenure.lease import LeaseContext
 
 log = logging.getLogger("tenure")
 
@@ -42,6 +44,10 @@ HELP = f"""Run a command while holding a lease, so that only one replica runs it
 
 The command receives TENURE_FENCING_TOKEN and TENURE_LEASE in its environment. \
 If the lease is about to be lost, the command gets SIGTERM, then SIGKILL before another holder can acquire it.
+
+--wait also covers a sidecar that starts late, an outage, and a pause, drain or kill of NAME, its tenant or the fleet. \
+A kill of the lease, its tenant or the fleet ends a running command at once. \
+To campaign again after a lost lease, have a supervisor restart 'tenure lock'.
 
 The lease is held until the command and all its descendants have exited, in any session or process group. \
 Processes that outlive the command get SIGTERM, and SIGKILL 3 s later. --keep-background leaves them running.
@@ -95,15 +101,24 @@ async def lock(
     with Signals(FORWARDED_SIGNALS) as signals:
         import tenure
 
-        with target.notice_if_slow(target.address, CONNECT_S):
-            client = await tenure.connect(
+        def connect() -> Awaitable[tenure.Client]:
+            return tenure.connect(
                 target.address, tenant=target.tenant, credentials=target.credentials(),
-                agent=f"lock {command[0]}"[:128], ttl_ms=round(ttl * 1_000), timeout=target.timeout,
+                agent=f"lock-{os.getpid()} {command[0]}"[:128], ttl_ms=round(ttl * 1_000), timeout=target.timeout,
                 connect_timeout=CONNECT_S, cancel_margin_ms=int(min(grace + KILL_MARGIN_S, ttl / 2) * 1_000),
             )  # fmt: skip
+
+        context: AbstractAsyncContextManager[Lease]
+        if wait:
+            waiting = LeaseWait(target, name, wait)
+            client = await waiting.connect(connect)
+            context = waiting.hold(client, capacity=capacity, priority=priority)
+        else:
+            with target.notice_if_slow(target.address, CONNECT_S):
+                client = await connect()
+            context = client.lease(name, capacity=capacity, priority=priority)
         async with client:
             under = LeasedCommand(target, signals, [program, *command[1:]], stop_wait, keep_background=keep_background)
-            context = client.lease(name, wait=wait, capacity=capacity, priority=priority)
             status = await run_under_lease(context, under, wait)
     sys.exit(status)
 
@@ -118,7 +133,7 @@ def find(program: str) -> str:
     raise CliError(f"{program}: no such command", reason="NOT_FOUND", status=NOT_FOUND)
 
 
-async def run_under_lease(context: LeaseContext, under: LeasedCommand, wait: float) -> int:
+async def run_under_lease(context: AbstractAsyncContextManager[Lease], under: LeasedCommand, wait: float) -> int:
     from tenure import errors
 
     try:
@@ -126,6 +141,10 @@ async def run_under_lease(context: LeaseContext, under: LeasedCommand, wait: flo
             return await under.run(lease)
     except NotStarted as error:
         raise CliError(f"the command was not started: {error}", reason="NOT_STARTED", status=NOT_EXECUTABLE) from error
+    except errors.SwitchedOff as error:
+        if not wait:
+            raise
+        not_acquired(error, wait)
     except errors.LeaseHeld as error:
         not_acquired(error, wait)
     except errors.LeaseLost as error:
@@ -139,7 +158,7 @@ async def run_under_lease(context: LeaseContext, under: LeasedCommand, wait: flo
         ) from error
 
 
-def not_acquired(error: tenure.LeaseHeld, wait: float) -> NoReturn:
+def not_acquired(error: tenure.TenureError, wait: float) -> NoReturn:
     within = f" within {wait:g} s" if wait else ""
     raise CliError(f"not acquired{within}: {error.message}", reason=error.reason, status=NOT_ACQUIRED) from error
 

@@ -8,7 +8,7 @@ from collections import Counter
 from sidecar.cli.jobs.deletion import count_lines
 from sidecar.cli.switches import kills, reports
 from sidecar.cli.switches.scopes import Scope, build_clear_request, fetch_active, no_switch_error
-from sidecar.cli.terminal import calls, job_groups
+from sidecar.cli.terminal import calls, job_groups, lease_helpers
 from sidecar.cli.terminal.batches import Batch, JobRequest
 from sidecar.cli.terminal.failures import NEXT_STEPS, CliError
 from sidecar.cli.terminal.job_groups import Filters
@@ -35,9 +35,12 @@ async def stop(
     """Set a switch like ``template`` on each selected job. As an emergency stop, this never asks for confirmation."""
     scope, verb = Scope(selection.tenant, selection.name), display.enum(template, "mode")
     arguments = scope.arguments + filters.arguments
-    jobs = await job_groups.find_jobs(target, channel, selection, filters)
+    is_one_name = not selection.is_pattern and not filters
+    is_lease = is_one_name and await lease_helpers.is_only_lease(target, channel, scope.tenant, scope.job)
+    jobs = [] if is_lease else await job_groups.find_jobs(target, channel, selection, filters)
+    selected = [scope.job] if is_lease else [job.name for job in jobs]
     existing = {each.job: each for each in await fetch_active(target, channel, selection.tenant)}
-    items = [_plan(template, job.name, existing.get(job.name)) for job in jobs]
+    items = [_plan(template, name, existing.get(name)) for name in selected]
     batch = Batch(target, channel, selection, verb, items, dry_run)
     replaced = sum(item.job in existing for item in batch.active)
     await _check_capacity(batch, len(batch.active) - replaced)

@@ -23,7 +23,7 @@ from sidecar.cli.switches.scopes import (
     no_switch_error,
     parse_scope,
 )
-from sidecar.cli.terminal import calls, job_groups, job_helpers, output
+from sidecar.cli.terminal import calls, job_groups, job_helpers, lease_helpers, output
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
 from sidecar.cli.terminal.completion import name_completer
@@ -46,7 +46,8 @@ Job = Annotated[
     str,
     Argument(
         "JOB",
-        help="The job (NAME or TENANT/NAME) or a quoted pattern such as 'digest-*'. Or use --tenant or --fleet.",
+        help="The job or leader (NAME or TENANT/NAME), or a quoted pattern of jobs such as 'digest-*'. "
+        "Or use --tenant or --fleet.",
         complete=name_completer("job"),
     ),
 ]
@@ -139,6 +140,9 @@ async def kill(
     their work may still be running. An unreachable agent stops on its own before its session expires, and the command
     prints that deadline.
 
+    A name that no job has selects a leader, or any other lease. Its holders must stop, and nobody acquires it until
+    the switch ends. The command waits until the lease is free, or exits with status 3.
+
     A kill stops the commands of 'tenure worker' and run.command. Other child processes of a handler continue.
 
     'tenure job retry' can continue the cancelled work after the switch has ended. A pattern sets one switch for each
@@ -163,6 +167,9 @@ async def stop(
             output.lines(reports.set_lines(target, scope, response))
         if request.mode != switch_pb2.SWITCH_MODE_KILL:
             calls.print_result(target, response)
+            return
+        if response.switch.of_lease:
+            await kills.await_holders(target, channel, response, wait_s)
             return
         effect = await kills.observe(target, channel, [response.switch], wait_s)
     if target.json:
@@ -194,7 +201,7 @@ async def resume(
     dry_run: DryRun = False,
     yes: Yes = False,
 ) -> None:
-    """Clear the active switch of a job, a tenant or the fleet. Queued work continues.
+    """Clear the active switch of a job, a leader, a tenant or the fleet. Queued work continues.
 
     Skipped occurrences are not caught up. A pattern clears the switch of every job that matches, no matter who set it.
     """
@@ -277,6 +284,9 @@ async def show(target: Target, switch: SwitchId) -> None:
     output.line(f"{line('set')}{format_utc(found.set_wall_ms)} by {format_actor(found)}: {found.reason}")
     by = f" by {display.author(found.end_identity, found.end_actor)}: {found.end_reason}" if found.end_actor else ""
     output.line(f"{line('lasts')}{format_lifetime(found)}{by}")
+    if found.of_lease:
+        output.line(f"{line('holders')}{lease_helpers.format_command(target, 'get', found.tenant, found.job)}")
+        return
     output.line(f"{line('effect')}{display.pluralize(found.suppressed, 'occurrence')} did not run because of it")
     if found.cancelled:
         output.line(f"{line('')}it cancelled {display.pluralize(found.cancelled, 'waiting occurrence')}")

@@ -1,4 +1,4 @@
-"""Wait for the runs that kill switches have interrupted, and report how they ended."""
+"""Wait for the runs and leaders that kill switches have interrupted, and report how they ended."""
 
 from __future__ import annotations
 
@@ -8,8 +8,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from sidecar.cli.switches.runs import fetch_runs
-from sidecar.cli.terminal import calls, job_helpers
-from sidecar.cli.terminal.stubs import Channel, job_pb2, switch_pb2
+from sidecar.cli.terminal import calls, job_helpers, lease_helpers, output
+from sidecar.cli.terminal.failures import UNKNOWN
+from sidecar.cli.terminal.stubs import Channel, job_pb2, lease_pb2, switch_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.files import times
 from sidecar.text import display
@@ -66,6 +67,34 @@ async def observe(
         suspects = [run for run in interrupted if jobs & {"", run.job}]
         effect.unacknowledged = await find_unacknowledged(target, channel, suspects)
     return effect
+
+
+async def await_holders(
+    target: Target, channel: Channel, response: switch_pb2.SetSwitchResponse, wait_s: float | None
+) -> None:
+    """Wait at most ``wait_s`` for the holders of a killed lease to leave, and report those that remain."""
+    key = (response.switch.tenant, response.switch.job)
+
+    async def fetch_holders() -> list[lease_pb2.LeaseHolder]:
+        found = await lease_helpers.get_lease(target, channel, *key)
+        return [each for each in found.lease.holders if each.killed_by]
+
+    holders = await fetch_holders()
+    if holders and wait_s:
+        target.print_notice("  waiting for the lease to be released (Ctrl-C only stops waiting)")
+        until = time.monotonic() + wait_s
+        while holders and time.monotonic() < until:
+            await asyncio.sleep(POLL_S)
+            holders = await fetch_holders()
+    if target.json:
+        target.print(calls.as_dict(response) | {"not_acknowledged": [], "holders": list(map(calls.as_dict, holders))})
+    elif holders:
+        output.line("  not released yet, so the work may still be running on:")
+        output.lines(f"    {lease_helpers.format_replica(each)}" for each in holders)
+    else:
+        output.line("  nobody leads now")
+    if holders and wait_s is not None:
+        raise SystemExit(UNKNOWN)
 
 
 async def fetch_interrupted_runs(

@@ -28,7 +28,7 @@ def format_state(mode: int) -> str:
 def set_lines(target: Target, scope: Scope, response: switch_pb2.SetSwitchResponse) -> list[str]:
     switch, flags = response.switch, target.connection_flags
     until = f", expires in {rounded_duration(switch.remaining_ms)}" if switch.remaining_ms else ""
-    lines = [f"{scope} is {format_state(switch.mode)} (switch {switch.switch_id}{until})"]
+    lines = [f"{format_scope(switch)} is {format_state(switch.mode)} (switch {switch.switch_id}{until})"]
     if response.replaced_switch_id:
         lines.append(f"  it replaced switch {response.replaced_switch_id}")
     lines.append(resume_line(target, scope.arguments))
@@ -54,7 +54,11 @@ def stopped_work_lines(target: Target, scope: Scope, responses: Sequence[switch_
         lines += _retry_lines(target, scope, switches, "to continue that work after the switch has ended")
     elif skipped := sum(each.suppressed for each in switches):
         lines.append(f"  {_count(skipped, 'waiting occurrence', 'was', 'were')} skipped")
-    if switches[0].mode != switch_pb2.SWITCH_MODE_KILL:
+    if switches[0].mode == switch_pb2.SWITCH_MODE_KILL:
+        return lines
+    if switches[0].of_lease:
+        lines.append("  its leader continues, but no standby takes over; 'tenure kill' also stops the leader")
+    else:
         left = sum(each.runs_left for each in switches)
         lines.append(
             f"  {display.pluralize(left, 'run')} in progress will finish" if left else "  no runs are in progress"

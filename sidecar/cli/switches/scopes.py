@@ -58,7 +58,8 @@ def parse_scope(target: Target, job: str, fleet: bool) -> Scope:
 
 
 def format_scope(switch: switch_pb2.Switch) -> str:
-    return str(Scope(switch.tenant, switch.job))
+    scope = Scope(switch.tenant, switch.job)
+    return f"lease {scope.arguments}" if switch.of_lease else str(scope)
 
 
 def build_set_request(

@@ -1,13 +1,13 @@
-""" "Did you mean" suggestions for mistyped job names."""
+""" "Did you mean" suggestions for mistyped names of jobs and leases."""
 
 from __future__ import annotations
 
 import asyncio
 from typing import TYPE_CHECKING
 
-from sidecar.cli.terminal import failures, job_helpers
+from sidecar.cli.terminal import failures, job_helpers, lease_helpers
 from sidecar.cli.terminal.failures import CliError
-from sidecar.cli.terminal.stubs import find_rpc, job_pb2
+from sidecar.cli.terminal.stubs import find_rpc, job_pb2, lease_pb2
 
 if TYPE_CHECKING:
     from sidecar.cli.terminal.target import Target
@@ -34,14 +34,15 @@ def add_suggestions(target: Target, error: Exception, job: object) -> CliError |
         return None
     prefix = f"{tenant}/" if "/" in job else ""
     meant = " or ".join(prefix + each for each in found)
-    return CliError(
-        failure.message, reason=failure.reason, status=failure.status, todo=f"did you mean {meant}? {failure.todo}",
-        facts=failure.facts,
-    )  # fmt: skip
+    todo = f"did you mean {meant}? {failure.todo}"
+    if name in found:
+        command = lease_helpers.format_command(target, "get", tenant, name)
+        todo = f"{name} is a lease, not a job. To see who holds it and who waits:\n{command}"
+    return CliError(failure.message, reason=failure.reason, status=failure.status, todo=todo, facts=failure.facts)
 
 
 async def find_similar_names(target: Target, tenant: str, name: str) -> list[str]:
-    """Return job names similar to ``name``. Search jobs with the same first letter, then the first page of all jobs."""
+    """Return similar names of jobs and leases. Search those with the same first letter, then the first page of all."""
     import difflib
 
     async with target.channel() as channel:
@@ -50,6 +51,9 @@ async def find_similar_names(target: Target, tenant: str, name: str) -> list[str
             response = await find_rpc(channel, request)(request, timeout=target.timeout)
             # The job may have been created since the failed call. Do not suggest the very name that the user typed.
             known = [job.name for job in response.jobs if job.name != name]
+            leases = lease_pb2.ListLeasesRequest(tenant=tenant, prefix=prefix, page_size=CANDIDATES_MAX)
+            listed = await find_rpc(channel, leases)(leases, timeout=target.timeout)
+            known += [lease.name for lease in listed.leases if "/" not in lease.name and lease.name not in known]
             if found := difflib.get_close_matches(name, known, n=SUGGESTIONS_MAX, cutoff=0.7):
                 return found
     return []

@@ -18,6 +18,8 @@ Rules
   * A fencing token is stale if no current holder has it. A token that is larger than any ever granted
     is reported as unknown.
   * While the fleet or the tenant is killed, nothing is granted. The queues are kept, and resume when the kill ends.
+  * A kill of the lease itself does the same. The holders keep their slots, and their fencing tokens are stale while it
+    lasts. Such a token is safe afterwards, because nobody else has had its slot.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from sidecar.core.coordination.commands import AcquireLease, CancelWait, ReleaseLease, TransferLease
+from sidecar.core.coordination.commands import AcquireLease, CancelWait, ReleaseLease, SwitchMode, TransferLease
 from sidecar.core.coordination.requests import Requests
 from sidecar.core.coordination.sessions import Session, Sessions, not_found
 from sidecar.core.coordination.switches import Switches
@@ -57,6 +59,7 @@ from sidecar.core.kernel.snapshot import Saved, Table, Value
 
 # The longest retry delay to suggest for a held lease. It is short because the holder may release at any moment.
 HELD_RETRY_DELAY_MAX_MS = 1_000
+_HOLD_ENDS = (Kind.LEASE_RELEASED, Kind.LEASE_EXPIRED)
 
 
 class Holder(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
@@ -181,7 +184,7 @@ class Leases(Part):
         session = self._sessions.find(command.tenant, command.session)
         if isinstance(session, Rejected):
             return session
-        if killed := self._switches.check_kill(command.tenant):
+        if killed := self._check_kill((command.tenant, command.name)):
             return killed
         key = (command.tenant, command.name)
         lease = self.table.get(key)
@@ -303,7 +306,7 @@ class Leases(Part):
             return holder
         # A transfer grants the lease to the target, and nothing is granted during a kill. The transfer is also rejected
         # if a past kill has made the holder's fencing token stale.
-        if killed := self._switches.check_kill(command.tenant):
+        if killed := self._check_kill((command.tenant, command.name)):
             return killed
         if self._killed_by(self.table[key], holder):
             return self._token_stale(key, command.token)
@@ -368,7 +371,7 @@ class Leases(Part):
         waiter = self.waiters[wait]
         self._remove_waiter(key, waiter)
         self._emit_wait_ended(key, waiter, "timeout")
-        refusal = self._switches.check_kill(key[0]) or self._held_refusal(self.table[key])
+        refusal = self._check_kill(key) or self._held_refusal(self.table[key])
         self._requests.amend(waiter.request, refusal)
         self._drop_if_unused(key)
 
@@ -385,6 +388,11 @@ class Leases(Part):
         for key in sorted(self._queues):
             if tenant in ("", key[0]):
                 self._grant_free_slots(key)
+
+    def resume_lease(self, key: LeaseKey) -> None:
+        """Resume granting one lease after the switch of its name has ended."""
+        if key in self._queues:
+            self._grant_free_slots(key)
 
     def _wait_due_ms(self, wait: WaiterKey) -> int | None:
         waiter = self.waiters.get(wait)
@@ -471,7 +479,30 @@ class Leases(Part):
         return (("current_token", str(newest.token)), ("holder", newest.session))
 
     def _killed_by(self, lease: Lease, holder: Holder) -> str:
-        return self._switches.killed_by(lease.tenant, holder.kill_epoch)
+        return self.killed_by((lease.tenant, lease.name), holder)
+
+    # ---- switches ------------------------------------------------------------------------------------------------
+
+    def killed_by(self, key: LeaseKey, holder: Holder) -> str:
+        """Return the id of the kill that makes a holder's fencing token stale, or "" if there is none."""
+        own = self._switches.of_lease(*key)
+        if own is not None and own.mode is SwitchMode.KILL:
+            return own.switch
+        return self._switches.killed_by(key[0], holder.kill_epoch)
+
+    def _check_kill(self, key: LeaseKey) -> Rejected | None:
+        return self._switches.check_kill(key[0], key[1] if self._switches.of_lease(*key) else "")
+
+    def accepts_switch(self, key: LeaseKey) -> bool:
+        """Return whether a name is known as a lease, so that a switch for it is no typing error."""
+        if not self._context.has(Feature.LEASE_SWITCHES):
+            return False
+        if key in self.table or self._switches.of_lease(*key) is not None:
+            return True
+        # A leader that keeps failing has no row between its terms, and an operator must be able to stop it.
+        history = self._context.history
+        recent = history.events_from(history.first_revision(), self._context.limits.events_max)
+        return any(each.subject == key[1] and each.tenant == key[0] and each.kind in _HOLD_ENDS for each in recent)
 
     # ---- grants --------------------------------------------------------------------------------------------------
 
@@ -528,11 +559,11 @@ class Leases(Part):
         self._drop_if_unused(key)
 
     def _first_eligible(self, key: LeaseKey) -> tuple[Waiter, Session] | None:
-        """Return the first waiter that may be granted a slot, with its session. Return None while the tenant is killed.
+        """Return the first waiter that may be granted a slot, with its session. Return None during a kill.
 
         Skip a waiter if its session or its wait expires at the current timestamp, or if its session holds a slot.
         """
-        if self._switches.check_kill(key[0]) is not None:
+        if self._check_kill(key) is not None:
             return None
         now_ms = self._context.now_ms
         for entry in self._queues.get(key, ()):

@@ -85,6 +85,8 @@ class Switch(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     # The number of waiting occurrences that a kill ended when it was set.
     cancelled: Annotated[int, Since(Feature.ACCEPTED_WORK)] = 0
     end_identity: Annotated[str, Since(Feature.AUTHORS)] = ""  # authenticated, unlike ``end_actor``
+    # ``job`` names a lease, because no job had that name when the switch was set.
+    of_lease: Annotated[bool, Since(Feature.LEASE_SWITCHES)] = False
 
     def describe_setter(self, level: int) -> str:
         """Name the switch's author in a rejection."""
@@ -158,7 +160,7 @@ class Switches(Part):
 
     # ---- commands ------------------------------------------------------------------------------------------------
 
-    def set(self, command: SetSwitch, runs_at_set: int) -> SwitchIsSet | Rejected:
+    def set(self, command: SetSwitch, runs_at_set: int, *, of_lease: bool = False) -> SwitchIsSet | Rejected:
         """Set a switch. ``runs_at_set`` is the number of active runs in its scope; the caller must interrupt them."""
         context = self._context
         before = self.of_scope(command.tenant, command.job)
@@ -184,6 +186,7 @@ class Switches(Part):
             runs_at_set=runs_at_set,
             identity=context.by.identity if context.by else "",
             role=context.by.sets_as if context.by else Role.NOBODY,
+            of_lease=of_lease or (before is not None and before.of_lease),
         )
         self.table[row.switch] = row
         self._numbers.append(_number(row.switch))
@@ -281,6 +284,11 @@ class Switches(Part):
     def of_scope(self, tenant: str, job: str) -> Switch | None:
         switch = self._active.get(tenant, {}).get(job)
         return None if switch is None else self.table[switch]
+
+    def of_lease(self, tenant: str, name: str) -> Switch | None:
+        """Return a lease's own switch. The switch of a job does not cover a lease with the same name."""
+        row = self.of_scope(tenant, name)
+        return row if row is not None and row.of_lease else None
 
     def effective(self, tenant: str, job: str) -> Switch | None:
         """Return the strongest active switch over a job. The widest scope wins a tie."""
@@ -488,7 +496,8 @@ class Switches(Part):
 
 def switched_off(row: Switch, level: int) -> Rejected:
     """Build the rejection for a command that an active switch forbids."""
-    whole = {"fleet": "the whole fleet", "tenant": f"tenant {row.tenant}", "job": f"job {row.job}"}[row.scope]
+    named = f"{'lease' if row.of_lease else 'job'} {row.job}"
+    whole = {"fleet": "the whole fleet", "tenant": f"tenant {row.tenant}", "job": named}[row.scope]
     return reject(
         Reason.SWITCHED_OFF,
         f"{whole} is {WORDS[row.mode]} by switch {row.switch} of {row.describe_setter(level)}: {row.reason}",

@@ -36,6 +36,7 @@ import msgspec
 from msgspec.structs import replace
 
 from sidecar.core.coordination.commands import SetSwitch
+from sidecar.core.coordination.leases import Leases
 from sidecar.core.coordination.tenants import Tenants, Usage
 from sidecar.core.jobs import protection
 from sidecar.core.jobs.commands import ApplyJobs, DeleteJob, JobDefinition, RollbackJob, Settlement, SetTzdata
@@ -467,12 +468,13 @@ class Jobs(Part):
         return protection.check_action(job.name, job.spec, "delete it", by) or job
 
     def check_switch(self, command: SetSwitch, by: Author | None) -> Rejected | None:
-        """Return a rejection if the switch is for a job that does not exist, or that the caller may not stop."""
+        """Return a rejection if the switch is names no job or lease, or a job that the caller may not stop."""
         if not command.job:
             return None
         job = self.table.get((command.tenant, command.job))
         if job is None:
-            return job_not_found(command.job)
+            is_lease = self._context.part(Leases).accepts_switch((command.tenant, command.job))
+            return None if is_lease else job_not_found(command.job)
         return protection.check_action(job.name, job.spec, f"{command.mode.name.lower()} it", by)
 
     def delete(self, job: Job) -> None:

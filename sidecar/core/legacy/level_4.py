@@ -13,6 +13,7 @@ Features that level 4 lacks
   * JOURNAL: the step store has no pages, and no attempt is restarted at no cost.
   * KEY_WORDS: only its whole key finds a trigger. That stays so for these occurrences after the upgrade.
   * LATE_OUTCOMES: a record whose session has ended takes no report. That stays so for these records after the upgrade.
+  * LEASE_SWITCHES: a switch with a name needs a job, so a single lease cannot be stopped.
   * LOST_ANSWERS: effects have no argument digests and no ``after_loss``, and there is no hold of a whole path. After an
     eviction, later attempts must reach all effects, even those with a key that finished before the first step.
   * OUTAGES: a deferral for a provider's failure is like any other.

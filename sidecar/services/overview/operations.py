@@ -47,6 +47,7 @@ HOLDS_STEP = 500
 SHOWN_MAX, PAGE_MAX = 200, 500
 QUEUES_MAX, HOLDERS_MAX, LOST_MAX = 5, 3, 10
 RECENT_MAX = 12
+LEASES_MAX = 10
 COSTLIEST_MAX = 10
 SEARCH_BYTES_MAX = 256
 # The number of cached responses. Each can take about 300 kB.
@@ -188,6 +189,7 @@ class Overviews(Resource):
         budget_views.hide_targets(budgets)
         shared = [each for each in self._machine.shared_limits(None) if each[0].tenant in (FLEET, *tenants)]
         approvals = islice(self._machine.approvals(tenants), SHOWN_MAX)
+        leases = self._leases.select_notable(tenants, LEASES_MAX + 1)
         return overview_pb2.GetOverviewResponse(
             troubled=[self._summary(health) for health in troubled[: 0 if request.omit_troubled else SHOWN_MAX]],
             troubled_total=len(troubled),
@@ -207,6 +209,8 @@ class Overviews(Resource):
                 self._leases.lease_message(row, HOLDERS_MAX)
                 for row in self._machine.longest_queues(tenants, QUEUES_MAX)
             ],
+            leases=[self._leases.lease_message(row, HOLDERS_MAX) for row in leases[:LEASES_MAX]],
+            more_leases=len(leases) > LEASES_MAX,
             lost=self._agent_history.last_lost(tenants, LOST_MAX),
             postponed=[self._summary(health) for health in postponed[:SHOWN_MAX]],
             postponed_total=len(postponed),

@@ -147,5 +147,5 @@ def build_lease_killed(name: str, token: int) -> session_pb2.LeaseLost:
 
 
 def is_killed(machine: Machine, lease: Lease, token: int) -> bool:
-    epochs = (holder.kill_epoch for holder in lease.holders if holder.token == token)
-    return any(machine.killed_by(lease.tenant, epoch) for epoch in epochs)
+    holders = (holder for holder in lease.holders if holder.token == token)
+    return any(machine.holder_killed_by(lease.tenant, lease.name, holder) for holder in holders)

@@ -319,6 +319,7 @@ class Views:
             suppressed=row.suppressed,
             cancelled=row.cancelled,
             runs_left=self._runs_left(row) if counted else 0,
+            of_lease=row.of_lease and self._machine.job(row.tenant, row.job) is None,
             identity=row.identity,
         )
 

@@ -1,7 +1,7 @@
 // Operator actions on jobs, leases and the cluster. Each action shows a preview first, and most offer an undo.
 
 import { call, canAct, listAll } from './api.js'
-import { button, checkbox, choice, confirmAction, field, showNotice } from './dialog.js'
+import { button, checkbox, choice, confirmAction, field, showNotice, warning } from './dialog.js'
 import { differences } from './differences.js'
 import { author, h, occurrenceUrl, pluralize } from './dom.js'
 import { retry } from './retry.js'
@@ -49,7 +49,7 @@ export async function stop(job, reload) {
       const now = job && (await call('JobService.GetJob', { tenant: job.tenant, name: job.name })).job
       return [`${pluralize(now ? now.running ?? 0 : await countTenantRuns(tenant), 'active run')} will ${mode === 'KILL' ? 'be interrupted' : 'continue'}.`,
         `${now ? `The queue has ${pluralize(now.pending ?? 0, 'occurrence')}. ` : ''}${describeQueuedWork(mode, status)}`,
-        job && await nextDue(job),
+        job ? await nextDue(job) : mode === 'KILL' ? 'Leaders stop too, and no lease is granted.' : 'Leaders continue, but no standby takes over.',
         'Recurring occurrences that become due in the meantime are skipped, and you can backfill them later. New triggers are rejected.']
     },
     perform: async (by, { tenant = job?.tenant, mode }) => {
@@ -73,7 +73,9 @@ export function resume(each, reload) {
     question: `Resume ${what}?`, submitLabel: 'Resume', outcomeText: `Resumed ${what}.`, reload,
     preview: async () => {
       const now = (await call('SwitchService.GetSwitch', { tenant: each.tenant, switchId: each.switchId })).switch
-      return [`It was stopped by ${author(now.identity, now.actor)} ${now.reason ? `with the reason “${now.reason}”` : 'without giving a reason'}.`,
+      const stoppedBy = `It was stopped by ${author(now.identity, now.actor)} ${now.reason ? `with the reason “${now.reason}”` : 'without giving a reason'}.`
+      if (now.ofLease) return [stoppedBy, 'Its replicas can elect a leader again.']
+      return [stoppedBy,
         `${pluralize(Number(now.suppressed ?? 0), 'occurrence')} skipped so far. Resuming does not run skipped occurrences.`,
         Number(now.cancelled) > 0 && `The kill cancelled ${pluralize(Number(now.cancelled), 'queued occurrence')}. Resuming does not run cancelled work, but you can then retry it.`,
         now.mode !== 'SWITCH_MODE_KILL' && 'Work that is still queued will start.', each.job && await nextDue({ tenant: each.tenant, name: each.job })]
@@ -190,6 +192,24 @@ export function backfill(job, reload, row) {
     perform: async (by, values) => {
       const { due = [] } = await call('JobService.BackfillJob', { ...by, ...request(values) })
       return ['Undo', undo => cancelOccurrences(job, onlyCreated(due), undo)]
+    },
+  })
+}
+
+export function killLease(lease, reload) {
+  const { tenant, name } = lease
+  confirmAction({
+    question: `Kill ${fullName(lease)}?`, submitLabel: 'Kill', outcomeText: `${fullName(lease)} is killed.`, reload, needsReason: false,
+    preview: async () => {
+      const { holders = [] } = (await call('LeaseService.GetLease', { tenant, name })).lease
+      const { jobs = [] } = await call('JobService.ListJobs', { tenant, prefix: name, pageSize: 1 })
+      const who = holders.length === 1 ? `${holders[0].agent || holders[0].sessionId} on ${holders[0].host || 'an unknown host'}` : pluralize(holders.length, 'holder')
+      if (jobs[0]?.name === name) return [warning('a job has the same name. This kills that job and cancels its queued work. A leader function stops too, but other holders keep the lease.')]
+      return [`${who} will be asked to stop.`, 'Nobody leads until you resume. To let a standby take over, use Revoke instead.']
+    },
+    perform: async by => {
+      const set = await call('SwitchService.SetSwitch', { ...by, scope: 'SWITCH_SCOPE_JOB', tenant, job: name, mode: 'SWITCH_MODE_KILL' })
+      return ['Resume', undo => call('SwitchService.ClearSwitch', { ...undo, tenant, switchId: set.switch.switchId })]
     },
   })
 }

@@ -1,15 +1,15 @@
 // The overview's sections on agents and on the health of the nodes.
 
-import { revokeLease, transferLeadership } from './actions.js'
+import { transferLeadership } from './actions.js'
 import { canAct } from './api.js'
 import { button } from './dialog.js'
-import { h, pluralize, state, table } from './dom.js'
+import { h, state, table } from './dom.js'
 import { duration, now as clock, renderTime } from './units.js'
 
 // Count the lost agents by which a tenant is below its peak. One that stopped gracefully, as in a deploy, is not lost.
 export const countMissingAgents = ({ agents = 0, agentsMost = 0, agentsLost = 0 }) => Math.max(0, Math.min(agentsLost, agentsMost - agents))
 
-export function teams({ teams: all = [], lost = [], waitedFor = [] }, reload) {
+export function teams({ teams: all = [], lost = [] }) {
   const most = `Peak in ${duration(clock() - Number(all[0]?.sinceWallMs ?? 0))}`
   const rows = all.map(team => {
     const agents = Number(team.agents ?? 0)
@@ -19,13 +19,7 @@ export function teams({ teams: all = [], lost = [], waitedFor = [] }, reload) {
     table([['Tenant'], ['Agents'], [most], ['Lost'], ['Free slots'], ['Runs']], rows, 'numbers'),
     lost.length > 0 && h('p', { class: 'soft' }, 'Recently lost: ', lost.slice(0, 3).map(({ wallMs, tenant, agent, host, nodeId, silent }, index) =>
       [index > 0 && '; ', `${tenant}/${agent || 'unnamed agent'} on ${host || 'an unknown host'}${nodeId ? ` at ${nodeId}` : ''} `, renderTime(wallMs), silent ? ', it or its sidecar stopped responding' : ', connection lost']), '.'),
-    waitedFor.map(lease => h('p', { class: 'pages' }, `${pluralize(lease.waiterCount, 'agent')} ${lease.waiterCount === 1 ? 'is' : 'are'} waiting for the lease `, h('b', null, `${lease.tenant}/${lease.name}`), '. ', holders(lease, reload))),
   ]
-}
-
-export function holders(lease, reload) {
-  return (lease.holders ?? []).map(holder => [`${holder.agent || holder.sessionId} on ${holder.host || 'an unknown host'} holds it. `,
-    canAct() && button('Revoke…', () => revokeLease(lease, holder, reload), `${lease.tenant}/${lease.name} from ${holder.sessionId}`), ' '])
 }
 
 const formatBytes = bytes => bytes > 5e9 ? `${Math.round(bytes / 1e9)} GB` : `${Math.round(bytes / 1e6)} MB`

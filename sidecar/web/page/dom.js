@@ -59,6 +59,10 @@ export function link(address, text) {
 const jobAddress = job => `#/job/${encodeURIComponent(job.tenant)}/${encodeURIComponent(job.name)}`
 export const occurrenceUrl = row => `#/occurrence/${[row.tenant, row.job, row.dueWallMs, row.sequence ?? 0].map(encodeURIComponent).join('/')}`
 export const jobLink = job => h('a', { class: 'job', href: jobAddress(job) }, h('i', null, `${job.tenant}/`), job.name)
+export const leaseUrl = name => `#/leases/${encodeURIComponent(name)}`
+export const leaseLink = lease => h('a', { class: 'job', href: leaseUrl(lease.name) }, h('i', null, `${lease.tenant}/`), lease.name)
+
+export const SWITCH_STATES = { KILL: 'Killed', PAUSE: 'Paused', DRAIN: 'Draining' }
 
 export const section = (title, beside, ...content) => h('section', { 'data-key': title }, h('div', { class: 'head' }, h('h2', null, title), beside), ...content)
 

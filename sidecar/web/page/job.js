@@ -6,7 +6,7 @@ import { approvals } from './approvals.js'
 import { runbookLink } from './attention.js'
 import { button } from './dialog.js'
 import { differences } from './differences.js'
-import { author, condition, facts, h, link, occurrenceUrl, outcome, pluralize, recent, section, state } from './dom.js'
+import { author, condition, facts, h, leaseUrl, link, occurrenceUrl, outcome, pluralize, recent, section, state } from './dom.js'
 import { doubtCount } from './occurrence/doubts.js'
 import { dueTime, listUrl, nameOccurrence, summarize } from './occurrence/list.js'
 import { retry } from './retry.js'
@@ -14,6 +14,19 @@ import { cost, duration, now, renderTime, renderTimes, unconfirmed } from './uni
 import { prepareValue } from './values.js'
 
 export async function load(tenant, name) {
+  try {
+    return await loadJob(tenant, name)
+  } catch (error) {
+    // The audit log does not say whether a switch was for a job or a lease, so its links can lead here with either.
+    if (error.status === 404) {
+      const { leases = [] } = await call('LeaseService.ListLeases', { tenant, prefix: name, pageSize: 1 })
+      if (leases[0]?.name === name) location.replace(leaseUrl(name))
+    }
+    throw error
+  }
+}
+
+async function loadJob(tenant, name) {
   const of = { tenant, name }
   const [{ job }, { occurrences = [], nextPageToken: hasOlder }, { revisions = [] }, runs, upcoming, overview, pending, held] = await Promise.all([
     call('JobService.GetJob', of),

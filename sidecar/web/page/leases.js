@@ -1,23 +1,66 @@
-// The leases view: each lease with its holders and its number of waiters.
+// The leases view, and the overview's section on leases: who leads, who waits, and what a switch has stopped.
 
-import { call } from './api.js'
-import { holders } from './cluster.js'
-import { h, table } from './dom.js'
+import { killLease, resume, revokeLease } from './actions.js'
+import { call, canAct } from './api.js'
+import { button } from './dialog.js'
+import { h, leaseLink, leaseUrl, section, state, SWITCH_STATES } from './dom.js'
 
-const filter = { prefix: '', pageToken: '' }
+let page = { prefix: '', token: '' }
 
-export const load = () => call('LeaseService.ListLeases', { ...filter, consistency: 'CONSISTENCY_LOCAL' })
+export async function load(prefix = '') {
+  if (page.prefix !== prefix) page = { prefix, token: '' }
+  return call('LeaseService.ListLeases', { prefix, pageToken: page.token, consistency: 'CONSISTENCY_LOCAL' })
+}
 
-export function show({ leases = [], nextPageToken }, reload) {
+export function show({ leases = [], nextPageToken }, reload, prefix = '') {
   document.title = 'Leases · Tenure'
-  const choose = change => { Object.assign(filter, { pageToken: '' }, change); reload() }
-  const search = h('input', { id: 'search', type: 'search', placeholder: 'Filter by name prefix', 'aria-label': 'Filter by name prefix', value: filter.prefix,
-    maxlength: 100, onchange: event => choose({ prefix: event.target.value }) })
-  const rows = leases.map(lease => [h('b', null, `${lease.tenant}/${lease.name}`), lease.holders?.length ? holders(lease, reload) : 'No holder', lease.waiterCount ?? 0])
+  const turnTo = token => { page.token = token; reload() }
+  const search = h('input', { id: 'search', type: 'search', placeholder: 'Filter by name prefix', 'aria-label': 'Filter by name prefix', value: prefix,
+    maxlength: 100, onchange: event => location.assign(leaseUrl(event.target.value)) })
   return [
-    h('p', null, h('a', { href: '#/' }, 'All jobs')),
     h('div', { class: 'head' }, h('h1', { tabindex: -1 }, 'Leases'), search),
-    rows.length ? table([['Lease'], ['Holder'], ['Waiters']], rows) : h('p', { class: 'soft' }, 'No leases found.'),
-    nextPageToken && h('p', { class: 'pages' }, h('button', { type: 'button', onclick: () => choose({ pageToken: nextPageToken }) }, 'Next page')),
+    leases.length ? leaseList(leases, reload)
+      : h('p', { class: 'soft pages' }, 'No leases found. A lease is listed while an agent leads or waits, as with ', h('code', null, '@agent.leader'), ' or ', h('code', null, 'tenure lock'), '.'),
+    h('p', { class: 'pages tools' }, page.token && button('First page', () => turnTo('')), nextPageToken && button('Next page', () => turnTo(nextPageToken))),
   ]
+}
+
+export const leaseSection = ({ leases, moreLeases }, reload) =>
+  section('Leaders and leases', h('a', { href: '#/leases' }, moreLeases ? 'More leases' : 'All leases'), leaseList(leases, reload))
+
+const leaseList = (leases, reload) => h('ul', null, leases.map(lease => leaseRow(lease, reload)))
+
+// The session tells apart the replicas that share a name and a host.
+const replica = each => [h('b', null, each.agent || 'an unnamed agent'), ` on ${each.host || 'an unknown host'} `,
+  h('span', { class: 'soft' }, `session ${each.sessionId}`, each.token && `, fencing token ${each.token}`, each.metadata && [', ', h('q', null, each.metadata)])]
+
+const unlisted = (total, listed, what) => total > listed.length && h('p', { class: 'soft' }, `and ${(total - listed.length).toLocaleString('en')} more ${what}`)
+
+function leaseRow(lease, reload) {
+  const { holders = [], waiters = [] } = lease
+  const subject = `${lease.tenant}/${lease.name}`
+  const isActive = holders.some(each => !each.killedBy)
+  const role = lease.capacity > 1 ? 'Holder' : 'Leader'
+  return h('li', { class: 'need lease', 'data-key': subject },
+    h('div', null, lease.switchId ? state('stopped', SWITCH_STATES[lease.switchMode.toUpperCase()]) : isActive ? state('fine', 'Active') : state('late', 'Vacant')),
+    h('div', null, leaseLink(lease)),
+    h('div', null,
+      !isActive && h('p', null, lease.switchId ? `Nobody leads until switch ${lease.switchId} ends.` : 'Nobody leads.'),
+      holders.map(each => h('p', null, `${each.killedBy ? 'Stopping' : role}: `, replica(each))),
+      unlisted(lease.holderCount, holders, 'holding'),
+      waiters.map(each => h('p', { class: 'soft' }, 'Waiting: ', replica(each))),
+      unlisted(lease.waiterCount, waiters, 'waiting')),
+    h('div', { class: 'acts' }, canAct() && [
+      lease.switchId && button('Resume…', () => resumeLease(lease, reload), `the lease ${subject}`),
+      lease.switchMode !== 'kill' && canHaveSwitch(lease.name) && button('Kill…', () => killLease(lease, reload), `the lease ${subject}`),
+      holders.map(each => button(holders.length > 1 ? `Revoke ${each.sessionId}…` : 'Revoke…', () => revokeLease(lease, each, reload), `${subject} from ${each.sessionId}`))]))
+}
+
+// A switch takes only a name that a job could have.
+const canHaveSwitch = name => !/\/|\*$/.test(name)
+
+async function resumeLease({ tenant, switchId }, reload) {
+  // A switch that the tenant does not have is the fleet's.
+  const found = await call('SwitchService.GetSwitch', { tenant, switchId }).catch(() => call('SwitchService.GetSwitch', { switchId }))
+  resume(found.switch, reload)
 }

@@ -23,7 +23,7 @@ function route() {
   if (Object.hasOwn(runbook.FILES, page)) return [runbook, page, ...of]
   if (page === 'budgets') return [budgets]
   if (page === 'occurrences') return [occurrences, ...of]
-  if (page === 'leases') return [leases]
+  if (page === 'leases') return [leases, ...of]
   if (page === 'occurrence' && of[2]) return [occurrence, ...of]
   return page === 'job' && of[1] ? [job, ...of] : [overview]
 }

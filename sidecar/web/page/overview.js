@@ -7,7 +7,8 @@ import { attentionList } from './attention.js'
 import { changeList, collectChanges } from './changes.js'
 import { cluster, countMissingAgents, teams } from './cluster.js'
 import { button } from './dialog.js'
-import { author, condition, h, jobLink, link, pluralize, recent, section, state, table } from './dom.js'
+import { author, condition, h, jobLink, leaseLink, link, pluralize, recent, section, state, SWITCH_STATES, table } from './dom.js'
+import { leaseSection } from './leases.js'
 import { now as clock, renderTime } from './units.js'
 import { timeline } from './timeline.js'
 
@@ -30,7 +31,7 @@ export function show(now, reload) {
   const troubled = Number(now.troubledTotal ?? 0), pending = Number(now.approvalsTotal ?? 0)
   const total = (now.teams ?? []).reduce((sum, team) => sum + Number(team.jobs ?? 0), 0)
   const title = !now.status.ready ? 'Tenure is not ready' : troubled ? `${pluralize(troubled, 'job')} ${troubled === 1 ? 'needs' : 'need'} attention`
-    : now.attention?.[0].text ?? (total ? 'All jobs are healthy' : 'No jobs yet')
+    : now.attention?.[0].text ?? (total ? 'All jobs are healthy' : now.leases ? 'Nothing needs attention' : 'No jobs yet')
   document.title = `${now.attention ? `(${troubled || now.attention[0].count}) ` : ''}Tenure`
   const showJobs = async group => {
     Object.assign(filter, { search: '', conditions: [], page: '', group })
@@ -42,15 +43,16 @@ export function show(now, reload) {
   return [
     h('h1', { tabindex: -1 }, title),
     summary(now, title),
-    !total && h('p', { class: 'soft' }, 'Define a job in a file and run ', h('code', null, 'tenure job apply -f jobs.yaml'), '.'),
+    !total && !now.leases && h('p', { class: 'soft' }, 'Define a job in a file and run ', h('code', null, 'tenure job apply -f jobs.yaml'), '.'),
     attentionList(now, showJobs, reload),
     pending > 0 && approvals(now.approvals, pending, reload),
     now.postponed?.length > 0 && deferredList(now.postponed, now.postponedTotal, reload),
     now.switches?.length > 0 && switchList(now.switches, now.switchesTotal, reload),
+    now.leases && leaseSection(now, reload),
     lately && section('Last three hours', h('span', { class: 'soft' }, 'all occurrences still in job histories'), lately),
     h('div', { class: 'columns three' },
       section('Recent changes', null, changeList(recentChanges)),
-      section('Agents', h('a', { href: '#/leases' }, 'All leases'), teams(now, reload)),
+      section('Agents', null, teams(now)),
       section('Cluster', null, cluster(now, reload))),
     total > 0 && jobs(now, reload),
   ]
@@ -90,10 +92,10 @@ function deferredList(jobs, total, reload) {
 
 function switchList(switches, total, reload) {
   const rows = switches.map(each => h('li', { class: 'need' },
-    h('div', null, state('stopped', { KILL: 'Killed', PAUSE: 'Paused', DRAIN: 'Draining' }[each.mode.replace('SWITCH_MODE_', '')]), h('div', { class: 'soft' }, renderTime(each.setWallMs))),
-    h('div', null, each.job ? jobLink({ tenant: each.tenant, name: each.job }) : h('b', null, each.tenant ? `all jobs of ${each.tenant}` : 'the whole fleet'), h('div', { class: 'soft' }, 'by ', author(each.identity, each.actor))),
+    h('div', null, state('stopped', SWITCH_STATES[each.mode.replace('SWITCH_MODE_', '')]), h('div', { class: 'soft' }, renderTime(each.setWallMs))),
+    h('div', null, each.job ? (each.ofLease ? leaseLink : jobLink)({ tenant: each.tenant, name: each.job }) : h('b', null, each.tenant ? `all jobs of ${each.tenant}` : 'the whole fleet'), h('div', { class: 'soft' }, 'by ', author(each.identity, each.actor))),
     h('div', null, h('p', null, each.reason ? h('q', null, each.reason) : 'No reason was given.'),
-      h('p', { class: 'soft' }, `${pluralize(Number(each.suppressed ?? 0), 'occurrence')} skipped so far. `, Number(each.cancelled) > 0 && `${pluralize(Number(each.cancelled), 'queued occurrence')} cancelled. `, Number(each.remainingMs) ? ['The switch expires ', renderTime(clock() + Number(each.remainingMs)), '.'] : 'The switch stays active until someone resumes.')),
+      h('p', { class: 'soft' }, !each.ofLease && `${pluralize(Number(each.suppressed ?? 0), 'occurrence')} skipped so far. `, Number(each.cancelled) > 0 && `${pluralize(Number(each.cancelled), 'queued occurrence')} cancelled. `, Number(each.remainingMs) ? ['The switch expires ', renderTime(clock() + Number(each.remainingMs)), '.'] : 'The switch stays active until someone resumes.')),
     h('div', { class: 'acts' }, canAct() && button('Resume…', () => resume(each, reload), `switch ${each.switchId}`))))
   return section('Stopped by a switch', null, foldedList(rows, total))
 }

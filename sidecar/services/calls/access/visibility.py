@@ -100,9 +100,9 @@ _TABLE: Mapping[Visibility, str] = {
         JobRevision actor identity reason
         JobSpec owner runbook_url description labels expected_by limits budget
         JobSummary tenant name owner runbook_url otherwise schedule_text switch_id
-        Lease tenant name
-        LeaseHolder session_id metadata agent host
-        LeaseWaiter session_id
+        Lease tenant name switch_id switch_mode
+        LeaseHolder session_id metadata agent host killed_by
+        LeaseWaiter session_id agent host
         Limit tenant name held_by held_identity actor reason source trusted_tenants
         LimitUse limit tenant
         ListApprovalsResponse next_page_token

@@ -108,6 +108,7 @@ class LeaseHolder(_message.Message):
     METADATA_FIELD_NUMBER: _builtins.int
     AGENT_FIELD_NUMBER: _builtins.int
     HOST_FIELD_NUMBER: _builtins.int
+    KILLED_BY_FIELD_NUMBER: _builtins.int
     session_id: _builtins.str
     token: _builtins.int
     granted_ms: _builtins.int
@@ -119,6 +120,8 @@ class LeaseHolder(_message.Message):
     metadata: _builtins.str
     agent: _builtins.str
     host: _builtins.str
+    killed_by: _builtins.str
+    """The kill switch that has made the fencing token stale, if any. The holder must stop, and then release the lease."""
     def __init__(
         self,
         *,
@@ -130,10 +133,11 @@ class LeaseHolder(_message.Message):
         metadata: _builtins.str = ...,
         agent: _builtins.str = ...,
         host: _builtins.str = ...,
+        killed_by: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "deadline_ms", b"deadline_ms", "granted_ms", b"granted_ms", "host", b"host", "metadata", b"metadata", "remaining_ms", b"remaining_ms", "session_id", b"session_id", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "deadline_ms", b"deadline_ms", "granted_ms", b"granted_ms", "host", b"host", "killed_by", b"killed_by", "metadata", b"metadata", "remaining_ms", b"remaining_ms", "session_id", b"session_id", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -147,6 +151,8 @@ class LeaseWaiter(_message.Message):
     PRIORITY_FIELD_NUMBER: _builtins.int
     QUEUED_MS_FIELD_NUMBER: _builtins.int
     DEADLINE_MS_FIELD_NUMBER: _builtins.int
+    AGENT_FIELD_NUMBER: _builtins.int
+    HOST_FIELD_NUMBER: _builtins.int
     session_id: _builtins.str
     priority: _builtins.int
     queued_ms: _builtins.int
@@ -154,6 +160,8 @@ class LeaseWaiter(_message.Message):
     of cluster time.
     """
     deadline_ms: _builtins.int
+    agent: _builtins.str
+    host: _builtins.str
     def __init__(
         self,
         *,
@@ -161,10 +169,12 @@ class LeaseWaiter(_message.Message):
         priority: _builtins.int = ...,
         queued_ms: _builtins.int = ...,
         deadline_ms: _builtins.int = ...,
+        agent: _builtins.str = ...,
+        host: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadline_ms", b"deadline_ms", "priority", b"priority", "queued_ms", b"queued_ms", "session_id", b"session_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "deadline_ms", b"deadline_ms", "host", b"host", "priority", b"priority", "queued_ms", b"queued_ms", "session_id", b"session_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -182,6 +192,8 @@ class Lease(_message.Message):
     DELAYED_UNTIL_MS_FIELD_NUMBER: _builtins.int
     HOLDER_COUNT_FIELD_NUMBER: _builtins.int
     WAITER_COUNT_FIELD_NUMBER: _builtins.int
+    SWITCH_ID_FIELD_NUMBER: _builtins.int
+    SWITCH_MODE_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     name: _builtins.str
     capacity: _builtins.int
@@ -194,6 +206,12 @@ class Lease(_message.Message):
     in ListLeases.
     """
     waiter_count: _builtins.int
+    switch_id: _builtins.str
+    """The strongest active switch of the fleet, the tenant or the lease's name, and its mode: pause, drain or kill.
+    Nothing is granted during a kill. The cluster does not enforce the other modes. ObserveLease sends no
+    message if only a switch has changed.
+    """
+    switch_mode: _builtins.str
     @_builtins.property
     def holders(self) -> _containers.RepeatedCompositeFieldContainer[Global___LeaseHolder]: ...
     @_builtins.property
@@ -209,10 +227,12 @@ class Lease(_message.Message):
         delayed_until_ms: _builtins.int = ...,
         holder_count: _builtins.int = ...,
         waiter_count: _builtins.int = ...,
+        switch_id: _builtins.str = ...,
+        switch_mode: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity", "delayed_until_ms", b"delayed_until_ms", "holder_count", b"holder_count", "holders", b"holders", "name", b"name", "tenant", b"tenant", "waiter_count", b"waiter_count", "waiters", b"waiters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity", "delayed_until_ms", b"delayed_until_ms", "holder_count", b"holder_count", "holders", b"holders", "name", b"name", "switch_id", b"switch_id", "switch_mode", b"switch_mode", "tenant", b"tenant", "waiter_count", b"waiter_count", "waiters", b"waiters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -491,7 +511,7 @@ class CheckLeaseResponse(_message.Message):
     holder_session_id: _builtins.str
     remaining_ms: _builtins.int
     killed_by: _builtins.str
-    """The fleet or tenant kill switch that invalidated the fencing token after the token was granted. Empty if no switch
+    """The kill switch that invalidated the fencing token after the token was granted. Empty if no switch
     has invalidated it.
     """
     @_builtins.property

@@ -49,6 +49,7 @@ class LeaseServiceStub:
     """Reports whether a fencing token is current. The read is linearizable."""
     GetLease: _grpc.UnaryUnaryMultiCallable[_lease_pb2.GetLeaseRequest, _lease_pb2.GetLeaseResponse]
     ListLeases: _grpc.UnaryUnaryMultiCallable[_lease_pb2.ListLeasesRequest, _lease_pb2.ListLeasesResponse]
+    """Lists the leases that are in use, or that are stopped by a switch of their own."""
     ObserveLease: _grpc.UnaryStreamMultiCallable[_lease_pb2.ObserveLeaseRequest, _lease_pb2.ObserveLeaseResponse]
     """Streams the current state of a lease, and then each change. Changes in quick succession may be merged into one
     message.
@@ -75,6 +76,7 @@ class LeaseServiceAsyncStub(LeaseServiceStub):
     """Reports whether a fencing token is current. The read is linearizable."""
     GetLease: _aio.UnaryUnaryMultiCallable[_lease_pb2.GetLeaseRequest, _lease_pb2.GetLeaseResponse]  # type: ignore[assignment]
     ListLeases: _aio.UnaryUnaryMultiCallable[_lease_pb2.ListLeasesRequest, _lease_pb2.ListLeasesResponse]  # type: ignore[assignment]
+    """Lists the leases that are in use, or that are stopped by a switch of their own."""
     ObserveLease: _aio.UnaryStreamMultiCallable[_lease_pb2.ObserveLeaseRequest, _lease_pb2.ObserveLeaseResponse]  # type: ignore[assignment]
     """Streams the current state of a lease, and then each change. Changes in quick succession may be merged into one
     message.
@@ -133,7 +135,8 @@ class LeaseServiceServicer(metaclass=_abc_1.ABCMeta):
         self,
         request: _lease_pb2.ListLeasesRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_lease_pb2.ListLeasesResponse, _abc.Awaitable[_lease_pb2.ListLeasesResponse]]: ...
+    ) -> _typing.Union[_lease_pb2.ListLeasesResponse, _abc.Awaitable[_lease_pb2.ListLeasesResponse]]:
+        """Lists the leases that are in use, or that are stopped by a switch of their own."""
 
     @_abc_1.abstractmethod
     def ObserveLease(

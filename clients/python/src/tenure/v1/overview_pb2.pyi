@@ -790,6 +790,8 @@ class GetOverviewResponse(_message.Message):
     BUDGETS_TOTAL_FIELD_NUMBER: _builtins.int
     SHARED_LIMITS_TOTAL_FIELD_NUMBER: _builtins.int
     ATTENTION_FIELD_NUMBER: _builtins.int
+    LEASES_FIELD_NUMBER: _builtins.int
+    MORE_LEASES_FIELD_NUMBER: _builtins.int
     troubled_total: _builtins.int
     jobs_total: _builtins.int
     next_page_token: _builtins.str
@@ -801,6 +803,7 @@ class GetOverviewResponse(_message.Message):
     postponed_total: _builtins.int
     budgets_total: _builtins.int
     shared_limits_total: _builtins.int
+    more_leases: _builtins.bool
     @_builtins.property
     def troubled(self) -> _containers.RepeatedCompositeFieldContainer[Global___JobSummary]:
         """At most 200 jobs that need attention, most severe first."""
@@ -877,6 +880,12 @@ class GetOverviewResponse(_message.Message):
     def attention(self) -> _containers.RepeatedCompositeFieldContainer[Global___Attention]:
         """Everything that needs a person, most severe first. `nodes`, `groups`, `budgets` and `approvals` have the details."""
 
+    @_builtins.property
+    def leases(self) -> _containers.RepeatedCompositeFieldContainer[_lease_pb2.Lease]:
+        """At most 10 leases: first those with a switch of their own, then those with the longest queues, then others by name.
+        Each lists at most 3 holders and 3 waiters.
+        """
+
     def __init__(
         self,
         *,
@@ -909,10 +918,12 @@ class GetOverviewResponse(_message.Message):
         budgets_total: _builtins.int = ...,
         shared_limits_total: _builtins.int = ...,
         attention: _abc.Iterable[Global___Attention] | None = ...,
+        leases: _abc.Iterable[_lease_pb2.Lease] | None = ...,
+        more_leases: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approvals", b"approvals", "approvals_total", b"approvals_total", "attention", b"attention", "budgets", b"budgets", "budgets_total", b"budgets_total", "causes", b"causes", "changes", b"changes", "costliest", b"costliest", "groups", b"groups", "groups_total", b"groups_total", "jobs", b"jobs", "jobs_total", b"jobs_total", "limits", b"limits", "lost", b"lost", "next_page_token", b"next_page_token", "nodes", b"nodes", "notes", b"notes", "postponed", b"postponed", "postponed_total", b"postponed_total", "shared_limits", b"shared_limits", "shared_limits_total", b"shared_limits_total", "status", b"status", "switches", b"switches", "switches_total", b"switches_total", "teams", b"teams", "troubled", b"troubled", "troubled_total", b"troubled_total", "waited_for", b"waited_for", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approvals", b"approvals", "approvals_total", b"approvals_total", "attention", b"attention", "budgets", b"budgets", "budgets_total", b"budgets_total", "causes", b"causes", "changes", b"changes", "costliest", b"costliest", "groups", b"groups", "groups_total", b"groups_total", "jobs", b"jobs", "jobs_total", b"jobs_total", "leases", b"leases", "limits", b"limits", "lost", b"lost", "more_leases", b"more_leases", "next_page_token", b"next_page_token", "nodes", b"nodes", "notes", b"notes", "postponed", b"postponed", "postponed_total", b"postponed_total", "shared_limits", b"shared_limits", "shared_limits_total", b"shared_limits_total", "status", b"status", "switches", b"switches", "switches_total", b"switches_total", "teams", b"teams", "troubled", b"troubled", "troubled_total", b"troubled_total", "waited_for", b"waited_for", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -30,6 +30,7 @@ class _SwitchScopeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_SwitchSco
     SWITCH_SCOPE_FLEET: _SwitchScope.ValueType  # 1
     SWITCH_SCOPE_TENANT: _SwitchScope.ValueType  # 2
     SWITCH_SCOPE_JOB: _SwitchScope.ValueType  # 3
+    """One job. From feature level 5, a name that no job has selects a lease that is in use or was used recently."""
 
 class SwitchScope(_SwitchScope, metaclass=_SwitchScopeEnumTypeWrapper): ...
 
@@ -37,6 +38,7 @@ SWITCH_SCOPE_UNSPECIFIED: SwitchScope.ValueType  # 0
 SWITCH_SCOPE_FLEET: SwitchScope.ValueType  # 1
 SWITCH_SCOPE_TENANT: SwitchScope.ValueType  # 2
 SWITCH_SCOPE_JOB: SwitchScope.ValueType  # 3
+"""One job. From feature level 5, a name that no job has selects a lease that is in use or was used recently."""
 Global___SwitchScope: _TypeAlias = SwitchScope  # noqa: Y015
 
 class _SwitchMode:
@@ -96,6 +98,7 @@ class Switch(_message.Message):
     IDENTITY_FIELD_NUMBER: _builtins.int
     CANCELLED_FIELD_NUMBER: _builtins.int
     END_IDENTITY_FIELD_NUMBER: _builtins.int
+    OF_LEASE_FIELD_NUMBER: _builtins.int
     switch_id: _builtins.str
     scope: Global___SwitchScope.ValueType
     tenant: _builtins.str
@@ -137,6 +140,8 @@ class Switch(_message.Message):
     """
     end_identity: _builtins.str
     """The authenticated identity behind the unverified `end_actor`. Empty if none was recorded, as below feature level 3."""
+    of_lease: _builtins.bool
+    """True if `job` is the name of a lease, and of no job."""
     def __init__(
         self,
         *,
@@ -164,10 +169,11 @@ class Switch(_message.Message):
         identity: _builtins.str = ...,
         cancelled: _builtins.int = ...,
         end_identity: _builtins.str = ...,
+        of_lease: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["active", b"active", "actor", b"actor", "cancelled", b"cancelled", "effect_ms", b"effect_ms", "end_actor", b"end_actor", "end_cause", b"end_cause", "end_identity", b"end_identity", "end_reason", b"end_reason", "ended_wall_ms", b"ended_wall_ms", "identity", b"identity", "job", b"job", "kill_epoch", b"kill_epoch", "mode", b"mode", "reason", b"reason", "remaining_ms", b"remaining_ms", "runs_at_set", b"runs_at_set", "runs_ended", b"runs_ended", "runs_left", b"runs_left", "runs_unacknowledged", b"runs_unacknowledged", "scope", b"scope", "set_wall_ms", b"set_wall_ms", "suppressed", b"suppressed", "switch_id", b"switch_id", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["active", b"active", "actor", b"actor", "cancelled", b"cancelled", "effect_ms", b"effect_ms", "end_actor", b"end_actor", "end_cause", b"end_cause", "end_identity", b"end_identity", "end_reason", b"end_reason", "ended_wall_ms", b"ended_wall_ms", "identity", b"identity", "job", b"job", "kill_epoch", b"kill_epoch", "mode", b"mode", "of_lease", b"of_lease", "reason", b"reason", "remaining_ms", b"remaining_ms", "runs_at_set", b"runs_at_set", "runs_ended", b"runs_ended", "runs_left", b"runs_left", "runs_unacknowledged", b"runs_unacknowledged", "scope", b"scope", "set_wall_ms", b"set_wall_ms", "suppressed", b"suppressed", "switch_id", b"switch_id", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
