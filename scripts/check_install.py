@@ -1,8 +1,10 @@
-"""Install Tenure outside the checkout, and work through the README's first job with that installation.
+"""Install Tenure outside the checkout, and work through the README's job and leader with that installation.
 
-The check runs twice: with the README's install commands as pasted and the newest dependencies, and with uv from the
-files of `make dist` and the oldest dependencies. tests/typescript/test_package.py checks the npm tarball.
-The argument `readme` or `dist` chooses one of the two.
+Arguments choose among three installations. tests/typescript/test_package.py checks the npm tarball.
+
+* `readme`: the README's install commands as pasted, with the newest dependencies.
+* `git`: the same from a git URL, which has the checkout's last commit.
+* `dist`: uv and the files of `make dist`, with the oldest dependencies.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from pathlib import Path
 
 from scripts.dist import ROOT, SUMS, find_helm, read_version
 from scripts.source_files import list_source_files
-from tests.docs.page import split_readme
+from tests.docs.page import parts, split_readme
 from tests.docs.reader import Reader
 
 README = ROOT / "README.md"
@@ -79,7 +81,7 @@ def check(checkout: Path, commands: str, environment: Mapping[str, object]) -> N
     run([venv / "bin/python", "-c", USE_SIDECAR], project, tools | {"PATH": home / "nothing"})
     assert set(project.iterdir()) == before, "it has left files behind"
     asyncio.run(run_first_job(project, path))
-    print(f"the first job has run after:\n{commands}", flush=True)
+    print(f"the job and the leader have run after:\n{commands}", flush=True)
 
 
 def check_dev_cluster(tenure: Path, folder: Path) -> None:
@@ -106,6 +108,18 @@ def check_readme(home: Path) -> None:
     check(checkout, split_readme()[1], {})
 
 
+def check_git(home: Path) -> None:
+    block = next(part.text for part in parts(ROOT / "docs/start/install.md") if "git+" in part.text)
+    commands = split_readme()[1]
+    for old, new in zip(("pip install ./clients/python", "pipx install ."), block.splitlines(), strict=True):
+        assert old in commands, f"the README's install commands no longer contain '{old}'"
+        assert f"`{new.split()[-1]}`" in README.read_text(), f"the README differs from '{new}'"
+        commands = commands.replace(old, new)
+    empty = home / "empty"
+    empty.mkdir(parents=True)
+    check(empty, commands, {"URL": ROOT.as_uri()})
+
+
 def check_dist(home: Path) -> None:
     dist, version = home / "dist", read_version()
     if not shutil.which("uv"):
@@ -128,12 +142,12 @@ def check_dist(home: Path) -> None:
 
 
 def main() -> None:
-    checks = {"readme": check_readme, "dist": check_dist}
+    checks = {"readme": check_readme, "git": check_git, "dist": check_dist}
     chosen = set(sys.argv[1:] or checks)
     if unknown := chosen - set(checks):
-        sys.exit(f"unknown check {min(unknown)!r}: use readme, dist, or no argument for both")
+        sys.exit(f"unknown check {min(unknown)!r}: use readme, git, dist, or no argument for all")
     # The names are short, because the path of a socket has a limit.
-    with tempfile.TemporaryDirectory(prefix="t-") as name, ThreadPoolExecutor() as pool:
+    with tempfile.TemporaryDirectory(prefix="t-") as name, ThreadPoolExecutor(max_workers=2) as pool:
         for each in [pool.submit(checks[which], Path(name, which)) for which in chosen]:
             each.result()
 

@@ -56,6 +56,14 @@ def all_agree(found: Mapping[str, Settings]) -> None:
         assert ports == {split_address(each.peer_bind)[1]}
 
 
+def test_readmes_agent_container_mounts_a_sidecars_socket() -> None:
+    compose = yaml.safe_load((EXAMPLES / "compose.yaml").read_text())
+    directory = Path(DEFAULT_SOCKET).parent
+    (mount,) = (each for each in compose["services"]["n1"]["volumes"] if each.endswith(f":{directory}"))
+    group = (ROOT / "Dockerfile").read_text().partition("ARG GID=")[2].split()[0]
+    assert f"--volume {compose['name']}_{mount} --group-add {group} " in (ROOT / "README.md").read_text()
+
+
 def test_example_compose_file_matches_sidecar_settings(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     compose = yaml.safe_load((EXAMPLES / "compose.yaml").read_text())
     services: dict[str, Any] = compose["services"]

@@ -41,6 +41,7 @@ PART = re.compile(r"^( *)```(\w*)\n(.*?)^\1```$|<!-- ([a-z-]+):(.*?)-->", re.DOT
 HERE = Path(__file__).resolve().parent
 SCRIPTS = {
     HERE.parents[1] / "README.md": HERE / "readme.script",
+    HERE.parents[1] / "docs/guide/leader-election.md": HERE / "leader-election.script",
     HERE.parents[1] / "docs/start/install.md": HERE / "install.script",
     HERE.parents[1] / "docs/start/tutorial.md": HERE / "tutorial.script",
 }
@@ -64,8 +65,18 @@ def parts(page: Path) -> Iterator[Part]:
     return _scripted(page, SCRIPTS[page]) if page in SCRIPTS else _written(page)
 
 
+def block(page: str, containing: str) -> str:
+    """Return the only block with this text on a page below docs/, for a test that runs it.
+
+    Pass literal strings, so that test_coverage.py finds the call.
+    """
+    found = [part.text for part in parts(HERE.parents[1] / "docs" / page) if part.is_block and containing in part.text]
+    assert len(found) == 1, f"{len(found)} blocks of {page} contain {containing!r}"
+    return found[0]
+
+
 def split_readme() -> tuple[list[Part], str, list[Part]]:
-    """Return the README's steps in the checkout, its install commands, and the steps of its first job."""
+    """Return the README's steps in the checkout, its install commands, and the steps of its first job and leader."""
     steps = list(parts(HERE.parents[1] / "README.md"))
     at = [(step.kind, step.text) for step in steps].index(("elsewhere", "scripts/check_install.py"))
     return steps[:at], steps[at + 1].text, steps[at + 2 :]

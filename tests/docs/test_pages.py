@@ -33,7 +33,7 @@ OTHER_PAGES = [name for name in PAGES if name not in NEED_NODE | {TUTORIAL, "REA
 
 @pytest.mark.parametrize("name", [pytest.param("README.md", marks=pytest.mark.gate), *OTHER_PAGES])
 async def test_documented_commands_and_snippets_work(name: str) -> None:
-    # The first job needs pydantic-ai, so scripts/check_install.py runs it after the README's install commands.
+    # scripts/check_install.py runs the rest of the README, after its install commands.
     steps = split_readme()[0] if name == "README.md" else parts(ROOT / name)
     with TemporaryDirectory(prefix="t-") as folder:  # short, as the path of a socket has a limit
         for each in os.listdir(ROOT):  # the reader sits in a checkout, where everything is installed

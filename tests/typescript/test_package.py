@@ -25,7 +25,7 @@ from tenure.v1.cluster_pb2 import GetStatusRequest
 from scripts.check_install import verify_checksums
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.dev.processes import Process
-from tests.docs.page import parts
+from tests.docs.page import Part, block, parts
 from tests.docs.test_pages import NEED_NODE, ROOT, Reader
 from tests.services.api import DEADLINE_S
 from tests.services.cluster import Stubs
@@ -37,7 +37,8 @@ pytestmark = pytest.mark.process
 
 CLIENT = ROOT / "clients" / "typescript"
 EXAMPLES = ROOT / "examples" / "typescript"
-PAGES = [ROOT / "docs/guide/typescript.md", ROOT / "docs/reference/typescript-client.md"]
+ELECTION = ROOT / "docs/guide/leader-election.md"
+PAGES = [ELECTION, ROOT / "docs/guide/typescript.md", ROOT / "docs/reference/typescript-client.md"]
 TSC = CLIENT / "node_modules" / ".bin" / "tsc"
 NODE = shutil.which("node") or "node"
 PATIENCE_S = 60
@@ -159,6 +160,18 @@ async def test_documented_snippets_work(project: Path, name: str) -> None:
         async with AsyncExitStack() as closing:
             for terminal in reader.terminals.values():
                 closing.push_async_callback(terminal.close)
+
+
+async def test_election_guides_standby_replaces_killed_leader(project: Path, sidecar: sidecars.Process) -> None:
+    (project / "poller.mjs").write_text(block("guide/leader-election.md", "new Agent("))
+    reader = Reader(ELECTION, project)
+    reader.environment["TENURE_ADDRESS"] = sidecar.address
+    start = ("start", f"{NODE} poller.mjs")
+    leads = ("says", r"leading with fencing token \d")
+    leader = ("terminal", "leader")
+    standby = ("terminal", "standby")
+    steps = [leader, start, leads, standby, start, leader, ("key", "^\\"), standby, leads]
+    await reader.work_through(Part(kind, text, 0) for kind, text in steps)
 
 
 def test_the_snippets_of_the_manual_have_strict_types(project: Path, tmp_path: Path) -> None:
