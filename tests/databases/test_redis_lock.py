@@ -7,8 +7,10 @@ import json
 import secrets
 import subprocess
 import sys
+import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 import redis.asyncio
@@ -17,6 +19,7 @@ from redis.exceptions import LockError, LockNotOwnedError
 from tenure.redis import AsyncLock, Lock, change_over
 
 from sidecar.cli import app
+from tests.client.double import double
 from tests.support.waiting import eventually, wait_until
 
 
@@ -188,3 +191,14 @@ def test_report_shows_when_old_lock_can_be_removed(redis_url, server, address, c
     server.hset("tenure:locks", "nightly", json.dumps({fact: ms - 31.5 * 86_400_000 for fact, ms in row.items()}))
     said = report("--for", "1ms")
     assert "dual-lock mode for 31 days" in said and "may take it unseen" in said
+
+
+async def test_blocking_locks_wait_for_a_late_sidecar(caplog):
+    with tempfile.TemporaryDirectory(prefix="tn-") as directory:
+        agent = tenure.Agent("standby", f"unix:{directory}/double.sock", connect_timeout=0.01)
+        acquiring = asyncio.gather(AsyncLock(agent, "a").acquire(), asyncio.to_thread(Lock(agent, "b").acquire))
+        await eventually(lambda: caplog.text.count("a lease is waiting for a sidecar") == 2)
+        async with double(Path(directory)):
+            assert await acquiring == [True, True]
+            await agent.close()
+            await asyncio.to_thread(agent.connect_sync().close)

@@ -181,6 +181,25 @@ async def test_late_leader_steps_down_while_jobs_drain(fake):
     await working
 
 
+async def test_kill_of_a_job_stops_its_namesake_leader(fake):
+    replica = Replica()
+    async with tenure.connect() as client, replica.agent.lifespan():
+        await client.apply_job("poller", owner="tests", runbook_url="https://runbooks.test/job")
+        await eventually(lambda: replica.leads)
+        fake.kill("poller")
+        async with client.lease("poller", wait=30):  # A plain lease ignores the switch of a job.
+            assert not replica.leads
+
+
+async def test_kill_of_a_leader_covers_plain_leases(fake):
+    async with tenure.connect() as client:
+        lease = await client.acquire("poller")
+        fake.kill("poller")
+        await eventually(lambda: lease.lost)
+        with pytest.raises(tenure.SwitchedOff):
+            await client.acquire("poller")
+
+
 async def test_rejected_campaign_is_logged_and_retried(fake, caplog):
     replica = Replica()
     async with tenure.connect() as other:

@@ -65,7 +65,7 @@ class Cluster:
         self._apply(lambda: self.sidecar.free(name))
 
     def kill(self, job: str = "") -> None:
-        """Set a kill switch for a job, or for the whole tenant if no job is given.
+        """Set a kill switch for a job or a leader, or for the whole tenant if no name is given.
 
         Runs in progress are interrupted. The switch stays active until you call `clear`.
         """

@@ -340,6 +340,11 @@ class FakeJobs(FakeRuns):
             if job in ("", each.occurrence.job) and each.occurrence.state in _QUEUED:
                 self._apply_outcome(each, Outcome(CANCELLED, reason))
 
+    def _is_job(self, name: str) -> bool:
+        # A test may serve or run a job without defining it.
+        is_served = any(name in jobs for _, jobs, _ in self.served)
+        return name in self.jobs or is_served or any(run.job == name for run in self.runs.values())
+
     def _kill(self, job: str) -> None:
         super()._kill(job)
         self._cancel_queued(job, "killed")

@@ -17,7 +17,7 @@ from tenure.testing._fake.checks import (
     refusal,
 )
 from tenure.testing._fake.sessions import Session
-from tenure.testing._fake.switches import KILL, FakeSwitches
+from tenure.testing._fake.switches import FakeSwitches
 from tenure.v1 import error_pb2, lease_pb2, session_pb2
 
 TOKEN_MAX = 2**63 - 1
@@ -91,7 +91,7 @@ class FakeLeases(FakeSwitches):
     # ---- the queue ---------------------------------------------------------------------------------------------
 
     def _grant_to_waiters(self, name: str) -> None:
-        if (switch := self._strongest_switch()) is not None and switch.mode == KILL:
+        if self._find_kill(name) is not None:
             return
         queue = self.waiting.get(name, [])
         while queue and len(self.holders(name)) < self._capacity(name):
@@ -129,7 +129,7 @@ class FakeLeases(FakeSwitches):
         check_range(capacity, "capacity", 1, 10_000)
         check_range(request.priority, "priority", -100, 100)
         check_sizes(request, metadata=1_024)
-        self._check_not_killed()
+        self._check_not_killed(name)
         if name in self.leases and capacity != self._capacity(name):
             raise conflict("LEASE_CAPACITY_MISMATCH", f"{name} is in use with capacity {self._capacity(name)}")
         self._capacities[name] = capacity
@@ -175,7 +175,7 @@ class FakeLeases(FakeSwitches):
     def _transfer_lease(self, session: Session, number: int, request: lease_pb2.TransferLeaseRequest) -> Any:
         name, target = request.name, request.to_session_id
         held = self._holder(name, request.token)
-        self._check_not_killed()
+        self._check_not_killed(name)
         if target not in self.sessions or self._held_by(target, name) is not None:
             raise conflict("TRANSFER_TARGET_INVALID", f"session {target} does not exist, or holds the lease already")
         self._remove(name, held)
@@ -246,7 +246,7 @@ class FakeLeases(FakeSwitches):
                 self._release(name, held)
 
     def _kill(self, job: str) -> None:
-        for name in () if job else self.leases:
+        for name in [name for name in self.leases if job in ("", name) and self._find_kill(name)]:
             for held in self.holders(name):
                 held.killed = True
                 self._notify_lost(name, held, causes.KILLED)

@@ -38,8 +38,16 @@ class FakeSwitches(FakeSessions):
         applying = (each for each in self._active_switches() if each.job in ("", job))
         return max(applying, key=lambda each: each.mode, default=None)
 
-    def _check_not_killed(self) -> None:
-        if (switch := self._strongest_switch()) is not None and switch.mode == KILL:
+    def _is_job(self, name: str) -> bool:
+        return False
+
+    def _find_kill(self, lease: str = "") -> switch_pb2.Switch | None:
+        """Return a kill of the tenant or of a lease. The kill of a job does not cover a lease with its name."""
+        kills = (each for each in self._active_switches() if each.mode == KILL)
+        return next((each for each in kills if not each.job or (each.of_lease and each.job == lease)), None)
+
+    def _check_not_killed(self, lease: str = "") -> None:
+        if (switch := self._find_kill(lease)) is not None:
             raise self._switched_off_error(switch)
 
     def _switched_off_error(self, switch: switch_pb2.Switch) -> Exception:
@@ -92,6 +100,7 @@ class FakeSwitches(FakeSessions):
         scope = switch_pb2.SWITCH_SCOPE_JOB if job else switch_pb2.SWITCH_SCOPE_TENANT
         values = {"scope": scope, "tenant": "default", "actor": "ops", "reason": "test", "mode": mode, **fields}
         switch = switch_pb2.Switch(switch_id=f"k{self._switch_count}", job=job, active=True, **values)
+        switch.of_lease = bool(job) and not self._is_job(job)
         self._replace_switches([*self._active_switches(), switch])
         return switch
 
