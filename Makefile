@@ -11,7 +11,7 @@ MANIFESTS := pyproject.toml clients/python/src/tenure/version.py
 # Which smoke tests `make smoke` runs.
 SMOKE ?= agent llm
 # Scenarios of `make chaos`, or a list of them.
-CHAOS ?= regression
+CHAOS ?= election leader-lost agents-stumble all-at-once disks-and-clocks
 # Seeds and profiles of `make sim`.
 SEEDS ?= 0-9
 PROFILE ?= all
@@ -166,6 +166,15 @@ reference-check: $(REFERENCE_TOOLS)  ## fail if a generated page of docs/referen
 manifests: $(VENV)/.run  ## render deploy/kubernetes from the chart again; helm must be on PATH
 	@$(BIN)/python scripts/render_manifests.py
 
+image-lock:  ## lock the image's dependencies in deploy/image; needs uv (LOCK=--upgrade takes the newest releases)
+	@test -n "$(UV)" || { echo "make image-lock needs uv on PATH" >&2; exit 1; }
+	@$(call lock,pyproject.toml --extra otel,deploy/image/requirements.txt)
+	@$(call lock,deploy/image/build.in,deploy/image/build.txt)
+# $(call lock,SOURCE,FILE). The image has no compiler, so the loop checks that both architectures have wheels.
+resolve = $(UV) pip compile --quiet --python-version 3.11 --only-binary :all: --no-binary pysyncobj
+lock = $(resolve) $(1) --universal --generate-hashes --custom-compile-command 'make image-lock' $(LOCK) -o $(2) \
+  && for cpu in x86_64 aarch64; do $(resolve) $(2) --python-platform $$cpu-manylinux_2_36 >/dev/null || exit; done
+
 docs: $(VENV)/docs/.installed  ## build the manual into a searchable site in build/docs/site; a broken link fails it
 	@$(VENV)/docs/bin/python -m scripts.docs.site
 
@@ -232,7 +241,7 @@ test-go: $(VENV)/.dev  ## the example in Go, with a real sidecar that is killed 
 test-codegen: $(VENV)/.with-stubs  ## generate stubs for other languages, and compile them where that is possible (STUBS=--all: everywhere)
 	@$(BIN)/python scripts/check_generators.py $(STUBS)
 
-test-install: $(VENV)/.dev  ## install outside the checkout, and run the README's first job (INSTALL="readme dist")
+test-install: $(VENV)/.dev  ## install outside the checkout, and run the README's job and leader (INSTALL="readme git dist")
 	@$(BIN)/python scripts/check_install.py $(INSTALL)
 
 test-oldest-deps: $(VENV)/.dev  ## the client with the lowest versions of its dependencies, against a real sidecar
@@ -272,7 +281,7 @@ sim-handlers: $(VENV)/.dev $(TS_PACKAGES)  ## generated handlers under faults mu
 	@$(if $(filter typescript,$(FORMS)),cd $(TS) && npm run --silent pretest)
 	@$(BIN)/python -m chaos handlers --form $(FORMS) --seeds $(HANDLERS)
 
-chaos: $(VENV)/.run  ## real sidecars under load and faults, about two minutes, with a report (CHAOS="leader-lost ...")
+chaos: $(VENV)/.run  ## leader election and real sidecars under load and faults, about four minutes, with a report (CHAOS="leader-lost ...")
 	@$(BIN)/python -m chaos live $(CHAOS)
 
 chaos-emails: $(VENV)/.run  ## an agent emails 200 customers while everything fails; each must get exactly one; about three minutes
@@ -283,7 +292,7 @@ chaos-membership: $(VENV)/.dev  ## real clusters grow to five voters, move and s
 	@$(BIN)/python -m chaos live members
 
 chaos-long: $(VENV)/.run  ## an hour of chaos, with new seeds each time
-	@$(BIN)/python -m chaos live regression exploratory --minutes 60
+	@$(BIN)/python -m chaos live election regression exploratory --minutes 60
 
 mutation-testing: $(VENV)/.with-mutation  ## random mutants of the safety code; the tests must catch each; twenty minutes (SEED=0 SAMPLE=300)
 	@$(BIN)/python -u -m scripts.mutation $(if $(SEED),--seed $(SEED)) $(if $(SAMPLE),--sample $(SAMPLE))

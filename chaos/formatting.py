@@ -41,7 +41,8 @@ def format_counts(history: History, verdict: Verdict) -> str:
     attempts = count_attempts(history)
     formatted = {each: verdict.count(each) or ("0" if attempts[each] else "-") for each in attempts}
     other = f", otherwise wrong {verdict.count('other')}" if verdict.count("other") else ""
-    return ", ".join(f"{each} {count}" for each, count in formatted.items()) + other
+    slow = f", too slow {verdict.count('slow')}" if verdict.count("slow") else ""
+    return ", ".join(f"{each} {count}" for each, count in formatted.items()) + other + slow
 
 
 def format_answered_percent(service: Service) -> str:
@@ -58,7 +59,7 @@ def format_availability(service: Service) -> str:
     if not service.leaders:
         return text
     terms = "never two in one term" if service.in_one_term < 2 else f"up to {service.in_one_term} in one term"
-    return f"{text}; {service.leaders} {'leader' if service.leaders == 1 else 'leaders'}, {terms}"
+    return f"{text}; {service.leaders} Raft {'leader' if service.leaders == 1 else 'leaders'}, {terms}"
 
 
 def related_events(history: History, finding: Finding, most: int) -> list[Event]:

@@ -54,6 +54,7 @@ VERSION = 1
 GIVEN_UP = "given up"  # the error of an operation whose client stopped waiting for the response
 # Kinds of faults that the suite observed but did not inject: a node was unreachable, or reachable without a majority.
 DOWN, CUT_OFF = SEEN = ("down", "cut-off")
+ELECTED = "leader"  # the lease for which the replicas of an election compete
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, tag_field="type", tag=str.lower):
@@ -82,6 +83,10 @@ class Header(Record, frozen=True, kw_only=True, omit_defaults=False):
     standstill_ms_max: int = 0  # longest time for which the cluster may commit nothing
     answered_percent_min: float = 0  # percentage of the requests that must get a response
     failed_check: str = ""  # the output of the scenario's own check command, if it failed
+    election_ttl_ms: int = 0
+    unsettled_us: int = 0  # when the suite stopped waiting for one replica to lead and the others to queue, if it did
+    cpus: int = 0
+    cpu_load: float = 0  # the mean number of threads on this machine that used a CPU or waited for one
 
 
 class Operation(Record, frozen=True, kw_only=True):
@@ -120,6 +125,29 @@ class Belief(Record, frozen=True, kw_only=True):
     until_us: int
 
 
+class Leadership(Record, frozen=True, kw_only=True):
+    """One call of an ``@agent.leader`` function. ``until_us`` is None if the function never ended."""
+
+    client: str
+    is_sync: bool = False
+    token: int
+    from_us: int
+    until_us: int | None = None
+
+
+class StoreWrite(Record, frozen=True, kw_only=True):
+    """A leader's write to the fenced store. The store adds the last three fields."""
+
+    client: str
+    since_us: int  # ``Leadership.from_us``
+    token: int
+    sent_us: int
+    valid: bool  # ``lease.valid``, read after ``sent_us``
+    number: int = 0
+    at_us: int = 0
+    accepted: bool = False
+
+
 class Effect(effects.Effect, frozen=True, kw_only=True, tag_field="type", tag="effect"):
     """One part of an occurrence's work, as its agent recorded it."""
 
@@ -145,6 +173,7 @@ class DueTime(Record, frozen=True, kw_only=True):
     complete: bool = False  # True if the job's policies never skip an occurrence
     # True if the job's agents record their effects. If False, missing effects do not prove that no work was done.
     noted: bool = False
+    unread: bool = False  # True if the cluster had not answered, or not reached this due time, when the run ended
 
 
 class Fault(Record, frozen=True, kw_only=True):
@@ -214,7 +243,7 @@ class End(Record, frozen=True, kw_only=True, omit_defaults=False):
     lines: int
 
 
-Line = Header | Operation | Belief | Effect | DueTime | Fault | Process | Sample | Event | End
+Line = Header | Operation | Belief | Leadership | StoreWrite | Effect | DueTime | Fault | Process | Sample | Event | End
 _decoder = msgspec.json.Decoder(Line)
 _encoder = msgspec.json.Encoder()
 
@@ -228,6 +257,10 @@ def identity(line: Line) -> tuple[object, ...]:
             return ("operation", line.client, line.number)
         case Belief():
             return ("belief", line.client, line.subject, line.token)
+        case Leadership():
+            return ("leadership", line.client, line.from_us)
+        case StoreWrite():
+            return ("write", line.number)
         case Effect():
             return ("effect", line.job, line.due_ms, line.attempt, line.part, line.at_us)
         case DueTime():
@@ -254,6 +287,8 @@ class History(msgspec.Struct, kw_only=True):
     header: Header
     operations: list[Operation] = []
     beliefs: list[Belief] = []
+    leaderships: list[Leadership] = []
+    store_writes: list[StoreWrite] = []
     effects: list[Effect] = []
     due_times: list[DueTime] = []
     faults: list[Fault] = []
@@ -305,6 +340,8 @@ def join(lines: Iterable[Line]) -> History:
         header=by_kind[Header][0],
         operations=sorted(by_kind.get(Operation, []), key=lambda each: (each.start_us, each.client)),
         beliefs=sorted(beliefs, key=lambda each: (each.from_us, each.token)),
+        leaderships=sorted(by_kind.get(Leadership, []), key=lambda each: each.from_us),
+        store_writes=sorted(by_kind.get(StoreWrite, []), key=lambda each: each.number),
         effects=sorted(by_kind.get(Effect, []), key=lambda each: each.at_us),
         due_times=sorted(by_kind.get(DueTime, []), key=lambda each: (each.due_ms, each.job)),
         faults=sorted(by_kind.get(Fault, []), key=lambda each: each.from_us),
@@ -372,6 +409,8 @@ def save(history: History, path: Path) -> None:
         history.faults,
         history.operations,
         history.beliefs,
+        history.leaderships,
+        history.store_writes,
         history.effects,
         history.due_times,
         history.samples,

@@ -1,17 +1,17 @@
 """The result of checking a history: findings, their counts, and measurements.
 
 Findings are counted by the three questions that matter to users: what happened *twice*, what happened *never*, and what
-happened *partially*? Any other violation, such as a wrong response or a leak, counts as ``other``. It
-also fails the run.
+happened *partially*? Any other violation, such as a wrong response or a leak, counts as ``other``. A missed
+time limit counts as ``slow``, because it shows no loss. Both also fail the run.
 """
 
 from __future__ import annotations
 
+from typing import Literal
+
 import msgspec
 
-from sidecar.dev.effects import Count
-
-__all__ = ["Count", "Finding", "Outage", "Percentiles", "Service", "Verdict"]
+Count = Literal["twice", "never", "partially", "other", "slow"]
 
 
 class Finding(msgspec.Struct, frozen=True, kw_only=True):
@@ -36,6 +36,27 @@ class Outage(msgspec.Struct, frozen=True, kw_only=True):
     leaderless_us: int | None = None  # time from the fault to the first successful write that started after it
     holderless_us: int | None = None  # time from the loss of a holder until there was a new holder
     alone: bool = True  # False if another fault overlapped, so that the durations cannot be attributed to this fault
+
+
+class Failover(msgspec.Struct, frozen=True, kw_only=True):
+    """The consequences of one fault for an election among replicas."""
+
+    kind: str
+    hit_raft_leader: bool
+    overlaps: int  # how often a leader function started while another was running or frozen
+    leaderless_us: int  # the longest pause between two writes that the store accepted
+    rejected: int  # the number of writes that the store rejected
+
+
+class Election(msgspec.Struct, frozen=True, kw_only=True):
+    """The measurements of an election among ``@agent.leader`` replicas."""
+
+    ttl_ms: int
+    leaders: int
+    sync_leaders: int
+    writes: int
+    stale_accepted: int
+    failovers: tuple[Failover, ...]
 
 
 class Service(msgspec.Struct, frozen=True, kw_only=True):
@@ -70,6 +91,8 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     outages: tuple[Outage, ...] = ()
     latencies: dict[str, Percentiles] = {}  # by action, measured from the scheduled start time
     service: Service = Service()
+    election: Election | None = None
+    overload: str = ""  # a sentence with the evidence, if the test machine was overloaded
 
     def count(self, what: Count) -> int:
         return sum(1 for finding in self.findings if finding.count == what)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from chaos.checking import grants, guarantees, measures, nodes
+from chaos.checking import election, grants, guarantees, measures, nodes
 from chaos.checking.models import LeaseModel, RecordModel, SwitchModel, answered_calls, last_signs_of_life
 from chaos.checking.search import EFFORT_MAX, Call, Model, Stuck, TooHard, is_read, order
 from chaos.formatting import format_operation
@@ -54,6 +54,7 @@ def check_history(history: History) -> Verdict:
         findings += guarantees.check_single_holder(subject, operations.get(subject, []), held)
     findings += grants.check_grants(operations, beliefs, history.events)
     findings += guarantees.check_due_times(history)
+    findings += election.check_election(history)
     findings += nodes.check_nodes(history)
     if failure := history.header.failed_check:
         findings.append(Finding(kind="own-check", count="other", subject="agents", at_us=history.end_us, text=failure))
@@ -62,11 +63,13 @@ def check_history(history: History) -> Verdict:
     findings += [each for each in orders.findings if (each.subject, each.operations[0]) not in plain]
     return Verdict(
         findings=tuple(sorted(findings, key=lambda finding: finding.at_us)),
-        undecided=tuple(orders.undecided),
+        undecided=(*orders.undecided, *election.find_untested(history)),
         looked_at=count_checked(history),
         outages=measures.outages(history),
         latencies=measures.latencies(history.operations),
         service=measures.service(history),
+        election=election.measure_election(history),
+        overload=nodes.describe_overload(history),
     )
 
 
@@ -78,6 +81,7 @@ def count_checked(history: History) -> dict[str, int]:
         "records": sum(subject.startswith("record/") for subject in subjects),
         "switches": sum(subject.startswith("switch/") for subject in subjects),
         "times as a holder": len(history.beliefs),
+        "writes to the fenced store": len(history.store_writes),
         "due times": len(history.due_times),
         "effects": len(history.effects),
         "states of nodes": len(history.samples),

@@ -19,6 +19,7 @@ from chaos.formatting import (
     related_events,
 )
 from chaos.history import History, HistoryError, Operation, load
+from chaos.report.election import format_elections
 from chaos.verdict import Finding, Verdict
 
 FINDINGS_SHOWN = 20
@@ -73,8 +74,10 @@ def _check_files(files: Iterable[Path], statuses: list[int]) -> Iterator[tuple[H
 
 def describe(name: str, history: History, verdict: Verdict) -> list[str]:
     """Format a verdict as lines: first the counts of work done twice, never and partially, then the details."""
-    lines = [f"{name}: {format_counts(history, verdict)}"]
+    lines = [*format_elections([verdict]), f"{name}: {format_counts(history, verdict)}"]
     lines.append(f"  {format_availability(verdict.service)}")
+    if verdict.overload:
+        lines.append(f"  {verdict.overload}")
     lines.append("  checked " + ", ".join(f"{count:,} {what}" for what, count in verdict.looked_at.items()))
     operations = {(each.client, each.number): each for each in history.operations}
     for finding in verdict.findings[:FINDINGS_SHOWN]:

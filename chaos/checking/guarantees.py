@@ -178,12 +178,17 @@ def check_due_times(history: History) -> Iterator[Finding]:
     for due, wrong in checker.find_violations(recorded):
         expected_us = known[due].expected_us if due in known else 0
         when = datetime.datetime.fromtimestamp(due[1] / 1_000, datetime.UTC)
+        kind = wrong.kind
+        text = wrong.text
+        if kind == "no-outcome" and known[due].unread:
+            kind = "unread"
+            text = "the cluster did not report its outcome in time"
         yield Finding(
-            kind=wrong.kind,
-            count=wrong.count,
+            kind=kind,
+            count="slow" if kind in ("no-end", "unread") else wrong.count,
             subject=f"job/{due[0]}",
             at_us=getattr(wrong.effect, "at_us", expected_us),
-            text=f"{due[0]}, due {when:%Y-%m-%d %H:%M:%S} UTC: {wrong.text}",
+            text=f"{due[0]}, due {when:%Y-%m-%d %H:%M:%S} UTC: {text}",
         )
 
 

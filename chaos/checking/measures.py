@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
 
-from chaos.history import GIVEN_UP, SEEN, Fault, History, Operation
+from chaos.history import ELECTED, GIVEN_UP, SEEN, Fault, History, Operation
 from chaos.verdict import Outage, Percentiles, Service
 
 CHANGES = ("acquire", "release", "begin", "complete", "fail", "set", "clear")
@@ -83,6 +83,8 @@ def _holderless_us(fault: Fault, history: History) -> int | None:
     name = fault.hit_holder.removeprefix("job/")
     taken = [(each.from_us, each.token) for each in history.beliefs if each.subject == fault.hit_holder]
     taken += [(each.at_us, each.token) for each in history.effects if each.job == name]
+    if fault.hit_holder == f"lease/{ELECTED}":
+        taken += [(each.from_us, each.token) for each in history.leaderships]
     lost = max((token for at_us, token in taken if at_us <= fault.from_us), default=0)
     next_us = min((at_us for at_us, token in taken if at_us > fault.from_us and token > lost), default=None)
     return None if next_us is None else next_us - fault.from_us

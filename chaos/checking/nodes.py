@@ -7,19 +7,19 @@ from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from statistics import median
 
-from msgspec.structs import replace
-
 from chaos.checking.measures import CHANGES, service, standstill, targets
 from chaos.formatting import format_seconds
-from chaos.history import History, Operation, Process, Sample
+from chaos.history import History, Process, Sample
 from chaos.verdict import Finding
 
 # Finding kinds that report a delay or a leak, not a violated safety guarantee.
-LIVENESS = ("not-recovered", "needless-election", "standstill", "unanswered", "left-over", "grows")
+LIVENESS = ("not-recovered", "needless-election", "standstill", "unanswered", "no-end", "unread", "left-over", "grows")
 
 # If one request in ten is sent this late, the test machine counts as overloaded. An idle machine sends each request
 # within a few milliseconds of its scheduled time.
 BUSY_US = 50_000
+# It also counts as overloaded if, on average, more threads wait for a CPU than use one.
+BUSY_THREADS_PER_CPU = 2
 
 # Thresholds for detecting leaks in long-running nodes. See ``check_growth``.
 GROWTH_UPTIME_MIN_US = 600_000_000
@@ -34,19 +34,25 @@ KEPT_BYTES = 4_096
 def check_nodes(history: History) -> Iterator[Finding]:
     yield from check_digests(history.samples)
     yield from check_leaders(history.samples)
-    for finding in (*check_recovery(history), *check_elections(history), *check_availability(history)):
-        yield replace(finding, text=finding.text + overload_note(history.operations))
+    yield from check_recovery(history)
+    yield from check_elections(history)
+    yield from check_availability(history)
     yield from check_cleanup(history)
     yield from check_growth(history)
 
 
-def overload_note(operations: Sequence[Operation]) -> str:
-    """Return a note to append to a finding if the load generator itself was running late, or else ""."""
-    late_us = sorted(each.start_us - each.intended_us for each in operations)
-    if not late_us or late_us[len(late_us) * 9 // 10] < BUSY_US:
+def describe_overload(history: History) -> str:
+    """Return a sentence with the evidence that the test machine was overloaded, or "" if there is none."""
+    header = history.header
+    evidence = []
+    if header.cpu_load > BUSY_THREADS_PER_CPU * header.cpus:
+        evidence.append(f"its CPU load was {header.cpu_load:.1f} for a capacity of {header.cpus}")
+    late_us = sorted(each.start_us - each.intended_us for each in history.operations)
+    if late_us and (delay_us := late_us[len(late_us) * 9 // 10]) >= BUSY_US:
+        evidence.append(f"one request in ten was sent {format_seconds(delay_us)} late")
+    if not evidence:
         return ""
-    delay = format_seconds(late_us[len(late_us) * 9 // 10])
-    return f". This machine was too busy: one request in ten was sent {delay} late"
+    return f"This machine was overloaded: {', and '.join(evidence)}. For reliable times, rerun on an idle machine."
 
 
 def check_digests(samples: Sequence[Sample]) -> Iterator[Finding]:
@@ -89,7 +95,7 @@ def check_elections(history: History) -> Iterator[Finding]:
         f"{late.node} became leader {format_seconds(late.at_us)} after the start: {len(first) - 1} leader changes in "
     )
     text += f"total, but at most {allowed} are expected. Writes are unavailable during each change"
-    yield Finding(kind="needless-election", count="other", subject=late.node, at_us=late.at_us, text=text)
+    yield Finding(kind="needless-election", count="slow", subject=late.node, at_us=late.at_us, text=text)
 
 
 def check_availability(history: History) -> Iterator[Finding]:
@@ -97,11 +103,11 @@ def check_availability(history: History) -> Iterator[Finding]:
     since_us, lasted_us = standstill(history.operations)
     if 0 < history.header.standstill_ms_max * 1_000 < lasted_us:
         text = f"writes stalled for {format_seconds(lasted_us)}; the limit is {history.header.standstill_ms_max} ms"
-        yield Finding(kind="standstill", count="other", subject="cluster", at_us=since_us, text=text)
+        yield Finding(kind="standstill", count="slow", subject="cluster", at_us=since_us, text=text)
     figures, least = service(history), history.header.answered_percent_min
     if figures.answered * 100 < least * figures.asked:
         text = f"{figures.answered:,} of {figures.asked:,} requests were answered; the minimum is {least:g} %"
-        yield Finding(kind="unanswered", count="never", subject="cluster", at_us=history.end_us, text=text)
+        yield Finding(kind="unanswered", count="slow", subject="cluster", at_us=history.end_us, text=text)
 
 
 def check_recovery(history: History) -> Iterator[Finding]:
@@ -123,12 +129,12 @@ def check_recovery(history: History) -> Iterator[Finding]:
             came = next((each.at_us for each in seen if each.ready), None)
             became = "never recovered" if came is None else f"took {format_seconds(came - calm_us)}"
             text = f"{node} should have been ready within {format_seconds(bound_us)} after the last fault; it {became}"
-            yield Finding(kind="not-recovered", count="never", subject=node, at_us=late_us, text=text)
+            yield Finding(kind="not-recovered", count="slow", subject=node, at_us=late_us, text=text)
     changes = [each for each in history.operations if each.action in CHANGES and each.start_us >= calm_us]
     in_time = any(each.outcome == "done" and (each.end_us or late_us) <= late_us for each in changes)
     if changes and not in_time and history.end_us > late_us:
         text = f"no write succeeded within {format_seconds(bound_us)} after the last fault, although clients tried"
-        yield Finding(kind="not-recovered", count="never", subject="cluster", at_us=late_us, text=text)
+        yield Finding(kind="not-recovered", count="slow", subject="cluster", at_us=late_us, text=text)
 
 
 def check_cleanup(history: History) -> Iterator[Finding]:

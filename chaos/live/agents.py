@@ -25,8 +25,9 @@ import tenure
 from msgspec.structs import replace
 from tenure._connection import addresses
 
-from chaos.history import Belief, Line, identity, read_lines
+from chaos.history import ELECTED, Belief, Line, identity, read_lines
 from chaos.history import Process as Lifetime
+from chaos.live.election.replicas import Replicas
 from chaos.live.load import LEDGER, Task
 from chaos.live.mutants import MUTANT_VARIABLE
 from chaos.live.recorder import Recorder
@@ -73,6 +74,7 @@ class Agents:
         seed: int = 0,
         access: Access | None = None,
         user_agents: UserAgents | None = None,
+        replicas: Replicas | None = None,
     ) -> None:
         """Configure the agents without starting them.
 
@@ -80,6 +82,7 @@ class Agents:
           cluster may be external.
         * ``started_us`` is the start of the history on the monotonic clock.
         * ``user_agents`` adds one instance of the user's own agent to each node.
+        * ``replicas`` adds one ``@agent.leader`` process to each node.
 
         Raise ``msgspec.ValidationError`` if a value of the workload is out of range.
         """
@@ -90,6 +93,8 @@ class Agents:
         self._prefix = f"{NAME_PREFIX}{time.time_ns() // 1_000_000:x}-"
         self._user_agents = user_agents
         self._user_agent_names: set[str] = set()
+        self._replicas = replicas
+        self._replica_names: set[str] = set()
         self._deployed: set[str] = set()  # the agents that `deploy` has sent SIGTERM to
         self._service: Process | None = None
         self._operator: Recorder | None = None
@@ -131,6 +136,8 @@ class Agents:
         for node in self._addresses:
             for _ in range(self._workload.processes):
                 await self._start(node)
+            if self._replicas:
+                await self._start_replica(node)
         if self._user_agents:
             await self._start_user_agents(self._user_agents)
         deadline = time.monotonic() + START_S
@@ -153,10 +160,8 @@ class Agents:
 
     async def _start_user_agent(self, node: str) -> None:
         assert self._user_agents is not None
-        name = f"a{len(self._processes) + 1}"
+        name = self._register(node)
         self._user_agent_names.add(name)
-        self._nodes[name] = node
-        self._lifetimes[name] = Lifetime(name=name, kind="agent", from_us=self._now_us())
         self._processes[name] = self._user_agents.agent(name, node, self._addresses[node], self._on_exit)
         await self._processes[name].start()
 
@@ -173,20 +178,34 @@ class Agents:
             problems.append(found.problem)
         raise AgentsError("no sidecar can be reached: " + "; ".join(problems))
 
-    async def _start(self, node: str) -> None:
+    def _register(self, node: str) -> str:
+        """Record the start of an agent on this node, and return its name."""
         name = f"a{len(self._processes) + 1}"
         self._nodes[name] = node
         self._lifetimes[name] = Lifetime(name=name, kind="agent", from_us=self._now_us())
+        return name
+
+    async def _start_replica(self, node: str) -> None:
+        assert self._replicas is not None
+        name = self._register(node)
+        self._replica_names.add(name)
+        await self._launch(name, self._replicas.command(name, node, self._folder / f"{name}.jsonl"))
+
+    async def _start(self, node: str) -> None:
+        name = self._register(node)
         task = Task(
             process=name, node=node, folder=str(self._folder), started_us=self._started_us,
             from_us=self._lifetimes[name].from_us, prefix=self._prefix, seed=self._seed,
             processes=len(self._addresses) * self._workload.processes, workload=self._workload, access=self._access,
         )  # fmt: skip
+        await self._launch(name, [sys.executable, "-m", "chaos.live.load", msgspec.json.encode(task).decode()])
+
+    async def _launch(self, name: str, command: list[str]) -> None:
         self._processes[name] = process = Process(
             name,
-            [sys.executable, "-m", "chaos.live.load", msgspec.json.encode(task).decode()],
+            command,
             {
-                "TENURE_ADDRESS": self._addresses[node],
+                "TENURE_ADDRESS": self._addresses[self._nodes[name]],
                 "PYTHONPATH": os.environ.get("PYTHONPATH", ""),
                 MUTANT_VARIABLE: os.environ.get(MUTANT_VARIABLE, ""),
             },
@@ -200,7 +219,7 @@ class Agents:
         if name in self._user_agent_names:
             return True
         notes = self._folder / f"{name}.jsonl"
-        return notes.exists() and notes.stat().st_size > 0
+        return notes.exists() and (name in self._replica_names or notes.stat().st_size > 0)
 
     def _on_exit(self, process: Process) -> None:
         lifetime = self._lifetimes[process.name]
@@ -309,7 +328,13 @@ class Agents:
 
     async def _replace(self, name: str) -> None:
         await asyncio.sleep(REPLACED_AFTER_S)
-        await (self._start_user_agent if name in self._user_agent_names else self._start)(self._nodes[name])
+        node = self._nodes[name]
+        if name in self._replica_names:
+            await self._start_replica(node)
+        elif name in self._user_agent_names:
+            await self._start_user_agent(node)
+        else:
+            await self._start(node)
 
     async def deploy(self, name: str) -> None:
         """Send SIGTERM to an agent, as a deployment does. A new process replaces the agent after it exits."""
@@ -317,8 +342,9 @@ class Agents:
         self._processes[name].signal(signal.SIGTERM)
 
     def block(self, name: str) -> None:
-        """Block the agent's event loop but not its other threads. The user's own agent gets SIGSTOP instead."""
-        self._processes[name].signal(signal.SIGSTOP if name in self._user_agent_names else signal.SIGWINCH)
+        """Block a load agent's event loop but not its other threads. Any other agent gets SIGSTOP instead."""
+        is_load = name not in self._user_agent_names | self._replica_names
+        self._processes[name].signal(signal.SIGWINCH if is_load else signal.SIGSTOP)
 
     def pause(self, name: str) -> None:
         """Send SIGSTOP to an agent. The process freezes, but its connections stay open."""
@@ -342,13 +368,16 @@ class Agents:
         """Return the agent that now holds ``subject`` (``lease/N`` or ``job/J``), or "" if there is none.
 
         Without a subject, return an agent that holds any lease or job. Prefer a lease or job that another agent is
-        waiting to take over. If the run includes the user's own agents, choose only among those.
+        waiting to take over. If the run includes the user's own agents, choose only among those. In an election,
+        return the leading replica.
 
         For the special subject "volunteer", return the agent that asked for the next fault by writing its name into the
         file ``volunteer``.
         """
         if subject == "volunteer":
             return file.read_text() if (file := self._folder.with_name(subject)).exists() else ""
+        if self._replicas and not subject:
+            return self._replicas.store.leader
         found = [
             (belief.subject.startswith(STANDBY_SUBJECTS), belief.until_us, name)
             for name in self.names()
@@ -363,6 +392,8 @@ class Agents:
 
         The failover time of such a lease or job can be measured.
         """
+        if self._replicas:
+            return f"lease/{ELECTED}" if name == self._replicas.store.leader else ""
         return max(
             (each.subject for each in self._current_beliefs(name) if each.subject.startswith(STANDBY_SUBJECTS)),
             default="",

@@ -32,6 +32,7 @@ from chaos.live.run import ExternalCluster, Run
 from chaos.live.scenario import Scenario, ScenarioError
 from chaos.live.schedule import AgentsError
 from chaos.live.user_agents import Program
+from chaos.report.election import format_elections
 from chaos.verdict import Verdict
 from sidecar.dev.errors import DevError
 from sidecar.dev.state_dir import StateDir
@@ -67,7 +68,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         "scenarios",
         nargs="*",
         metavar="SCENARIO",
-        help="scenario names, files, or groups: regression, exploratory, single, smoke, against "
+        help="scenario names, files, or groups: election, regression, exploratory, single, smoke, against "
         "(default: regression; single with --mistakes; against with --against)",
     )
     add("--list", action="store_true", help="list the built-in scenarios")
@@ -214,6 +215,8 @@ async def _campaign(options: argparse.Namespace) -> int:
         state_dir.close(keep=False)
         if saved:  # write the report even after an interruption
             path = report.write(((load(path), verdict) for path, verdict in saved), options.report)
+            if len(saved) > 1:
+                _print_elections([verdict for _, verdict in saved])
             print(f"\nreport: {path}", flush=True)
             _repeat_findings(saved)
     if not saved:
@@ -293,6 +296,7 @@ def _save_and_check(history: History, histories: Path) -> tuple[Path, Verdict]:
     path = histories / f"{history.header.scenario}-{history.header.seed}.jsonl.gz"
     save(history, path)
     verdict = check_history(history)
+    _print_elections([verdict])
     looked_at = f"{len(history.operations):,} operations, {len(history.faults)} faults"
     print(f"  {history.header.scenario}: {format_counts(history, verdict)}: {looked_at} ({path})")
     print(f"  {format_availability(verdict.service)}")
@@ -300,7 +304,16 @@ def _save_and_check(history: History, histories: Path) -> tuple[Path, Verdict]:
     return path, verdict
 
 
+def _print_elections(verdicts: Sequence[Verdict]) -> None:
+    for line in format_elections(verdicts):
+        print(line)
+
+
 def _print_findings(verdict: Verdict) -> None:
+    if verdict.overload:
+        print(f"  {verdict.overload}")
+    for subject in verdict.undecided[:5]:
+        print(f"    undecided: {subject}")
     for finding in verdict.findings[:5]:
         print(f"    {finding.kind}, {finding.subject}: {finding.text}", flush=True)
 

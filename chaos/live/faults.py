@@ -13,7 +13,8 @@
 ==================  ================================================================================================
 ``leader``          the current Raft leader
 ``follower``        a random node other than the leader
-``holder``          the node of an agent that holds a lease or runs a job
+``holder``          the node of an agent that holds a lease or runs a job; in an election, of the leading replica
+``bystander``       a random node that is neither ``leader`` nor ``holder``
 ``minority``        as many random nodes as the cluster can lose without losing its majority
 ``majority``        enough random nodes to form a majority
 ``all``             every node
@@ -48,7 +49,7 @@ from sidecar.dev.links import HEALTHY, Direction, LinkConditions
 # an agent to name itself as the target.
 FIND_S, VOLUNTEER_S = 5.0, 60.0
 POLL_S = 0.02
-TARGET_WORDS = ("leader", "follower", "holder", "minority", "majority", "all", "random")
+TARGET_WORDS = ("leader", "follower", "holder", "bystander", "minority", "majority", "all", "random")
 
 
 def find(name: str) -> Kind:
@@ -248,6 +249,10 @@ class Faults:
             case "holder":
                 holder = await self._wait_for_name(self._agents.holder)
                 return [self._agents.node_of(holder) if holder else self._rng.choice(rest)]
+            case "bystander":
+                busy = [*await self._nodes_of("holder", []), self._observer.leader]
+                idle = [node for node in rest if node not in busy]
+                return [self._rng.choice(idle)] if idle else []
             case "minority":
                 return self._rng.sample(nodes, spare)
             case "majority":

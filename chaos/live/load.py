@@ -459,7 +459,7 @@ def main(arguments: list[str]) -> None:
     # Block SIGCONT so that ``_block`` can wait for it. Do this before any thread starts, because threads inherit the
     # signal mask. A blocked SIGCONT still resumes a process after SIGSTOP.
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGCONT})
-    mutants.apply_selected(agent=True)
+    mutants.apply_selected("agent")
     uvloop.run(Load(msgspec.json.decode(arguments[0], type=Task)).run())
 
 

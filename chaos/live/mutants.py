@@ -9,30 +9,31 @@ import socket
 import sqlite3
 import time
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Literal
 
 MUTANT_VARIABLE = "CHAOS_MISTAKE"  # the environment variable that selects a mutant
 
 LIVE_MUTANTS: dict[str, Callable[[], None]] = {}
-CLIENT_MUTANTS: set[str] = set()  # the mutants that patch the client; all others patch the sidecar
+ProcessKind = Literal["sidecar", "agent", "replica"]
+PATCHED: dict[str, ProcessKind] = {}  # the kind of process that each mutant patches
 
 
-def mutant(name: str, *, of_agents: bool = False) -> Callable[[Callable[[], None]], Callable[[], None]]:
+def mutant(name: str, *, of: ProcessKind = "sidecar") -> Callable[[Callable[[], None]], Callable[[], None]]:
     def register(patch: Callable[[], None]) -> Callable[[], None]:
         LIVE_MUTANTS[name] = patch
-        CLIENT_MUTANTS.update({name} if of_agents else ())
+        PATCHED[name] = of
         return patch
 
     return register
 
 
-def apply_selected(*, agent: bool) -> None:
+def apply_selected(process: ProcessKind) -> None:
     """Apply the mutant that the environment selects, if it is meant for this kind of process.
 
     The name can also refer to one of the simulator's mutants.
     """
     name = os.environ.get(MUTANT_VARIABLE, "")
-    if not name or agent != (name in CLIENT_MUTANTS):
+    if not name or process != PATCHED.get(name, "sidecar"):
         return
     if name in LIVE_MUTANTS:
         LIVE_MUTANTS[name]()
@@ -190,7 +191,7 @@ def _old_copies_are_welcome() -> None:
     Handshake._reject_wrong_store = accept_old_copy  # type: ignore[method-assign]
 
 
-@mutant("no-news-is-good-news", of_agents=True)
+@mutant("no-news-is-good-news", of="agent")
 def _no_news_is_good_news() -> None:
     """Make the client treat its leases as valid until the sidecar reports otherwise."""
     from tenure._connection.session import Session
@@ -203,6 +204,22 @@ def _no_news_is_good_news() -> None:
         return tick(self, attached)
 
     Session.tick, Session._overdue_at = trust, lambda self: float("inf")  # type: ignore[method-assign]
+
+
+@mutant("late-expiry", of="replica")
+def _late_expiry() -> None:
+    """Make the client rely on its leases for a minute after they have expired."""
+    from tenure import clock
+
+    vars(clock)["margin"] = lambda _: -60.0
+
+
+@mutant("constant-token", of="replica")
+def _constant_token() -> None:
+    """Give every leader the same fencing token."""
+    import tenure
+
+    tenure.Lease.token = property(lambda self: 1, lambda self, token: None)  # type: ignore[assignment]
 
 
 @mutant("written-once")

@@ -30,6 +30,7 @@ from tenure.v1 import cluster_pb2, cluster_pb2_grpc
 from chaos.history import CUT_OFF, DOWN, Fault, Sample, Writer
 
 POLL_S = 0.1
+MACHINE_POLL_S = 0.23  # no multiple of POLL_S, which would measure the polls of the nodes
 UNCHANGED_S = 1.0
 DIGEST_S = 10.0
 RECENT_US = 1_000_000
@@ -67,9 +68,16 @@ class Observer:
         self._nodes, self._writer, self._pid, self._credentials = dict(nodes), writer, pid, credentials
         self._tasks: list[asyncio.Task[None]] = []
         self._over = False
+        self.cpu_loads: list[float] = []
 
     def start(self) -> None:
         self._tasks = [asyncio.create_task(self._watch(node)) for node in self._nodes]
+        self._tasks.append(asyncio.create_task(self._watch_machine()))
+
+    async def _watch_machine(self) -> None:
+        while not self._over:
+            self.cpu_loads.append(_read_cpu_load())
+            await asyncio.sleep(MACHINE_POLL_S)
 
     async def stop(self) -> None:
         """Take a final sample and digest of each node, then stop. In an idle cluster, these digests must be equal."""
@@ -146,6 +154,14 @@ class Observer:
             return sample
         cpu_ms = (int(times[11]) + int(times[12])) * 1000 // TICKS_PER_S
         return msgspec.structs.replace(sample, memory_bytes=pages * PAGE_BYTES, open_files=open_files, cpu_ms=cpu_ms)
+
+
+def _read_cpu_load() -> float:
+    """Count the other threads that use a CPU or wait for one. The load average is a fallback, because it lags."""
+    try:
+        return int(Path("/proc/loadavg").read_text().split()[3].partition("/")[0]) - 1
+    except OSError:
+        return os.getloadavg()[0]
 
 
 def infer_faults(samples: Sequence[Sample]) -> Iterator[Fault]:

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from importlib.metadata import version
 from pathlib import Path
+from statistics import fmean
 
 import msgspec
 
@@ -21,6 +23,8 @@ from chaos.live import faults
 from chaos.live.agents import Agents
 from chaos.live.capacity import measure_max_rate
 from chaos.live.cluster import Cluster
+from chaos.live.election.replicas import Replicas
+from chaos.live.election.store import FencedStore
 from chaos.live.events import Events
 from chaos.live.observe import Observer, infer_faults
 from chaos.live.requests import Access
@@ -34,6 +38,8 @@ POLL_S = 0.1
 AFTER_FAULTS_S = 2.0
 # The time that the cluster may take, beyond a session's TTL, to remove the session and its resources.
 LEFTOVER_MS = 5_000
+# In an election, a fault outlasts the takeover by this time, so that an old leader that is still running shows.
+AFTER_TAKEOVER_S = 0.2
 
 Progress = Callable[[str], None]
 
@@ -74,6 +80,8 @@ class Run:
         folder.mkdir()
         self._history_path = folder / "run.jsonl"
         self._writer = Writer(self._history_path, self._started_us)
+        self._replicas: Replicas | None = None
+        self._unsettled_us = 0
 
     async def on_local_cluster(self, network: str, load_percent: float = 0) -> History:
         """Start a local cluster, run the scenario on it, and return the history.
@@ -91,11 +99,16 @@ class Run:
             equipment=faults.equipment(scenario.kinds()),
         )
         with contextlib.closing(self._writer):
-            async with cluster:
+            async with cluster, contextlib.AsyncExitStack() as stack:
                 await cluster.until_ready()
                 self._progress(f"{len(cluster.nodes)} sidecars are ready (network: {network})")
                 if load_percent:
                     await self._measure(cluster, load_percent)
+                if scenario.election:
+                    store = FencedStore(self._writer)
+                    await stack.enter_async_context(await store.listen())
+                    addresses = {node: cluster.address(node) for node in cluster.nodes}
+                    self._replicas = Replicas(scenario.election, addresses, store, self._started_us)
                 return await self._work(cluster, f"{len(cluster.nodes)} local sidecars (network: {network})")
 
     async def _measure(self, cluster: Cluster, load_percent: float) -> None:
@@ -131,6 +144,7 @@ class Run:
             seed=self._seed,
             access=access,
             user_agents=user_agents,
+            replicas=self._replicas,
         )
         jobs = {job.name for job in user_agents.definitions} if user_agents else ()
         events = Events(
@@ -155,6 +169,9 @@ class Run:
             await observer.stop()
             await events.stop()
         history = join([*read_lines(self._history_path), *agents.records()])
+        history.header = msgspec.structs.replace(
+            history.header, cpu_load=fmean(observer.cpu_loads), unsettled_us=self._unsettled_us
+        )
         if program and not history.effects:
             self._progress(f"your agent recorded no effects in {program.effects}")
         passed, output = await user_agents.check() if user_agents else (True, "")
@@ -169,10 +186,16 @@ class Run:
         began_s = time.monotonic()
         for strike in strikes(self._scenario, self._seed):
             await _work_for(agents, began_s + strike.at_ms / 1_000 - time.monotonic())
+            if not await self._settle_election(agents):
+                break
+            leader = agents.holder() if self._replicas else ""
             fault = await injector.strike(
                 strike.kind, strike.target, lasting_s=strike.lasts_ms / 1_000, options=strike.options
             )
             self._progress(fault.about)
+            if self._replicas:
+                await _wait_for_takeover(agents, leader, strike.lasts_ms / 1_000)
+                await injector.heal()
         await _work_for(agents, began_s + self._scenario.duration / 1_000 - time.monotonic())
         await injector.heal()
         self._progress("all faults ended; waiting for recovery")
@@ -182,6 +205,19 @@ class Run:
         late_s = healed_s + self._scenario.recovery / 1_000 + 1
         while time.monotonic() < late_s and not all(each.ready for each in observer.latest.values()):
             await _work_for(agents, POLL_S)
+        await self._settle_election(agents)
+
+    async def _settle_election(self, agents: Agents) -> bool:
+        """Wait until one replica leads and the others queue, so that each failover has one cause.
+
+        Return False if that has ever taken longer than the scenario allows.
+        """
+        late_s = time.monotonic() + self._scenario.recovery / 1_000
+        while self._replicas and not self._unsettled_us and not await self._replicas.are_settled():
+            if time.monotonic() > late_s:
+                self._unsettled_us = self._writer.now_us()
+            await _work_for(agents, POLL_S)
+        return not self._unsettled_us
 
     async def _wait_for_cleanup(self, observer: Observer) -> None:
         for _ in range(round((self._leftover_ms() / 1_000 + 1) / POLL_S)):
@@ -190,7 +226,10 @@ class Run:
             await asyncio.sleep(POLL_S)
 
     def _leftover_ms(self) -> int:
-        return self._scenario.workload.ttl_ms + LEFTOVER_MS
+        return max(self._scenario.workload.ttl_ms, self._election_ttl_ms()) + LEFTOVER_MS
+
+    def _election_ttl_ms(self) -> int:
+        return self._scenario.election.ttl_ms if self._scenario.election else 0
 
     def _wall_ms_at_zero(self) -> float:
         return time.time() * 1_000 - (time.monotonic_ns() // 1_000 - self._started_us) / 1_000
@@ -217,7 +256,17 @@ class Run:
             elections_max=self._scenario.elections_max,
             standstill_ms_max=int(self._scenario.standstill_max),
             answered_percent_min=self._scenario.answered_percent_min,
+            election_ttl_ms=self._election_ttl_ms(),
+            cpus=os.cpu_count() or 1,
         )
+
+
+async def _wait_for_takeover(agents: Agents, leader: str, seconds: float) -> None:
+    """Wait until a replica other than ``leader`` leads, but for at most ``seconds``."""
+    end_s = time.monotonic() + seconds
+    while time.monotonic() < end_s and agents.holder() in ("", leader):
+        await _work_for(agents, POLL_S)
+    await _work_for(agents, AFTER_TAKEOVER_S)
 
 
 async def _work_for(agents: Agents, seconds: float) -> None:

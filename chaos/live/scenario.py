@@ -2,6 +2,7 @@
 
 The built-in scenarios are in these subdirectories of ``scenarios/``:
 
+* ``election``: ``@agent.leader`` replicas under partitions, freezes and deploys.
 * ``regression``: fixed sequences of faults that must always pass.
 * ``exploratory``: faults that are chosen by the seed, so that each run is different.
 * ``single``: one kind of fault per scenario.
@@ -21,6 +22,7 @@ Users can also run their own scenario files. A file has these keys:
     cluster: {nodes: 3, network: any}              # proxies, namespaces (if available), or any
     workload: {rate_per_s: 200}                    # the fields of chaos.live.workload.Workload
     agent: {command: python my_agent.py, jobs: my_jobs.yaml, effects: effects.jsonl}    # chaos.live.user_agents.Program
+    election: {ttl_ms: 2000}                       # adds @agent.leader replicas; faults then run one at a time
     faults:
       - {kind: kill, target: leader, at: 5s, lasts: 3s}          # once
       - {kind: isolate, target: leader, at: 12s, every: 8s, lasts: 4s}
@@ -40,6 +42,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from chaos.live import faults
+from chaos.live.election.replicas import ElectionPlan
 from chaos.live.user_agents import Program
 from chaos.live.workload import Workload
 from sidecar.dev.errors import DevError
@@ -47,7 +50,7 @@ from sidecar.files import formats, yaml_nodes
 from sidecar.files.times import parse_duration, write_duration
 
 SCENARIOS = Path(__file__).with_name("scenarios")
-LISTS = ("regression", "exploratory", "single", "smoke", "against")
+LISTS = ("election", "regression", "exploratory", "single", "smoke", "against")
 STRIKES_MAX = 10_000
 
 
@@ -96,6 +99,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     cluster: ClusterShape = ClusterShape()
     workload: Workload = Workload()
     agent: Program | None = None  # the user's own agent, which runs in addition to the load
+    election: ElectionPlan | None = None
     mistake: str = ""  # the mutant that this scenario must catch; see mutants.py
     faults: tuple[FaultPlan, ...] = ()
 

@@ -188,6 +188,7 @@ class Schedule:
                 ),
                 complete=job not in self._user_jobs or _never_skips(self._user_jobs[job].spec),
                 noted=True,
+                unread=(job, due_ms) not in self._final,
             )
             for job, due_ms in self._due()
             if due_ms < self._certain_until_ms or self._occurrences.get((job, due_ms))

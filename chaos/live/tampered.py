@@ -113,7 +113,7 @@ def main() -> None:
 
     if probes := os.environ.get(RENEWALS):
         sampler.CERTIFICATES_EVERY = int(probes)
-    mutants.apply_selected(agent=False)
+    mutants.apply_selected("sidecar")
 
     tenure()
 

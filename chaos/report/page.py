@@ -19,6 +19,7 @@ import yaml
 
 from chaos.formatting import format_answered_percent, format_availability, format_event, related_events
 from chaos.history import SEEN, Effect, History, Operation
+from chaos.report.election import HEADS, election_tables
 from chaos.report.markup import Content, format_duration, format_number, format_time, html, pluralize, tag
 from chaos.report.summary import COUNTS, Status, Summary, worst
 from chaos.report.timeline import closeup, format_response, overview
@@ -31,10 +32,11 @@ AROUND_MAX = 20
 
 SEVERAL = "several at once"  # the table row for faults that overlapped with other faults
 
-SIGNS: dict[Status, str] = {"kept": "✓", "broken": "✕", "undecided": "?", "untested": "–"}
+SIGNS: dict[Status, str] = {"kept": "✓", "broken": "✕", "slow": "!", "undecided": "?", "untested": "–"}
 STATUS: dict[Status, str] = {
     "kept": "kept",
     "broken": "broken",
+    "slow": "too slow",
     "undecided": "not all decided",
     "untested": "nothing tested",
 }
@@ -52,6 +54,7 @@ MEANINGS: dict[Count, tuple[str, str, str]] = {
     ),
     "partially": ("happened partially", "No work was left half done.", "Work was left half done."),
     "other": ("otherwise wrong", "", "A response was wrong, nodes disagreed, or a resource leaked."),
+    "slow": ("too slow", "", "The cluster missed a limit on time or availability. That is no sign of lost data."),
 }
 
 
@@ -75,6 +78,8 @@ def _head(summaries: Sequence[Summary], status: Status) -> Element:
         "header",
         tag("p", _dateline(summaries), class_="when"),
         tag("h1", sign, tag("span", _verdict(summaries, status))),
+        _overload(summaries),
+        *_elections(summaries),
         tag("p", tag("strong", format_availability(_service(summaries))), class_="intro"),
         tag("p", _run_description(summaries), " ", _longest_outage(summaries), class_="intro"),
         tag("div", *(_card(summaries, count) for count in COUNTS), class_="cards"),
@@ -86,6 +91,22 @@ def _head(summaries: Sequence[Summary], status: Status) -> Element:
     )
 
 
+def _overload(summaries: Sequence[Summary]) -> Element | None:
+    """Name the runs on an overloaded machine, with the evidence of the first."""
+    busy = [each for each in summaries if each.verdict.overload]
+    if not busy:
+        return None
+    names = ", ".join(dict.fromkeys(each.scenario for each in busy))
+    return tag("p", tag("strong", busy[0].verdict.overload), f" Affected: {names}.", class_="intro")
+
+
+def _elections(summaries: Sequence[Summary]) -> list[Element]:
+    return [
+        tag("div", tag("h3", each.title), table(HEADS, each.rows), tag("p", " ".join(each.notes), class_="about"))
+        for each in election_tables(summary.verdict for summary in summaries)
+    ]
+
+
 def _dateline(summaries: Sequence[Summary]) -> str:
     if not summaries:
         return "Tenure chaos report"
@@ -94,13 +115,14 @@ def _dateline(summaries: Sequence[Summary]) -> str:
 
 
 def _verdict(summaries: Sequence[Summary], status: Status) -> str:
-    broken = sum(len(each.verdict.findings) for each in summaries)
+    broken = sum(len(each.verdict.findings) - each.counts["slow"] for each in summaries)
     empty = sum(each.status == "untested" for each in summaries)
     return {
         "kept": "All guarantees held",
         "broken": f"Guarantees were violated {format_number(broken)} times"
         if broken > 1
         else "A guarantee was violated",
+        "slow": "No violation was found, but the cluster was too slow",
         "undecided": "No violation was found, but not everything could be decided",
         "untested": f"No violation was found, but {empty} of {len(summaries)} runs tested nothing"
         if empty < len(summaries)
@@ -153,10 +175,11 @@ def _card(summaries: Sequence[Summary], count: Count) -> Element | None:
     for summary in summaries:
         tried.update(summary.tried.get(count, {}))
     if found:
-        css_class, meaning = "bad", bad
+        css_class = "late" if count == "slow" else "bad"
+        meaning = bad
     elif tried:
         css_class, meaning = "good", good
-    elif count == "other":
+    elif count in ("other", "slow"):
         return None
     else:
         css_class, meaning = "none", "No operation that could fail in this way was tested."
@@ -198,7 +221,7 @@ def _rerun_command(summaries: Sequence[Summary], status: Status) -> Element | No
     what = "it" if len(summaries) == 1 else first.scenario
     about = "The seed determines the faults, but not the timing of processes and packets, so a rerun may pass."
     again = tag("div", tag("span", f"Run {what} again"), tag("code", first.command), class_="again")
-    return tag("div", again, tag("p", about, class_="about") if status == "broken" else None)
+    return tag("div", again, tag("p", about, class_="about") if status in ("broken", "slow") else None)
 
 
 def _runs(summaries: Sequence[Summary]) -> Element:
@@ -272,11 +295,11 @@ def _outages(outages: Sequence[Outage]) -> Element | None:
         ]
         for kind, mine in sorted(kinds.items(), key=lambda item: (item[0] == SEVERAL, item[0]))
     ]
-    heads = ["fault", "times", "no leader", "no holder"]
+    heads = ["fault", "times", "no Raft leader", "no holder"]
     if often:
-        heads = ["fault", "times", "no leader: median", "99 %", "worst", "no holder: median", "99 %", "worst"]
+        heads = ["fault", "times", "no Raft leader: median", "99 %", "worst", "no holder: median", "99 %", "worst"]
     about = (
-        "No leader: how long writes were unavailable. No holder: how long a lease or job was idle after its holder"
+        "No Raft leader: how long writes were unavailable. No holder: how long a lease or job was idle after its holder"
         " was hit. A dash means that there was no outage, or that it did not end during the run."
     )
     if SEVERAL in kinds:
@@ -326,7 +349,7 @@ def _findings(history: History, verdict: Verdict, anchor: str) -> list[Element]:
     ]
     more = len(verdict.findings) - len(numbered)
     return [
-        tag("h3", "Violations"),
+        tag("h3", "Findings"),
         *shown,
         *([tag("ol", *rest, start=DETAILED_MAX + 1)] if rest else []),
         *([tag("p", f"And {format_number(more)} more: report.json has all of them.")] if more else []),
@@ -401,6 +424,7 @@ def _facts(summary: Summary, history: History) -> list[Element]:
         "checked": ", ".join(f"{format_number(count)} {what}" for what, count in looked_at.items()) or "nothing",
         "not sent": f"{pluralize(unsent, 'request')}, because no client was free in time" if unsent else "",
         "cluster": header.cluster,
+        "machine": f"CPU load {header.cpu_load:.1f} for a capacity of {header.cpus}" if header.cpus else "",
         "nodes": ", ".join(header.nodes),
         "versions": ", ".join(f"{what} {version}" for what, version in header.versions.items()),
         "settings": _settings(header.settings) if header.settings else None,

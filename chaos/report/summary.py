@@ -21,11 +21,13 @@ GUARANTEES: dict[Count, str] = {
     "never": "nothing is lost or left out",
     "partially": "nothing is left half done",
     "other": "every answer is right, and nothing leaks",
+    "slow": "the cluster responds and recovers in time",
 }
 
 # "kept": all checks passed. "broken": a guarantee was violated. "undecided": no violation was found, but the check of
-# some leases, records or switches was inconclusive. "untested": nothing was checked.
-Status = Literal["kept", "broken", "undecided", "untested"]
+# some leases, records or switches was inconclusive. "untested": nothing was checked. "slow": the only findings are
+# missed time limits.
+Status = Literal["kept", "broken", "slow", "undecided", "untested"]
 
 
 class Summary(msgspec.Struct, frozen=True, kw_only=True):
@@ -67,14 +69,14 @@ def summarize(history: History, verdict: Verdict) -> Summary:
 
 def _status(verdict: Verdict, attempts: dict[Count, dict[str, int]]) -> Status:
     if verdict.findings:
-        return "broken"
+        return "slow" if verdict.count("slow") == len(verdict.findings) else "broken"
     if not any(verdict.looked_at.values()) or not any(attempts.values()):
         return "untested"
     return "undecided" if verdict.undecided else "kept"
 
 
 def worst(summaries: Sequence[Summary]) -> Status:
-    order: tuple[Status, ...] = ("broken", "untested", "undecided", "kept")
+    order: tuple[Status, ...] = ("broken", "slow", "untested", "undecided", "kept")
     return min((each.status for each in summaries), key=order.index, default="untested")
 
 
@@ -110,6 +112,7 @@ def _case(summary: Summary, count: Count) -> Element:
     findings = [each for each in summary.verdict.findings if each.count == count]
     if findings:
         text = "\n".join(f"{each.kind}: {each.text} ({each.subject}, at {each.at_us} us)" for each in findings)
+        text = f"{text}\n{summary.verdict.overload}".strip()
         case.append(tag("failure", text, message=findings[0].text, type=findings[0].kind))
     elif summary.status == "untested":
         case.append(tag("error", message="nothing was checked: this run proves nothing", type="untested"))

@@ -124,7 +124,8 @@ BAD: dict[str, History] = {
     "never lost-write": history(COMPLETED + "b read record/k 30..40 state=absent"),
     "never no-outcome": history(due_times=due()),
     "twice two-outcomes": history(due_times=due("succeeded", "missed: deadline")),
-    "partially no-end": history(due_times=due("retrying")),
+    "slow unread": history(due_times=[DueTime(job="j", due_ms=0, outcomes=(), unread=True)]),
+    "slow no-end": history(due_times=due("retrying")),
     "never no-effect": history(
         due_times=[*due("succeeded"), DueTime(job="j", due_ms=1, outcomes=("succeeded",))],
         effects=effects(("a", 1, 0), ("a", 1, 1)),
@@ -138,11 +139,11 @@ BAD: dict[str, History] = {
     "other two-leaders": history(
         samples=[sample("n1", 5, role="leader", term=2), sample("n2", 6, role="leader", term=2)]
     ),
-    "other needless-election": history(elections_max=0, samples=TWO_TERMS),
-    "other standstill": history(
+    "slow needless-election": history(elections_max=0, samples=TWO_TERMS),
+    "slow standstill": history(
         "a acquire lease/x 0..10 token=1 \n a release lease/x 20..2030 token=1", standstill_ms_max=2_000
     ),
-    "never unanswered": history(
+    "slow unanswered": history(
         "a look lease/x 0..10 \n a look lease/x 20..30 refused error=NO_LEADER", answered_percent_min=60
     ),
     "other left-over": after_end(sessions=2),
@@ -226,7 +227,7 @@ def test_valid_history_has_no_findings(good: History) -> None:
 def test_slow_recovery_is_reported_per_node_and_for_writes() -> None:
     verdict = check_history(after_fault(9 * S))
     assert [finding.subject for finding in verdict.findings] == ["n1", "n2", "n3", "cluster"]
-    assert {finding.kind for finding in verdict.findings} == {"not-recovered"}
+    assert {(finding.kind, finding.count) for finding in verdict.findings} == {("not-recovered", "slow")}
     assert exit_status(verdict) == 3
 
 
@@ -304,8 +305,8 @@ def test_latency_counts_from_scheduled_start() -> None:
     assert (looks.count, looks.p50_us, looks.p99_us, looks.worst_us) == (100, 50_000, 99_000, 100_000)
 
 
-def test_lateness_finding_mentions_overloaded_machine() -> None:
+def test_late_requests_reveal_overloaded_machine() -> None:
     found = history("a look lease/x 0..10 \n a look lease/x 20..30 refused error=NO_LEADER", answered_percent_min=60)
-    assert "too busy" not in check_history(found).findings[0].text
+    assert not check_history(found).overload
     found.operations = [replace(each, intended_us=each.start_us - 70_000) for each in found.operations]
-    assert "one request in ten was sent 0.070 s late" in check_history(found).findings[0].text
+    assert "one request in ten was sent 0.070 s late" in check_history(found).overload

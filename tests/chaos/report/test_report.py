@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from chaos import report
-from chaos.checking import command
+from chaos.checking import check_history, command
 from chaos.history import History, Sample, save
 from chaos.report.page import AROUND_MAX, DETAILED_MAX, LISTED_MAX, around
 from chaos.verdict import Finding, Verdict
@@ -59,7 +59,19 @@ def test_clean_run_reports_all_guarantees_held(tmp_path: Path) -> None:
     assert "Agents sent 12,000 requests for 2 minutes, while 5 faults were injected." in page.text
     assert "python -m chaos live three-nodes-all-faults --seed 1" in page.text
     assert page.looks.count("good") == 3
-    assert len(cases(tmp_path / "new" / "folder")["passed"]) == 4
+    assert len(cases(tmp_path / "new" / "folder")["passed"]) == 5
+
+
+@pytest.mark.parametrize("cpu_load", [1.5, 12])
+def test_slowness_is_not_reported_as_loss(cpu_load: float, tmp_path: Path) -> None:
+    requests = "a acquire lease/x 0..10 token=1 \n a look lease/x 20..30 refused error=NO_LEADER"
+    history = histories.history(requests, answered_percent_min=60)
+    history.header = msgspec.structs.replace(history.header, cpus=2, cpu_load=cpu_load)
+    page = Page(report.write([(history, check_history(history))], tmp_path))
+    assert "No violation was found, but the cluster was too slow" in page.text
+    assert "No acknowledged write was lost" in page.text
+    assert ("This machine was overloaded" in page.text) == (cpu_load == 12)
+    assert cases(tmp_path)["failure"] == ["the cluster responds and recovers in time"]
 
 
 def test_report_mentions_that_no_fault_was_injected(tmp_path: Path) -> None:
@@ -92,10 +104,10 @@ def test_violations_link_to_their_details(tmp_path: Path) -> None:
     assert verdict.undecided[0] in page.text
     found = cases(tmp_path)
     assert len(found["failure"]) == 3
-    assert len(found["skipped"]) == 1  # nobody can say that the rest is right
+    assert len(found["skipped"]) == 2  # nobody can say that the rest is right
     whole = json.loads((tmp_path / "report.json").read_text())
     assert (whole["version"], whole["status"]) == (1, "broken")
-    assert whole["runs"][0]["counts"] == {"twice": 1, "never": 1, "partially": 1, "other": 0}
+    assert whole["runs"][0]["counts"] == {"twice": 1, "never": 1, "partially": 1, "other": 0, "slow": 0}
     assert msgspec.convert(whole["runs"][0]["verdict"], Verdict) == verdict
 
 
@@ -117,7 +129,7 @@ def test_empty_run_is_reported_as_untested(make: type, tmp_path: Path) -> None:
     page = Page(report.write([make()], tmp_path))
     assert "Nothing was tested, so this report proves nothing" in page.text
     assert "good" not in page.looks
-    assert len(cases(tmp_path)["error"]) == 4
+    assert len(cases(tmp_path)["error"]) == 5
     assert json.loads((tmp_path / "report.json").read_text())["status"] == "untested"
 
 

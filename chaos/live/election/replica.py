@@ -1,0 +1,86 @@
+"""A replica whose ``@agent.leader`` function writes to the fenced store until Tenure stops it.
+
+The function is careless on purpose. It spends nearly all its time between a chance to stop and its next write, so a
+replica that is frozen sends a stale write when it resumes. It also ignores the store's rejections.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+import tenure
+from tenure.sync import SyncLease
+
+from chaos.history import ELECTED, Leadership, StoreWrite, Writer
+from chaos.live import mutants
+
+WORK_S = 0.025
+
+
+class Settings(msgspec.Struct, frozen=True, kw_only=True):
+    name: str
+    is_sync: bool
+    ttl_ms: int
+    store_port: int
+    history: str  # the path of this process's history file
+    started_us: int
+
+
+class Replica:
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
+        self._history = Writer(Path(settings.history), settings.started_us)
+        self._store = socket.create_connection(("127.0.0.1", settings.store_port))
+        self._store.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
+    async def lead(self, lease: tenure.Lease) -> None:
+        with self._record(lease.token) as leadership:
+            while True:
+                self._work(lease, leadership)
+                await asyncio.sleep(0)
+
+    def lead_sync(self, lease: SyncLease) -> None:
+        with self._record(lease.token) as leadership:
+            while not lease.wait_cancelled(0):
+                self._work(lease, leadership)
+
+    @contextlib.contextmanager
+    def _record(self, token: int) -> Iterator[Leadership]:
+        settings = self._settings
+        line = Leadership(client=settings.name, is_sync=settings.is_sync, token=token, from_us=self._history.now_us())
+        self._history.write(line)
+        try:
+            yield line
+        finally:
+            self._history.write(msgspec.structs.replace(line, until_us=self._history.now_us()))
+
+    def _work(self, lease: tenure.Lease | SyncLease, leadership: Leadership) -> None:
+        time.sleep(WORK_S)
+        # Read the clock first. A freeze between the two reads then cannot give a late time to an earlier `valid`.
+        sent_us = self._history.now_us()
+        write = StoreWrite(
+            client=leadership.client, since_us=leadership.from_us, token=lease.token, sent_us=sent_us, valid=lease.valid
+        )
+        self._store.sendall(msgspec.json.encode(write) + b"\n")
+
+
+def main(settings: Settings) -> None:
+    mutants.apply_selected("replica")
+    replica = Replica(settings)
+    agent = tenure.Agent(settings.name, ttl_ms=settings.ttl_ms)
+    if settings.is_sync:
+        agent.leader(ELECTED)(replica.lead_sync)
+    else:
+        agent.leader(ELECTED)(replica.lead)
+    agent.run()
+
+
+if __name__ == "__main__":
+    main(msgspec.json.decode(sys.argv[1], type=Settings))
