@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
-import re
 import tempfile
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -17,11 +16,11 @@ from tenure.v1 import cluster_pb2, tenant_pb2
 
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.duties.webhook_urls import check_allowed, check_url
+from tests.docs.page import block
 from tests.services.api import DEADLINE_S, Code, refused
 from tests.services.cluster import Stubs, running_cluster
 from tests.services.work import BY, apply, assigned, complete, definition, explain, fail, trigger, worker
 from tests.support.receivers import ROUTING_KEY, PagerDuty
-from tests.support.sidecars import ROOT
 from tests.support.waiting import eventually
 
 SECRET = base64.b64encode(b"tenure" * 6).decode()
@@ -30,11 +29,8 @@ Request = tuple[str, dict[str, str], bytes]
 
 def verified(headers: dict[str, str], body: bytes, key: str) -> bool:
     """Verify a signature with the code from docs/guide/notifications.md."""
-    (shown,) = re.findall(
-        r"```python\n(import base64.*?)```", (ROOT / "docs/guide/notifications.md").read_text(), re.DOTALL
-    )
     names: dict[str, Any] = {}
-    exec(shown, names)
+    exec(block("guide/notifications.md", "def verified"), names)
     return bool(names["verified"](headers, body, key))
 
 
@@ -46,13 +42,17 @@ class Server:
         self.requests: list[Request] = []
 
     async def answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        # The cluster can stop in the middle of a retried request.
+        with closing(writer), suppress(asyncio.IncompleteReadError, ConnectionError):
+            await self._respond(reader, writer)
+
+    async def _respond(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         first, *lines = (await reader.readuntil(b"\r\n\r\n")).decode().split("\r\n")[:-2]
         headers = dict(line.split(": ", 1) for line in lines)
         self.requests.append((first, headers, await reader.readexactly(int(headers["Content-Length"]))))
         answer = self.answers.pop(0) if len(self.answers) > 1 else self.answers[0]
         writer.write(f"{answer}\r\nLocation: /elsewhere\r\nContent-Length: 0\r\n\r\n".encode())
         await writer.drain()
-        writer.close()
 
 
 @asynccontextmanager
