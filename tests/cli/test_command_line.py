@@ -54,7 +54,7 @@ def test_help_fits_one_screen_and_leads_to_all_commands(capsys: Out) -> None:
     lines = capsys.readouterr().out.splitlines()
     assert len(lines) < 24 and max(map(len, lines)) <= 80 and "tenure help --all" in lines[-1]
     everyday = {line.split()[0] for line in lines if line.startswith("  ")}
-    assert len(everyday) == 12 and everyday < set(app.sources)
+    assert len(everyday) == 14 and {"lock", "lease"} < everyday < set(app.sources)
     assert run(["help", "--all"]) == 0
     listed = {line.split()[0] for line in capsys.readouterr().out.splitlines() if line.startswith("  ")}
     assert set(app.sources) <= listed

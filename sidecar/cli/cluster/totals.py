@@ -39,7 +39,7 @@ def print_leases(target: Target, now: overview_pb2.GetOverviewResponse) -> None:
     if now.more_leases:
         output.line(f"          and more: tenure lease ls --all-tenants{target.connection_flags}")
     elif queued := next((each for each in now.leases if each.waiter_count), None):
-        command = lease_helpers.format_command(target, "get", queued.tenant, queued.name)
+        command = lease_helpers.format_get_command(target, queued.tenant, queued.name)
         output.line(f"          to see who waits: {command}")
 
 

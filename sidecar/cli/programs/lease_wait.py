@@ -65,9 +65,10 @@ class LeaseWait:
 
     def _find_switch(self, client: tenure.Client) -> tenure.SwitchInfo | None:
         from tenure._names import normalize_name
+        from tenure.client import state_of
 
         # Client.guard would reject the names that only a lease can have, such as a/b.
-        return client._connection.switches.strongest(normalize_name(self._name))
+        return state_of(client).connection.switches.strongest(normalize_name(self._name))
 
     async def _wait_for_switches(self, client: tenure.Client) -> None:
         from tenure.errors import SwitchedOff

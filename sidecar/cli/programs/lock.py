@@ -47,7 +47,7 @@ If the lease is about to be lost, the command gets SIGTERM, then SIGKILL before 
 
 --wait also covers a sidecar that starts late, an outage, and a pause, drain or kill of NAME, its tenant or the fleet. \
 A kill of the lease, its tenant or the fleet ends a running command at once. \
-To campaign again after a lost lease, have a supervisor restart 'tenure lock'.
+To campaign again after a lost lease, run this under a supervisor that restarts it.
 
 The lease is held until the command and all its descendants have exited, in any session or process group. \
 Processes that outlive the command get SIGTERM, and SIGKILL 3 s later. --keep-background leaves them running.

@@ -285,7 +285,7 @@ async def show(target: Target, switch: SwitchId) -> None:
     by = f" by {display.author(found.end_identity, found.end_actor)}: {found.end_reason}" if found.end_actor else ""
     output.line(f"{line('lasts')}{format_lifetime(found)}{by}")
     if found.of_lease:
-        output.line(f"{line('holders')}{lease_helpers.format_command(target, 'get', found.tenant, found.job)}")
+        output.line(f"{line('holders')}{lease_helpers.format_get_command(target, found.tenant, found.job)}")
         return
     output.line(f"{line('effect')}{display.pluralize(found.suppressed, 'occurrence')} did not run because of it")
     if found.cancelled:

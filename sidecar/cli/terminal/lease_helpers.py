@@ -39,8 +39,8 @@ async def is_only_lease(target: Target, channel: Channel, tenant: str, name: str
     return False
 
 
-def format_command(target: Target, verb: str, tenant: str, name: str) -> str:
-    return f"tenure lease {verb} {display.quote(name)}{target.tenant_flag(tenant)}{target.connection_flags}"
+def format_get_command(target: Target, tenant: str, name: str) -> str:
+    return f"tenure lease get {display.quote(name)}{target.tenant_flag(tenant)}{target.connection_flags}"
 
 
 def format_replica(replica: lease_pb2.LeaseHolder | lease_pb2.LeaseWaiter) -> str:

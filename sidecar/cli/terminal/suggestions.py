@@ -36,7 +36,7 @@ def add_suggestions(target: Target, error: Exception, job: object) -> CliError |
     meant = " or ".join(prefix + each for each in found)
     todo = f"did you mean {meant}? {failure.todo}"
     if name in found:
-        command = lease_helpers.format_command(target, "get", tenant, name)
+        command = lease_helpers.format_get_command(target, tenant, name)
         todo = f"{name} is a lease, not a job. To see who holds it and who waits:\n{command}"
     return CliError(failure.message, reason=failure.reason, status=failure.status, todo=todo, facts=failure.facts)
 

@@ -318,3 +318,37 @@ def test_switches_list_newest_first_with_bounded_history() -> None:
     assert page("", True, "", 10) == [] == page("t", True, "k0", 10)
     assert life.machine.switch("t", ids[3]) is None and life.machine.switch("t", ids[4]) is not None
     life.refused(c.ClearSwitch(tenant="t", switch=ids[3], actor="b", reason="r"), Reason.SWITCH_NOT_FOUND)
+
+
+def kill_lease(name: str, tenant: str = "t") -> c.SetSwitch:
+    return c.SetSwitch(mode=KILL, actor="ann", reason="cost", tenant=tenant, job=name)
+
+
+def test_lease_switch_needs_level_and_known_name() -> None:
+    life = Life()
+    life.do(c.SetLevel(level=4, release="4", actor="ann"))
+    life.token(life.open())
+    life.refused(kill_lease("x"), Reason.JOB_NOT_FOUND)
+    life.do(c.SetLevel(level=5, release="5", actor="ann"))
+    life.refused(kill_lease("y"), Reason.JOB_NOT_FOUND)
+    life.refused(kill_lease("x", "u"), Reason.JOB_NOT_FOUND)
+    life.get(kill_lease("x"), results.SwitchIsSet)
+
+
+def test_killed_lease_keeps_queue_across_restart() -> None:
+    life = Life()
+    life.do(c.SetLevel(level=5, release="5", actor="ann"))
+    leader = life.open()
+    standby = life.open()
+    token = life.token(leader)
+    life.get(life.acquire(standby, wait_ms=10_000, waiter="w"), results.LeaseQueued)
+    found = life.get(kill_lease("x"), results.SwitchIsSet).switch
+    life.restart()
+    life.refused(
+        c.TransferLease(tenant="t", name="x", token=token, to_session=standby, session=leader), Reason.SWITCHED_OFF
+    )
+    life.get(c.ReleaseLease(tenant="t", name="x", token=token, session=leader), results.Done)
+    life.refused(life.acquire(leader), Reason.SWITCHED_OFF)
+    assert not life.machine.session_leases(standby)
+    life.clear(found, "t")
+    assert life.machine.session_leases(standby)
