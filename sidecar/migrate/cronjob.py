@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-from sidecar.files import formats, times, yaml_nodes
+from sidecar.files import formats, job_yaml, times, yaml_nodes
 from sidecar.files.errors import FileError
 from sidecar.files.yaml_nodes import YamlError
 from sidecar.migrate.imported import Imported, Report, valid_name
@@ -33,7 +33,7 @@ OF_SPEC = {
     "schedule", "timeZone", "concurrencyPolicy", "suspend", "startingDeadlineSeconds", "jobTemplate",
     "successfulJobsHistoryLimit", "failedJobsHistoryLimit",
 }  # fmt: skip
-OF_JOB = {"backoffLimit", "activeDeadlineSeconds", "template", "ttlSecondsAfterFinished"}
+OF_JOB = {"backoffLimit", "activeDeadlineSeconds", "suspend", "template", "ttlSecondsAfterFinished"}
 OF_POD = {
     "containers", "restartPolicy", "activeDeadlineSeconds", "terminationGracePeriodSeconds", "schedulerName",
     "dnsPolicy",
@@ -44,8 +44,8 @@ OF_CONTAINER = {
 }  # fmt: skip
 OF_TEMPLATE = {"name", "namespace", "creationTimestamp"}
 OF_METADATA = OF_TEMPLATE | {"labels", "uid", "resourceVersion", "generation", "managedFields"}
-# The spellings of true in YAML 1.1, which is the version that Kubernetes reads.
-TRUE = {"true", "yes", "on", "y"}
+# The spellings of false in YAML 1.1, which is the version that Kubernetes reads.
+FALSE = {"false", "no", "off", "n"}
 # The first and last value of day-of-month and day-of-week.
 DAYS, WEEKDAYS = ("1", "31"), ("0", "6")
 HELM = "if it is a template, render it first: helm template CHART | tenure job import cronjob - ..."
@@ -124,6 +124,8 @@ def convert_cronjob(value: Mapping[str, Any], place: str, tenant: str, zone: str
     import_policies(job, spec, report)
     import_attempts(definition.spec, template, pod, place, report)
     import_payload(job, pod, report)
+    if cause := find_suspension(spec, template):
+        turn_off(job, cause, report)
     return job
 
 
@@ -227,10 +229,26 @@ def import_policies(job: Imported, spec: Mapping[str, Any], report: Report) -> N
     kept = [read_integer(spec, f"{which}JobsHistoryLimit", place, report) for which in ("successful", "failed")]
     if any(each is not None for each in kept):
         report.note(place, "its history limits are about pods; Tenure keeps the outcomes of the last 100 occurrences")
-    if str(spec.get("suspend")).lower() in TRUE:
-        target.mode = job_pb2.JOB_MODE_SHADOW
-        report.note(place, "suspend: true: it has 'mode: shadow', so it never starts. To start it, remove that line")
-        job.comments.append("it was suspended: 'mode: shadow' keeps it from starting")
+
+
+def find_suspension(spec: Mapping[str, Any], template: Mapping[str, Any]) -> str:
+    """Return the setting that keeps the CronJob from starting pods, or "" if it has none."""
+    for where, holder in (("", spec), ("jobTemplate.spec.", template)):
+        value = holder.get("suspend")
+        # An unclear value, such as a variable that was not substituted, must not turn a job on.
+        if value is not None and str(value).lower() not in FALSE:
+            return f"{where}suspend: {text_of(value)}"
+    return next((f"jobTemplate.spec.{key}: 0" for key in ("parallelism", "completions") if template.get(key) == 0), "")
+
+
+def turn_off(job: Imported, cause: str, report: Report) -> None:
+    """Make the job manual. The description keeps its schedule, because a comment would not survive an export."""
+    spec = job.definition.spec
+    schedule = json.dumps(job_yaml.schedule_fields(spec.schedule))
+    spec.schedule.Clear()
+    spec.schedule.manual.SetInParent()
+    spec.description = f"Suspended in Kubernetes. To turn it on, set schedule: {schedule}"
+    report.note(job.place, f"{cause}: its schedule is 'manual', so it is never due. Its description has the old one")
 
 
 def import_attempts(

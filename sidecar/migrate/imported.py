@@ -15,7 +15,7 @@ COMMENT_CHARS_MAX = 400
 NAMES_SHOWN_MAX = 5
 ONLY_NEW = (
     "expected_revision: 0 means that 'apply' creates these jobs and never replaces one of the same name.",
-    "Remove it from a job before you change that job.",
+    "To change them afterwards, edit and apply the output of 'tenure job export'.",
 )
 
 

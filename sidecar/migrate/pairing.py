@@ -30,6 +30,7 @@ DUE_TIMES_MIN, DUE_TIMES_MAX = 3, 200_000
 EARLY_MS = 5_000
 # Time zone offsets differ by multiples of 15 minutes.
 ZONE_STEP_MS, ZONE_APART_MAX_MS = 900_000, 14 * 3_600_000
+NO_RECORD = "no record"
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,15 +59,28 @@ class Row:
         return self.due_ms or self.old_ms or 0
 
 
+def _find_live_since(revisions: Sequence[job_pb2.JobRevision]) -> int | None:
+    """Return the time of the oldest retained revision after which the job was never in shadow mode."""
+    trial = max((each.revision for each in revisions if each.spec.mode == job_pb2.JOB_MODE_SHADOW), default=0)
+    return min((each.wall_ms for each in revisions if each.revision > trial), default=None)
+
+
 class Comparison:
     def __init__(
-        self, job: job_pb2.Job, history: Sequence[job_pb2.Occurrence], starts: Sequence[int], span: Span
+        self,
+        job: job_pb2.Job,
+        history: Sequence[job_pb2.Occurrence],
+        starts: Sequence[int],
+        span: Span,
+        revisions: Sequence[job_pb2.JobRevision] = (),
     ) -> None:
         self._job, self._span = job, span
         self._schedule = compile_schedule(job_specs.schedule_of(job.spec.schedule, "schedule"))
         self._late_ms = span.tolerance_ms + job.spec.jitter_ms
         self._history = sorted((each for each in history if not each.sequence), key=lambda each: each.due_wall_ms)
         self._shadow = job.spec.mode == job_pb2.JOB_MODE_SHADOW
+        self._live_since_ms = _find_live_since(revisions)
+        self._never_due = not self._schedule.next_after(span.since_ms - 1)
         self._starts = sorted(at for at in starts if span.since_ms <= at <= span.until_ms)
         self._old_days = {self._weekday(at) for at in self._starts}
         self.rows = sorted(self._compare_shadow() if self._shadow else self._compare_live(), key=lambda row: row.at_ms)
@@ -76,11 +90,14 @@ class Comparison:
         if not self._shadow:
             return []
         found, covered_ms = [], self._span.until_ms - self._span.since_ms
+        recurs = not self._schedule.spec.at_ms
         if different := sum(bool(row.difference) for row in self.rows):
             found.append(
                 f"{display.pluralize(different, 'difference')}: correct the job, or skip old ones with --since"
             )
-        elif len(self.rows) < DUE_TIMES_MIN:
+        elif self._never_due:
+            return []  # It is off in both schedulers, so no evidence can ever arrive.
+        elif recurs and len(self.rows) < DUE_TIMES_MIN:
             found.append(f"only {len(self.rows)} of the {DUE_TIMES_MIN} due times that are needed were compared")
         if covered_ms < needed_ms:
             found.append(
@@ -90,17 +107,22 @@ class Comparison:
             found.append(f"the switch {self._job.switch_id} stops the job")
         if not self._job.workers:
             found.append("no agent serves the job")
-        elif not any(each.reason == Why.SHADOW for each in self._history):
+        elif recurs and not any(each.reason == Why.SHADOW for each in self._history):
             found.append("no due time has reached an agent yet: wait for the next one")
         return found
 
     def _compare_live(self) -> list[Row]:
-        """Return a row for each run of the old scheduler whose work Tenure also ran."""
-        return [
-            Row(due, at, display.enum(record, "state"), "both schedulers ran it")
-            for at in self._starts
-            if (due := self._due_of(at)) and (record := self._record(due)) and record.attempt
-        ]
+        """Return a row for each run of the old scheduler whose work Tenure also ran, or may have."""
+        rows = []
+        for at in self._starts:
+            due = self._due_of(at)
+            if due and (record := self._record(due)):
+                if record.attempt:
+                    rows.append(Row(due, at, display.enum(record, "state"), "both schedulers ran it"))
+            elif self._live_since_ms and (due or at) > self._live_since_ms and not self._never_due:
+                # The history was trimmed, or the schedule has changed since.
+                rows.append(Row(due, at, NO_RECORD, "the old scheduler started it while the job was live"))
+        return rows
 
     def _compare_shadow(self) -> list[Row]:
         rows, paired, only_old = [], set(), []

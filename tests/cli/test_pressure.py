@@ -12,6 +12,7 @@ from sidecar.cli.pressure import CACHE, OLD_CACHE, describe_pressure, parse_metr
 from sidecar.core.kernel.levels import LEVEL
 from sidecar.web.http import HttpServer, text_response
 from tests.cli.test_commands import CLEAN, tenure
+from tests.docs.page import block
 from tests.services.cluster import running_cluster
 from tests.services.work import apply, definition, trigger, worker
 from tests.support.waiting import eventually
@@ -60,19 +61,20 @@ async def test_limit_backs_off_while_server_is_busy(tmp_path):
     async with running_cluster(tmp_path) as cluster:
         machine, stubs = cluster[0].runtime.proposer.machine, cluster.stubs()
         await eventually(lambda: machine.level == LEVEL)
-        await apply(stubs, definition("digest", limits=["vllm"]))
-        command = ["limit", "follow", "vllm", f"http://127.0.0.1:{server.port}/metrics", "--every", "100ms"]
+        await apply(stubs, definition("digest", limits=["model"]))
+        documented = block("guide/models.md", "tenure limit follow model http://localhost:8000/")
+        command = documented.replace("localhost:8000", f"127.0.0.1:{server.port}").split()[1:]
         process = await asyncio.create_subprocess_exec(
             sys.executable, "-m", "sidecar", *command, "--address", cluster[0].socket, env=CLEAN, stderr=PIPE
         )
 
         def reason():
-            return getattr(machine.shared_limit("default", "vllm"), "held_reason", "")
+            return getattr(machine.shared_limit("default", "model"), "held_reason", "")
 
         try:
             server.page = metrics((36, 0))
             await eventually(lambda: "has length 36" in reason(), 60)
-            assert machine.shared_limit("default", "vllm").held_by == "tenure limit follow"
+            assert machine.shared_limit("default", "model").held_by == "tenure limit follow"
             for length in (37, 38):
                 server.page = f"vllm:num_requests_waiting {length}\n"
                 await eventually(lambda length=length: f"has length {length}" in reason(), 60)

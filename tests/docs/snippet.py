@@ -10,6 +10,16 @@ import asyncio
 import inspect
 import sys
 from pathlib import Path
+from types import SimpleNamespace
+
+
+async def execute(source: str, **names: object) -> SimpleNamespace:
+    """Run a snippet in the caller's event loop, with the names that it supposes. Return all its names."""
+    names["__name__"] = __name__
+    pending = eval(compile(source, "snippet", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True), names)
+    if pending is not None:
+        await pending
+    return SimpleNamespace(**names)
 
 
 def main() -> None:

@@ -84,15 +84,16 @@ def test_policies_match_kubernetes() -> None:
     assert spec.starting_deadline_ms == spec.catch_up_window_ms == 31 * 86_400_000
 
 
-def test_suspended_cronjob_is_imported_as_shadow() -> None:
-    for suspend in (True, "yes", "on"):
-        live, paused = (cronjob_of(suspend=each) for each in (False, suspend))
-        live["metadata"] = {"name": "report", "namespace": "production"}
-        paused["metadata"] = {"name": "report", "namespace": "staging"}
-        found, lines = imported(live, paused)
-        modes = {each.definition.name: each.definition.spec.mode for each in found}
-        assert modes == {"report": job_pb2.JOB_MODE_UNSPECIFIED, "report-2": job_pb2.JOB_MODE_SHADOW}
-        assert any(line.startswith("k8s: staging/report: suspend: true") for line in lines)
+def test_suspended_cronjob_is_imported_as_manual() -> None:
+    causes: list[dict[str, object]] = [{"suspend": each} for each in (True, "yes", "On", "${SUSPEND}")]
+    causes += [{"jobTemplate": {"spec": each}} for each in ({"suspend": True}, {"parallelism": 0}, {"completions": 0})]
+    for cause in causes:
+        found, lines = imported(cronjob_of(suspend=False), cronjob_of(timeZone="Asia/Tokyo", **cause))
+        live, off = (each.definition.spec for each in found)
+        assert live.schedule.cron == "0 7 * * *" and off.schedule.HasField("manual")
+        assert live.mode == off.mode == job_pb2.JOB_MODE_UNSPECIFIED
+        assert "0 7 * * *" in off.description and "Asia/Tokyo" in off.description
+        assert sum("so it is never due" in line for line in lines) == 1
         assert not any("tenure pause" in line for line in [*lines, file_of(found)])
 
 

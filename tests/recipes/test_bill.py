@@ -27,6 +27,8 @@ from tenure import testing
 from tenure._metering import background, notices
 from tenure.v1 import budget_pb2, budget_pb2_grpc
 
+from tests.docs.page import block
+from tests.docs.snippet import execute
 from tests.recipes import model_clients
 from tests.recipes.metered_agent import SLOTS
 from tests.recipes.model_clients import FRAMEWORKS, LITELLM, OUTPUT_MAX, SDKS, SYSTEM, Call, Client
@@ -290,34 +292,75 @@ async def test_chat_stream_without_usage_option_matches_bill(budget: Budget, cal
 
 
 @pytest.mark.parametrize(
-    ("title", "package"),
+    ("source", "package"),
     [
-        ("Metered OpenAI Agents SDK", "agents"),
-        ("Metered pydantic-ai", "pydantic_ai"),
-        ("Metered LangGraph", "langgraph"),
+        pytest.param(block("reference/recipes.md", "from agents"), "agents", id="agents"),
+        pytest.param(block("reference/recipes.md", "from pydantic_ai"), "pydantic_ai", id="pydantic_ai"),
+        pytest.param(block("reference/recipes.md", "ToolNode"), "langgraph", id="langgraph"),
     ],
 )
-async def test_recipe_cost_matches_bill(
-    budget: Budget, monkeypatch: pytest.MonkeyPatch, title: str, package: str
-) -> None:
-    for provider, path in (("OPENAI", "/v1"), ("ANTHROPIC", "")):
-        monkeypatch.setenv(f"{provider}_BASE_URL", budget.server.url + path)
-        monkeypatch.setenv(f"{provider}_API_KEY", "none")
-    program = recipe(title, package)
+async def test_recipe_cost_matches_bill(budget: Budget, providers: None, source: str, package: str) -> None:
+    program = recipe(source, package)
     async with program.http:
         await budget.run(program.answer_mails)
     await budget.assert_equals_bill(TOOL_CALLS + 1)
 
 
-async def test_first_guide_example_matches_bill(budget: Budget, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("OPENAI_BASE_URL", budget.server.url + "/v1")
-    monkeypatch.setenv("OPENAI_API_KEY", "none")
-    page = (Path(__file__).parents[2] / "docs/guide/limits-and-budgets.md").read_text()
-    program: dict[str, Any] = {}
-    exec(page.partition("```python\n")[2].partition("```")[0], program)
-    async with program["openai"]:
-        await budget.run(program["digest"])
+@pytest.fixture
+def providers(server: ProviderServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Point SDKs without options at the fake provider."""
+    for provider, path in (("OPENAI", "/v1"), ("ANTHROPIC", "")):
+        monkeypatch.setenv(f"{provider}_BASE_URL", server.url + path)
+        monkeypatch.setenv(f"{provider}_API_KEY", "none")
+
+
+async def test_first_guide_example_matches_bill(budget: Budget, providers: None) -> None:
+    program = await execute(block("guide/limits-and-budgets.md", "AsyncOpenAI"))
+    async with program.openai:
+        await budget.run(program.digest)
     await budget.assert_equals_bill(1)
+
+
+@pytest.mark.parametrize(
+    ("source", "requests"),
+    [(block("guide/models.md", "async_client(limit"), 2), (block("guide/models.md", "record=True"), 1)],
+    ids=["metered", "recorded"],
+)
+async def test_guide_clients_match_bill_after_retry(
+    budget: Budget, providers: None, source: str, requests: int
+) -> None:
+    from openai import AsyncOpenAI
+
+    program = await execute(source, tenure=tenure, AsyncOpenAI=AsyncOpenAI)
+
+    async def handler(run: tenure.Run) -> None:
+        await program.openai.responses.create(model=GPT, input="Why?", max_output_tokens=OUTPUT_MAX)
+        if run.attempt == 1:
+            raise tenure.Retry
+
+    await budget.define(attempts_max=3)
+    async with program.openai:
+        await budget.run(handler)
+    await budget.assert_equals_bill(requests)
+
+
+async def test_guide_reservation_settles_billed_tokens(budget: Budget, providers: None) -> None:
+    from openai import AsyncOpenAI
+
+    source = block("guide/models.md", "run.reserve")
+    messages = [{"role": "user", "content": "Why?"}]
+    async with AsyncOpenAI(max_retries=0) as openai:
+        program = await execute(source, tenure=tenure, agent=budget.client, openai=openai, MODEL=GPT, messages=messages)
+        await budget.run(program.research)
+    _, tokens = await budget.uses()
+    assert tokens.spent == budget.server.tokens > 0
+
+
+async def test_plain_sdk_recipe_asks_both_models(budget: Budget, providers: None) -> None:
+    program = recipe(block("reference/recipes.md", "def improve"), "anthropic")
+    async with program.models, program.claude:
+        await budget.run(program.research)
+    assert len(budget.server.charges) == 2
 
 
 @each_of([(model_clients.messages, CLAUDE)])

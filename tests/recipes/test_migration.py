@@ -1,8 +1,10 @@
 """The functions in docs/reference/importers.md. The old scheduler's own due times judge those of a real sidecar."""
 
 import json
+import os
 import re
 import sqlite3
+import subprocess
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -12,19 +14,27 @@ import pytest
 import tenure
 from tenure import testing
 
+from tests.docs.page import block
+
 celery = pytest.importorskip("celery", reason="make test-frameworks")
 
 page = SimpleNamespace()
-for block in re.findall(
+for source in re.findall(
     r"```python\n(.*?)```", (Path(__file__).parents[2] / "docs/reference/importers.md").read_text(), re.S
 ):
-    exec(block, vars(page))
+    exec(source, vars(page))
 FROM = datetime(2041, 4, 2, 0, 0, 30, tzinfo=UTC)
 
 
 @pytest.fixture(scope="module")
-def client():
-    with testing.sidecar() as sidecar, tenure.connect_sync(sidecar.address, timeout=60) as client:
+def sidecar():
+    with testing.sidecar() as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def client(sidecar):
+    with tenure.connect_sync(sidecar.address, timeout=60) as client:
         yield client
 
 
@@ -113,3 +123,24 @@ def test_sql_table_schedules_are_imported(client):
     assert client.preview_job("row", count=1, after=FROM) == [datetime(2041, 4, 2, 4, tzinfo=UTC)]
     with pytest.raises(tenure.NotFound):
         client.get_job("disabled")
+
+
+def test_scripted_import_switches_over_without_disabled_jobs(sidecar, client, tmp_path):
+    from apscheduler.schedulers.background import BackgroundScheduler
+
+    app = celery.Celery(set_as_current=False)
+    entry = {"task": "t", "schedule": 3600}
+    app.conf.beat_schedule = {"beat": entry, "disabled": entry | {"enabled": False}}
+    scheduler = BackgroundScheduler(timezone="UTC")
+    scheduler.start(paused=True)
+    scheduler.add_job(json.dumps, "cron", args=[1], id="daily", hour=9)
+    scheduler.add_job(json.dumps, "cron", args=[1], id="paused", hour=9).pause()
+    jobs = [*page.from_celery(app), *page.from_apscheduler(scheduler)]
+    scheduler.shutdown()
+    page.import_jobs(client, jobs, "ops-")
+    switch_over = block("guide/migrate.md", "mode: shadow$")
+    environment = os.environ | {"TENURE_ADDRESS": sidecar.address}
+    subprocess.run(["sh", "-ec", switch_over], cwd=tmp_path, env=environment, check=True, timeout=120)
+    assert (tmp_path / "jobs.yaml").read_text().count("mode: live") == 2
+    page.import_jobs(client, jobs, "ops-")
+    assert {job.name: job.revision for job in client.list_jobs("ops-*")} == {"ops-beat": 2, "ops-daily": 2}

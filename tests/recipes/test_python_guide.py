@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+import os
+import re
 import subprocess
 import sys
 import threading
@@ -16,18 +19,13 @@ from typing import Any
 import pytest
 from tenure import connect_sync, testing
 
-from tests.docs.page import parts
+from tests.docs.page import Part, block
+from tests.docs.reader import ROOT, Reader
 from tests.support.waiting import wait_until
 
-GUIDE = Path(__file__).parents[2] / "docs" / "guide"
 USAGE = {"input_tokens": 1_000, "output_tokens": 100, "total_tokens": 1_100}
 COST_MICROS = 210  # USAGE at the prices of gpt-4o-mini
 MESSAGE = {"type": "message", "role": "assistant", "content": [{"type": "output_text", "text": "News"}]}
-
-
-def block(page: str, containing: str) -> str:
-    (found,) = [part.text for part in parts(GUIDE / page) if part.is_block and containing in part.text]
-    return found
 
 
 def load(name: str, source: str, monkeypatch: pytest.MonkeyPatch) -> Any:
@@ -65,11 +63,11 @@ def service(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     with model_server() as url:
         monkeypatch.setenv("OPENAI_BASE_URL", url)
         monkeypatch.setenv("OPENAI_API_KEY", "none")
-        yield load("service", block("python.md", "FastAPI(lifespan"), monkeypatch)
+        yield load("service", block("guide/python.md", "FastAPI(lifespan"), monkeypatch)
 
 
 def test_the_service_survives_every_interruption(service: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    tests = load("test_service", block("testing.md", "import service"), monkeypatch)
+    tests = load("test_service", block("guide/testing.md", "import service"), monkeypatch)
     tests.test_each_customer_gets_one_email(monkeypatch)
 
 
@@ -82,8 +80,8 @@ def test_a_customer_gets_a_job_that_is_charged_to_the_budget(
     def tenure(words: list[str]) -> subprocess.CompletedProcess[str]:
         return subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False)
 
-    (tmp_path / "budgets.yaml").write_text(block("python.md", "budgets:"))
-    commands = block("python.md", "uvicorn service:app").splitlines()
+    (tmp_path / "budgets.yaml").write_text(block("guide/python.md", "budgets:"))
+    commands = block("guide/python.md", "uvicorn service:app").splitlines()
     apply, trigger, explain = (["sh", "-c", line] for line in commands if line.startswith("tenure "))
     with testing.sidecar() as sidecar:
         monkeypatch.setenv("TENURE_ADDRESS", sidecar.address)
@@ -106,10 +104,38 @@ def test_repeated_web_request_starts_one_occurrence(monkeypatch: pytest.MonkeyPa
     from fastapi.testclient import TestClient
 
     setup = 'import tenure\nfrom fastapi import FastAPI, Response\nagent = tenure.Agent("shop")\n'
-    source = f"{setup}app = FastAPI(lifespan=agent.lifespan)\n{block('python.md', 'key=order, payload')}"
-    shop, runs = load("shop", source, monkeypatch), []
-    shop.agent.job("invoice")(lambda run: runs.append(run.run_id) or run.json())
-    with testing.cluster(), connect_sync() as client, TestClient(shop.app) as web:
-        client.apply_job("invoice", owner="team-a", runbook_url="https://wiki.example")
-        assert [web.post("/orders/7/invoice").json() for _ in range(2)] == [{"order": "7"}] * 2
-    assert len(runs) == 1
+    source = f"{setup}app = FastAPI(lifespan=agent.lifespan)\n{block('guide/python.md', 'key=order, payload')}"
+    runs = []
+    with testing.sidecar() as sidecar:
+        monkeypatch.setenv("TENURE_ADDRESS", sidecar.address)
+        shop = load("shop", source, monkeypatch)
+        shop.agent.job("invoice")(lambda run: runs.append(run.run_id) or run.json())
+        with connect_sync() as client, TestClient(shop.app) as web:
+            for owner in ("team-a", "team-b"):
+                client.apply_job("invoice", owner=owner, runbook_url="https://wiki.example")
+                assert web.post("/orders/7/invoice").json() == {"order": "7"}
+            assert len(runs) == 1
+            # A busy day pushes the order out of the history. The sidecar then keeps its result for a minute.
+            assert {web.post(f"/orders/{order}/invoice").status_code for order in range(100, 220)} == {200}
+            wait_until(lambda: web.post("/orders/7/invoice").status_code == 410, 180)
+    assert len(runs) == 121
+
+
+def test_guide_commands_start_two_replicas(service: Any, tmp_path: Path) -> None:
+    from sidecar.dev.ports import free_ports
+
+    (tmp_path / "service.py").write_text(block("guide/python.md", "FastAPI(lifespan"))
+    (tmp_path / "budgets.yaml").write_text(block("guide/python.md", "budgets:"))
+    ports = dict(zip(("8001", "8002"), map(str, free_ports(2)), strict=True))
+    commands = re.sub("800[12]", lambda port: ports[port[0]], block("guide/python.md", "uvicorn service:app"))
+    reader = Reader(ROOT / "docs/guide/python.md", tmp_path)
+    reader.environment |= {name: os.environ[name] for name in ("OPENAI_BASE_URL", "OPENAI_API_KEY")}
+    reader.environment["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    steps = [
+        ("start", "tenure dev --no-agents --plain"),
+        ("says", "(?s)(: ready.*){3}"),
+        ("terminal", "replicas"),
+        ("sh", commands),
+        ("do", "until tenure job occurrences digest-ann | grep succeeded; do :; done; kill $(jobs -p); wait"),
+    ]
+    asyncio.run(reader.work_through(Part(kind, text, 0) for kind, text in steps))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import shutil
@@ -20,17 +21,11 @@ import pytest
 from tenure import testing
 from tenure.usage import Price, read_usage
 
+from tests.docs.page import block
 from tests.support.waiting import eventually, wait_until
 
-GUIDE = Path(__file__).parents[2] / "docs/guide"
-
-
-def read_programs(page: str) -> dict[str, str]:
-    return dict(re.findall(r"^##+ ([^\n]+)\n(?:(?!^##).)*?```python\n(.*?)```", page, re.DOTALL | re.MULTILINE))
-
-
-PAGE = (GUIDE / "frameworks.md").read_text()
-PROGRAMS = read_programs(PAGE) | read_programs((GUIDE.parent / "reference/recipes.md").read_text())
+CELERY = block("guide/frameworks.md", "import Celery")
+APSCHEDULER = block("reference/recipes.md", "OnOneReplica")
 
 
 @pytest.fixture
@@ -39,11 +34,11 @@ def cluster() -> Iterator[testing.Cluster]:
         yield running
 
 
-def recipe(title: str, package: str) -> Any:
+def recipe(source: str, package: str) -> Any:
     pytest.importorskip(package, reason="make test-frameworks")
     module = ModuleType(f"recipe_{package}")
     sys.modules[module.__name__] = module  # annotations are looked up there
-    exec(compile(PROGRAMS[title], f"recipe: {title}", "exec"), module.__dict__)
+    exec(compile(source, f"recipe: {package}", "exec"), module.__dict__)
     return module
 
 
@@ -52,17 +47,18 @@ def served(cluster: testing.Cluster) -> set[str]:
 
 
 def test_fastapi_recipe_charges_once(cluster: testing.Cluster) -> None:
-    program = recipe("FastAPI", "fastapi")
+    program = recipe(block("guide/frameworks.md", "FastAPI"), "fastapi")
     from fastapi.testclient import TestClient
 
     with TestClient(program.app) as client:
         assert [client.post("/orders/7").json() for _ in range(2)] == ["receipt for order 7"] * 2
         wait_until(lambda: served(cluster) == {"digest"})
     assert list(cluster.sidecar.records) == ["charge/7"]
+    assert asyncio.run(testing.run(program.digest)).result.startswith(b"written for")
 
 
 def test_celery_recipe_charges_once(cluster: testing.Cluster) -> None:
-    program = recipe("Celery", "celery")
+    program = recipe(CELERY, "celery")
     from celery.contrib.testing.worker import start_worker
 
     # The worker sets the root logger's level for good, and its default would hide the warnings of later tests.
@@ -74,10 +70,12 @@ def test_celery_recipe_charges_once(cluster: testing.Cluster) -> None:
 
 def test_celery_beat_recipe_runs_one_scheduler(tmp_path: Path) -> None:
     pytest.importorskip("celery", reason="make test-frameworks")
-    command = re.search(r"^tenure (lock .*) -- celery (.*)$", PAGE, re.MULTILINE)
+    documented = block("guide/frameworks.md", "celery-beat --wait forever")  # A standby must never give up.
+    assert documented == block("guide/programs.md", "celery-beat")
+    command = re.fullmatch("tenure (lock .*) -- celery (.*)", documented)
     assert command is not None
     beat = [shutil.which("tenure") or "tenure", *command[1].split(), "--", sys.executable, "-m", "celery"]
-    program = PROGRAMS["Celery"] + '\napp.conf.beat_schedule = {"charge": {"task": charge.name, "schedule": 0.2}}\n'
+    program = CELERY + '\napp.conf.beat_schedule = {"charge": {"task": charge.name, "schedule": 0.2}}\n'
     (tmp_path / "billing.py").write_text(program)
     logs = [tmp_path / "one", tmp_path / "two"]
     with testing.sidecar() as sidecar, ExitStack() as stack:
@@ -101,10 +99,10 @@ def sends(log: Path) -> bool:
 
 
 def test_apscheduler_recipe_runs_job_once(cluster: testing.Cluster) -> None:
-    program = recipe("APScheduler", "apscheduler")
+    program = recipe(APSCHEDULER, "apscheduler")
     from apscheduler.triggers.date import DateTrigger
 
-    again = recipe("APScheduler", "apscheduler")  # another replica
+    again = recipe(APSCHEDULER, "apscheduler")  # another replica
     ran: list[str] = []
     for name, replica in (("one", program), ("two", again)):
         due = datetime.now(UTC).replace(microsecond=0) + timedelta(seconds=2)
@@ -117,7 +115,7 @@ def test_apscheduler_recipe_runs_job_once(cluster: testing.Cluster) -> None:
 
 
 async def test_langgraph_recipe_resumes_after_crash(cluster: testing.Cluster) -> None:
-    program = recipe("LangGraph", "langgraph")
+    program = recipe(block("reference/recipes.md", "InMemorySaver"), "langgraph")
     asked: list[str] = []
 
     async def ask(prompt: str) -> str:
@@ -144,7 +142,7 @@ async def test_model_api_recipe_defers_on_overload(
         for name, value in {"OPENAI": address, "ANTHROPIC": address}.items():
             monkeypatch.setenv(f"{name}_BASE_URL", value)
             monkeypatch.setenv(f"{name}_API_KEY", "none")
-        program = recipe("OpenAI, Anthropic, vLLM", "openai")
+        program = recipe(block("reference/recipes.md", "def improve"), "openai")
         ended = await testing.run(program.research, payload="why?")
     assert (ended.state, ended.retry_after) == ("not_now", after), ended
     assert ended.error.startswith(f"127.0.0.1 answers {status}: ")
@@ -190,7 +188,7 @@ def model_server(refuses: str, status: int, headers: dict[str, str]) -> Iterator
 
 
 async def test_mcp_recipe_refunds_once(cluster: testing.Cluster) -> None:
-    program = recipe("MCP", "mcp")
+    program = recipe(block("guide/frameworks.md", "MCPServer"), "mcp")
     from mcp import Client
 
     async with Client(program.server) as client:
@@ -199,3 +197,5 @@ async def test_mcp_recipe_refunds_once(cluster: testing.Cluster) -> None:
             assert answer.content[0].text == "order 7 is refunded"
         await eventually(lambda: "prices" in served(cluster))
     assert list(cluster.sidecar.records) == ["refund/7"]
+    await program.read_prices(datetime.now(UTC))
+    assert program.prices == {"tea": 4}

@@ -16,9 +16,13 @@ from typing import Any
 import pytest
 from tenure import testing
 
-from tests.recipes.test_recipes import GUIDE, read_programs
+from tests.docs.page import block
 
-PROGRAMS = read_programs((GUIDE / "agent-loops.md").read_text())
+PROGRAMS = {
+    "OpenAI Agents SDK": block("guide/agent-loops.md", "from agents"),
+    "pydantic-ai": block("guide/agent-loops.md", "from pydantic_ai"),
+    "LangChain and LangGraph": block("guide/agent-loops.md", "from langchain"),
+}
 FRAMEWORKS = {"OpenAI Agents SDK": "agents", "pydantic-ai": "pydantic_ai", "LangChain and LangGraph": "langchain"}
 
 

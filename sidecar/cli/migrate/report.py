@@ -61,7 +61,8 @@ async def report(
             if key in jobs and span is not None:
                 request = job_pb2.ListOccurrencesRequest(tenant=key[0], job=key[1])
                 history = await calls.fetch_all(target, request, "occurrences", channel)
-                comparison = Comparison(jobs[key], history, starts.get(key, ()), span)
+                kept = await calls.send(target, job_pb2.ListJobRevisionsRequest(tenant=key[0], name=key[1]), channel)
+                comparison = Comparison(jobs[key], history, starts.get(key, ()), span, kept.revisions)
             verdicts.append(_verdict("/".join(key), jobs.get(key), comparison, round(needed * 1_000)))
     month = timedelta(milliseconds=FLAG_AGE_MAX_MS)
     locks, warnings = dual_locks.report(redis, timedelta(seconds=needed), month) if redis else ([], [])
@@ -127,14 +128,17 @@ def _verdict(name: str, job: job_pb2.Job | None, comparison: Comparison | None, 
 
 
 def _print_job(target: Target, verdict: dict[str, Any], limit: int) -> None:
+    from sidecar.migrate.pairing import NO_RECORD
+
     rows = verdict["rows"]
     if verdict["obstacles"]:
         message = "not ready"
     elif verdict["mode"] == "shadow":
-        message = f"ready; all {len(rows)} due times agree"
+        message = f"ready; all {len(rows)} due times agree" if rows else "ready; it was not due in either scheduler"
     elif rows:
+        ran = "may have run" if any(row["tenure"] == NO_RECORD for row in rows) else "ran"
         message = (
-            f"live, and {display.pluralize(len(rows), 'due time')} ran TWICE: remove it from the old scheduler now"
+            f"live, and {display.pluralize(len(rows), 'due time')} {ran} TWICE: remove it from the old scheduler now"
         )
     else:
         message = "live"
@@ -153,5 +157,5 @@ def _conclusion(verdicts: list[dict[str, Any]]) -> str:
     if ready < len(verdicts):
         return f"keep the old scheduler: {ready} of {display.pluralize(len(verdicts), 'job')} ready"
     if any(verdict["mode"] == "shadow" for verdict in verdicts):
-        return "you can switch the old scheduler off; then remove 'mode: shadow' and apply the jobs"
+        return "you can switch the old scheduler off; then export the jobs, and apply them with 'mode: live'"
     return "you can switch the old scheduler off" if verdicts else "no job is in shadow mode"

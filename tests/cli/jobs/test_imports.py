@@ -153,7 +153,7 @@ spec:
   schedule: "0 7 * * 1-5"
   timeZone: Europe/Berlin
   concurrencyPolicy: Replace
-  suspend: true
+  suspend: false
   startingDeadlineSeconds: 200
   successfulJobsHistoryLimit: 3
   jobTemplate:

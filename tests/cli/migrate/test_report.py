@@ -78,6 +78,23 @@ def test_job_is_ready_to_migrate_only_with_full_evidence():
         assert obstacle.startswith(said)
 
 
+def test_manual_and_one_shot_jobs_can_be_ready():
+    assert compared({"manual": {}}, [], workers=0).obstacles(0) == []
+    assert compared({"manual": {}}, AGREE).obstacles(0)[0].startswith("3 differences")
+    assert compared({"once_wall_ms": at("31")}, []).obstacles(0) == []
+    assert compared({"once_wall_ms": at("31")}, [], workers=0).obstacles(0) == ["no agent serves the job"]
+
+
+@pytest.mark.parametrize("schedule", [DAILY, {"cron": "0 12 * * *"}], ids=["trimmed", "rescheduled"])
+def test_old_starts_after_switch_over_need_no_history(schedule):
+    modes = {"26": "JOB_MODE_SHADOW", "28": "JOB_MODE_LIVE", "30": "JOB_MODE_LIVE"}
+    revisions = [job_pb2.JobRevision(revision=int(day), wall_ms=at(day), spec={"mode": modes[day]}) for day in modes]
+    starts = [at(each) for each in AGREE]
+    span = Span(at("27"), at("30"), 60_000)
+    rows = Comparison(job_pb2.Job(spec={"schedule": schedule}), [], starts, span, revisions).rows
+    assert [(row.old_ms, row.tenure) for row in rows] == [(start, "no record") for start in starts[1:]]
+
+
 @given(st.lists(st.builds("{} {}:{}".format, st.integers(27, 29), st.integers(0, 22), st.sampled_from(["00", "59"]))))
 def test_comparison_has_row_for_every_old_run_and_due_time(starts):
     rows = compared({"cron": "0 */6 * * *"}, starts).rows

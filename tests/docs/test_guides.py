@@ -1,0 +1,56 @@
+"""Runs the fragments of the guides that a reader cannot paste as they are."""
+
+import asyncio
+import sqlite3
+import textwrap
+from contextlib import closing
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+import tenure
+from tenure import testing
+
+from sidecar.files import job_files
+from tests.docs.page import block
+from tests.docs.snippet import execute
+
+
+def test_fenced_update_rejects_lower_token():
+    update = block("guide/leases-and-records.md", "UPDATE reports")
+    with closing(sqlite3.connect(":memory:")) as database:
+        database.execute("create table reports as select 1 as id, '' as body, 0 as token")
+        changed = [database.execute(update, {"id": 1, "body": "", "token": token}).rowcount for token in (5, 5, 4, 6)]
+    assert changed == [1, 1, 0, 1]
+
+
+async def test_each_invoice_is_paid_once_after_retry():
+    bank = Mock(**{"pay.return_value": "receipt"})
+    books = Mock(**{"mark_paid.side_effect": [None, tenure.NotDone("the books are closed"), None]})
+    source = block("guide/steps-and-effects.md", "def pay_all")
+    program = await execute(source, tenure=tenure, bank=bank, books=books, unpaid=lambda: [1, 2])
+    ended = await asyncio.to_thread(testing.run, program.pay_all, attempts=2)
+    assert (ended.state, bank.pay.call_count, books.mark_paid.call_count) == ("succeeded", 2, 3)
+
+
+@pytest.mark.parametrize(("found", "calls"), [("refunded", 1), (None, 2)])
+async def test_lookup_settles_refund_in_doubt(found, calls):
+    bank = Mock(**{"refund.side_effect": [TimeoutError(), "refunded"], "find_refund.return_value": found})
+    program = await execute(block("guide/steps-and-effects.md", "def find_refund"), tenure=tenure, bank=bank)
+    ended = await asyncio.to_thread(testing.run, lambda run: program.refund(7), attempts=3)
+    assert (ended.result, bank.refund.call_count) == (b"refunded", calls)
+
+
+async def test_request_passes_shared_limit():
+    source = block("guide/limits-and-budgets.md", "agent.limit")
+    with testing.cluster():
+        async with tenure.connect() as client:
+            assert (await execute(source, agent=client, ask=AsyncMock(return_value=42))).answer == 42
+
+
+def test_notification_targets_are_valid_job_keys():
+    """The job is only validated, because its URLs name a real service."""
+    keys = "name: a\nowner: a\nrunbook_url: https://wiki.example\nschedule: manual\n"
+    keys += block("guide/notifications.md", "on_missed: escalate")
+    reader = job_files.Reader("jobs.yaml", "default")
+    reader.read(f"jobs:\n-\n{textwrap.indent(keys, '  ')}".encode())
+    assert not reader.problems
