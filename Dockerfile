@@ -25,7 +25,7 @@ COPY examples /src/examples
 COPY sidecar /src/sidecar
 COPY pyproject.toml README.md LICENSE /src/
 RUN /opt/build/bin/pip wheel -q --no-index --no-deps --no-build-isolation -w /wheels /src \
-    && /opt/build/bin/pip --python /opt/tenure/bin/python install -q --no-index -f /wheels 'tenure-sidecar[otel]' \
+    && /opt/build/bin/pip --python /opt/tenure/bin/python install -q --no-index -f /wheels "$(ls /wheels/tenure_sidecar-*.whl)[otel]" \
     && /opt/tenure/bin/python -m compileall -q /opt/tenure/lib
 COPY deploy/image/serve-or-wait.sh /serve-or-wait
 # The checkout's umask may have shut out the image's user.

@@ -22,7 +22,7 @@ ASSIGNED = {"user": 1_000_650_000, "group": 0, "extra_groups": []}
 
 
 def test_the_image_can_export_traces():
-    assert "'tenure-sidecar[otel]'" in dockerfile()
+    assert '.whl)[otel]"' in dockerfile()
 
 
 @pytest.mark.process
