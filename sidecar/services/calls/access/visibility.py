@@ -129,7 +129,7 @@ _TABLE: Mapping[Visibility, str] = {
         Placement stands_for
         PreviewJobResponse schedule_text tzdata_version
         ProgressEntry name key
-        Question heading text notes
+        Question heading text notes remark
         Record tenant key owner_session_id job name
         Requester identity unverified_actor reason
         ResolveOccurrenceRequest tenant job actor reason request_id
