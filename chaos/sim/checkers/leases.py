@@ -117,6 +117,8 @@ class HistoryChecker:
             for event in events:
                 self._event(host, event)
             self._leases.check_grants(host, events)
+            if machine is not None:
+                self._leases.track_lease_kill(request.command, events, machine)
             self._request(host, stamp, request, result, events)
             if self.jobs is not None:
                 self.jobs.on_apply(host, stamp, request, result, events)
@@ -300,6 +302,16 @@ class LeaseHistory:
                     tokens.clear()
         self._count_grants(host, events)
         return forgotten
+
+    def track_lease_kill(self, command: Command, events: Sequence[Event], machine: Machine) -> None:
+        """Forget the tokens of a killed lease. Only the switch's row tells it from a job with the same name."""
+        if not isinstance(command, SetSwitch) or self._tenant_of.get(command.job) != command.tenant:
+            return
+        for event in events:
+            if event.kind is Kind.SWITCH_SET and event.cause == "kill":
+                row = machine.switch(event.tenant, event.subject)
+                if row is not None and row.of_lease:
+                    self._current[command.job].clear()
 
     def _count_grants(self, host: str, events: Sequence[Event]) -> None:
         """Check that no request is granted twice. Agents never resend a request that they have cancelled."""

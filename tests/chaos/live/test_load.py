@@ -201,7 +201,7 @@ async def test_permanently_lost_cluster_still_gets_a_verdict(tmp_path: Path, mon
     assert agents.names() == []
     history = history_of(agents, started_us)
     assert {each.outcomes for each in history.due_times} == {()}
-    assert "no-outcome" in {finding.kind for finding in check_history(history).findings}
+    assert ("unread", "slow") in {(finding.kind, finding.count) for finding in check_history(history).findings}
 
 
 @pytest.mark.process
