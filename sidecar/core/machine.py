@@ -438,6 +438,8 @@ class Machine(Reads):
             return result
         row = self._switches.table[result.switch]
         kill = row.mode is SwitchMode.KILL
+        if kill and row.of_lease:
+            self._leases.kill(key, row.kill_epoch)
         if kill and key in self._jobs.table:
             self._jobs.put(replace(self._jobs.table[key], kill_floor=row.kill_epoch))
         for each in self._occurrences.jobs_with_unfinished(*key):

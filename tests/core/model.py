@@ -76,6 +76,7 @@ class Model:
         # Tokens of an epoch before the last kill are stale; while it is in force, nothing is granted or begun.
         self.epoch = 0
         self.killed = False
+        self.killed_leases: set[str] = set()
 
     # ---- time -----------------------------------------------------------------------------------------------------
 
@@ -172,7 +173,7 @@ class Model:
 
     def fill(self, lease: ModelLease) -> None:
         for wait in lease.line():
-            if self.killed:
+            if self.killed or any(self.leases[name] is lease for name in self.killed_leases):
                 return
             session = self.sessions.get(wait.session)
             alive = session is not None and session.deadline_ms > self.now_ms and wait.deadline_ms > self.now_ms
@@ -191,7 +192,7 @@ class Model:
     ) -> Outcome:
         if session not in self.sessions:
             return ("refused", "SESSION_NOT_FOUND")
-        if self.killed:
+        if self.killed or name in self.killed_leases:
             return ("refused", "SWITCHED_OFF")
         lease = self.lease(name, capacity)
         if lease.capacity != capacity:
@@ -244,7 +245,7 @@ class Model:
         hold = self.claimed(name, session, token)
         if isinstance(hold, tuple):
             return hold
-        if self.killed:
+        if self.killed or name in self.killed_leases:
             return ("refused", "SWITCHED_OFF")
         if hold.epoch < self.epoch:
             return ("refused", "TOKEN_STALE")
@@ -265,6 +266,15 @@ class Model:
 
     def kill(self) -> None:
         self.epoch, self.killed = self.epoch + 1, True
+
+    def kill_lease(self, name: str) -> None:
+        self.killed_leases.add(name)
+        for hold in self.leases[name].holds:
+            hold.epoch = -1  # before every epoch
+
+    def clear_lease(self, name: str) -> None:
+        self.killed_leases.remove(name)
+        self.fill(self.leases[name])
 
     def clear(self) -> None:
         self.killed = False

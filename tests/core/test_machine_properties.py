@@ -327,7 +327,7 @@ class AgainstModel(RuleBasedStateMachine):
 
     @rule(passing_ms=PASSING_MS, fleet=st.booleans(), odd=st.integers(0, 4))
     def kill_or_clear(self, passing_ms: int, fleet: bool, odd: int) -> None:
-        in_force = self.machine.switches_concerning(TENANT)
+        in_force = [row for row in self.machine.switches_concerning(TENANT) if not row.of_lease]
         if in_force and odd:
             for row in in_force:
                 self.apply(c.ClearSwitch(tenant=row.tenant, switch=row.switch, actor="ann", reason="r"), passing_ms)
@@ -336,6 +336,16 @@ class AgainstModel(RuleBasedStateMachine):
             tenant = "" if fleet else TENANT
             self.apply(c.SetSwitch(mode=c.SwitchMode.KILL, actor="ann", reason="r", tenant=tenant), passing_ms)
             self.model.kill()
+
+    def kill_or_clear_lease(self, name: str) -> None:
+        """Toggle a lease's own kill. This is not a rule, because the rules run at the first feature level."""
+        if name in self.model.killed_leases:
+            (row,) = (row for row in self.machine.switches_concerning(TENANT) if row.job == name)
+            self.apply(c.ClearSwitch(tenant=TENANT, switch=row.switch, actor="ann", reason="r"), 0)
+            self.model.clear_lease(name)
+        elif name in self.model.leases:
+            self.apply(c.SetSwitch(mode=c.SwitchMode.KILL, actor="ann", reason="r", tenant=TENANT, job=name), 0)
+            self.model.kill_lease(name)
 
     # ---- repeats, snapshots ------------------------------------------------------------------------------------------
 
@@ -491,6 +501,29 @@ def test_contended_random_walk_matches_model(seed: int) -> None:
         machine.the_past_is_over()
         machine.the_shadow_is_the_same()
         machine.events_tell_it_all()
+    machine.teardown()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(4))
+def test_lease_kills_match_model(seed: int) -> None:
+    chance = random.Random(seed)
+    machine = AgainstModel()
+    machine.apply(c.SetLevel(level=5, release="5", actor="ann"), 0)
+    machine.some_sessions([60_000, 60_000, 4_000])
+    steps: list[Callable[[], object]] = [
+        lambda: machine.acquire(passing(chance), *acquire_arguments(chance)),
+        lambda: machine.acquire(0, *acquire_arguments(chance)),
+        lambda: machine.release_what_is_held(passing(chance), chance.randrange(60)),
+        lambda: machine.transfer(passing(chance), "x", chance.randrange(60), chance.randrange(60)),
+        lambda: machine.kill_or_clear(0, chance.random() < 0.5, chance.randrange(6)),
+        lambda: machine.kill_or_clear_lease(chance.choice("xz")),
+        machine.restore_the_shadow,
+    ]
+    for _ in range(WALK_STEPS):
+        chance.choice(steps)()
+        machine.the_state_is_what_the_model_says()
+        machine.the_shadow_is_the_same()
     machine.teardown()
 
 

@@ -41,11 +41,12 @@ async def stop(
     selected = [scope.job] if is_lease else [job.name for job in jobs]
     existing = {each.job: each for each in await fetch_active(target, channel, selection.tenant)}
     items = [_plan(template, name, existing.get(name)) for name in selected]
-    batch = Batch(target, channel, selection, verb, items, dry_run)
+    noun = "lease" if is_lease else "job"
+    batch = Batch(target, channel, selection, verb, items, dry_run, noun)
     replaced = sum(item.job in existing for item in batch.active)
     await _check_capacity(batch, len(batch.active) - replaced)
-    notes = [f"  this replaces the existing switch of {display.pluralize(replaced, 'job')}"] if replaced else []
-    if dry_run and template.mode == switch_pb2.SWITCH_MODE_KILL:
+    notes = [f"  this replaces the existing switch of {display.pluralize(replaced, noun)}"] if replaced else []
+    if dry_run and not is_lease and template.mode == switch_pb2.SWITCH_MODE_KILL:
         names = {item.job for item in batch.active}
         killed = [job for job in jobs if job.name in names]
         notes += count_lines(sum(job.pending for job in killed), sum(job.running for job in killed), "would be ")
@@ -82,7 +83,8 @@ def _plan(template: switch_pb2.SetSwitchRequest, job: str, existing: switch_pb2.
         return JobRequest(job, request, unchanged=f"already {state}")
     if existing.mode == template.mode:
         return JobRequest(job, request)
-    message = f"the job is {state} by the stronger switch {existing.switch_id}, which expires earlier"
+    noun = "lease" if existing.of_lease else "job"
+    message = f"the {noun} is {state} by the stronger switch {existing.switch_id}, which expires earlier"
     return JobRequest(
         job, request, failure=CliError(message, reason="SWITCH_STRONGER", todo=NEXT_STEPS["SWITCH_STRONGER"])
     )
@@ -134,7 +136,9 @@ async def resume(
     if not switches:
         raise no_switch_error(f"any job that matches {scope.arguments}{filters.arguments}", selection.tenant, active)
     items = [JobRequest(each.job, build_clear_request(each, actor, reason)) for each in switches]
-    batch = Batch(target, channel, selection, "resume", items, dry_run)
+    # The noun is also a JSON key, which must not depend on what a pattern matches.
+    noun = "lease" if switches[0].of_lease and not selection.is_pattern else "job"
+    batch = Batch(target, channel, selection, "resume", items, dry_run, noun)
     causes = Counter(
         f"{reports.format_state(each.mode)} by {reports.format_actor(each)}: {each.reason}" for each in switches
     )

@@ -18,8 +18,8 @@ Rules
   * A fencing token is stale if no current holder has it. A token that is larger than any ever granted
     is reported as unknown.
   * While the fleet or the tenant is killed, nothing is granted. The queues are kept, and resume when the kill ends.
-  * A kill of the lease itself does the same. The holders keep their slots, and their fencing tokens are stale while it
-    lasts. Such a token is safe afterwards, because nobody else has had its slot.
+  * A kill of the lease itself does the same. The holders keep their slots, and their fencing tokens are stale forever,
+    so a late release of such a token cannot free a slot that was acquired again.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ import heapq
 from bisect import bisect_left, insort
 from collections.abc import Container
 from itertools import islice
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 from msgspec.structs import replace
 
-from sidecar.core.coordination.commands import AcquireLease, CancelWait, ReleaseLease, SwitchMode, TransferLease
+from sidecar.core.coordination.commands import AcquireLease, CancelWait, ReleaseLease, TransferLease
 from sidecar.core.coordination.requests import Requests
 from sidecar.core.coordination.sessions import Session, Sessions, not_found
 from sidecar.core.coordination.switches import Switches
@@ -42,7 +42,7 @@ from sidecar.core.kernel.agenda import Rank
 from sidecar.core.kernel.commands import RequestKey
 from sidecar.core.kernel.context import Context, reject_at_capacity
 from sidecar.core.kernel.events import Kind
-from sidecar.core.kernel.levels import Feature
+from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.ordering import SortedKeys, unindex
 from sidecar.core.kernel.part import EndedSession, Handlers, Part
 from sidecar.core.kernel.results import (
@@ -72,8 +72,8 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fals
     # slot only if it was granted to the call that is being cancelled.
     waiter: str = ""
     request: RequestKey | None = None
-    # The value of the cluster's kill counter when the slot was granted. If the tenant or the fleet is killed at a
-    # higher value, the fencing token is stale.
+    # The value of the cluster's kill counter when the slot was granted. If the lease, the tenant or the fleet is
+    # killed at a higher value, the fencing token is stale.
     kill_epoch: int = 0
 
 
@@ -103,6 +103,8 @@ class Lease(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False
     waiters: tuple[Waiter, ...] = ()
     # One entry per slot that is under a lock delay: the cluster time at which the delay ends. Sorted.
     delays: tuple[int, ...] = ()
+    # The kill epoch of the last kill of this lease. It need not outlive the row, because no holder does.
+    kill_floor: Annotated[int, Since(Feature.LEASE_SWITCHES)] = 0
 
     @property
     def delayed_until_ms(self) -> int:
@@ -483,11 +485,16 @@ class Leases(Part):
 
     # ---- switches ------------------------------------------------------------------------------------------------
 
+    def kill(self, key: LeaseKey, kill_epoch: int) -> None:
+        """Make the fencing tokens of a lease's current holders stale."""
+        if key in self.table:
+            self.table[key] = replace(self.table[key], kill_floor=kill_epoch)
+
     def killed_by(self, key: LeaseKey, holder: Holder) -> str:
         """Return the id of the kill that makes a holder's fencing token stale, or "" if there is none."""
-        own = self._switches.of_lease(*key)
-        if own is not None and own.mode is SwitchMode.KILL:
-            return own.switch
+        lease = self.table.get(key)
+        if lease is not None and lease.kill_floor > self._switches.floor(lease.tenant):
+            return self._switches.killed_at(lease.kill_floor, holder.kill_epoch)
         return self._switches.killed_by(key[0], holder.kill_epoch)
 
     def _check_kill(self, key: LeaseKey) -> Rejected | None:

@@ -352,7 +352,10 @@ class Switches(Part):
 
     def killed_by(self, tenant: str, kill_epoch: int) -> str:
         """Return the id of the kill that invalidated fencing tokens issued in ``kill_epoch``, or "" if none did."""
-        floor = self.floor(tenant)
+        return self.killed_at(self.floor(tenant), kill_epoch)
+
+    def killed_at(self, floor: int, kill_epoch: int) -> str:
+        """Return the id of the kill that set ``floor``, or "" if ``kill_epoch`` is not below it."""
         return "" if kill_epoch >= floor else self._kills.get(floor, f"epoch {floor}")
 
     def concerning(self, tenant: str) -> list[Switch]:

@@ -32,7 +32,9 @@ def test_commands_name_the_leader_and_standby(console: Console) -> None:
         assert "tenure lease get poller" in console.tenure("job show poller", status=1).text
         for command in ("kill", "explain"):
             assert "did you mean poller?" in console.tenure(f"{command} poler", status=1).text
-        console.tenure("kill poller --dry-run")
+        preview = console.tenure("kill poller --dry-run").text
+        assert "1 lease would be killed" in preview
+        assert "job" not in preview
         assert not console.switches()
         lease.release()
         waiting.result()
@@ -46,6 +48,7 @@ def test_killed_leader_stays_visible_until_resume(console: Console) -> None:
             assert "stopping" in console.tenure("lease ls").text
             wait_until(lambda: not lease.valid)
         assert "nobody leads now" in console.tenure("kill poller --reason floods").text
+        assert "1 lease would be resumed" in console.tenure("resume poller --dry-run").text
         assert other.valid
         with pytest.raises(tenure.SwitchedOff):
             client.acquire("poller")

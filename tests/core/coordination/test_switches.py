@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any, TypeVar
 
 import pytest
+from msgspec.structs import replace
 
 from sidecar.core import commands as c
 from sidecar.core.commands import SwitchMode
@@ -352,3 +353,45 @@ def test_killed_lease_keeps_queue_across_restart() -> None:
     assert not life.machine.session_leases(standby)
     life.clear(found, "t")
     assert life.machine.session_leases(standby)
+
+
+@pytest.mark.parametrize("end", ["cleared", "expired", "replaced", "evicted"])
+def test_killed_lease_token_stays_stale(end: str) -> None:
+    life = Life()
+    life.do(c.SetLevel(level=5, release="5", actor="ann"))
+    leader = life.open()
+    standby = life.open()
+    old = life.token(leader)
+    other = life.token(leader, "y")
+    found = life.get(replace(kill_lease("x"), expires_after_ms=1_000), results.SwitchIsSet).switch
+    if end == "replaced":
+        found = life.get(kill_lease("x"), results.SwitchIsSet).switch
+    if end == "expired":
+        life.now_ms += 1_000
+        life.do(c.Tick())
+    else:
+        life.clear(found, "t")
+    if end == "evicted":
+        for _ in range(ENDED_MAX + 1):
+            life.set(PAUSE, "t")
+        found = "epoch 1"
+    life.restart()
+    transfer = c.TransferLease(tenant="t", name="x", token=old, to_session=standby, session=leader)
+    assert life.refused(transfer, Reason.TOKEN_STALE)["killed_by"] == found
+    life.refused(life.acquire(standby), Reason.LEASE_HELD)
+    new = life.token(leader)
+    assert new > old
+    # A client retries this release in the background, so it can arrive after the next acquire.
+    life.refused(c.ReleaseLease(tenant="t", name="x", token=old, session=leader), Reason.TOKEN_STALE)
+    assert life.token(leader) == new
+    assert life.token(leader, "y") == other
+
+
+@pytest.mark.parametrize("mode", [PAUSE, DRAIN])
+def test_weaker_lease_switch_spares_token(mode: SwitchMode) -> None:
+    life = Life()
+    life.do(c.SetLevel(level=5, release="5", actor="ann"))
+    leader = life.open()
+    token = life.token(leader)
+    life.get(replace(kill_lease("x"), mode=mode), results.SwitchIsSet)
+    assert life.token(leader) == token
