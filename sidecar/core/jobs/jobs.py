@@ -468,7 +468,7 @@ class Jobs(Part):
         return protection.check_action(job.name, job.spec, "delete it", by) or job
 
     def check_switch(self, command: SetSwitch, by: Author | None) -> Rejected | None:
-        """Return a rejection if the switch is names no job or lease, or a job that the caller may not stop."""
+        """Return a rejection if the switch names no job or lease, or a job that the caller may not stop."""
         if not command.job:
             return None
         job = self.table.get((command.tenant, command.job))
