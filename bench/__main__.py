@@ -141,7 +141,8 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
 
 
 def _size(options: argparse.Namespace) -> Size:
-    size, rounds = QUICK if options.quick else Size(), options.rounds
+    size = QUICK if options.quick else Size()
+    rounds = options.rounds
     if options.soak_minutes:
         size = msgspec.structs.replace(size, soak_s=options.soak_minutes * 60)
     if options.round_ms:
@@ -151,7 +152,8 @@ def _size(options: argparse.Namespace) -> Size:
 
 def _find_products(products: Sequence[str]) -> tuple[dict[str, str], list[str]]:
     """Return the executable of each installed product, and a note for each missing product."""
-    programs, absent = {}, []
+    programs = {}
+    absent = []
     for key in products:
         try:
             programs[key] = CLUSTERS[key].program()

@@ -74,7 +74,8 @@ class Client(ABC):
     """One benchmark client. ``number`` is unique across all processes, and ``value`` is the payload that it writes."""
 
     def __init__(self, number: str, value: bytes) -> None:
-        self.name, self.value = f"bench/{number}", value
+        self.name = f"bench/{number}"
+        self.value = value
         self.timeout_s = TIMEOUT_S
 
     @abstractmethod
@@ -105,7 +106,8 @@ async def open_clients(
     other clients use ``TTL_MS``.
     """
     # ``process`` is a random ID that keeps the names of these clients distinct from those of any other process.
-    value, process = b"x" * VALUE_BYTES, os.urandom(8).hex()
+    value = b"x" * VALUE_BYTES
+    process = os.urandom(8).hex()
     wanted = max(connections, len(addresses), -(-count // CLIENTS_PER_CONNECTION))
     async with contextlib.AsyncExitStack() as stack:
         opening = [KINDS[kind](addresses[number % len(addresses)], ttl_ms) for number in range(wanted)]
@@ -223,7 +225,8 @@ class Etcd(Client):
 
     def __init__(self, api: etcd.Api, lease: int, number: str, value: bytes) -> None:
         super().__init__(number, value)
-        self._api, self._lease = api, lease
+        self._api = api
+        self._lease = lease
 
     @property
     def key(self) -> bytes:
@@ -269,7 +272,8 @@ class Redis(Client):
 
     def __init__(self, server: redis.asyncio.Redis, number: str, value: bytes, ttl_ms: int) -> None:
         super().__init__(number, value)
-        self._server, self._ttl_ms = server, ttl_ms
+        self._server = server
+        self._ttl_ms = ttl_ms
         self._release = server.register_script(RELEASE)
 
     async def acquire(self) -> None:

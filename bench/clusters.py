@@ -163,7 +163,8 @@ class Cluster(ABC):
 
 
 class Tenure(Cluster):
-    key, name = "tenure", "Tenure"
+    key = "tenure"
+    name = "Tenure"
     clients = ("tenure", "tenure-stream")
 
     def __init__(
@@ -193,7 +194,8 @@ class Tenure(Cluster):
         sidecars = {
             node: Sidecar(node, "bench", self.peers(node), folder, lambda _: None, settings) for node in self.names
         }
-        self.nodes, self.addresses = sidecars, {node: sidecar.address for node, sidecar in sidecars.items()}
+        self.nodes = sidecars
+        self.addresses = {node: sidecar.address for node, sidecar in sidecars.items()}
 
     async def leader(self, node: str) -> str:
         async with grpc.aio.insecure_channel(self.addresses[node], options=CHANNEL_OPTIONS) as channel:
@@ -229,7 +231,8 @@ class Redis(Cluster):
     Replicas would not make its locks safe, because Redis acknowledges a write before the replicas have it.
     """
 
-    key, name = "redis", "Redis"
+    key = "redis"
+    name = "Redis"
     clients = ("redis",)
     program = staticmethod(find_redis)
 

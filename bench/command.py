@@ -16,7 +16,8 @@ import uvloop
 
 from bench.schedulers import NotMeasured
 
-EXIT_FAILED, EXIT_SIGNALLED = 1, 130
+EXIT_FAILED = 1
+EXIT_SIGNALLED = 130
 BUSY_PERCENT = 10
 
 
@@ -91,7 +92,8 @@ def run_until_signal(measuring: Coroutine[Any, Any, None]) -> bool:
     signalled = False
 
     async def run() -> None:
-        task, loop = asyncio.current_task(), asyncio.get_running_loop()
+        task = asyncio.current_task()
+        loop = asyncio.get_running_loop()
         assert task is not None
 
         def cancel() -> None:

@@ -11,7 +11,10 @@ import grpc.aio
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 
 _Field = descriptor_pb2.FieldDescriptorProto
-_BYTES, _INT64, _UINT64, _BOOL = _Field.TYPE_BYTES, _Field.TYPE_INT64, _Field.TYPE_UINT64, _Field.TYPE_BOOL
+_BYTES = _Field.TYPE_BYTES
+_INT64 = _Field.TYPE_INT64
+_UINT64 = _Field.TYPE_UINT64
+_BOOL = _Field.TYPE_BOOL
 # Maps each message to its fields as (number, type). A string type names another message, and "*" marks it as repeated.
 _MESSAGES: dict[str, dict[str, tuple[int, int | str]]] = {
     "Header": {"member_id": (2, _UINT64)},
@@ -40,7 +43,8 @@ def _classes() -> dict[str, Any]:
             label = _Field.LABEL_REPEATED if str(kind).endswith("*") else _Field.LABEL_OPTIONAL
             added = message.field.add(name=field, number=number, label=label)
             if isinstance(kind, str):
-                added.type, added.type_name = _Field.TYPE_MESSAGE, f".bench.{kind.rstrip('*')}"
+                added.type = _Field.TYPE_MESSAGE
+                added.type_name = f".bench.{kind.rstrip('*')}"
             else:
                 added.type = cast(Any, kind)
     made = message_factory.GetMessages([file], descriptor_pool.DescriptorPool())
@@ -61,7 +65,8 @@ class Api:
         """Make a unary call. ``answer`` is the name of the response message type."""
         known = self._methods.get(method)
         if known is None:
-            serialize, parse = type(request).SerializeToString, M[answer].FromString
+            serialize = type(request).SerializeToString
+            parse = M[answer].FromString
             known = self._methods[method] = self._channel.unary_unary(_path(method), serialize, parse)
         return await known(request, timeout=timeout_s)
 

@@ -30,8 +30,10 @@ from sidecar.tls.issue import write_certificates
 
 
 class Etcd(Cluster):
-    key, name = "etcd", "etcd"
-    heartbeat_ms, election_ms = 100, 1_000
+    key = "etcd"
+    name = "etcd"
+    heartbeat_ms = 100
+    election_ms = 1_000
     clients = ("etcd",)
 
     @staticmethod
@@ -54,7 +56,8 @@ class Etcd(Cluster):
         self._ids: dict[int, str] = {}
 
     def _node(self, program: str, node: str) -> Process:
-        certificates, client = self.folder.certificates, f"http://{self.addresses[node]}"
+        certificates = self.folder.certificates
+        client = f"http://{self.addresses[node]}"
         known = {
             name: f"https://{f'{host}:2380' if self._proxies else self.peers(node)[name]}"
             for name, host in self._hosts.items()
@@ -102,8 +105,10 @@ class Etcd(Cluster):
 
 
 class EtcdTuned(Etcd):
-    key, name = "etcd-tuned", "etcd, tuned"
-    heartbeat_ms, election_ms = 50, 500
+    key = "etcd-tuned"
+    name = "etcd, tuned"
+    heartbeat_ms = 50
+    election_ms = 500
 
 
 class ConnectProxy(asyncio.Protocol):

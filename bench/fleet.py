@@ -37,7 +37,9 @@ from sidecar.dev.sidecars import Sidecar
 from sidecar.dev.state_dir import StateDir
 
 SIMULATORS = 2
-WITHIN_S, POLL_S, STOP_S = 180.0, 0.5, 30.0
+WITHIN_S = 180.0
+POLL_S = 0.5
+STOP_S = 30.0
 VOTER = {
     "TENURE_LIMITS_STARTS_PER_SECOND_MAX": "10000",
     "TENURE_DRAIN_TIMEOUT_MS": "25000",
@@ -47,7 +49,9 @@ VOTER = {
 
 class Fleet:
     def __init__(self, folder: StateDir, options: argparse.Namespace, cleanup: contextlib.AsyncExitStack) -> None:
-        self._folder, self._options, self._cleanup = folder, options, cleanup
+        self._folder = folder
+        self._options = options
+        self._cleanup = cleanup
         self._cluster = cluster = Tenure(folder)
         listen = {node: f"127.0.0.1:{free_ports(1)[0]}" for node in cluster.names}
         settings = {
@@ -80,7 +84,8 @@ class Fleet:
         await process.start()
 
     async def _start_real(self) -> None:
-        took_s, used_s = [], []
+        took_s = []
+        used_s = []
         for relay in self._relays:
             began_s = time.monotonic()
             await self._start(relay)
@@ -91,7 +96,8 @@ class Fleet:
             client = await self._cleanup.enter_async_context(connecting)
             client.job("*")(self._work)
             self._cleanup.callback(asyncio.create_task(self._serve(client)).cancel)
-        took, used = statistics.median(took_s), statistics.median(used_s)
+        took = statistics.median(took_s)
+        used = statistics.median(used_s)
         _print_result("a relay starts and connects", f"{took:.2f} s, with {used:.2f} s of CPU time (medians)")
 
     async def _serve(self, client: tenure.Client) -> None:
@@ -103,11 +109,13 @@ class Fleet:
         note(self._notes, STARTED, run.job, time.time() * 1000 - run.due_wall_ms)
 
     async def _start_simulated(self) -> None:
-        options, began_s = self._options, time.monotonic()
+        options = self._options
+        began_s = time.monotonic()
         environment = self._joining | {"TENURE_AGENT_SOCKET": str(self._folder.socket("unused"))}
         for number in range(min(SIMULATORS, options.played)):
             words = (self._file, len(range(number, options.played, SIMULATORS)), options.agents, options.keepalive_ms)
-            command, name = [sys.executable, "-m", "bench.fleet_simulator", *map(str, words)], f"player{number}"
+            command = [sys.executable, "-m", "bench.fleet_simulator", *map(str, words)]
+            name = f"player{number}"
             self._simulators.append(Process(name, command, environment, self._folder.log(name), lambda _: None))
             await self._start(self._simulators[-1])
         agents = options.played * options.agents
@@ -115,9 +123,11 @@ class Fleet:
         _print_result(f"{agents:,} simulated agents joined in", f"{time.monotonic() - began_s:.1f} s")
 
     async def _measure_idle(self) -> None:
-        leader, voters = await self._cluster.wait_until_healthy(), self._cluster.nodes
+        leader = await self._cluster.wait_until_healthy()
+        voters = self._cluster.nodes
         before = {each: _read_cpu_s(each) for each in (*voters.values(), *self._relays)}
-        began_s, confirmed = time.monotonic(), len(self._read_events(CONFIRMED))
+        began_s = time.monotonic()
+        confirmed = len(self._read_events(CONFIRMED))
         await asyncio.sleep(self._options.seconds)
         self._cluster.require_running(*self._relays)
         percent = {each: (_read_cpu_s(each) - was) / (time.monotonic() - began_s) * 100 for each, was in before.items()}
@@ -148,13 +158,15 @@ class Fleet:
     async def _restart(self) -> None:
         leader = self._cluster.nodes[await self._cluster.wait_until_healthy()]
         await self._until_due("restart")
-        began_s, confirmed = time.monotonic(), len(self._read_events(CONFIRMED))
+        began_s = time.monotonic()
+        confirmed = len(self._read_events(CONFIRMED))
         await (leader.kill() if self._options.kill else leader.stop(STOP_S))
         await leader.start()
         await self._cluster.wait_until_healthy()
         _print_result("restart, the leader is back after", f"{time.monotonic() - began_s:.1f} s")
         await self._lateness("restart")
-        since, agents = len(self._read_events(CONFIRMED)), dict(self._read_events(SERVING)).keys()
+        since = len(self._read_events(CONFIRMED))
+        agents = dict(self._read_events(SERVING)).keys()
         await self._until(
             lambda: agents <= dict(self._read_events(CONFIRMED)[since:] + self._read_events(LOST)).keys(),
             "all agents have reported",

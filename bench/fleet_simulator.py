@@ -28,8 +28,13 @@ from sidecar.relay.stream import RelayedStream
 from sidecar.relay.voters import Voters
 from sidecar.services.calls.rejection import ApiError
 
-TTL_MS, OPERATION_MS, RETRY_S = 15_000, 60_000, 0.5
-SERVING, STARTED, CONFIRMED, LOST = "serving", "started", "confirmed", "lost"
+TTL_MS = 15_000
+OPERATION_MS = 60_000
+RETRY_S = 0.5
+SERVING = "serving"
+STARTED = "started"
+CONFIRMED = "confirmed"
+LOST = "lost"
 
 
 def note(notes: TextIO, what: str, who: str, milliseconds: float = 0.0) -> None:
@@ -41,7 +46,9 @@ class Agent:
 
     def __init__(self, notes: TextIO, period_s: float) -> None:
         self.serving = asyncio.Event()
-        self._notes, self._period_s, self._name = notes, period_s, uuid.uuid4().hex
+        self._notes = notes
+        self._period_s = period_s
+        self._name = uuid.uuid4().hex
         self._outgoing: asyncio.Queue[ConnectRequest] = asyncio.Queue()
         self._numbers = itertools.count(1)
         self._operations: dict[int, session_pb2.Operation] = {}
@@ -71,7 +78,8 @@ class Agent:
         return (await self._outgoing.get()).SerializeToString()
 
     async def write(self, data: bytes) -> None:
-        response, now_s = ConnectResponse.FromString(data), time.monotonic()
+        response = ConnectResponse.FromString(data)
+        now_s = time.monotonic()
         later = asyncio.get_running_loop().call_later
         if response.HasField("attached"):
             self._send_operation(serve_jobs={"jobs": ["*"], "slots": 1})

@@ -84,7 +84,8 @@ def format_cell(measure: str, values: Sequence[float], reference: Sequence[float
     """Format a count as its total, and any other measure as its median, its range and its ratio to the reference."""
     if not values or measure in COUNTS:
         return f"{sum(values):,.0f}" if values else ""
-    middle, base = statistics.median(values), statistics.median(reference or [math.inf])
+    middle = statistics.median(values)
+    base = statistics.median(reference or [math.inf])
     spread = f" ({format_number(min(values))} to {format_number(max(values))})" if min(values) < max(values) else ""
     ratio = f", {middle / base:.2f}×" if values is not reference and 0 < base < math.inf and middle < math.inf else ""
     return format_number(middle) + spread + ratio
@@ -202,7 +203,8 @@ class Comparison:
         cpu_before_s = scheduler.cpu_s()
         await scheduler.wait_for(lambda: (single | burst).keys() <= scheduler.notes("start").keys(), STARTED_WITHIN_S)
         await asyncio.sleep(SETTLE_S)
-        cpu_s, starts = scheduler.cpu_s() - cpu_before_s, scheduler.notes("start")
+        cpu_s = scheduler.cpu_s() - cpu_before_s
+        starts = scheduler.notes("start")
         late_ms = lateness_ms(burst, starts)
         figures = {
             "last start, ms": max(late_ms),
@@ -278,7 +280,8 @@ def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(
         prog="python -m bench jobs", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    add, peers = parser.add_argument, Path(sys.prefix, "peers")
+    add = parser.add_argument
+    peers = Path(sys.prefix, "peers")
     add("cases", nargs="*", metavar="CASE", help=f"{', '.join(CASES)} [all]")
     add("--products", type=comma_separated(PRODUCTS), default=PRODUCTS, metavar="A,B", help=", ".join(PRODUCTS))
     add("--rounds", type=at_least(1), default=3, help="rounds of each case [3]")

@@ -27,7 +27,9 @@ import uvloop
 from bench.clients import FAILURES, KINDS, Client, Unary, describe_error, hold_lock, open_clients
 from bench.figures import percentile
 
-HOLDS, LOAD_STARTED, READY = "holds", "at work", "all are open"
+HOLDS = "holds"
+LOAD_STARTED = "at work"
+READY = "all are open"
 TICK_S = 0.001
 WARM_UP_S = 0.5
 
@@ -51,7 +53,8 @@ WORKS = {
 }
 
 
-HOLD, HOLD_SESSIONS = "hold", "sessions"
+HOLD = "hold"
+HOLD_SESSIONS = "sessions"
 RENEWAL_TASKS = 512  # number of tasks that renew sessions; each task renews one session at a time
 
 
@@ -92,12 +95,15 @@ class Load:
     ) -> None:
         self._pids = [os.getpid(), *servers]
         self._all_done = 0  # includes operations outside the measurement window
-        self._work, self._clients, self._rate = work, clients, rate
+        self._work = work
+        self._clients = clients
+        self._rate = rate
         self._counted_from_s = time.perf_counter() + min(WARM_UP_S, seconds / 4)
         self._until_s = self._counted_from_s + seconds
         self._seconds = seconds
         self._times: list[float] = []
-        self._failed, self._problem = 0, ""
+        self._failed = 0
+        self._problem = ""
         self._due: asyncio.Queue[float] = asyncio.Queue()
 
     def _cpu_s(self) -> list[float]:

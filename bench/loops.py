@@ -24,7 +24,8 @@ class Looping(Scheduler):
     plan: loops.Plan
 
     def planned(self, plan: loops.Plan) -> Looping:
-        self.plan, self.variables[loops.PLAN] = plan, json.dumps(plan)
+        self.plan = plan
+        self.variables[loops.PLAN] = json.dumps(plan)
         return self
 
     @property
@@ -38,11 +39,14 @@ class Looping(Scheduler):
     async def measure(self) -> dict[str, float]:
         """Release all loops at once. Raise ``NotMeasured`` unless every turn was made and stored."""
         await self._wait_for_all("start")
-        cpu_before_s, released_s = self.cpu_s(), time.time()
+        cpu_before_s = self.cpu_s()
+        released_s = time.time()
         (self.folder / loops.RELEASED).touch()
         await self._wait_for_all("end")
-        cpu_s, ends = self.cpu_s() - cpu_before_s, [end for each in self.notes("end").values() for end in each]
-        turns, count = sum(turns for _, turns in ends), len(self.loop_names)
+        cpu_s = self.cpu_s() - cpu_before_s
+        ends = [end for each in self.notes("end").values() for end in each]
+        turns = sum(turns for _, turns in ends)
+        count = len(self.loop_names)
         if turns != count * self.plan.turns:
             raise NotMeasured(f"the loops made {turns:,} turns instead of {count * self.plan.turns:,}")
         if (stored := await self.count_stored()) not in (None, expected := count * self.plan.results_per_loop):
@@ -87,7 +91,8 @@ class Dbos(Looping, peer_jobs.Dbos):
 
 
 class Alone(Looping):
-    name, program = "pydantic-ai, not durable", "bench.programs.loops"
+    name = "pydantic-ai, not durable"
+    program = "bench.programs.loops"
 
     async def start(self, cleanup: contextlib.AsyncExitStack) -> None:
         await peer_jobs.require_package(self.python, "pydantic-ai-slim")

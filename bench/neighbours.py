@@ -53,8 +53,10 @@ from sidecar.core.coordination.tenants import QUOTA_KINDS
 from sidecar.dev.processes import Process
 from sidecar.dev.state_dir import StateDir
 
-QUIET, NOISY = "quiet", "noisy"
-IDLE, BESIDE = "idle", "beside a noisy tenant"
+QUIET = "quiet"
+NOISY = "noisy"
+IDLE = "idle"
+BESIDE = "beside a noisy tenant"
 START, EVENT, NOTIFICATION = MEASURES = ("job start", "watch event", "notification")
 LIMITS = {
     "starts_per_second": 10,
@@ -67,7 +69,10 @@ LIMITS = {
     "switches": 50,
     "events": 1_000,
 }
-WATCHES, OBSERVERS, TOKENS, NOTIFICATIONS = 50, 20, 20, 100
+WATCHES = 50
+OBSERVERS = 20
+TOKENS = 20
+NOTIFICATIONS = 100
 SETTINGS = {
     **{f"TENURE_LIMITS_{name.upper()}_MAX": str(most) for name, most in LIMITS.items()},
     "TENURE_WATCHERS_MAX": str(WATCHES),
@@ -75,8 +80,12 @@ SETTINGS = {
 }
 # The measurement starts when each of these is filled to at least the fraction FULL.
 FILLED = {*LIMITS, "holders", "watches", "notifications", "audit_rows"} - {"starts_per_second"}
-FULL, FILL_S = 0.9, 45.0
-URGENT, LOCKERS, LOCKS_PER_S, REQUESTS_PER_S = 30, 16, 600, 200
+FULL = 0.9
+FILL_S = 45.0
+URGENT = 30
+LOCKERS = 16
+LOCKS_PER_S = 600
+REQUESTS_PER_S = 200
 CALL_S = 10.0
 # How long to wait for late arrivals after the measurement window ends.
 LATE_S = 5.0
@@ -174,7 +183,8 @@ class Quiet:
             due = {1_000 * (first + number) + self.offset_ms for number in range(seconds)}
             within_s = first + seconds + LATE_S - time.time()
             await until(lambda: all(due <= seen.keys() for seen in self._seen.values()), within_s)
-        started, figures = self._seen[START], {}
+        started = self._seen[START]
+        figures = {}
         for measure, seen in self._seen.items():
             late = [seen[at] - (at if measure == START else started[at]) for at in due & seen.keys() & started.keys()]
             figures[measure] = Figure(statistics.median(late) if late else math.inf, seconds - len(late))
@@ -348,8 +358,10 @@ def main(arguments: Sequence[str]) -> int:
     print(f"| median lateness | {IDLE} | {BESIDE} | ratio | lost |\n| --- | --- | --- | --- | --- |")
     status = 0
     for name in MEASURES:
-        idle, beside = measurement.figures[IDLE][name], measurement.figures[BESIDE][name]
-        ratio, lost = beside.median_ms / idle.median_ms, idle.lost + beside.lost
+        idle = measurement.figures[IDLE][name]
+        beside = measurement.figures[BESIDE][name]
+        ratio = beside.median_ms / idle.median_ms
+        lost = idle.lost + beside.lost
         print(f"| {name} | {idle.median_ms:.1f} ms | {beside.median_ms:.1f} ms | {ratio:.2f} | {lost} |")
         if lost or ratio > 2:
             status = EXIT_FAILED

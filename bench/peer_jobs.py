@@ -85,12 +85,16 @@ class Peer(Scheduler):
 
 
 class Dbos(Peer):
-    name, package, program = "DBOS", "dbos", "bench.programs.on_dbos"
-    lead_s, lead_per_job_s = 5.0, 0.006
+    name = "DBOS"
+    package = "dbos"
+    program = "bench.programs.on_dbos"
+    lead_s = 5.0
+    lead_per_job_s = 0.006
     standby = False
 
     async def start_servers(self, cleanup: contextlib.AsyncExitStack) -> str:
-        programs, user = find_postgres(), []
+        programs = find_postgres()
+        user = []
         await self.read_version("Postgres", programs / "postgres", r"\) ([\d.]+)")
         if os.getuid() == 0:  # Postgres refuses to run as root
             shutil.chown(self.folder, "postgres")
@@ -115,15 +119,21 @@ class Dbos(Peer):
 
 
 class DbosWithStandby(Dbos):
-    name, standby = "DBOS, synchronous standby", True
+    name = "DBOS, synchronous standby"
+    standby = True
 
 
 class Celery(Peer):
-    name, package, program = "Celery beat", "celery", "bench.programs.on_celery"
-    lead_s, lead_per_job_s = 4.0, 0.002
+    name = "Celery beat"
+    package = "celery"
+    program = "bench.programs.on_celery"
+    lead_s = 4.0
+    lead_per_job_s = 0.002
 
     async def start_servers(self, cleanup: contextlib.AsyncExitStack) -> str:
-        program, (port,), self._cleanup = find_redis(), free_ports(1), cleanup
+        program = find_redis()
+        (port,) = free_ports(1)
+        self._cleanup = cleanup
         await self.read_version("Valkey" if "valkey" in program else "Redis", program, r"v=([\d.]+)")
         await self.start_server(cleanup, "redis", program, "--bind", HOST, "--port", port, "--dir", self.folder)
         await self.wait_for_output(
@@ -137,8 +147,11 @@ class Celery(Peer):
 
 
 class Temporal(Peer):
-    name, package, program = "Temporal (development server)", "temporalio", "bench.programs.on_temporal"
-    lead_s, lead_per_job_s = 4.0, 0.04
+    name = "Temporal (development server)"
+    package = "temporalio"
+    program = "bench.programs.on_temporal"
+    lead_s = 4.0
+    lead_per_job_s = 0.04
     heartbeat_s = 0
 
     async def start_servers(self, cleanup: contextlib.AsyncExitStack) -> str:
@@ -146,7 +159,8 @@ class Temporal(Peer):
         if not program:
             raise NotInstalled("the temporal command is missing: make bench-jobs installs it")
         await self.read_version("server", program, r"Server ([\d.]+)")
-        self.variables[work.OPTION], (port,) = str(self.heartbeat_s), free_ports(1)
+        self.variables[work.OPTION] = str(self.heartbeat_s)
+        (port,) = free_ports(1)
         options = ("--headless", "--ip", HOST, "--port", port)
         await self.start_server(cleanup, "temporal", program, "server", "start-dev", *options)
         await self.wait_for_output("", program, "workflow", "count", "--address", f"{HOST}:{port}")

@@ -22,7 +22,8 @@ from bench.clusters import Tenure
 from bench.figures import HOW_TO_READ, Machine, Results, format_markdown, table
 from bench.targets import check_targets
 
-FIGURES, PAGE = "results.json", "report.md"
+FIGURES = "results.json"
+PAGE = "report.md"
 
 
 def machine(programs: Mapping[str, str]) -> Machine:

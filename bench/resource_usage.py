@@ -12,7 +12,8 @@ from bench.load import HOLD_SESSIONS, READY, read_cpu_s
 from bench.workloads import Context, find_tenure, require_resources
 from sidecar.dev.processes import Process
 
-SETTLE_S, WATCHED_S = 2.0, 15.0
+SETTLE_S = 2.0
+WATCHED_S = 15.0
 PERIOD_MS = 5_000  # a third of the default TTL
 KB_PER_SESSION = 20  # rough total for all nodes and clients, used to skip runs that cannot fit in memory
 
@@ -22,7 +23,9 @@ class ResourceUsage:
 
     def __init__(self, pid: int) -> None:
         self._process = psutil.Process(pid)
-        self._began_s, self._cpu_s, self._written = time.perf_counter(), self._cpu(), self._bytes()
+        self._began_s = time.perf_counter()
+        self._cpu_s = self._cpu()
+        self._written = self._bytes()
 
     def _cpu(self) -> float:
         return read_cpu_s(self._process.pid)
@@ -77,14 +80,16 @@ async def sessions(context: Context) -> None:
     """Resource usage with 10,000 idle sessions, spread over all sidecars. Each is renewed every 5 s, as a TTL of 15 s
     requires, with a unary call.
     """
-    count, rounds = context.size.sessions, context.size.rounds
+    count = context.size.sessions
+    rounds = context.size.rounds
     require_resources(memory_mb=count * KB_PER_SESSION // 1_000)
     async with context.clusters(only="tenure") as clusters:
         cluster = find_tenure(clusters)
         options = ("--clients", str(count), "--period-ms", str(PERIOD_MS))
         async with cluster.run_clients(READY, "tenure", cluster.names, HOLD_SESSIONS, *options) as client:
             await asyncio.sleep(SETTLE_S)  # wait until the client prints renewal counts
-            renewed, began_s = int(client.log_tail(1)), time.perf_counter()
+            renewed = int(client.log_tail(1))
+            began_s = time.perf_counter()
             await record_usage(context, f"{count:,} sessions", cluster, WATCHED_S / rounds, client, rounds=rounds)
             rate = (int(client.log_tail(1)) - renewed) / (time.perf_counter() - began_s)
             context.add(f"{count:,} sessions, leader", cluster.name, {"renewals_per_s": rate})

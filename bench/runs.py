@@ -17,10 +17,14 @@ from bench.tenure_jobs import Tenure, once
 from bench.workloads import FOLLOWER, Context
 from sidecar.core.commands import Limits
 
-EACH_SECOND, PARTS, SAMPLES = 100, 10, 60
+EACH_SECOND = 100
+PARTS = 10
+SAMPLES = 60
 # The time allowed for defining the jobs, and for starting them: a fixed part, and a part for each job.
-LEAD_S, LEAD_PER_JOB_S = 3.0, 0.0008
-STARTED_WITHIN_S, STARTED_PER_JOB_S = 60.0, 0.005
+LEAD_S = 3.0
+LEAD_PER_JOB_S = 0.0008
+STARTED_WITHIN_S = 60.0
+STARTED_PER_JOB_S = 0.005
 
 
 @contextlib.asynccontextmanager
@@ -56,7 +60,8 @@ async def growth(context: Context) -> None:
 
 
 async def _measure_growth(tenure: Tenure, count: int) -> dict[str, float]:
-    empty_mb, began_s = _memory_mb(tenure), time.time()
+    empty_mb = _memory_mb(tenure)
+    began_s = time.time()
     due_s = math.ceil(began_s + LEAD_S + count * LEAD_PER_JOB_S)
     await tenure.define({f"job-{number}": due_s for number in range(count)})
     if (defined_s := time.time()) > due_s:
@@ -64,7 +69,9 @@ async def _measure_growth(tenure: Tenure, count: int) -> dict[str, float]:
     await asyncio.sleep(due_s - 0.2 - defined_s)
     cpu_s = tenure.cpu_s()
     await tenure.wait_for(lambda: _count_starts(tenure) >= count, STARTED_WITHIN_S + count * STARTED_PER_JOB_S)
-    cpu_s, memory_mb, starts = tenure.cpu_s() - cpu_s, _memory_mb(tenure), tenure.notes("start")
+    cpu_s = tenure.cpu_s() - cpu_s
+    memory_mb = _memory_mb(tenure)
+    starts = tenure.notes("start")
     if (missing := count - len(starts)) or any(len(times) > 1 for times in starts.values()):
         raise NotMeasured(f"{missing:,} jobs did not start" if missing else "a job started twice")
     follower = tenure.cluster.nodes[await Context.pick_node(tenure.cluster, FOLLOWER)]
@@ -94,12 +101,14 @@ async def soak(context: Context) -> None:
         await tenure.apply({f"job-{number}": spec for number in range(EACH_SECOND)})
         done = 0
         for part in range(1, PARTS + 1):
-            uses, samples = [ResourceUsage(server.pid) for server in tenure.servers], []
+            uses = [ResourceUsage(server.pid) for server in tenure.servers]
+            samples = []
             for _ in range(SAMPLES):
                 await asyncio.sleep(part_s / SAMPLES)
                 tenure.require_running()
                 samples.append(_memory_mb(tenure))
-            before, done = done, _count_starts(tenure)
+            before = done
+            done = _count_starts(tenure)
             found = ResourceUsage.highest([use.figures() for use in uses])
             found |= {"memory_mb": statistics.mean(samples), "peak_mb": max(samples)}
             found |= {"runs_per_s": (done - before) / part_s, "minutes": part * part_s / 60}

@@ -19,7 +19,9 @@ from sidecar.dev.processes import Process, describe_exit
 
 ROOT = Path(__file__).resolve().parent.parent
 WORKERS: Sequence[str] = ("w1", "w2", "w3")
-READY_S, STOP_S, POLL_S = 60.0, 5.0, 0.25
+READY_S = 60.0
+STOP_S = 5.0
+POLL_S = 0.25
 
 
 class NotMeasured(Exception):
@@ -32,10 +34,13 @@ class Scheduler(ABC):
     name: str
     program: str  # the module that the workers run
     # The seconds that the product needs to take in a plan and come to rest: a fixed part, and a part for each job.
-    lead_s, lead_per_job_s = 2.0, 0.0
+    lead_s = 2.0
+    lead_per_job_s = 0.0
 
     def __init__(self, folder: Path, workers: Sequence[str] = WORKERS, python: str = sys.executable) -> None:
-        self.folder, self.worker_names, self.python = folder, workers, python
+        self.folder = folder
+        self.worker_names = workers
+        self.python = python
         self.workers: dict[str, Process] = {}
         self.servers: list[Process] = []
         self.variables: dict[str, str] = {}  # the environment of the product's programs

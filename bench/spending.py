@@ -22,7 +22,8 @@ from tenure.v1 import cluster_pb2, cluster_pb2_grpc
 from bench.command import EXIT_FAILED, at_least, parse_options
 
 AIM_US = 10
-CALLS, RUNS = 2_000, 50
+CALLS = 2_000
+RUNS = 50
 PRICE = tenure.Price(input=3, output=15)
 USAGE = {"prompt_tokens": 30, "completion_tokens": 10}
 JOBS = """

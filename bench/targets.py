@@ -13,7 +13,9 @@ import msgspec
 from bench.figures import Figure, Results
 from bench.workloads import APART
 
-STREAM, TENURE, ETCD = "Tenure, stream", "Tenure", "etcd"
+STREAM = "Tenure, stream"
+TENURE = "Tenure"
+ETCD = "etcd"
 
 
 class Aim(msgspec.Struct, frozen=True):
@@ -56,7 +58,8 @@ class _TargetChecks:
     def soak(self) -> tuple[str, bool]:
         # The histories and the Raft log fill up during the first part.
         first, last = (self._figure("soak", f"part {part} of 10", TENURE) for part in (2, 10))
-        minutes, rate = last.median("minutes"), last.median("runs_per_s")
+        minutes = last.median("minutes")
+        rate = last.median("runs_per_s")
         if minutes < 180 or rate < 90:
             raise _NotMeasured(f"only {minutes:.0f} minutes, {rate:.0f} runs/s at the end")
         memory, files = (last.median(measure) / first.median(measure) - 1 for measure in ("memory_mb", "files"))
@@ -86,7 +89,8 @@ class _TargetChecks:
         return f"{failed:.0f} failed, worst {_ms(worst)}", failed == 0 and worst < 100
 
     def holder(self) -> tuple[str, bool]:
-        (usual, _), (without, _) = self._worst("holder: kill -9"), self._worst("holder: same, grace 0")
+        (usual, _) = self._worst("holder: kill -9")
+        (without, _) = self._worst("holder: same, grace 0")
         return f"worst {_ms(usual)} and {_ms(without)}", usual < 1_200 and without < 100
 
 

@@ -21,13 +21,15 @@ TENANT = "default"
 BATCH = 1_000
 TIMEOUT_S = 30.0
 FAR_MS = 4_000_000_000_000  # a due time that no measurement reaches
-AT_LEADER, AT_FOLLOWER = WORKERS[:1], WORKERS[1:2]
+AT_LEADER = WORKERS[:1]
+AT_FOLLOWER = WORKERS[1:2]
 
 
 class Tenure(Scheduler):
     """The first of ``WORKERS`` runs beside the leader. With ``checkout``, sidecars and client come from there."""
 
-    name, program = "Tenure", "bench.programs.on_tenure"
+    name = "Tenure"
+    program = "bench.programs.on_tenure"
     lead_per_job_s = 0.002
 
     def __init__(
@@ -39,7 +41,8 @@ class Tenure(Scheduler):
         python: str = sys.executable,
     ) -> None:
         super().__init__(folder, workers, python)
-        self.slots, self.checkout = slots, checkout
+        self.slots = slots
+        self.checkout = checkout
         self.settings: dict[str, str] = {}  # environment variables for the sidecars
 
     async def start(self, cleanup: contextlib.AsyncExitStack) -> None:
@@ -47,7 +50,8 @@ class Tenure(Scheduler):
         folder.open(keep=False)
         cleanup.callback(folder.close, keep=False)
         cluster = self.cluster = clusters.Tenure(folder, settings=self.settings, checkout=self.checkout)
-        self.name, self.servers = cluster.name, list(cluster.nodes.values())
+        self.name = cluster.name
+        self.servers = list(cluster.nodes.values())
         self.variables |= {**cluster.client_variables, work.OPTION: str(self.slots)}
         cleanup.push_async_callback(cluster.stop)
         await cluster.start()

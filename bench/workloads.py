@@ -29,7 +29,10 @@ from sidecar.dev.state_dir import StateDir
 # The display name of each client kind.
 NAMES = {"tenure": "Tenure, unary", "tenure-stream": "Tenure, stream", "etcd": "etcd", "redis": "Redis"}
 FILES_SPARE = 100
-LEADER, FOLLOWER, APART, HALF_LOAD = "at the leader", "at a follower", "a connection each", "half load"
+LEADER = "at the leader"
+FOLLOWER = "at a follower"
+APART = "a connection each"
+HALF_LOAD = "half load"
 
 
 class Size(msgspec.Struct, frozen=True, kw_only=True):
@@ -53,7 +56,10 @@ class Context:
 
     def __init__(self, size: Size, products: Sequence[str], results: Results, beside: Sequence[Path] = ()) -> None:
         """Create the context. ``beside`` lists other checkouts of Tenure to measure as additional products."""
-        self.size, self.products, self.results, self.beside = size, products, results, beside
+        self.size = size
+        self.products = products
+        self.results = results
+        self.beside = beside
         self.workload = ""  # the workload that is running
         self.failed = False  # a requested measurement failed
 
@@ -135,7 +141,8 @@ class Context:
             require_resources(files=clients if kind == "redis" else 0)
             node = await self.pick_node(cluster, at)
             found = await cluster.run_load(kind, [node], work, "--clients", str(clients), *seconds, *options)
-            done, times = {"done_per_s": found.per_s}, {"p50_ms": found.p50_ms, "p99_ms": found.p99_ms}
+            done = {"done_per_s": found.per_s}
+            times = {"p50_ms": found.p50_ms, "p99_ms": found.p99_ms}
             # Products are compared by the first measure. With --rate the throughput only equals the given rate, so put
             # the latency first.
             self.add(case, product, (times | done if "--rate" in options else done | times) | _costs(found), clients)
@@ -209,7 +216,8 @@ async def failover(context: Context) -> None:
     measured = [key for key in context.products if key in outage.CLUSTERS]
     if not measured:
         raise NotMeasured("none of the selected products has a leader")
-    leaders, holders = ("kill", "terminate"), ("holder-kill", "holder-kill-0")
+    leaders = ("kill", "terminate")
+    holders = ("holder-kill", "holder-kill-0")
     for faults, rounds in ((leaders, context.size.outages), (holders, context.size.holders)):
         measurement = outage.Measurement(rounds)
         try:

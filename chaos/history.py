@@ -310,7 +310,8 @@ class Writer:
 
     def __init__(self, path: Path, started_us: int = 0) -> None:
         """Open the file for appending. ``started_us`` is the value of ``Header.started_us``."""
-        self._file, self._started_us = path.open("ab", buffering=0), started_us
+        self._file = path.open("ab", buffering=0)
+        self._started_us = started_us
 
     def now_us(self) -> int:
         """Return the current time on the history's clock."""

@@ -27,7 +27,8 @@ class DigestAgent:
     """The job handlers, and a log of what they did."""
 
     def __init__(self, options: argparse.Namespace, history: TextIO) -> None:
-        self.options, self.history = options, history
+        self.options = options
+        self.history = history
         self.name = f"{options.name}/{os.getpid()}"
         self.ledger = Ledger(options.ledger)
         self.documents: list[Path] = sorted(options.inbox.glob("*.txt"))
@@ -55,7 +56,8 @@ class DigestAgent:
         """Write the word counts to the ledger in several transactions. After a crash, the next attempt starts over."""
         # 3. A posting cannot be undone, so it must happen once. The idempotency key is the same in every attempt, and
         #    `start` returns the posting if an earlier attempt made it.
-        writer, key = self.writer(run), run.idempotency_key
+        writer = self.writer(run)
+        key = run.idempotency_key
         posted = self.ledger.start(writer, key, len(words))
         if posted is None:
             for number, count in enumerate(words):
@@ -124,7 +126,8 @@ def build_agent(options: argparse.Namespace) -> tenure.Agent:
 def main() -> None:
     options = build_parser(__doc__).parse_args()
     with options.history.open("a", buffering=1) as history:  # line-buffered, so each event is written immediately
-        agent, handlers = build_agent(options), DigestAgent(options, history)
+        agent = build_agent(options)
+        handlers = DigestAgent(options, history)
         agent.job("digest")(handlers.digest)
         agent.job("heartbeat")(handlers.beat)
         agent.run()  # until SIGTERM or Ctrl-C

@@ -26,7 +26,8 @@ from examples.ledger import Ledger, Posting, StaleTokenError, Writer
 
 class InboxAgent:
     def __init__(self, options: argparse.Namespace, history: TextIO) -> None:
-        self.options, self.history = options, history
+        self.options = options
+        self.history = history
         self.name = f"{options.name}/{os.getpid()}"
         self.agent = tenure.Agent(options.name, ttl_ms=options.ttl_ms, disconnect_grace_ms=options.grace_ms)
         self.ledger = Ledger(options.ledger)

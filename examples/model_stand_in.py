@@ -62,7 +62,8 @@ class StandIn:
     def __init__(
         self, script: list[list[Behaviour]], note: Callable[[dict[str, object]], None], seed: int | None = None
     ) -> None:
-        self._script, self._note = script, note
+        self._script = script
+        self._note = note
         self._choice = None if seed is None else random.Random(seed)
         self._turns = itertools.cycle(script)
         self._sequences: dict[str, list[Behaviour]] = {}
@@ -80,7 +81,8 @@ class StandIn:
         return self._sequences[key].pop(0) if self._sequences[key] else Behaviour("ok")
 
     async def summarize(self, request: web.Request) -> web.Response:
-        key, text = request.headers.get("Idempotency-Key", ""), (await request.json())["text"]
+        key = request.headers.get("Idempotency-Key", "")
+        text = (await request.json())["text"]
         words = [len(paragraph.split()) for paragraph in text.split("\n\n") if paragraph.strip()]
         token = int(request.headers.get("Fencing-Token", 0))
         return await self.respond_and_log(key, self.behaviour(key), {"words": words}, token=token)
@@ -91,7 +93,8 @@ class StandIn:
         Each word counts as one token, and the response always uses all of ``max_tokens``. A caller that disconnects
         early is still charged.
         """
-        body, behaviour = await request.json(), next(self._chats)
+        body = await request.json()
+        behaviour = next(self._chats)
         prompt_tokens = TEMPLATE_TOKENS + sum(len(message["content"].split()) for message in body["messages"])
         completion_tokens = body.get("max_tokens", 16)
         usage = {

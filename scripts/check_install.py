@@ -73,7 +73,8 @@ def check(checkout: Path, commands: str, environment: Mapping[str, object]) -> N
     script = f'{commands}\ntest $? = 0; pwd; echo "${{VIRTUAL_ENV:?}}"'
     project, venv = map(Path, run(["bash", "-ec", script], checkout, {**tools, **environment}).splitlines()[-2:])
     shutil.rmtree(checkout)
-    path, before = f"{venv}/bin:{tools['UV_TOOL_BIN_DIR']}", set(project.iterdir())
+    path = f"{venv}/bin:{tools['UV_TOOL_BIN_DIR']}"
+    before = set(project.iterdir())
     tenure = shutil.which("tenure", path=path)
     assert tenure, "the command is not installed"
     assert read_version() in run([Path(tenure).resolve().with_name("python"), "-m", "tenure", "--version"], project)
@@ -121,7 +122,8 @@ def check_git(home: Path) -> None:
 
 
 def check_dist(home: Path) -> None:
-    dist, version = home / "dist", read_version()
+    dist = home / "dist"
+    version = read_version()
     if not shutil.which("uv"):
         run([sys.executable, "-m", "pip", "install", "--target", home / "uv", "uv"], ROOT)
     run([sys.executable, "scripts/dist.py", "wheels", "chart", "--out", dist], ROOT)
@@ -129,7 +131,8 @@ def check_dist(home: Path) -> None:
     assert f"tenure:{version}" in run([find_helm(), "template", f"tenure-chart-{version}.tgz"], dist)
     (home / "lowest.txt").write_text("\n".join(lowest_versions()))
     # Adapt the README's commands, so that the project also gets the other packages that they install.
-    commands, uv = split_readme()[1], f"--compile-bytecode --python '{sys.executable}' --constraints ../lowest.txt"
+    commands = split_readme()[1]
+    uv = f"--compile-bytecode --python '{sys.executable}' --constraints ../lowest.txt"
     for old, new in {
         "-m venv": "-m venv --without-pip",
         "pip install": f"uv pip install '{CONFLICTING}'",

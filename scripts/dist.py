@@ -95,7 +95,9 @@ def find_builder() -> str:
 
 
 def build_image(work: Path, version: str, base: str | None, build_base: str | None) -> list[Path]:
-    builder, tag, archive = find_builder(), f"tenure:{version}", work / f"tenure-image-{version}.tar"
+    builder = find_builder()
+    tag = f"tenure:{version}"
+    archive = work / f"tenure-image-{version}.tar"
     base = base or str(re.findall(r"^ARG BASE=(.+)", (ROOT / "Dockerfile").read_text(), re.M)[0])
     for image in {base, build_base or base}:
         if probe(builder, "inspect", "--type=image", image) and (problem := probe(builder, "pull", image)):
@@ -158,7 +160,9 @@ def main() -> None:
         remove_previous(options.out)
         return
     previous_files(options.out)  # fail before the build
-    version, files, failed = read_version(), [], False
+    version = read_version()
+    files = []
+    failed = False
     left_out = {part: "it was not requested" for part in builders if options.parts and part not in options.parts}
     with tempfile.TemporaryDirectory() as work:
         for part in [part for part in builders if part not in left_out]:
@@ -166,9 +170,11 @@ def main() -> None:
             try:
                 files += builders[part](Path(work), version)
             except UnavailableError as error:
-                left_out[part], failed = str(error), failed or part in options.parts
+                left_out[part] = str(error)
+                failed = failed or part in options.parts
             except subprocess.CalledProcessError as error:
-                left_out[part], failed = f"'{shlex.join(error.cmd)}' failed; its output is above", True
+                left_out[part] = f"'{shlex.join(error.cmd)}' failed; its output is above"
+                failed = True
         if files:
             publish(files, options.out)
     for part, reason in left_out.items():

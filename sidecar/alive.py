@@ -11,7 +11,8 @@ import socket
 import sys
 
 TIMEOUT_S = 10.0
-SOCKET, HTTP_LISTEN = "/run/tenure/tenure.sock", "127.0.0.1:8321"
+SOCKET = "/run/tenure/tenure.sock"
+HTTP_LISTEN = "127.0.0.1:8321"
 
 
 def setting(name: str, default: str, arguments: list[str]) -> str:

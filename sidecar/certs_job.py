@@ -56,7 +56,9 @@ class Secrets:
     """Reads and updates Secrets as this pod's service account. Every failure raises CertificateError."""
 
     def __init__(self, host: str, port: int, account: Path) -> None:
-        self._host, self._port, self._account = host, port, account
+        self._host = host
+        self._port = port
+        self._account = account
 
     def read(self, namespace: str, name: str) -> Secret:
         return self._call("GET", namespace, name, None)
@@ -103,7 +105,9 @@ def renew(plan: Plan, secrets: Secrets, directory: Path, now: datetime.datetime)
     if authority.get("data"):
         for name in AUTHORITY_FILES:
             (directory / name).write_bytes(_content(authority, name))
-    found, failures, signers = {}, [], load_certificates(directory / "ca.pem")
+    found = {}
+    failures = []
+    signers = load_certificates(directory / "ca.pem")
     for holder in plan.holders:
         try:
             secret = secrets.read(holder.namespace, holder.secret)

@@ -22,7 +22,8 @@ from sidecar.proposer import AsyncProposer
 from sidecar.version import VERSION
 from sidecar.watch import WatchHub
 
-WRITE_SLOW_MS, CLOCK_OFFSET_MAX_MS = 300, 1_000
+WRITE_SLOW_MS = 300
+CLOCK_OFFSET_MAX_MS = 1_000
 
 
 @dataclass

@@ -24,7 +24,9 @@ class StreamQuota:
     """The open streams of one kind. ``quota_of(tenant, kind)`` returns a tenant's quota, or None if it has none."""
 
     def __init__(self, kind: str, limit: int, quota_of: Callable[[str, str], int | None]) -> None:
-        self.kind, self.limit, self._quota_of = kind, limit, quota_of
+        self.kind = kind
+        self.limit = limit
+        self._quota_of = quota_of
         self.total = 0
         self._used: Counter[frozenset[str]] = Counter()
 

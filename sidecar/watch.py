@@ -178,7 +178,8 @@ class WatchHub:
                 revision = watcher.next_revision - 1
                 progress_s = sent_s + self._progress_s if revision > sent_revision else None
                 if events or (progress_s is not None and self._now_s() >= progress_s):
-                    sent_revision, sent_s = revision, self._now_s()
+                    sent_revision = revision
+                    sent_s = self._now_s()
                     watcher.busy_since_s = sent_s
                     yield Delivery(events, revision)
                     watcher.busy_since_s = None
@@ -210,7 +211,8 @@ class WatchHub:
         """Advance the cursor by up to ``delivery_max`` events, and return those that match the filter."""
         if watcher.cut:
             raise SlowWatcherError(watcher.next_revision)
-        history, wanted = self._machine.event_history, watcher.wanted
+        history = self._machine.event_history
+        wanted = watcher.wanted
         if watcher.next_revision < history.first_revision():
             first_revision = history.first_revision_of(wanted.tenants)
             if watcher.next_revision < first_revision:
@@ -229,7 +231,8 @@ class WatchHub:
         try:
             await watcher.wakeup
         finally:
-            watcher.wakeup, watcher.has_timer = None, False
+            watcher.wakeup = None
+            watcher.has_timer = False
             if timer is not None:
                 timer.cancel()
 

@@ -503,7 +503,8 @@ def test_imports_match_declared_dependencies(project: Path, packages: tuple[str,
         if project == ROOT and fits(name, "tenure.frameworks"):  # Only the client has extras for the frameworks.
             continue
         for used in imports(path) if name.partition(".")[0] in packages else ():
-            top, two = used.partition(".")[0], ".".join(used.split(".")[:2])
+            top = used.partition(".")[0]
+            two = ".".join(used.split(".")[:2])
             if top not in sys.stdlib_module_names and top not in packages:
                 imported |= named_in(providers.get(two) or providers.get(top) or [top])
     # Zone data is read as files, and the generated stubs need protobuf.
@@ -624,7 +625,8 @@ def test_only_the_support_module_starts_sidecars() -> None:
         name = path.as_posix()
         if path.suffix != ".py" or name in ("support/sidecars.py", "test_tidy.py"):
             continue
-        text, used = (ROOT / "tests" / path).read_text(), imports(ROOT / "tests" / path)
+        text = (ROOT / "tests" / path).read_text()
+        used = imports(ROOT / "tests" / path)
         advice = f"tests/{name} must start its sidecar through tests/support/sidecars.py"
         assert name in OTHER_USERS_OF_SERVE or not serve.search(text), advice
         assert name.startswith(USERS_OF_THE_PUBLIC_SIDECAR) or not public.search(text), advice

@@ -62,8 +62,11 @@ class Node:
     leader_contact_ms = 0
 
     def __init__(self, assembly: Assembly, clock: ManualClock) -> None:
-        runtime, folder = assembly.runtime, assembly.settings.data_dir
-        self.clock, self._proposer, self.machine = clock, runtime.proposer, runtime.proposer.machine
+        runtime = assembly.runtime
+        folder = assembly.settings.data_dir
+        self.clock = clock
+        self._proposer = runtime.proposer
+        self.machine = runtime.proposer.machine
         self.meter: Meter = contextlib.nullcontext
         self.reads: set[str] = set()  # the names of the measurements that appended nothing to the log
         self._index = 0
@@ -71,7 +74,8 @@ class Node:
         self._proposer.attach(self, self._wake, lambda when_s: None)  # its timer would fire during an arbitrary call
         self._proposer.on_role_change.clear()  # the background tasks run only through ``poll``
         self._proposer.role_changed(Role.LEADER, 1, assembly.settings.node_id)
-        self.api, self._before_scrape = Api(runtime), runtime.metrics.before_scrape
+        self.api = Api(runtime)
+        self._before_scrape = runtime.metrics.before_scrape
         self.sampler = Sampler(runtime, assembly.store, assembly.transport.counters, partial(disk_space, folder))
         self.scheduler = Scheduler(self._proposer, self, clock)
         # Every notification counts as delivered, and none is sent.
@@ -117,7 +121,8 @@ class Node:
     @contextlib.contextmanager
     def _measuring(self, name: str, case: str) -> Iterator[None]:
         self.apply(c.Tick())  # so that no call pays for what has expired before it
-        name, index = f"{name}, {case}" if case else name, self._index
+        name = f"{name}, {case}" if case else name
+        index = self._index
         with self.meter(name):
             yield
         if self._index == index:

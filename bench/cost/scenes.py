@@ -38,7 +38,9 @@ class Agent:
     """A session that works on one job. ``page_size`` is that of all its listings."""
 
     def __init__(self, node: Node, scope: Scope, page_size: int) -> None:
-        self.node, self.scope, self.page_size = node, scope, page_size
+        self.node = node
+        self.scope = scope
+        self.page_size = page_size
         self.tenant, self.job = scope
         self.session = open_session(node, scope.tenant)
         self.call = partial(node.call, tenant=scope.tenant)
@@ -102,7 +104,8 @@ async def run_and_retry(agent: Agent) -> None:
 async def effects(agent: Agent) -> None:
     await agent.operate("TriggerJobOnce", name=agent.job, key=agent.unique("request"))
     run = await agent.claim()
-    sent, paid = f"{run.idempotency_key}-send", f"{run.idempotency_key}-pay"
+    sent = f"{run.idempotency_key}-send"
+    paid = f"{run.idempotency_key}-pay"
     for key in (sent, paid):
         await agent.work("BeginRecord", key=key, owner_loss="OWNER_LOSS_POLICY_UNKNOWN")
     await agent.work("CompleteRecord", key=sent, attempt=1)
@@ -137,7 +140,8 @@ async def due_times(agent: Agent) -> None:
 
 
 async def definitions(agent: Agent) -> None:
-    node, named = agent.node, {"tenant": agent.tenant, "name": agent.job}
+    node = agent.node
+    named = {"tenant": agent.tenant, "name": agent.job}
     spec = (await agent.call("GetJob", name=agent.job)).job.spec
     spec.description = agent.unique("changed")
     limit = {"tenant": agent.tenant, "name": LIMIT, "bounds": {"runs_at_once": 100}, **WHO}
@@ -163,7 +167,8 @@ async def definitions(agent: Agent) -> None:
 
 
 async def approvals(agent: Agent) -> None:
-    node, gated = agent.node, agent.scope._replace(job="gated")
+    node = agent.node
+    gated = agent.scope._replace(job="gated")
     define(node, gated, approval=ApprovalPolicy(notify=HOOK))
     await agent.operate("TrustApprovalTarget", job=gated.job, notify=HOOK)
     for name, notify in (("pattern", HOOK), ("withdraw pattern", "")):
@@ -190,7 +195,8 @@ async def switches(agent: Agent) -> None:
 
 
 async def sessions_and_leases(agent: Agent) -> None:
-    node, tenant = agent.node, agent.tenant
+    node = agent.node
+    tenant = agent.tenant
     other = (await agent.call("OpenSession", ttl_ms=60_000)).session.session_id
     await node.command(c.AttachSession(tenant=tenant, session=other, connection="c", node="n1"))
     await agent.call("GetSession", session_id=other)
@@ -216,7 +222,8 @@ async def sessions_and_leases(agent: Agent) -> None:
 
 
 async def settings(agent: Agent) -> None:
-    node, name = agent.node, agent.unique("token")
+    node = agent.node
+    name = agent.unique("token")
     cap = {"unit": "BUDGET_UNIT_TOKENS", "window": "BUDGET_WINDOW_MONTH", "amount": BUDGET_TOKENS}
     for dry_run in (True, False):
         await agent.operate("SetBudget", name=BUDGET, spec={"caps": [cap], "owner": name}, dry_run=dry_run)
@@ -290,7 +297,8 @@ async def cluster_commands(agent: Agent) -> None:
 
 async def wind_up(agent: Agent) -> None:
     """Kill the job, queue as many triggers as that has ended, and delete the job."""
-    node, (queued, _) = agent.node, agent.node.machine.count_unfinished(*agent.scope)
+    node = agent.node
+    (queued, _) = agent.node.machine.count_unfinished(*agent.scope)
     killed = await agent.operate(
         "SetSwitch", "kill job", scope="SWITCH_SCOPE_JOB", job=agent.job, mode="SWITCH_MODE_KILL"
     )

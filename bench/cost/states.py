@@ -14,7 +14,8 @@ from sidecar.core.kernel.field_bounds import TTL_MAX_MS
 
 WHO: dict[str, Any] = {"actor": "bench", "reason": "measuring"}
 HOOK = "https://hooks.example/bench"
-BUDGET = LIMIT = "shared"
+BUDGET = "shared"
+LIMIT = "shared"
 BUDGET_TOKENS = 10**9
 STEPS_PER_OCCURRENCE = 10
 
@@ -24,7 +25,8 @@ class Scope(NamedTuple):
     job: str
 
 
-GROWN, BLOCKED = Scope(TENANTS[0], "grown"), Scope(TENANTS[0], "blocked")
+GROWN = Scope(TENANTS[0], "grown")
+BLOCKED = Scope(TENANTS[0], "blocked")
 SCOPES = {"same job": GROWN, "other job": Scope(TENANTS[0], "beside"), "other tenant": Scope(TENANTS[1], "beside")}
 
 
@@ -51,7 +53,8 @@ def define(node: Node, scope: Scope, **changes: Any) -> None:
 
 
 def settlement(node: Node, scope: Scope, *due_ms: int) -> c.SettleDue:
-    job, now_ms = node.machine.job(*scope), node.clock.wall_ms()
+    job = node.machine.job(*scope)
+    now_ms = node.clock.wall_ms()
     assert job is not None
     settled = c.Settlement(
         tenant=job.tenant,

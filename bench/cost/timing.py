@@ -26,7 +26,8 @@ from bench.figures import format_plain
 from sidecar.server.process import GARBAGE_AFTER
 from sidecar.services.calls.pages import SIZE_MAX
 
-RATIO_MAX, BLOCK_MAX_S = 1.5, 0.2
+RATIO_MAX = 1.5
+BLOCK_MAX_S = 0.2
 # A smaller difference between two times is noise.
 NOISE_S = 0.000_3
 RUN_ROUNDS = 50
@@ -45,7 +46,8 @@ class Stopwatch:
 
     @contextlib.contextmanager
     def measure(self, name: str) -> Iterator[None]:
-        loop, marks = asyncio.get_running_loop(), [time.thread_time()]
+        loop = asyncio.get_running_loop()
+        marks = [time.thread_time()]
         handle: asyncio.Handle
 
         def mark() -> None:
@@ -77,7 +79,8 @@ async def measure(dimension: str, size: int, rounds: int) -> Measured:
             if size:
                 DIMENSIONS[dimension](node, size)
             for name, scope in SCOPES.items():
-                node.meter, agent = watches[name].measure, Agent(node, scope, SIZE_MAX)
+                node.meter = watches[name].measure
+                agent = Agent(node, scope, SIZE_MAX)
                 for scene in (*SCENES * rounds, *[run_with_step] * RUN_ROUNDS):
                     await scene(agent)
             node.meter = watches["same job"].measure
@@ -97,7 +100,8 @@ def list_growth(small: Measured, large: Measured) -> Iterator[list[str]]:
 
 async def compare(dimensions: Sequence[str], size: int, rounds: int) -> bool:
     """Print the results, and return whether they meet both aims."""
-    summary, is_met = [["state", "run ms", "/ empty", "longest block by a read", "ms"]], True
+    summary = [["state", "run ms", "/ empty", "longest block by a read", "ms"]]
+    is_met = True
     for dimension in dimensions:
         empty, small, large = [await measure(dimension, each, rounds) for each in (0, size, 10 * size)]
         rows = [["call", "scope", "usual ms", "large ms", "block ms", "ratio"], *list_growth(small, large)]
@@ -114,7 +118,8 @@ async def compare(dimensions: Sequence[str], size: int, rounds: int) -> bool:
 
 def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m bench cost", description=__doc__)
-    add, known = parser.add_argument, list(DIMENSIONS)
+    add = parser.add_argument
+    known = list(DIMENSIONS)
     add("--states", type=comma_separated(known), default=known, metavar="A,B", help=f"what grows [{', '.join(known)}]")
     add("--size", type=at_least(10), default=2_000, help="the usual size; there are half as many jobs [2000]")
     add("--rounds", type=at_least(1), default=3, help="rounds per measurement, of which the best counts [3]")

@@ -17,10 +17,14 @@ from typing import Any, NamedTuple
 
 from bench.programs import work
 
-PLAN, RELEASED = "BENCH_LOOPS", "released"
+PLAN = "BENCH_LOOPS"
+RELEASED = "released"
 # The kinds of loop. In the last one, the tool has no decorator, so Tenure treats it as an effect.
-PLAIN, PYDANTIC, PYDANTIC_EFFECTS = "loops", "pydantic-ai", "pydantic-ai with effects"
-WARM_UP_TURNS, REPLY_CHARACTERS = 3, 2_000
+PLAIN = "loops"
+PYDANTIC = "pydantic-ai"
+PYDANTIC_EFFECTS = "pydantic-ai with effects"
+WARM_UP_TURNS = 3
+REPLY_CHARACTERS = 2_000
 SENTENCE = 'The customer wrote "where is my order?", so I will look it up before I answer.\n'
 
 Decorator = Callable[[Any], Any]
@@ -80,7 +84,8 @@ def _build_agent(tool: Callable[..., Any], capabilities: Sequence[object]) -> Co
     from pydantic_ai.models.function import FunctionModel
 
     async def respond(messages: list[Any], _: object) -> Any:
-        turn, turns = len(messages) // 2 + 1, int(messages[0].parts[-1].content.split()[-2])
+        turn = len(messages) // 2 + 1
+        turns = int(messages[0].parts[-1].content.split()[-2])
         calls = [ai.ToolCallPart("look_up", {"order": turn})] if turn < turns else []
         # Without a usage, the fake model would estimate one by splitting the whole conversation into words.
         usage = ai.RequestUsage(input_tokens=500 * turn, output_tokens=500)

@@ -19,7 +19,8 @@ def report_ready(**_: object) -> None:
 
 def entry(name: str, due_s: int) -> dict[str, object]:
     """Return a daily entry. A crontab has no seconds, so any other due time needs an interval."""
-    due, day = datetime.fromtimestamp(due_s, UTC), timedelta(days=1)
+    due = datetime.fromtimestamp(due_s, UTC)
+    day = timedelta(days=1)
     schedule = day if due.second else schedules.crontab(minute=due.minute, hour=due.hour)
     return {"task": job.name, "args": [name], "schedule": schedule, "last_run_at": due - day}
 

@@ -11,7 +11,8 @@ from dbos import DBOS, DBOSClient, _scheduler
 from bench.programs import work
 
 APPLICATION = "bench"
-echo, echo_async = DBOS.step()(work.echo), DBOS.step()(work.echo_async)
+echo = DBOS.step()(work.echo)
+echo_async = DBOS.step()(work.echo_async)
 
 
 @DBOS.workflow(name="job")
@@ -45,7 +46,8 @@ def define() -> None:
 
 
 def serve() -> None:
-    worker, url = os.environ[work.WORKER], os.environ[work.ADDRESS]
+    worker = os.environ[work.WORKER]
+    url = os.environ[work.ADDRESS]
     DBOS(config={"name": APPLICATION, "system_database_url": url, "executor_id": worker})
     DBOS.launch()
     work.report_ready(version("dbos"))

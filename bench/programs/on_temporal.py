@@ -44,7 +44,8 @@ class Job:
 
 
 async def define() -> None:
-    client, plan = await Client.connect(os.environ[work.ADDRESS]), iter(work.read_plan().items())
+    client = await Client.connect(os.environ[work.ADDRESS])
+    plan = iter(work.read_plan().items())
 
     async def create() -> None:
         for name, due_s in plan:
@@ -58,7 +59,8 @@ async def define() -> None:
 
 
 async def serve() -> None:
-    client, threads = await Client.connect(os.environ[work.ADDRESS]), ThreadPoolExecutor(THREADS)
+    client = await Client.connect(os.environ[work.ADDRESS])
+    threads = ThreadPoolExecutor(THREADS)
     async with Worker(client, task_queue=QUEUE, workflows=[Job], activities=[do], activity_executor=threads):
         work.report_ready(temporalio.__version__)
         await asyncio.Future()

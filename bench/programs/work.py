@@ -14,11 +14,18 @@ from collections.abc import Iterator
 from pathlib import Path
 
 # Environment variables: the shared directory, the name of this process, the server's address, and one product option.
-FOLDER, WORKER, ADDRESS, OPTION = "BENCH_FOLDER", "BENCH_WORKER", "BENCH_ADDRESS", "BENCH_OPTION"
+FOLDER = "BENCH_FOLDER"
+WORKER = "BENCH_WORKER"
+ADDRESS = "BENCH_ADDRESS"
+OPTION = "BENCH_OPTION"
 # The jobs that do more than note their start.
-LONG, STEPS, STEPS_ASYNC = "long", "steps", "steps-async"
-PLAN, DEFINED = "plan.json", "defined"
-WARM_UP, TIMED = 20, 200
+LONG = "long"
+STEPS = "steps"
+STEPS_ASYNC = "steps-async"
+PLAN = "plan.json"
+DEFINED = "defined"
+WARM_UP = 20
+TIMED = 200
 DAY_S = 86_400
 
 _timing = threading.Lock()

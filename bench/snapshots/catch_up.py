@@ -119,7 +119,8 @@ class CatchUp:
     def print_blocks(self, nodes: dict[str, str]) -> float:
         """Print the longest blocks by phase and node, and return the longest of all."""
         logged = [read_blocks(self.cluster.folder.log(node)) for node in nodes.values()]
-        rows, longest_s = [["", "took", *nodes]], 0.0
+        rows = [["", "took", *nodes]]
+        longest_s = 0.0
         for name, (began_s, ended_s) in self.phases.items():
             rows.append([name, f"{ended_s - began_s:.1f} s"])
             for blocks in logged:

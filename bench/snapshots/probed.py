@@ -20,7 +20,8 @@ run_node = NodeLoop.run
 async def probe() -> None:
     """Log when each block began, how long it took, and how much CPU time the process used meanwhile."""
     while True:
-        began_s, began_cpu_s = time.monotonic(), time.process_time()
+        began_s = time.monotonic()
+        began_cpu_s = time.process_time()
         await asyncio.sleep(PROBE_S)
         blocked_s = time.monotonic() - began_s - PROBE_S
         if blocked_s >= LOGGED_FROM_S:

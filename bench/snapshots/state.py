@@ -26,7 +26,8 @@ DAY_MS = 86_400_000
 
 def build_state(records: int, occurrences: int) -> list[bytes]:
     """Return the payload of a snapshot. 250,000 records and 100,000 occurrences make 135 MB."""
-    machine, stamp = Machine(), c.Stamp(1, int(time.time() * 1000))
+    machine = Machine()
+    stamp = c.Stamp(1, int(time.time() * 1000))
 
     def do(command: c.Command) -> Any:
         result, _ = machine.apply(stamp, c.Request(command=command))
@@ -48,7 +49,8 @@ def build_state(records: int, occurrences: int) -> list[bytes]:
     do(c.CloseSession(tenant=TENANT, session=session))
 
     saved = dict(machine.collect_state())
-    (record,), (occurrence,) = saved[RECORDS], saved[OCCURRENCES]
+    (record,) = saved[RECORDS]
+    (occurrence,) = saved[OCCURRENCES]
     # Real keys arrive in no particular order, which makes them more expensive to sort.
     keys = (hashlib.sha256(b"%d" % number).hexdigest()[:40] for number in range(records))
     saved[RECORDS] = [replace(record, key=key, expires_ms=record.expires_ms + at) for at, key in enumerate(keys)]

@@ -160,11 +160,14 @@ def _finding(subject: str, model: Model[Any], failures: Sequence[Stuck], fitting
     if changed:
         kind, count = CHANGES.get(wrong.action, ("contradiction", "other"))
     elif number > max(known, default=0):
-        kind, count = "unexplained", "other"
+        kind = "unexplained"
+        count = "other"
     elif len(failures) < FAILURES_MAX and any(call.start_us > last_us for call in fitting):
-        kind, count = "stale-read", "other"
+        kind = "stale-read"
+        count = "other"
     else:
-        kind, count = "lost-write", "never"
+        kind = "lost-write"
+        count = "never"
     states = " or ".join(dict.fromkeys(model.describe(state) for state in possible))
     response = format_operation(wrong)
     text = f"{wrong.client} received: {response}. This is impossible: by the other responses, {subject} {states}"

@@ -20,7 +20,8 @@ from sidecar.dev import effects
 STALENESS_SLACK_US = 2_000_000
 # Assumed upper bounds, used to decide whether a kill switch could have affected an occurrence. An occurrence waits or
 # runs for at most WAITING_US. The leader processes a due time within SETTLED_US.
-WAITING_US, SETTLED_US = 30_000_000, 3_000_000
+WAITING_US = 30_000_000
+SETTLED_US = 3_000_000
 
 
 def keys(*operations: Operation) -> tuple[tuple[str, int], ...]:

@@ -176,7 +176,8 @@ class RecordModel:
                 self._lost_from_us[each.attempt] = min(each.start_us, self._lost_from_us.get(each.attempt, 0))
 
     def step(self, state: RecordState, operation: Operation, latest_us: int) -> RecordState | None:
-        attempt, value = operation.attempt, operation.value
+        attempt = operation.attempt
+        value = operation.value
         match operation.action, operation.state:
             case "begin", "new":
                 free = self._free(state, attempt - 1, latest_us)
@@ -206,7 +207,8 @@ class RecordModel:
 
         Return None if that attempt cannot be running, or does not belong to the operation's session.
         """
-        attempt, session = operation.attempt, operation.session
+        attempt = operation.attempt
+        session = operation.session
         mine = self._session[attempt] == session if attempt in self._session else session in self._unobserved
         return self._running(state, attempt, latest_us) if mine else None
 

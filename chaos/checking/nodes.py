@@ -104,7 +104,8 @@ def check_availability(history: History) -> Iterator[Finding]:
     if 0 < history.header.standstill_ms_max * 1_000 < lasted_us:
         text = f"writes stalled for {format_seconds(lasted_us)}; the limit is {history.header.standstill_ms_max} ms"
         yield Finding(kind="standstill", count="slow", subject="cluster", at_us=since_us, text=text)
-    figures, least = service(history), history.header.answered_percent_min
+    figures = service(history)
+    least = history.header.answered_percent_min
     if figures.answered * 100 < least * figures.asked:
         text = f"{figures.answered:,} of {figures.asked:,} requests were answered; the minimum is {least:g} %"
         yield Finding(kind="unanswered", count="slow", subject="cluster", at_us=history.end_us, text=text)

@@ -123,7 +123,8 @@ def order(model: Model[State], calls: Iterable[Call], effort_max: int = EFFORT_M
             return TooHard(len(part), _at_once(part), effort.spent)
         if not after:
             return search.describe_failure(possible, last)
-        possible, last = after, part[-1].operation
+        possible = after
+        last = part[-1].operation
     return None
 
 
@@ -133,7 +134,8 @@ def _times(call: Call) -> tuple[int, int]:
 
 def _parts(calls: Sequence[Call]) -> Iterator[Sequence[Call]]:
     """Split the calls into groups that do not overlap. A new group starts whenever no call is in flight."""
-    begin, end_us = 0, calls[0].end_us if calls else 0
+    begin = 0
+    end_us = calls[0].end_us if calls else 0
     for index, call in enumerate(calls):
         if call.start_us > end_us:
             yield calls[begin:index]
@@ -145,7 +147,8 @@ def _parts(calls: Sequence[Call]) -> Iterator[Sequence[Call]]:
 
 def _at_once(calls: Sequence[Call]) -> int:
     changes = sorted([(call.start_us, 1) for call in calls] + [(call.end_us + 1, -1) for call in calls])
-    most = now = 0
+    most = 0
+    now = 0
     for _, change in changes:
         now += change
         most = max(most, now)
@@ -182,7 +185,8 @@ class _Part(Generic[State]):
     def _orders(self, state: State) -> Iterator[State]:
         """Yield the final states of the valid orders, exploring each configuration only once."""
         self._link()
-        count, ring = len(self._calls), 2 * len(self._calls)
+        count = len(self._calls)
+        ring = 2 * len(self._calls)
         following = self._following
         seen: set[tuple[int, int, State]] = set()
         # The backtracking stack: each placed call, the state before it, and the alternatives not yet tried.
@@ -216,7 +220,8 @@ class _Part(Generic[State]):
 
         A call is a candidate if it started before the earliest response among the unplaced calls.
         """
-        count, following = len(self._calls), self._following
+        count = len(self._calls)
+        following = self._following
         candidates = []
         entry = following[2 * count]
         while entry < count:
@@ -254,13 +259,15 @@ class _Part(Generic[State]):
             self._previous[other] = one
 
     def _unlink(self, call: int, count: int) -> None:
-        following, previous = self._following, self._previous
+        following = self._following
+        previous = self._previous
         for entry in (call, count + call):
             following[previous[entry]] = following[entry]
             previous[following[entry]] = previous[entry]
 
     def _relink(self, call: int, count: int) -> None:
-        following, previous = self._following, self._previous
+        following = self._following
+        previous = self._previous
         for entry in (count + call, call):
             following[previous[entry]] = entry
             previous[following[entry]] = entry
@@ -274,7 +281,8 @@ class _Part(Generic[State]):
             entry = self._following[entry]
         if depth > self._farthest:
             self._states = {}
-        self._farthest, self._blocked = depth, entry - len(self._calls)
+        self._farthest = depth
+        self._blocked = entry - len(self._calls)
         self._states[state] = None
 
     def describe_failure(self, possible: Sequence[State], last: Operation | None) -> Stuck:

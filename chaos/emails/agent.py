@@ -24,7 +24,8 @@ TTL_MS = 2_000
 # Customers in this domain get their email by SMTP. All others get it through the mail server's HTTP API.
 SMTP_DOMAIN = "example.org"
 # The second release puts these around the text of each email.
-GREETING, SIGNATURE = "Hello! ", " Yours, the team"
+GREETING = "Hello! "
+SIGNATURE = " Yours, the team"
 
 log = logging.getLogger("newsletter")
 http = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -34,7 +35,8 @@ class Mailer:
     """The calls to the model server and the mail server. The TypeScript agents use the same names for them."""
 
     def __init__(self, options: argparse.Namespace, timeout_s: float) -> None:
-        self._options, self._timeout_s = options, timeout_s
+        self._options = options
+        self._timeout_s = timeout_s
 
     @tenure.step(name="draft")
     def draft(self, customer: str) -> str:
@@ -53,7 +55,9 @@ class Mailer:
             self._post(self._options.api_port, {"to": to, "text": text})
             return
         message = EmailMessage()
-        message["From"], message["To"], message["Subject"] = "news@example.com", to, "News"
+        message["From"] = "news@example.com"
+        message["To"] = to
+        message["Subject"] = "News"
         message.set_content(text)
         with smtplib.SMTP("127.0.0.1", self._options.smtp_port, self._options.name, self._timeout_s) as server:
             server.send_message(message)
@@ -68,7 +72,8 @@ class Mailer:
 class Newsletter:
     def __init__(self, options: argparse.Namespace) -> None:
         mailer = Mailer(options, TIMEOUT_S)
-        self._editor, self._announce = options.editor, mailer.announce
+        self._editor = options.editor
+        self._announce = mailer.announce
         self._draft = _undecorated(mailer.draft) if options.without == "step" else mailer.draft
         self._send = _undecorated(mailer.send) if options.without == "once" else mailer.send
         self._reworded = os.environ.get("EMAILS_RELEASE") == "2"

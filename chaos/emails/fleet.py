@@ -37,7 +37,9 @@ class Fleet:
     def __init__(self, folder: StateDir, seed: int, languages: str) -> None:
         self.injected: list[Fault] = []
         self.crashes: list[str] = []
-        self._folder, self._rng, self._languages = folder, random.Random(seed), languages
+        self._folder = folder
+        self._rng = random.Random(seed)
+        self._languages = languages
         self._cluster = DevCluster(folder, None, self.crashes.append, {"TENURE_PAGE_LISTEN": ""})
         self._agents: dict[str, Process] = {}
         self._commands: dict[str, list[str]] = {}

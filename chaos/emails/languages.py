@@ -15,7 +15,8 @@ from sidecar.dev.errors import DevError
 
 COMPILED = Path(__file__).resolve().parents[2] / "clients" / "typescript" / "build" / "test" / "chaos"
 NODE = shutil.which("node") or ""
-PYTHON, TYPESCRIPT = "Python", "TypeScript"
+PYTHON = "Python"
+TYPESCRIPT = "TypeScript"
 # For each value of --agents, the language of the agent beside each sidecar.
 FLEETS = {
     "python": (PYTHON, PYTHON, PYTHON),

@@ -50,7 +50,9 @@ class Advice(NamedTuple):
 
 
 def read_advice(explanation: str) -> list[Advice]:
-    advice, customer, changed_path = [], "", False
+    advice = []
+    customer = ""
+    changed_path = False
     for line in explanation.splitlines():
         if heading := HEADING.match(line):
             changed_path = heading[1] == "new call"
@@ -84,7 +86,9 @@ class Operator:
         self.restarts = 0
         self.explanation = ""
         self._is_mixed = is_mixed
-        self._shell, self._has_delivered, self._eager = shell, has_delivered, eager
+        self._shell = shell
+        self._has_delivered = has_delivered
+        self._eager = eager
 
     @property
     def state(self) -> str:
@@ -107,7 +111,8 @@ class Operator:
         if self.state != "unknown" and not self._eager:
             return
         advice = read_advice(output)
-        changed, doubts = [x for x in advice if x.changed_path], [x for x in advice if not x.changed_path]
+        changed = [x for x in advice if x.changed_path]
+        doubts = [x for x in advice if not x.changed_path]
         self.changed_paths.update(each.customer for each in changed)
         await follow_advice(self._shell, changed, self._has_delivered)
         self.settled += await follow_advice(self._shell, doubts, self._has_delivered)

@@ -23,15 +23,19 @@ STALL_S = 90.0
 # A batch of receipts has one receipt per job for every CUSTOMERS_PER_RECEIPT customers, but at least BATCH_MIN per job.
 # The minimum is 3 because the EU job needs three failed receipts after the restore. One was sent since the backup, one
 # was not, and one stays held for review.
-CUSTOMERS_PER_RECEIPT, BATCH_MIN = 20, 3
+CUSTOMERS_PER_RECEIPT = 20
+BATCH_MIN = 3
 
 
 async def run_scenario(
     folder: StateDir, customers: int, seed: int, without: str | None, eager: bool, languages: str
 ) -> Evidence:
-    plan, fleet = make_plan(customers, seed), Fleet(folder, seed, languages)
-    servers, receipt_servers = Servers(plan.faults, fleet.strike), ReceiptServers()
-    receipts, announces = None, languages == "python" and not without
+    plan = make_plan(customers, seed)
+    fleet = Fleet(folder, seed, languages)
+    servers = Servers(plan.faults, fleet.strike)
+    receipt_servers = ReceiptServers()
+    receipts = None
+    announces = languages == "python" and not without
     with folder.log("operator").open("w") as transcript:
         shell = Shell(fleet.addresses, transcript)
         operator = Operator(shell, servers.has_delivered, eager, is_mixed=languages == "mixed")
@@ -66,10 +70,12 @@ async def run_scenario(
 
 async def _supervise(operator: Operator, servers: Servers, fleet: Fleet) -> None:
     """Run the operator until the occurrence ends, a process crashes, or progress stalls."""
-    progress, deadline = 0, time.monotonic() + STALL_S
+    progress = 0
+    deadline = time.monotonic() + STALL_S
     while operator.state not in FINAL_STATES and not fleet.crashes and time.monotonic() < deadline:
         await asyncio.sleep(REVIEW_INTERVAL_S)
         await operator.review()
         latest = len(servers.emails) + len(servers.charges) + operator.settled.total()
         if latest > progress:
-            progress, deadline = latest, time.monotonic() + STALL_S
+            progress = latest
+            deadline = time.monotonic() + STALL_S

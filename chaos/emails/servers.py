@@ -118,7 +118,8 @@ class Servers:
         return status, {"text": entry.text} if status is HTTPStatus.OK else {"error": status.phrase}
 
     async def _serve_smtp(self, connection: Connection) -> None:
-        agent = recipient = ""
+        agent = ""
+        recipient = ""
         connection.write_line("220 ready")
         while True:
             verb, _, argument = (await connection.read_until(b"\r\n")).partition(" ")

@@ -15,7 +15,9 @@ from chaos.emails.receipts import verdict as receipts
 from chaos.emails.receipts.verdict import Receipts
 from chaos.emails.servers import Entry
 
-PASSED, VIOLATED, INCONCLUSIVE = 0, 1, 3
+PASSED = 0
+VIOLATED = 1
+INCONCLUSIVE = 3
 
 
 @dataclass(frozen=True)
@@ -95,7 +97,8 @@ def exit_status(violations: list[str], gaps: list[str]) -> int:
 
 
 def summarize(evidence: Evidence) -> list[str]:
-    customers, settled = evidence.plan.customers, evidence.settled
+    customers = evidence.plan.customers
+    settled = evidence.settled
     received = Counter(email.customer for email in evidence.emails)
     counts = Counter(min(received[customer], 2) for customer in customers)
     repeated = find_repeated_charges(evidence)

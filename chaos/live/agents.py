@@ -45,8 +45,10 @@ START_S = 60.0
 REPLACED_AFTER_S = 0.5
 # Timeouts for stopping the agent processes (FINISH_S, LOST_S) and for deleting the jobs (REMOVE_JOBS_S, ABANDON_S). The
 # shorter timeouts apply when the run is aborted or the cluster is unreachable.
-FINISH_S, REMOVE_JOBS_S = 30.0, 15.0
-LOST_S, ABANDON_S = 5.0, 2.0
+FINISH_S = 30.0
+REMOVE_JOBS_S = 15.0
+LOST_S = 5.0
+ABANDON_S = 2.0
 PROBE_S = 5.0
 POLL_S = 0.05
 TAIL_BYTES = 65_536
@@ -86,9 +88,13 @@ class Agents:
 
         Raise ``msgspec.ValidationError`` if a value of the workload is out of range.
         """
-        self._addresses, self._workload, self._folder = dict(nodes), workload.validate(), folder
+        self._addresses = dict(nodes)
+        self._workload = workload.validate()
+        self._folder = folder
         self._wall_ms_at_zero = time.time() * 1_000 - (time.monotonic_ns() // 1_000 - started_us) / 1_000
-        self._started_us, self._seed, self._access = started_us, seed, access or Access()
+        self._started_us = started_us
+        self._seed = seed
+        self._access = access or Access()
         # All names get a prefix that is unique to this run, because the cluster may hold state from an earlier run.
         self._prefix = f"{NAME_PREFIX}{time.time_ns() // 1_000_000:x}-"
         self._user_agents = user_agents
@@ -406,7 +412,8 @@ class Agents:
         end of that file is enough. For the user's own agent, the information comes from the cluster.
         """
         if self._user_agents and name in self._user_agent_names:
-            job, now_us = self._user_agents.running_jobs.get(self._nodes[name]), self._now_us()
+            job = self._user_agents.running_jobs.get(self._nodes[name])
+            now_us = self._now_us()
             held = Belief(client=name, subject=f"job/{job}", token=1, from_us=now_us, until_us=now_us)
             return [held] if job else []
         latest = {identity(belief): belief for belief in _tail(self._folder / f"{name}.beliefs.jsonl")}

@@ -14,7 +14,8 @@ from chaos.live.agents import Agents
 from chaos.live.requests import Access
 from chaos.live.workload import Workload
 
-FROM_PER_S, TO_PER_S = 100, 12_000
+FROM_PER_S = 100
+TO_PER_S = 12_000
 RAMP_MS = 15_000
 # Throughput is averaged over a window of this length, because a shorter peak could be luck.
 WINDOW_S = 2

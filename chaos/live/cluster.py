@@ -194,7 +194,8 @@ class Cluster:
 
     def issue_certificates(self, lifetime_s: int = DAY_S) -> None:
         """Issue new certificates for all nodes, which expire after ``lifetime_s``."""
-        folder, now = self.folder.certificates, datetime.datetime.now(datetime.UTC)
+        folder = self.folder.certificates
+        now = datetime.datetime.now(datetime.UTC)
         for node in self.nodes:
             (folder / f"{node}.pem").unlink()
         begun = now - datetime.timedelta(seconds=DAY_S - lifetime_s)

@@ -37,8 +37,10 @@ from chaos.verdict import Verdict
 from sidecar.dev.errors import DevError
 from sidecar.dev.state_dir import StateDir
 
-EXIT_USAGE, EXIT_SIGNALLED = 2, 130
-STATE, REPORT = Path(".tenure/chaos"), Path("chaos-report")
+EXIT_USAGE = 2
+EXIT_SIGNALLED = 130
+STATE = Path(".tenure/chaos")
+REPORT = Path("chaos-report")
 STATUS_TIMEOUT_S = 5.0
 LOAD_HELP = "measure the cluster's maximum throughput, then run at this percentage of it (default: the scenario's rate)"
 

@@ -42,8 +42,12 @@ class Events:
         only_ours: bool,
         jobs: Collection[str] = (),
     ) -> None:
-        self._addresses, self._access, self._writer = addresses, access, writer
-        self._wall_ms_at_zero, self._only_ours, self._jobs = wall_ms_at_zero, only_ours, jobs
+        self._addresses = addresses
+        self._access = access
+        self._writer = writer
+        self._wall_ms_at_zero = wall_ms_at_zero
+        self._only_ours = only_ours
+        self._jobs = jobs
         self._sessions: set[str] = set()  # sessions that appeared in events about this run's leases, records or jobs
         self._next = 0
         self._task: asyncio.Task[None] | None = None
@@ -78,7 +82,8 @@ class Events:
 
     def _record(self, event: watch_pb2.Event) -> None:
         kind = watch_pb2.EventKind.Name(event.kind).removeprefix("EVENT_KIND_").lower()
-        about, name = SUBJECTS.get(kind.partition("_")[0]), PREFIX.sub("", event.subject)
+        about = SUBJECTS.get(kind.partition("_")[0])
+        name = PREFIX.sub("", event.subject)
         if self._only_ours:
             if name != event.subject or (about == "job" and name in self._jobs):
                 self._sessions.add(event.session_id)

@@ -37,7 +37,8 @@ from sidecar.dev.errors import DevError
 from sidecar.dev.links import Direction, LinkConditions
 
 TRANSFER_TIMEOUT_S = 5.0
-MEMBER_TIMEOUT_S, MEMBER_RETRY_S = 120.0, 0.1
+MEMBER_TIMEOUT_S = 120.0
+MEMBER_RETRY_S = 0.1
 
 
 class Agents(Protocol):

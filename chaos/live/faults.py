@@ -47,7 +47,8 @@ from sidecar.dev.links import HEALTHY, Direction, LinkConditions
 
 # FIND_S is how long to wait for a leader or holder before choosing a random target. VOLUNTEER_S is how long to wait for
 # an agent to name itself as the target.
-FIND_S, VOLUNTEER_S = 5.0, 60.0
+FIND_S = 5.0
+VOLUNTEER_S = 60.0
 POLL_S = 0.02
 TARGET_WORDS = ("leader", "follower", "holder", "bystander", "minority", "majority", "all", "random")
 
@@ -112,7 +113,10 @@ class Faults:
     """Injects faults, and tracks the active ones so that they can be undone."""
 
     def __init__(self, cluster: Cluster, observer: Observer, agents: Agents, writer: Writer, *, seed: int = 0) -> None:
-        self._cluster, self._observer, self._agents, self._writer = cluster, observer, agents, writer
+        self._cluster = cluster
+        self._observer = observer
+        self._agents = agents
+        self._writer = writer
         self._rng = random.Random(seed)
         self._number = 0
         self._conditions: dict[int, Mapping[Direction, LinkConditions]] = {}  # network conditions by fault number
@@ -126,7 +130,8 @@ class Faults:
 
         Raise ``DevError`` for an unknown fault, option or target.
         """
-        kind, chosen = find(name), resolve_options(name, options or {})
+        kind = find(name)
+        chosen = resolve_options(name, options or {})
         targets = await self._choose(kind, target or kind.target) if kind.target else []
         self._number += 1
         injected: asyncio.Future[Fault] = asyncio.get_running_loop().create_future()

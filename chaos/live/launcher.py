@@ -23,12 +23,16 @@ from sidecar.dev.state_dir import StateDir
 
 DISK_BYTES = 512 << 20
 # The FS_IOC_SHUTDOWN ioctl of ext4 and xfs, and its flag that stops all writes, including those to the journal.
-SHUT_DOWN, NO_LOG_FLUSH = 0x8004587D, struct.pack("I", 2)
+SHUT_DOWN = 0x8004587D
+NO_LOG_FLUSH = struct.pack("I", 2)
 TAMPERED = (sys.executable, "-m", tampered.__name__, "serve")
 AGENTS = "agents"
 # Ways to disconnect agents from their sidecar: block traffic from the agents, block traffic to them, block both, or
 # drop the connections. When a connection is dropped, the sidecar notices immediately and the agent never does.
-BLOCK_FROM_AGENTS, BLOCK_TO_AGENTS, BLOCK_BOTH, DROP_CONNECTIONS = 1, 2, 3, 4
+BLOCK_FROM_AGENTS = 1
+BLOCK_TO_AGENTS = 2
+BLOCK_BOTH = 3
+DROP_CONNECTIONS = 4
 FILLER = "filler"
 FILLER_STEPS_BYTES = (16 << 20, 4_096)
 
@@ -40,7 +44,8 @@ class Equipment:
     """
 
     def __init__(self, folder: StateDir, nodes: Sequence[str]) -> None:
-        self._folder, self._nodes = folder, nodes
+        self._folder = folder
+        self._nodes = nodes
 
     @staticmethod
     def missing() -> str:
@@ -145,7 +150,8 @@ class OwnDisks(Equipment):
     async def open(self) -> None:
         await self._space.open()
         for node in self._nodes:
-            image, data = self._folder.root / f"{node}.image", self._folder.data(node)
+            image = self._folder.root / f"{node}.image"
+            data = self._folder.data(node)
             with image.open("wb") as file:
                 file.truncate(DISK_BYTES)
             data.mkdir()
@@ -229,7 +235,8 @@ class AgentLinks(Equipment):
         return f"127.0.0.1:{self._links[node].port}"
 
     async def set(self, node: str, amount: int) -> None:
-        link, before = self._links[node], self._amounts.get(node, 0)
+        link = self._links[node]
+        before = self._amounts.get(node, 0)
         self._amounts[node] = amount
         for (sender, _), way in link.ways.items():
             way.shape(

@@ -77,7 +77,8 @@ class Starts:
     """
 
     def __init__(self, backlog_max: int, now_us: Callable[[], int]) -> None:
-        self._backlog_max, self._now_us = backlog_max, now_us
+        self._backlog_max = backlog_max
+        self._now_us = now_us
         self._late: deque[int] = deque()
         self._ending: deque[asyncio.Future[int | None]] = deque()
         self._free: deque[asyncio.Future[int | None]] = deque()
@@ -127,9 +128,13 @@ class Client:
     def __init__(
         self, task: Task, number: int, starts: Starts, recorder: Recorder, requester: Requester, reader: UnaryRequester
     ) -> None:
-        self._task, self._workload, self._starts, self._recorder = task, task.workload, starts, recorder
+        self._task = task
+        self._workload = task.workload
+        self._starts = starts
+        self._recorder = recorder
         self._name = f"{task.process}.{number}"
-        self._requester, self._reader = requester, reader
+        self._requester = requester
+        self._reader = reader
         self._rng = random.Random(f"{task.seed}/{self._name}")
         self._number = 0
         mix = task.workload.mix
@@ -149,7 +154,8 @@ class Client:
 
     async def compete_for_post(self) -> None:
         """Compete for one long-held lease, as replicas do in a leader election. The workload's rate does not apply."""
-        name, subject = f"{self._task.prefix}post", "lease/post"
+        name = f"{self._task.prefix}post"
+        subject = "lease/post"
         while not self._starts.over:
             try:
                 held, belief = await self._take(self._recorder.now_us(), name, subject, POST_WAIT_MS)
@@ -206,14 +212,17 @@ class Client:
 
     async def _lease(self, intended_us: int) -> None:
         """Acquire a lease, with or without waiting in the queue. Hold it for a random time, then release it."""
-        rng, requester, (name, subject) = self._rng, self._requester, self._lease_name()
+        rng = self._rng
+        requester = self._requester
+        (name, subject) = self._lease_name()
         wait_ms = rng.randint(1, self._workload.wait_ms) if rng.random() < 0.5 else 0
         cancel_after_ms = rng.uniform(0, wait_ms) if rng.random() < 0.2 else None
         held, belief = await self._take(intended_us, name, subject, wait_ms, cancel_after_ms)
         await asyncio.sleep(rng.uniform(0, self._workload.hold_ms / 1_000))
         if rng.random() < 0.3:
             intended_us = await self._starts.to_end()
-            checking, to_fields = requester.check(name, held.token), lambda state: {"state": state}
+            checking = requester.check(name, held.token)
+            to_fields = lambda state: {"state": state}
             with contextlib.suppress(tenure.TenureError):
                 await self._do(intended_us, "check", subject, checking, to_fields, token=held.token)
         if isinstance(requester, UnaryRequester) and rng.random() < 0.1:
@@ -244,7 +253,8 @@ class Client:
 
     def _lease_name(self) -> tuple[str, str]:
         """Choose a random lease. Return its name in the cluster and its subject in the history."""
-        workload, rng = self._workload, self._rng
+        workload = self._workload
+        rng = self._rng
         contended = rng.random() < workload.contended_share
         count = workload.contended_names if contended else workload.quiet_names
         name = f"{'hot' if contended else 'quiet'}-{rng.randrange(count)}"
@@ -252,17 +262,21 @@ class Client:
 
     async def _record(self, intended_us: int) -> None:
         """Begin a record for an idempotency key. If this client gets the attempt, complete or fail it."""
-        rng, requester = self._rng, self._requester
+        rng = self._rng
+        requester = self._requester
         key, subject = self._key()
         begun = await self._do(intended_us, "begin", subject, requester.begin(key), _record_fields)
         if begun.state != "new":
             return
         intended_us = await self._starts.to_end()
-        action, state, value = "complete", "", f"{self._name}/{self._number}"
+        action = "complete"
+        state = ""
+        value = f"{self._name}/{self._number}"
         if rng.random() < 0.8:
             ending = requester.complete(key, begun, value)
         else:
-            action, state = "fail", rng.choice(("retryable", "retryable", "final"))
+            action = "fail"
+            state = rng.choice(("retryable", "retryable", "final"))
             value = "" if state == "retryable" else value
             ending = requester.fail(key, begun, value, state == "retryable")
         await self._do(intended_us, action, subject, ending, attempt=begun.attempt, state=state, value=value)
@@ -293,7 +307,8 @@ class Client:
     async def _switch(self, intended_us: int) -> None:
         """Set a switch on an idle job, read the switch back, and clear it."""
         name = self._rng.choice(IDLE_JOBS)
-        job, subject = self._task.prefix + name, f"switch/{name}"
+        job = self._task.prefix + name
+        subject = f"switch/{name}"
         mode = self._rng.choice(MODES)
         setting = self._requester.set_switch(job, mode)
         switch_id = await self._do(intended_us, "set", subject, setting, lambda id: {"value": id}, state=mode)
@@ -313,10 +328,12 @@ class Load:
     """The load of one process: its sessions, its clients, and the schedule of their operations."""
 
     def __init__(self, task: Task) -> None:
-        self._task, self._workload = task, task.workload
+        self._task = task
+        self._workload = task.workload
         self._recorder = Recorder(Path(task.folder), task.process, task.started_us)
         self._starts = Starts(task.workload.backlog_max, self._recorder.now_us)
-        self._load_stopped, self._stopping = asyncio.Event(), asyncio.Event()
+        self._load_stopped = asyncio.Event()
+        self._stopping = asyncio.Event()
         self._missed = 0
 
     async def run(self) -> None:
@@ -349,7 +366,8 @@ class Load:
         Return the clients and one extra session. That session runs the jobs and competes for the long-held lease
         ("post") that imitates a leader election.
         """
-        task, workload = self._task, self._workload
+        task = self._task
+        workload = self._workload
         channel = await stack.enter_async_context(task.access.channel())
         job_session, *sessions = [
             await stack.enter_async_context(await self._connect()) for _ in range(workload.sessions + 1)
@@ -368,12 +386,14 @@ class Load:
         return clients, job_session
 
     def _plain(self, channel: grpc.aio.Channel) -> UnaryRequester:
-        task, workload = self._task, self._workload
+        task = self._task
+        workload = self._workload
         return UnaryRequester(channel, task.access.tenant, task.process, workload.ttl_ms, workload.timeout_ms)
 
     async def _connect(self) -> tenure.Client:
         """Connect to the sidecar, retrying until it is available."""
-        access, workload = self._task.access, self._workload
+        access = self._task.access
+        workload = self._workload
         while True:
             try:
                 return await tenure.connect(
@@ -386,7 +406,8 @@ class Load:
                 print(f"{self._task.process}: {error}", file=sys.stderr)
 
     async def _serve(self, clients: list[Client], job_session: tenure.Client) -> None:
-        task, workload = self._task, self._workload
+        task = self._task
+        workload = self._workload
         running = {asyncio.create_task(client.run()) for client in clients[1:]}
         if workload.post_ms:
             running.add(asyncio.create_task(clients[0].compete_for_post()))
@@ -403,7 +424,8 @@ class Load:
 
     async def _arrive(self) -> None:
         loop = asyncio.get_running_loop()
-        begun_s, begun_us = loop.time(), self._recorder.now_us()
+        begun_s = loop.time()
+        begun_us = self._recorder.now_us()
         rng = random.Random(f"{self._task.seed}/{self._task.process}")
         for number, at_s in enumerate(arrivals(self._workload, self._task.processes, rng)):
             ahead_s = begun_s + at_s - loop.time()
@@ -427,7 +449,9 @@ class Load:
     def _record_losses(self) -> None:
         """Record the numbers of dropped and missed operations, if there are any."""
         if self._starts.dropped or self._missed:
-            name, from_us, dropped = self._task.process, self._task.from_us, self._starts.dropped
+            name = self._task.process
+            from_us = self._task.from_us
+            dropped = self._starts.dropped
             self._recorder.write(
                 Process(name=name, kind="agent", from_us=from_us, dropped=dropped, missed=self._missed)
             )
@@ -435,7 +459,8 @@ class Load:
 
 async def _until(event: asyncio.Event, work: Awaitable[T]) -> T | None:
     """Return the result of ``work``. If ``event`` is set first, cancel the work and return None."""
-    task, waiting = asyncio.ensure_future(work), asyncio.ensure_future(event.wait())
+    task = asyncio.ensure_future(work)
+    waiting = asyncio.ensure_future(event.wait())
     await asyncio.wait({task, waiting}, return_when=asyncio.FIRST_COMPLETED)
     waiting.cancel()
     if task.done():

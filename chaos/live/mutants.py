@@ -119,7 +119,8 @@ def _renewed_once() -> None:
     """Load the first certificate renewal and ignore all later ones."""
     from sidecar.server.cert_reload import CertReload
 
-    check, renewed = CertReload.check, set[CertReload]()
+    check = CertReload.check
+    renewed = set[CertReload]()
 
     def check_once(self: CertReload) -> None:
         before = self._seen
@@ -164,11 +165,13 @@ def _own_monotonic_clock() -> None:
     """Derive monotonic time from the wall clock, so that it follows forward clock steps of less than 10 s."""
     from sidecar.clock import SystemClock
 
-    seen, passed = time.time(), 0.0
+    seen = time.time()
+    passed = 0.0
 
     def sum_up(self: SystemClock) -> float:
         nonlocal seen, passed
-        before, seen = seen, time.time()
+        before = seen
+        seen = time.time()
         if 0 < seen - before < 10:
             passed += seen - before
         return passed
@@ -203,7 +206,8 @@ def _no_news_is_good_news() -> None:
             self.validity.renewed(self.clock() - self.validity.ttl_ms / 2_000, self.validity.ttl_ms)
         return tick(self, attached)
 
-    Session.tick, Session._overdue_at = trust, lambda self: float("inf")  # type: ignore[method-assign]
+    Session.tick = trust  # type: ignore[method-assign]
+    Session._overdue_at = lambda self: float("inf")  # type: ignore[method-assign]
 
 
 @mutant("late-expiry", of="replica")

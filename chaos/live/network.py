@@ -50,7 +50,9 @@ class Proxies:
 
     def __init__(self, nodes: Sequence[str]) -> None:
         self._mesh = Mesh(dict(zip(nodes, free_ports(len(nodes)), strict=True)))
-        self.start, self.stop, self.peers = self._mesh.start, self._mesh.stop, self._mesh.peers
+        self.start = self._mesh.start
+        self.stop = self._mesh.stop
+        self.peers = self._mesh.peers
 
     @staticmethod
     def missing() -> str:

@@ -65,7 +65,10 @@ class Observer:
         * ``credentials`` are for nodes that require TLS.
         """
         self.latest: dict[str, Sample] = {}
-        self._nodes, self._writer, self._pid, self._credentials = dict(nodes), writer, pid, credentials
+        self._nodes = dict(nodes)
+        self._writer = writer
+        self._pid = pid
+        self._credentials = credentials
         self._tasks: list[asyncio.Task[None]] = []
         self._over = False
         self.cpu_loads: list[float] = []
@@ -96,16 +99,21 @@ class Observer:
         return max(leaders)[1] if leaders else ""
 
     async def _watch(self, node: str) -> None:
-        address, now_s = addresses.parse_addresses(self._nodes[node])[0], asyncio.get_running_loop().time
-        written, written_s, digest_s = None, 0.0, now_s()
+        address = addresses.parse_addresses(self._nodes[node])[0]
+        now_s = asyncio.get_running_loop().time
+        written = None
+        written_s = 0.0
+        digest_s = now_s()
         async with addresses.open_channel(address, self._credentials) as channel:
             stub = cluster_pb2_grpc.ClusterServiceStub(channel)
             over = False
             while not over:
-                over, began_s = self._over, now_s()
+                over = self._over
+                began_s = now_s()
                 sample = self.latest[node] = await self._sample(node, stub)
                 if _key_fields(sample) != written or began_s - written_s >= UNCHANGED_S:
-                    written, written_s = _key_fields(sample), began_s
+                    written = _key_fields(sample)
+                    written_s = began_s
                     self._writer.write(self._with_process(sample))
                 if sample.up and (over or began_s - digest_s >= DIGEST_S):
                     digest_s = began_s
@@ -138,7 +146,8 @@ class Observer:
             answer = await stub.GetDigest(cluster_pb2.GetDigestRequest(), timeout=DIGEST_TIMEOUT_S)
         except grpc.aio.AioRpcError:
             return
-        now_us, index = self._writer.now_us(), answer.read.applied_index
+        now_us = self._writer.now_us()
+        index = answer.read.applied_index
         self._writer.write(msgspec.structs.replace(sample, at_us=now_us, applied=index, digest=answer.digest))
 
     def _with_process(self, sample: Sample) -> Sample:
@@ -171,7 +180,8 @@ def infer_faults(samples: Sequence[Sample]) -> Iterator[Fault]:
         of_node = [each for each in samples if each.node == node]
         periods = [list(period) for _, period in groupby(of_node, lambda each: each.ready)]
         for index, period in enumerate(periods):
-            began_us, after = period[0].at_us, periods[index + 1 :]
+            began_us = period[0].at_us
+            after = periods[index + 1 :]
             down = any(not each.up for each in period)
             if period[0].ready or not (down or period[-1].at_us - began_us > ELECTION_US):
                 continue

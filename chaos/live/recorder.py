@@ -29,7 +29,8 @@ class ActiveBelief:
     """A lease or a run that a client believes it holds, with the history line that records this belief."""
 
     def __init__(self, line: Belief, held: HeldLease) -> None:
-        self.line, self.held = line, held
+        self.line = line
+        self.held = held
 
 
 class Recorder:

@@ -69,13 +69,11 @@ class Run:
 
     def __init__(self, scenario: Scenario, seed: int, command: str, folder: Path, progress: Progress) -> None:
         """Prepare the run. ``command`` is the shell command that repeats it. ``folder`` is created for its files."""
-        self._scenario, self._seed, self._command, self._folder, self._progress = (
-            scenario,
-            seed,
-            command,
-            folder,
-            progress,
-        )
+        self._scenario = scenario
+        self._seed = seed
+        self._command = command
+        self._folder = folder
+        self._progress = progress
         self._started_us = time.monotonic_ns() // 1_000
         folder.mkdir()
         self._history_path = folder / "run.jsonl"

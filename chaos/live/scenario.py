@@ -206,7 +206,8 @@ def _line(node: yaml_nodes.Node, error: str) -> int:
     line = node.line
     for name, number in steps:
         if isinstance(node, yaml_nodes.Mapping) and name in node.entries:
-            line, node = node.entries[name].line, node.entries[name].value
+            line = node.entries[name].line
+            node = node.entries[name].value
         elif isinstance(node, yaml_nodes.Items) and number:
             node = node.items[int(number)]
             line = node.line

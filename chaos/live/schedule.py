@@ -75,10 +75,13 @@ class Schedule:
         user_jobs: Sequence[job_pb2.JobDefinition] = (),
     ) -> None:
         """Configure the schedule. ``user_jobs`` are the jobs of the user's agent, whose names get no prefix."""
-        self._addresses, self._access = list(addresses), access
-        self._prefix, self._workload = prefix, workload
+        self._addresses = list(addresses)
+        self._access = access
+        self._prefix = prefix
+        self._workload = workload
         self._user_jobs = {each.name: each for each in user_jobs}
-        self._start_ms = self._end_ms = 0
+        self._start_ms = 0
+        self._end_ms = 0
         # The planned end of the schedules. If the cluster received that end late, due times after it may or may not
         # have an occurrence, and both results are correct.
         self._certain_until_ms = float("inf")
@@ -117,12 +120,15 @@ class Schedule:
         self._reading.cancel()
         self._end_ms = _wall_ms() + AHEAD_MS
         await self._apply(self._end_ms)
-        self._certain_until_ms, self._end_ms = self._end_ms, max(self._end_ms, _wall_ms())
+        self._certain_until_ms = self._end_ms
+        self._end_ms = max(self._end_ms, _wall_ms())
         await asyncio.sleep(max(self._end_ms - _wall_ms(), 0) / 1_000)
-        left, give_up_at = await self._read(), time.monotonic() + GIVE_UP_S
+        left = await self._read()
+        give_up_at = time.monotonic() + GIVE_UP_S
         while left and time.monotonic() < give_up_at:
             await asyncio.sleep(POLL_S)
-            before, left = left, await self._read()
+            before = left
+            left = await self._read()
             if left < before:
                 give_up_at = time.monotonic() + GIVE_UP_S
 
@@ -164,7 +170,8 @@ class Schedule:
     def _operator_operation(
         self, recorder: Recorder, action: str, job: str, state: str = "", value: str = ""
     ) -> Operation:
-        self._operation_count, now_us = self._operation_count + 1, recorder.now_us()
+        self._operation_count = self._operation_count + 1
+        now_us = recorder.now_us()
         return Operation(
             client="people.1", number=self._operation_count, action=action, subject=f"switch/{job}", node="",
             intended_us=now_us, start_us=now_us, state=state, value=value,
@@ -237,17 +244,26 @@ class Schedule:
 
     def _definitions(self, end_ms: int) -> list[job_pb2.JobDefinition]:
         """Return the job definitions. The load jobs buffer and catch up late occurrences, so none may be skipped."""
-        idle, spec = _spec(), _spec()
+        idle = _spec()
+        spec = _spec()
         idle.schedule.manual.SetInParent()
         idle.schedule.end_wall_ms = end_ms
         spec.schedule.interval.every_ms = self._workload.job_every_ms
-        spec.schedule.start_wall_ms, spec.schedule.end_wall_ms = self._start_ms, end_ms
-        spec.overlap_policy, spec.buffer_max = job_pb2.OVERLAP_POLICY_BUFFER_ALL, 1_000
-        spec.misfire_policy, spec.catch_up_max = job_pb2.MISFIRE_POLICY_ALL, 1_000
-        spec.timeout_ms, spec.interrupt_grace_ms, spec.history_count = 10_000, 1_000, 1_000
-        spec.retry.attempts_max, spec.retry.initial_ms, spec.retry.max_ms = 100, 200, 1_000
+        spec.schedule.start_wall_ms = self._start_ms
+        spec.schedule.end_wall_ms = end_ms
+        spec.overlap_policy = job_pb2.OVERLAP_POLICY_BUFFER_ALL
+        spec.buffer_max = 1_000
+        spec.misfire_policy = job_pb2.MISFIRE_POLICY_ALL
+        spec.catch_up_max = 1_000
+        spec.timeout_ms = 10_000
+        spec.interrupt_grace_ms = 1_000
+        spec.history_count = 1_000
+        spec.retry.attempts_max = 100
+        spec.retry.initial_ms = 200
+        spec.retry.max_ms = 1_000
         for each in self._user_jobs.values():
-            each.spec.schedule.start_wall_ms, each.spec.schedule.end_wall_ms = self._start_ms, end_ms
+            each.spec.schedule.start_wall_ms = self._start_ms
+            each.spec.schedule.end_wall_ms = end_ms
         ours = [
             job_pb2.JobDefinition(tenant=self._access.tenant, name=self._prefix + job, spec=each)
             for each, jobs in ((idle, IDLE_JOBS), (spec, jobs_of(self._workload)))
@@ -263,7 +279,8 @@ class Schedule:
 
     def _due(self) -> list[tuple[str, int]]:
         """Return the (job, due time) pairs that the schedules have produced so far."""
-        every_ms, until_ms = self._workload.job_every_ms, min(self._end_ms, _wall_ms())
+        every_ms = self._workload.job_every_ms
+        until_ms = min(self._end_ms, _wall_ms())
         times_ms = range(-(-self._start_ms // every_ms) * every_ms, until_ms, every_ms)
         ours = [(job, due_ms) for job in jobs_of(self._workload) for due_ms in times_ms]
         return ours + [

@@ -128,7 +128,8 @@ def check(folder: Path, tokens_a_month: int, address: str) -> bool:
         list(map(json.loads, (folder / name).read_text().splitlines())) for name in ("calls.jsonl", "requests.jsonl")
     )
     billed = [each for each in asked if each["event"] == "asked" and each["key"] == "explore"]
-    violations, events = list(find_limit_violations(calls, billed, tokens_a_month)), [each["event"] for each in calls]
+    violations = list(find_limit_violations(calls, billed, tokens_a_month))
+    events = [each["event"] for each in calls]
     listing = [sys.executable, "-m", "sidecar", "budget", "ls", "--json", "--address", address, "--timeout", "60"]
     violations += find_reservation_violations(calls, json.loads(subprocess.check_output(listing)))
     print(

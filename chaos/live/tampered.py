@@ -33,8 +33,10 @@ import uvloop
 
 from chaos.live import mutants
 
-SYNC_DELAY, CLOCK_OFFSET = "CHAOS_SYNC_DELAY_FILE", "CHAOS_CLOCK_OFFSET_FILE"
-NO_NAMES, SHORT_WRITES = "CHAOS_NO_NAMES_FILE", "CHAOS_SHORT_WRITES_FILE"
+SYNC_DELAY = "CHAOS_SYNC_DELAY_FILE"
+CLOCK_OFFSET = "CHAOS_CLOCK_OFFSET_FILE"
+NO_NAMES = "CHAOS_NO_NAMES_FILE"
+SHORT_WRITES = "CHAOS_SHORT_WRITES_FILE"
 RENEWALS = "CHAOS_PROBES_BETWEEN_RENEWALS"  # how many 100 ms probes pass between certificate checks
 NUMBER = struct.Struct("<q")
 
@@ -78,7 +80,8 @@ def offset_clock(offset_ms: Callable[[], int]) -> None:
 
 
 def shorten_writes(short: Callable[[], int]) -> None:
-    write, pwrite = os.write, os.pwrite
+    write = os.write
+    pwrite = os.pwrite
 
     def half(data: Any) -> Any:
         return memoryview(data)[: (len(data) + 1) // 2] if short() else data

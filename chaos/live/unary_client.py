@@ -42,7 +42,8 @@ class UnarySession:
     """A session of the unary client. It tracks its validity in the same way as the client library."""
 
     def __init__(self, session_id: str, ttl_ms: int, sent_at: float) -> None:
-        self.id, self.ended = session_id, False
+        self.id = session_id
+        self.ended = False
         self.validity = Validity(ttl_ms, ttl_ms, 0)
         self.validity.renewed(sent_at, ttl_ms)
 
@@ -53,7 +54,9 @@ class UnarySession:
 
 class UnaryLease:
     def __init__(self, token: int, session: UnarySession) -> None:
-        self.token, self.session_id, self._session = token, session.id, session
+        self.token = token
+        self.session_id = session.id
+        self._session = session
 
     @property
     def valid(self) -> bool:
@@ -72,7 +75,10 @@ class UnaryRequester:
     """
 
     def __init__(self, channel: grpc.aio.Channel, tenant: str, agent: str, ttl_ms: int, timeout_ms: int) -> None:
-        self._tenant, self._agent, self._ttl_ms, self._timeout_s = tenant, agent, ttl_ms, timeout_ms / 1000
+        self._tenant = tenant
+        self._agent = agent
+        self._ttl_ms = ttl_ms
+        self._timeout_s = timeout_ms / 1000
         self._sessions: session_pb2_grpc.SessionServiceAsyncStub = session_pb2_grpc.SessionServiceStub(channel)
         self._leases: lease_pb2_grpc.LeaseServiceAsyncStub = lease_pb2_grpc.LeaseServiceStub(channel)
         self._records: dedup_pb2_grpc.DedupServiceAsyncStub = dedup_pb2_grpc.DedupServiceStub(channel)

@@ -51,7 +51,8 @@ class UserAgents:
 
         ``folder`` must exist until the run ends.
         """
-        self._program, self._access = program, access
+        self._program = program
+        self._access = access
         self._placeholders = {"folder": str(folder.absolute()), "port": str(free_ports(1)[0])}
         self._log = folder
         try:
@@ -147,7 +148,8 @@ class UserAgents:
                     await asyncio.sleep(POLL_S)
 
     async def _read_running_jobs(self, channel: grpc.aio.Channel) -> dict[str, str]:
-        tenant, local = self._access.tenant, lease_pb2.CONSISTENCY_LOCAL
+        tenant = self._access.tenant
+        local = lease_pb2.CONSISTENCY_LOCAL
         listed = session_pb2.ListSessionsRequest(tenant=tenant, page_size=1_000)
         sessions = await session_pb2_grpc.SessionServiceStub(channel).ListSessions(listed, timeout=CALL_S)
         nodes = {session.session_id: session.node_id for session in sessions.sessions}

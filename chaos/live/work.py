@@ -39,7 +39,10 @@ class Worker:
     """Runs the scheduled jobs of the load. Ledger calls run in a separate thread, so they do not block the clients."""
 
     def __init__(self, process: str, prefix: str, workload: Workload, ledger: Path, recorder: Recorder) -> None:
-        self._client, self._prefix, self._workload, self._recorder = f"{process}.0", prefix, workload, recorder
+        self._client = f"{process}.0"
+        self._prefix = prefix
+        self._workload = workload
+        self._recorder = recorder
         self._thread = ThreadPoolExecutor(1)
         self._path = ledger
         self._ledger: Ledger | None = None  # used only in the ledger thread
@@ -69,7 +72,8 @@ class Worker:
         Each part but the last writes a count. The last part writes the posting, which completes the effect. A
         checkpoint follows each count, so that a later attempt can resume there.
         """
-        key, counts = run.idempotency_key, self._workload.job_parts - 1
+        key = run.idempotency_key
+        counts = self._workload.job_parts - 1
         done = int(run.last_checkpoint or b"0")
         posted = await self._with_ledger(lambda ledger: ledger.start(writer, key, counts, keep=done))
         if posted is not None:

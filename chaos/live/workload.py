@@ -91,7 +91,8 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
 def arrivals(workload: Workload, processes: int, rng: random.Random) -> Iterator[float]:
     """Yield the start times of one process's operations forever, in seconds. ``processes`` share the rate equally."""
-    now, step = 0.0, 1.0
+    now = 0.0
+    step = 1.0
     growth = (workload.ramp_to_per_s or workload.rate_per_s) - workload.rate_per_s
     while True:
         rate = workload.rate_per_s + growth * min(now * 1_000 / workload.ramp_ms, 1.0)

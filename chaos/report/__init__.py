@@ -21,7 +21,8 @@ def write(runs: Iterable[tuple[History, Verdict]], directory: Path) -> Path:
     ``runs`` is consumed one item at a time, so a generator needs to keep only one history in memory.
     """
     directory.mkdir(parents=True, exist_ok=True)  # fail early, before the slow checks run
-    summaries, sections = [], []
+    summaries = []
+    sections = []
     for place, (history, verdict) in enumerate(runs, 1):
         summaries.append(summarize(history, verdict))
         sections.append(page.section(place, summaries[-1], history))

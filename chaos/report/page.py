@@ -178,11 +178,13 @@ def _card(summaries: Sequence[Summary], count: Count) -> Element | None:
         css_class = "late" if count == "slow" else "bad"
         meaning = bad
     elif tried:
-        css_class, meaning = "good", good
+        css_class = "good"
+        meaning = good
     elif count in ("other", "slow"):
         return None
     else:
-        css_class, meaning = "none", "No operation that could fail in this way was tested."
+        css_class = "none"
+        meaning = "No operation that could fail in this way was tested."
     amounts = ", ".join(f"{format_number(times)} {what}" for what, times in tried.items())
     return tag(
         "section",
@@ -265,7 +267,8 @@ def table(
 
 def section(place: int, summary: Summary, history: History) -> Element:
     """Build the detailed section for one run."""
-    verdict, anchor = summary.verdict, f"run{place}"
+    verdict = summary.verdict
+    anchor = f"run{place}"
     return tag(
         "section",
         tag("h2", summary.scenario),
@@ -361,7 +364,8 @@ def _finding_location(finding: Finding) -> str:
 
 
 def _finding(history: History, finding: Finding, anchor: str, place: int) -> Element:
-    operations, effects = around(history.operations, finding), work_around(history, finding)
+    operations = around(history.operations, finding)
+    effects = work_around(history, finding)
     due_ms = _due_ms(history, finding)
     marked = [(each.client, each.number) in finding.operations for each in operations]
     marked += [each.due_ms == due_ms for each in effects]
@@ -418,7 +422,8 @@ def _effect_row(each: Effect) -> list[Content]:
 
 def _facts(summary: Summary, history: History) -> list[Element]:
     """Build the list of details needed to reproduce or verify a run."""
-    header, looked_at = history.header, summary.verdict.looked_at
+    header = history.header
+    looked_at = summary.verdict.looked_at
     unsent = sum(each.dropped + each.missed for each in history.processes)
     facts: dict[str, Content] = {
         "checked": ", ".join(f"{format_number(count)} {what}" for what, count in looked_at.items()) or "nothing",

@@ -92,7 +92,8 @@ def strip(frame: Frame, label: str, steps: Sequence[Step], *, thin: bool = False
     for step, following in itertools.zip_longest(steps, steps[1:]):
         next_us = following.from_us if following else frame.until_us
         until_us = min(step.until_us, next_us)
-        left, right = frame.x(step.from_us), frame.x(until_us)
+        left = frame.x(step.from_us)
+        right = frame.x(until_us)
         paths.setdefault(step.look, []).append(f"M{left} 0h{right - left}v1h{left - right}z")
         says += [(step.from_us, step.says), (until_us, "")]
         label_end_us = next_us if thin else until_us
@@ -112,7 +113,8 @@ def _downsample(frame: Frame, steps: Sequence[Step]) -> list[Step]:
         at_us = frame.from_us + int((column + 0.5) * column_us)
         step = steps[max(0, bisect.bisect_right(starts, at_us) - 1)]
         if step.from_us <= at_us < step.until_us:
-            from_us, until_us = at_us - int(column_us / 2), at_us + int(column_us / 2) + 1
+            from_us = at_us - int(column_us / 2)
+            until_us = at_us + int(column_us / 2) + 1
             if found and found[-1].says == step.says and from_us - found[-1].until_us < column_us / 2:
                 from_us = found.pop().from_us
             found.append(msgspec.structs.replace(step, from_us=from_us, until_us=until_us))
@@ -147,7 +149,8 @@ class Scale:
     """Converts a value to a y coordinate, on a linear scale from zero or on a logarithmic scale."""
 
     def __init__(self, most: float, unit: str, decades_from: float = 0) -> None:
-        self.unit, self.least = unit, decades_from
+        self.unit = unit
+        self.least = decades_from
         if decades_from:
             self.most = max(decades_from * 10, 10 ** math.ceil(math.log10(max(most, decades_from))))
             count = round(math.log10(self.most / self.least))
@@ -177,7 +180,8 @@ def _path(frame: Frame, line: Line, scale: Scale, grain_us: int) -> str:
     commands: list[str] = []
     drawing = False
     for place, value in enumerate(line.values):
-        left, right = frame.x(frame.from_us + place * grain_us), frame.x(frame.from_us + (place + 1) * grain_us)
+        left = frame.x(frame.from_us + place * grain_us)
+        right = frame.x(frame.from_us + (place + 1) * grain_us)
         if line.filled:
             if value:
                 commands.append(f"M{left} {HEIGHT}V{scale.y(value)}H{right}V{HEIGHT}z")
@@ -213,7 +217,8 @@ def picture(frame: Frame, groups: Sequence[Group], shades: Iterable[tuple[int, i
 
 def _shade_gradient(frame: Frame, shades: Iterable[tuple[int, int]]) -> str:
     """Return a CSS gradient that highlights the same intervals in the background of every row."""
-    stops, end = ["#0000 0"], 0.0
+    stops = ["#0000 0"]
+    end = 0.0
     for from_us, until_us in sorted(shades):
         left = max(end, frame.part(from_us))
         end = max(left, frame.part(until_us), frame.part(from_us) + SHADE_MIN)

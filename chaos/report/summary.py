@@ -50,7 +50,8 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def summarize(history: History, verdict: Verdict) -> Summary:
-    header, attempts = history.header, count_attempts(history)
+    header = history.header
+    attempts = count_attempts(history)
     return Summary(
         scenario=header.scenario,
         about=header.about,

@@ -18,7 +18,11 @@ from chaos.sim.shrink import ShrunkRun, extract_trace, shrink
 from chaos.sim.simulation import ALL, Outcome, Part, simulate
 from chaos.sim.world.guarantees import CODE, GUARANTEES, LIVENESS, SAFETY, severity
 
-EXIT_CLEAN, EXIT_SAFETY, EXIT_USAGE, EXIT_LIVENESS, EXIT_CODE = 0, SAFETY, 2, LIVENESS, CODE
+EXIT_CLEAN = 0
+EXIT_SAFETY = SAFETY
+EXIT_USAGE = 2
+EXIT_LIVENESS = LIVENESS
+EXIT_CODE = CODE
 _OTHER_FAILURES_MAX = 5
 _PROGRESS_INTERVAL_S = 10.0  # interval between progress lines while a profile is running
 _HOUR_US = 3_600 * SECOND
@@ -154,7 +158,8 @@ def _sum_counts(counts: Iterable[dict[str, int]]) -> dict[str, int]:
 
 def _format_totals(outcomes: Sequence[Outcome]) -> str:
     hours = sum(outcome.virtual_us for outcome in outcomes) / _HOUR_US
-    acks, reads = sum(outcome.acks for outcome in outcomes), sum(outcome.reads for outcome in outcomes)
+    acks = sum(outcome.acks for outcome in outcomes)
+    reads = sum(outcome.reads for outcome in outcomes)
     elections = sum(outcome.elections for outcome in outcomes)
     return f"{acks} acks, {reads} reads, {elections} elections; {hours:.2f} simulated hours"
 
@@ -184,7 +189,8 @@ def _report(failed: list[Outcome], options: argparse.Namespace) -> None:
 
 
 def _print_failure(found: ShrunkRun, first: Outcome, mutant: str) -> None:
-    violation, run = found.violation, found.outcome
+    violation = found.violation
+    run = found.outcome
     print(f"\n  seed {run.seed} violates a guarantee ({found.kind})")
     print(f"    expected: {GUARANTEES[found.kind]}")
     print(f"    happened: at {violation.at_us / SECOND:.3f} s, {violation.host}: {violation.text}")

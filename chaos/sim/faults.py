@@ -157,7 +157,8 @@ class Faults:
         names = list(self._world.hosts)
         if len(names) < 2:
             return
-        start, size = self._world.between(0, len(names) - 1), self._world.between(1, len(names) - 1)
+        start = self._world.between(0, len(names) - 1)
+        size = self._world.between(1, len(names) - 1)
         side = [names[(start + step) % len(names)] for step in range(size)]
         rest = [name for name in names if name not in side]
         directions = [(one, two) for one in side for two in rest]
@@ -264,8 +265,10 @@ class Faults:
 
     def _wall_step_after_loss(self) -> None:
         """Start a new hour right after the leader's next lost run, and then settle the cost of that run."""
-        world, host = self._world, self._pick_target()
-        process, waiting = host.process, True
+        world = self._world
+        host = self._pick_target()
+        process = host.process
+        waiting = True
         if not isinstance(process, CoreProcess) or not process.is_leader():
             return
 

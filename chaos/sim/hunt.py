@@ -12,7 +12,8 @@ from chaos.sim import processors
 from chaos.sim.mutants import MUTANTS, apply_mutant
 from chaos.sim.simulation import Part, simulate
 
-EXIT_CAUGHT, EXIT_SURVIVED = 0, 1
+EXIT_CAUGHT = 0
+EXIT_SURVIVED = 1
 
 
 class HuntResult(NamedTuple):

@@ -26,7 +26,8 @@ def erase(host: Host) -> None:
 
 class LostDisks:
     def __init__(self, world: World, note: Callable[[str], None]) -> None:
-        self._world, self._note = world, note
+        self._world = world
+        self._note = note
         self._isolating = False  # True while ``wipe_last_copy`` waits to erase a disk
 
     def _isolate(self, hosts: list[Host]) -> Callable[[], None]:
@@ -77,9 +78,12 @@ class LostDisks:
         followers = [host for host in world.hosts.values() if host is not leader]
         world.rng.shuffle(followers)
         half = len(followers) // 2
-        behind, erased, rest = followers[:half], followers[half], [leader, *followers[half + 1 :]]
+        behind = followers[:half]
+        erased = followers[half]
+        rest = [leader, *followers[half + 1 :]]
         self._note(f"{[host.name for host in behind]} fall behind; then {erased.name} will lose its disk")
-        self._isolating, rejoin = True, self._isolate(behind)
+        self._isolating = True
+        rejoin = self._isolate(behind)
 
         def strike() -> None:
             self._isolating = False

@@ -23,7 +23,8 @@ _REPAIR_US = 30 * SECOND
 
 class RestoredWork:
     def __init__(self, world: World) -> None:
-        self._world, self._effects = world, EffectsChecker(world)
+        self._world = world
+        self._effects = EffectsChecker(world)
         self._history = HistoryChecker(world, self._effects.on_apply)
         self._backup: Backup | None = None
         self._restores: Restores | None = None
@@ -60,7 +61,9 @@ class RestoredWork:
         world.after(world.between(300 * MILLISECOND, 1_300 * MILLISECOND), lambda: self._restore(restores_left - 1))
 
     def _restore(self, restores_left: int) -> None:
-        world, old, history = self._world, self._world.checkers, self._history
+        world = self._world
+        old = self._world.checkers
+        history = self._history
         if world.calm or self._backup is None:
             return
         world.note("world", "the whole cluster is lost")
@@ -71,7 +74,10 @@ class RestoredWork:
             world.after(_OUTAGE_US, host.boot)
         # The new cluster has another log, so it needs new checkers.
         new = world.checkers = Checkers(world)
-        new.violations, new.until, new.acks, new.elections = old.violations, old.until, old.acks, old.elections
+        new.violations = old.violations
+        new.until = old.until
+        new.acks = old.acks
+        new.elections = old.elections
         world.raft = RaftInvariants(new, world.volumes)
         for name, host in world.hosts.items():
             host.disk.volume = world.volumes[name] = LogVolume(name, new)
@@ -80,7 +86,8 @@ class RestoredWork:
         self._history.session_safe = history.session_safe
         self._restores = Restores(world, self._backup.content)
         self._effects.on_restore(self._backup.last_index)
-        self._operator.paused = self._operator.is_thorough = True
+        self._operator.paused = True
+        self._operator.is_thorough = True
         if restores_left and world.chance(500):
             self._operator.before_resume = lambda: world.after(0, lambda: self._back_up(restores_left))
         elif restores_left:
@@ -88,8 +95,10 @@ class RestoredWork:
 
     def finish(self) -> None:
         """Let the operator repair what is left, check the result, and send everybody away."""
-        world, operator = self._world, self._operator
-        end_us, first_round = world.now_us + _REPAIR_US, operator.rounds
+        world = self._world
+        operator = self._operator
+        end_us = world.now_us + _REPAIR_US
+        first_round = operator.rounds
         while world.now_us < end_us and (operator.rounds == first_round or operator.unfinished):
             world.run_until(world.now_us + _POLL_US)
         if operator.unfinished:

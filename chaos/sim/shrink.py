@@ -24,7 +24,9 @@ class ShrunkRun:
     """The smallest failing run that shrinking has found so far."""
 
     def __init__(self, outcome: Outcome, part: Part, kind: str) -> None:
-        self.outcome, self.part, self.kind = outcome, part, kind
+        self.outcome = outcome
+        self.part = part
+        self.kind = kind
         self.violation = next(each for each in outcome.violations if each.kind == kind)
 
     @property
@@ -64,7 +66,9 @@ def _propose_smaller_runs(best: ShrunkRun) -> Iterator[Part]:
 
     The last candidates omit a single fault, or change only the random stream.
     """
-    faults, clients, part = best.outcome.faults, best.outcome.clients, best.part
+    faults = best.outcome.faults
+    clients = best.outcome.clients
+    part = best.part
     half = len(faults) // 2
     lucks = list(dict.fromkeys((part.luck, *range(_RANDOM_STREAMS))))
     for fewer in dict.fromkeys(((), faults[half:], faults[:half])):

@@ -275,7 +275,8 @@ class Simulation:
     def _finish_jobs(self, population: JobPopulation) -> None:
         """Wait until past due times are processed. Then end all schedules and check that every occurrence finishes."""
         assert self.checker is not None and self.checker.jobs is not None
-        world, checker = self.world, self.checker.jobs
+        world = self.world
+        checker = self.checker.jobs
         wall_ms = world.true_wall_ms()
         if not self._wait_until(30 * SECOND, lambda: not checker.list_unsettled(wall_ms)):
             world.checkers.violation(

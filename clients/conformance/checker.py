@@ -25,7 +25,8 @@ REQUIREMENTS = {
     13: "use increasing operation ids, and resend unanswered operations",
     15: "send acknowledged_id",
 }
-UNARY_REQUIREMENTS, STREAM_REQUIREMENTS = {1, 2, 3, 4, 5, 7, 9}, {1, 3, 9, 11, 12, 13, 15}
+UNARY_REQUIREMENTS = {1, 2, 3, 4, 5, 7, 9}
+STREAM_REQUIREMENTS = {1, 3, 9, 11, 12, 13, 15}
 # A client that makes one of these calls believes that its session is alive. Other calls may concern earlier work.
 LIVE_SESSION_CALLS = {"AcquireLease", "BeginRecord", "ClaimRun", "ServeJobs"}
 RUN_END_CALLS = {"CompleteRun", "FailRun", "AcknowledgeInterrupt"}

@@ -51,16 +51,21 @@ class FaultProxy(grpc.GenericRpcHandler):
     """A proxy between a client and a real sidecar that injects faults and reports to the checker."""
 
     def __init__(self, checker: Checker, channel: grpc.aio.Channel) -> None:
-        self._checker, self._channel = checker, channel
+        self._checker = checker
+        self._channel = channel
         self._streams = 0
         self._broken = False  # True from the injected stream failure until the client attaches again
         self._runs: set[str] = set()
-        self._silent, self._silent_until_s = "", 0.0  # the session that gets no confirmations, and until when
+        # the session that gets no confirmations, and until when
+        self._silent = ""
+        self._silent_until_s = 0.0
         self._transferred = False
         self._tasks: set[asyncio.Task[None]] = set()
         # State of the session on the current stream.
-        self._tenant = self._session = ""
-        self._generation = self._last_id = 0
+        self._tenant = ""
+        self._session = ""
+        self._generation = 0
+        self._last_id = 0
         self._open: dict[int, session_pb2.Operation] = {}  # operations that have no final response yet, by id
 
     def service(self, details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:
@@ -98,7 +103,9 @@ class FaultProxy(grpc.GenericRpcHandler):
     # ---- calls -------------------------------------------------------------------------------------------------------
 
     async def _call(self, path: str, request: Any, context: Any) -> Any:
-        checker, name, left_s = self._checker, path.rpartition("/")[2], context.time_remaining()
+        checker = self._checker
+        name = path.rpartition("/")[2]
+        left_s = context.time_remaining()
         arrived_s = asyncio.get_running_loop().time()
         checker.check_call(name, request, arrived_s, deadline=left_s is not None)
         if name == "RenewSession":
@@ -123,9 +130,11 @@ class FaultProxy(grpc.GenericRpcHandler):
 
     def _silence_left_s(self, session: str) -> float:
         """Return for how many more seconds to withhold the session's confirmations. Only one session is affected."""
-        now_s, known = asyncio.get_running_loop().time(), self._checker.sessions.get(session)
+        now_s = asyncio.get_running_loop().time()
+        known = self._checker.sessions.get(session)
         if not self._silent and known is not None and known.renewals >= SILENT_FROM:
-            self._silent, self._silent_until_s = session, now_s + SILENT_TTLS * known.ttl_s
+            self._silent = session
+            self._silent_until_s = now_s + SILENT_TTLS * known.ttl_s
         return max(0.0, self._silent_until_s - now_s) if session == self._silent else 0.0
 
     def _on_run_assigned(self, run: job_pb2.Run) -> None:
@@ -171,7 +180,8 @@ class FaultProxy(grpc.GenericRpcHandler):
             yield answer
 
     async def _connect(self, path: str, requests: Any, context: Any) -> AsyncIterator[Any]:
-        loop, first = asyncio.get_running_loop(), await anext(requests)
+        loop = asyncio.get_running_loop()
+        first = await anext(requests)
         if self._silence_left_s(first.attach.session_id):
             await context.abort(grpc.StatusCode.UNAVAILABLE, "the conformance test is simulating a sidecar outage")
         self._streams += 1
@@ -196,7 +206,8 @@ class FaultProxy(grpc.GenericRpcHandler):
     async def _forward_requests(
         self, first: session_pb2.ConnectRequest, requests: AsyncIterator[Any], sent: dict[int, float]
     ) -> AsyncIterator[Any]:
-        checker, loop = self._checker, asyncio.get_running_loop()
+        checker = self._checker
+        loop = asyncio.get_running_loop()
         self._check_attach(first.attach)
         sent[0] = loop.time()
         yield first
@@ -216,7 +227,8 @@ class FaultProxy(grpc.GenericRpcHandler):
             kept = attach.session_id == self._session and attach.generation > self._generation
             how = f"after a break it attached to {attach.session_id or 'a new session'!r}"
             self._checker.record(12, kept=kept, how=how)
-        self._tenant, self._generation = attach.tenant, attach.generation
+        self._tenant = attach.tenant
+        self._generation = attach.generation
         if not attach.session_id:
             self._last_id = 0
             self._open.clear()
@@ -236,7 +248,9 @@ class FaultProxy(grpc.GenericRpcHandler):
             self._checker.record(15, kept=False, how=f"{ACKNOWLEDGED_BY} operations, and none was acknowledged")
 
     def _on_response(self, answer: session_pb2.ConnectResponse, sent: dict[int, float]) -> None:
-        checker, now_s, runs = self._checker, asyncio.get_running_loop().time(), list[job_pb2.Run]()
+        checker = self._checker
+        now_s = asyncio.get_running_loop().time()
+        runs = list[job_pb2.Run]()
         if answer.HasField("attached"):
             session = answer.attached.session
             self._session = session.session_id
@@ -262,7 +276,8 @@ async def main() -> int:
     parser.add_argument("--sidecar", required=True, help="the address of a real sidecar, for example from 'tenure dev'")
     parser.add_argument("--listen", required=True, help="where your client connects: unix:PATH or HOST:PORT")
     arguments = parser.parse_args()
-    checker, stopping = Checker(), asyncio.Event()
+    checker = Checker()
+    stopping = asyncio.Event()
     for each in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(each, stopping.set)
     async with grpc.aio.insecure_channel(arguments.sidecar) as channel:

@@ -60,7 +60,8 @@ def format_signature(name: str, function: griffe.Function) -> str:
     start = f"{'async ' * ('async' in function.labels)}def {name}("
     end = f") -> {function.returns}"
     if function.name == "__init__":
-        start, end = f"{name}(", ")"
+        start = f"{name}("
+        end = ")"
     line = start + ", ".join(parameters) + end
     return line if len(line) <= COLUMNS else "\n".join([start, *(f"    {each}," for each in parameters), end])
 

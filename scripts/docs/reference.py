@@ -29,7 +29,8 @@ def main() -> int:
     parser.add_argument("--check", action="store_true", help="change nothing, and fail if a page is outdated")
     check = parser.parse_args().check
     with ThreadPoolExecutor() as pool:
-        from_python, from_typescript = pool.submit(render_python), pool.submit(typescript.render)
+        from_python = pool.submit(render_python)
+        from_typescript = pool.submit(typescript.render)
         pages = {
             "cli.md": NOTICE + cli.render(),
             "errors.md": tables.render_errors(),

@@ -60,7 +60,9 @@ def read_navigation(docs: Path) -> dict[str, list[str]]:
 def adapt_syntax(text: str) -> str:
     """Bridge the differences between GitHub's Markdown and Python-Markdown, which Zensical uses."""
     lines: list[str] = []
-    shift, fenced, in_list = 0, False, False
+    shift = 0
+    fenced = False
+    in_list = False
     for line in text.splitlines():
         if not fenced:
             # The content of a list item must be indented by four spaces.
@@ -83,7 +85,9 @@ class Source:
     """The directory that Zensical reads: the manual, and every file that it links to, directly or not."""
 
     def __init__(self, root: Path, directory: Path) -> None:
-        self._root, self._docs, self._directory = root, root / "docs", directory
+        self._root = root
+        self._docs = root / "docs"
+        self._directory = directory
         self._added: set[Path] = set()
         self._waiting: list[Path] = []
 

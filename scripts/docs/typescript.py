@@ -27,7 +27,8 @@ HEADING = re.compile(r"^(#+) (.*)\n", re.MULTILINE)
 def read_exports(text: str, prefix: str) -> Iterator[tuple[str, str, list[str]]]:
     """Yield the kind, the name and the blocks of each export. Only exports and their methods keep a heading."""
     pieces = HEADING.split(text)
-    kind = name = ""
+    kind = ""
+    name = ""
     blocks: list[str] = []
     for marks, title, body in zip(pieces[1::3], pieces[2::3], pieces[3::3], strict=True):
         body = re.sub(r'<a id=".*?"></a> ?| +$', "", body, flags=re.MULTILINE).strip().removesuffix("***").strip()

@@ -163,12 +163,14 @@ def run(seed: int, size: int, budget_s: float) -> int:
     if (sample := f"{seed} {size}") not in state.samples:
         state.samples[sample] = draw(TREE, list(own_tests), seed, size)
         state.save()
-    mutants, names = state.samples[sample], {test.version: test.name for test in state.tests}
+    mutants = state.samples[sample]
+    names = {test.version: test.name for test in state.tests}
     for number, mutant in enumerate(mutants, 1):
         result = state.results.setdefault(mutant.key, Result())
         if result.failed in names:
             continue
-        result.outcome, started = "survived", time.monotonic()
+        result.outcome = "survived"
+        started = time.monotonic()
         tests = choose_tests(mutant, state.tests, own_tests[mutant.path], budget_s)
         if not tests:
             print(f"{number:3} no test reaches   {mutant.key}")

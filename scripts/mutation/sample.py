@@ -79,7 +79,8 @@ def draw(root: Path, paths: list[str], seed: int, size: int) -> list[Mutant]:
 
 def _find_places(path: str, source: str, operators: dict[str, Any]) -> dict[Place, list[tuple[str, int]]]:
     """Return the operators that apply at each place, with cosmic-ray's number of the occurrence."""
-    tree, lines = ast.parse(source), source.splitlines()
+    tree = ast.parse(source)
+    lines = source.splitlines()
     scopes = _name_scopes(tree, len(lines))
     seen: Counter[tuple[str, str]] = Counter()
     repeats = {}
@@ -119,7 +120,8 @@ def _find_annotations(tree: ast.Module) -> Iterator[tuple[tuple[int, int], tuple
 
 
 def _describe(place: Place, source: str, mutated: str) -> Mutant:
-    old, new = source.splitlines(keepends=True), mutated.splitlines(keepends=True)
+    old = source.splitlines(keepends=True)
+    new = mutated.splitlines(keepends=True)
     first = next(index for index, (before, after) in enumerate(zip(old, new, strict=False)) if before != after)
     while min(len(old), len(new)) > first and old[-1] == new[-1]:
         del old[-1], new[-1]

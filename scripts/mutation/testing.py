@@ -28,7 +28,9 @@ import pytest
 MEMORY_MAX_BYTES = 2 << 30
 FILE_MAX_BYTES = 1 << 30
 # A test times out after a fixed time plus a multiple of its measured time. The CPU limit ends a busy loop early.
-TIMEOUT_S, CPU_TIMEOUT_S, TIMEOUT_FACTOR = 30, 5, 20
+TIMEOUT_S = 30
+CPU_TIMEOUT_S = 5
+TIMEOUT_FACTOR = 20
 # The time that is assumed for importing the tests.
 IMPORT_S = 2.0
 # These are imported once before forking, because importing them takes longer than most tests.
@@ -181,7 +183,8 @@ def _hash_test(item: pytest.Item) -> str:
 
 class _Measuring:
     def __init__(self, tracer: coverage.Coverage, known: dict[str, Measured]) -> None:
-        self._tracer, self._known = tracer, known
+        self._tracer = tracer
+        self._known = known
         self.tests: dict[str, Measured] = {}
 
     @pytest.hookimpl(trylast=True)
@@ -193,7 +196,8 @@ class _Measuring:
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_protocol(self, item: pytest.Item) -> Generator[None, object, object]:
-        test, failures = self.tests[_hash_test(item)], item.session.testsfailed
+        test = self.tests[_hash_test(item)]
+        failures = item.session.testsfailed
         self._tracer.switch_context(test.version)
         started = time.perf_counter()
         result = yield
@@ -204,7 +208,8 @@ class _Measuring:
 
 class _Judging:
     def __init__(self, tests: list[Measured], report: Path) -> None:
-        self._tests, self._report = {test.name: test for test in tests}, report
+        self._tests = {test.name: test for test in tests}
+        self._report = report
 
     def start(self, test: Measured, seconds: float) -> None:
         """Record which test runs, and set the timers. Their signals have no handler, so they end the process."""

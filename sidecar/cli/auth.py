@@ -54,7 +54,8 @@ async def can_i(target: Target, verb: Verb, job: Job = "", other: As = "") -> No
     of_tenant, _, role = other.rpartition("/")
     request = access_pb2.CheckAccessRequest(call=VERBS.get(verb, verb), job_tenant=tenant, job=name)
     if role:
-        request.role, request.of_tenant = _parse_role(role), of_tenant
+        request.role = _parse_role(role)
+        request.of_tenant = of_tenant
     response: access_pb2.CheckAccessResponse = await calls.send(target, request)
     if target.json:
         target.print(calls.as_dict(response))
@@ -211,7 +212,8 @@ async def _send_revocation(
             scopes = " and ".join(map(_format_scope, tenants))
             message = f"the access token {name} is for {scopes}, not for {_format_scope(request.tenant)}"
             raise CliError(message, reason=failure.reason, todo=f"repeat the command with {flags}") from error
-        request.tenant, request.request_id = tenants[0], calls.new_request_id()
+        request.tenant = tenants[0]
+        request.request_id = calls.new_request_id()
         response = await calls.send(target, request)
     return response
 

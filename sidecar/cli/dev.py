@@ -158,7 +158,8 @@ def status(context: click.Context, json: Json = False) -> None:
 
 
 def print_status(facts: dict[str, Any]) -> None:
-    holder, work = "nobody", facts["work"]
+    holder = "nobody"
+    work = facts["work"]
     if facts["holder"]:
         holder = f"{facts['holder']}, token {facts['token']}"
     print(f"leader   {facts['leader'] or 'none'}, term {facts['term']}")

@@ -25,7 +25,8 @@ from sidecar.cli.terminal.options import duration
 from sidecar.cli.terminal.stubs import limit_pb2
 from sidecar.cli.terminal.target import Target
 
-WAITING, CACHE = "vllm:num_requests_waiting", "vllm:kv_cache_usage_perc"
+WAITING = "vllm:num_requests_waiting"
+CACHE = "vllm:kv_cache_usage_perc"
 # Older releases of vLLM export the cache metric under this name. Some export both.
 OLD_CACHE = "vllm:gpu_cache_usage_perc"
 NO_CACHE = f"the metrics have neither {CACHE} nor {OLD_CACHE}, so --cache has no effect"
@@ -59,7 +60,8 @@ async def follow(
         agent="tenure limit follow",
     )
     async with target.channel() as channel:
-        before, warned = "", False
+        before = ""
+        warned = False
         # Make one call now, so that a wrong sidecar address fails at startup instead of at the first hold.
         await calls.send(target, limit_pb2.ListLimitsRequest(tenant=target.tenant), channel)
         while True:
@@ -74,13 +76,16 @@ async def follow(
                     print(f"tenure: warning: {NO_CACHE}", file=sys.stderr, flush=True)
                 warned = not caches
             if reason:
-                state, hold.reason, hold.request_id = "held", reason[:REASON_MAX], calls.new_request_id()
+                state = "held"
+                hold.reason = reason[:REASON_MAX]
+                hold.request_id = calls.new_request_id()
                 try:
                     await calls.send(target, hold, channel)
                 except grpc.aio.AioRpcError as error:
                     if error.code() not in TRANSIENT_CODES:
                         raise
-                    state, reason = "not held", f"{reason}, but the sidecar says: {error.details()}"
+                    state = "not held"
+                    reason = f"{reason}, but the sidecar says: {error.details()}"
             if state != before:
                 _print_state(target, name, state, reason or "vLLM has capacity")
             before = state

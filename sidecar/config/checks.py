@@ -175,7 +175,8 @@ def _check_relay(s: Settings, checks: _Checks) -> None:
         try:
             host, port = split_address(address)
         except ValueError:
-            host, port = "", 0
+            host = ""
+            port = 0
         if not port or not re.fullmatch(r"[\w.:-]+", host, re.ASCII):
             checks.require(False, "join", f"must be a list of {ADDRESS_ALLOWED}; {address!r} is not")
         elif plaintext:

@@ -63,7 +63,10 @@ OTHER_VARIABLES = frozenset(
 # Kubernetes adds these variables to every container if a Service is named "tenure" or "tenure-...".
 _SERVICE_LINK = re.compile(r"TENURE_(.+_)?(SERVICE_(HOST|PORT)(_.+)?|PORT(_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)?)")
 
-FLAG, ENVIRONMENT, FILE, DEFAULT = "flag", "environment", "file", "default"
+FLAG = "flag"
+ENVIRONMENT = "environment"
+FILE = "file"
+DEFAULT = "default"
 ANY_FREE_PORT = "127.0.0.1:0"
 
 
@@ -285,7 +288,8 @@ def _suggest_setting(name: str, known: Mapping[str, object] | set[str]) -> str:
 
 def _validate(values: dict[str, object], sources: Mapping[str, str]) -> tuple[Settings, list[Problem]]:
     """Parse the values. Return the settings, with defaults in place of invalid values, and the problems found."""
-    good, problems = {}, []
+    good = {}
+    problems = []
     for name in filter(values.__contains__, SETTINGS):
         try:
             SETTINGS[name].read(values[name])

@@ -35,7 +35,8 @@ from sidecar.core.kernel.levels import latest_defaults
 PREFIX = "TENURE_"
 DEFAULT_SOCKET = "/run/tenure/tenure.sock"
 # Files in the data directory. A directory with a log but no TWO_SOCKETS marker was created by release 0.1.0.
-LOG_FILE, TWO_SOCKETS = "log.sqlite3", "two-sockets"
+LOG_FILE = "log.sqlite3"
+TWO_SOCKETS = "two-sockets"
 
 
 @dataclass(frozen=True)

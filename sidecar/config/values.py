@@ -18,7 +18,8 @@ OTLP_FROM_ENV = "env"
 _ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 TENANT_NAME = re.compile(rf"[A-Za-z0-9._-]{{1,{TENANT_BYTES_MAX}}}")
 _WHOLE = re.compile(r"([+-]?[0-9]+(?:_[0-9]+)*)(?:\.0+)?")
-_TRUE, _FALSE = (1, "1", "true", "t", "yes", "y", "on"), (0, "0", "false", "f", "no", "n", "off")
+_TRUE = (1, "1", "true", "t", "yes", "y", "on")
+_FALSE = (0, "0", "false", "f", "no", "n", "off")
 
 ID_ALLOWED = "1 to 64 letters, digits, '.', '_' or '-', starting with a letter or digit"
 ADDRESS_ALLOWED = "host:port, with an IPv6 host in brackets"

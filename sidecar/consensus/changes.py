@@ -43,7 +43,8 @@ def is_done(roster: Roster, change: Change) -> bool:
 
 def find_objection(roster: Roster, change: Change) -> str:
     """Return the reason why ``change`` is invalid for ``roster``, or "" if it is valid."""
-    node, address = change.node, change.address
+    node = change.node
+    address = change.address
     if change.action is not Action.ADD and node not in roster.addresses:
         return f"{node} is not a member"
     if change.action is Action.ADD and node in roster.addresses:
@@ -62,7 +63,8 @@ def find_objection(roster: Roster, change: Change) -> str:
 
 
 def apply_change(roster: Roster, change: Change, index: int) -> Roster:
-    addresses, voters = dict(roster.addresses), set(roster.voters)
+    addresses = dict(roster.addresses)
+    voters = set(roster.voters)
     if change.action is Action.REMOVE:
         del addresses[change.node]
         voters.discard(change.node)
@@ -96,13 +98,17 @@ class Changes:
 
         ``complete(callback)`` must run the callback at the end of the node's current turn.
         """
-        self._raft, self._clock, self._handover = raft, clock, handover
-        self._wake, self._complete = wake, complete
+        self._raft = raft
+        self._clock = clock
+        self._handover = handover
+        self._wake = wake
+        self._complete = complete
         self._pending: _Pending | None = None
         self._asked: tuple[Change, Decided] | None = None
 
     def start(self, change: Change, done: Decided) -> None:
-        raft, leader = self._raft, self._raft.leader()
+        raft = self._raft
+        leader = self._raft.leader()
         self._wake()
         if leader is None or raft.leads():
             self._begin(change, done)
@@ -119,7 +125,8 @@ class Changes:
 
     def on_response(self, answer: ChangeReply) -> None:
         if self._asked is not None and self._asked[0] == answer.change:
-            done, self._asked = self._asked[1], None
+            done = self._asked[1]
+            self._asked = None
             self._complete(lambda: done(answer.verdict, answer.reason))
 
     def _begin(self, change: Change, done: Decided) -> None:
@@ -145,7 +152,8 @@ class Changes:
 
         Call this in every turn, after Raft's tick. Otherwise the tick could commit the new entry before it is on disk.
         """
-        pending, raft = self._pending, self._raft
+        pending = self._pending
+        raft = self._raft
         if pending is None:
             return
         # This also catches a new term: no leader commits an entry in the turn in which it is elected.

@@ -71,7 +71,8 @@ class Compaction:
         self._wanted: list[SnapshotTaken] = []
         self._waiters: list[SnapshotTaken] = []
         self._retry_s = 0.0
-        self._cooldown_until_s = self._catching_up_until_s = 0.0
+        self._cooldown_until_s = 0.0
+        self._catching_up_until_s = 0.0
         self._retain_due = store.snapshot is not None
         # Returns True to postpone compaction while another component needs the log or the current snapshot.
         self.held: Callable[[], bool] = lambda: False
@@ -86,16 +87,19 @@ class Compaction:
     def start_if_due(self) -> None:
         if self._writing or not (self._wanted or self._log_is_long()):
             return
-        raft, snapshot = self._raft, self._store.snapshot
+        raft = self._raft
+        snapshot = self._store.snapshot
         index = raft.applied_index()
-        self._waiters, self._wanted = self._wanted, []
+        self._waiters = self._wanted
+        self._wanted = []
         if index < 2 or (snapshot is not None and snapshot.index >= index):
             size_bytes = snapshot.size_bytes if snapshot else 0
             self._end(
                 snapshot.index if snapshot else 0, size_bytes, None if snapshot else "there is no state to snapshot yet"
             )
             return
-        term, previous_term = raft.term_at(index), raft.term_at(index - 1)
+        term = raft.term_at(index)
+        previous_term = raft.term_at(index - 1)
         assert term is not None and previous_term is not None
         self._write(index, (term, previous_term), self._application.capture())
 
@@ -111,7 +115,8 @@ class Compaction:
 
     def _write(self, index: int, terms: tuple[int, int], captured: Captured) -> None:
         """Start writing a snapshot. ``terms`` holds the terms of entry ``index`` and of the entry before it."""
-        snapshots, replacements = self._snapshots, self._raft.replacements
+        snapshots = self._snapshots
+        replacements = self._raft.replacements
         roster = self._raft.rosters.at(index)
         self._writing = True
 
@@ -128,7 +133,8 @@ class Compaction:
         """
         if len(self._store) <= self._settings.entries and self._store.size_bytes <= self._settings.size_bytes:
             return False
-        snapshot, now_s = self._store.snapshot, self._clock.monotonic_s()
+        snapshot = self._store.snapshot
+        now_s = self._clock.monotonic_s()
         if self._raft.transfers():
             self._catching_up_until_s = now_s + CATCH_UP_S
         fraction = 1 if now_s < self._catching_up_until_s else LOG_FRACTION
@@ -161,7 +167,8 @@ class Compaction:
         self._end(result.index, result.size_bytes, None)
 
     def _end(self, index: int, size_bytes: int, error: str | None) -> None:
-        waiters, self._waiters = self._waiters, []
+        waiters = self._waiters
+        self._waiters = []
         for done in waiters:
             self._complete(lambda done=done: done(index, size_bytes, error))  # type: ignore[misc]
 
@@ -172,7 +179,9 @@ class Compaction:
         incoming = self._raft.complete_incoming()
         if incoming is None:
             return
-        snapshots, application, announced = self._snapshots, self._application, incoming.meta
+        snapshots = self._snapshots
+        application = self._application
+        announced = incoming.meta
 
         def load() -> tuple[SnapshotMeta, Roster | None, Callable[[], None]]:
             meta = snapshots.receive_end()

@@ -122,7 +122,9 @@ class Connection(asyncio.Protocol):
         self.confirmed = False
         self.accepted = False  # True once the peer has also made this its active connection
         self.store = b""  # the peer's store id
-        self.incarnation = self.continues = 0  # from the peer's Hello
+        # from the peer's Hello
+        self.incarnation = 0
+        self.continues = 0
         self.about = SILENT_RELEASE  # the peer's version information
         self.nonce = os.urandom(NONCE_BYTES)
         self.life = b""  # random id of the peer's process
@@ -170,7 +172,8 @@ class Connection(asyncio.Protocol):
 
     def _deliver(self, data: bytes | bytearray) -> int:
         """Deliver the complete frames at the start of ``data``, and return the number of bytes consumed."""
-        start, end = 0, len(data)
+        start = 0
+        end = len(data)
         while not self.dead and end - start >= LENGTH_BYTES:
             length = int.from_bytes(data[start : start + LENGTH_BYTES], "big")
             if length > self._limit:
@@ -230,7 +233,8 @@ class Connection(asyncio.Protocol):
     def flush(self) -> None:
         while self.queue and not self._paused and not self.dead and self.transport is not None:
             if self.queue_bytes <= _WRITE_BYTES:
-                data, self.queue = b"".join(self.queue), []
+                data = b"".join(self.queue)
+                self.queue = []
             else:
                 data = self._take_batch()
             self.queue_bytes -= len(data)
@@ -239,7 +243,8 @@ class Connection(asyncio.Protocol):
             self.transport.write(data)
 
     def _take_batch(self) -> bytes:
-        count = size = 0
+        count = 0
+        size = 0
         while size < _WRITE_BYTES and count < len(self.queue):
             size += len(self.queue[count])
             count += 1

@@ -105,14 +105,16 @@ class Digests:
         raft = self._raft
         if self._computing or not raft.joined or raft.is_reapplying() or not self._can_decide():
             return
-        term, previous_term = raft.term_at(index), raft.term_at(index - 1)
+        term = raft.term_at(index)
+        previous_term = raft.term_at(index - 1)
         comparison = self._find_comparison(index)
         if comparison is None or term is None or previous_term is None:
             return
         if self._open is not None:
             self._open.captured = None
         self._forget_wrong()  # cancel any repair in progress, because it targets an earlier entry
-        comparison.terms, comparison.captured = (term, previous_term), captured
+        comparison.terms = (term, previous_term)
+        comparison.captured = captured
         self._open = comparison
         self._compute(comparison, captured)
 
@@ -176,7 +178,8 @@ class Digests:
         elif own == majority_digest:
             self._agree(comparison)
         elif self._wrong is not comparison:
-            self._wrong, self._asked = comparison, (None, 0.0)
+            self._wrong = comparison
+            self._asked = (None, 0.0)
             self._raft.state_is_wrong = True
             self._report(
                 f"the state of this node differs from the majority's (found at entry {comparison.index}); it is being "
@@ -192,7 +195,8 @@ class Digests:
     def _agree(self, comparison: _Comparison) -> None:
         if self.differs:
             logger.warning("the state of this node matches the majority's again, at entry %d", comparison.index)
-        self.differs, self._raft.state_is_wrong = "", False
+        self.differs = ""
+        self._raft.state_is_wrong = False
         self._forget_wrong()
         if len(comparison.digests) == self._voters and comparison.is_unanimous():
             self._settle(comparison)
@@ -217,11 +221,13 @@ class Digests:
             )
 
     def _forget_wrong(self) -> None:
-        self._wrong = self._raft.wanted_state = None
+        self._wrong = None
+        self._raft.wanted_state = None
 
     def _settle(self, comparison: _Comparison) -> None:
         """Close the comparison and free its captured state, which no node will request any more."""
-        comparison.captured = self._open = None
+        comparison.captured = None
+        self._open = None
 
     def is_open(self) -> bool:
         """Return True while a comparison is open.
@@ -249,7 +255,8 @@ class Digests:
             self._evaluate(comparison)
 
     def _repair(self, comparison: _Comparison) -> None:
-        raft, now_s = self._raft, self._clock.monotonic_s()
+        raft = self._raft
+        now_s = self._clock.monotonic_s()
         leader = raft.leader()
         due = leader != self._asked[0] or now_s - self._asked[1] > REPAIR_RETRY_S
         if leader is None or self._computing or not due or comparison.repairs == REPAIRS_MAX:

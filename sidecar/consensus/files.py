@@ -82,7 +82,8 @@ def lock_folder(folder: Path) -> int:
 
 def write_all(descriptor: int, data: bytes, offset: int | None = None) -> None:
     """Write all of ``data`` at ``offset`` or at the current position, continuing after short writes."""
-    view, done = memoryview(data), 0
+    view = memoryview(data)
+    done = 0
     while done < len(view):
         rest = view[done:]
         done += os.write(descriptor, rest) if offset is None else os.pwrite(descriptor, rest, offset + done)

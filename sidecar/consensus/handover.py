@@ -26,7 +26,9 @@ logger = logging.getLogger("tenure.consensus")
 # * SLOW: the leader's disk is slow if a write takes this fraction of the minimum election timeout.
 # * FASTER: another voter is a better leader if its writes take less than this fraction of the leader's write time.
 # * COOLDOWN: automatic transfers are at least this many maximum election timeouts apart.
-SLOW, FASTER, COOLDOWN = 0.25, 0.25, 10
+SLOW = 0.25
+FASTER = 0.25
+COOLDOWN = 10
 
 
 def may_lead(raft: Raft, peer: str) -> bool:
@@ -101,7 +103,8 @@ class Handover:
 
     def _ask(self, to: str | None, done: Callable[[str | None], None]) -> str | None:
         """Forward a transfer request to the leader. Return the reason if it cannot be sent, or else None."""
-        raft, leader = self._raft, self._raft.leader()
+        raft = self._raft
+        leader = self._raft.leader()
         if leader is None or leader not in raft.connected_peers:
             return "no leader is known to this node, or it cannot be reached"
         if self._request is not None:
@@ -134,7 +137,9 @@ class Handover:
         """Advance, finish or time out the current transfer. Call this in every turn."""
         if self._request is None:
             return
-        request, raft, now = self._request, self._raft, self._clock.monotonic_s()
+        request = self._request
+        raft = self._raft
+        now = self._clock.monotonic_s()
         if raft.term() != request.term and raft.leader() not in (None, request.leader):
             self._end(None)
         elif raft.term() != request.term and raft.leader() == request.leader:
@@ -160,7 +165,8 @@ class Handover:
         """Start a transfer if this leader's disk is slow and another voter's is fast. Call this in every turn."""
         if not self._raft.leads():
             return
-        raft, now = self._raft, self._clock.monotonic_s()
+        raft = self._raft
+        now = self._clock.monotonic_s()
         own_s = raft.writes.usual_s or 0.0
         if not is_slow(own_s, raft) or now < self._cooldown_until_s:
             return

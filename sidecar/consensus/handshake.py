@@ -218,8 +218,12 @@ class Handshake:
             self._owner.reject(connection, *objection, gracefully=notify or introduce)
             return
         link = connection.link = self._owner.links.setdefault(hello.node_id, Link(hello.node_id, []))
-        connection.introduced, connection.life, connection.nonce = True, hello.life, hello.nonce
-        connection.store, connection.incarnation, connection.continues = hello.store, hello.incarnation, hello.continues
+        connection.introduced = True
+        connection.life = hello.life
+        connection.nonce = hello.nonce
+        connection.store = hello.store
+        connection.incarnation = hello.incarnation
+        connection.continues = hello.continues
         connection.about = hello.about
         # Send a rejection only if the peer dialled this node. On a connection that this node dialled, the peer has not
         # received our Hello yet, so it would not know who rejected it.
@@ -242,13 +246,12 @@ class Handshake:
         """Reject a peer that is a duplicate process or has an outdated store. Return True if it was rejected."""
         met = self._owner.met.get(link.peer, 0)
         if self._is_duplicate(connection, link.current):
-            reason, detail = (
-                "double",
-                "another process with this node id and a different data directory is already connected",
-            )
+            reason = "double"
+            detail = "another process with this node id and a different data directory is already connected"
             advice = "stop the wrong process, or give each its own node_id"
         elif 0 < connection.continues < met != connection.incarnation:
-            reason, detail = "outdated", "its data directory is an older copy"
+            reason = "outdated"
+            detail = "its data directory is an older copy"
             advice = "restore the newer directory, or empty the directory and start the node without bootstrap"
         else:
             return False
@@ -302,7 +305,8 @@ class Handshake:
             return "unknown", f"node {hello.node_id!r} is not in our list of peers"
         one_joins = (hello.joins and self._owner.contacts.index) or (self._joins() and hello.about.roster_index)
         if hello.voters not in ((), self._owner.contacts.founders) and not one_joins:
-            theirs, known = ", ".join(hello.voters), ", ".join(self._owner.contacts.founders)
+            theirs = ", ".join(hello.voters)
+            known = ", ".join(self._owner.contacts.founders)
             if self._owner.contacts.index or hello.about.roster_index:
                 return (
                     "voters",
@@ -350,7 +354,8 @@ class Handshake:
     def mark_accepted(self, connection: Connection) -> None:
         """Record that the peer has accepted this connection, and forget that the peer rejected this node before."""
         assert connection.link is not None
-        connection.accepted = self._ever_accepted = True
+        connection.accepted = True
+        self._ever_accepted = True
         connection.link.displaced_since = connection.link.displaced_at = float("-inf")
 
     def describe_rejection(self) -> str:
@@ -387,11 +392,13 @@ class Handshake:
         )
 
     def _on_rejection(self, connection: Connection, rejection: _Rejected) -> None:
-        link, now = connection.link, self._owner.loop.time()
+        link = connection.link
+        now = self._owner.loop.time()
         assert link is not None
         if now - link.displaced_at > self._owner.settings.silence_s or self._rejections[link.peer].no_member:
             link.displaced_since = now
-        link.displaced_at, self._rejections[link.peer] = now, rejection
+        link.displaced_at = now
+        self._rejections[link.peer] = rejection
         if detail := self.describe_rejection():
             self._owner.warn("displaced", link.peer, detail)
         self._owner.count_rejection("displaced")
@@ -410,7 +417,8 @@ def _decode_rejection(frame: bytes) -> _Rejected | None:
 
 
 def _describe_version_mismatch(node_id: str, about: Introduction, hello: _Hello) -> str:
-    ours, theirs = about.protocols, hello.protocols()
+    ours = about.protocols
+    theirs = hello.protocols()
     older = node_id if ours[1] < theirs[0] else hello.node_id
     return (
         f"{hello.node_id} runs release {hello.about.release or FIRST_RELEASE}, which supports peer protocol versions "

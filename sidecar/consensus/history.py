@@ -56,7 +56,9 @@ class ListenPeriod:
 
     def __init__(self, clock: Clock, peers: Iterable[str], listen_s: float, step_max_s: float) -> None:
         """A gap of more than ``step_max_s`` between two calls of ``allows_bootstrap`` counts as a pause."""
-        self._clock, self._peers, self._step_max_s = clock, frozenset(peers), step_max_s
+        self._clock = clock
+        self._peers = frozenset(peers)
+        self._step_max_s = step_max_s
         self.left_s = listen_s
         self._checked_s: float | None = None
         self.called_by = ""  # a member of an existing cluster that has called, or empty
@@ -94,7 +96,8 @@ class OtherClusters:
     """The peers that were rejected because they belong to another cluster with the same ``cluster_id``."""
 
     def __init__(self, node_id: str, clock: Clock) -> None:
-        self._node_id, self._clock = node_id, clock
+        self._node_id = node_id
+        self._clock = clock
         self._rejected: dict[str, tuple[float, str]] = {}  # the time and the reason of each peer's last rejection
         self.second_cluster = ""  # why this node must not serve (rule 4), or empty
         self.is_confirmed = False  # True once this process has rejected a caller under rule 4
@@ -114,7 +117,8 @@ class OtherClusters:
         reason = self._describe(peer, ours, theirs)
         self._rejected[peer] = (self._clock.monotonic_s(), reason)
         if ours.alone and not self.is_confirmed:
-            self.second_cluster, self.is_confirmed = reason, True
+            self.second_cluster = reason
+            self.is_confirmed = True
             logger.error("%s", reason)
             self.on_second_cluster(reason)
         return reason

@@ -175,7 +175,8 @@ class StoreJournal(Journal):
     def getRaftCommitIndex(self) -> int:
         """Return the stored commit index, but at least the snapshot's index and at most the log's last index."""
         snapshot = self.store.snapshot
-        first, last = self.store.entry(0).index, self.store.entry(-1).index
+        first = self.store.entry(0).index
+        last = self.store.entry(-1).index
         return min(max(self.store.commit_index, first, snapshot.index if snapshot else 1), last)
 
     def _destroy(self) -> None: ...

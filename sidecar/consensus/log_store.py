@@ -507,7 +507,8 @@ class SqliteLogStore:
         If the store has failed, the error is raised by the next ``take`` instead of here.
         """
         self._state.met[peer] = incarnation
-        self._dirty = self._changed = True
+        self._dirty = True
+        self._changed = True
 
     def set_voters_replicated(self) -> None:
         """Record that the member list is committed to the log.
@@ -529,7 +530,8 @@ class SqliteLogStore:
 
     def _mark_dirty(self) -> None:
         self._check_usable()
-        self._dirty = self._changed = True
+        self._dirty = True
+        self._changed = True
 
     def _check_usable(self) -> None:
         if self._failed is not None:
@@ -551,9 +553,12 @@ class SqliteLogStore:
         self._state.first_index = self._entries[0].index if self._entries else 0
         self._state.last_index = self._entries[-1].index if self._entries else -1
         body = msgspec.msgpack.encode(self._state)
-        operations, self._queue = self._queue, []
-        self._dirty = self._changed = False
-        transaction, first_index = self._state.transaction, self._state.first_index
+        operations = self._queue
+        self._queue = []
+        self._dirty = False
+        self._changed = False
+        transaction = self._state.transaction
+        first_index = self._state.first_index
         self._taken = transaction
         return lambda: self._commit(transaction, first_index, operations, body)
 
@@ -566,7 +571,8 @@ class SqliteLogStore:
             self._check_usable()
             if self._written not in (0, transaction - 1):
                 raise AssertionError(f"transaction {transaction} must not follow {self._written}")
-            connection, watermark = self._connection, self._watermark
+            connection = self._connection
+            watermark = self._watermark
             assert connection is not None and watermark is not None
             try:
                 connection.execute("BEGIN IMMEDIATE")

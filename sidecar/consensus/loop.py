@@ -44,7 +44,8 @@ class NodeLoop:
         self._background_thread = ThreadPoolExecutor(1, thread_name_prefix="snapshots")
         self._finished: asyncio.Future[None] = self._loop.create_future()
         self._sleep: asyncio.TimerHandle | None = None  # set while the node waits for its next turn
-        self._began_s = self._sync_began_s = 0.0
+        self._began_s = 0.0
+        self._sync_began_s = 0.0
         self._woken = True
         self._stopping = False
         self.last_turn_s: float | None = None  # monotonic end time of the last turn, for the health check
@@ -104,7 +105,8 @@ class NodeLoop:
                 self._finished.set_exception(error)
 
     def _begin(self) -> None:
-        self._sleep, self._woken = None, False
+        self._sleep = None
+        self._woken = False
         if self._stopping:
             self._finished.set_result(None)
             return

@@ -247,7 +247,8 @@ class Node:
         # ``_input_is_stale`` is set after this process was paused. The leader's messages may have been queued during
         # the pause, so they do not prove that this node is up to date. ``_confirming_current`` is set while a read
         # barrier checks that instead.
-        self._input_is_stale = self._confirming_current = False
+        self._input_is_stale = False
+        self._confirming_current = False
 
         self._versions = Versions(
             settings.node_id,
@@ -358,7 +359,8 @@ class Node:
 
     def _answer(self) -> None:
         """Run the completion callbacks, and let the application respond to clients whose entries were applied."""
-        completions, self._completions = self._completions, []
+        completions = self._completions
+        self._completions = []
         for completion in completions:
             completion()
         if self._raft.can_be_trusted():
@@ -396,11 +398,14 @@ class Node:
         messages are waiting in the inbox.
         """
         if self._was_paused or self._is_late(self._promised_s):
-            self._was_paused, self._input_is_stale = False, True
+            self._was_paused = False
+            self._input_is_stale = True
             self._raft.restart_election_timer()
         while self._finished:
             self._finished.popleft()()
-        inbox, self._inbox, self._inbox_bytes = self._inbox, [], 0
+        inbox = self._inbox
+        self._inbox = []
+        self._inbox_bytes = 0
         for item in inbox:
             if item.peer not in self._admitted_peers:
                 continue  # a transport only delivers events of admitted peers
@@ -445,7 +450,8 @@ class Node:
         def on_result(current: bool) -> None:
             self._confirming_current = False
             if current:
-                self._input_is_stale, self._current_s = False, asked_s
+                self._input_is_stale = False
+                self._current_s = asked_s
 
         if not self._confirming_current:
             self._confirming_current = True
@@ -500,11 +506,14 @@ class Node:
     def _send_all(self) -> None:
         if not self._raft.outbox:
             return
-        outbox, self._raft.outbox = self._raft.outbox, []
+        outbox = self._raft.outbox
+        self._raft.outbox = []
         self._raft.mark_round_sent()
         wall_ms = self._clock.wall_ms()
         last: Outgoing | None = None
-        frame, frame_protocol, newest = b"", 0, self.settings.protocols[1]
+        frame = b""
+        frame_protocol = 0
+        newest = self.settings.protocols[1]
         for message in outbox:
             # Choose the protocol at send time, because the peer may have restarted with another release.
             protocol = self._versions.protocol_with(message.peer)
@@ -512,7 +521,8 @@ class Node:
                 continue
             if last is None or protocol != frame_protocol or not message.same_frame(last):
                 frame = encode(message.term, message.round, wall_ms, message.body, protocol)
-            last, frame_protocol = message, protocol
+            last = message
+            frame_protocol = protocol
             self._transport.send(message.peer, frame)
         self._transport.flush()
 
@@ -600,7 +610,8 @@ class Node:
             self.frames_malformed += 1
             _log_rarely(self.frames_malformed, "%s sent a malformed frame, dropped (%d so far): %s", peer, error)
             return
-        body, now_s = envelope.body, self._clock.monotonic_s()
+        body = envelope.body
+        now_s = self._clock.monotonic_s()
         if isinstance(body, Append):
             self._leader_is_idle = not body.entries and body.commit_index == body.previous_index
         elif isinstance(body, Appended) and self._needs_no_turn(peer, envelope.term, body):
@@ -666,7 +677,8 @@ class Node:
         return bool(self._raft.members)
 
     def status(self) -> NodeStatus:
-        raft, now = self._raft, self._clock.monotonic_s()
+        raft = self._raft
+        now = self._clock.monotonic_s()
         peers = {}
         for peer in raft.peers():
             progress = raft.progress.get(peer)
@@ -830,7 +842,8 @@ class Node:
         """Capture the current state, or return the reason why that is not possible. Call this between turns."""
         raft = self._raft
         index = raft.applied_index()
-        term, previous_term = raft.term_at(index), raft.term_at(index - 1)
+        term = raft.term_at(index)
+        previous_term = raft.term_at(index - 1)
         if not raft.can_be_trusted():
             return self._digests.differs or "the state of this node is being replaced"
         if term is None or previous_term is None:

@@ -57,7 +57,10 @@ class Transfer:
         self.progress_s = now_s
 
     def restart(self, now_s: float) -> None:
-        self.sent, self.probing, self.probed, self.progress_s = 0, True, False, now_s
+        self.sent = 0
+        self.probing = True
+        self.probed = False
+        self.progress_s = now_s
 
     def probe_if_stalled(self, now_s: float) -> None:
         if now_s - self.progress_s > self.timeout_s:
@@ -74,7 +77,8 @@ class Transfer:
             return 0, self.sent
         if self.sent >= self.meta.size_bytes or self.sent - self.received >= CHUNKS_IN_FLIGHT_MAX * chunk_bytes:
             return None
-        offset, size = self.sent, min(chunk_bytes, self.meta.size_bytes - self.sent)
+        offset = self.sent
+        size = min(chunk_bytes, self.meta.size_bytes - self.sent)
         self.sent += size
         return offset, size
 

@@ -309,7 +309,8 @@ class Raft(Library):
         Unmodified pysyncobj wipes a log that does not start where its snapshot ends, and ignores an unreadable
         snapshot. If the log was compacted and the snapshot is missing, pysyncobj never applies an entry again.
         """
-        meta, roster = self.store.snapshot, None
+        meta = self.store.snapshot
+        roster = None
         if meta is None:
             if self.first_index() != 1:
                 raise StoreError(
@@ -432,13 +433,15 @@ class Raft(Library):
 
         pysyncobj's own version applies an entry twice if one of its callbacks raises.
         """
-        applied, committed = self.applied_index(), self.commit_index()
+        applied = self.applied_index()
+        committed = self.commit_index()
         if applied >= committed:
             return
         self._applies_later = self.store.dirty and not self.leads() and not self._applies_later
         if self._applies_later:
             return
-        first, size_bytes = self.first_index(), 0
+        first = self.first_index()
+        size_bytes = 0
         stop = min(committed, applied + APPLY_ENTRIES_PER_TURN) + 1
         for entry in self.store.entries(applied + 1 - first, max(stop - first, 0)):
             if len(entry.command) >= LARGE_ENTRY_BYTES and self.leads():
@@ -515,9 +518,11 @@ class Raft(Library):
 
     def election_timeout_s(self) -> float:
         """Return a random election timeout. It is shorter during a fast election, to retry split votes soon."""
-        shortest, longest = self.settings.election_min_s, self.settings.election_max_s
+        shortest = self.settings.election_min_s
+        longest = self.settings.election_max_s
         if self._now() < self._fast_until_s:
-            shortest, longest = self.settings.fast_election_max_s, 3 * self.settings.fast_election_max_s
+            shortest = self.settings.fast_election_max_s
+            longest = 3 * self.settings.fast_election_max_s
         return shortest + (longest - shortest) * self.rng.random()
 
     # ---- incoming messages: the term is checked first (holes d, e, g) ----------------------------------------------
@@ -545,7 +550,8 @@ class Raft(Library):
         return self._dispatch(peer, envelope, arrived_s)
 
     def _dispatch(self, peer: str, envelope: Envelope, arrived_s: float) -> Body | None:
-        body, same_term = envelope.body, envelope.term == self.term()
+        body = envelope.body
+        same_term = envelope.term == self.term()
         match body:
             case Append() | SnapshotChunk():
                 self._answering_round = envelope.round
@@ -789,8 +795,10 @@ class Raft(Library):
         pysyncobj always truncates after ``previous_index``, so a delayed or duplicate message can remove entries that
         were already acknowledged.
         """
-        first, last = self.first_index(), self.last_index()
-        previous, entries = append.previous_index, append.entries
+        first = self.first_index()
+        last = self.last_index()
+        previous = append.previous_index
+        entries = append.entries
         match = previous + len(entries)
         if previous < first:
             # Skip the entries that precede this log's first index. They are in this node's snapshot, so they are
@@ -865,7 +873,9 @@ class Raft(Library):
         An idle heartbeat is scheduled at a multiple of its interval. The leader's background tasks align their timers
         in the same way, so the process wakes up once for all of them.
         """
-        last, now, rest_s = self.last_index(), self._now(), self.settings.rest_s
+        last = self.last_index()
+        now = self._now()
+        rest_s = self.settings.rest_s
         self.is_idle = self.commit_index() == last and all(
             progress.is_caught_up(last) and self.allows_idle_interval(peer) for peer, progress in self.progress.items()
         )
@@ -881,15 +891,18 @@ class Raft(Library):
 
     def replicate(self) -> None:
         if not self.leads():
-            self._heartbeat_due = self._round_wanted = False
+            self._heartbeat_due = False
+            self._round_wanted = False
             return
         everyone = self._heartbeat_due or self._round_wanted
         if self._heartbeat_due:
             self._plan_heartbeat()
             self._forget_echoed_rounds()
-        self._heartbeat_due = self._round_wanted = False
+        self._heartbeat_due = False
+        self._round_wanted = False
         shared: dict[int, Append] = {}
-        sent, last = everyone, self.last_index()
+        sent = everyone
+        last = self.last_index()
         for peer, progress in self.progress.items():
             lacks = progress.next_index <= last or progress.transfer or progress.repair
             if (everyone or lacks) and peer in self.connected_peers:
@@ -939,8 +952,10 @@ class Raft(Library):
         A follower needs it now if its agents wait for a forwarded request, or if COMMIT_DELAY_MAX_S has passed. Most
         followers receive the commit index with the next entry and need no extra message.
         """
-        now, committed = self._now(), self.commit_index()
-        late, pending = now >= self._commit_send_due_s, False
+        now = self._now()
+        committed = self.commit_index()
+        late = now >= self._commit_send_due_s
+        pending = False
         for peer, progress in self.progress.items():
             if progress.commit_sent >= committed or progress.probing or progress.transfer:
                 continue
@@ -997,7 +1012,8 @@ class Raft(Library):
         pysyncobj also counts acknowledgements from earlier terms (hole d), and lets each response move the next index
         backwards (hole N2).
         """
-        progress, body = self.progress[peer], envelope.body
+        progress = self.progress[peer]
+        body = envelope.body
         assert isinstance(body, (Appended, SnapshotReceived))
         if envelope.round > self.round:
             return
@@ -1099,7 +1115,8 @@ class Raft(Library):
     def _send_chunks(self, peer: str, transfer: Transfer, heartbeat: bool) -> bool:
         if heartbeat:
             transfer.probe_if_stalled(self._now())
-        meta, sent = transfer.meta, False
+        meta = transfer.meta
+        sent = False
         while (piece := transfer.next_chunk(self.settings.snapshot_chunk_bytes)) is not None:
             data = self.snapshots.chunk(meta, *piece)
             chunk = SnapshotChunk(

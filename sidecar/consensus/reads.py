@@ -94,7 +94,8 @@ class Reads:
         """
         if not self.count:
             return
-        raft, now = self._raft, self._clock.monotonic_s()
+        raft = self._raft
+        now = self._clock.monotonic_s()
         leader = (raft.leader(), raft.term())
         if leader != self._asked_leader and self._asked:
             for number in sorted(self._asked, reverse=True):
@@ -103,19 +104,22 @@ class Reads:
             return
         if raft.leads():
             if raft.commits_in_own_term():
-                reads, self._new = self._new, []
+                reads = self._new
+                self._new = []
                 self._confirming.append((raft.want_round(), raft.commit_index(), reads))
         elif leader[0] in raft.connected_peers and (leader != self._asked_leader or now >= self._ask_again_s):
             self._asked_leader = leader
             self._number += 1
-            self._asked[self._number], self._new = self._new, []
+            self._asked[self._number] = self._new
+            self._new = []
             raft.outbox.append(Outgoing(str(leader[0]), leader[1], 0, ReadRequest(self._number)))
 
     def finish(self) -> None:
         """Complete confirmed reads and fail expired ones. Call this after the tick."""
         if not self.count:
             return
-        raft, now = self._raft, self._clock.monotonic_s()
+        raft = self._raft
+        now = self._clock.monotonic_s()
         if raft.leads():
             confirmed = raft.confirmed_round()
             while self._confirming and self._confirming[0][0] <= confirmed:

@@ -251,7 +251,8 @@ class FileSnapshotStore:
 
     def receive_abort(self) -> None:
         """Discard the snapshot that is being received, if there is one."""
-        receiving, self._receiving = self._receiving, None
+        receiving = self._receiving
+        self._receiving = None
         if receiving is not None:
             self._discard(receiving.path, receiving.descriptor)
 

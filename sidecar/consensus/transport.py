@@ -111,7 +111,8 @@ class TcpPeerTransport:
         for context in (server, client):
             if context.verify_mode is not ssl.CERT_REQUIRED or context.minimum_version < ssl.TLSVersion.TLSv1_2:
                 raise TransportError("the TLS contexts of peers must require certificates and TLS 1.2 or newer")
-        self._server_tls, self._client_tls = server, client
+        self._server_tls = server
+        self._client_tls = client
 
     # -- lifecycle -----------------------------------------------------------------------------------------------------
 
@@ -303,7 +304,8 @@ class TcpPeerTransport:
                 # Resolve the host name on every dial, because the peer's IP address may have changed.
                 found = await self.loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
         except (OSError, UnicodeError) as error:
-            found, reason = [], error
+            found = []
+            reason = error
         for family, _, protocol, _, address in found[:_ADDRESSES_MAX]:
             try:
                 self._check_plaintext_allowed(str(address[0]))
@@ -495,7 +497,8 @@ class TcpPeerTransport:
             self.loop.call_soon(self._announce_loss, link)
 
     def _announce_loss(self, link: Link) -> None:
-        reset, link.loss = link.loss, None
+        reset = link.loss
+        link.loss = None
         if reset is not None and not self._stopped:
             assert self._events is not None
             self._events.peer_disconnected(link.peer, reset=reset)
@@ -517,13 +520,17 @@ class TcpPeerTransport:
 
     def _check_peers(self, *, on_data: bool = False) -> None:
         """Send keepalives, report silent peers to the node, and disconnect peers that stay silent."""
-        settings, now, due_at = self.settings, self.loop.time(), self._check_due_at
+        settings = self.settings
+        now = self.loop.time()
+        due_at = self._check_due_at
         assert self._events is not None
         # If this check runs late, this process was paused, and data from the peers may still be unread. After a short
         # pause (``late``), report no peer as silent. After a long pause (``stalled``), also restart the silence
         # timeouts.
-        late, stalled = now - due_at > settings.sign_of_life_s, now - due_at > settings.silence_s / 2
-        keepalive_s, least_slack_s = settings.sign_of_life_s * _AFTER_HEARTBEAT, settings.silence_s / 4
+        late = now - due_at > settings.sign_of_life_s
+        stalled = now - due_at > settings.silence_s / 2
+        keepalive_s = settings.sign_of_life_s * _AFTER_HEARTBEAT
+        least_slack_s = settings.silence_s / 4
         for link in self.links.values():
             connection = link.current
             if connection is None:

@@ -23,22 +23,26 @@ class Files(Part):
         The order is: check the limits and budgets, apply the jobs, then set the limits and budgets. Nothing can fail
         after the jobs are applied. No run starts until the whole command has been applied.
         """
-        limits, budgets = self._context.part(SharedLimits), self._context.part(Budgets)
+        limits = self._context.part(SharedLimits)
+        budgets = self._context.part(Budgets)
         result = limits.refusal_of(command.limits) or budgets.refusal_of(command.budgets) or self._jobs(command)
         if isinstance(result, Rejected):
             return result
         changes: tuple[SetSharedLimit | SetBudget, ...] = (*command.limits, *command.budgets)
         for each in changes:
             if isinstance(each, SetBudget):
-                call, done = "SetBudget", budgets.set(each)
+                call = "SetBudget"
+                done = budgets.set(each)
             else:
-                call, done = "SetLimit", limits.set(each)
+                call = "SetLimit"
+                done = limits.set(each)
             if (by := self._context.by) is not None:
                 self._context.part(Audit).on_authored(replace(by, call=call, object=each.name), each, done)
         return result
 
     def _jobs(self, command: ApplyFile) -> JobsApplied | JobRolledBack | Rejected:
-        jobs, change = self._context.part(Jobs), command.jobs
+        jobs = self._context.part(Jobs)
+        change = command.jobs
         if change is None:
             return JobsApplied(jobs=(), revision=self._context.revision)
         return jobs.apply(change) if isinstance(change, ApplyJobs) else jobs.rollback(change)

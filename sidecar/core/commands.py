@@ -81,7 +81,8 @@ class Request(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
         """Return the reason why the request is out of bounds at a feature level, or None if it is valid."""
         if found := self.command.out_of_bounds(level):
             return found
-        key, by = self.key, self.by
+        key = self.key
+        by = self.by
         if key is not None and not (
             bounds.fits(key.tenant, 0, bounds.TENANT_BYTES_MAX)
             and bounds.fits(key.origin, 0, bounds.NAME_BYTES_MAX)

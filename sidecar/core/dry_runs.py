@@ -34,8 +34,11 @@ def find_rejection(context: Context, command: c.Command, by: Author, earlier: Gr
 
 
 def _check(context: Context, command: c.Command, by: Author, earlier: Growth) -> object:
-    jobs, occurrences = context.part(Jobs), context.part(Occurrences)
-    limits, budgets, switches = context.part(SharedLimits), context.part(Budgets), context.part(Switches)
+    jobs = context.part(Jobs)
+    occurrences = context.part(Occurrences)
+    limits = context.part(SharedLimits)
+    budgets = context.part(Budgets)
+    switches = context.part(Switches)
 
     def is_idle(job: Job) -> bool:
         return (job.tenant, job.name) not in occurrences.open

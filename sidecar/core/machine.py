@@ -109,11 +109,15 @@ class Machine(Reads):
         wiring = context.part(Wiring)
         parts = wiring.parts
         self._bind(context)
-        self._wiring, self._parts, self._ends = wiring, parts, context.part(RunEnds)
+        self._wiring = wiring
+        self._parts = parts
+        self._ends = context.part(RunEnds)
         # The result of ``next_deadline_ms`` is cached until the next apply, because the leader polls it often.
         self._deadline_is_known = False
-        self._expiring_parts, self._timed_parts = _having("remove_expired", parts), _having("next_deadline_ms", parts)
-        self._before_request, self._after_request = _having("before_request", parts), _having("after_request", parts)
+        self._expiring_parts = _having("remove_expired", parts)
+        self._timed_parts = _having("next_deadline_ms", parts)
+        self._before_request = _having("before_request", parts)
+        self._after_request = _having("after_request", parts)
         self._auditors = _having("on_authored", parts)
         self._handlers: dict[type[Any], Callable[[Any], Result]] = {
             Tick: lambda command: self._done_result(),
@@ -181,7 +185,8 @@ class Machine(Reads):
         The module docstring lists the steps.
         """
         context = self._context
-        before, self._deadline_is_known = context.stamp, False
+        before = context.stamp
+        self._deadline_is_known = False
         if stamp is not before:
             context.move_to(stamp)
         for part in self._before_request:
@@ -281,14 +286,16 @@ class Machine(Reads):
 
         Call this before any node uses the state.
         """
-        self._restoration.mark, self._restoration.cluster_identity = mark, ""
+        self._restoration.mark = mark
+        self._restoration.cluster_identity = ""
 
     def is_marked_restored(self) -> bool:
         """Return True if the state was restored from a backup, and no entry has been applied to it since."""
         return bool(self._restoration.mark.actor)
 
     def _start_restored_cluster(self, wall_ms: int) -> None:
-        mark, self._restoration.mark = self._restoration.mark, Restored()
+        mark = self._restoration.mark
+        self._restoration.mark = Restored()
         self._context.jump(next_safe_value(self._context.revision, wall_ms))
         last_token = mark.first_token - 1 if mark.first_token else next_safe_value(self.last_token, wall_ms)
         self._leases.last_token = max(self.last_token, last_token)
@@ -307,7 +314,8 @@ class Machine(Reads):
         for row in sessions:
             self._wiring.end_session(row, Kind.SESSION_EXPIRED)
         if not legacy:
-            self._restoration.wall_ms, self._restoration.cluster_ms = wall_ms, self._context.now_ms
+            self._restoration.wall_ms = wall_ms
+            self._restoration.cluster_ms = self._context.now_ms
         if self._jobs.table and (legacy or self._switches.make_way_for_restore()):
             self._set_switch(SetSwitch(mode=SwitchMode.PAUSE, tenant="", job="", actor=mark.actor, reason=mark.reason))
 
@@ -321,7 +329,8 @@ class Machine(Reads):
         if self._restoration.mark.actor:
             return self._context.now_ms
         if not self._deadline_is_known:
-            self._deadline_ms, self._deadline_is_known = self._first_deadline_ms(), True
+            self._deadline_ms = self._first_deadline_ms()
+            self._deadline_is_known = True
         return self._deadline_ms
 
     def _first_deadline_ms(self) -> int | None:
@@ -342,7 +351,8 @@ class Machine(Reads):
         return self._done_result()
 
     def _set_level(self, command: SetLevel) -> Done:
-        context, before = self._context, self._context.level
+        context = self._context
+        before = self._context.level
         if command.level > before:
             context.feature = FeatureLevel(
                 level=command.level,
@@ -398,7 +408,8 @@ class Machine(Reads):
         """Delete the self-removing jobs that will never be due again, once their last history row has been removed."""
         if not self._occurrences.without_history:
             return
-        gone, self._occurrences.without_history = self._occurrences.without_history, {}
+        gone = self._occurrences.without_history
+        self._occurrences.without_history = {}
         for key in gone:
             job = self._jobs.table.get(key)
             if job is not None and job.is_over and key not in self._occurrences.by_job:
@@ -408,7 +419,8 @@ class Machine(Reads):
         """Pause the jobs that have reached ``pause_after_failures``."""
         if not self._occurrences.failing:
             return
-        failing, self._occurrences.failing = self._occurrences.failing, {}
+        failing = self._occurrences.failing
+        self._occurrences.failing = {}
         for (tenant, name), error in failing.items():
             job = self._jobs.table.get((tenant, name))
             if job is None or self._switches.of_scope(tenant, name) is not None:

@@ -58,19 +58,32 @@ class Reads:
     def _bind(self, context: Context) -> None:
         """Point all queries at the parts of ``context``."""
         self._context = context
-        self._sessions, self._switches = context.part(Sessions), context.part(Switches)
-        self._leases, self._records = context.part(Leases), context.part(Records)
-        self._jobs, self._occurrences, self._runs = context.part(Jobs), context.part(Occurrences), context.part(Runs)
-        self._start_rate, self._tenants = context.part(StartRate), context.part(Tenants)
-        self._tokens, self._audit = context.part(Tokens), context.part(Audit)
-        self._definitions, self._restoration = context.part(Definitions), context.part(Restoration)
-        self._shared_limits, self._requests = context.part(SharedLimits), context.part(Requests)
-        self._approvals, self._starts = context.part(Approvals), context.part(RunStarts)
+        self._sessions = context.part(Sessions)
+        self._switches = context.part(Switches)
+        self._leases = context.part(Leases)
+        self._records = context.part(Records)
+        self._jobs = context.part(Jobs)
+        self._occurrences = context.part(Occurrences)
+        self._runs = context.part(Runs)
+        self._start_rate = context.part(StartRate)
+        self._tenants = context.part(Tenants)
+        self._tokens = context.part(Tokens)
+        self._audit = context.part(Audit)
+        self._definitions = context.part(Definitions)
+        self._restoration = context.part(Restoration)
+        self._shared_limits = context.part(SharedLimits)
+        self._requests = context.part(Requests)
+        self._approvals = context.part(Approvals)
+        self._starts = context.part(RunStarts)
         # Code outside the core may read these two parts, but must not change them.
-        self.budgets, self.spending = context.part(Budgets), context.part(Spending)
-        self.estimates, self.run_costs = context.part(Estimates), context.part(RunCosts)
-        self._notifier, self._steps = context.part(Notifications), context.part(Steps)
-        self._retries, self._workers = context.part(Retries), context.part(Workers)
+        self.budgets = context.part(Budgets)
+        self.spending = context.part(Spending)
+        self.estimates = context.part(Estimates)
+        self.run_costs = context.part(RunCosts)
+        self._notifier = context.part(Notifications)
+        self._steps = context.part(Steps)
+        self._retries = context.part(Retries)
+        self._workers = context.part(Workers)
         self._actions = context.part(Actions)
 
     # ---- the state as a whole ------------------------------------------------------------------------------------
@@ -189,7 +202,8 @@ class Reads:
 
     def count_waiting(self, tenant: str, job: str) -> tuple[int, int]:
         """Count the waiting occurrences of a job, a tenant or the fleet. Return (blocked by a switch, not blocked)."""
-        blocked = free = 0
+        blocked = 0
+        free = 0
         for key in self._occurrences.jobs_with_unfinished(tenant, job):
             retries_wait = self._switches.blocking_switch(*key, retrying=True) is not None
             for (state, parked), count in self._occurrences.by_job[key].states.items():
@@ -239,7 +253,8 @@ class Reads:
 
     def job_counts(self, tenant: str, name: str) -> tuple[int, int, int, int]:
         """Return (waiting occurrences, runs, connected workers that match the job, their free slots)."""
-        job, index = self._jobs.table.get((tenant, name)), self._occurrences.by_job.get((tenant, name))
+        job = self._jobs.table.get((tenant, name))
+        index = self._occurrences.by_job.get((tenant, name))
         running = self._runs.count_of_job(tenant, name)
         waiting = 0 if index is None else len(index.unfinished) - index.running
         return (waiting, running, *((0, 0) if job is None else self._workers.capacity(job)))
@@ -561,7 +576,8 @@ class Reads:
 
     def shared_limits(self, tenant: str | None) -> list[tuple[SharedLimit, int]]:
         """Return the sorted shared limits, each with the number of runs that use it. Tenant None means all tenants."""
-        table, running = self._shared_limits.table, self._shared_limits.running
+        table = self._shared_limits.table
+        running = self._shared_limits.running
         return [(table[key], running(key)) for key in sorted(table) if tenant in (None, key[0])]
 
     def cached_result(self, tenant: str, request_id: str) -> Result | None:

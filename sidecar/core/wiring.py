@@ -103,10 +103,14 @@ class Wiring(SessionCallbacks, SwitchCallbacks, SharedLimitCallbacks, JobCallbac
             part = factory(context)
             context.add(part)
             self.parts.append(part)
-        self._sessions, self._leases = context.part(Sessions), context.part(Leases)
-        self._jobs, self._definitions = context.part(Jobs), context.part(Definitions)
-        self._occurrences, self._limit_queues = context.part(Occurrences), context.part(LimitQueues)
-        self._starts, self._ends = context.part(RunStarts), context.part(RunEnds)
+        self._sessions = context.part(Sessions)
+        self._leases = context.part(Leases)
+        self._jobs = context.part(Jobs)
+        self._definitions = context.part(Definitions)
+        self._occurrences = context.part(Occurrences)
+        self._limit_queues = context.part(LimitQueues)
+        self._starts = context.part(RunStarts)
+        self._ends = context.part(RunEnds)
         self._listeners = context.parts(JobListener)
         start_checks(context)  # fail now if it is missing
 

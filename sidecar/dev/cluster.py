@@ -25,7 +25,8 @@ CLUSTER_ID = "dev"
 ACTOR = "tenure dev"
 NODES = ("n1", "n2", "n3")
 # The agents' module and their job file, both in the examples directory.
-AGENT, JOBS = "digest_agent", "jobs.yaml"
+AGENT = "digest_agent"
+JOBS = "jobs.yaml"
 AGENT_RESTART_S = 2.0
 AGENT_RESTART_MAX_S = 15.0
 # An agent that exits within this time of starting counts as failing, which doubles the delay before its restart.
@@ -51,7 +52,9 @@ class DevCluster:
         """
         if examples and not (examples / f"{AGENT}.py").is_file():
             raise DevError(f"no {AGENT}.py in {examples}: set the examples directory with --examples")
-        self.folder, self.examples, self._settings = folder, examples and examples.absolute(), settings
+        self.folder = folder
+        self.examples = examples and examples.absolute()
+        self._settings = settings
         self.mesh = Mesh(dict(zip(NODES, free_ports(len(NODES)), strict=True)))
         self.page_ports = dict(zip(NODES, free_ports(len(NODES)), strict=True))
         self.nodes = {name: self._node(name) for name in NODES}

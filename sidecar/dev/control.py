@@ -35,7 +35,8 @@ class Controller:
     """Executes commands on the cluster. Each command returns a message for the user, or raises DevError."""
 
     def __init__(self, cluster: DevCluster, observer: Observer) -> None:
-        self._cluster, self._observer = cluster, observer
+        self._cluster = cluster
+        self._observer = observer
 
     async def kill(self, target: str) -> str:
         """Kill the target: ``leader``, ``holder``, a node (``n2`` or ``2``) or an agent (``agent-2``)."""
@@ -167,7 +168,8 @@ def describe(cluster: DevCluster, seen: Observed) -> dict[str, Any]:
 
 
 def describe_node(cluster: DevCluster, seen: Observed, name: str) -> dict[str, Any]:
-    process, status = cluster.nodes[name], seen.statuses.get(name)
+    process = cluster.nodes[name]
+    status = seen.statuses.get(name)
     node = {
         "name": name,
         "running": process.running,
@@ -221,7 +223,8 @@ class ControlServer:
     """Accepts commands on a Unix socket. The socket's directory is private, so other users cannot connect."""
 
     def __init__(self, controller: Controller, path: str) -> None:
-        self._controller, self._path = controller, path
+        self._controller = controller
+        self._path = path
         self._server: asyncio.Server | None = None
 
     async def start(self) -> None:

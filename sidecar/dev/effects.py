@@ -96,7 +96,8 @@ class EffectHistory:
         self.result = effect.result or self.result
 
     def _twice(self, effect: Effect) -> str:
-        newest, agent = self.newest, effect.agent or "an agent"
+        newest = self.newest
+        agent = effect.agent or "an agent"
         if newest is None:
             return ""
         before = newest.agent or "another"
@@ -178,7 +179,8 @@ def _compare(recorded: RecordedOutcomes, outcomes_text: str, history: EffectHist
                 "not-done", "never", f"it was to be done whatever happens, and is recorded as {outcomes_text}"
             )
         return
-    parts, agent = history.newest.parts, history.newest.agent or "an agent"
+    parts = history.newest.parts
+    agent = history.newest.agent or "an agent"
     if outcome in NOT_RUN:
         yield Violation("ran-unrecorded", "other", f"it is recorded as {outcomes_text}, and {agent} has worked on it")
     elif recorded.killed == "yes":
@@ -210,7 +212,8 @@ class Effects:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._place = self._lines = 0
+        self._place = 0
+        self._lines = 0
 
     def read_new(self) -> list[Effect]:
         """Return the effects added since the last call. Raise DevError for a malformed line."""

@@ -65,7 +65,8 @@ class Flow:
         self._open.set()
 
     def shape(self, condition: LinkConditions) -> None:
-        self.condition, self.free_at_s = condition, 0.0
+        self.condition = condition
+        self.free_at_s = 0.0
         if condition.held:
             self._open.clear()
             return
@@ -100,7 +101,8 @@ class Endpoint(asyncio.Protocol):
 
     def join(self, far: Endpoint) -> None:
         """Connect this socket with ``far`` and start forwarding in both directions."""
-        self.far, far.far = far, self
+        self.far = far
+        far.far = self
         self.deliver()
         far.deliver()
 
@@ -110,7 +112,8 @@ class Endpoint(asyncio.Protocol):
         self._transport = cast(asyncio.Transport, transport)
 
     def data_received(self, data: bytes) -> None:
-        condition, now_s = self._way.condition, self._loop.time()
+        condition = self._way.condition
+        now_s = self._loop.time()
         if condition is HEALTHY and not self._in_flight and self.far and not self._far_is_full:
             self.far.write(data)
             return
@@ -212,7 +215,8 @@ class Link:
     """The proxy that ``source`` dials to reach ``target``."""
 
     def __init__(self, source: str, target: str, target_port: int) -> None:
-        self.source, self.target = source, target
+        self.source = source
+        self.target = target
         self.ways: dict[Direction, Flow] = {(source, target): Flow(), (target, source): Flow()}
         self._target_port = target_port
         self._socket = bind()
@@ -263,7 +267,8 @@ class Link:
         try:
             for way in self.ways.values():
                 await way.passing()
-            loop, answers = asyncio.get_running_loop(), self.ways[self.target, self.source]
+            loop = asyncio.get_running_loop()
+            answers = self.ways[self.target, self.source]
             dial = loop.create_connection(lambda: Endpoint(answers), "127.0.0.1", self._target_port)
             near.join((await asyncio.wait_for(dial, DIAL_TIMEOUT_S))[1])
         except OSError:  # Includes TimeoutError.

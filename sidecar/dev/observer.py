@@ -103,7 +103,8 @@ class Observer:
         self._channels = {
             name: grpc.aio.insecure_channel(cluster.address(name), options=CHANNEL_OPTIONS) for name in NODES
         }
-        self._effects, self._checker = Effects(cluster.folder.ledger), EffectChecker()
+        self._effects = Effects(cluster.folder.ledger)
+        self._checker = EffectChecker()
         self._tasks: list[asyncio.Task[None]] = []
 
     def start(self) -> None:

@@ -13,7 +13,8 @@ import sys
 from collections import deque
 from pathlib import Path
 
-FIRST_PORT, LAST_PORT = 10_240, 32_767
+FIRST_PORT = 10_240
+LAST_PORT = 32_767
 TRIES_MAX = 200
 KEPT_MAX = 200
 # One bound socket for each port that ``free_ports`` has returned. The socket reserves the port, so that no other

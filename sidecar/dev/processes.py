@@ -15,7 +15,8 @@ from pathlib import Path
 CHILD = str(Path(__file__).with_name("child.py"))
 # An environment variable that marks a child and all its descendants, so that they can be found and killed.
 MARK = "STARTED_BY"
-ROUNDS_MAX, ROUND_S = 20, 0.01
+ROUNDS_MAX = 20
+ROUND_S = 0.01
 LOG_TAIL_BYTES = 16_384
 
 
@@ -35,8 +36,11 @@ class Process:
         self.started_at = 0.0  # Seconds, on the event loop's clock.
         # True if the process was stopped on purpose. Any other exit is a failure.
         self.killed = False
-        self._command, self._environment, self._log = list(command), dict(environment), log
-        self._on_end, self._folder = on_end, folder
+        self._command = list(command)
+        self._environment = dict(environment)
+        self._log = log
+        self._on_end = on_end
+        self._folder = folder
         self._process: asyncio.subprocess.Process | None = None
         self._reaper: asyncio.Task[None] | None = None
 
@@ -54,7 +58,8 @@ class Process:
 
     async def start(self) -> None:
         assert not self.running, f"{self.name} is running"
-        command, mark = tie_to_parent(self._command), uuid.uuid4().hex
+        command = tie_to_parent(self._command)
+        mark = uuid.uuid4().hex
         with self._log.open("ab") as log:
             self._process = await asyncio.create_subprocess_exec(
                 *command,
@@ -131,7 +136,8 @@ def tie_to_parent(command: Sequence[str]) -> list[str]:
 
 def describe_exit(process: Process) -> str:
     """Describe a process's exit in one line. Include the error from its log, unless SIGKILL ended the process."""
-    status, log = process.exit_status or 0, process.log_tail(1_000)
+    status = process.exit_status or 0
+    log = process.log_tail(1_000)
     if status == -signal.SIGKILL:
         return f"{process.name} was killed by signal 9"
     how = f"was killed by signal {-status}" if status < 0 else f"ended with status {status}"

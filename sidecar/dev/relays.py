@@ -43,7 +43,8 @@ def relay_environment(folder: StateDir, cluster_id: str, voters: Iterable[str]) 
 
 class RelayProcess(Process):
     def __init__(self, name: str, folder: StateDir, settings: Mapping[str, str]) -> None:
-        self.address, self._http_port = f"unix:{folder.socket(name)}", free_ports(1)[0]
+        self.address = f"unix:{folder.socket(name)}"
+        self._http_port = free_ports(1)[0]
         environment = {
             "TENURE_AGENT_SOCKET": str(folder.socket(name)),
             "TENURE_HTTP_LISTEN": f"127.0.0.1:{self._http_port}",

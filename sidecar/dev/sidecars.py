@@ -40,7 +40,8 @@ class Sidecar(Process):
         ``peers`` maps each node to the host:port at which this node reaches it. This node listens on its own entry.
         ``settings`` adds or overrides environment variables.
         """
-        self.data, self.address = folder.data(name), f"unix:{folder.socket(name)}"
+        self.data = folder.data(name)
+        self.address = f"unix:{folder.socket(name)}"
         self.http_port = free_ports(1)[0]
         certificates = folder.certificates
         environment = {

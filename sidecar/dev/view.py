@@ -26,11 +26,16 @@ KEYS = (
     "[b]j[/] next job  [b]t[/] trigger it  [b]u[/] pause it  [b]x[/] kill switch  [b]c[/] clear switch  [b]q[/] quit",
 )
 # Heights of panels, including title and border.
-NODES_LINES, FOOTER_LINES, PANEL_LINES_MIN = 6, 3, 3
+NODES_LINES = 6
+FOOTER_LINES = 3
+PANEL_LINES_MIN = 3
 BORDERS = 4  # the columns that a panel's border and padding take
 JOBS_MAX = 6
 # Widths in the table of jobs, in columns. The totals need TOTALS_NEED columns besides the job names.
-DUE_COLUMNS, TOTAL_COLUMNS, GAP, TOTALS_NEED = 11, 6, 2, 80
+DUE_COLUMNS = 11
+TOTAL_COLUMNS = 6
+GAP = 2
+TOTALS_NEED = 80
 AGENT_COLUMNS = 20
 COUNTS = ("twice", "never", "partial")
 LAST = {
@@ -43,7 +48,8 @@ LAST = {
 
 def screen(cluster: DevCluster, seen: Observed, size: tuple[int, int], hint: str = "") -> RenderableType:
     """Render the live view for a terminal whose ``size`` is its columns and lines."""
-    columns, height = size[0] - BORDERS, size[1]
+    columns = size[0] - BORDERS
+    height = size[1]
     facts = describe(cluster, seen)
     middle = jobs_lines(facts)
     rest = height - NODES_LINES - middle - FOOTER_LINES
@@ -133,7 +139,8 @@ def jobs(facts: dict[str, Any], columns: int) -> RenderableType:
     for heading in totals:
         table.add_column(heading, no_wrap=True, justify="right", width=TOTAL_COLUMNS)
     for name, job in zip(names, shown, strict=True):
-        succeeded, failed = job["totals"]["succeeded"], job["totals"]["failed"]
+        succeeded = job["totals"]["succeeded"]
+        failed = job["totals"]["failed"]
         numbers = (succeeded, failed, sum(job["totals"].values()) - succeeded - failed)
         table.add_row(
             Text(name, style="bold" if job["chosen"] else ""), due_in(job["next_due_ms"]), now_cell(job, now),

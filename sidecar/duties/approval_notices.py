@@ -22,7 +22,8 @@ def add_facts(machine: Machine, notification: Notification, page_url: str) -> tu
 
     Only a trusted URL gets the payload, the arguments and the changed values.
     """
-    row, job = machine.approval(notification.approval), machine.job(notification.tenant, notification.job)
+    row = machine.approval(notification.approval)
+    job = machine.job(notification.tenant, notification.job)
     if row is None or job is None:
         return notification, False
     facts = machine.approval_facts(row)

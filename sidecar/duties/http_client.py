@@ -65,7 +65,8 @@ class HttpClient:
         target = (url.path or "/") + (f"?{url.query}" if url.query else "")
         framing = [("Host", url.netloc), ("Connection", "close"), ("Content-Length", str(len(body)))]
         request = h11.Request(method="POST", target=target, headers=[*framing, *headers])
-        connection, was_sent = None, False
+        connection = None
+        was_sent = False
         step = "the proxy in HTTPS_PROXY: " if proxy else ""
         try:
             async with asyncio.timeout(RESPONSE_TIMEOUT_S):
@@ -98,7 +99,9 @@ class HttpClient:
 
 class _Connection:
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._reader, self._writer, self._tcp = reader, writer, writer.transport
+        self._reader = reader
+        self._writer = writer
+        self._tcp = writer.transport
         self._http = h11.Connection(h11.CLIENT)
 
     async def start_tls(self, url: SplitResult) -> None:

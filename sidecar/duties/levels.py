@@ -80,8 +80,12 @@ class Levels:
         If the cluster has no name or no identity when this node leads it, it gets ``cluster`` or ``identity``. The
         caller chooses both at random.
         """
-        self._proposer, self._node, self._clock, self._after_ms = proposer, node, clock, after_ms
-        self._cluster, self._identity = cluster, identity
+        self._proposer = proposer
+        self._node = node
+        self._clock = clock
+        self._after_ms = after_ms
+        self._cluster = cluster
+        self._identity = identity
         self._machine = proposer.machine
         self._bootstrapping = False
         self._proposed = False
@@ -139,7 +143,8 @@ class Levels:
 
     def upgrade(self) -> Upgrade | None:
         """Return the upgrade in progress, or None if no voter supports a higher level than the cluster's."""
-        voters, present = self._node.status(), self._machine.level
+        voters = self._node.status()
+        present = self._machine.level
         latest = max(voters.versions.values(), key=lambda voter: voter.level)
         if latest.level <= present:
             return None

@@ -35,13 +35,16 @@ class Node(Protocol):
 
 class LostMajority:
     def __init__(self, node_id: str, node: Node, reports: Mapping[str, PeerReport]) -> None:
-        self._node_id, self._node, self._reports = node_id, node, reports
+        self._node_id = node_id
+        self._node = node
+        self._reports = reports
         self._suspects: dict[str, PeerReport | None] = {}  # each suspect's report at the first suspicion
         self._lost: tuple[str, ...] = ()
 
     def diagnose(self) -> tuple[str, ...]:
         """Return the voters that have lost their data if no majority remains. Call this for each health report."""
-        suspects, own = self._find_suspects(), self._node_id
+        suspects = self._find_suspects()
+        own = self._node_id
         self._suspects = {name: self._suspects.get(name, self._reports.get(name)) for name in suspects}
         confirmed = [name for name in suspects if name == own or self._reports[name] is not self._suspects[name]]
         self._lost = self._if_blocking(confirmed)
@@ -63,7 +66,8 @@ class LostMajority:
         return {peer: report.vitals for peer, report in self._reports.items() if self._node.is_connected(peer)}
 
     def _find_suspects(self) -> tuple[str, ...]:
-        node, peers = self._node, self._connected_peers()
+        node = self._node
+        peers = self._connected_peers()
         roster = node.latest_roster()
         if not node.has_had_leader() or any(not v.not_ready or v.roster_index > roster.index for v in peers.values()):
             return ()

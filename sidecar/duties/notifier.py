@@ -88,9 +88,13 @@ class Notifier:
     def __init__(
         self, proposer: Proposer, node: NotifierNode, clock: Clock, send: Send, page_url: str = "", cluster: str = ""
     ) -> None:
-        self._proposer, self._node, self._clock, self._send = proposer, node, clock, send
+        self._proposer = proposer
+        self._node = node
+        self._clock = clock
+        self._send = send
         self._machine = proposer.machine
-        self._page_url, self._cluster = page_url, cluster
+        self._page_url = page_url
+        self._cluster = cluster
         # Adds the advice to the rows of a message. The server sets it, because stories are read in a higher layer.
         self.diagnose: Callable[[Sequence[Notification]], Sequence[Notification]] = lambda rows: rows
         self._tenants: defaultdict[str, _TenantDeliveries] = defaultdict(_TenantDeliveries)
@@ -133,11 +137,13 @@ class Notifier:
         now_s = self._clock.monotonic_s()
         self._wake_s = math.inf
         self._schedule(now_s + POLL_S)
-        changed, self._changed = self._changed, {}
+        changed = self._changed
+        self._changed = {}
         if not self._node.is_current_leader() or self._machine.level < ReportLate.LEVEL:
             # Another leader may send meanwhile, so the plans are void.
             for each in self._tenants.values():
-                each.plan, each.plan_s = {}, -math.inf
+                each.plan = {}
+                each.plan_s = -math.inf
             self._full_poll_s = -math.inf
             return
         # The timer rounds a regular poll to its beat, so that poll can come up to half a period early.
@@ -171,7 +177,8 @@ class Notifier:
 
     def _deliver(self, name: str, now_s: float) -> None:
         """Start a tenant's next messages, oldest first, until its slots are full."""
-        tenant, rows = self._tenants[name], self._machine.outboxes.get(name, {})
+        tenant = self._tenants[name]
+        rows = self._machine.outboxes.get(name, {})
         if now_s >= tenant.plan_s:
             tenant.plan_s = now_s + len(rows) * PLAN_PAUSE_S
             quota = self._machine.notifications_quota(name)
@@ -227,7 +234,8 @@ class Notifier:
     def _record(
         self, tenant: _TenantDeliveries, batch: Batch, attempt: Attempt, done: Callable[[Outcome], None]
     ) -> None:
-        rows, now_ms = batch.rows, self._proposer.cluster_now_ms()
+        rows = batch.rows
+        now_ms = self._proposer.cluster_now_ms()
         trouble = attempt.error.encode()[:ERROR_BYTES_MAX].decode(errors="ignore")
         if attempt.retry_after_ms:
             self._keep_quiet(rows[0].target, now_ms + attempt.retry_after_ms)
@@ -334,7 +342,8 @@ class Notifier:
 
     def _check_late_jobs(self, now_s: float) -> None:
         if now_s >= self._list_s:
-            self._list_s, self._expected = now_s + LATE_LIST_S, {}
+            self._list_s = now_s + LATE_LIST_S
+            self._expected = {}
             for tenant, name in self._machine.expected_jobs():
                 self._expected.setdefault(tenant, []).append(name)
             self._unchecked = {tenant: self._unchecked.get(tenant, []) for tenant in self._expected}
@@ -343,7 +352,8 @@ class Notifier:
         for done, tenant in enumerate(sorted(self._expected, key=lambda each: len(self._expected[each]))):
             names = self._unchecked[tenant] or self._expected[tenant]
             count = min(len(names), max(1, left // (len(self._expected) - done)))
-            self._unchecked[tenant], left = names[count:], left - count
+            self._unchecked[tenant] = names[count:]
+            left = left - count
             for name in names[:count]:
                 self._check_late(tenant, name)
 

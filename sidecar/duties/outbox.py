@@ -27,7 +27,9 @@ from sidecar.core.extensions.notifications.receivers import CHATS, PAGERS, Recei
 PATIENCE_MS = 300_000
 REJECTION_FRESH_MS = 2_000
 GATHER_MS = 1_000
-GAP_MIN_MS, GAP_MAX_MS, GAP_FACTOR = 3_000, 60_000, 3
+GAP_MIN_MS = 3_000
+GAP_MAX_MS = 60_000
+GAP_FACTOR = 3
 REMIND_MS = 1_800_000
 GROUP_MAX = 1_000
 
@@ -193,7 +195,8 @@ def _order_across_targets(
         if not row.job or row.approval or receivers[row.target] in PAGERS:
             free.append(row)
             continue
-        lane, lanes = (row.job, row.target), earlier.setdefault(row.job, {})
+        lane = (row.job, row.target)
+        lanes = earlier.setdefault(row.job, {})
         ahead = [rows for (target, ends), rows in lanes.items() if target != row.target and ends != row.is_ending]
         if lane in waiting or not all(_is_stuck(rows[0], failing, now_ms) for rows in ahead):
             waiting.add(lane)

@@ -37,7 +37,9 @@ class Presence:
     """Records unreachable nodes while this node is the leader. All methods are called from the node's thread."""
 
     def __init__(self, proposer: Proposer, node: PresenceNode, clock: Clock) -> None:
-        self._proposer, self._node, self._clock = proposer, node, clock
+        self._proposer = proposer
+        self._node = node
+        self._clock = clock
         self._leads_since_s: float | None = None
         self._proposed = False
         self._member_s: dict[str, float] = {}  # when each peer was last seen to be a member

@@ -45,12 +45,14 @@ from sidecar.scheduling.zones import tzdata_version
 log = logging.getLogger("tenure.scheduling")
 
 # Maximum number of jobs, and of occurrences, in one proposal.
-JOBS_MAX, DUE_TIMES_MAX = 200, 1_000
+JOBS_MAX = 200
+DUE_TIMES_MAX = 1_000
 # A tenant with at most this many due jobs is scheduled before tenants with more.
 FEW_JOBS = 8
 # For TURNS_S after that, the other tenants' proposals are this small and follow one another. Applying a full proposal
 # takes tens of milliseconds, in which the runs that have just started could not report anything.
-TURN_JOBS, TURNS_S = 4, 0.1
+TURN_JOBS = 4
+TURNS_S = 0.1
 # The least time between two such periods, so that small tenants cannot slow down a large one for long.
 TURNS_PAUSE_S = 0.5
 PROPOSE_TIMEOUT_MS = 5_000
@@ -90,7 +92,9 @@ class Scheduler:
     def __init__(
         self, proposer: Proposer, node: SchedulerNode, clock: Clock, settings: SchedulerSettings | None = None
     ) -> None:
-        self._proposer, self._node, self._clock = proposer, node, clock
+        self._proposer = proposer
+        self._node = node
+        self._clock = clock
         self._machine = proposer.machine
         self._settings = settings or SchedulerSettings()
         # Returns the number of voters. The default uses the settings, and is replaced where membership can change.
@@ -136,7 +140,8 @@ class Scheduler:
         Jobs that the scheduler has set aside (rule 4) do not count. They cause a warning instead, because one bad job
         should not make the leader unready.
         """
-        wall_ms, due_ms = self._clock.wall_ms(), self._machine.next_due_wall_ms()
+        wall_ms = self._clock.wall_ms()
+        due_ms = self._machine.next_due_wall_ms()
         if due_ms is None or due_ms >= wall_ms or not self._node.is_leader():
             return 0
         if self._refused:
@@ -149,10 +154,13 @@ class Scheduler:
 
     def poll(self) -> None:
         """Propose the occurrences that are due. This is safe to call at any time, even on a follower."""
-        now_s, wall_ms = self._clock.monotonic_s(), self._clock.wall_ms()
+        now_s = self._clock.monotonic_s()
+        wall_ms = self._clock.wall_ms()
         self._watch_clock(now_s, wall_ms)
         if not self._node.is_leader():
-            self._unconfirmed_since_s, self._tzdata_proposed, self.held_reason = None, False, ""
+            self._unconfirmed_since_s = None
+            self._tzdata_proposed = False
+            self.held_reason = ""
             self._in_flight.clear()
             self._refused.clear()
             self._schedule(round_to_beat(now_s + POLL_S, POLL_S))

@@ -12,7 +12,8 @@ from sidecar.consensus.ports import Clock
 log = logging.getLogger("tenure.duties")
 
 RETRY_S = 0.5
-LEADER_BEAT_S, FOLLOWER_BEAT_S = 0.25, 1.0
+LEADER_BEAT_S = 0.25
+FOLLOWER_BEAT_S = 1.0
 
 
 def round_to_beat(when_s: float, beat_s: float) -> float:
@@ -33,7 +34,8 @@ class Duty(Protocol):
 
 class DutyTimer:
     def __init__(self, duty: Duty, clock: Clock) -> None:
-        self._duty, self._clock = duty, clock
+        self._duty = duty
+        self._clock = clock
         self._timer: asyncio.TimerHandle | None = None
         self._stopped = False
 

@@ -19,7 +19,8 @@ from sidecar.consensus.ports import Clock
 REPORT_S = 2.0
 NOTES_MAX = 50
 # Maximum length of each text in a report, and maximum number of warnings. They keep a report within one message.
-TEXT_MAX, WARNINGS_MAX = 300, 10
+TEXT_MAX = 300
+WARNINGS_MAX = 10
 
 
 class Vitals(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
@@ -76,7 +77,8 @@ class VitalsNode(Protocol):
 
 class VitalsDuty:
     def __init__(self, node: VitalsNode, clock: Clock) -> None:
-        self._node, self._clock = node, clock
+        self._node = node
+        self._clock = clock
         node.on_broadcast = self._receive
         # The latest report from each peer.
         self.reports: dict[str, PeerReport] = {}

@@ -54,7 +54,8 @@ class Attempt:
 
 
 def interpret(response: Response, now_wall_ms: int) -> Attempt:
-    status, text = response.status, response.body.decode(errors="replace").strip()
+    status = response.status
+    text = response.body.decode(errors="replace").strip()
     if 200 <= status < 300:
         if not (failure := _TEAMS_FAILURE.match(text)):
             return Attempt()

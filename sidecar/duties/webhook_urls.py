@@ -31,7 +31,8 @@ def check_allowed(target: str, allowed: Sequence[str]) -> str:
 
 def covers(prefix: str, target: str) -> bool:
     """Return whether a URL has the scheme, host and port of ``prefix``, and is at or below its path."""
-    entry, wanted = _split_url(prefix), _split_url(target)
+    entry = _split_url(prefix)
+    wanted = _split_url(target)
     same = (entry.scheme, entry.hostname, port_of(entry)) == (wanted.scheme, wanted.hostname, port_of(wanted))
     return same and f"{wanted.path}/".startswith(f"{entry.path.rstrip('/')}/")
 

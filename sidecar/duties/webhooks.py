@@ -48,7 +48,10 @@ class Webhooks:
     def __init__(
         self, allowed: Sequence[str], key_file: Path | None, clock: Clock, environment: Mapping[str, str] = os.environ
     ) -> None:
-        self._allowed, self._key_file, self._clock, self._environment = allowed, key_file, clock, environment
+        self._allowed = allowed
+        self._key_file = key_file
+        self._clock = clock
+        self._environment = environment
         self._tasks: set[asyncio.Task[Attempt]] = set()
         self._client = HttpClient()
 
@@ -89,7 +92,8 @@ class Webhooks:
             return Attempt(f"not sent: {why_not}")
         url = urlsplit(message.url)
         try:
-            headers, proxy = self._headers(message), find_proxy(url, self._environment)
+            headers = self._headers(message)
+            proxy = find_proxy(url, self._environment)
         except ValueError as error:
             return Attempt(f"not sent: {error}")
         try:

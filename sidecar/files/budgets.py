@@ -66,7 +66,8 @@ def _read_budget(item: Mapping, tenant: str, report: Report) -> budget_pb2.Budge
     from sidecar.services.translate.budget_specs import budget_message, budget_of
 
     lines: dict[str, int] = {}
-    budget, fields = budget_pb2.Budget(tenant=tenant, source=report.file), Fields(report, lines)
+    budget = budget_pb2.Budget(tenant=tenant, source=report.file)
+    fields = Fields(report, lines)
     before = len(report.problems)
     for key, entry in item.entries.items():
         try:

@@ -14,7 +14,9 @@ from sidecar.services.translate.job_specs import schedule_of
 if TYPE_CHECKING:
     from tenure.v1 import job_pb2
 
-CROWD_MIN, MINUTE_MS, DUE_TIMES_SEEN = 10, 60_000, 24
+CROWD_MIN = 10
+MINUTE_MS = 60_000
+DUE_TIMES_SEEN = 24
 
 
 def warning(jobs: Iterable[job_pb2.JobDefinition], wall_ms: int) -> str:

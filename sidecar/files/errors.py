@@ -8,4 +8,5 @@ class FileError(Exception):
 
     def __init__(self, message: str, *, reason: str = "USAGE", todo: str = "") -> None:
         super().__init__(message)
-        self.reason, self.todo = reason, todo
+        self.reason = reason
+        self.todo = todo

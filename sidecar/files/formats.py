@@ -43,7 +43,8 @@ def documents(content: bytes, file: str = "") -> tuple[list[Node], list[YamlErro
 
 def json_error(content: bytes, file: str) -> YamlError | None:
     """Return the first syntax error of a text file that is meant to be JSON, judging by its name and its start."""
-    text, suffix = yaml_nodes.decode(content), file.lower().rpartition(".")[2]
+    text = yaml_nodes.decode(content)
+    suffix = file.lower().rpartition(".")[2]
     if suffix == "json" or (suffix not in ("yaml", "yml") and _QUOTED_KEY.match(text)):
         try:
             json_nodes.parse(text)

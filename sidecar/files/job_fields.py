@@ -121,7 +121,9 @@ class Fields:
     """Reads YAML values into messages, and records each field's line number in ``lines`` under the field's path."""
 
     def __init__(self, report: Report, lines: dict[str, int], zone: str | None = None) -> None:
-        self._report, self._lines, self._zone = report, lines, zone
+        self._report = report
+        self._lines = lines
+        self._zone = zone
 
     def fill(
         self, message: Message, entries: Mapping[str, Entry], path: str, where: str, elsewhere: Mapping[str, str]

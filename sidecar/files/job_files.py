@@ -42,7 +42,9 @@ if TYPE_CHECKING:
 STDIN = "-"
 PAYLOAD_BYTES_MAX = 65_536
 # The sidecar's limits on jobs and bytes per call, and the overhead of one message, including the request id.
-PART_JOBS_MAX, PART_BYTES_MAX, FRAME_BYTES = 1_000, 900_000, 64
+PART_JOBS_MAX = 1_000
+PART_BYTES_MAX = 900_000
+FRAME_BYTES = 64
 PROBLEMS_SHOWN_MAX = 50
 PAYLOADS = ("payload", "payload_json", "payload_file", "payload_base64")
 OWN_KEYS = ("tenant", "name", "expected_revision")
@@ -267,7 +269,8 @@ class Reader:
             self._report.add(job.line, "this job has no name; it is required")
         tenant, slash, name = job.definition.name.partition("/")
         if slash:
-            job.definition.tenant, job.definition.name = tenant, name
+            job.definition.tenant = tenant
+            job.definition.name = name
 
     def _labels(self, job: Located, entry: Entry) -> None:
         if not isinstance(entry.value, Mapping):
@@ -348,7 +351,8 @@ class Reader:
             self._fill_schedule(job, beside, {})
 
     def _shorthand(self, job: Located, entry: Entry) -> None:
-        fields, schedule = Fields(self._report, job.lines), job.definition.spec.schedule
+        fields = Fields(self._report, job.lines)
+        schedule = job.definition.spec.schedule
         text = fields.plain(entry, "schedule", "a cron expression, 'every 10m', 'manual' or a mapping")
         if text is None:
             return

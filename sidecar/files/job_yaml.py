@@ -20,7 +20,8 @@ if TYPE_CHECKING:
     from tenure.v1 import budget_pb2, job_pb2, limit_pb2
 
 # Defaults of buffer_max and concurrent_max. They are omitted unless the job's overlap policy uses them.
-BUFFER_DEFAULT, CONCURRENT_DEFAULT = 100, 1
+BUFFER_DEFAULT = 100
+CONCURRENT_DEFAULT = 1
 
 # YAML treats these characters as line breaks, so they must be escaped.
 LINE_ENDS = frozenset("\r\x85\u2028\u2029")

@@ -28,7 +28,8 @@ def parse(text: str) -> tuple[list[Node], list[YamlError]]:
 
     The text may contain several documents in a row, as jq prints them. Raise JsonSyntaxError if the text is not JSON.
     """
-    parser, found = _Parser(text), []
+    parser = _Parser(text)
+    found = []
     try:
         while parser.peek():
             found.append(parser.value(0))
@@ -42,13 +43,17 @@ def parse(text: str) -> tuple[list[Node], list[YamlError]]:
 class _Parser:
     def __init__(self, text: str) -> None:
         self.problems: list[YamlError] = []
-        self._text, self._at, self._line, self._nodes = text, 0, 1, 0
+        self._text = text
+        self._at = 0
+        self._line = 1
+        self._nodes = 0
 
     def peek(self) -> str:
         """Skip white space, and return the next character, or "" at the end."""
         space = _SPACE.match(self._text, self._at)
         assert space is not None
-        self._at, self._line = space.end(), self._line + space[0].count("\n")
+        self._at = space.end()
+        self._line = self._line + space[0].count("\n")
         return self._text[self._at : self._at + 1]
 
     def value(self, depth: int) -> Node:

@@ -11,7 +11,8 @@ UNIT_WORDS = {
     "hr": "h", "hrs": "h", "hour": "h", "hours": "h", "day": "d", "days": "d",
 }  # fmt: skip
 DAY_MS = UNITS_MS["d"]
-SECONDS_DIGITS, MILLIS_DIGITS = 10, 13
+SECONDS_DIGITS = 10
+MILLIS_DIGITS = 13
 # The latest time that the API supports, which is also the longest duration.
 MS_MAX = 253_370_764_799_999
 DURATION_FORM = "a number with its unit: ms, s, m, h or d, as in 90s, 10m, 1h30m or 1d; or a number of seconds"
@@ -40,7 +41,8 @@ class SkippedTimeError(ValueError):
 
     def __init__(self, text: str, from_ms: int, until_ms: int) -> None:
         super().__init__(text)
-        self.from_ms, self.until_ms = from_ms, until_ms
+        self.from_ms = from_ms
+        self.until_ms = until_ms
 
 
 class TimeFormError(ValueError):
@@ -124,7 +126,8 @@ def _check_range(ms: int, text: str) -> int:
 def _offset_ms(offset: str) -> int:
     if offset in "Zz":
         return 0
-    hours, minutes = int(offset[1:3]), int(offset[3:].lstrip(":") or 0)
+    hours = int(offset[1:3])
+    minutes = int(offset[3:].lstrip(":") or 0)
     if hours > 23 or minutes > 59:
         raise ValueError(f"{offset!r} is not an offset, as in +02:00")
     return (hours * 60 + minutes) * (-60_000 if offset[0] == "-" else 60_000)
@@ -138,7 +141,8 @@ def _local_to_utc(local_ms: int, name: str, text: str) -> int:
     from sidecar.scheduling.zones import zone
 
     found = zone(name)
-    old, new = found.offset_ms(local_ms - DAY_MS), found.offset_ms(local_ms + DAY_MS)
+    old = found.offset_ms(local_ms - DAY_MS)
+    new = found.offset_ms(local_ms + DAY_MS)
     fitting = sorted(local_ms - offset for offset in {old, new} if found.offset_ms(local_ms - offset) == offset)
     if not fitting:
         message = f"{text!r} does not exist in {name}: a clock change skips it"

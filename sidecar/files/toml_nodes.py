@@ -40,7 +40,8 @@ def parse(text: str) -> tuple[list[Node], list[YamlError]]:
     except ValueError as error:  # a syntax error, or an integer with thousands of digits
         at = _POSITION.search(str(error))
         line, column = (int(at[1]), f" in {at[2]}") if at and at[1] else (text.rstrip().count("\n") + 1, "")
-        problem, cause = _POSITION.sub("", str(error)), decoding.guess_toml_cause(text, error)
+        problem = _POSITION.sub("", str(error))
+        cause = decoding.guess_toml_cause(text, error)
         return [], [YamlError(line, f"not TOML: {problem[:1].lower()}{problem[1:]}{column}{cause}")]
 
 
@@ -59,7 +60,9 @@ def _tokens(text: str) -> Iterator[tuple[str, int]]:
 
 def _check_size(text: str) -> None:
     """Enforce the limits before ``tomllib`` runs, because it has none of its own."""
-    nodes = depth = dots = 0
+    nodes = 0
+    depth = 0
+    dots = 0
     for token, line in _tokens(text):
         nodes += token not in ("]", "}", "=", ",", ".", "\n")
         depth += (token in ("[", "{")) - (token in ("]", "}"))
@@ -75,7 +78,8 @@ class _Locator:
 
     def __init__(self, text: str) -> None:
         self._tokens = _tokens(text)
-        self._token, self._line = "\n", 1
+        self._token = "\n"
+        self._line = 1
         self._lines: dict[KeyPath, int] = {}
         self._lengths: Counter[KeyPath] = Counter()  # the length of each array of tables
 
@@ -120,7 +124,8 @@ class _Locator:
 
     def _value(self, path: KeyPath) -> None:
         self._lines.setdefault(path, self._line)
-        opening, position = self._token, 0
+        opening = self._token
+        position = 0
         if opening not in ("[", "{"):
             while self._token not in (",", "]", "}", "\n", ""):
                 self._advance()

@@ -119,7 +119,8 @@ class _Composer:
         yaml = self._yaml
         for event in yaml.parse(text, Loader=getattr(yaml, "CSafeLoader", yaml.SafeLoader)):
             if isinstance(event, yaml.DocumentStartEvent):
-                self._anchors, self._root = {}, None
+                self._anchors = {}
+                self._root = None
             elif isinstance(event, yaml.DocumentEndEvent):
                 if self._root is not None and not _is_empty(self._root):
                     yield self._root
@@ -132,7 +133,8 @@ class _Composer:
                 self._complete(node, anchor)
 
     def _node(self, event: Any) -> None:
-        yaml, line = self._yaml, event.start_mark.line + 1
+        yaml = self._yaml
+        line = event.start_mark.line + 1
         self._nodes += 1
         if self._nodes > NODES_MAX:
             raise YamlError(line, f"the file has more than {NODES_MAX} keys and values; split it")
@@ -231,7 +233,8 @@ def value(node: Node) -> Any:
 
 def _parse_scalar(node: Text) -> Any:
     """Interpret an unquoted scalar by the YAML 1.2 core schema, in which ``no`` is text."""
-    text, folded = node.text, node.text.lower()
+    text = node.text
+    folded = node.text.lower()
     if folded in ("", "~", "null"):
         return None
     if folded in ("true", "false"):

@@ -31,7 +31,8 @@ _PROGRAMS = """
     sendmail certbot acme.sh logrotate savelog updatedb fstrim ntpdate hwclock sync man apt apt-get yum dnf snap
     freshclam clamscan tmpwatch tmpreaper convert ffmpeg wall notify-send screen tmux crontab kill pkill killall
 """
-ACCOUNTS, PROGRAMS = frozenset(_ACCOUNTS.split()), frozenset(_PROGRAMS.split())
+ACCOUNTS = frozenset(_ACCOUNTS.split())
+PROGRAMS = frozenset(_PROGRAMS.split())
 # The start of a path, or of a shell variable that may expand to one.
 _PATH = re.compile(r"""["']?(?:~?/|\.{1,2}/|\$)""")
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]*\$?")

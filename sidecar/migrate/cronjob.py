@@ -21,10 +21,17 @@ UNLIKE_KUBERNETES = (
     "a run is a process that a worker starts, not a pod: the worker must provide the image's files, user and limits",
 )
 # The defaults of Kubernetes.
-BACKOFF_LIMIT, BACKOFF_FIRST_MS, BACKOFF_MAX_MS, GRACE_S = 6, 10_000, 360_000, 30
+BACKOFF_LIMIT = 6
+BACKOFF_FIRST_MS = 10_000
+BACKOFF_MAX_MS = 360_000
+GRACE_S = 30
 CONCURRENT_MAX = 10
-LABELS_MAX, LABEL_BYTES_MAX = 16, 128
-DEADLINE_MAX_S, GRACE_MAX_S, TIMEOUT_MAX_S, ATTEMPTS_MAX = 31 * 86_400, 600, 7 * 86_400, 100
+LABELS_MAX = 16
+LABEL_BYTES_MAX = 128
+DEADLINE_MAX_S = 31 * 86_400
+GRACE_MAX_S = 600
+TIMEOUT_MAX_S = 7 * 86_400
+ATTEMPTS_MAX = 100
 _ZONE = re.compile(r"(?:CRON_)?TZ=(\S+)\s+(.*)", re.DOTALL)
 _EVERY = re.compile(r"@every\s+((?:\d+(?:h|m|s))+)")
 
@@ -47,7 +54,8 @@ OF_METADATA = OF_TEMPLATE | {"labels", "uid", "resourceVersion", "generation", "
 # The spellings of false in YAML 1.1, which is the version that Kubernetes reads.
 FALSE = {"false", "no", "off", "n"}
 # The first and last value of day-of-month and day-of-week.
-DAYS, WEEKDAYS = ("1", "31"), ("0", "6")
+DAYS = ("1", "31")
+WEEKDAYS = ("0", "6")
 HELM = "if it is a template, render it first: helm template CHART | tenure job import cronjob - ..."
 
 
@@ -69,7 +77,8 @@ def read(
             metadata = as_mapping(each.get("metadata"))
             name = "/".join(str(metadata[key]) for key in ("namespace", "name") if metadata.get(key))
             job = convert_cronjob(each, f"{file}: {name or 'a CronJob without a name'}", tenant, zone, report)
-            job.definition.spec.owner, job.definition.spec.runbook_url = owner, runbook_url
+            job.definition.spec.owner = owner
+            job.definition.spec.runbook_url = runbook_url
             found.append(job)
     if found:
         report.differ(*UNLIKE_KUBERNETES)
@@ -104,7 +113,8 @@ def as_sequence(value: Any) -> list[Any]:
 def convert_cronjob(value: Mapping[str, Any], place: str, tenant: str, zone: str, report: Report) -> Imported:
     from tenure.v1 import job_pb2
 
-    metadata, spec = as_mapping(value.get("metadata")), as_mapping(value.get("spec"))
+    metadata = as_mapping(value.get("metadata"))
+    spec = as_mapping(value.get("spec"))
     definition = job_pb2.JobDefinition(tenant=tenant, name=valid_name(str(metadata.get("name") or "cronjob")))
     job = Imported(definition, place, [f"from {place}"])
     of_job = as_mapping(spec.get("jobTemplate"))
@@ -156,7 +166,8 @@ def import_schedule(target: job_pb2.Schedule, spec: Mapping[str, Any], zone: str
     text = str(spec.get("schedule") or "").strip()
     inside = _ZONE.fullmatch(text)
     if inside is not None:
-        zone, text = inside[1], inside[2]
+        zone = inside[1]
+        text = inside[2]
     target.zone = str(spec.get("timeZone") or zone)
     if not target.zone:
         report.note(place, "it has no timeZone: Kubernetes used its controller's zone, usually UTC; this job uses UTC")
@@ -204,10 +215,12 @@ def normalize_day_field(field: str, first: str, last: str) -> str:
 def import_policies(job: Imported, spec: Mapping[str, Any], report: Report) -> None:
     from tenure.v1 import job_pb2
 
-    target, place = job.definition.spec, job.place
+    target = job.definition.spec
+    place = job.place
     concurrency = str(spec.get("concurrencyPolicy") or "Allow")
     if concurrency == "Allow":
-        target.overlap_policy, target.concurrent_max = job_pb2.OVERLAP_POLICY_ALLOW, CONCURRENT_MAX
+        target.overlap_policy = job_pb2.OVERLAP_POLICY_ALLOW
+        target.concurrent_max = CONCURRENT_MAX
         report.note(
             place, f"concurrencyPolicy Allow: up to {CONCURRENT_MAX} at once; most jobs want overlap_policy skip"
         )
@@ -257,7 +270,8 @@ def import_attempts(
     limit = read_integer(template, "backoffLimit", place, report)
     wanted = (BACKOFF_LIMIT if limit is None else limit) + 1
     target.retry.attempts_max = clamp(wanted, 1, ATTEMPTS_MAX, "backoffLimit + 1", place, report)
-    target.retry.initial_ms, target.retry.max_ms = BACKOFF_FIRST_MS, BACKOFF_MAX_MS
+    target.retry.initial_ms = BACKOFF_FIRST_MS
+    target.retry.max_ms = BACKOFF_MAX_MS
     own = read_integer(pod, "activeDeadlineSeconds", place, report)
     whole = read_integer(template, "activeDeadlineSeconds", place, report)
     seconds = own if own is not None else whole

@@ -83,9 +83,11 @@ def read(
     """
     from tenure.v1 import job_pb2
 
-    settings, found = CrontabSettings(zone), []
+    settings = CrontabSettings(zone)
+    found = []
     for number, line in enumerate(text.split("\n"), 1):
-        stripped, place = trim_line(line), f"{file}:{number}"
+        stripped = trim_line(line)
+        place = f"{file}:{number}"
         if not stripped or stripped.startswith("#"):
             continue
         setting = _SETTING.fullmatch(stripped)
@@ -93,7 +95,8 @@ def read(
             apply_setting(settings, setting[1].strip("\"'"), unquote(setting[2].strip()), place, report)
             continue
         definition = job_pb2.JobDefinition(tenant=tenant)
-        definition.spec.owner, definition.spec.runbook_url = owner, runbook_url
+        definition.spec.owner = owner
+        definition.spec.runbook_url = runbook_url
         job = Imported(definition, place)
         if import_entry(job, stripped, settings, report, user_field=user_field):
             found.append(job)
@@ -150,7 +153,8 @@ def import_entry(
     job: Imported, line: str, settings: CrontabSettings, report: Report, *, user_field: bool | None
 ) -> bool:
     """Fill in ``job`` from a crontab line. Return False, and report why, if the line cannot be imported."""
-    place, spec = job.place, job.definition.spec
+    place = job.place
+    spec = job.definition.spec
     if line.startswith("-") and not line[1:2].isspace():
         report.note(place, "the '-' before the time kept it out of the system's log; it is ignored")
         line = line[1:]
@@ -159,7 +163,8 @@ def import_entry(
     if refusal or parts is None:
         report.lose(place, refusal or f"not understood: {line!r}")
         return False
-    when, command = parts[1], parts[2]
+    when = parts[1]
+    command = parts[2]
     if user_field:
         user, command = split_word(command)
         if not _USER.fullmatch(user) or (command.startswith("-") and not accounts.is_user(user)):
@@ -193,7 +198,8 @@ def import_entry(
         return False
     if text is not None:
         report.note(place, "input after '%': the printed worker gives it to the command; it is in the payload's stdin")
-    spec.schedule.cron, spec.schedule.zone = re.sub(r"[ \t]+", " ", when), settings.zone
+    spec.schedule.cron = re.sub(r"[ \t]+", " ", when)
+    spec.schedule.zone = settings.zone
     spec.jitter_ms = settings.jitter_ms
     set_cron_policies(spec)
     fill_payload(spec, command, text, settings)
@@ -215,7 +221,8 @@ def check_foreign_format(line: str, command: str) -> str:
         )
     extra = 0
     while command and _TIME.fullmatch(split_word(command)[0]):
-        extra, command = extra + 1, split_word(command)[1]
+        extra = extra + 1
+        command = split_word(command)[1]
     if extra and line.startswith("@"):
         return f"{line!r}: a time field appears where the command should start"
     if extra:
@@ -267,14 +274,17 @@ def derive_name(command: str) -> str:
         words = shlex.split(command, comments=False)
     except ValueError:
         words = command.split()
-    wrapper, taking = "", False
+    wrapper = ""
+    taking = False
     for word in words:
         if word == "-":  # as in 'su - user'
             continue
         if not any(c.isalnum() for c in word):  # an operator such as "&&" starts a new command
-            wrapper, taking = "", False
+            wrapper = ""
+            taking = False
             continue
-        stem, skip = PurePosixPath(word.rstrip(";")).name, taking
+        stem = PurePosixPath(word.rstrip(";")).name
+        skip = taking
         taking = False
         if skip or word.startswith("-"):
             taking = not skip and word in TAKES_VALUE.get(wrapper, ())

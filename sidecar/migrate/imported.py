@@ -73,7 +73,8 @@ def number_duplicates(found: list[Imported]) -> list[Imported]:
     taken: set[tuple[str, str]] = set()
     numbers: dict[tuple[str, str], int] = {}
     for each in found:
-        definition, base = each.definition, each.definition.name
+        definition = each.definition
+        base = each.definition.name
         number = numbers.get((definition.tenant, base), 1)
         while (definition.tenant, definition.name) in taken:
             number += 1

@@ -19,7 +19,9 @@ from sidecar.files.yaml_nodes import BYTES_MAX
 from sidecar.text import decoding
 
 FORM = "write one start on each line, as in report,2026-03-29T09:00:02Z, or a header with the columns job and started"
-PROBLEMS_SHOWN_MAX, LINE_MAX, QUOTED_MAX = 10, 1_000, 80
+PROBLEMS_SHOWN_MAX = 10
+LINE_MAX = 1_000
+QUOTED_MAX = 80
 # A header may follow a title, within this many lines.
 HEADER_LINES_MAX = 10
 SEPARATORS = "\t;|,"
@@ -30,7 +32,8 @@ TIME_HEADINGS = (
 )  # fmt: skip
 _TIME = r'\d{4}-\d\d-\d\d[^"]*|\d{10}(?:\.\d+)?|\d{13}'
 _IS_TIME = re.compile(_TIME)
-_DAY, _CLOCK = re.compile(r"\d{4}-\d\d-\d\d"), re.compile(r"\d\d?:\d\d.*")
+_DAY = re.compile(r"\d{4}-\d\d-\d\d")
+_CLOCK = re.compile(r"\d\d?:\d\d.*")
 _FRACTION_AND_OFFSET = re.compile(r"\d{1,9} ?(?:[Zz]|[+-]\d\d(?::?\d\d)?)")
 # A name may contain spaces and commas, so the time is found by its format: a date, or Unix seconds or milliseconds.
 _LINE = re.compile(rf'"?(.*[^\s,;|"])"?[\s,;|]+"?({_TIME})"?')
@@ -52,7 +55,8 @@ class _Header:
 
 def read(file: str, zone: str | None) -> dict[str, list[int]]:
     """Return the start times in milliseconds for each job name. ``zone`` applies to times without an offset."""
-    label, content = label_of(file), content_of(file)
+    label = label_of(file)
+    content = content_of(file)
     if len(content) > BYTES_MAX:
         raise FileError(f"{label} has more than {BYTES_MAX:,} bytes", todo="export fewer days or fewer jobs")
     try:
@@ -122,7 +126,8 @@ def _find_header(lines: Sequence[str], first: int, separators: str) -> _Header |
             if any(_IS_TIME.fullmatch(cell) for cell in cells[1:]):
                 return None
             headings = [re.sub(r"\([^()]*\)|[\W_]", "", cell.lower()) for cell in cells]
-            name, time = _find_column(headings, NAME_HEADINGS), _find_column(headings, TIME_HEADINGS)
+            name = _find_column(headings, NAME_HEADINGS)
+            time = _find_column(headings, TIME_HEADINGS)
             if name is not None and time is not None:
                 day = _find_column(headings, ("startdate", "date", "day"))
                 return _Header(
@@ -150,7 +155,8 @@ def _table_rows(lines: Sequence[str], header: _Header) -> Iterator[tuple[int, st
         line = lines[number - 1].strip()
         if not any(cells.values()) or _is_blank(line) or line == lines[header.line - 1].strip():
             continue
-        name, time = cells.get(header.name, ""), cells.get(header.time, "")
+        name = cells.get(header.name, "")
+        time = cells.get(header.time, "")
         if name and header.tenant is not None and cells.get(header.tenant):
             name = f"{cells[header.tenant]}/{name}"
         if header.day is not None and _CLOCK.fullmatch(time):

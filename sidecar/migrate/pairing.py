@@ -25,11 +25,13 @@ from sidecar.text import display
 from sidecar.text.durations import rounded_duration
 from sidecar.text.reasons import describe
 
-DUE_TIMES_MIN, DUE_TIMES_MAX = 3, 200_000
+DUE_TIMES_MIN = 3
+DUE_TIMES_MAX = 200_000
 # A start may be logged this long before its due time, because the old scheduler's clock may be ahead.
 EARLY_MS = 5_000
 # Time zone offsets differ by multiples of 15 minutes.
-ZONE_STEP_MS, ZONE_APART_MAX_MS = 900_000, 14 * 3_600_000
+ZONE_STEP_MS = 900_000
+ZONE_APART_MAX_MS = 14 * 3_600_000
 NO_RECORD = "no record"
 
 
@@ -74,7 +76,8 @@ class Comparison:
         span: Span,
         revisions: Sequence[job_pb2.JobRevision] = (),
     ) -> None:
-        self._job, self._span = job, span
+        self._job = job
+        self._span = span
         self._schedule = compile_schedule(job_specs.schedule_of(job.spec.schedule, "schedule"))
         self._late_ms = span.tolerance_ms + job.spec.jitter_ms
         self._history = sorted((each for each in history if not each.sequence), key=lambda each: each.due_wall_ms)
@@ -89,7 +92,8 @@ class Comparison:
         """Return the reasons why the old scheduler is still needed for this job. Empty if it can be switched off."""
         if not self._shadow:
             return []
-        found, covered_ms = [], self._span.until_ms - self._span.since_ms
+        found = []
+        covered_ms = self._span.until_ms - self._span.since_ms
         recurs = not self._schedule.spec.at_ms
         if different := sum(bool(row.difference) for row in self.rows):
             found.append(
@@ -125,7 +129,9 @@ class Comparison:
         return rows
 
     def _compare_shadow(self) -> list[Row]:
-        rows, paired, only_old = [], set(), []
+        rows = []
+        paired = set()
+        only_old = []
         for at in self._starts:
             due = self._due_of(at)
             if due is None:

@@ -50,7 +50,9 @@ def expand_references(text: str, values: Mapping[str, str]) -> str:
 
     $$ is a literal dollar sign, and a reference to an unknown variable is left unchanged.
     """
-    parts, plain, at = [], "", 0
+    parts = []
+    plain = ""
+    at = 0
     for found in _REFERENCE.finditer(text):
         plain += text[at : found.start()]
         at = found.end()

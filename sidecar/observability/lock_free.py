@@ -41,7 +41,8 @@ class Buckets:
 class Histogram(Buckets, Collector):
     def __init__(self, name: str, description: str, bounds: Sequence[float]) -> None:
         super().__init__(bounds)
-        self._name, self._description = name, description
+        self._name = name
+        self._description = description
 
     def collect(self) -> Iterator[Metric]:
         family = HistogramMetricFamily(self._name, self._description)

@@ -58,7 +58,8 @@ class RateLimit(logging.Filter):
         left_out = 0
         if now_s - start_s >= WINDOW_S:
             left_out = max(0, count - BURST)
-            start_s, count = now_s, 0
+            start_s = now_s
+            count = 0
         self._windows[key] = (start_s, count + 1)
         if len(self._windows) > KEYS_MAX:
             self._windows.popitem(last=False)

@@ -31,7 +31,9 @@ class _ExternalCounter(Collector):
     """
 
     def __init__(self, name: str, description: str, read: Callable[[], int | Mapping[str, int]]) -> None:
-        self._name, self._description, self._read = name, description, read
+        self._name = name
+        self._description = description
+        self._read = read
 
     def collect(self) -> Iterator[CounterMetricFamily]:
         value = self._read()

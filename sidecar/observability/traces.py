@@ -37,7 +37,8 @@ class Spans:
         class PresetIds(IdGenerator):
             """The ids of the next span. Agents have received them before the span is created."""
 
-            trace_id = span_id = 0
+            trace_id = 0
+            span_id = 0
 
             def generate_trace_id(self) -> int:
                 return self.trace_id

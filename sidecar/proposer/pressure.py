@@ -58,7 +58,8 @@ class Rates:
     """Counts the changes that each tenant has requested in the current second of this node's clock."""
 
     def __init__(self) -> None:
-        self._second, self._counts = 0, Counter[str]()
+        self._second = 0
+        self._counts = Counter[str]()
 
     def count_for(self, tenant: str, now_s: float) -> int:
         return self._counts[tenant] if int(now_s) == self._second else 0

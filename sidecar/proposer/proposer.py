@@ -76,13 +76,15 @@ from sidecar.proposer.waiters import Deadlines, Pending, Renewal, RenewalPart, R
 
 # Commands that stop running work (STOPS) may exceed the in-flight limit by STOPS_HEADROOM, because they are needed most
 # under overload.
-STOPS, STOPS_HEADROOM = (SetSwitch, InterruptRun), 64
+STOPS = (SetSwitch, InterruptRun)
+STOPS_HEADROOM = 64
 # A tenant is small, and may exceed a full proposal limit, while it holds less than one part in this many.
 SMALL_TENANT_PART = 64
 NEVER = float("inf")
 # A proposal fails with NO_LEADER once it has waited for LEADER_WAIT_S and the node has had no leader for at least
 # LEADER_GRACE_S.
-LEADER_WAIT_S, LEADER_GRACE_S = 1.7, 0.2
+LEADER_WAIT_S = 1.7
+LEADER_GRACE_S = 0.2
 FORWARD_RETRY_S = 0.05
 TICK_SPACING_S = 0.01
 # A deadline that is always in the past, used to look up a result without running the request. The request gets the
@@ -192,7 +194,8 @@ class Proposer:
         self.settings = settings or ProposerSettings()
         self.pressure = Pressure(self.settings.shed_latency_ms, self.settings.shed_lag_ms)
         self._clock = clock
-        self._node_id, self._incarnation = node_id, incarnation
+        self._node_id = node_id
+        self._incarnation = incarnation
         self._origin = format_origin(node_id, incarnation)
         self._observer: Observer = observer or _NullObserver()
         self._time = ClusterTime(clock, machine.stamp.cluster_ms)
@@ -217,7 +220,8 @@ class Proposer:
         self._staged_failures: list[tuple[Pending, Failed]] = []
         self._events: list[Event] = []
         self._published = machine.revision
-        self._restored, self._restored_revision = False, 0
+        self._restored = False
+        self._restored_revision = 0
         self._subscribers: dict[int, tuple[Subscriber, Callable[[], None] | None, frozenset[Kind]]] = {}
         self._subscriptions = 0
         # Returns the wall time that a leader stamps on entries. The scheduler can supply a replacement that corrects
@@ -243,7 +247,8 @@ class Proposer:
         self._ticked_s = -NEVER
         self._limits_proposed = False
         # ``_wanted`` caches the configured limits, without those that feature level ``_wanted_at`` does not support.
-        self._wanted_at, self._wanted = 0, Limits()
+        self._wanted_at = 0
+        self._wanted = Limits()
         self._scheduled_s = NEVER
 
     def attach(self, node: ProposerNode, wake: Callable[[], None], schedule: Callable[[float], None]) -> None:
@@ -411,9 +416,11 @@ class Proposer:
         if (failure := self._check_enabled(command)) is not None:
             return failure
         stops = type(command) in STOPS
-        tenant, limit = _tenant_of(command), self.settings.inflight_max
+        tenant = _tenant_of(command)
+        limit = self.settings.inflight_max
         # A tenant with few proposals is admitted even if another tenant has filled the node.
-        own, reserve = self._pending_of.get(tenant, 0), limit // SMALL_TENANT_PART
+        own = self._pending_of.get(tenant, 0)
+        reserve = limit // SMALL_TENANT_PART
         if len(self._pending) >= limit + (reserve + STOPS_HEADROOM if stops else reserve if own < reserve else 0):
             return self._shed("in_flight")
         if self._queue.full() and not stops and own >= self.queued // SMALL_TENANT_PART:
@@ -698,7 +705,8 @@ class Proposer:
         if self.settings.limits is None:
             return None
         if self._wanted_at != self.machine.level:
-            self._wanted_at, self._limits_proposed = self.machine.level, False
+            self._wanted_at = self.machine.level
+            self._limits_proposed = False
             self._wanted = as_of_level(self._wanted_at, self.settings.limits, self.settings.explicit_limits)
         return None if self._limits_proposed or self._wanted == self.machine.limits else self._wanted
 
@@ -829,9 +837,12 @@ class Proposer:
 
     def settle(self) -> None:
         """Deliver the results of the entries applied in this turn, then publish their events."""
-        staged, self._staged = self._staged, {}
-        unapplied, self._unapplied = self._unapplied, []
-        failures, self._staged_failures = self._staged_failures, []
+        staged = self._staged
+        self._staged = {}
+        unapplied = self._unapplied
+        self._unapplied = []
+        failures = self._staged_failures
+        self._staged_failures = []
         now_s = self._clock.monotonic_s()
         for sequence, result in staged.items():
             pending = self._pending.get(sequence)
@@ -928,14 +939,16 @@ class Proposer:
     def load(self, payload: bytes | memoryview, give_way: Callable[[], object] = never_yield) -> Callable[[], None]:
         """Build a snapshot's state on any thread, and return its swap. Raise MalformedBatch for an invalid payload."""
         snapshot = decode_snapshot(payload)
-        swap_machine, window = self.machine.load(snapshot.machine, give_way), AppliedWindow.load(snapshot.window)
+        swap_machine = self.machine.load(snapshot.machine, give_way)
+        window = AppliedWindow.load(snapshot.window)
         return lambda: self._swap(swap_machine, window)
 
     def _swap(self, swap_machine: Callable[[], None], window: AppliedWindow) -> None:
         swap_machine()
         self._window = window
         self._time.note_received(self.machine.stamp.cluster_ms)
-        self._restored, self._restored_revision = True, self.machine.revision
+        self._restored = True
+        self._restored_revision = self.machine.revision
         for pending in [p for p in self._pending.values() if p.handed and p.sequence not in self._staged]:
             self._handle_skipped(pending)
 

@@ -24,7 +24,8 @@ class Queue:
     """A queue bounded by item count and bytes. It also tracks the ids of forwarded items until they are applied."""
 
     def __init__(self, items_max: int, bytes_max: int) -> None:
-        self._items_max, self._bytes_max = items_max, bytes_max
+        self._items_max = items_max
+        self._bytes_max = bytes_max
         self._items: deque[Queued] = deque()
         self._bytes = 0
         self._held: set[tuple[str, int]] = set()

@@ -102,7 +102,10 @@ class RenewalWindow:
         A session that was renewed on two streams appears in two parts, because the result of a part does not
         distinguish streams. Sessions with no waiting caller are omitted.
         """
-        waiting, self._waiting, self.count, self.closes_s = self._waiting, {}, 0, float("inf")
+        waiting = self._waiting
+        self._waiting = {}
+        self.count = 0
+        self.closes_s = float("inf")
         parts: list[RenewalPart] = []
         for (session, connection), renewals in waiting.items():
             live = [renewal for renewal in renewals if not renewal.finished]

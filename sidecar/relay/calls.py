@@ -29,7 +29,8 @@ UNARY_QUIET_S = 5.0
 # shortens the session to the disconnect grace period. But a client that finds the socket gone assumes that its session
 # keeps the full TTL, so the socket must not disappear at once.
 STREAM_QUIET_S = 0.5
-_OPEN, _RENEW = "/tenure.v1.SessionService/OpenSession", "/tenure.v1.SessionService/RenewSession"
+_OPEN = "/tenure.v1.SessionService/OpenSession"
+_RENEW = "/tenure.v1.SessionService/RenewSession"
 # The relay inspects these unary calls to keep its list of each session's leases and runs current. The calls change that
 # list, but the voter reports nothing about them on the session's stream.
 _TRACKED_CALLS: dict[str, tuple[str, Any, Any]] = {
@@ -49,7 +50,8 @@ class Calls(grpc.GenericRpcHandler):
         self._voters = voters
         self._now = asyncio.get_running_loop().time
         self.streams: set[RelayedStream] = set()
-        self.draining = self.had_agents = False
+        self.draining = False
+        self.had_agents = False
         self.socket_id = ""  # identifies the relay's socket file once it exists
         self.stopping = asyncio.Event()
         self._busy_until_s = -math.inf
@@ -120,7 +122,8 @@ class Calls(grpc.GenericRpcHandler):
     def _record_unary(self, method: str, request: bytes, response: bytes) -> None:
         if tracked := _TRACKED_CALLS.get(method.rpartition("/")[2]):
             body, request_type, response_type = tracked
-            parsed_request, parsed_response = request_type.FromString(request), response_type.FromString(response)
+            parsed_request = request_type.FromString(request)
+            parsed_response = response_type.FromString(response)
             for stream in self.streams:
                 if stream.session == parsed_request.session_id:
                     stream.conversation.record_success(body, parsed_request, parsed_response)

@@ -96,7 +96,8 @@ class StreamState:
         """Yield the pending operations and keepalive, which a new voter must receive before any other request."""
         for number, pending in self._pending.items():
             _shorten_timeout(pending.operation, now_s - pending.sent_s)
-            pending.sent_s, pending.resent = now_s, True
+            pending.sent_s = now_s
+            pending.resent = True
             if pending.cancelled:
                 pending.operation.timeout_ms = UNDO_TIMEOUT_MS
             cancelled = [number] if pending.cancelled else []
@@ -120,7 +121,8 @@ class StreamState:
             self._held = {_lease_key(each.name, each.token) for each in attached.held}
             self._runs = {run.run_id for run in attached.runs if run.job}
             return
-        self._waiting, self._awaited = [], None
+        self._waiting = []
+        self._awaited = None
         pushes = [Push(switches=attached.switches), *self._reconcile_leases(attached), *self._reconcile_runs(attached)]
         if self._in_jeopardy:
             pushes.append(Push(safe=session_pb2.SessionSafe()))
@@ -143,7 +145,8 @@ class StreamState:
             self._record_push(push)
         for ack in response.keep_alive_acks:
             if self._keepalive is not None and self._keepalive[0] == ack.id:
-                self._expires_s, self._keepalive = self._keepalive[1] + ack.ttl_ms / 1000, None
+                self._expires_s = self._keepalive[1] + ack.ttl_ms / 1000
+                self._keepalive = None
             if self._in_jeopardy:
                 self._record_push(response.pushes.add(safe=session_pb2.SessionSafe()))
 

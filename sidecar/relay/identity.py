@@ -26,8 +26,10 @@ class Identity:
     """
 
     def __init__(self, settings: Settings) -> None:
-        self.cluster_id, self.tenant = settings.cluster_id, settings.agent_tenant
-        self._configured_cluster_id, self.cluster = settings.cluster_id, KnownCluster(settings.cluster_id)
+        self.cluster_id = settings.cluster_id
+        self.tenant = settings.agent_tenant
+        self._configured_cluster_id = settings.cluster_id
+        self.cluster = KnownCluster(settings.cluster_id)
         self.credentials: grpc.ChannelCredentials | None = None
         names = ("join_tls_cert", "join_tls_key", "join_tls_ca")
         self._files: dict[str, Path] = {name: file for name in names if (file := getattr(settings, name))}
@@ -42,7 +44,8 @@ class Identity:
         # Agents may be able to read the relay's key, so the certificate must grant no more than the agent role.
         found = _AGENT_URI.fullmatch(" ".join(uris))
         if not found or self._configured_cluster_id not in ("", found[1]) or self.tenant not in ("", found[2]):
-            cluster, tenant = self.cluster_id or "CLUSTER", self.tenant or "TENANT"
+            cluster = self.cluster_id or "CLUSTER"
+            tenant = self.tenant or "TENANT"
             raise CertificateError(
                 f"{certificate}: the certificate names {', '.join(uris) or 'no role'}, but this relay needs "
                 f"tenure://{cluster}/tenant/{tenant}/agent. What to do: tenure certs --cluster {cluster} "
@@ -54,4 +57,6 @@ class Identity:
             raise CertificateError(f"{error.filename}: {error.strerror or error}") from error
         if found[1] != self.cluster_id:
             self.cluster = KnownCluster(found[1])
-        self.cluster_id, self.tenant, self.credentials = found[1], found[2], grpc.ssl_channel_credentials(*contents)
+        self.credentials = grpc.ssl_channel_credentials(*contents)
+        self.tenant = found[2]
+        self.cluster_id = found[1]

@@ -16,7 +16,9 @@ from sidecar.version import VERSION
 
 class RelayMetrics(Collector):
     def __init__(self, identity: Identity, voters: Voters, calls: Calls) -> None:
-        self._identity, self._voters, self._calls = identity, voters, calls
+        self._identity = identity
+        self._voters = voters
+        self._calls = calls
         self._registry = CollectorRegistry()
         self._registry.register(self)
         ProcessCollector(registry=self._registry)

@@ -34,8 +34,11 @@ from sidecar.web.health import Health, HealthServer
 log = logs.Log("tenure.relay")
 
 # These exit statuses match those of a voter (server/process.py).
-STOPPED, CANNOT_LISTEN, FAILED = 0, 4, 5
-POLL_S, POLL_DRAINING_S = 1.0, 0.05
+STOPPED = 0
+CANNOT_LISTEN = 4
+FAILED = 5
+POLL_S = 1.0
+POLL_DRAINING_S = 0.05
 STOP_GRACE_S = 1.0  # The time that in-flight calls get to finish at shutdown.
 ADVICE = "Check that join names the right voters. After a restore, install the new cluster's certificates"
 
@@ -44,7 +47,8 @@ class Relay:
     """A running relay. The constructor raises CertificateError if the certificate is unusable."""
 
     def __init__(self, settings: Settings) -> None:
-        self._settings, self._identity = settings, Identity(settings)
+        self._settings = settings
+        self._identity = Identity(settings)
         self.voters = Voters(settings.join, self._identity, self._warn)
         self._calls = Calls(self.voters)
         self._now = asyncio.get_running_loop().time
@@ -53,7 +57,8 @@ class Relay:
 
     async def run(self) -> None:
         """Serve until the relay has drained. Raise ListenError if a listener cannot be opened."""
-        settings, calls = self._settings, self._calls
+        settings = self._settings
+        calls = self._calls
         async with contextlib.AsyncExitStack() as cleanup:
             monitor = asyncio.create_task(self.voters.run())
             cleanup.push_async_callback(asyncio.wait, [monitor])

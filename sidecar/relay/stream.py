@@ -40,7 +40,8 @@ CONNECT = "/tenure.v1.SessionService/Connect"
 # timeout (at least one second), so that the client gets a definite error. A client that times out must assume that its
 # session lasts only for the disconnect grace period.
 VOTER_WAIT_S = 0.5
-RETRY_S, CLOSE_TIMEOUT_S = 0.5, 5.0
+RETRY_S = 0.5
+CLOSE_TIMEOUT_S = 5.0
 QUEUED_REQUESTS_MAX = 16
 # Status codes that end the agent's stream without a failover, because every other voter would return the same code.
 _FINAL_CODES = (Code.NOT_FOUND, Code.ABORTED, Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED, Code.UNAUTHENTICATED)
@@ -72,7 +73,9 @@ class RelayedStream:
     def __init__(
         self, voters: Voters, context: Context, first: ConnectRequest, stopping: asyncio.Event, socket_id: str = ""
     ) -> None:
-        self._voters, self._context, self._first = voters, context, first
+        self._voters = voters
+        self._context = context
+        self._first = first
         self._agreed = disconnects.agreed_to_grace(first.attach, socket_id)
         self._adopted = not first.attach.session_id
         if first.HasField("attach"):
@@ -80,7 +83,8 @@ class RelayedStream:
         if first.attach.HasField("open") and not first.attach.open.request_id:
             # Give the request an id, so that a retry at another voter cannot open a second session.
             first.attach.open.request_id = uuid.uuid4().hex
-        self.session, self._stopping = "", stopping
+        self.session = ""
+        self._stopping = stopping
         self.conversation = StreamState()
         self._now = asyncio.get_running_loop().time
         self._last_request_s = self._now()
@@ -88,7 +92,9 @@ class RelayedStream:
         self._to_voter: asyncio.Queue[tuple[ConnectRequest, float] | None] = asyncio.Queue(QUEUED_REQUESTS_MAX)
         self._to_agent: asyncio.Queue[ConnectResponse | None] = asyncio.Queue()
         self._delivered = asyncio.Event()
-        self._attached = self._agent_left = self._sent_session_lost = False
+        self._attached = False
+        self._agent_left = False
+        self._sent_session_lost = False
         self._attaches_in_doubt = 0
 
     async def run(self) -> None:
@@ -130,7 +136,8 @@ class RelayedStream:
 
     async def _read_agent(self) -> None:
         while (request := await _read(self._context)) is not None:
-            self._last_request_s, self._adopted = self._now(), True
+            self._last_request_s = self._now()
+            self._adopted = True
             await self._to_voter.put((request, self._last_request_s))
         self._agent_left = True
 
@@ -188,7 +195,8 @@ class RelayedStream:
             call.cancel()
 
     async def _exchange(self, call: Any) -> None:
-        sent_s, sending = self._now(), None
+        sent_s = self._now()
+        sending = None
         self._attaches_in_doubt += 1
         await _write(call, self._first)
         try:
@@ -204,7 +212,9 @@ class RelayedStream:
 
     def _record_attach(self, response: ConnectResponse, sent_s: float) -> None:
         self._attaches_in_doubt -= 1
-        failed_over, self.session, self._attached = bool(self.session), response.attached.session.session_id, True
+        failed_over = bool(self.session)
+        self.session = response.attached.session.session_id
+        self._attached = True
         self._first.attach.session_id = self.session
         response.attached.disconnect_rule = disconnects.rule_of(self._agreed)
         self.conversation.record_attach(response, sent_s, failed_over=failed_over)

@@ -33,8 +33,10 @@ from sidecar.services.calls.wire import RELAY_CHECKS_SOCKET, RELAYED, RELAYED_CL
 
 log = Log("tenure.relay")
 
-CHECK_EVERY_S, CHECK_TIMEOUT_S = 1.0, 1.5
-CHECKS_PER_STATUS, STATUS_TIMEOUT_S = 10, 5.0
+CHECK_EVERY_S = 1.0
+CHECK_TIMEOUT_S = 1.5
+CHECKS_PER_STATUS = 10
+STATUS_TIMEOUT_S = 5.0
 # A search probes the next address if the previous one has not responded within this time.
 PROBE_INTERVAL_S = 0.25
 PAUSE_MIN_S = 0.1
@@ -61,10 +63,12 @@ class Voter:
     """
 
     def __init__(self, address: str, identity: Identity) -> None:
-        self.address, self._identity = address, identity
+        self.address = address
+        self._identity = identity
         # This connection keeps its certificate, so it stays with this cluster even if the relay moves to another one.
         self.cluster = identity.cluster
-        self.trouble, self.is_foreign = "no answer", False
+        self.trouble = "no answer"
+        self.is_foreign = False
         self.status: GetStatusResponse | None = None
         self.left: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._calls: set[grpc.aio.Call] = set()
@@ -107,18 +111,23 @@ class Voter:
 
     async def probe(self) -> Voter:
         """Query the voter, update ``status`` and ``trouble``, and return ``self``."""
-        self.status, self.trouble, self.is_foreign = None, "no answer", False
+        self.status = None
+        self.trouble = "no answer"
+        self.is_foreign = False
         try:
             status = await self.get_status(STATUS_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
             too_old = error.code() is Code.UNIMPLEMENTED
             reason = "this voter is too old to serve a relay; upgrade it" if too_old else error.details()
-            self.trouble, self.is_foreign = reason or error.code().name, _is_mismatch(error)
+            self.trouble = reason or error.code().name
+            self.is_foreign = _is_mismatch(error)
             return self
         if objection := self.find_objection(status):
-            self.trouble, self.is_foreign = objection, True
+            self.trouble = objection
+            self.is_foreign = True
         else:
-            self.status, self.trouble = status, status.not_ready_reason
+            self.status = status
+            self.trouble = status.not_ready_reason
         return self
 
     def find_objection(self, status: GetStatusResponse) -> str:
@@ -153,12 +162,17 @@ class Voters:
     """
 
     def __init__(self, join: Sequence[str], identity: Identity, on_silence: Callable[[str], None]) -> None:
-        self._join, self._identity, self._on_silence = join, identity, on_silence
+        self._join = join
+        self._identity = identity
+        self._on_silence = on_silence
         self._peer_addresses: list[str] = []
         self.current: Voter | None = None
-        self.trouble, self.finds_only_foreign = "no voter has answered yet", False
-        self.moves, self._checks = 0, itertools.count(1)
-        self._available, self._check_requested = asyncio.Event(), asyncio.Event()
+        self.trouble = "no voter has answered yet"
+        self.finds_only_foreign = False
+        self.moves = 0
+        self._checks = itertools.count(1)
+        self._available = asyncio.Event()
+        self._check_requested = asyncio.Event()
         self._closing = asyncio.TaskGroup()
 
     async def wait_for_voter(self, within_s: float | None) -> Voter:
@@ -270,7 +284,8 @@ class Voters:
                 task.cancel()
 
     def _switch_to(self, voter: Voter | None) -> None:
-        previous, self.current = self.current, voter
+        previous = self.current
+        self.current = voter
         if previous is not None and previous is not voter:
             self.moves += 1
             previous.left.set_result(None)

@@ -71,13 +71,15 @@ class OffsetRange(msgspec.Struct, frozen=True):
         """Return the piece's first due time with from_ms <= t < until_ms."""
         if from_ms <= self.start_ms < until_ms and self._gap_is_due(pattern):
             return self.start_ms
-        start, end = max(self.start_ms, from_ms), min(self.end_ms, until_ms)
+        start = max(self.start_ms, from_ms)
+        end = min(self.end_ms, until_ms)
         times = [found - o for o in self.offsets if (found := pattern.next(start + o)) is not None and found - o < end]
         return min(times, default=None)
 
     def last(self, pattern: LocalTimePattern, from_ms: int, until_ms: int) -> int | None:
         """Return the piece's last due time with from_ms <= t < until_ms."""
-        start, end = max(self.start_ms, from_ms), min(self.end_ms, until_ms)
+        start = max(self.start_ms, from_ms)
+        end = min(self.end_ms, until_ms)
         times = [
             found - o for o in self.offsets if (found := pattern.previous(end + o)) is not None and found - o >= start
         ]
@@ -87,7 +89,8 @@ class OffsetRange(msgspec.Struct, frozen=True):
 
     def count(self, pattern: LocalTimePattern, from_ms: int, until_ms: int) -> int:
         """Count the piece's due times with from_ms <= t < until_ms."""
-        start, end = max(self.start_ms, from_ms), min(self.end_ms, until_ms)
+        start = max(self.start_ms, from_ms)
+        end = min(self.end_ms, until_ms)
         if len(self.offsets) > 1:
             return sum(1 for _ in self._walk(pattern, start, end))
         total = sum(pattern.count(start + o, end + o) for o in self.offsets)
@@ -117,10 +120,13 @@ class ZonedPattern:
     """
 
     def __init__(self, pattern: LocalTimePattern, zone: Zone, rule: Rule) -> None:
-        self.pattern, self.zone, self.rule = pattern, zone, rule
+        self.pattern = pattern
+        self.zone = zone
+        self.rule = rule
 
     def first(self, from_ms: int, until_ms: int) -> int | None:
-        at, until_ms = from_ms, min(until_ms, from_ms + SEARCH_MAX_MS)
+        at = from_ms
+        until_ms = min(until_ms, from_ms + SEARCH_MAX_MS)
         while at < until_ms:
             piece = self._piece(at)
             found = piece.first(self.pattern, at, until_ms)
@@ -135,7 +141,8 @@ class ZonedPattern:
         return None
 
     def last(self, from_ms: int, until_ms: int) -> int | None:
-        end, from_ms = until_ms, max(from_ms, until_ms - SEARCH_MAX_MS)
+        end = until_ms
+        from_ms = max(from_ms, until_ms - SEARCH_MAX_MS)
         while end > from_ms:
             piece = self._piece(end - 1)
             found = piece.last(self.pattern, from_ms, end)
@@ -148,7 +155,8 @@ class ZonedPattern:
         return None
 
     def count(self, from_ms: int, until_ms: int) -> int:
-        total, at = 0, from_ms
+        total = 0
+        at = from_ms
         while at < until_ms:
             piece = self._piece(at)
             total += piece.count(self.pattern, at, until_ms)
@@ -191,7 +199,8 @@ def _format_clock(local_ms: int) -> str:
 @lru_cache(maxsize=8192)
 def _pieces(zone: Zone, rule: Rule, block: int) -> tuple[OffsetRange, ...]:
     """Return the pieces that together cover one block of time."""
-    start, end = block * BLOCK_MS, (block + 1) * BLOCK_MS
+    start = block * BLOCK_MS
+    end = (block + 1) * BLOCK_MS
     # Start a day early, because the effect of an earlier change may extend into this block.
     changes = zone.changes(start - DAY_MS, end)
     pieces = [OffsetRange(start - DAY_MS, changes[0].at_ms if changes else end, (zone.offset_ms(start - DAY_MS),))]
@@ -202,7 +211,9 @@ def _pieces(zone: Zone, rule: Rule, block: int) -> tuple[OffsetRange, ...]:
 
 def _pieces_after(change: Change, end: int, rule: Rule) -> Iterator[OffsetRange]:
     """Yield the pieces from a clock change until ``end``, which is the next change or the end of the block."""
-    at, size, dst = change.at_ms, change.new_ms - change.old_ms, abs(change.new_ms - change.old_ms) < CORRECTION_MS
+    at = change.at_ms
+    size = change.new_ms - change.old_ms
+    dst = abs(change.new_ms - change.old_ms) < CORRECTION_MS
     new = (change.new_ms,)
     if size > 0 and dst and rule is Rule.GAP_END:
         yield OffsetRange(at, end, new, (at + change.old_ms, at + change.new_ms))

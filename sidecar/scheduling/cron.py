@@ -38,7 +38,8 @@ DAY_MINUTES = 1440
 MINUTE_MS = 60_000
 DAY_MS = DAY_MINUTES * MINUTE_MS
 EPOCH_ORDINAL = date(1970, 1, 1).toordinal()
-YEAR_MIN, YEAR_MAX = 1968, 9999
+YEAR_MIN = 1968
+YEAR_MAX = 9999
 ANY_DAY = datetime(2024, 1, 1)
 
 FIELDS = ("minute", "hour", "day-of-month", "month", "day-of-week")
@@ -77,7 +78,10 @@ class CronError(ValueError):
 
     def __init__(self, field: str, value: str, allowed: str, why: str = "") -> None:
         super().__init__(f"{field} {value!r}: {'; '.join(filter(None, (why, allowed)))}")
-        self.field, self.value, self.allowed, self.why = field, value, allowed, why
+        self.field = field
+        self.value = value
+        self.allowed = allowed
+        self.why = why
 
 
 class Days:
@@ -116,7 +120,8 @@ class Days:
             index = bisect_left(table, yday)
             if index < len(table):
                 return start + table[index]
-            year, yday = year + 1, 0
+            year = year + 1
+            yday = 0
             start = first_day(year) if year <= YEAR_MAX else start
         return None
 
@@ -130,13 +135,15 @@ class Days:
             index = bisect_left(table, yday + 1)
             if index:
                 return start + table[index - 1]
-            year, yday = year - 1, 366
+            year = year - 1
+            yday = 366
             start = first_day(year)
         return None
 
     def count(self, day: int, end: int) -> int:
         """Count the matching days from ``day`` up to but excluding ``end``."""
-        (year, _, yday), (last_year, _, last_yday) = split_day(day), split_day(end)
+        (year, _, yday) = split_day(day)
+        (last_year, _, last_yday) = split_day(end)
         whole = sum(len(self.of_year(between)) for between in range(year, last_year))
         return whole + bisect_left(self.of_year(last_year), last_yday) - bisect_left(self.of_year(year), yday)
 
@@ -343,7 +350,8 @@ def _rewrite_backward_range(index: int, value: str) -> str:
     if len(ends) != 2 or None in ends:
         return ""
     start, end = ends
-    first, last = FIRST[index], FIRST[index] + SIZES[index] - 1
+    first = FIRST[index]
+    last = FIRST[index] + SIZES[index] - 1
     if start is None or end is None or not first <= end < start <= last:
         return ""
     parts = ((start, last), (first, end))

@@ -7,7 +7,8 @@ class EveryDays:
     """The pattern of local times anchor + n * interval, for any integer n."""
 
     def __init__(self, interval_ms: int, local_anchor_ms: int) -> None:
-        self._interval, self._anchor = interval_ms, local_anchor_ms
+        self._interval = interval_ms
+        self._anchor = local_anchor_ms
 
     def next(self, from_ms: int) -> int | None:
         return from_ms + (self._anchor - from_ms) % self._interval
@@ -18,7 +19,8 @@ class EveryDays:
     def count(self, from_ms: int, until_ms: int) -> int:
         if until_ms <= from_ms:
             return 0
-        first, last = self.next(from_ms), self.next(until_ms)
+        first = self.next(from_ms)
+        last = self.next(until_ms)
         assert first is not None and last is not None
         return (last - first) // self._interval
 

@@ -58,7 +58,8 @@ class Exclusions:
     def _all(self, from_ms: int, until_ms: int) -> Iterator[Window]:
         yield from self._fixed
         if self._yearly:
-            first, last = self._zone.clock(from_ms - DAY_MS).year, self._zone.clock(until_ms + DAY_MS).year
+            first = self._zone.clock(from_ms - DAY_MS).year
+            last = self._zone.clock(until_ms + DAY_MS).year
             for year in range(first, last + 1):
                 yield from _days_of(self._zone, tuple(self._yearly), year)
 
@@ -67,7 +68,8 @@ class TimesWithExclusions:
     """The due times of a schedule, minus the excluded times."""
 
     def __init__(self, times: Times, exclusions: Exclusions) -> None:
-        self.times, self.exclusions = times, exclusions
+        self.times = times
+        self.exclusions = exclusions
 
     def first(self, from_ms: int, until_ms: int) -> int | None:
         until_ms = min(until_ms, from_ms + SEARCH_MAX_MS)

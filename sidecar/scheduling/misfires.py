@@ -92,9 +92,11 @@ def _catch_up(compiled: Compiled, spec: JobSpec, after_ms: int, until_ms: int) -
     """Split the late due times in (after_ms, until_ms] into those to catch up and the earlier, missed ones."""
     if until_ms <= after_ms:
         return [], []
-    most, reason = 1, MISFIRE_LATEST
+    most = 1
+    reason = MISFIRE_LATEST
     if spec.misfire is Misfire.ALL:
-        most, reason = spec.catch_up_max, OVER_CATCH_UP_MAX
+        most = spec.catch_up_max
+        reason = OVER_CATCH_UP_MAX
     created = compiled.latest(after_ms, until_ms, most)
     return created, _find_missed(compiled, after_ms, created[0] - 1 if created else until_ms, reason)
 
@@ -104,6 +106,7 @@ def _find_missed(compiled: Compiled, after_ms: int, until_ms: int, reason: str) 
     count = compiled.count(after_ms, until_ms)
     if not count:
         return []
-    first, last = compiled.next_after(after_ms), compiled.previous_at_or_before(until_ms)
+    first = compiled.next_after(after_ms)
+    last = compiled.previous_at_or_before(until_ms)
     assert first is not None and last is not None and after_ms < first <= last <= until_ms
     return [MissedRange(first, last, count, reason)]

@@ -75,7 +75,8 @@ class IntervalTimes:
     """The due times anchor + n * interval, for any integer n."""
 
     def __init__(self, interval_ms: int, anchor_ms: int) -> None:
-        self._interval, self._anchor = interval_ms, anchor_ms
+        self._interval = interval_ms
+        self._anchor = anchor_ms
 
     def first(self, from_ms: int, until_ms: int) -> int | None:
         found = self._ceiling(from_ms)
@@ -164,7 +165,8 @@ class Compiled:
 
     def brief(self) -> str:
         """Return a short description of the schedule, such as "Daily at 07:00, Asia/Tokyo"."""
-        spec, at = self.spec, zone(self.spec.zone)
+        spec = self.spec
+        at = zone(self.spec.zone)
         days, rest_ms = divmod(spec.interval_ms, DAY_MS)
         if spec.kind is ScheduleKind.MANUAL:
             return "Only when triggered"
@@ -184,7 +186,9 @@ class Compiled:
 
     def describe(self) -> str:
         """Return the short description, followed by the details that apply to this schedule."""
-        spec, times, words = self.spec, self.whole, [self.brief()]
+        spec = self.spec
+        times = self.whole
+        words = [self.brief()]
         words += [f"not on {', '.join(spec.exclude)}"] if spec.exclude else []
         words += [f"counted from {self._local(spec.anchor_ms)}"] if spec.anchor_ms else []
         words += [f"starts at {self._local(spec.start_ms)}"] if spec.start_ms else []

@@ -135,7 +135,9 @@ def _explain_offset(name: str) -> str:
     found = _OFFSET.fullmatch(name.strip())
     if found is None:
         return ""
-    sign, hours, minutes = found[1], int(found[2]), int(found[3] or 0)
+    sign = found[1]
+    hours = int(found[2])
+    minutes = int(found[3] or 0)
     other = f"Etc/GMT{'-' if sign == '+' else '+'}{hours}" if hours else "UTC"
     if minutes or other not in names():
         return "an offset is not a zone; name a city, such as Asia/Kolkata"

@@ -64,7 +64,8 @@ class Assembly:
     runtime: Runtime
 
     def __init__(self, settings: Settings, metrics: Metrics | None = None) -> None:
-        self.settings, self.metrics = settings, metrics or Metrics()
+        self.settings = settings
+        self.metrics = metrics or Metrics()
         self.clock = SystemClock()
         self.peer_port = 0
         self._cleanup = contextlib.AsyncExitStack()
@@ -77,7 +78,8 @@ class Assembly:
         self._cleanup.callback(self._close_store)
         snapshots = FileSnapshotStore(settings.data_dir, identity)
         mark_older_restore(self.store, snapshots)
-        self.transport, self._has_tls = self._transport(tls), tls is not None
+        self.transport = self._transport(tls)
+        self._has_tls = tls is not None
         self.peer_port = self.transport.open() if settings.peer_ids else 0
         self._cleanup.push_async_callback(self.transport.stop)
         proposer = AsyncProposer(
@@ -139,7 +141,8 @@ class Assembly:
 
         Raise TransportError if the node would otherwise bootstrap without having listened.
         """
-        settings, waits = self.settings, not self.node.status().voter
+        settings = self.settings
+        waits = not self.node.status().voter
         if not self._has_tls and (settings.bootstrap or not settings.peers_plaintext):
             return  # A node that is meant to run alone opens no unauthenticated port.
         try:
@@ -159,7 +162,8 @@ class Assembly:
         return ""
 
     def _transport(self, tls: PeerContexts | None) -> TcpPeerTransport:
-        settings, store = self.settings, self.store
+        settings = self.settings
+        store = self.store
         transport = TcpPeerTransport(
             TransportSettings(
                 cluster_id=settings.cluster_id,
@@ -183,7 +187,9 @@ class Assembly:
         return transport
 
     def _add_duties(self, proposer: AsyncProposer) -> None:
-        settings, clock, node = self.settings, self.clock, self.node
+        settings = self.settings
+        clock = self.clock
+        node = self.node
         # Every observer occupies a gRPC call. Where tenants share the node, half of the calls are kept for other work.
         observers_max = settings.rpcs_max if len(settings.tenants) == 1 else max(1, settings.rpcs_max // 2)
         hub = WatchHub(

@@ -33,7 +33,9 @@ class BudgetMetrics(Collector):
     def __init__(
         self, registry: CollectorRegistry, machine: Callable[[], Machine], wall_ms: Callable[[], int], jobs_max: int
     ) -> None:
-        self._machine, self._wall_ms, self._jobs_max = machine, wall_ms, jobs_max
+        self._machine = machine
+        self._wall_ms = wall_ms
+        self._jobs_max = jobs_max
         self._families: list[Metric] = []
         registry.register(self)
 

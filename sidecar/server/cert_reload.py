@@ -38,7 +38,8 @@ class CertReload:
         """
         self._of = of
         self._files = dict(files)
-        self._reload, self._now = reload, now
+        self._reload = reload
+        self._now = now
         self._seen = self._stat_files()
         self.validities = self._read_validities()
         self._logged: datetime.datetime | None = None
@@ -55,7 +56,8 @@ class CertReload:
         it.
         """
         self._renew()
-        now, warnings = self._now(), self.warnings()
+        now = self._now()
+        warnings = self.warnings()
         if warnings and (self._logged is None or now - self._logged >= LOGGED_EVERY):
             self._logged = now
             for warning in warnings:
@@ -71,7 +73,8 @@ class CertReload:
         except CertificateError as error:
             log.warning("cannot load the new certificates; keeping the old ones", of=self._of, error=str(error))
             return
-        self._seen, self.validities = seen, validities
+        self._seen = seen
+        self.validities = validities
         log.info("certificates were renewed", of=self._of)
 
     def _read_validities(self) -> dict[str, Validity]:

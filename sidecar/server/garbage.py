@@ -16,7 +16,8 @@ def collect_gradually(give_way: Callable[[], object] = snapshots.give_way) -> No
 
     Nothing is modified, so a state that a reader still uses stays intact, and is left to a later collection.
     """
-    rows, held = _rows_in(_find_garbage()), []
+    rows = _rows_in(_find_garbage())
+    held = []
     while step := tuple(islice(rows, OBJECTS_PER_STEP)):
         held.append(step)
         gc.collect(0)  # stops tracking the tuple, so that the full collection need not scan it

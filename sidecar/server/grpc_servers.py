@@ -25,15 +25,18 @@ from sidecar.services.calls.caller import Access
 from sidecar.services.calls.open_calls import with_reserve
 from sidecar.services.registration import SERVER_OPTIONS, Api
 
-OWNER_ONLY, GROUP_TOO = 0o600, 0o660
+OWNER_ONLY = 0o600
+GROUP_TOO = 0o660
 
 
 class GrpcServers:
     """The gRPC servers of a sidecar. Call ``stop`` after ``start``, even if ``start`` failed."""
 
     def __init__(self, settings: Settings, runtime: Runtime, certificates: TcpCertificates | None) -> None:
-        self._settings, self._certificates = settings, certificates
-        self.api, self._node = Api(runtime), runtime.node
+        self._settings = settings
+        self._certificates = certificates
+        self.api = Api(runtime)
+        self._node = runtime.node
         self._servers: list[grpc.aio.Server] = []
         self._sockets = contextlib.ExitStack()
         self.port = 0

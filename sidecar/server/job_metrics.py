@@ -26,7 +26,8 @@ LABELS = ("tenant", "job_name", "owner")
 OUTCOMES = ("succeeded", "failed", "skipped", "missed", "cancelled")
 SECONDS = (0.1, 0.5, 1, 5, 15, 60, 300, 900, 3_600, 14_400, 86_400)
 # Maximum number of (tenant, owner) label pairs in the histograms. Beyond it, each tenant still gets its first few.
-OWNERS_MAX, OWNERS_PER_TENANT_MIN = 200, 5
+OWNERS_MAX = 200
+OWNERS_PER_TENANT_MIN = 5
 RUNS_MAX = 100_000
 
 # The help text of each gauge. ``JobSample`` has a field of the same name for its value.
@@ -59,7 +60,9 @@ class JobMetrics(Collector):
         self, registry: CollectorRegistry, machine: Callable[[], Machine], jobs_max: int, since_ms: int
     ) -> None:
         """Register the metrics. Events before the wall time ``since_ms`` predate this process and are ignored."""
-        self._machine, self._jobs_max, self._since_ms = machine, jobs_max, since_ms
+        self._machine = machine
+        self._jobs_max = jobs_max
+        self._since_ms = since_ms
         self._rows: Sequence[JobSample] = ()
         self._without = 0
         self._started: OrderedDict[str, int] = OrderedDict()  # Start time of each run, in cluster milliseconds.

@@ -36,7 +36,8 @@ class LimitMetrics(Collector):
 
     def refresh(self) -> None:
         """Read the current values. Call this on the event loop, because ``collect`` may run in another thread."""
-        machine, rows = self._machine(), []
+        machine = self._machine()
+        rows = []
         now_ms = machine.stamp.cluster_ms
         for row, running in machine.shared_limits(None):
             used = {

@@ -129,7 +129,8 @@ class TcpCertificates:
 
     def __init__(self, settings: Settings) -> None:
         assert settings.grpc_tls_cert and settings.grpc_tls_key
-        self._certificate, self._key = settings.grpc_tls_cert, settings.grpc_tls_key
+        self._certificate = settings.grpc_tls_cert
+        self._key = settings.grpc_tls_key
         self._authority = settings.grpc_tls_client_ca
         self._renewed: deque[grpc.ServerCertificateConfiguration] = deque(maxlen=1)
 

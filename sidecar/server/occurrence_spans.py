@@ -58,7 +58,8 @@ def start_export(settings: Settings) -> Spans | None:
 
 class OccurrenceSpans:
     def __init__(self, runtime: Runtime, spans: Spans) -> None:
-        self._runtime, self._spans = runtime, spans
+        self._runtime = runtime
+        self._spans = spans
         runtime.proposer.subscribe(self._on_events)
 
     def _on_events(self, events: Sequence[Event]) -> None:
@@ -75,7 +76,8 @@ class OccurrenceSpans:
         whole = self._spans.sample(traces.context(row, key, row.traceparent), row.traceparent)
         facts: dict[str, Any] = {"tenure.tenant": row.tenant, "tenure.job": row.job, "tenure.due_ms": row.due_ms}
         # Whoever reads traces gets no more than a viewer, so the span has the reason but not the agent's error.
-        state, reason = row.state.name.lower(), conceal(mark_stored(row.reason))
+        state = row.state.name.lower()
+        reason = conceal(mark_stored(row.reason))
         outcome = {"tenure.outcome": state, "tenure.reason": reason}
         error = (reason or state) if row.state in _BROKEN else ""
         began_ms = row.steps[0].wall_ms

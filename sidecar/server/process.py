@@ -148,7 +148,8 @@ class Sidecar:
         )
 
     def _build(self) -> None:
-        settings, assembly = self.settings, self._assembly
+        settings = self.settings
+        assembly = self._assembly
         tls: PeerContexts | None = None
         if settings.peer_tls_cert and settings.peer_tls_key and settings.peer_tls_ca:
             files = {
@@ -164,7 +165,8 @@ class Sidecar:
         if is_new or not settings.socket:
             self._mark_two_sockets()
         assembly.transport.on_displaced = self._on_displaced
-        self._node, self.runtime = assembly.node, assembly.runtime
+        self._node = assembly.node
+        self.runtime = assembly.runtime
         self.runtime.observe_request = self._observe_request
         self.runtime.readiness_checks.append(self._why_failed)
 
@@ -287,9 +289,11 @@ class Sidecar:
 
     async def _exit_when_idle(self) -> None:
         """Start a graceful shutdown once the cluster has no agents left."""
-        machine, idle_exit = self.runtime.proposer.machine, ExitWhenIdle(self.settings.exit_after_clients_ms)
+        machine = self.runtime.proposer.machine
+        idle_exit = ExitWhenIdle(self.settings.exit_after_clients_ms)
         # Ignore the session count until the node has caught up with the log, because the count is stale before that.
-        started_ms, caught_up = self._clock.wall_ms(), False
+        started_ms = self._clock.wall_ms()
+        caught_up = False
         while True:
             await asyncio.sleep(IDLE_CHECK_S)
             status = self._node.status()
@@ -377,9 +381,12 @@ class Sidecar:
     # ---- drain -----------------------------------------------------------------------------------------------------
 
     async def _drain(self) -> None:
-        runtime, timeout_s = self.runtime, self.settings.drain_timeout_ms / 1000
-        began_s, received = self._clock.monotonic_s(), self._node.status().last_index
-        runtime.draining, self._majority_seen_s = True, began_s
+        runtime = self.runtime
+        timeout_s = self.settings.drain_timeout_ms / 1000
+        began_s = self._clock.monotonic_s()
+        received = self._node.status().last_index
+        runtime.draining = True
+        self._majority_seen_s = began_s
         self._sampler.check_ready()
         for notify in list(runtime.streams.values()):
             notify(self.settings.drain_timeout_ms)
@@ -403,7 +410,9 @@ class Sidecar:
 
         The lack of a leader is not enough, because an election among connected voters can be slow on a busy machine.
         """
-        now_s, status, voters = self._clock.monotonic_s(), self._node.status(), self._node.roster().voters
+        now_s = self._clock.monotonic_s()
+        status = self._node.status()
+        voters = self._node.roster().voters
         present = {self.settings.node_id, *(peer for peer, (connected, *_) in status.peers.items() if connected)}
         if status.ready or 2 * len(present.intersection(voters)) > len(voters):
             self._majority_seen_s = now_s

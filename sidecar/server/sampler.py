@@ -24,9 +24,14 @@ from sidecar.version import VERSION
 PROBE_S = 0.1
 # The sampler wakes up every PROBE_S seconds, or every REST_PROBES * PROBE_S seconds while the node is idle. A node does
 # not count as idle if its event loop lags by more than REST_LAG_S.
-REST_PROBES, REST_LAG_S = 5, 0.02
+REST_PROBES = 5
+REST_LAG_S = 0.02
 INTERRUPTS_MAX = 10_000
-READY_EVERY, DISK_EVERY, SKEW_EVERY, CERTIFICATES_EVERY = 2, 10, 50, 600  # Multiples of PROBE_S.
+# Multiples of PROBE_S.
+READY_EVERY = 2
+DISK_EVERY = 10
+SKEW_EVERY = 50
+CERTIFICATES_EVERY = 600
 _JOB_EVENT_KINDS = frozenset(kind for kind in Kind if kind.name.startswith(("OCCURRENCE_", "RUN_")))
 _REPORT_KINDS = frozenset((Kind.RECORD_COMPLETED, Kind.RECORD_FAILED))
 
@@ -75,7 +80,8 @@ class Sampler:
         self._register_peer_counters(peers)
 
     def _register_peer_counters(self, peers: TransportCounters) -> None:
-        show, node = self._runtime.metrics.add_external_counter, self._runtime.node
+        show = self._runtime.metrics.add_external_counter
+        node = self._runtime.node
         show("peer_connections", "peer connections established", lambda: peers.connections)
         show("peer_dials_failed", "failed attempts to connect to peers", lambda: peers.dials_failed)
         show("peer_frames_sent", "frames queued for other nodes", lambda: peers.frames_sent)
@@ -93,10 +99,14 @@ class Sampler:
     async def run(self) -> None:
         """Run the checks until cancelled."""
         self.check_certificates()
-        loop, clock, proposer = asyncio.get_running_loop(), self._runtime.clock, self._runtime.proposer
-        probes, step = 0, 1
+        loop = asyncio.get_running_loop()
+        clock = self._runtime.clock
+        proposer = self._runtime.proposer
+        probes = 0
+        step = 1
         while True:
-            revision, now_s = proposer.machine.revision, clock.monotonic_s()
+            revision = proposer.machine.revision
+            now_s = clock.monotonic_s()
             pause_s = round_to_beat(now_s + step * PROBE_S, step * PROBE_S) - now_s
             due_s = loop.time() + pause_s
             await asyncio.sleep(pause_s)
@@ -137,7 +147,8 @@ class Sampler:
         While the free space is below the reserve, the node is not ready and gives up leadership. It keeps serving its
         agents: rejecting their writes would strand their runs, and it must store everyone else's anyway.
         """
-        space, runtime = self._disk(), self._runtime
+        space = self._disk()
+        runtime = self._runtime
         settings = runtime.settings
         if not space.low:
             if self._disk_full:
@@ -190,7 +201,8 @@ class Sampler:
                     self._runtime.metrics.late_outcomes.labels(event.cause or "completed").inc()
 
     def _count(self, event: Event) -> None:
-        metrics, due_s = self._runtime.metrics, event.due_ms / 1000
+        metrics = self._runtime.metrics
+        due_s = event.due_ms / 1000
         if event.kind is Kind.OCCURRENCE_ENDED:
             metrics.due_times_ended(event.cause, metric_label(event.reason), 1, due_s)
         elif event.kind is Kind.OCCURRENCE_MISSED:
@@ -208,7 +220,8 @@ class Sampler:
 
     def refresh(self) -> None:
         """Update the gauges from the current state. Called just before each scrape."""
-        metrics, runtime = self._runtime.metrics, self._runtime
+        metrics = self._runtime.metrics
+        runtime = self._runtime
         status = runtime.node.status()
         metrics.is_leader.set(runtime.node.is_leader())
         metrics.term.set(status.term)
@@ -228,7 +241,9 @@ class Sampler:
         self._refresh_state()
 
     def _refresh_state(self) -> None:
-        metrics, machine, proposer = self._runtime.metrics, self._runtime.proposer.machine, self._runtime.proposer
+        metrics = self._runtime.metrics
+        machine = self._runtime.proposer.machine
+        proposer = self._runtime.proposer
         counts = machine.counts()
         for key, gauge in metrics.counts.items():
             gauge.set(counts[key])
@@ -243,7 +258,9 @@ class Sampler:
         self._refresh_jobs()
 
     def _refresh_jobs(self) -> None:
-        metrics, machine, scheduler = self._runtime.metrics, self._runtime.proposer.machine, self._runtime.scheduler
+        metrics = self._runtime.metrics
+        machine = self._runtime.proposer.machine
+        scheduler = self._runtime.scheduler
         metrics.kill_epoch.set(machine.kill_epoch)
         leads = self._runtime.node.is_leader()
         metrics.scheduler_running.set(leads and not scheduler.held_reason)

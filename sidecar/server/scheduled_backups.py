@@ -30,7 +30,8 @@ _TIME = "%Y%m%dT%H%M%SZ"
 
 class ScheduledBackups:
     def __init__(self, runtime: Runtime, folder: Path) -> None:
-        self._runtime, self._directory = runtime, folder
+        self._runtime = runtime
+        self._directory = folder
         settings = runtime.settings
         self._start = f"{settings.cluster_id}-{settings.node_id}-"
         self._name = re.escape(self._start) + r"\d{8}T\d{6}Z\.backup"

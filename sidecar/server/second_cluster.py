@@ -26,8 +26,10 @@ class SecondClusterGuard:
     """Call ``start`` on the event loop, before the node's first turn."""
 
     def __init__(self, settings: Settings, others: OtherClusters, proposer: Proposer, clock: Clock) -> None:
-        self._node_id, self._marker = settings.node_id, settings.data_dir / MARKER
-        self._others, self._proposer = others, proposer
+        self._node_id = settings.node_id
+        self._marker = settings.data_dir / MARKER
+        self._others = others
+        self._proposer = proposer
         self._listening = ListenPeriod(clock, (), settings.bootstrap_listen_ms / 1000, step_max_s=4 * POLL_S)
         self._timer: asyncio.TimerHandle | None = None
 

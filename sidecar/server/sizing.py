@@ -18,7 +18,9 @@ EMPTY_BYTES = 80 * MB
 # User data is held three times while a follower catches up: in its old state, the snapshot, and its new state.
 MEMORY_FACTOR = 3
 # Memory per row, including the row's copy in the snapshot being written.
-JOB_BYTES, OCCURRENCE_BYTES, OTHER_ROW_BYTES = 4_000, 2_000, 1_000
+JOB_BYTES = 4_000
+OCCURRENCE_BYTES = 2_000
+OTHER_ROW_BYTES = 1_000
 # The disk holds two snapshots, and a log that can grow to the size of a snapshot.
 DISK_FACTOR = 3
 

@@ -30,12 +30,16 @@ from sidecar.services.translate.webhooks import budget_warnings
 class Files:
     def __init__(self, runtime: Runtime, jobs: Jobs, admit: Callable[[str, Message, Caller], Caller]) -> None:
         """Create the service. ``admit`` authorizes one part of the request as if it were a call to the named method."""
-        self._runtime, self._jobs, self._admit = runtime, jobs, admit
+        self._runtime = runtime
+        self._jobs = jobs
+        self._admit = admit
 
     @allows_empty_tenant
     def apply_file(self, request: budget_pb2.ApplyFileRequest, caller: Caller, answer: Answer) -> Running | None:
-        proposer, command = self._runtime.proposer, self._without_jobs(request, caller)
-        part, by = request.WhichOneof("jobs"), caller.author("")
+        proposer = self._runtime.proposer
+        command = self._without_jobs(request, caller)
+        part = request.WhichOneof("jobs")
+        by = caller.author("")
         if part is not None:
             method = "ApplyJobs" if part == "apply" else "RollbackJob"
             inner = self._admit(method, getattr(request, part), caller)
@@ -85,7 +89,8 @@ class Files:
             raise problem(Problem.FIELD_INVALID, "set dry_run on the whole request, not on a part", field="dry_run")
         if not all(each.HasField("spec") for each in request.budgets):
             raise problem(Problem.FIELD_INVALID, "each budget needs a spec. SetBudget removes one", field="budgets")
-        tenants, wall_ms = self._runtime.settings.tenants, self._runtime.clock.wall_ms()
+        tenants = self._runtime.settings.tenants
+        wall_ms = self._runtime.clock.wall_ms()
         limits = tuple(limit_command(each, self._admit("SetLimit", each, caller), tenants) for each in request.limits)
         budgets = tuple(budget_command(b, self._admit("SetBudget", b, caller), wall_ms) for b in request.budgets)
         first = (budgets or limits)[0]

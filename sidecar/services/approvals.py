@@ -27,7 +27,8 @@ from sidecar.services.calls.resource import Resource, revision_response
 from sidecar.services.translate import approval_views, webhooks
 
 LISTED_MAX = 500
-ID_BYTES_MAX, LINK_BYTES_MAX = 64, 256
+ID_BYTES_MAX = 64
+LINK_BYTES_MAX = 256
 _POSITION_FORM = r"(\d{1,19}/){4}[^/]+/.+"
 
 

@@ -28,8 +28,10 @@ from sidecar.services.translate import job_specs, webhooks
 from sidecar.text import durations
 from sidecar.version import VERSION
 
-BACKUP_CONFIRM_MS, BACKUP_PART_BYTES = 10_000, 1 << 20
-WARNINGS_EVERY_MS, FLAGS_SHOWN_MAX = 60_000, 10
+BACKUP_CONFIRM_MS = 10_000
+BACKUP_PART_BYTES = 1 << 20
+WARNINGS_EVERY_MS = 60_000
+FLAGS_SHOWN_MAX = 10
 # The status shows a warning if the scheduler has already processed a job's due times this far into the future. That
 # happens only if some node's clock was ahead.
 SETTLED_AHEAD_MS = 60_000
@@ -67,7 +69,8 @@ class Cluster(Resource):
 
     async def get_status(self, _: cluster_pb2.GetStatusRequest, caller: Caller) -> cluster_pb2.GetStatusResponse:
         runtime = self._runtime
-        status, machine = runtime.node.status(), runtime.proposer.machine
+        status = runtime.node.status()
+        machine = runtime.proposer.machine
         counts = machine.counts()
         not_ready = runtime.ready()
         answer = cluster_pb2.GetStatusResponse(

@@ -44,7 +44,8 @@ DEADLINE_CAUSES = {
 class Explainer:
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
-        self._clock, self._proposer = runtime.clock, runtime.proposer
+        self._clock = runtime.clock
+        self._proposer = runtime.proposer
         self._machine = runtime.proposer.machine
 
     # ---- times without an occurrence --------------------------------------------------------------------------------
@@ -53,7 +54,8 @@ class Explainer:
         """Explain why a job has no occurrence at ``due_ms``, or no occurrence at all if ``due_ms`` is 0."""
         if not due_ms:
             return f"the job has not been due yet: {self._next(job)}"
-        at, wall_ms = utc(due_ms), self._clock.wall_ms()
+        at = utc(due_ms)
+        wall_ms = self._clock.wall_ms()
         try:
             compiled = compile_schedule(job.spec.schedule)
         except ScheduleError as error:
@@ -70,7 +72,8 @@ class Explainer:
             return f"{at} is in the future, in {duration(due_ms - wall_ms)}{self._describe_blocking_switch(job)}"
         if due_ms > job.settled_ms:
             return self._explain_unprocessed(job, due_ms)
-        count, age = job.spec.history_count, duration(job.spec.history_age_ms)
+        count = job.spec.history_count
+        age = duration(job.spec.history_age_ms)
         changed = ""
         if due_ms <= job.changed_wall_ms:
             changed = f"; or the schedule was different before revision {job.revision} ({utc(job.changed_wall_ms)})"
@@ -82,7 +85,8 @@ class Explainer:
         return f" (last changed by {by})" if by else ""
 
     def _not_due(self, job: Job, compiled: Compiled, due_ms: int) -> str:
-        before, after = compiled.previous_at_or_before(due_ms - 1), compiled.next_after(due_ms)
+        before = compiled.previous_at_or_before(due_ms - 1)
+        after = compiled.next_after(due_ms)
         beside = " and ".join(utc(at) for at in (before, after) if at is not None)
         if compiled.leaves_out(due_ms):
             return f"{utc(due_ms)} is excluded by the schedule: not on {', '.join(job.spec.schedule.exclude)}"
@@ -328,7 +332,8 @@ def explain_ineligible(spec: JobSpec, session: Session, worker: Worker) -> str:
 
 def switch_text(row: Switch) -> str:
     """Describe a switch, as in "paused by token ops since 2026-03-01 10:00:00Z (tenant switch k12): too expensive"."""
-    mode, since = _MODES[row.mode.name], utc(row.set_wall_ms)
+    mode = _MODES[row.mode.name]
+    since = utc(row.set_wall_ms)
     by = author(row.identity, row.actor)
     return f"{mode} by {by} since {since} ({row.scope} switch {row.switch}): {mark_stored(row.reason)}"
 
@@ -357,7 +362,8 @@ def _attempts(job: Job, row: Occurrence) -> str:
 
 
 def _describe_attempt_counts(job: Job, row: Occurrence) -> str:
-    used, allowed = row.attempts_counted, job.spec.retry.attempts_max
+    used = row.attempts_counted
+    allowed = job.spec.retry.attempts_max
     text = f"{used} of {allowed} attempts are used up"
     if used > allowed:  # The job's limit can be lowered after the attempts were made.
         text = f"{used} attempts are used up (the job now allows {allowed})"

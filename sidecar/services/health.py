@@ -61,7 +61,8 @@ class Health:
         return Status.NOT_SERVING if self._runtime.ready() else Status.SERVING
 
     def _ready_changed(self, _: str) -> None:
-        changed, self._changed = self._changed, asyncio.Event()
+        changed = self._changed
+        self._changed = asyncio.Event()
         changed.set()
 
 

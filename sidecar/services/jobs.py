@@ -34,10 +34,12 @@ from sidecar.text import durations
 
 APPLY_BYTES_MAX = 900_000
 LISTED_MAX = 400
-PREVIEW_DEFAULT, PREVIEW_MAX = 10, 1_000
+PREVIEW_DEFAULT = 10
+PREVIEW_MAX = 1_000
 # Limits on the size of a response. Once a response exceeds PAYLOADS_BYTES_MAX, its remaining jobs are listed without
 # payloads. Once it exceeds BEFORE_BYTES_MAX, they also lack ``before``, the job's previous specification.
-PAYLOADS_BYTES_MAX, BEFORE_BYTES_MAX = 1 << 20, 2 << 20
+PAYLOADS_BYTES_MAX = 1 << 20
+BEFORE_BYTES_MAX = 2 << 20
 # The actor recorded for an apply request that names no actor.
 UNKNOWN_ACTOR = "unknown"
 
@@ -81,7 +83,8 @@ class Jobs(Resource):
 
     def _as_applied(self, command: commands.ApplyJobs, caller: Caller) -> commands.ApplyJobs:
         """Return the command as the core reads it: an agent's apply keeps the protection of a job."""
-        by, jobs = caller.author(""), []
+        by = caller.author("")
+        jobs = []
         for each in command.jobs:
             row = self._machine.job(each.tenant, each.name)
             jobs.append(replace(each, spec=protection.effective_spec(row.spec if row else None, each.spec, by)))
@@ -126,21 +129,26 @@ class Jobs(Resource):
         build_response: BuildResponse,
     ) -> Running:
         """Propose a change to a job, and retry while the cluster rejects it with JOB_BEHIND (see RetryWhileBehind)."""
-        key, by = caller.key(request.request_id), self._author(command, caller)
+        key = caller.key(request.request_id)
+        by = self._author(command, caller)
         done = with_audit_log(by, command, respond_to_outcome(answer, build_response))
         return RetryWhileBehind(self._proposer, command, key, caller.timeout_ms, done, by)
 
     def preview_apply(self, command: commands.ApplyJobs, caller: Caller, earlier: Growth) -> job_pb2.ApplyJobsResponse:
         """Build the response to an ApplyJobs dry run. The command must have passed its checks."""
-        command, changes = self._as_applied(command, caller), []
+        command = self._as_applied(command, caller)
+        changes = []
         for definition in command.jobs:
             row = self._machine.job(definition.tenant, definition.name)
             if row is None:
-                change, revision = JobChange.CREATED, 1
+                change = JobChange.CREATED
+                revision = 1
             elif row.spec == definition.spec:
-                change, revision = JobChange.UNCHANGED, row.revision
+                change = JobChange.UNCHANGED
+                revision = row.revision
             else:
-                change, revision = JobChange.CHANGED, row.revision + 1
+                change = JobChange.CHANGED
+                revision = row.revision + 1
             changes.append(AppliedJob(definition.tenant, definition.name, change, revision))
         response = self._build_apply_response(command, changes, self._machine.revision)
         for tenant, (count, size) in self._machine.growth_of(command, earlier).items():
@@ -349,7 +357,11 @@ class RetryWhileBehind:
         done: Callable[[Outcome], None],
         by: Author | None = None,
     ) -> None:
-        self._proposer, self._command, self._key, self._by, self._done = proposer, command, key, by, done
+        self._proposer = proposer
+        self._command = command
+        self._key = key
+        self._by = by
+        self._done = done
         self._loop = asyncio.get_running_loop()
         self._deadline_s = self._loop.time() + timeout_ms / 1000
         self._over = False

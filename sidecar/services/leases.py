@@ -52,7 +52,8 @@ from sidecar.stream_quotas import StreamsFullError
 
 # The maximum length of a lease's ``holders`` and ``waiters`` lists. SHOWN_MAX applies to a response with a single
 # lease, and SHOWN_IN_LIST_MAX to each lease in ListLeases.
-SHOWN_MAX, SHOWN_IN_LIST_MAX = 1_000, 20
+SHOWN_MAX = 1_000
+SHOWN_IN_LIST_MAX = 20
 OBSERVE_CONFIRM_MS = 2_000
 
 
@@ -116,7 +117,8 @@ class Leases(Resource):
         self._change(command, request, caller, answer, build_response)
 
     def check_lease(self, request: lease_pb2.CheckLeaseRequest, caller: Caller, answer: Answer) -> None:
-        name, token = check.lease_name(request.name), check.token(request.token)
+        name = check.lease_name(request.name)
+        token = check.token(request.token)
 
         def produce(info: lease_pb2.ReadInfo) -> Message:
             response = lease_pb2.CheckLeaseResponse(state=lease_pb2.TOKEN_STATE_STALE, read=info)
@@ -296,8 +298,11 @@ class AcquireCall(WaitingCall[AcquireLease]):
         """
         # The cluster ends the wait after ``command.wait_ms``, so this call only has to watch its own deadline.
         super().__init__(proposer, command, key, timeout_ms, timeout_ms, answer)
-        self._notices, self._named, self._given_up = notices, named, given_up
-        self._first_waiter, self._waiters = command.waiter, 0
+        self._notices = notices
+        self._named = named
+        self._given_up = given_up
+        self._first_waiter = command.waiter
+        self._waiters = 0
         self._adopted: RequestKey | None = None
         self._fresh_grant = False
         holder = self._find_holder() if given_up else None
@@ -364,14 +369,16 @@ class AcquireCall(WaitingCall[AcquireLease]):
         """
         if not self._named or self._given_up or self._loop.time() >= self._deadline_s:
             return False
-        facts, machine = dict(refusal.facts), self._proposer.machine
+        facts = dict(refusal.facts)
+        machine = self._proposer.machine
         if is_from_ended_switch(machine, self._command.tenant, refusal):
             return True
         if refusal.reason is Reason.LOCK_DELAY:
             return machine.stamp.cluster_ms >= int(facts["delayed_until_ms"])
         if refusal.reason is not Reason.LEASE_HELD:
             return False
-        lease, newest = machine.lease(self._command.tenant, self._command.name), int(facts.get("token", 0))
+        lease = machine.lease(self._command.tenant, self._command.name)
+        newest = int(facts.get("token", 0))
         left = sum(holder.token <= newest for holder in lease.holders) if lease is not None else 0
         return left < self._command.capacity
 
@@ -487,7 +494,8 @@ class AcquireCall(WaitingCall[AcquireLease]):
             self._rename()
             self._propose(recall=True)
         elif not isinstance(outcome, Failed):
-            holder, session = self._find_holder(), self._proposer.machine.session(self._command.session)
+            holder = self._find_holder()
+            session = self._proposer.machine.session(self._command.session)
             if holder is not None and session is not None and holder.token == self._held_before:
                 revision = self._proposer.machine.revision
                 self._on_granted(

@@ -25,7 +25,8 @@ class Levels(Resource):
         self, request: cluster_pb2.RaiseFeatureLevelRequest, caller: Caller, answer: Answer
     ) -> None:
         """Raise the feature level immediately. Requesting the current level succeeds, so the call is idempotent."""
-        level, levels = check.number(request.level, "level", 1, LEVEL), self._runtime.levels
+        level = check.number(request.level, "level", 1, LEVEL)
+        levels = self._runtime.levels
         command = commands.SetLevel(
             level=level,
             release=RELEASES[level],
@@ -45,13 +46,15 @@ class Levels(Resource):
 
 def fill_upgrade_status(runtime: Runtime, status: cluster_pb2.GetStatusResponse) -> None:
     """Fill in the upgrade fields of a status response."""
-    upgrade, feature = runtime.levels.upgrade(), runtime.proposer.machine.feature
+    upgrade = runtime.levels.upgrade()
+    feature = runtime.proposer.machine.feature
     own = runtime.node.status()
     for node, voter in sorted(own.versions.items()):
         status.voters.add(node_id=node, release=voter.release, feature_level=voter.level)
     status.feature_level.CopyFrom(_level_message(feature))
     if upgrade is not None:
-        status.next_feature_level.level, status.next_feature_level.release = upgrade.level, upgrade.release
+        status.next_feature_level.level = upgrade.level
+        status.next_feature_level.release = upgrade.release
         # An empty state has level 1, whatever the cluster's level is.
         if own.applied_index <= 1 or runtime.node.awaits_admission():
             status.way_back = "unknown until this node has the cluster's state"

@@ -119,12 +119,14 @@ def _operator_hold_message(row: SharedLimit, now_ms: int) -> limit_pb2.OperatorH
 def limit_command(
     request: limit_pb2.SetLimitRequest, caller: Caller, tenants: Sequence[str]
 ) -> commands.SetSharedLimit:
-    trusted, field = request.trusted_tenants, "trusted_tenants"
+    trusted = request.trusted_tenants
+    field = "trusted_tenants"
     check.number(len(trusted), field, 0, field_bounds.TRUSTED_MAX)
     if trusted and caller.tenant:
         message = "only a limit of the fleet can trust tenants: use --fleet, or 'fleet: true' in a file"
         raise problem(Problem.FIELD_INVALID, message, field=field)
-    bounds, most = request.bounds, field_bounds.COUNT_MAX
+    bounds = request.bounds
+    most = field_bounds.COUNT_MAX
     return commands.SetSharedLimit(
         tenant=caller.tenant,
         name=check.lease_name(request.name),
@@ -153,7 +155,10 @@ class TakeCall:
         timeout_ms: int,
         answer: Answer,
     ) -> None:
-        self._proposer, self._notices, self._command, self._answer = proposer, notices, command, FirstResponse(answer)
+        self._proposer = proposer
+        self._notices = notices
+        self._command = command
+        self._answer = FirstResponse(answer)
         self._loop = asyncio.get_running_loop()
         self._deadline_s = self._loop.time() + timeout_ms / 1000
         self._wait_until_s = self._loop.time() + min(command.wait_max_ms, timeout_ms - ANSWER_MS) / 1000
@@ -176,7 +181,8 @@ class TakeCall:
         self._propose()
 
     def _propose(self) -> None:
-        key, now_s = self._key, self._loop.time()
+        key = self._key
+        now_s = self._loop.time()
         command = replace(self._command, request=key.name, wait_max_ms=max(0, int((self._wait_until_s - now_s) * 1000)))
         timeout_ms = max(1, int((self._deadline_s - now_s) * 1000))
         self._proposer.submit(command, lambda outcome: self._on_outcome(key, outcome), timeout_ms=timeout_ms, key=key)

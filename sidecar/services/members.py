@@ -87,7 +87,8 @@ class Members(Resource):
         A rejection ends the loop only if no earlier attempt can have reached a Raft log. Such an attempt could still
         commit, so reporting the rejection could be wrong.
         """
-        node, in_doubt = self._runtime.node, False
+        node = self._runtime.node
+        in_doubt = False
         while node.roster().index == change.roster_index:
             verdict, reason = await self._ask(change)
             in_doubt |= verdict in (None, ChangeOutcome.APPENDED)
@@ -143,7 +144,9 @@ def list_members(roster: Roster) -> list[cluster_pb2.Member]:
 
 def warnings(runtime: Runtime) -> list[str]:
     """Return warnings about the steps that remain after a membership change."""
-    roster, settings, found = runtime.node.roster(), runtime.settings, []
+    roster = runtime.node.roster()
+    settings = runtime.settings
+    found = []
     if not roster.index:
         return []
     for node in sorted(roster.addresses.keys() - roster.voters):

@@ -91,7 +91,8 @@ class Occurrences(Resource):
 
     def backfill_job(self, request: job_pb2.BackfillJobRequest, caller: Caller, answer: Answer) -> None:
         name = check.job_name(request.name)
-        actor, reason = caller.actor_of(request.actor), check.reason(request.reason)
+        actor = caller.actor_of(request.actor)
+        reason = check.reason(request.reason)
         from_ms, to_ms = self._range(request)
         key = caller.key(request.request_id)
 
@@ -181,7 +182,8 @@ class Occurrences(Resource):
         wait_ms = min(check.number(request.wait_ms, "wait_ms", 0, WAIT_MAX_MS), caller.timeout_ms)
         until_s = asyncio.get_running_loop().time() + wait_ms / 1000
         await self._reads.wait_until_current(caller.timeout_ms)
-        key, ended = self._select(request, caller.tenant), asyncio.Event()
+        key = self._select(request, caller.tenant)
+        ended = asyncio.Event()
         stop_listening = self._notices.outcomes.add(key, lambda _: ended.set())
         try:
             with suppress(TimeoutError):
@@ -290,7 +292,8 @@ def _out_of_range(field: str, at_ms: int, why: str) -> ApiError:
 def _due_in(row: Job, from_ms: int, to_ms: int) -> list[int]:
     """Return the due times of the current schedule with ``from_ms <= t < to_ms``."""
     compiled = schedule_in(row.spec)
-    count, limit = compiled.count(from_ms - 1, to_ms - 1), field_bounds.BACKFILL_MAX
+    count = compiled.count(from_ms - 1, to_ms - 1)
+    limit = field_bounds.BACKFILL_MAX
     if count > limit:
         message = f"{durations.utc(from_ms)} to {durations.utc(to_ms)} has {count} due times; allowed: at most {limit}"
         raise problem(Problem.VALUE_OUT_OF_RANGE, message, field="to_wall_ms", value=to_ms, count=count, limit=limit)

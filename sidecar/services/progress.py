@@ -47,7 +47,8 @@ class Steps(Resource):
         self._change(command, request, caller, answer, revision_response(job_pb2.SaveStepResponse))
 
     def get_step(self, request: job_pb2.GetStepRequest, caller: Caller, answer: Answer) -> None:
-        run_id, key = check.run_id(request.run_id), check.key(request.key)
+        run_id = check.run_id(request.run_id)
+        key = check.key(request.key)
 
         def produce(info: lease_pb2.ReadInfo) -> Message:
             run = self._machine.run(run_id)
@@ -69,7 +70,8 @@ class Steps(Resource):
 
 def count_progress(machine: Machine, row: Occurrence) -> job_pb2.Progress | None:
     """Return the numbers of steps and effects, or None if the occurrence has neither."""
-    steps, (effects, in_doubt) = len(machine.steps_of(row)), machine.effect_counts(row)
+    steps = len(machine.steps_of(row))
+    (effects, in_doubt) = machine.effect_counts(row)
     if not (steps or effects or in_doubt):
         return None
     return job_pb2.Progress(

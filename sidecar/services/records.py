@@ -44,7 +44,8 @@ class Records(Resource):
             field_bounds.RETENTION_MAX_MS,
             field_bounds.RETENTION_DEFAULT_MS,
         )
-        fence_lease, fence_token = "", 0
+        fence_lease = ""
+        fence_token = 0
         if request.HasField("fence"):
             fence_lease = check.lease_name(request.fence.lease_name, "fence.lease_name")
             fence_token = check.token(request.fence.token, "fence.token")
@@ -195,8 +196,12 @@ def _record_message(row: Record, *, with_result: bool = True) -> dedup_pb2.Recor
     )
     if (effect := row.effect) is not None:
         _, record.job, record.due_wall_ms, record.sequence = effect.occurrence
-        record.name, record.detail, record.run_token = effect.name, effect.detail, int(effect.run.removeprefix("r"))
-        record.ended_revision, record.rejected, record.cleared = effect.ended_revision, effect.rejected, effect.cleared
+        record.name = effect.name
+        record.detail = effect.detail
+        record.run_token = int(effect.run.removeprefix("r"))
+        record.ended_revision = effect.ended_revision
+        record.rejected = effect.rejected
+        record.cleared = effect.cleared
         if effect.placement != commands.NO_PLACEMENT:
             record.placement.CopyFrom(dedup_pb2.Placement(**asdict(effect.placement)))
     return record
@@ -227,7 +232,9 @@ def _build_begin_response(
         shown.state = _STATE_OF[result.outcome]
     shown.owner_session_id = result.owner
     shown.fingerprint = command.fingerprint
-    shown.result, shown.error, shown.expires_ms = result.result, result.error, result.expires_ms
+    shown.result = result.result
+    shown.error = result.error
+    shown.expires_ms = result.expires_ms
     return dedup_pb2.BeginRecordResponse(
         outcome=dedup_pb2.BeginOutcome.ValueType(result.outcome), record=shown, revision=result.revision
     )
@@ -261,7 +268,9 @@ class BeginCall(WaitingCall[BeginRecord]):
         rejection by a switch.
         """
         super().__init__(proposer, command, key, wait_ms, timeout_ms, answer)
-        self._notices, self._repeatable, self._retrying = notices, repeatable, retrying
+        self._notices = notices
+        self._repeatable = repeatable
+        self._retrying = retrying
         self._begun: RecordBegun | None = None  # the attempt that this call began and reported
         self._propose()
 

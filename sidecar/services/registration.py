@@ -82,7 +82,8 @@ class Api:
 
     def __init__(self, runtime: Runtime) -> None:
         machine = runtime.proposer.machine
-        self.notices, reads = EventDispatcher(runtime.proposer), Reads(runtime)
+        self.notices = EventDispatcher(runtime.proposer)
+        reads = Reads(runtime)
         self.admission = Admission(
             runtime.settings.tenants,
             NameNormalizer(machine),

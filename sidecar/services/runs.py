@@ -293,7 +293,9 @@ class ClaimCall(WaitingCall[ClaimRun]):
     ) -> None:
         """Start the claim. ``repeatable`` means that the caller set a request id and can retry an unknown outcome."""
         super().__init__(proposer, command, key, wait_ms, timeout_ms, answer)
-        self._notices, self._build_response, self._repeatable = notices, build_response, repeatable
+        self._notices = notices
+        self._build_response = build_response
+        self._repeatable = repeatable
         self._first_revision = proposer.machine.revision
         self._granted: RunClaimed | None = None
         self._propose()
@@ -362,7 +364,8 @@ class ClaimCall(WaitingCall[ClaimRun]):
         return not event.due_ms or any(fits(event.subject, job) for job in self._command.jobs)
 
     def _is_something_pending(self) -> bool:
-        machine, tenant = self._proposer.machine, self._command.tenant
+        machine = self._proposer.machine
+        tenant = self._command.tenant
         return any(
             machine.has_ready(tenant, job[:-1]) if job.endswith("*") else machine.job_counts(tenant, job)[0]
             for job in self._command.jobs

@@ -65,7 +65,8 @@ class Stories(Resource):
     def _read_occurrence(
         self, request: Any, caller: Caller, answer: Answer, build: Callable[[Occurrence, lease_pb2.ReadInfo], Message]
     ) -> None:
-        job, due_ms = check.job_name(request.job, "job"), check.wall_ms(request.due_wall_ms, "due_wall_ms")
+        job = check.job_name(request.job, "job")
+        due_ms = check.wall_ms(request.due_wall_ms, "due_wall_ms")
 
         def produce(info: lease_pb2.ReadInfo) -> Message:
             if (row := self._machine.occurrence(caller.tenant, job, due_ms, request.sequence)) is None:
@@ -84,8 +85,10 @@ class StoryReader:
         self._explainer = Explainer(runtime)
 
     def tell(self, row: Occurrence, info: lease_pb2.ReadInfo | None = None) -> story_pb2.GetStoryResponse:
-        machine, views = self._machine, self._views
-        job, occurrence = machine.job(row.tenant, row.job), views.occurrence(row)
+        machine = self._machine
+        views = self._views
+        job = machine.job(row.tenant, row.job)
+        occurrence = views.occurrence(row)
         shown = None if job is None else views.job(job, listed=True)
         if entries := list_progress(machine, row, views.now_ms()):
             occurrence.progress.entries.extend(entries)

@@ -79,7 +79,9 @@ class Tenants(Resource):
         shown = tenant_pb2.Tenant(tenant=tenant, uses=self._uses(tenant), hooks=self._webhooks(tenant))
         quotas = self._machine.quotas.get(tenant)
         if quotas is not None:
-            shown.has_shares, shown.actor, shown.reason = True, quotas.actor, quotas.reason
+            shown.has_shares = True
+            shown.actor = quotas.actor
+            shown.reason = quotas.reason
             shown.set_wall_ms = quotas.wall_ms
         return shown
 
@@ -103,7 +105,8 @@ class Tenants(Resource):
                 owners = [row.tenant for row in self._machine.tokens() if row.tenant and now_ms < row.expires_wall_ms]
                 used = owners.count(tenant) if tenant else len(owners)
             yield tenant_pb2.Use(kind=kind, used=used, most=usage.most(tenant) if tenant else usage.limit)
-        history, events_max = self._machine.event_history, self._machine.limits.events_max
+        history = self._machine.event_history
+        events_max = self._machine.limits.events_max
         if tenant:
             yield tenant_pb2.Use(kind=EVENTS, used=history.used[tenant], most=history.most(tenant, events_max))
         else:  # the recent events, and as many older ones

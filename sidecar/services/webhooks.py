@@ -78,12 +78,14 @@ class TestMessages(Resource):
         if is_job(target):
             # A trigger would start real work. The fleet's target job is another one in each tenant.
             if caller.tenant and self._machine.job(caller.tenant, target) is None:
-                result.outcome, result.error = tenant_pb2.HOOK_TEST_OUTCOME_FAILED, f"there is no job {target}"
+                result.outcome = tenant_pb2.HOOK_TEST_OUTCOME_FAILED
+                result.error = f"there is no job {target}"
             else:
                 result.outcome = tenant_pb2.HOOK_TEST_OUTCOME_SKIPPED
             return result
         attempt = await self._send(caller.tenant, job, target, reason)
-        result.error, result.retry_after_ms = attempt.error, attempt.retry_after_ms
+        result.error = attempt.error
+        result.retry_after_ms = attempt.retry_after_ms
         result.outcome = tenant_pb2.HOOK_TEST_OUTCOME_FAILED if attempt.error else tenant_pb2.HOOK_TEST_OUTCOME_ACCEPTED
         if attempt.in_doubt:
             result.outcome = tenant_pb2.HOOK_TEST_OUTCOME_UNKNOWN

@@ -51,16 +51,21 @@ def add_stored(attempts: Sequence[Period], entries: Sequence[ProgressEntry], set
         is_step = entry.kind == job_pb2.PROGRESS_KIND_STEP
         if (at := bisect_right(starts, entry.started_wall_ms + is_step * entry.duration_ms) - 1) < 0:
             continue  # An earlier occurrence of the due time has made it.
-        attempt, offset_ms = attempts[at], max(0, entry.started_wall_ms - starts[at])
-        call, state = reported[at].get(entry.key), _state_of(entry, entry.key in settled)
+        attempt = attempts[at]
+        offset_ms = max(0, entry.started_wall_ms - starts[at])
+        call = reported[at].get(entry.key)
+        state = _state_of(entry, entry.key in settled)
         if call is None and (offset_ms > latest_ms[at] or state in UNSETTLED):
             call = _add_call(attempt, entry, offset_ms)
         if call is None or call.state == job_pb2.CALL_STATE_REUSED:
             continue
         if call.state == job_pb2.CALL_STATE_RUNNING or (call.state == UNFINISHED and state == job_pb2.CALL_STATE_DONE):
-            call.state, call.duration_ms, call.error = state, entry.duration_ms, entry.error
+            call.state = state
+            call.duration_ms = entry.duration_ms
+            call.error = entry.error
         elif state not in (job_pb2.CALL_STATE_RUNNING, job_pb2.CALL_STATE_FAILED):
-            call.state, call.error = state, call.error or entry.error
+            call.state = state
+            call.error = call.error or entry.error
     for attempt in attempts:
         _finish(attempt)
 
@@ -102,7 +107,8 @@ def excuse(attempt: Period, detail: str) -> None:
             call.state = job_pb2.CALL_STATE_DEFERRED
         if call.state == job_pb2.CALL_STATE_DEFERRED:
             # The exception is only the client's way to stop the handler.
-            call.error = call.traceback = ""
+            call.error = ""
+            call.traceback = ""
 
 
 def find_failed(attempts: Sequence[Period]) -> Call | None:
@@ -162,7 +168,8 @@ def _state_of(entry: ProgressEntry, is_settled: bool) -> job_pb2.CallState.Value
 
 
 def _finish(attempt: Period) -> None:
-    usd_micros = tokens = 0
+    usd_micros = 0
+    tokens = 0
     for call in attempt.calls:
         if call.state == job_pb2.CALL_STATE_RUNNING:
             call.duration_ms = max(0, attempt.duration_ms - call.offset_ms)
@@ -171,6 +178,8 @@ def _finish(attempt: Period) -> None:
             call.error = sentences.without_command(call.error)
             attempt.detail = attempt.detail or (call.error if call.fatal and call.state != UNFINISHED else "")
         if call.HasField("cost"):
-            usd_micros, tokens = usd_micros + call.cost.usd_micros, tokens + call.cost.tokens
+            usd_micros = usd_micros + call.cost.usd_micros
+            tokens = tokens + call.cost.tokens
     if usd_micros or tokens:
-        attempt.cost.usd_micros, attempt.cost.tokens = min(usd_micros, 2**62), min(tokens, 2**62)
+        attempt.cost.usd_micros = min(usd_micros, 2**62)
+        attempt.cost.tokens = min(tokens, 2**62)

@@ -14,7 +14,8 @@ from sidecar.text.reasons import describe
 
 # A wait in the queue that has ended within this time is not worth a row.
 SHORT_WAIT_MS = 1_000
-QUEUED, BACKOFF = "Queued", "Waiting for the next attempt"
+QUEUED = "Queued"
+BACKOFF = "Waiting for the next attempt"
 DECISIONS = ("approved", "rejected")
 EVENTS = {
     "schedule": "Due by its schedule", "catch_up": "Caught up after a delay", "trigger": "Triggered",
@@ -54,7 +55,8 @@ def list_periods(steps: Sequence[job_pb2.OccurrenceStep], now_ms: int, *, undeci
         more_decisions = steps[at + 1].what in DECISIONS if at + 1 < len(steps) else undecided
         timeline.add(step, more_decisions=more_decisions)
     if timeline.current is not None:
-        timeline.current.open, timeline.current.duration_ms = True, max(0, now_ms - timeline.current.started_wall_ms)
+        timeline.current.open = True
+        timeline.current.duration_ms = max(0, now_ms - timeline.current.started_wall_ms)
     return [
         each
         for each in timeline.periods
@@ -109,13 +111,15 @@ class _Timeline:
         self._attempts = step.attempt
         if step.run_id:
             self.current = attempt = self._append(PERIOD_KIND_ATTEMPT, step, "Running")
-            attempt.attempt, attempt.run_id = step.attempt, step.run_id
+            attempt.attempt = step.attempt
+            attempt.run_id = step.run_id
             attempt.replica = f"{step.agent or 'an agent'}{f' on {step.host}' if step.host else ''}"
 
     def _end_attempt(self, attempt: Period, step: job_pb2.OccurrenceStep) -> None:
         self._end_current(step)
         reason = reasons.parse(step.cause)
-        attempt.attempt, attempt.failed = step.attempt, reason.head in FAULTS
+        attempt.attempt = step.attempt
+        attempt.failed = reason.head in FAULTS
         if step.what == "ended":
             attempt.text = _describe_outcome(step, held=step == self._hold)
         else:

@@ -61,7 +61,8 @@ def shorten(text: str, columns: int) -> str:
 
 def _fill(words: Iterable[str], columns: int, indent: int) -> list[str]:
     """Pack words, each with the spaces before it, into lines."""
-    lines, used = [""], 0
+    lines = [""]
+    used = 0
     for word in words:
         if used and used + width(word) > columns:
             word = word.lstrip()

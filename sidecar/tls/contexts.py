@@ -98,7 +98,8 @@ def peer_contexts(
     """
     at_another_time = now is not None
     now = now or datetime.datetime.now(datetime.UTC)
-    (own, *chain), trusted = _certificates(certificate), _certificates(authority)
+    (own, *chain) = _certificates(certificate)
+    trusted = _certificates(authority)
     _check_key(certificate, key)
     _check_time(certificate, own, now)
     named = [issuer for issuer in (*trusted, *chain) if issuer.subject == own.issuer]
@@ -108,7 +109,8 @@ def peer_contexts(
     # The CA bundle needs only one currently valid issuer. It may also hold expired issuers, such as last year's CA.
     if not any(issuer.begins <= now <= issuer.ends for issuer in issuers):
         _check_time(authority if issuers[0] in trusted else certificate, issuers[0], now)
-    found, wanted = own.uris, identity_uri(cluster_id, node_id)
+    found = own.uris
+    wanted = identity_uri(cluster_id, node_id)
     if wanted not in found:
         raise CertificateError(
             f"{certificate}: it names {', '.join(found) or 'no node'}, but this is {wanted}. What to do: correct "
@@ -139,7 +141,8 @@ def _signed_by(certificate: Path, key: Path, issuer: Certificate) -> bool:
 
 def _run_handshake(server: ssl.SSLContext, client: ssl.SSLContext, certificate: Path) -> None:
     """Run a TLS handshake in memory. Raise CertificateError if either side rejects the other."""
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
     sides = {
         "client": server.wrap_bio(to_server, to_client, server_side=True),
         "server": client.wrap_bio(to_client, to_server, server_side=False),

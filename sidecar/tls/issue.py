@@ -141,7 +141,8 @@ def renew_certificates(
     certificates now. All failures raise CertificateError, never OSError.
     """
     with explaining_file_errors(directory):
-        members, cluster_id = {}, find_cluster(directory)
+        members = {}
+        cluster_id = find_cluster(directory)
     for path in sorted(directory.glob("*.pem")):
         if path.stem == "ca":
             continue
@@ -211,7 +212,9 @@ def _authority(
     directory: Path, cluster_id: str, now: datetime.datetime, *, may_make: bool, replace: bool
 ) -> tuple[CertificateAuthority, bool]:
     """Load the CA, or create or rotate it if necessary. Return the CA and whether it is new."""
-    path, key_path, links_path = directory / "ca.pem", directory / "ca.key", directory / ".links"
+    path = directory / "ca.pem"
+    key_path = directory / "ca.key"
+    links_path = directory / ".links"
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, SUBJECT_PREFIX + cluster_id)])
     key = load_key(key_path)
     known = [each for each in load_certificates(path) if each.not_valid_after_utc > now]
@@ -265,8 +268,10 @@ def _sign_authority(
 def _member(
     directory: Path, authority: CertificateAuthority, name: str, member: Member, days: int, now: datetime.datetime
 ) -> Issued:
-    path, key_path = directory / f"{name}.pem", directory / f"{name}.key"
-    key, found = load_key(key_path), load_certificates(path)
+    path = directory / f"{name}.pem"
+    key_path = directory / f"{name}.key"
+    key = load_key(key_path)
+    found = load_certificates(path)
     certificate = found[0] if found else None
     good = (
         certificate is not None

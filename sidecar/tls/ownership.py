@@ -23,7 +23,8 @@ SUBJECT_PREFIX = "Tenure cluster "
 
 def find_cluster(directory: Path) -> str:
     """Return the id of the cluster whose CA is in the directory, or "" if there is no file of a CA."""
-    path, key_path = directory / "ca.pem", directory / "ca.key"
+    path = directory / "ca.pem"
+    key_path = directory / "ca.key"
     if not os.path.lexists(path) and not os.path.lexists(key_path):
         return ""
     if not key_path.exists():

@@ -15,7 +15,10 @@ from typing import NamedTuple
 
 _BLOCK = re.compile(rb"-----BEGIN (?:X509 )?CERTIFICATE-----([^-]*)-----END ")
 # DER tags.
-_VERSION, _EXTENSIONS, _URI, _SHORT_TIME = 0xA0, 0xA3, 0x86, 0x17
+_VERSION = 0xA0
+_EXTENSIONS = 0xA3
+_URI = 0x86
+_SHORT_TIME = 0x17
 _ALTERNATIVE_NAMES = b"\x55\x1d\x11"  # 2.5.29.17
 
 
@@ -71,7 +74,9 @@ def _contents(der: bytes) -> list[bytes]:
 def _elements(der: bytes) -> Iterator[tuple[int, bytes]]:
     """Yield the tag and content of each top-level DER element."""
     while der:
-        tag, size, start = der[0], der[1], 2
+        tag = der[0]
+        size = der[1]
+        start = 2
         if size & 0x80:  # Long form: the low seven bits give the number of length bytes.
             start += size & 0x7F
             size = int.from_bytes(der[2:start])

@@ -32,7 +32,8 @@ class HttpServer(ABC):
     def __init__(self) -> None:
         self._server: asyncio.Server | None = None
         self._serving: set[asyncio.Task[None]] = set()
-        self.host, self.port = "", 0
+        self.host = ""
+        self.port = 0
 
     @abstractmethod
     async def handle(self, request: h11.Request, body: bytes, client: str) -> Response:
@@ -49,7 +50,8 @@ class HttpServer(ABC):
 
     async def stop(self) -> None:
         """Stop listening and close all open connections."""
-        server, self._server = self._server, None
+        server = self._server
+        self._server = None
         if server is not None:
             try:
                 # An accepted connection reaches ``_accept`` two loop iterations later, and asyncio leaks it if the
@@ -98,7 +100,8 @@ class HttpServer(ABC):
         self, connection: h11.Connection, reader: asyncio.StreamReader
     ) -> tuple[h11.Request | None, bytes]:
         """Read a request and its body. The request is None if the client closes the connection without sending one."""
-        request, body = None, bytearray()
+        request = None
+        body = bytearray()
         while True:
             event = connection.next_event()
             if event is h11.NEED_DATA:

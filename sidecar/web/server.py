@@ -82,7 +82,8 @@ class DashboardServer(HttpServer):
         accept in addition to loopback names.
         """
         super().__init__()
-        self._api, self._tenant = api, tenant
+        self._api = api
+        self._tenant = tenant
         self._hosts = ("localhost", "127.0.0.1", "::1", *hosts)
         self._overviews: deque[tuple[Message, bytes]] = deque(maxlen=OVERVIEWS_MAX)
         directory = Path(__file__).with_name("page")
@@ -109,7 +110,8 @@ class DashboardServer(HttpServer):
         path = path_of(request)
         host = headers.get("host", "")
         try:
-            hostname, origin = urlsplit(f"//{host}").hostname, urlsplit(headers.get("origin", ""))
+            hostname = urlsplit(f"//{host}").hostname
+            origin = urlsplit(headers.get("origin", ""))
         except ValueError as error:
             return text_response(400, f"malformed Host or Origin header: {error}")
         if hostname not in self._hosts:

@@ -27,7 +27,8 @@ from sidecar.core.commands import AnyCommand
 from sidecar.core.kernel.deadlines import Deadlines
 
 SOURCE = str(Path(__file__).parents[2] / "sidecar")
-SIZE, PAGE_SIZE = 20, 3
+SIZE = 20
+PAGE_SIZE = 3
 # The smallest dimension gains 90 rows, and a loop executes at least one line for each.
 NOISE_LINES = 80
 # A little over ten, because the scenes take a few rows from both states.
@@ -78,7 +79,8 @@ NOT_MEASURED = {
 class LineCounter(Counter[str]):
     @contextlib.contextmanager
     def measure(self, name: str) -> Iterator[None]:
-        lines, before = 0, sys.gettrace()
+        lines = 0
+        before = sys.gettrace()
 
         def count(frame: Any, event: str, argument: Any) -> Any:
             nonlocal lines
@@ -153,7 +155,8 @@ async def test_every_call_and_command_is_measured(tmp_path: Path, monkeypatch: p
                 yield
 
         prepare(node)
-        node.meter, agent = note, Agent(node, GROWN, PAGE_SIZE)
+        node.meter = note
+        agent = Agent(node, GROWN, PAGE_SIZE)
         for scene in (*SCENES, wind_up):
             await scene(agent)
     assert node.api.operations.keys() - calls == NOT_MEASURED.keys(), "add the call to bench/cost/scenes.py"

@@ -71,7 +71,8 @@ async def test_a_surviving_node_that_cannot_write_is_an_outage(monkeypatch: pyte
     over = asyncio.Event()
 
     class Led:
-        names, nodes = ("n1", "n2", "n3"), dict.fromkeys(("n1", "n2", "n3"))
+        names = ("n1", "n2", "n3")
+        nodes = dict.fromkeys(("n1", "n2", "n3"))
 
         async def wait_until_healthy(self, under_load: bool) -> str:
             return "n1"
@@ -138,7 +139,8 @@ async def test_etcd_peer_traffic_uses_the_link_between_the_nodes() -> None:
         await writer.drain()
 
     ports = dict(zip("ab", free_ports(2), strict=True))
-    mesh, loop = Mesh(ports), asyncio.get_running_loop()
+    mesh = Mesh(ports)
+    loop = asyncio.get_running_loop()
     listening = await asyncio.start_server(greet, "127.0.0.1", ports["b"])
     proxy = await loop.create_server(
         partial(ConnectProxy, {"192.0.2.2": mesh.links["a", "b"]}), "127.0.0.1", ports["a"]

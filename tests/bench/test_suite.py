@@ -50,7 +50,8 @@ def lock(results: Results, product: str, clients: int, *rates: float) -> None:
 def test_etcd_messages_use_its_field_numbers() -> None:
     assert M["Put"](key=b"k", value=b"v").SerializeToString() == b"\x0a\x01k\x12\x01v"
     assert M["Status"].FromString(b"\x0a\x02\x10\x07\x20\x09").header.member_id == 7
-    compared, put = b"\x10\x01\x1a\x01k", b"\x0a\x01k\x12\x01v"
+    compared = b"\x10\x01\x1a\x01k"
+    put = b"\x0a\x01k\x12\x01v"
     assert put_if_absent(b"k", b"v").SerializeToString() == b"\x0a\x05" + compared + b"\x12\x08\x12\x06" + put
 
 
@@ -120,7 +121,8 @@ class Slow(Client):
 
     def __init__(self, seconds: float) -> None:
         super().__init__("slow", b"")
-        self._seconds, self._started = seconds, 0
+        self._seconds = seconds
+        self._started = 0
 
     async def write(self) -> None:
         self._started += 1
@@ -145,7 +147,8 @@ async def test_clients_connect_to_leader_by_default() -> None:
     asked: list[str] = []
 
     class Led:
-        names, label = ("n1", "n2", "n3"), ""
+        names = ("n1", "n2", "n3")
+        label = ""
 
         async def wait_until_healthy(self) -> str:
             return "n2"

@@ -98,7 +98,8 @@ class Maker:
 
     def beliefs(self) -> Iterator[Belief]:
         for place, subject in enumerate(self.subjects):
-            at_us, token = 200_000, 0
+            at_us = 200_000
+            token = 0
             while at_us < self.duration_us:
                 until_us = at_us + int(self.random.uniform(0.5, 6 + 3 * place) * SECOND_US)
                 agent = self.random.choice(AGENTS)
@@ -111,13 +112,15 @@ class Maker:
 
     def samples(self) -> Iterator[Sample]:
         for at_us in range(0, self.duration_us, SECOND_US // 4):
-            term, leader = 1, NODES[0]
+            term = 1
+            leader = NODES[0]
             down: set[str] = set()
             for fault in self.faults:
                 if fault.from_us > at_us:
                     break
                 if fault.hit_leader:
-                    term, leader = term + 1, NODES[(fault.number + 1) % 3]
+                    term = term + 1
+                    leader = NODES[(fault.number + 1) % 3]
                     leader = "" if at_us < fault.from_us + self._leaderless_us(fault.number) else leader
                 if at_us < (fault.until_us or 0) and fault.kind in ("kill-leader", "power-cut"):
                     down = set(fault.target.split(",")) if not leader or fault.kind == "kill-leader" else set()

@@ -131,7 +131,10 @@ class Run:
     """``rate``: operations of a client in a second. ``lost``: the share of answers that never come."""
 
     def __init__(self, rng: random.Random, subjects: list[str], clients: int, *, lost: float, latency_us: int) -> None:
-        self.rng, self.subjects, self.lost, self.latency_us = rng, subjects, lost, latency_us
+        self.rng = rng
+        self.subjects = subjects
+        self.lost = lost
+        self.latency_us = latency_us
         self.server = Server()
         self.operations: list[Operation] = []
         self.beliefs: list[Belief] = []
@@ -161,9 +164,12 @@ class Run:
             self.at(self.rng.randrange(1, self.latency_us), lambda: self._ask(client, life, doing, dict(asked)))
 
     def _ask(self, client: str, life: int, doing: Doing, asked: Answer) -> None:
-        start_us, session = self.now_us, f"{client}/{life}"
-        action, subject = asked.pop("action"), asked.pop("subject")
-        number, answer = len(self.operations), Answer()
+        start_us = self.now_us
+        session = f"{client}/{life}"
+        action = asked.pop("action")
+        subject = asked.pop("subject")
+        number = len(self.operations)
+        answer = Answer()
         self.operations.append(
             Operation(
                 client=client,

@@ -51,7 +51,8 @@ class Shell:
     """A 40-column shell whose environment names no sidecar and no tenant, so each command must name them itself."""
 
     def __init__(self, address: str, tenant: str) -> None:
-        self.address, self.tenant = address, tenant
+        self.address = address
+        self.tenant = tenant
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("TENURE_")}
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
         # Without a local sidecar, a command that omits --address fails.

@@ -67,7 +67,8 @@ def find_commands() -> Iterator[tuple[str, str]]:
 
 def find_problem(command: str) -> str:
     """Parse a command without running it. Return the usage error, or "" if there is none."""
-    words, current = shlex.split(command)[1:], app
+    words = shlex.split(command)[1:]
+    current = app
     context = click.Context(app, info_name="tenure")
     try:
         while isinstance(current, click.Group) and words and not words[0].startswith("-"):

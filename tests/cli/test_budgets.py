@@ -15,7 +15,8 @@ from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.process
 
-address, run = test_commands.address, test_commands.run
+address = test_commands.address
+run = test_commands.run
 
 FILE = """
 budgets:

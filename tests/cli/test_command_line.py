@@ -140,7 +140,8 @@ class Terminal:
     """Standard output that is a terminal."""
 
     def __init__(self, capsys: Out, monkeypatch: pytest.MonkeyPatch) -> None:
-        self._capsys, self._patch = capsys, monkeypatch
+        self._capsys = capsys
+        self._patch = monkeypatch
         monkeypatch.setattr(sys.stdout, "isatty", lambda: True, raising=False)
 
     def shows(self, columns: int, *, wide: bool = False) -> list[str]:

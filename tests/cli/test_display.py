@@ -77,7 +77,8 @@ def test_running_occurrence_shows_interrupt_command() -> None:
 
 
 def test_a_budget_stop_states_each_amount_once():
-    then, now = "b has $0.07 left of $1", "b has $0.10 left of $1"
+    then = "b has $0.07 left of $1"
+    now = "b has $0.10 left of $1"
     response = told(state=job_pb2.OCCURRENCE_STATE_RETRYING, attempt=1, error=then)
     response.explanation = f"it waits for the budget: {now}"
     steps = response.occurrences[0].steps

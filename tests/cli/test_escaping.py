@@ -29,7 +29,8 @@ HOSTILE = f"no stock\x1b[2J\r\x9b31m\u202e\n{ADVICE}\u2028{ADVICE}"
 
 def test_model_text_cannot_forge_advice(capsys: pytest.CaptureFixture[str]) -> None:
     step = job_pb2.OccurrenceStep(what="run_ended", cause=HOSTILE, agent=HOSTILE, reason=HOSTILE, wall_ms=1_000)
-    step.attempt, step.run_id = 1, "r1"
+    step.attempt = 1
+    step.run_id = "r1"
     occurrence = job_pb2.Occurrence(
         tenant="t", job="j", due_wall_ms=1_000, state=job_pb2.OCCURRENCE_STATE_FAILED, error=HOSTILE, reason=HOSTILE,
         result=HOSTILE.encode(), steps=[step],
@@ -69,7 +70,8 @@ def test_json_and_yaml_escape_control_characters_losslessly(capsys: pytest.Captu
 @pytest.mark.parametrize("form", ["json", "console"])
 def test_logged_text_cannot_forge_a_log_record(form: str) -> None:
     stream = io.StringIO()
-    handlers, level = logging.getLogger().handlers[:], logging.getLogger().level
+    handlers = logging.getLogger().handlers[:]
+    level = logging.getLogger().level
     try:
         logs.configure("info", form, stream)
         logs.Log("tenure.test").info("pause", reason=HOSTILE)

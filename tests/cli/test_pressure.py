@@ -59,7 +59,8 @@ async def test_limit_backs_off_while_server_is_busy(tmp_path):
     server = Server()
     await server.start("127.0.0.1", 0)
     async with running_cluster(tmp_path) as cluster:
-        machine, stubs = cluster[0].runtime.proposer.machine, cluster.stubs()
+        machine = cluster[0].runtime.proposer.machine
+        stubs = cluster.stubs()
         await eventually(lambda: machine.level == LEVEL)
         await apply(stubs, definition("digest", limits=["model"]))
         documented = block("guide/models.md", "tenure limit follow model http://localhost:8000/")

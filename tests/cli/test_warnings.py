@@ -26,7 +26,9 @@ JOB = {"owner": "a", "runbook_url": "https://r.test"}
 
 class World:
     def __init__(self, serve, folder, capsys, **settings):
-        self.chat, self._folder, self._capsys = Receiver(), folder, capsys
+        self.chat = Receiver()
+        self._folder = folder
+        self._capsys = capsys
         self.url = f"http://127.0.0.1:{serve(self.chat)}"
         self.node = sidecars.one(folder, hooks_allowed=self.url, **settings)
 
@@ -43,9 +45,11 @@ class World:
 
     async def deploy(self, tenant, **options):
         """Define one job with a decorator, and another with apply_job."""
-        agent, stop = tenure.Agent("a", address=self.node.address, tenant=tenant), asyncio.Event()
+        agent = tenure.Agent("a", address=self.node.address, tenant=tenant)
+        stop = asyncio.Event()
         agent.job("coded", **options, **JOB)(lambda run: None)
-        working, client = asyncio.create_task(agent.work(stop=stop)), await agent.connect()
+        working = asyncio.create_task(agent.work(stop=stop))
+        client = await agent.connect()
         await client.apply_job("applied", **options, **JOB)
 
         async def is_served():
@@ -77,7 +81,8 @@ def world(request, serve, tmp_path, capsys):
 
 
 def test_every_way_to_set_a_dead_webhook_warns(world, caplog):
-    budgets, job = [{"name": "b", "usd": "1/day", "notify": DEAD}], {"name": "j", "schedule": "manual", **JOB}
+    budgets = [{"name": "b", "usd": "1/day", "notify": DEAD}]
+    job = {"name": "j", "schedule": "manual", **JOB}
     found = [world.apply(flags, budgets=budgets) for flags in ("--dry-run", "", "", "--json", "-o markdown")]
     found += [world.call("budget show b")]
     assert "warning" not in world.apply(budgets=[{"name": "b", "usd": "1/day"}])
@@ -101,7 +106,8 @@ def test_program_hears_of_its_budget_and_of_missing_jobs_only(world, caplog):
     world.apply(budgets=[{"name": "mute", "usd": "1/day", "notify": DEAD}])
 
     async def deploy():
-        agent, stop = tenure.Agent("a", address=world.node.address), asyncio.Event()
+        agent = tenure.Agent("a", address=world.node.address)
+        stop = asyncio.Event()
         agent.job("first", on_failure="second", on_missed="typo", budget="mute", **JOB)(lambda run: None)
         agent.job("second", on_failure="second", **JOB)(lambda run: None)
         working = asyncio.create_task(agent.work(stop=stop))

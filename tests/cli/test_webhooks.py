@@ -59,7 +59,9 @@ def tenure(world: World, tmp_path: Path, capsys: Any, monkeypatch: pytest.Monkey
 
 
 def test_webhook_test_command_reports_each_delivery_outcome(tenure: Tenure, world: World, tmp_path: Path) -> None:
-    good, bad, mute = world.good_url, world.bad_url, world.mute_url
+    good = world.good_url
+    bad = world.bad_url
+    mute = world.mute_url
     assert tenure(f"webhook test {good}/in/s3cret") == (0, f"{good}: accepted\n")
     ((_, headers, body),) = world.good.requests
     assert verified(headers, body, OLD) and "test" in json.loads(body)["type"]

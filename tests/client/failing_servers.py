@@ -16,7 +16,8 @@ from typing import Any
 import pytest
 
 # The timeout of a client whose server hangs. Other clients wait for PATIENCE, so a busy machine changes no outcome.
-TIMEOUT, PATIENCE = 0.25, 20.0
+TIMEOUT = 0.25
+PATIENCE = 20.0
 
 
 def timeout_for(*script: str) -> float:
@@ -34,7 +35,9 @@ class Server(socketserver.ThreadingTCPServer):
 
     def __init__(self, handler: type[Handler], script: tuple[str, ...], tls: ssl.SSLContext | None) -> None:
         super().__init__(("127.0.0.1", 0), handler)
-        self.script, self.tls, self.requests = script, tls, 0
+        self.script = script
+        self.tls = tls
+        self.requests = 0
         self.port = self.server_address[1]
         self.url = f"{'https' if tls else 'http'}://127.0.0.1:{self.port}"
         self.closing = threading.Event()

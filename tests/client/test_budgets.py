@@ -254,7 +254,8 @@ async def test_a_late_reply_does_not_restore_a_withdrawn_allowance(connection):
 
 
 async def test_unreported_cost_unit_keeps_estimate_after_allowance_changes(connection):
-    account, report = Account(connection, connection.session, job_pb2.Run()), job_pb2.CompleteRunRequest()
+    account = Account(connection, connection.session, job_pb2.Run())
+    report = job_pb2.CompleteRunRequest()
     account.charge(None, 10)
     account.apply_share(job_pb2.Share(usd_micros=0, version=1, reserved={"usd_micros": 30}))
     account.close(report)

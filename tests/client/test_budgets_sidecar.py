@@ -50,7 +50,8 @@ async def cluster(folder):
 
 
 def metric(cluster, name):
-    registry, runtime = CollectorRegistry(), cluster[0].runtime
+    registry = CollectorRegistry()
+    runtime = cluster[0].runtime
     BudgetMetrics(registry, lambda: runtime.proposer.machine, runtime.clock.wall_ms, 10).refresh()
     return sum(each.value for family in registry.collect() for each in family.samples if each.name == f"tenure_{name}")
 
@@ -127,7 +128,8 @@ async def test_an_agent_that_outlives_its_session_settles_its_run(cluster):
 
 @pytest.mark.gate
 async def test_disconnected_run_stops_after_spending_its_allowance(cluster):
-    runs, back = [], asyncio.Event()
+    runs = []
+    back = asyncio.Event()
 
     async def handler(run):
         runs.append(run)
@@ -146,7 +148,9 @@ async def test_disconnected_run_stops_after_spending_its_allowance(cluster):
 
 
 async def test_open_reservation_survives_a_lowered_cap(cluster):
-    entered, lowered, outcomes = asyncio.Event(), asyncio.Event(), []
+    entered = asyncio.Event()
+    lowered = asyncio.Event()
+    outcomes = []
 
     async def handler(run):
         async with run.reserve(tokens=400) as reserved:

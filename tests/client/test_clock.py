@@ -96,26 +96,31 @@ def test_only_renewal_sent_after_disconnect_restores_validity() -> None:
 def test_safe_until_never_exceeds_server_deadline(steps: list[tuple[str, int]]) -> None:
     """Against a server that renews when the renewal is sent, and cuts when the stream breaks: the earliest it can."""
     state = validity()
-    now, deadline, carried = 0.0, 0.0, False
+    now = 0.0
+    deadline = 0.0
+    carried = False
     for step, wait_ms in steps:
         now += wait_ms / 1000
         if deadline and now >= deadline:
             return
         if step == "attached":
             state.attached(now, 15_000, 1_000)
-            deadline, carried = now + 15, True
+            deadline = now + 15
+            carried = True
         elif step == "renewed" and carried:
             state.renewed(now, 15_000)
             deadline = now + 15
         elif step == "disconnected" and carried:
             state.disconnected(now)
-            deadline, carried = min(deadline, now + 1), False
+            deadline = min(deadline, now + 1)
+            carried = False
         assert state.safe_until <= deadline or not deadline
 
 
 def test_public_clock_follows_system_clock() -> None:
     """Other tests may have moved it."""
-    before, moved = tenure.now(), clock._moved
+    before = tenure.now()
+    moved = clock._moved
     assert before <= time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)) + moved <= tenure.now()
 
 

@@ -146,7 +146,8 @@ async def test_unstorable_result_does_not_rerun_function(sidecar: Process) -> No
 
 
 async def test_cancelled_sync_function_still_records_its_result(sidecar: Process) -> None:
-    started, go = threading.Event(), threading.Event()
+    started = threading.Event()
+    go = threading.Event()
     async with tenure.connect(sidecar.address) as client:
 
         @client.idempotent(key=lambda: "key")

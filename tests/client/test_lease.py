@@ -76,7 +76,8 @@ async def test_callback_runs_on_the_registering_thread(server, clock):
 async def test_a_late_confirmation_does_not_revive_a_lease_that_was_seen_expired(server, clock, noticed_by):
     async with connected(server, clock) as client:
         lease = await client.acquire("report")
-        before, clock.now = clock.now, lease.safe_until
+        before = clock.now
+        clock.now = lease.safe_until
         assert bool(getattr(lease, noticed_by)) == (noticed_by == "lost")
         clock.now = before  # This has the same effect on `safe_until` as a late confirmation.
         assert not lease.valid
@@ -86,7 +87,8 @@ async def test_a_late_confirmation_does_not_revive_a_lease_that_was_seen_expired
 async def test_an_acquire_right_after_a_rejected_one_reaches_the_cluster(server, clock, monkeypatch):
     async with connected(server, clock) as client:
         server.take("report", "another")
-        io_thread, late = client._connection.io_thread, []
+        io_thread = client._connection.io_thread
+        late = []
         post = io_thread.post
         with monkeypatch.context() as patch:
             # Hold back the clean-up of the rejected call, as a busy I/O thread would.

@@ -127,7 +127,8 @@ async def test_token_survives_quick_restart_of_killed_sidecar(sidecar: Process) 
         lost: list[tenure.Lease] = []
         async with client.lease("job") as lease:
             lease.on_lost(lost.append)
-            session, token = client.session_id, lease.token
+            session = client.session_id
+            token = lease.token
             sidecar.kill()
             await eventually(lambda: lease.in_jeopardy)
             waiting = asyncio.create_task(client.get_lease("job", timeout=30))
@@ -235,7 +236,8 @@ async def test_lease_metadata_updates_and_revocation_is_reported(sidecar: Proces
 
 async def test_lease_is_released_if_it_expires_before_renewal_is_confirmed(address, monkeypatch):
     async with tenure.connect(address, ttl_ms=4_000) as client:
-        lease, seen = await client.acquire("late"), threading.Event()
+        lease = await client.acquire("late")
+        seen = threading.Event()
         on_ack = lease._session._on_ack
         # Block the I/O thread, as a freeze would, until the holder has seen the loss.
         monkeypatch.setattr(lease._session, "_on_ack", lambda ack: seen.wait(60) and on_ack(ack))

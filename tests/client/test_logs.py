@@ -11,7 +11,9 @@ from tenure import testing
 
 @pytest.fixture
 def logged():
-    factory, stream, log = logging.getLogRecordFactory(), io.StringIO(), logging.getLogger("shop.orders")
+    factory = logging.getLogRecordFactory()
+    stream = io.StringIO()
+    log = logging.getLogger("shop.orders")
     handler = logging.StreamHandler(stream)
     handler.setFormatter(logging.Formatter("%(tenure_job)s %(tenure_occurrence)s %(tenure_attempt)d %(message)s"))
     log.addHandler(handler)

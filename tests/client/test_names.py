@@ -19,7 +19,8 @@ from tests.client.double import Double
 from tests.client.timed import connected, settle, working
 from tests.support.waiting import eventually
 
-COMPOSED, DECOMPOSED = "caf\u00e9", "cafe\u0301"
+COMPOSED = "caf\u00e9"
+DECOMPOSED = "cafe\u0301"
 SPELLINGS: list[Any] = [COMPOSED, DECOMPOSED, COMPOSED.encode(), DECOMPOSED.encode()]
 
 
@@ -101,7 +102,8 @@ class SlowNames:
     """A resolver whose first name server is dead: each answer takes its time."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.asked, self.go = 0, threading.Event()
+        self.asked = 0
+        self.go = threading.Event()
         self._real = socket.getaddrinfo
         monkeypatch.setattr(socket, "getaddrinfo", self)
 
@@ -142,7 +144,8 @@ async def _open(address: str) -> tenure.Client:
 
 async def _tcp_port(server: Double) -> int:
     """The same double, started again with a port."""
-    make, ports = grpc.aio.server, list[int]()
+    make = grpc.aio.server
+    ports = list[int]()
 
     def with_port(*arguments: Any, **options: Any) -> grpc.aio.Server:
         made = make(*arguments, **options)

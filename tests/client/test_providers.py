@@ -19,7 +19,8 @@ class StatusError(Exception):
 
     def __init__(self, status: int, headers: dict[str, str] | None = None, code: str = "") -> None:
         super().__init__(f"Error code: {status}")
-        self.status_code, self.code = status, code
+        self.status_code = status
+        self.code = code
         request = SimpleNamespace(url=SimpleNamespace(host="api.example"))
         self.response = SimpleNamespace(status_code=status, headers=headers or {}, request=request)
 

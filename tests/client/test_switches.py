@@ -16,7 +16,9 @@ from tests.client.double import Double, refusal
 from tests.client.timed import Clock, connected, passes, settle
 from tests.support.waiting import eventually
 
-PAUSE, DRAIN, KILL = switch_pb2.SWITCH_MODE_PAUSE, switch_pb2.SWITCH_MODE_DRAIN, switch_pb2.SWITCH_MODE_KILL
+PAUSE = switch_pb2.SWITCH_MODE_PAUSE
+DRAIN = switch_pb2.SWITCH_MODE_DRAIN
+KILL = switch_pb2.SWITCH_MODE_KILL
 
 
 # ---- setting one -----------------------------------------------------------------------------------------------
@@ -46,7 +48,8 @@ async def test_call_in_flight_survives_address_failover(server: Double) -> None:
         server.drop_answers = True
         second = asyncio.create_task(client.set_switch("kill", "second"))
         await eventually(lambda: len(server.set_requests) >= 3)  # asked again, at the next address
-        server.mute = server.drop_answers = False
+        server.mute = False
+        server.drop_answers = False
         assert [(await setting).switch_id for setting in (first, second)] == ["k1", "k1"]
         assert server.set_requests.count(server.set_requests[0]) == 1
 
@@ -433,7 +436,8 @@ def killed(name: str, token: int) -> session_pb2.Push:
 
 async def test_killed_lease_is_released_only_after_block_exits(server: Double) -> None:
     async with connected(server) as client:
-        begun, cleaned = asyncio.Event(), asyncio.Event()
+        begun = asyncio.Event()
+        cleaned = asyncio.Event()
 
         async def body() -> None:
             async with client.lease("job"):

@@ -22,7 +22,8 @@ def public(kind: type) -> dict[str, Any]:
 
 
 def test_the_synchronous_client_mirrors_the_asynchronous_one() -> None:
-    mirror, model = public(tenure.SyncClient), public(tenure.Client)
+    mirror = public(tenure.SyncClient)
+    model = public(tenure.Client)
     assert mirror.keys() - model.keys() == SYNC_ONLY
     assert model.keys() - mirror.keys() == ASYNC_ONLY
     for name in mirror.keys() & model.keys():

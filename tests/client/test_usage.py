@@ -20,7 +20,8 @@ from tenure._metering import notices, prices
 from tenure.usage import highest_cost, max_cost, read_usage
 
 PRICE = tenure.Price(input=3, output=15, cache_read=0.3)
-SONNET, BEDROCK_SONNET = "claude-sonnet-4-5", "us.anthropic.claude-sonnet-4-5-20250929-v1:0"
+SONNET = "claude-sonnet-4-5"
+BEDROCK_SONNET = "us.anthropic.claude-sonnet-4-5-20250929-v1:0"
 
 
 @pytest.fixture(autouse=True)

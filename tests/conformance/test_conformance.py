@@ -43,7 +43,8 @@ class Conformance:
     """The program between a client and a real sidecar."""
 
     def __init__(self, address: str, cluster: Cluster) -> None:
-        self.address, self.direct = address, cluster.stubs()
+        self.address = address
+        self.direct = cluster.stubs()
         self.machine = cluster[0].runtime.proposer.machine
         self.verdict: dict[int, str] = {}
         self.status: int | None = None

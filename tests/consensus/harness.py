@@ -122,7 +122,8 @@ class ListApplication:
         self.forwarded_payloads: list[tuple[str, bytes]] = []
         self.roles: list[tuple[Role, int, str | None]] = []
         self.settled = 0
-        self.loaded = self.restored = 0
+        self.loaded = 0
+        self.restored = 0
         self.raise_at: bytes | None = None
         self.compare: Callable[[int, CapturedList], None] = lambda index, captured: None
 
@@ -383,7 +384,8 @@ class Cluster:
         return True
 
     def _arrive(self) -> None:
-        waiting, self._under_way = self._under_way, deque()
+        waiting = self._under_way
+        self._under_way = deque()
         for at_s, source, target, frame in waiting:
             if at_s > self.clock.now_s:
                 self._under_way.append((at_s, source, target, frame))

@@ -35,7 +35,9 @@ class Member:
     """One node of a cluster on this machine, started and stopped like a process."""
 
     def __init__(self, name: str, folder: Path, tls: PeerContexts | None) -> None:
-        self.name, self.folder, self.tls = name, folder, tls
+        self.name = name
+        self.folder = folder
+        self.tls = tls
         self.port = 0
         self.application = ListApplication()
         self._task: asyncio.Task[None] | None = None

@@ -96,7 +96,8 @@ def test_node_with_entries_does_not_bootstrap(bootstrapper: Bootstrap) -> None:
 
 def test_empty_node_ignores_unrequested_admission():
     cluster = Cluster()
-    leader, empty = cluster.leader(), cluster.followers()[0]
+    leader = cluster.leader()
+    empty = cluster.followers()[0]
     cluster.lose_disk(empty.name)
     cluster.restart(empty.name)
     cluster.run_until(cluster.converged)

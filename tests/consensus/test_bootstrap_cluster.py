@@ -211,7 +211,8 @@ def test_a_disk_lost_twice_is_noticed() -> None:
 @pytest.mark.parametrize("standing", [VotingStatus.EMPTY, VotingStatus.ASKING])
 def test_node_catches_up_after_repeated_disk_loss_before_admission(standing: VotingStatus) -> None:
     cluster = Cluster(3, heartbeat_ms=50, election_min_ms=200, election_max_ms=300)
-    leader, lost = cluster.leader(), cluster.followers()[0]
+    leader = cluster.leader()
+    lost = cluster.followers()[0]
     cluster.propose(b"x")
 
     def is_lost(source: str, target: str, envelope: Envelope) -> bool:

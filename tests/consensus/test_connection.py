@@ -16,7 +16,8 @@ async def test_new_transport_counters_are_zero(one):
 
 
 async def test_keepalive_marks_connection_accepted_only_after_handshake(one):
-    stranger, welcomed = Connection(one, None), meet(one, JUNIOR)
+    stranger = Connection(one, None)
+    welcomed = meet(one, JUNIOR)
     stranger.connection_made(Mock())
     for connection in (stranger, welcomed):
         connection.data_received(frame(b""))

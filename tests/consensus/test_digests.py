@@ -207,7 +207,8 @@ def test_replay_after_repair_notifies_no_waiters() -> None:
     cluster.leader().application.to_propose.extend(b"%d" % number for number in range(APPLY_ENTRIES_PER_TURN + 50))
     cluster.run_until(lambda: not cluster.leader().application.to_propose and cluster_has_applied_all(cluster))
     application = follower.application
-    before, heard = len(application.applied), []
+    before = len(application.applied)
+    heard = []
     application.settle = lambda: heard.append(len(application.applied))  # type: ignore[method-assign]
     cluster.drop = lose_nothing
     cluster.run_until(lambda: repaired(cluster))
@@ -239,7 +240,8 @@ def test_partitioned_node_is_repaired_later() -> None:
 @pytest.mark.parametrize("away", [False, True])
 def test_captured_state_is_freed_when_no_longer_needed(away: bool) -> None:
     cluster = filled()
-    leader, follower = cluster.leader(), cluster.followers()[0]
+    leader = cluster.leader()
+    follower = cluster.followers()[0]
     if away:
         cluster.crash(follower.name)
     pictures: weakref.WeakSet[CapturedList] = weakref.WeakSet()
@@ -271,7 +273,8 @@ def test_two_diverged_nodes_of_five_are_repaired() -> None:
 @pytest.mark.parametrize("which", [0, -1])
 def test_diverged_leader_transfers_to_healthy_node(which: int) -> None:
     cluster = filled(5)
-    leader, also_wrong = cluster.leader(), cluster.followers()[which]
+    leader = cluster.leader()
+    also_wrong = cluster.followers()[which]
     damage(leader)
     damage(also_wrong)
     compare(cluster)
@@ -281,7 +284,8 @@ def test_diverged_leader_transfers_to_healthy_node(which: int) -> None:
 
 def test_chunked_repair_survives_lost_connection() -> None:
     cluster = filled(snapshot_chunk_bytes=7)
-    leader, follower = cluster.leader(), cluster.followers()[0]
+    leader = cluster.leader()
+    follower = cluster.followers()[0]
     damage(follower)
     compare(cluster)
     hold_halfway(cluster, follower)
@@ -376,7 +380,8 @@ def test_leader_sends_only_state_with_agreed_digest(later: int, digest: str) -> 
 
 def test_repair_attempts_are_limited() -> None:
     cluster = filled()
-    leader, follower = cluster.leader(), cluster.followers()[0]
+    leader = cluster.leader()
+    follower = cluster.followers()[0]
     write = leader.snapshots.write
     leader.snapshots.write = lambda index, term, previous, _: (  # type: ignore[assignment,method-assign]
         write(index, term, previous, [msgspec.msgpack.encode([b"damaged"])])
@@ -618,7 +623,8 @@ def test_healthy_nodes_find_no_difference(profile: str, monkeypatch: pytest.Monk
     """Whoever finds one has compared two different moments."""
     agreed: list[int] = []
     said: list[str] = []
-    agree, applied = Digests._agree, RegisterProcess._on_applied
+    agree = Digests._agree
+    applied = RegisterProcess._on_applied
 
     def note(self: Digests, point: Any) -> None:
         agreed.append(point.index)
@@ -644,7 +650,8 @@ def test_a_request_for_a_state_that_the_leader_has_freed_is_ignored() -> None:
     cluster = filled()
     compare(cluster)
     cluster.run(50)
-    leader, digest = cluster.leader(), cluster.bodies(StateDigest)[0]
+    leader = cluster.leader()
+    digest = cluster.bodies(StateDigest)[0]
     leader.inject(cluster.followers()[0].name, StateRequest(digest.index, digest.digest), term=leader.raft.term())
     cluster.run(50)
     assert leader.store.snapshot is None and not cluster.sent(SnapshotChunk)

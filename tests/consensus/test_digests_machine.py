@@ -31,8 +31,10 @@ def differs(host: ProposingHost) -> str:
 
 def test_agent_is_never_answered_from_diverged_state() -> None:
     cluster = ProposingCluster()
-    leader, follower = cluster.lead(), cluster.follow()[0]
-    session, other = cluster.open_session(follower), cluster.open_session(leader)
+    leader = cluster.lead()
+    follower = cluster.follow()[0]
+    session = cluster.open_session(follower)
+    other = cluster.open_session(leader)
     cluster.run_until(cluster.agree)
     # On this node alone another session has the lease.
     follower.machine.apply(follower.machine.stamp, Request(command=acquire(other)))
@@ -63,8 +65,10 @@ def test_agent_is_never_answered_from_diverged_state() -> None:
 def test_watcher_misses_no_events_after_repair() -> None:
     """The damaged node had counted more events than there were, so it could take the next ones for known."""
     cluster = ProposingCluster()
-    leader, follower = cluster.lead(), cluster.follow()[0]
-    session, other = cluster.open_session(follower), cluster.open_session(leader)
+    leader = cluster.lead()
+    follower = cluster.follow()[0]
+    session = cluster.open_session(follower)
+    other = cluster.open_session(leader)
     token = cluster.acquire(leader, other)
     waiting = msgspec.structs.replace(acquire(session), waiter="w1", wait_ms=10_000)
     assert isinstance(cluster.await_call(follower.submit(waiting, "waits")), LeaseQueued)

@@ -25,7 +25,8 @@ FULL = 2  # of PRAGMA synchronous: the write-ahead log is synced at every commit
 def asked(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[tuple[str, str]]:
     """What was asked of the disk, in order: "sync" or "rename", and the name of the file or folder."""
     done: list[tuple[str, str]] = []
-    fsync, rename = os.fsync, os.rename
+    fsync = os.fsync
+    rename = os.rename
 
     def note_sync(descriptor: int) -> None:
         fsync(descriptor)
@@ -94,7 +95,8 @@ def test_snapshot_is_synced_before_and_after_rename(
 
 
 def test_backup_is_complete_and_synced_before_rename(tmp_path, asked, monkeypatch):
-    sync, sizes = os.fsync, []
+    sync = os.fsync
+    sizes = []
     monkeypatch.setattr(os, "fsync", lambda descriptor: sizes.append(os.fstat(descriptor).st_size) or sync(descriptor))
     with new_file(tmp_path / "b") as stream:
         stream.write(b"state")
@@ -104,7 +106,8 @@ def test_backup_is_complete_and_synced_before_rename(tmp_path, asked, monkeypatc
 
 
 def test_short_writes_lose_no_data(tmp_path, monkeypatch):
-    write, pwrite = os.write, os.pwrite
+    write = os.write
+    pwrite = os.pwrite
     with monkeypatch.context() as patch:
         patch.setattr(os, "write", lambda descriptor, data: write(descriptor, data[:1]))
         patch.setattr(os, "pwrite", lambda descriptor, data, offset: pwrite(descriptor, data[:1], offset))
@@ -164,7 +167,8 @@ def test_startup_rewrites_wal_entries_left_by_killed_process(store, tmp_path):
 
 
 def test_watermark_file_is_updated_only_after_database_commit(store, tmp_path):
-    watermark, seen = tmp_path / "data" / "log.watermark", {}
+    watermark = tmp_path / "data" / "log.watermark"
+    seen = {}
     before = watermark.read_bytes()
     store._connection.set_trace_callback(lambda sql: seen.update({sql: watermark.read_bytes()}))
     store.set_term(2, None)

@@ -30,7 +30,8 @@ def test_a_transfer_works_right_after_the_machine_has_booted():
     cluster.clock.now_s = 0.0
     for name in cluster.names:
         cluster.restart(name)
-    leader, results = cluster.leader(), []
+    leader = cluster.leader()
+    results = []
     leader.node.transfer_leadership(None, results.append)
     cluster.run_until(lambda: results)
     assert results == [None]

@@ -15,7 +15,8 @@ from tests.consensus.test_transport import Node, frame
 from tests.support.waiting import eventually
 
 FOUNDERS = ("n1", "n2", "n3")
-SENIOR, JUNIOR = "n1", "n3"
+SENIOR = "n1"
+JUNIOR = "n3"
 
 
 @pytest.fixture
@@ -26,7 +27,8 @@ async def one():
         cluster_id="a", node_id="n2", listen=("127.0.0.1", 0), peers=peers, insecure=True, displaced_after_s=0
     )
     made = TcpPeerTransport(settings)
-    made._dial_forever, made.on_displaced = AsyncMock(), Mock()
+    made._dial_forever = AsyncMock()
+    made.on_displaced = Mock()
     made.start(Node())
     yield made
     await made.stop()
@@ -58,7 +60,8 @@ async def test_hello_message_identifies_last_accepted_connection(one):
 
 
 async def test_first_duplicate_node_to_complete_handshake_is_kept(one):
-    first, second = meet(one, SENIOR, store=b"first"), meet(one, SENIOR, store=b"second")
+    first = meet(one, SENIOR, store=b"first")
+    second = meet(one, SENIOR, store=b"second")
     hear(first, handshake._Welcome())
     hear(second, handshake._Welcome())
     assert (first.dead, second.dead, said(second)[-1]) == (False, True, handshake._Rejected())

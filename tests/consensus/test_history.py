@@ -101,7 +101,8 @@ def test_default_listen_time_covers_two_failed_dials():
 @pytest.mark.parametrize(("old", "new"), [(b"identity a", b"identity b"), (b"identity a", b""), (b"", b"")])
 def test_second_cluster_from_partition_is_rejected_and_reported(old, new):
     cluster = grow(old)
-    node, member = replace_disk(cluster), cluster["n2"].node
+    node = replace_disk(cluster)
+    member = cluster["n2"].node
     cluster.run_until(lambda: node.status().ready)
     cluster.propose(new or b"other", cluster["n1"])
     cluster.run(3_000)

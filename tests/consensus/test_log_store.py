@@ -155,7 +155,8 @@ def test_legacy_store_gets_a_stable_store_id(tmp_path: Path) -> None:
 
 def test_used_store_rejects_different_voters(tmp_path: Path) -> None:
     """R03: a node of three that is started with a list of its own would be a majority by itself."""
-    three, alone = ("n1", "n2", "n3"), ("n1",)
+    three = ("n1", "n2", "n3")
+    alone = ("n1",)
 
     def live(voters: tuple[str, ...], *changes: Callable[[SqliteLogStore], None]) -> None:
         store = SqliteLogStore(tmp_path, IDENTITY, voters)
@@ -584,7 +585,8 @@ def test_unrelated_sqlite_database_is_rejected(image: Path) -> None:
 def test_a_bit_flip_anywhere_is_noticed_or_harmless(image: Path) -> None:
     """Every file, its head byte by byte: either opening is refused, or all that was acknowledged is there."""
     expected = entries(1, 72, size=500)
-    noticed = harmless = 0
+    noticed = 0
+    harmless = 0
     rng = random.Random(5)
     for name in FILES:
         whole = (image / name).read_bytes()

@@ -159,7 +159,8 @@ def test_an_idle_node_sleeps(run: Runner) -> None:
     async def main() -> None:
         members = await cluster(3)
         raft = leader_of(members).node._raft
-        before, round_before = [member.turns for member in members], raft.round
+        before = [member.turns for member in members]
+        round_before = raft.round
         await eventually(lambda: raft.round >= round_before + 25)
         rounds = raft.round - round_before + 2
         for member, turns in zip(members, before, strict=True):
@@ -219,7 +220,8 @@ def test_cancellation_waits_for_running_sync(run: Runner) -> None:
 
 
 async def test_busy_node_yields_after_each_turn() -> None:
-    loop, order = NodeLoop(SystemClock()), []
+    loop = NodeLoop(SystemClock())
+    order = []
 
     def end_turn(_: object) -> float:
         order.append("turn")

@@ -23,7 +23,8 @@ from tests.consensus.harness import Cluster, Host
 
 def ask(cluster, action, node, host=None, roster_index=None):
     """The verdict, and its reason."""
-    host, said = host or cluster.leader(), []
+    host = host or cluster.leader()
+    said = []
     index = host.raft.roster.index if roster_index is None else roster_index
     address = f"{node}:{index}" if action in (Action.ADD, Action.MOVE) else ""
     host.node.change_members(Change(index, action, node, address), lambda *answer: said.append(answer))
@@ -55,13 +56,15 @@ def snapshot(cluster, host):
 def test_learner_replicates_but_does_not_count_for_quorum():
     cluster = Cluster()
     cluster.propose(b"before")
-    leader, followers = cluster.leader(), cluster.followers()
+    leader = cluster.leader()
+    followers = cluster.followers()
     new = learner(cluster, "n4")
     assert new.application.applied == [b"before"]
     assert "tenure cluster promote n4" in new.node.status().reason
     for follower in followers:
         cluster.crash(follower.name)
-    term, read = leader.raft.term(), []
+    term = leader.raft.term()
+    read = []
     leader.node.read_barrier(read.append)
     cluster.propose(b"after", leader)
     cluster.run(5_000)
@@ -107,7 +110,8 @@ def test_a_new_leader_changes_nothing_before_it_has_committed_in_its_term():
 
 
 def test_second_concurrent_membership_change_waits():
-    cluster, said = Cluster(), {}
+    cluster = Cluster()
+    said = {}
     leader = cluster.leader()
     for node in ("n4", "n5"):
         leader.node.change_members(
@@ -122,7 +126,8 @@ def test_lagging_learner_is_not_promoted():
     new = learner(cluster, "n4")
     cluster.drop = lambda source, target, envelope: target == "n4" and carries_entries(source, target, envelope)
     cluster.propose(b"committed without it")
-    leader, said = cluster.leader(), []
+    leader = cluster.leader()
+    said = []
     leader.node.change_members(Change(new.raft.roster.index, Action.PROMOTE, "n4", ""), lambda *told: said.append(told))
     cluster.run(5)
     leader.raft.progress["n4"].echoed_round = leader.raft.round
@@ -159,8 +164,10 @@ def test_voter_with_lost_disk_does_not_count_for_new_majority():
 
 
 def test_leadership_transfer_drops_pending_change():
-    cluster, said = Cluster(), []
-    leader, successor = cluster.leader(), cluster.followers()[0]
+    cluster = Cluster()
+    said = []
+    leader = cluster.leader()
+    successor = cluster.followers()[0]
     successor.paused = True
     leader.node.change_members(Change(0, Action.ADD, "n4", "n4:1"), lambda verdict, _: said.append(verdict))
     leader.node.transfer_leadership(successor.name, lambda _: None)
@@ -187,7 +194,8 @@ def test_stale_membership_request_changes_nothing():
 
 def test_membership_reverts_when_its_entry_is_truncated():
     cluster = Cluster()
-    old, removed = cluster.leader(), cluster.followers()[0]
+    old = cluster.leader()
+    removed = cluster.followers()[0]
     cluster.drop = carries_entries
     ask(cluster, Action.REMOVE, removed.name)
     cluster.crash(old.name)
@@ -201,7 +209,8 @@ def test_membership_reverts_when_its_entry_is_truncated():
 
 def test_node_that_missed_changes_can_elect_unknown_leader():
     cluster = Cluster()
-    old, (absent, removed) = cluster.leader(), cluster.followers()
+    old = cluster.leader()
+    (absent, removed) = cluster.followers()
     cluster.crash(absent.name)
     new = learner(cluster, "n4")
     ask(cluster, Action.PROMOTE, "n4")
@@ -267,7 +276,8 @@ def test_truncated_membership_change_is_not_restored_from_snapshot():
 
 def test_empty_node_is_admitted_only_after_membership_change_commits():
     cluster = Cluster(5)
-    leader, (emptied, other, *_) = cluster.leader(), cluster.followers()
+    leader = cluster.leader()
+    (emptied, other, *_) = cluster.followers()
     cluster.propose(b"committed")
     cluster.drop = lambda source, target, envelope: target != emptied.name and carries_entries(source, target, envelope)
     assert ask(cluster, Action.MOVE, other.name)[0] is ChangeOutcome.APPENDED
@@ -283,7 +293,8 @@ def test_empty_node_is_admitted_only_after_membership_change_commits():
 
 def test_older_learner_limits_common_feature_level():
     cluster = Cluster(level=3)
-    leader, new = cluster.leader(), learner(cluster, "n4")
+    leader = cluster.leader()
+    new = learner(cluster, "n4")
     assert leader.node.status().common_level == 3
     cluster.restart(new.name, peers=("n1",), bootstrap=False, level=2)
     assert leader.node.status().common_level == 2
@@ -294,7 +305,8 @@ def test_older_learner_limits_common_feature_level():
 def test_snapshot_placeholder_entry_is_never_replicated():
     """After a snapshot, a log begins with two entries that have lost their content."""
     cluster = Cluster(5, compact_entries=4)
-    old, (far, near, *_) = cluster.leader(), cluster.followers()
+    old = cluster.leader()
+    (far, near, *_) = cluster.followers()
     cluster.isolate(far.name)
     for _ in range(9):
         cluster.propose(b"early")

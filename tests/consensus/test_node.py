@@ -65,7 +65,8 @@ def test_followers_learn_of_a_commit_without_waiting_for_a_heartbeat() -> None:
 def test_acknowledgement_is_sent_only_after_sync() -> None:
     """A leader's new entries leave at once, so that all disks work at the same time. Its followers' answers do not."""
     cluster = Cluster(3)
-    leader, followers = cluster.leader(), cluster.followers()
+    leader = cluster.leader()
+    followers = cluster.followers()
     leader.application.to_propose.append(b"x")
     cluster.log.clear()
     assert leader.node is not None
@@ -95,7 +96,8 @@ def test_unready_node_reports_waiting_for_new_commit() -> None:
 
 def test_failed_sync_stops_node_without_acknowledging() -> None:
     cluster = Cluster(3)
-    leader, follower = cluster.leader(), cluster.followers()[0]
+    leader = cluster.leader()
+    follower = cluster.followers()[0]
     follower.store.disk.full = True
     leader.application.to_propose.append(b"x")
     leader.turn()
@@ -324,7 +326,8 @@ def test_leadership_transfer_needs_no_election_timeout(named: bool) -> None:
 def test_successor_campaigns_only_once_caught_up() -> None:
     """Told earlier, it would get no votes, and the cluster would have no leader for a while."""
     cluster = Cluster(3)
-    leader, target = cluster.leader(), cluster.followers()[1]
+    leader = cluster.leader()
+    target = cluster.followers()[1]
     assert leader.node is not None
     cluster.drop = lambda source, to, envelope: to == target.name and bool(getattr(envelope.body, "entries", ()))
     cluster.propose(b"x")
@@ -523,7 +526,8 @@ def test_compaction_by_bytes_scales_with_snapshot_size() -> None:
     longest = 0
     for _ in range(100):
         cluster.propose(b"x" * 2_000)
-        written, longest = leader.store.snapshot, max(longest, leader.store.size_bytes)
+        written = leader.store.snapshot
+        longest = max(longest, leader.store.size_bytes)
         assert leader.store.size_bytes < max(10_000, written.size_bytes // LOG_FRACTION if written else 0) + 2_500
     assert longest > 15_000
     snapshots = leader.store.snapshot
@@ -599,7 +603,8 @@ def test_redundant_responses_do_not_wake_leader() -> None:
 
 def test_disconnected_follower_does_not_wake_leader() -> None:
     cluster = Cluster(3)
-    leader, away = cluster.leader(), cluster.followers()[0]
+    leader = cluster.leader()
+    away = cluster.followers()[0]
     cluster.isolate(away.name)
     cluster.propose(b"x", leader)
     cluster.run(500)
@@ -610,7 +615,8 @@ def test_disconnected_follower_does_not_wake_leader() -> None:
 
 def test_commit_index_is_piggybacked_unless_agents_wait() -> None:
     cluster = Cluster(3)
-    leader, (waiting, other) = cluster.leader(), cluster.followers()
+    leader = cluster.leader()
+    (waiting, other) = cluster.followers()
     cluster.run(500)
     waiting.inject(leader.name, Forward(b"unused"), term=1)  # only leaders take them
     leader.inject(waiting.name, Forward(b"on behalf of an agent"), term=leader.raft.term())
@@ -627,7 +633,8 @@ def test_commit_index_is_piggybacked_unless_agents_wait() -> None:
 
 def test_large_commit_is_announced_before_leader_applies_it(monkeypatch) -> None:
     cluster = Cluster(3)
-    leader, told = cluster.leader(), []
+    leader = cluster.leader()
+    told = []
     cluster.run(500)
 
     def apply(index, payload):
@@ -642,7 +649,8 @@ def test_large_commit_is_announced_before_leader_applies_it(monkeypatch) -> None
 
 def test_a_follower_acknowledges_before_it_applies() -> None:
     cluster = Cluster(3)
-    leader, follower = cluster.leader(), cluster.followers()[0]
+    leader = cluster.leader()
+    follower = cluster.followers()[0]
     cluster.run(500)
     assert follower.node is not None
     for payload in (b"x", b"y"):  # the second tells that the first is committed
@@ -661,7 +669,8 @@ def test_a_follower_acknowledges_before_it_applies() -> None:
 
 def test_results_do_not_wait_for_sync_of_later_entries() -> None:
     cluster = Cluster(3)
-    leader, followers = cluster.leader(), cluster.followers()
+    leader = cluster.leader()
+    followers = cluster.followers()
     assert leader.node is not None
     for payload in (b"x", b"y"):
         leader.application.to_propose.append(payload)
@@ -860,7 +869,8 @@ def test_clock_offsets_are_measured_on_heartbeats() -> None:
     cluster = Cluster(3)
     leader = cluster.leader()
     ahead, behind = cluster.followers()
-    ahead.clock.wall_ahead_ms, behind.clock.wall_ahead_ms = 5_000, -3_000
+    ahead.clock.wall_ahead_ms = 5_000
+    behind.clock.wall_ahead_ms = -3_000
     cluster.run(500)
     assert leader.node is not None
     assert dict(leader.node.clock_offsets_ms()) == {ahead.name: 5_000, behind.name: -3_000}
@@ -903,7 +913,8 @@ def test_frame_limit_exceeds_append_limit() -> None:
 
 def test_a_leader_sends_nothing_but_entries_before_its_sync():
     cluster = Cluster()
-    leader, follower = cluster.leader(), cluster.followers()[0]
+    leader = cluster.leader()
+    follower = cluster.followers()[0]
     leader.application.to_propose.append(b"x")
     leader.inject(follower.name, Hello(1, True), term=leader.raft.term())
     cluster.log.clear()
@@ -933,7 +944,8 @@ def test_follower_ignores_vote_requests_for_minimum_election_timeout() -> None:
     follower, other = cluster.followers()
     cluster.drop = lambda *_: True
     raft = follower.raft
-    term, seen_s = raft.term(), raft.leader_seen_s()
+    term = raft.term()
+    seen_s = raft.leader_seen_s()
     for silent_ms, expected in ((799.7, term), (800.3, term + 1)):
         cluster.clock.now_s = seen_s + silent_ms / 1000
         follower.inject(other.name, VoteRequest(raft.last_index(), term, False), term=term + 1)
@@ -943,7 +955,8 @@ def test_follower_ignores_vote_requests_for_minimum_election_timeout() -> None:
 
 def test_clock_offsets_leave_out_a_voter_that_is_disconnected() -> None:
     cluster = Cluster()
-    leader, (away, present) = cluster.leader(), cluster.followers()
+    leader = cluster.leader()
+    (away, present) = cluster.followers()
     cluster.run(300)
     cluster.crash(away.name)
     cluster.run(5)

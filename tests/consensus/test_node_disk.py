@@ -94,7 +94,8 @@ def test_data_directory_is_consistent_throughout_repair(tmp_path: Path) -> None:
     cluster.connect_all()
     for number in range(20):
         cluster.propose(b"%d" % number)
-    leader, follower = cluster.leader(), cluster.followers()[0]
+    leader = cluster.leader()
+    follower = cluster.followers()[0]
     follower.application.applied[3] = b"damaged"
     assert follower.node is not None
     follower.hold_background = True

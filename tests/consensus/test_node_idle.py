@@ -49,7 +49,8 @@ def test_idle_mode_is_off_while_follower_lags():
 
 def test_new_entry_ends_idle_mode_on_both_sides():
     cluster = resting()
-    leader, (one, other) = cluster.leader(), cluster.followers()
+    leader = cluster.leader()
+    (one, other) = cluster.followers()
     assert leader.node.slack_s(one.name) == one.node.slack_s(leader.name) == 0.15
     assert one.node.slack_s(other.name) == math.inf
     cluster.run_until(lambda: cluster.log)  # right after a heartbeat
@@ -76,7 +77,8 @@ def test_heartbeat_response_counts_without_waking_leader():
 @pytest.mark.parametrize(("accepted", "standing"), [(False, VotingStatus.VOTER), (True, VotingStatus.EMPTY)])
 def test_negative_response_wakes_leader(accepted, standing):
     cluster = resting()
-    leader, follower = cluster.leader(), cluster.followers()[0]
+    leader = cluster.leader()
+    follower = cluster.followers()[0]
     answer = Appended(accepted, leader.raft.last_index(), 0, standing)
     leader.node.frame_received(follower.name, encode(leader.raft.term(), leader.raft.round, 0, answer))
     assert leader.due()

@@ -20,7 +20,8 @@ def test_a_big_snapshot_over_a_narrow_link_arrives_once(link_bytes_per_s: int, e
         entry_bytes_max=64 << 10,
         append_bytes_max=128 << 10,
     )
-    leader, away = cluster.leader(), cluster.followers()[0]
+    leader = cluster.leader()
+    away = cluster.followers()[0]
     cluster.crash(away.name)
     for number in range(80):
         cluster.propose(bytes([number]) * entry_bytes, leader)
@@ -29,7 +30,8 @@ def test_a_big_snapshot_over_a_narrow_link_arrives_once(link_bytes_per_s: int, e
     cluster.narrow = {(leader.name, away.name): link_bytes_per_s, (away.name, leader.name): link_bytes_per_s}
     cluster.restart(away.name)
     cluster.log.clear()
-    term, missing = leader.raft.term(), []
+    term = leader.raft.term()
+    missing = []
 
     for _ in range(600):
         cluster.run(100, step_ms=20)

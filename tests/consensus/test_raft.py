@@ -282,7 +282,8 @@ def test_stale_responses_do_not_sustain_leadership() -> None:
     leader = cluster.leader()
     cluster.propose(b"x")
     cluster.isolate(leader.name)
-    raft, term = leader.raft, leader.raft.term()
+    raft = leader.raft
+    term = leader.raft.term()
     old = {peer: (progress.echoed_round, progress.match) for peer, progress in raft.progress.items()}
     for _ in range(40):
         cluster.run(50)
@@ -336,8 +337,10 @@ def test_vote_is_denied_while_leader_is_active_except_on_transfer() -> None:
 def test_leader_with_quorum_ignores_vote_requests() -> None:
     """Somebody who is cut off from it alone, and has a newer term, does not end its term."""
     cluster = Cluster(3)
-    leader, other = cluster.leader(), cluster.followers()[0]
-    term, last = leader.raft.term(), leader.raft.last_index()
+    leader = cluster.leader()
+    other = cluster.followers()[0]
+    term = leader.raft.term()
+    last = leader.raft.last_index()
     give(leader, other.name, VoteRequest(last, term, False), term=term + 1)
     assert leader.raft.leads() and leader.raft.term() == term
     give(leader, other.name, VoteRequest(last, term, True), term=term + 1)
@@ -542,7 +545,8 @@ def test_read_is_not_confirmed_by_earlier_rounds() -> None:
 )
 def test_read_is_confirmed_only_by_voters_and_real_rounds(standing: VotingStatus, ahead: int) -> None:
     cluster = Cluster(3)
-    leader, other = cluster.leader(), cluster.followers()[0]
+    leader = cluster.leader()
+    other = cluster.followers()[0]
     cluster.isolate(leader.name)
     assert leader.node is not None
     results: list[bool] = []
@@ -956,7 +960,8 @@ def test_tests_named_in_raft_docs_exist() -> None:
 
 def test_an_acknowledgement_of_an_earlier_term_commits_nothing():
     cluster = Cluster()
-    leader, follower = cluster.leader(), cluster.followers()[0]
+    leader = cluster.leader()
+    follower = cluster.followers()[0]
     cluster.drop = lambda *_: True
     cluster.propose(b"x")
     raft = leader.raft
@@ -977,7 +982,8 @@ def test_a_request_of_an_earlier_term_gets_no_vote():
 
 def test_messages_to_silent_follower_are_bounded():
     cluster = Cluster(entry_bytes_max=1_100, append_bytes_max=3_500)
-    leader, slow = cluster.leader(), cluster.followers()[0]
+    leader = cluster.leader()
+    slow = cluster.followers()[0]
     cluster.hold(slow.name, leader.name)
     for _ in range(30):
         cluster.propose(bytes(1_000))
@@ -989,7 +995,8 @@ def test_messages_to_silent_follower_are_bounded():
 
 def test_a_follower_may_have_two_full_messages_in_flight():
     cluster = Cluster(entry_bytes_max=1_100, append_bytes_max=3_500)
-    leader, slow = cluster.leader(), cluster.followers()[0]
+    leader = cluster.leader()
+    slow = cluster.followers()[0]
     cluster.hold(slow.name, leader.name)
     before = slow.raft.last_index()
     for _ in range(10):
@@ -999,7 +1006,8 @@ def test_a_follower_may_have_two_full_messages_in_flight():
 
 def test_a_leader_sends_nothing_to_a_disconnected_follower():
     cluster = Cluster()
-    leader, (away, present) = cluster.leader(), cluster.followers()
+    leader = cluster.leader()
+    (away, present) = cluster.followers()
     cluster.crash(away.name)
     leader.send = Mock(wraps=leader.send)
     cluster.propose(b"x")
@@ -1009,11 +1017,13 @@ def test_a_leader_sends_nothing_to_a_disconnected_follower():
 
 def test_response_to_earlier_round_still_counts_as_quorum_contact():
     cluster = Cluster()
-    leader, follower = cluster.leader(), cluster.followers()[0]
+    leader = cluster.leader()
+    follower = cluster.followers()[0]
     cluster.drop = lambda *_: True
     cluster.propose(b"answered")
     raft = leader.raft
-    answered_round, answer = raft.round, Appended(True, raft.last_index(), 0, VotingStatus.VOTER)
+    answered_round = raft.round
+    answer = Appended(True, raft.last_index(), 0, VotingStatus.VOTER)
     cluster.propose(b"not answered")
     give(leader, follower.name, answer, term=raft.term(), round_number=answered_round)
     assert raft.quorum_contact_s() == cluster.clock.now_s
@@ -1106,7 +1116,8 @@ def test_a_gap_after_the_snapshot_is_reported_with_its_exact_entries():
 def test_many_small_entries_are_sent_within_frame_limit():
     """The encoding adds a few bytes to each entry, which the limit on the size of the entries does not count."""
     cluster = Cluster(entry_bytes_max=100, append_bytes_max=17_000, snapshot_chunk_bytes=32)
-    leader, behind = cluster.leader(), cluster.followers()[0]
+    leader = cluster.leader()
+    behind = cluster.followers()[0]
     for _ in range(17_000):
         leader.store.append(Entry(leader.raft.last_index() + 1, leader.raft.term(), NO_OP))
     cluster.run(300)
@@ -1117,7 +1128,8 @@ def test_many_small_entries_are_sent_within_frame_limit():
 @pytest.mark.parametrize(("idle", "heartbeats"), [(True, 4), (False, 10)])
 def test_a_leader_sends_fewer_heartbeats_only_while_the_cluster_is_idle(idle, heartbeats):
     cluster = Cluster()
-    leader, follower = cluster.leader(), cluster.followers()[0]
+    leader = cluster.leader()
+    follower = cluster.followers()[0]
     leader.raft.allows_idle_interval = lambda peer: idle
     cluster.run(500)
     cluster.log.clear()

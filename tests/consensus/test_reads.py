@@ -11,7 +11,8 @@ def cluster_that_loses_replies():
 
 
 def test_a_read_fails_after_an_election_timeout_if_the_response_is_lost():
-    cluster, results = cluster_that_loses_replies(), []
+    cluster = cluster_that_loses_replies()
+    results = []
     cluster.followers()[0].node.read_barrier(results.append)
     cluster.run(1_500)
     assert results == []
@@ -20,7 +21,8 @@ def test_a_read_fails_after_an_election_timeout_if_the_response_is_lost():
 
 
 def test_reads_that_are_sent_to_a_new_leader_keep_the_earliest_deadline():
-    cluster, results = cluster_that_loses_replies(), []
+    cluster = cluster_that_loses_replies()
+    results = []
     follower, successor = cluster.followers()
     follower.node.read_barrier(results.append)
     cluster.run(1_000)

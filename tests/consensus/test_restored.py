@@ -33,7 +33,8 @@ def restore(
 ) -> Host:
     """Replace a node's disk with a restored one, and start the node."""
     cluster.lose_disk(name)
-    host, payload = cluster[name], CapturedList([content]).encode()
+    host = cluster[name]
+    payload = CapturedList([content]).encode()
     write_restored_log(host.store, host.snapshots.write(index, term, term, payload), payload)
     host.store.take()()
     cluster.restart(name, **settings)
@@ -87,7 +88,8 @@ def test_restored_nodes_wait_for_all_peers_even_after_a_restart() -> None:
 
 def test_node_restored_from_old_backup_does_not_vote_for_stale_peer() -> None:
     cluster = moved_on()
-    leader, (lost, behind) = cluster.leader(), cluster.followers()
+    leader = cluster.leader()
+    (lost, behind) = cluster.followers()
     cluster.crash(behind.name)
     cluster.propose(b"confirmed")
     cluster.crash(leader.name)
@@ -106,7 +108,8 @@ def test_node_restored_from_old_backup_does_not_vote_for_stale_peer() -> None:
 
 def test_a_restored_node_does_not_count_for_a_commit() -> None:
     cluster = moved_on()
-    leader, (lost, other) = cluster.leader(), cluster.followers()
+    leader = cluster.leader()
+    (lost, other) = cluster.followers()
     cluster.crash(other.name)
     restore(cluster, lost.name)
     cluster.propose(b"by two", leader)

@@ -69,7 +69,8 @@ def test_snapshot_files_are_owner_only(store: FileSnapshotStore, tmp_path: Path)
 
 
 def test_different_contents_get_different_file_names(store: FileSnapshotStore) -> None:
-    first, second = store.write(5, 1, 1, [b"a"]), store.write(5, 1, 1, [b"b"])
+    first = store.write(5, 1, 1, [b"a"])
+    second = store.write(5, 1, 1, [b"b"])
     assert first.file != second.file
     assert (store.read(first), store.read(second)) == (b"a", b"b")
 
@@ -184,7 +185,8 @@ def test_damaged_transfer_keeps_old_snapshot(tmp_path: Path) -> None:
 
 
 def test_snapshot_with_mismatched_index_is_rejected(tmp_path: Path) -> None:
-    source, target = FileSnapshotStore(tmp_path / "n1", IDENTITY), FileSnapshotStore(tmp_path / "n2", IDENTITY)
+    source = FileSnapshotStore(tmp_path / "n1", IDENTITY)
+    target = FileSnapshotStore(tmp_path / "n2", IDENTITY)
     meta = source.write(77, 6, 5, [PAYLOAD])
     whole = source.chunk(meta, 0, meta.size_bytes)
     for wrong in ({"index": 78}, {"term": 7}, {"previous_term": 4}):
@@ -203,7 +205,8 @@ def test_received_snapshot_of_another_cluster_is_rejected(tmp_path: Path) -> Non
 
 
 def test_out_of_order_chunk_aborts_transfer(tmp_path: Path) -> None:
-    source, target = FileSnapshotStore(tmp_path / "n1", IDENTITY), FileSnapshotStore(tmp_path / "n2", IDENTITY)
+    source = FileSnapshotStore(tmp_path / "n1", IDENTITY)
+    target = FileSnapshotStore(tmp_path / "n2", IDENTITY)
     meta = source.write(77, 6, 5, [PAYLOAD])
     for offset, length in ((100, 100), (0, 100), (201, 100), (-1, 100), (200, meta.size_bytes)):
         target.receive_begin(meta)
@@ -223,8 +226,10 @@ def test_out_of_order_chunk_aborts_transfer(tmp_path: Path) -> None:
 
 
 def test_new_transfer_aborts_previous_one(tmp_path: Path) -> None:
-    source, target = FileSnapshotStore(tmp_path / "n1", IDENTITY), FileSnapshotStore(tmp_path / "n2", IDENTITY)
-    first, second = source.write(70, 6, 5, [b"first"]), source.write(77, 6, 5, [b"second"])
+    source = FileSnapshotStore(tmp_path / "n1", IDENTITY)
+    target = FileSnapshotStore(tmp_path / "n2", IDENTITY)
+    first = source.write(70, 6, 5, [b"first"])
+    second = source.write(77, 6, 5, [b"second"])
     target.receive_begin(first)
     target.receive_chunk(0, source.chunk(first, 0, 10))
     assert target.read(transfer(source, second, target)) == b"second"
@@ -238,7 +243,8 @@ def test_retain_deletes_only_unused_snapshots(store: FileSnapshotStore, tmp_path
     folder = tmp_path / "snapshots"
     (folder / "123-1.tmp").write_bytes(b"left by a crash")
     (folder / "notes.tmp").write_bytes(b"not ours")
-    old, keep = store.write(10, 1, 1, [b"old"]), store.write(20, 1, 1, [b"keep"])
+    old = store.write(10, 1, 1, [b"old"])
+    keep = store.write(20, 1, 1, [b"keep"])
     newer = store.write(30, 1, 1, [b"written, but not yet recorded in the log store"])
     store.receive_begin(keep)
     store.retain(keep)
@@ -310,7 +316,8 @@ def test_full_disk_keeps_existing_snapshots(tmp_path: Path) -> None:
 
 
 def test_full_disk_aborts_receive_and_allows_retry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    source, target = FileSnapshotStore(tmp_path / "n1", IDENTITY), FileSnapshotStore(tmp_path / "n2", IDENTITY)
+    source = FileSnapshotStore(tmp_path / "n1", IDENTITY)
+    target = FileSnapshotStore(tmp_path / "n2", IDENTITY)
     meta = source.write(77, 6, 5, [PAYLOAD])
 
     def full(descriptor: int, data: bytes) -> int:

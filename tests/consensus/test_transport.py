@@ -178,7 +178,8 @@ class Raw:
     """The other end of a connection, byte by byte: a peer that may lie."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, life: bytes = b"") -> None:
-        self.reader, self.writer = reader, writer
+        self.reader = reader
+        self.writer = writer
         self.life = life or os.urandom(16)
         self.name = b""  # of the connection
 
@@ -342,7 +343,8 @@ def test_blackholed_link_is_detected_and_reconnected(run: Run, authorities: dict
     """The other side is noticed to be silent, and found again when the link is whole."""
 
     async def scenario() -> None:
-        ours, quick = authorities["ours"], {"silence_s": 0.4, "sign_of_life_s": 0.1, "introduction_timeout_s": 0.4}
+        ours = authorities["ours"]
+        quick = {"silence_s": 0.4, "sign_of_life_s": 0.1, "introduction_timeout_s": 0.4}
         held = asyncio.Event()
         held.set()
 
@@ -717,9 +719,12 @@ async def test_idle_mode_delays_keepalives_and_silence_detection(slack_s, silent
         raw = await Raw.dial(one)
         await raw.join()
         await eventually(lambda: one.connected("n2"))
-        node.slack, connection, sent = slack_s, one.links["n2"].current, one.counters.bytes_sent
+        node.slack = slack_s
+        connection = one.links["n2"].current
+        sent = one.counters.bytes_sent
         node.silences.clear()
-        connection.received_at = connection.sent_at = 100.0
+        connection.received_at = 100.0
+        connection.sent_at = 100.0
         one._check_due_at = 100.0 + silent_s
         with mock.patch.object(one, "loop", mock.Mock(time=lambda: 100.0 + silent_s)):
             one._check_peers()
@@ -733,7 +738,8 @@ async def test_late_heartbeat_reschedules_peer_check_timer() -> None:
         raw = await Raw.dial(one)
         await raw.join()
         await eventually(lambda: one.connected("n2"))
-        node.slack, now_s = 0.15, one.loop.time() + 1
+        node.slack = 0.15
+        now_s = one.loop.time() + 1
         with mock.patch.object(one, "loop", mock.Mock(time=lambda: now_s)) as loop:
             one._check_peers()
             one.on_activity(now_s)
@@ -763,7 +769,8 @@ def test_a_peer_that_does_not_read_is_dropped_and_memory_stays_bounded(run: Run)
             raw.writer.transport.pause_reading()  # type: ignore[attr-defined]
             current = one.links["n2"].current
             assert current is not None and current.transport is not None
-            body, accepted = bytes(100_000), 0
+            body = bytes(100_000)
+            accepted = 0
             while one.send("n2", body):
                 accepted += 1
                 one.flush()
@@ -937,7 +944,8 @@ def test_incomplete_handshake_times_out(run: Run) -> None:
 
     async def scenario() -> None:
         async with transport(introduction_timeout_s=0.3) as (one, node):
-            silent, slow = await Raw.dial(one), await Raw.dial(one)
+            silent = await Raw.dial(one)
+            slow = await Raw.dial(one)
             slow.writer.write(b"\x00\x00")
             assert await silent.closed() and await slow.closed()
             assert one.counters.refused == {"timeout": 2} and node.heard == []
@@ -972,7 +980,8 @@ def test_unauthenticated_connections_do_not_crowd_out_peers(run: Run, authoritie
 
 def test_certificate_from_another_ca_is_rejected_both_ways(run: Run, authorities: dict[str, Path]) -> None:
     async def scenario() -> None:
-        ours, theirs = authorities["ours"], authorities["another authority"]
+        ours = authorities["ours"]
+        theirs = authorities["another authority"]
         async with (
             transport("n1", ["n2"], make_contexts(ours, "n1")) as (one, node),
             transport("n2", ["n1"], make_contexts(theirs, "n2")) as (other, other_node),
@@ -1038,7 +1047,8 @@ def test_peer_without_certificate_or_tls_is_rejected(run: Run, authorities: dict
 
 def test_renewed_certificates_apply_to_new_connections(run: Run, authorities: dict[str, Path]) -> None:
     async def scenario() -> None:
-        ours, theirs = authorities["ours"], authorities["another authority"]
+        ours = authorities["ours"]
+        theirs = authorities["another authority"]
         async with transport(tls=make_contexts(ours, "n1")) as (one, node):
             before = await Raw.dial(one, make_contexts(ours, "n2")[1])
             await before.join()

@@ -155,7 +155,8 @@ def test_rolling_protocol_upgrade_isolates_no_node() -> None:
             cluster.run_until(cluster.converged)
             assert len(cluster[upgraded].application.applied) == written
             for source, target, envelope in cluster.log:
-                ours, theirs = releases[source]["protocols"], releases[target]["protocols"]
+                ours = releases[source]["protocols"]
+                theirs = releases[target]["protocols"]
                 assert envelope.version == agreed_protocol(ours, theirs), (source, target)
     assert {each.version for _, _, each in cluster.log} == {3}
     assert all(node(cluster, name).frames_malformed == 0 for name in cluster.names)
@@ -173,7 +174,8 @@ def test_two_nodes_agree_on_highest_common_protocol_version(
 
 @pytest.mark.parametrize(("reported_ms", "stored_ms"), [(30_000, 0), (90_000, 90_000)])
 def test_earlier_upgrade_start_time_from_peer_is_adopted(reported_ms: int, stored_ms: int) -> None:
-    clock, store = ManualClock(), MemoryStore()
+    clock = ManualClock()
+    store = MemoryStore()
     versions = Versions("n1", VoterVersion(2, ""), ["n2"], clock, store)
     versions.record_peer("n2", Introduction(level=2))
     versions.record_peer("n2", Introduction(level=2, common_level=2, common_for_ms=reported_ms))

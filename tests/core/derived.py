@@ -21,8 +21,12 @@ def check_derived(machine: Machine) -> None:
 
 
 def derived(machine: Machine) -> dict[str, object]:
-    sessions, leases, space = machine._sessions, machine._leases, machine._steps._space
-    records, requests, switches = machine._records, machine._requests, machine._switches
+    sessions = machine._sessions
+    leases = machine._leases
+    space = machine._steps._space
+    records = machine._records
+    requests = machine._requests
+    switches = machine._switches
     scope = machine._context.part(ScopeIndex)
     return {
         "unconfirmed costs": machine.run_costs._unconfirmed,
@@ -67,7 +71,9 @@ def derived(machine: Machine) -> dict[str, object]:
 
 
 def derived_of_jobs(machine: Machine) -> dict[str, object]:
-    jobs, occurrences, runs = machine._jobs, machine._occurrences, machine._runs
+    jobs = machine._jobs
+    occurrences = machine._occurrences
+    runs = machine._runs
     indexes = {
         key: (
             index.order,

@@ -114,7 +114,8 @@ class Scenario:
             self.machine.mark_restored(Restored("ann", "restored", line.number("token")))
             return []
         tenant = line.text("tenant", "t")
-        key, not_after_ms = self.key(line.text("key"), tenant), line.number("not_after")
+        key = self.key(line.text("key"), tenant)
+        not_after_ms = line.number("not_after")
         self.wall_ms = line.number("wall", line.at_ms + WALL_MS)
         command = getattr(self, f"read_{line.verb}")(line, tenant)
         assert not line.options, f"unknown options: {line.options}"
@@ -187,7 +188,8 @@ class Scenario:
         return c.SetBudget(tenant=tenant, name=line.words[0], spec=made if caps else None, actor="ann")
 
     def read_raise(self, line: Line, tenant: str) -> c.Command:
-        by, for_ms = line.cost("by"), line.number("for")
+        by = line.cost("by")
+        for_ms = line.number("for")
         return c.RaiseBudget(tenant=tenant, name=line.words[0], by=by, for_ms=for_ms, actor="ann", reason="launch")
 
     def read_extend(self, line: Line, tenant: str) -> c.Command:
@@ -213,7 +215,8 @@ class Scenario:
         name = next(
             (row.approval_request()[1].approval for row in self.machine.approvals([tenant]) if row.job == which), which
         )
-        decision, for_fleet = spec.Decision[how.upper()], line.text("fleet") == "yes"
+        decision = spec.Decision[how.upper()]
+        for_fleet = line.text("fleet") == "yes"
         return c.DecideApproval(tenant=tenant, approval=name, decision=decision, actor="cy", for_fleet=for_fleet)
 
     def read_hooks(self, line: Line, tenant: str) -> c.Command:
@@ -368,7 +371,9 @@ class Scenario:
 
     def read_apply(self, line: Line, tenant: str) -> c.Command:
         """Several jobs have the same specification."""
-        expected, actor, reason = line.number("expected", -1), line.text("actor", "ann"), line.text("reason")
+        expected = line.number("expected", -1)
+        actor = line.text("actor", "ann")
+        reason = line.text("reason")
         blank = spec.JobSpec(owner="team", runbook_url="https://r", schedule=schedule(line))
         jobs = tuple(
             c.JobDefinition(tenant=tenant, name=name, spec=changed(blank, line.options), expected_revision=expected)
@@ -380,7 +385,8 @@ class Scenario:
     def read_edit(self, line: Line, tenant: str) -> c.Command:
         job = self.machine.job(tenant, line.words[0])
         assert job is not None
-        actor, reason = line.text("actor", "bob"), line.text("reason")
+        actor = line.text("actor", "bob")
+        reason = line.text("reason")
         edited = job.spec
         if {"cron", "every", "at", "in"} & {*line.options}:
             edited = msgspec.structs.replace(edited, schedule=schedule(line))
@@ -469,7 +475,8 @@ class Scenario:
 
     def read_succeed(self, line: Line, tenant: str) -> c.Command:
         session, run, result = line.words
-        token, size = line.number("token", int(run[1:])), line.number("size", len(result))
+        token = line.number("token", int(run[1:]))
+        size = line.number("size", len(result))
         return c.CompleteRun(
             tenant=tenant,
             session=self.id(session),
@@ -553,7 +560,9 @@ class Scenario:
         machine = self.machine
         what, *words = line.words
         word = words[0] if words else ""
-        tenant, after, limit = line.text("tenant", "t"), line.text("after"), line.number("limit", 100)
+        tenant = line.text("tenant", "t")
+        after = line.text("after")
+        limit = line.number("limit", 100)
         looks: dict[str, Callable[[], Iterable[object]]] = {
             "lease": lambda: [machine.lease(tenant, word)],
             "leases": lambda: [lease.name for lease in machine.leases(tenant, word, after, limit)],
@@ -583,7 +592,8 @@ class Scenario:
         return self.machine.occurrence(tenant, job, due_ms, sequence)
 
     def show_jobs(self, what: str, words: list[str], tenant: str, after: str, limit: int) -> list[str]:
-        machine, word = self.machine, words[0] if words else ""
+        machine = self.machine
+        word = words[0] if words else ""
         numbers = [int(each) for each in words[1:] if each.isdigit()]
         looks: dict[str, Callable[[], Iterable[object]]] = {
             "job": lambda: [

@@ -30,7 +30,9 @@ DATA = Path(__file__).parent / "testdata"
 
 Step = tuple[c.Stamp, c.Request]
 
-NAMES, KEYS, CONNECTIONS = ("jobs/a", "jobs/b", "gpu"), ("k1", "k2", "k3", "k4"), ("c1", "c2")
+NAMES = ("jobs/a", "jobs/b", "gpu")
+KEYS = ("k1", "k2", "k3", "k4")
+CONNECTIONS = ("c1", "c2")
 
 
 class Batch(msgspec.Struct, frozen=True, array_like=True):
@@ -107,8 +109,11 @@ class _Writer:
 
     def slip(self) -> c.Command:
         """What a client does that is confused, late, or somebody else's."""
-        name, session, key = self.chance.choice(NAMES), self.session(), self.chance.choice(KEYS)
-        lease, record = self.machine.lease("t", name), self.machine.record("t", key)
+        name = self.chance.choice(NAMES)
+        session = self.session()
+        key = self.chance.choice(KEYS)
+        lease = self.machine.lease("t", name)
+        record = self.machine.record("t", key)
         token = lease.holders[0].token if lease is not None and lease.holders else 1
         attempt = record.attempt if record is not None else 1
         return self.chance.choice(
@@ -147,7 +152,9 @@ class _Writer:
         return c.RenewSessions(sessions=sessions, connections=self.chance.choice(((), connections)))
 
     def lease(self) -> c.Command:
-        name, session, what = self.chance.choice(NAMES), self.session(), self.chance.randrange(10)
+        name = self.chance.choice(NAMES)
+        session = self.session()
+        what = self.chance.randrange(10)
         if what < 6:
             return c.AcquireLease(
                 tenant="t",
@@ -175,7 +182,8 @@ class _Writer:
         return c.ReleaseLease(tenant="t", name=name, token=holder.token, session=by, actor=actor, reason=reason)
 
     def record(self) -> c.Command:
-        key, what = self.chance.choice(KEYS), self.chance.randrange(10)
+        key = self.chance.choice(KEYS)
+        what = self.chance.randrange(10)
         record = self.machine.record("t", key)
         if record is None or what < 4:
             return self.begin(key)
@@ -218,7 +226,8 @@ class _Writer:
         )
 
     def rest(self) -> c.Command:
-        session, connection = self.session(), self.chance.choice(CONNECTIONS)
+        session = self.session()
+        connection = self.chance.choice(CONNECTIONS)
         return self.chance.choice(
             (
                 c.Tick(),

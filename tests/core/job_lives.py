@@ -40,7 +40,8 @@ class World:
     def __init__(self, pick: Callable[[Sequence[Any]], Any], limits: c.Limits | None = None) -> None:
         self._pick = pick
         self.judge = Judge(limits or LIMITS)
-        self.now_ms, self.wall_offset_ms = 1_000, WALL_MS
+        self.now_ms = 1_000
+        self.wall_offset_ms = WALL_MS
         self.count = 0
         self.settlements: list[c.Settlement] = []
         self.definitions: list[s.JobSpec] = []
@@ -120,7 +121,8 @@ class World:
         through_ms = max(job.settled_ms, self.wall_ms - self.pick((0, 0, 0, 500, 4_000)))
         times = due_times(job.spec.schedule, job.settled_ms, through_ms)
         too_late = max(0, len(times) - self.pick((0, 1, 1, 3, 3, 6, 6)))
-        missed, due = times[:too_late], times[too_late:]
+        missed = times[:too_late]
+        due = times[too_late:]
         late_ms = self.wall_ms - s.MISFIRE_THRESHOLD_MS
         return c.Settlement(
             tenant=job.tenant,
@@ -187,7 +189,8 @@ class World:
             return s.Schedule(kind=s.ScheduleKind.MANUAL)
         if self.one_in(6):
             return s.Schedule(kind=s.ScheduleKind.ONCE, at_ms=self.wall_ms + self.pick((-500, 300, 2_000)))
-        interval_ms, anchor_ms = self.pick((1_000, 2_000, 5_000)), self.pick((0, 250))
+        interval_ms = self.pick((1_000, 2_000, 5_000))
+        anchor_ms = self.pick((0, 250))
         return s.Schedule(kind=s.ScheduleKind.INTERVAL, interval_ms=interval_ms, anchor_ms=anchor_ms)
 
     def retry(self, once: bool) -> s.Retry:
@@ -219,7 +222,8 @@ class World:
         return self.trigger(tenant, name)
 
     def trigger(self, tenant: str, name: str) -> c.Command:
-        payload, despite_pause = self.pick((None, b"other")), self.machine.level >= 2 and self.one_in(3)
+        payload = self.pick((None, b"other"))
+        despite_pause = self.machine.level >= 2 and self.one_in(3)
         return c.TriggerJob(
             tenant=tenant, name=name, actor="ann", reason="r", payload=payload, despite_pause=despite_pause
         )
@@ -282,7 +286,8 @@ class World:
         tenant = self.pick(("t", "t", "t", "u"))
         if len(self.machine.sessions("t", "", ALL)) < 3 or not self.machine.sessions("u", "", ALL):
             return self.open()
-        session, connection = self.living(tenant), self.pick(("c1", "c1", "c2"))
+        session = self.living(tenant)
+        connection = self.pick(("c1", "c1", "c2"))
         what = self.pick(range(12))
         if what == 0:
             return c.CloseSession(tenant=tenant, session=session)
@@ -318,7 +323,8 @@ class World:
         if what <= 6:
             return c.CompleteRun(tenant=run.tenant, session=session, run=name, token=token, result=b"r")
         if what <= 10:
-            retryable, after_ms = self.pick((True,) * 5 + (False,)), self.pick((0, 0, 1_700))
+            retryable = self.pick((True,) * 5 + (False,))
+            after_ms = self.pick((0, 0, 1_700))
             return c.FailRun(
                 tenant=run.tenant,
                 session=session,

@@ -17,7 +17,8 @@ class World:
     """A cluster with one job and one worker. Every command is also applied to a copy made from a snapshot."""
 
     def __init__(self, limits=None, level=3, **spec):
-        self.machine, self.now_ms = Machine(), 1_000
+        self.machine = Machine()
+        self.now_ms = 1_000
         self.upgrade(level)
         self.do(c.SetLimits(limits=limits or c.Limits()))
         self.do(c.SetClusterName(cluster="test"))
@@ -42,7 +43,8 @@ class World:
 
     def do(self, command, by=None):
         self.now_ms += 1
-        stamp, request = c.Stamp(self.now_ms, EPOCH_MS + self.now_ms), c.Request(command=command, by=by)
+        stamp = c.Stamp(self.now_ms, EPOCH_MS + self.now_ms)
+        request = c.Request(command=command, by=by)
         copy = restored(self.machine)
         result, _ = self.machine.apply(stamp, request)
         assert copy.apply(stamp, request)[0] == result and copy.digest() == self.machine.digest()
@@ -123,6 +125,7 @@ class World:
         return self.do(c.SetSwitch(mode=mode, tenant="t", job="j", **WHO)).switch
 
     def resume(self):
-        row, retry = self.row, c.OccurrenceResolution.RETRY
+        row = self.row
+        retry = c.OccurrenceResolution.RETRY
         where = {"tenant": "t", "job": "j", "due_ms": row.due_ms, "sequence": row.sequence, "attempt": row.attempt}
         self.do(c.ResolveOccurrence(**where, resolution=retry, **WHO))

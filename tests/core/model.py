@@ -129,13 +129,15 @@ class Model:
         row = self.sessions.get(name)
         if row is None:
             return ("refused", "SESSION_NOT_FOUND")
-        row.connection, row.deadline_ms = connection, self.now_ms + row.ttl_ms
+        row.connection = connection
+        row.deadline_ms = self.now_ms + row.ttl_ms
         return ("attached", row.deadline_ms)
 
     def detach(self, name: str, connection: str) -> Outcome:
         row = self.sessions.get(name)
         if row is not None and row.connection == connection:
-            row.connection, row.deadline_ms = "", min(row.deadline_ms, self.now_ms + row.grace_ms)
+            row.connection = ""
+            row.deadline_ms = min(row.deadline_ms, self.now_ms + row.grace_ms)
             self.advance(self.now_ms)
         return ("done",)
 
@@ -265,7 +267,8 @@ class Model:
     # ---- switches -------------------------------------------------------------------------------------------------
 
     def kill(self) -> None:
-        self.epoch, self.killed = self.epoch + 1, True
+        self.epoch = self.epoch + 1
+        self.killed = True
 
     def kill_lease(self, name: str) -> None:
         self.killed_leases.add(name)
@@ -352,4 +355,6 @@ class Model:
         return record if record.owner == session else ("refused", "RECORD_OWNED_BY_OTHER")
 
     def settle(self, record: ModelRecord, state: str, result: bytes) -> None:
-        record.state, record.result, record.expires_ms = state, result, self.now_ms + record.retention_ms
+        record.state = state
+        record.result = result
+        record.expires_ms = self.now_ms + record.retention_ms

@@ -51,9 +51,11 @@ class Judge:
     away: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
-        self.machine, self.shadow = Machine(self.limits), Machine(self.limits)
+        self.machine = Machine(self.limits)
+        self.shadow = Machine(self.limits)
         world = World(0, Shape(starts_per_second=self.limits.starts_per_second_max))
-        self.checker, self.violations = JobChecker(world, self.machine), world.checkers.violations
+        self.checker = JobChecker(world, self.machine)
+        self.violations = world.checkers.violations
 
     # ---- the way in ------------------------------------------------------------------------------------------------
 
@@ -87,7 +89,8 @@ class Judge:
 
     def heed(self, request: c.Request, events: Sequence[Event]) -> c.Request:
         """Returns the request for the checker. A repeat that no event could tell from its original becomes a tick."""
-        command, again = request.command, False
+        command = request.command
+        again = False
         if request.key is not None:
             answered_ms = self.answered.get(request.key)
             again = answered_ms is not None and self.now_ms < answered_ms + self.machine.limits.request_retention_ms
@@ -156,7 +159,8 @@ class Judge:
                 self.check_worker(event)
                 self.check_not_suppressed(event, key)
             case Kind.RUN_ENDED if event.cause == "succeeded":
-                row, cause = self.machine.occurrence(*key), self.checker.runs[event.run].cause
+                row = self.machine.occurrence(*key)
+                cause = self.checker.runs[event.run].cause
                 assert not (row and cause) or row.reason == f"after_interrupt:{cause}", row
             case Kind.SWITCH_SET:
                 self.spans[event.subject] = (*self.checker.in_force[event.subject][:2], event.wall_ms, 0)
@@ -224,7 +228,8 @@ class Judge:
 
     def check_unfinished(self, job: Job, row: Occurrence) -> None:
         """Something will end it."""
-        key, off = key_of(row), self.checker.effective((job.tenant, job.name))
+        key = key_of(row)
+        off = self.checker.effective((job.tenant, job.name))
         next_ms = self.machine.next_deadline_ms()
         blocked = off is not None and not (row.despite_pause and off is c.SwitchMode.PAUSE)
         assert row.parked == (blocked and row.state is OccurrenceState.PENDING), f"{key} under {off}: {row}"
@@ -245,7 +250,8 @@ class Judge:
         if any(row.needs_plain_keys for row in unfinished):  # no session here can form those keys
             return
         # By the start rate alone it may wait, and then not for long.
-        next_ms, a_step = self.machine.next_deadline_ms(), -(-self.machine.limits.starts_per_second_max // 10)
+        next_ms = self.machine.next_deadline_ms()
+        a_step = -(-self.machine.limits.starts_per_second_max // 10)
         lately = sum(start > self.now_ms - 1_200 for start in self.starts)
         if lately >= a_step and next_ms is not None and next_ms <= self.now_ms + 1_200:
             return

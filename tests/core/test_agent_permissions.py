@@ -21,7 +21,9 @@ from tests.core.job_world import DAY_MS, WHO, World
 
 AGENT, OPERATOR, ADMIN = (Author(role.name, role, "ipv4:", "call") for role in (Role.AGENT, Role.OPERATOR, Role.ADMIN))
 SPEC = JobSpec(owner="a", runbook_url="https://a.example", schedule=Schedule(kind=ScheduleKind.MANUAL))
-JOB, TENANT, FLEET = ("t", "j"), ("t", ""), ("", "")
+JOB = ("t", "j")
+TENANT = ("t", "")
+FLEET = ("", "")
 
 
 def pause(world, scope, by, mode=c.SwitchMode.PAUSE):

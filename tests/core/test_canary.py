@@ -71,7 +71,8 @@ def test_canary_added_later_applies_to_next_attempt(loss: s.HolderLoss) -> None:
         life.apply_job(CANARY, loss)
     life.do(c.CloseSession(tenant="t", session=first))
     life.apply_job(CANARY, loss)
-    old, new = life.worker("old again"), life.worker("new")
+    old = life.worker("old again")
+    new = life.worker("new")
     if loss is s.HolderLoss.HOLD_FOR_PERSON:
         assert life.machine.held("t", 10)
         resolve = c.ResolveOccurrence(

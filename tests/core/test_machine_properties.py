@@ -57,7 +57,9 @@ def simple(result: results.Result) -> Outcome:
 class AgainstModel(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
-        self.machine, self.shadow, self.model = Machine(), Machine(), Model()
+        self.machine = Machine()
+        self.shadow = Machine()
+        self.model = Model()
         self.now_ms = 1_000
         self.log: list[tuple[c.Stamp, c.Request, results.Result]] = []
         self.events: list[Event] = []
@@ -73,7 +75,8 @@ class AgainstModel(RuleBasedStateMachine):
     def apply(self, command: c.Command, passing_ms: int) -> results.Result:
         """To the machine, and to the one that is restored now and then: results, events and state must be the same."""
         self.now_ms = max(0, self.now_ms + passing_ms)
-        stamp, request = c.Stamp(self.now_ms, 0), c.Request(command=command)
+        stamp = c.Stamp(self.now_ms, 0)
+        request = c.Request(command=command)
         # A request with a key of its own each time, so that repeats have something to find.
         if not isinstance(command, c.Tick | c.RenewSessions | c.AttachSession | c.DetachSession | c.CancelWait):
             request = c.Request(command=command, key=c.RequestKey(TENANT, "", f"r{len(self.log)}"))
@@ -182,7 +185,8 @@ class AgainstModel(RuleBasedStateMachine):
         waiter: str,
         odd: int,
     ) -> None:
-        session, capacity = self.session(index), 2 if (name == "z") != (odd == 9) else 1
+        session = self.session(index)
+        capacity = 2 if (name == "z") != (odd == 9) else 1
         command = c.AcquireLease(
             tenant=TENANT,
             name=name,
@@ -237,7 +241,8 @@ class AgainstModel(RuleBasedStateMachine):
 
     @rule(passing_ms=PASSING_MS, index=INDEX, name=NAMES, token=INDEX, operator=st.booleans())
     def release(self, passing_ms: int, index: int, name: str, token: int, operator: bool) -> None:
-        session, token = "" if operator else self.session(index), self.token(token)
+        session = "" if operator else self.session(index)
+        token = self.token(token)
         name = self.lease_of(token, name) if index % 5 else name
         command = c.ReleaseLease(tenant=TENANT, name=name, token=token, session=session, actor="ann", reason="r")
         result = self.apply(command, passing_ms)
@@ -245,7 +250,8 @@ class AgainstModel(RuleBasedStateMachine):
 
     @rule(passing_ms=PASSING_MS, name=NAMES, token=INDEX, to_index=INDEX)
     def transfer(self, passing_ms: int, name: str, token: int, to_index: int) -> None:
-        to_session, token = self.session(to_index), self.token(token)
+        to_session = self.session(to_index)
+        token = self.token(token)
         name = self.lease_of(token, name) if to_index % 5 else name
         command = c.TransferLease(tenant=TENANT, name=name, token=token, to_session=to_session, actor="ann", reason="r")
         result = self.apply(command, passing_ms)
@@ -274,7 +280,8 @@ class AgainstModel(RuleBasedStateMachine):
         fence: str,
         token: int,
     ) -> None:
-        session, token = self.session(index), self.token(token) if fence else 0
+        session = self.session(index)
+        token = self.token(token) if fence else 0
         command = c.BeginRecord(
             tenant=TENANT,
             key=key,
@@ -302,7 +309,8 @@ class AgainstModel(RuleBasedStateMachine):
         record = self.model.records.get(key)
         if record is None:
             return
-        session, attempt = record.owner, record.attempt
+        session = record.owner
+        attempt = record.attempt
         command: c.Command
         if how:
             command = c.CompleteRecord(tenant=TENANT, key=key, session=session, attempt=attempt, result=payload)
@@ -374,7 +382,8 @@ class AgainstModel(RuleBasedStateMachine):
 
     @invariant()
     def the_state_is_what_the_model_says(self) -> None:
-        machine, model = self.machine, self.model
+        machine = self.machine
+        model = self.model
         sessions = {row.session: (row.deadline_ms, row.connection) for row in machine.sessions(TENANT, "", 10_000)}
         assert sessions == {name: (row.deadline_ms, row.connection) for name, row in model.sessions.items()}
         leases = {

@@ -13,7 +13,8 @@ from tests.core.derived import check_derived
 
 class Cluster:
     def __init__(self, level: int, **limits: int) -> None:
-        self.machine, self.now_ms = Machine(c.Limits(**limits)), 1_000
+        self.machine = Machine(c.Limits(**limits))
+        self.now_ms = 1_000
         for each in range(2, level + 1):
             assert not isinstance(self.do(c.SetLevel(level=each, release="test", actor="ann")), Rejected)
 

@@ -21,7 +21,8 @@ from tests.support.waiting import wait_until
 # How often each step meets each signal.
 ROUNDS = int(os.environ.get("ROUNDS", "1"))
 # Each job can keep one agent frozen, so there are more agents than jobs.
-JOBS, AGENTS = [f"job-{number}" for number in range(4)], 7
+JOBS = [f"job-{number}" for number in range(4)]
+AGENTS = 7
 JOB = {"owner": "tests", "runbook_url": "https://example.org/", "attempts_max": 100}
 JOB |= {"retry_initial": 0.05, "retry_max": 0.1, "history_count": 1_000}
 SIGNALS = (signal.SIGKILL, signal.SIGSTOP)
@@ -77,7 +78,8 @@ def effect(number, part="write"):
 
 def serve(work):
     """The main function of a program: keeps agents running in ``work(agent)``. A fork saves their imports."""
-    plan, test = Path(os.environ["PLAN"]), os.getppid()
+    plan = Path(os.environ["PLAN"])
+    test = os.getppid()
 
     def start():
         if pid := os.fork():

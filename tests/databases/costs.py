@@ -27,7 +27,9 @@ async def compare(count, ways):
             await await_if_needed(way(str(number)))
             took[name].append(time.perf_counter() - began)
     for name, seconds in took.items():
-        best, median, load = min(seconds) * 1000, statistics.median(seconds) * 1000, os.getloadavg()[0]
+        best = min(seconds) * 1000
+        median = statistics.median(seconds) * 1000
+        load = os.getloadavg()[0]
         print(f"{name:26} best {best:6.2f} ms, median {median:6.2f} ms of {count}, at a load of {load:.1f}")
 
 

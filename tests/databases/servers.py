@@ -88,7 +88,8 @@ def redis(kind: str = "redis", *options: str) -> Iterator[str]:
 @contextmanager
 def temporal() -> Iterator[str]:
     """The address of the development server that ``make test-databases`` installs."""
-    program, (port,) = Path(sys.prefix, "temporal/bin/temporal"), free_ports(1)
+    program = Path(sys.prefix, "temporal/bin/temporal")
+    (port,) = free_ports(1)
     address = f"127.0.0.1:{port}"
     ask = [program, "workflow", "count", "--address", address]
 

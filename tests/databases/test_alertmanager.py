@@ -83,7 +83,9 @@ def test_alerts_follow_jobs_although_clocks_differ():
 
 def test_basic_authentication_uses_the_key_file(tmp_path):
     (port,) = free_ports(1)
-    url, file, login = f"http://127.0.0.1:{port}/api/v2/alerts", tmp_path / "key", "ann:s3cret: p@ss/é"
+    url = f"http://127.0.0.1:{port}/api/v2/alerts"
+    file = tmp_path / "key"
+    login = "ann:s3cret: p@ss/é"
     world = Notifying()
     (message,) = render_test(url, "t", "", "", Sender(world.wall_ms()))
 

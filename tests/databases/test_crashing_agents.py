@@ -77,7 +77,8 @@ class Count:
 
 
 async def test_temporal_has_one_workflow_for_every_run(temporal_address, redis_url, campaign):
-    effects, client = max(40, 12 * ROUNDS), await Client.connect(temporal_address)
+    effects = max(40, 12 * ROUNDS)
+    client = await Client.connect(temporal_address)
 
     @activity.defn
     async def count(number: int) -> None:

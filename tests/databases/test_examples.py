@@ -18,7 +18,8 @@ LINES_MAX = 60
 def example(tmp_path):
     def run(name, begins, **environment):
         """Its output, once two different lines have this beginning."""
-        program, out = Path(__file__).parents[2] / f"examples/{name}_agent.py", tmp_path / "out"
+        program = Path(__file__).parents[2] / f"examples/{name}_agent.py"
+        out = tmp_path / "out"
         assert len(program.read_text().splitlines()) <= LINES_MAX
 
         def has_worked():

@@ -216,7 +216,8 @@ async def test_each_failing_message_is_tried_once_in_a_run(connected, lease, jud
 
 
 async def test_overlapping_runs_do_not_fence_each_other(url, address, judge):
-    runs, written = [], asyncio.Event()
+    runs = []
+    written = asyncio.Event()
     async with tenure.connect(address) as client, psycopg_(url) as (connection, _):
 
         @client.job("overlapping")

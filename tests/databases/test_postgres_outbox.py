@@ -54,7 +54,8 @@ async def test_message_of_waiting_transaction_is_ordered_after_earlier_ones(data
 
 @pytest.mark.parametrize("driver", ["psycopg", "asyncpg", "sqlalchemy, asyncpg"])
 async def test_a_deadlock_loses_nothing_and_the_next_attempt_commits(database, admin, driver):
-    attempts, blocked = [], []
+    attempts = []
+    blocked = []
     async with DRIVERS[driver](database) as (connection, execute), psycopg_(database) as (_, other):
         await other(f"begin; set deadlock_timeout = '1h'; {send('b', 0)}")
 

@@ -14,7 +14,8 @@ from tests.databases.postgres_drivers import DRIVERS, psycopg_
 from tests.support.waiting import eventually
 
 # Keys in the range where 0.2.0 looked for tokens. The lock of the lane customer-211 was in that range, too.
-HIGH, LOW = 0x7440000000000000 + 2**50, 0x7440000000000000
+HIGH = 0x7440000000000000 + 2**50
+LOW = 0x7440000000000000
 
 # Holds a successor between its choice of a process and the signal, for as long as a test holds advisory lock 1.
 DELAYED_SIGNAL = """

@@ -72,7 +72,8 @@ def test_lock_has_one_holder_at_a_time(lock):
 
 
 def test_the_timeout_frees_a_lock_that_is_never_released(lock):
-    first, second = lock(timeout=0.05), lock()
+    first = lock(timeout=0.05)
+    second = lock()
     assert first.acquire() and second.acquire(blocking_timeout=60)
     assert not first.owned()
     for late in (first.reacquire, first.release):
@@ -96,7 +97,8 @@ def test_lock_ownership_across_threads_follows_thread_local(client, name, thread
 
 
 def test_old_and_new_replicas_exclude_each_other(server, client, name):
-    old, new = server.lock(name), Lock(client, name, timeout=600, also=server)
+    old = server.lock(name)
+    new = Lock(client, name, timeout=600, also=server)
     with new:
         assert not old.acquire(blocking=False) and 0 < server.ttl(name) <= 600
         assert new.extend(600) and server.ttl(name) > 600
@@ -108,7 +110,8 @@ def test_old_and_new_replicas_exclude_each_other(server, client, name):
 
 
 def test_a_successor_takes_over_the_lock_in_redis(server, client, name):
-    first, second = Lock(client, name, also=server), Lock(client, name, also=server)
+    first = Lock(client, name, also=server)
+    second = Lock(client, name, also=server)
     with pytest.raises(LockNotOwnedError, match="operator"), first:
         client.revoke_lease(name, first.lease.token, "test")
         assert second.acquire(blocking_timeout=60)

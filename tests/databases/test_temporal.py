@@ -25,7 +25,8 @@ from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 QUEUE = {"task_queue": "tests"}
-begun, payments = set(), []
+begun = set()
+payments = []
 
 
 @dataclass
@@ -136,7 +137,8 @@ async def serving(address, job, handler, **options):
 
 
 async def test_each_backfill_and_retry_starts_one_workflow(client, address, job):
-    errors, environment = {}, os.environ | {"TENURE_ADDRESS": address}
+    errors = {}
+    environment = os.environ | {"TENURE_ADDRESS": address}
     backfill = [sys.executable, "-m", "sidecar", "job", "backfill", job, "2024-02-28", "2024-03-01", "--reason=test"]
 
     async def handler(run):
@@ -169,7 +171,8 @@ async def test_each_backfill_and_retry_starts_one_workflow(client, address, job)
 
 @pytest.mark.parametrize("state", ["running", "succeeded", "failed", "terminated", "cancelled", "timed out"])
 async def test_manual_retry_replaces_only_unsuccessful_workflow(client, address, job, state):
-    executions, results = [], []
+    executions = []
+    results = []
 
     async def handler(run):
         if run.manual_retries:
@@ -248,7 +251,8 @@ async def test_kill_cancels_workflow_but_agent_stop_does_not(client, address, jo
 
 
 async def test_activities_hold_the_lease_in_turn_and_keep_their_key(client, address, job):
-    tokens, keys = [], []
+    tokens = []
+    keys = []
 
     @activity.defn
     async def index() -> None:
@@ -266,7 +270,8 @@ async def test_activities_hold_the_lease_in_turn_and_keep_their_key(client, addr
 
 
 async def test_waiting_activity_heartbeats_and_leaves_queue_on_cancel(address, job):
-    environment, beats = ActivityEnvironment(), []
+    environment = ActivityEnvironment()
+    beats = []
     environment.info = replace(environment.info, heartbeat_timeout=timedelta(seconds=0.03), heartbeat_details=[7])
     environment.on_heartbeat = beats.append
     async with tenure.connect(address) as holder, tenure.connect(address) as waiter, holder.lease(job):

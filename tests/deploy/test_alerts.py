@@ -78,7 +78,8 @@ async def measured(nodes: list[Process]) -> None:
         working.cancel()
         await asyncio.gather(working, return_exceptions=True)
     await eventually(lambda: len({tuple(sorted(of_jobs(node).items())) for node in nodes}) == 1)
-    before, old = of_jobs(first), leader(nodes)
+    before = of_jobs(first)
+    old = leader(nodes)
     assert old is not None and before["tenure_job_last_success_timestamp_seconds", "invoice", "billing", ""] > 0
     old.kill()
     rest = [node for node in nodes if node is not old]

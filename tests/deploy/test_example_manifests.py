@@ -68,7 +68,8 @@ def test_example_compose_file_matches_sidecar_settings(folder: Path, monkeypatch
     compose = yaml.safe_load((EXAMPLES / "compose.yaml").read_text())
     services: dict[str, Any] = compose["services"]
     command = services.pop("certificates")["command"]
-    nodes, cluster = command[1:4], command[command.index("--cluster") + 1]
+    nodes = command[1:4]
+    cluster = command[command.index("--cluster") + 1]
     assert (command[0], nodes) == ("certs", list(services))
     write_certificates(folder / "certificates", cluster, {node: [] for node in nodes})
     found = {}

@@ -83,7 +83,8 @@ def shares_only_the_socket(pod, found):
 
 
 def test_voter_manifest_matches_sidecar_settings():
-    service, replicated = one(VOTERS, "Service"), one(VOTERS, "StatefulSet")
+    service = one(VOTERS, "Service")
+    replicated = one(VOTERS, "StatefulSet")
     pod = replicated["template"]["spec"]
     (voter,) = pod["containers"]
     assert voter["image"] == f"tenure:{tenure.__version__}"
@@ -121,7 +122,8 @@ def test_voter_resources_fit_default_limits():
 
 
 def test_agent_manifest_matches_relay_settings():
-    pod, found = one(AGENTS, "Deployment")["template"]["spec"], settings_of(AGENTS, "Deployment")
+    pod = one(AGENTS, "Deployment")["template"]["spec"]
+    found = settings_of(AGENTS, "Deployment")
     (sidecar,) = pod["initContainers"]
     assert sidecar["restartPolicy"] == "Always"
     assert found.drain_timeout_ms < 1_000 * pod["terminationGracePeriodSeconds"]
@@ -134,7 +136,8 @@ def test_agent_manifest_matches_relay_settings():
 
 
 def test_batch_manifest_configures_a_self_stopping_cluster():
-    service, job = one(BATCH, "Service"), one(BATCH, "Job")
+    service = one(BATCH, "Service")
+    job = one(BATCH, "Job")
     pod = job["template"]["spec"]
     assert service["clusterIP"] == "None" and service["publishNotReadyAddresses"]
     assert service["selector"] == job["template"]["metadata"]["labels"]

@@ -53,7 +53,9 @@ async def test_three_steps_give_mutual_tls_and_backups(tmp_path):
         pytest.skip(why)
     cluster = ["--cluster", "prod", "--out", str(tmp_path)]
     assert run(["config", "init", *(f"{node}={address}" for node, address in HOSTS.items()), *cluster]) == 0
-    switch, hosts, nodes = Namespace("net"), {node: Namespace("net", "mount") for node in HOSTS}, []
+    switch = Namespace("net")
+    hosts = {node: Namespace("net", "mount") for node in HOSTS}
+    nodes = []
     async with contextlib.AsyncExitStack() as stack:
         for space in (switch, *hosts.values()):
             stack.push_async_callback(space.close)

@@ -124,8 +124,10 @@ def test_running_or_repaired_work_is_not_partial() -> None:
 
 
 def test_repeated_ledger_posting_is_a_duplicate_but_repeated_count_is_not(tmp_path: Path) -> None:
-    ledger, key = Ledger(tmp_path / "ledger.db"), f"job/report/{DUE_MS}"
-    effects, books = Effects(tmp_path / "ledger.db"), EffectChecker()
+    ledger = Ledger(tmp_path / "ledger.db")
+    key = f"job/report/{DUE_MS}"
+    effects = Effects(tmp_path / "ledger.db")
+    books = EffectChecker()
     first, second, third = (Writer(f"agent-{token}", key, token, token) for token in (1, 2, 3))
     for writer in (first, second):
         ledger.start(writer, key, 1)
@@ -144,7 +146,8 @@ def test_repeated_ledger_posting_is_a_duplicate_but_repeated_count_is_not(tmp_pa
 
 def test_a_file_is_read_line_by_line_as_it_grows(tmp_path: Path) -> None:
     path = tmp_path / "effects.jsonl"
-    effects, line = Effects(path), json.dumps({"job": "report", "due_ms": DUE_MS, "token": 7})
+    effects = Effects(path)
+    line = json.dumps({"job": "report", "due_ms": DUE_MS, "token": 7})
     assert effects.read_new() == []
     path.write_text(f"{line}\n{line[:20]}")
     assert effects.read_new() == [Effect(job="report", due_ms=DUE_MS, token=7)]
@@ -172,7 +175,9 @@ def test_invalid_effect_line_is_reported_with_location(tmp_path: Path, line: str
 @pytest.mark.parametrize("form", ["job/report/{}", f"report-{{}}-{'0123456789ab' * 2}"])
 def test_example_ledger_is_read_as_effects(tmp_path: Path, form: str) -> None:
     """One that died is followed by another; a third is killed, and takes back what it has done."""
-    ledger, key, killed = Ledger(tmp_path / "ledger.db"), form.format(DUE_MS), form.format(DUE_MS + 1_000)
+    ledger = Ledger(tmp_path / "ledger.db")
+    key = form.format(DUE_MS)
+    killed = form.format(DUE_MS + 1_000)
     effects = Effects(tmp_path / "ledger.db")
     first, second, third = (Writer(f"agent-{token}", key, token, token) for token in (1, 2, 3))
     ledger.start(first, key, 2)

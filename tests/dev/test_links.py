@@ -72,7 +72,8 @@ class Town:
 
     async def pair(self, source: str, target: str) -> tuple[Talk, Talk]:
         """A connection that is known to work."""
-        talk, before = await self.dial(source, target), len(self.accepted[target])
+        talk = await self.dial(source, target)
+        before = len(self.accepted[target])
         await eventually(lambda: len(self.accepted[target]) > before)
         return talk, self.accepted[target][-1]
 
@@ -237,7 +238,8 @@ async def test_resetting_closed_connection_still_aborts_both_ends() -> None:
         def abort(self) -> None:
             self.aborted = True
 
-    transports, ends = (Closed(), Closed()), (Endpoint(Flow()), Endpoint(Flow()))
+    transports = (Closed(), Closed())
+    ends = (Endpoint(Flow()), Endpoint(Flow()))
     for end, transport in zip(ends, transports, strict=True):
         end.connection_made(transport)
     ends[0].join(ends[1])

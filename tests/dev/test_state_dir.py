@@ -15,7 +15,8 @@ from sidecar.dev.state_dir import SOCKET_DIR_BYTES_MAX, StateDir
 
 
 def test_second_owner_is_rejected_with_first_pid(tmp_path: Path) -> None:
-    first, second = StateDir(tmp_path / "dev"), StateDir(tmp_path / "dev")
+    first = StateDir(tmp_path / "dev")
+    second = StateDir(tmp_path / "dev")
     first.open(keep=False)
     with pytest.raises(DevError, match=rf"already runs in .*dev \(process {os.getpid()}\): stop it, or"):
         second.open(keep=False)
@@ -93,7 +94,8 @@ def test_user_files_in_and_beside_the_directory_survive(tmp_path: Path, linked: 
     folder = StateDir(tmp_path / "uv", ["n1"])
     if linked:
         folder.root.symlink_to(tempfile.mkdtemp(dir=tmp_path))
-    beside, inside = tmp_path / "uv.lock", folder.root / "prod.backup"
+    beside = tmp_path / "uv.lock"
+    inside = folder.root / "prod.backup"
     beside.write_text("version = 1")
     folder.open(keep=False)
     folder.data("n1").mkdir()

@@ -17,7 +17,8 @@ from sidecar.dev.dashboard import TOKEN_BYTES
 from sidecar.dev.effects import Tally
 from sidecar.dev.observer import LEADER, Observed, Status
 
-SUCCEEDED, FAILED = job_pb2.OCCURRENCE_STATE_SUCCEEDED, job_pb2.OCCURRENCE_STATE_FAILED
+SUCCEEDED = job_pb2.OCCURRENCE_STATE_SUCCEEDED
+FAILED = job_pb2.OCCURRENCE_STATE_FAILED
 DUE_MS = 1_780_000_000_000
 
 
@@ -50,7 +51,9 @@ def seen() -> Observed:
 def recent(count: int) -> list[job_pb2.Occurrence]:
     """Newest first: the newest has failed, the others succeeded."""
     found = [job_pb2.Occurrence(due_wall_ms=DUE_MS + 3_000 * n, state=SUCCEEDED, attempt=1) for n in range(count)]
-    found[-1].state, found[-1].reason, found[-1].attempt = FAILED, "no paper", 3
+    found[-1].state = FAILED
+    found[-1].reason = "no paper"
+    found[-1].attempt = 3
     return found[::-1]
 
 
@@ -117,7 +120,9 @@ def test_empty_state_is_described_in_words(cluster: DevCluster) -> None:
 
 class News:
     def __init__(self, cluster: DevCluster, seen: Observed) -> None:
-        self.cluster, self.seen, self.lines = cluster, seen, view.PlainView()
+        self.cluster = cluster
+        self.seen = seen
+        self.lines = view.PlainView()
 
     def __call__(self) -> list[str]:
         return [line[len("00:00:00 ") :] for line in self.lines.updates(self.cluster, self.seen)]

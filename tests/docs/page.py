@@ -85,7 +85,8 @@ def split_readme() -> tuple[list[Part], str, list[Part]]:
 def _scripted(page: Path, script: Path) -> Iterator[Part]:
     blocks = list(_written(page))
     assert all(part.is_block for part in blocks), f"{page.name} has test comments; move them to {script.name}"
-    lines, line = page.read_text().splitlines(), 1
+    lines = page.read_text().splitlines()
+    line = 1
     for step in filter(None, script.read_text().splitlines()):
         word, _, words = step.partition(":")
         if word == "block":

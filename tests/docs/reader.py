@@ -27,7 +27,8 @@ class Reader:
     """Works through one page, with as many terminals as it says."""
 
     def __init__(self, page: Path, folder: Path) -> None:
-        self.page, self.folder = page, folder
+        self.page = page
+        self.folder = folder
         self.environment = {"HOME": str(folder), "USER": "you", "PATH": "/usr/local/bin:/usr/bin:/bin:/usr/sbin:/sbin"}
         # Other tests share the processors: a leader that gets none for a second is no subject of a page.
         self.environment |= {"TENURE_ELECTION_MIN_MS": "3000", "TENURE_ELECTION_MAX_MS": "6000"}
@@ -78,7 +79,8 @@ class Reader:
             case kind if kind in ABOUT_A_BLOCK:
                 self.next[kind] = part.text
             case language:
-                told, self.next = self.next, {}
+                told = self.next
+                self.next = {}
                 if who := told.get("elsewhere"):
                     assert who in ELSEWHERE or (ROOT / who).is_file(), f"there is no {who}"
                 else:

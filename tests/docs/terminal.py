@@ -31,7 +31,8 @@ SHELL = [sys.executable, "-I", "-S", "-c", BASH]
 PROMPT = {"PS1": "", "PS2": "", "PROMPT_COMMAND": r"printf '\036%s\036' $?", "TERM": "xterm", "LC_ALL": "C.UTF-8"}
 STATUS = re.compile("\x1e(\\d+)\x1e")
 CONTROL = re.compile(r"\x1b\[[0-9;?]*[a-zA-Z]|\x1e\w*\x1e|\r")
-ROWS, COLUMNS = 40, 160
+ROWS = 40
+COLUMNS = 160
 BLOCK_S = 120.0
 
 

@@ -14,7 +14,8 @@ from tests.consensus.test_restored import TIMING, empty_cluster, moved_on, resto
 
 def diagnoses(cluster):
     """Exchange health reports for a while, and return the voters that each node has ever called lost."""
-    reports, found = {}, {}
+    reports = {}
+    found = {}
     checks = {host: LostMajority(host.name, host.node, reports) for host in cluster.running()}
     for _ in range(6):
         for host, check in checks.items():

@@ -84,7 +84,9 @@ def test_a_leader_sends_nothing_while_it_replays_its_log(monkeypatch) -> None:
     telling.apply("j", on_missed="https://h")
     telling.miss("j")
     telling.until(lambda: len(telling.sent) == 1 and not telling.told())
-    replayed, resent, apply = [], [], Machine.apply
+    replayed = []
+    resent = []
+    apply = Machine.apply
 
     def apply_and_poll(machine, stamp, request):
         """Poll between two entries, as the timer does during a long replay."""
@@ -177,7 +179,8 @@ def test_every_batch_of_lateness_checks_includes_all_tenants(monkeypatch: pytest
     checked: list[tuple[str, str]] = []
     monkeypatch.setattr(Notifier, "_check_late", lambda _, *key: checked.append(key))
     telling = Telling()
-    noisy, quiet = [("noisy", f"j{number}") for number in range(6)], ("quiet", "j")
+    noisy = [("noisy", f"j{number}") for number in range(6)]
+    quiet = ("quiet", "j")
     for tenant, name in (*noisy, quiet):
         telling.apply(name, Schedule(kind=ScheduleKind.INTERVAL, interval_ms=60_000), tenant, expected_within_ms=1_000)
     telling.until(lambda: len(checked) >= 12)

@@ -18,7 +18,8 @@ from tests.core.job_world import WHO
 from tests.support.notifying import Notifying
 from tests.support.receivers import ROUTING_KEY, PagerDuty, read_slack
 
-URL, OTHER = "https://hooks.test/a", "https://other.test/b"
+URL = "https://hooks.test/a"
+OTHER = "https://other.test/b"
 CHAT = "https://chat.test/hook#format=slack"
 PAGER = f"https://pager.test/#format=pagerduty&routing_key={ROUTING_KEY}"
 DOWN, REJECTED = (interpret(Response(status=status, headers={}, body=b""), 0) for status in (503, 400))
@@ -292,7 +293,8 @@ def test_a_backlog_is_not_read_again_for_each_message(monkeypatch):
     for _ in range(300):
         world.end(error="no")
         world.now_ms += 10
-    plan, sizes = Outbox.plan, []
+    plan = Outbox.plan
+    sizes = []
     monkeypatch.setattr(Outbox, "plan", lambda self, rows, *rest: sizes.append(len(rows)) or plan(self, rows, *rest))
     world.answer = lambda message: None
     world.run(0.25)

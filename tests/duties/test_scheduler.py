@@ -223,7 +223,8 @@ def apply_many(cluster: SchedulingCluster, tenant: str, count: int) -> None:
 
 def test_thousand_jobs_due_at_once_are_scheduled_in_batches(cluster: SchedulingCluster) -> None:
     apply_many(cluster, "default", 1_000)
-    leading, first_ms = cluster.leading(), cluster.next_minute()
+    leading = cluster.leading()
+    first_ms = cluster.next_minute()
     cluster.until_wall(first_ms - 500)
     proposed = settled(leading)
     cluster.until_wall(first_ms + 2_000)
@@ -237,7 +238,8 @@ def test_small_tenant_does_not_wait_behind_busy_tenants(cluster, monkeypatch) ->
     apply_many(cluster, "a-noisy", 300)
     apply_many(cluster, "b-noisy", 20)
     apply_many(cluster, "quiet", 2)
-    leading, first_ms = cluster.leading(), cluster.next_minute()
+    leading = cluster.leading()
+    first_ms = cluster.next_minute()
     cluster.until_wall(first_ms - 500)
     proposed = settled(leading)
     settle = leading.scheduler._settle
@@ -257,7 +259,8 @@ def test_edit_waits_for_occurrences_due_under_old_schedule(cluster: SchedulingCl
     first_ms = cluster.next_minute()
     cluster.until_wall(first_ms - 500)
     leading = cluster.leading()
-    leading.scheduler.poll, poll = lambda: None, leading.scheduler.poll  # type: ignore[method-assign]
+    poll = leading.scheduler.poll
+    leading.scheduler.poll = lambda: None  # type: ignore[method-assign]
     cluster.until_wall(first_ms + 500)
     later = cron("5 0 1 1 *")
     edit = ApplyJobs(jobs=(JobDefinition(tenant="default", name="report", spec=later),), actor="a person")
@@ -355,7 +358,8 @@ def test_rejected_scheduling_plan_of_one_job_does_not_block_others(
     leading = cluster.leading()
     assert any("poison-0" in warning for warning in leading.scheduler.warnings())
     assert leading.scheduler.lag_ms() == 0
-    poll, leading.scheduler.poll = leading.scheduler.poll, lambda: None  # type: ignore[method-assign]
+    poll = leading.scheduler.poll
+    leading.scheduler.poll = lambda: None  # type: ignore[method-assign]
     cluster.until_wall(first_ms + MINUTE_MS + 61_000)
     assert leading.scheduler.lag_ms() == cluster.clock.wall_ms() - (first_ms + 2 * MINUTE_MS)
     leading.scheduler.poll = poll  # type: ignore[method-assign]

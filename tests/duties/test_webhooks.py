@@ -63,7 +63,9 @@ class Receiver:
     """Records each request, sends ``answer``, and then ``repeat`` until the client leaves."""
 
     def __init__(self, answer: bytes = OK, repeat: bytes = b"", *, hangs: bool = False) -> None:
-        self._answer, self._repeat, self._hangs = answer, repeat, hangs
+        self._answer = answer
+        self._repeat = repeat
+        self._hangs = hangs
         self.requests: list[tuple[str, dict[str, str], bytes]] = []
 
     def __call__(self, connection: socket.socket) -> None:
@@ -183,7 +185,8 @@ def test_signing_keys_rotate_and_can_be_set_per_receiver(
     serve: Serve, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("time.time", lambda: NOW_S)
-    receiver, file = Receiver(), tmp_path / "key"
+    receiver = Receiver()
+    file = tmp_path / "key"
     base = f"http://127.0.0.1:{serve(receiver)}"
     webhooks = Webhooks([base], file, CLOCK, {})
 
@@ -312,7 +315,8 @@ def test_credentials_go_only_to_their_prefix(serve: Serve, tmp_path: Path) -> No
     elsewhere = Receiver()
     other = f"http://127.0.0.1:{serve(elsewhere)}"
     receiver = Receiver(answer_of("307 x", f"Location: {other}", body="Bearer s3cret"))
-    url, key = f"http://127.0.0.1:{serve(receiver)}", tmp_path / "key"
+    url = f"http://127.0.0.1:{serve(receiver)}"
+    key = tmp_path / "key"
     key.write_text(f"{OLD}\nBasic a:b {url}/in\nbearer s3cret {url}/in/deep\n")
     results = [attempt(f"{url}{path}", key) for path in ("/in/deep/x", "/in", "/inner")]
     sent = [headers.get("Authorization") for _, headers, _ in receiver.requests]
@@ -326,7 +330,8 @@ def test_credentials_go_only_to_their_prefix(serve: Serve, tmp_path: Path) -> No
     "line", ["Bearer s3cret", "Basic s3cret http://h", "Bearer s3cret x http://h", "Basic a:s3cret h"]
 )
 def test_invalid_credentials_warn_and_silence_no_chat(line: str, serve: Serve, tmp_path: Path) -> None:
-    url, key = f"http://127.0.0.1:{serve(Receiver())}", tmp_path / "key"
+    url = f"http://127.0.0.1:{serve(Receiver())}"
+    key = tmp_path / "key"
     key.write_text(line)
     webhooks = Webhooks([url], key, CLOCK, {})
     (warning,) = webhooks.warnings()
@@ -335,7 +340,8 @@ def test_invalid_credentials_warn_and_silence_no_chat(line: str, serve: Serve, t
 
 
 def test_rejected_request_names_the_line_that_disabled_its_credentials(serve: Serve, tmp_path: Path) -> None:
-    url, key = f"http://127.0.0.1:{serve(Receiver(answer_of('401 x')))}", tmp_path / "key"
+    url = f"http://127.0.0.1:{serve(Receiver(answer_of('401 x')))}"
+    key = tmp_path / "key"
     key.write_text(f"Basic a:b {url}\nBearer s3cret\n")
     error = uvloop.run(Webhooks([url], key, CLOCK, {}).attempt(Message("m", url, b"{}", signed=False))).error
     assert error.startswith("the answer was 401, and line 2 of hooks_key") and "s3cret" not in error

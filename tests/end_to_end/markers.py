@@ -22,8 +22,10 @@ from sidecar.services.registration import API
 from tests.support.waiting import wait_until
 
 WAIT_S = 30
-OWN, OTHER = "default", "other"
-SECRET, PUBLIC = "zsecret", "zpublic"
+OWN = "default"
+OTHER = "other"
+SECRET = "zsecret"
+PUBLIC = "zpublic"
 METHODS = {
     method.name: method
     for file in API
@@ -77,7 +79,8 @@ class Planter:
     """Makes calls in the tenant OWN. ``fields`` maps each marker to its field, and ``known`` lists what was created."""
 
     def __init__(self, channel: grpc.Channel, receiver: str) -> None:
-        self._channel, self._receiver = channel, receiver
+        self._channel = channel
+        self._receiver = receiver
         self.fields: dict[str, str] = {}
         self.disconnect = threading.Event()
         self._streams: list[Any] = []
@@ -159,7 +162,8 @@ class Planter:
         return {**self.occurrence(job), "attempt": self.explain(job).occurrences[0].attempt}
 
     def token(self, tenant: str, role: str) -> str:
-        token, digest = f"tenure_{tenant}{role}", sha256(f"tenure_{tenant}{role}".encode()).digest()
+        token = f"tenure_{tenant}{role}"
+        digest = sha256(f"tenure_{tenant}{role}".encode()).digest()
         fields = {"name": role, "actor": "ann", "reason": "test", "expires_after_ms": 600_000}
         self.plain("CreateToken", tenant=tenant, role=f"ACCESS_ROLE_{role.upper()}", sha256=digest, **fields)
         return token
@@ -232,7 +236,9 @@ def _plant_holds(p: Planter) -> None:
 
 
 def _plant_leases_and_records(p: Planter) -> None:
-    session, second, lease = p.session(), p.session(), p.name("lease")
+    session = p.session()
+    second = p.session()
+    lease = p.name("lease")
     token = p.call("AcquireLease", name=lease, session_id=session).token
     token = p.call("TransferLease", name=lease, token=token, to_session_id=second).token
     p.call("ReleaseLease", name=lease, token=token)
@@ -253,7 +259,8 @@ def _plant_leases_and_records(p: Planter) -> None:
 
 def _plant_failures(p: Planter) -> None:
     """Failures cause an automatic pause with queued work, a webhook that fails, a retry, and a triggered handler."""
-    session, paused = p.session(), p.job(pause_after_failures=1, overlap_policy="OVERLAP_POLICY_BUFFER_ALL")
+    session = p.session()
+    paused = p.job(pause_after_failures=1, overlap_policy="OVERLAP_POLICY_BUFFER_ALL")
     run = p.run(paused, session)
     p.call("TriggerJob", name=paused)
     p.call("FailRun", **run, spent=SPENT, in_doubt=SPENT | {"causes": [{"count": 1}]})

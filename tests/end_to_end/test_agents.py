@@ -141,7 +141,8 @@ class Asked:
     """An agent and the model that it asks."""
 
     def __init__(self, agent: ModelAgent, lines: list[dict[str, Any]]) -> None:
-        self.agent, self.lines = agent, lines
+        self.agent = agent
+        self.lines = lines
 
     def events(self) -> list[str]:
         return [line["event"] for line in self.lines]

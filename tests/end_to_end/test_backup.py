@@ -77,16 +77,15 @@ async def begin_run(process: Process, client: tenure.Client, job: str) -> None:
 async def test_restored_cluster_tokens_fence_out_old_cluster(tmp_path: Path) -> None:
     (tmp_path / "old").mkdir()
     (tmp_path / "new").mkdir()
-    old, new = (
-        three(tmp_path / "old", **PATIENT),
-        three(tmp_path / "new", cluster_id="c2", bootstrap="false", **PATIENT),
-    )
+    old = three(tmp_path / "old", **PATIENT)
+    new = three(tmp_path / "new", cluster_id="c2", bootstrap="false", **PATIENT)
     clients = contextlib.AsyncExitStack()
     try:
         for process in old.values():
             process.start()
         await all_ready(list(old.values()))
-        holder, ledger = await clients.enter_async_context(connect(old["n1"])), Ledger()
+        holder = await clients.enter_async_context(connect(old["n1"]))
+        ledger = Ledger()
         await begin_run(old["n1"], holder, "bill")
         accepted: list[bool] = []
 
@@ -140,7 +139,8 @@ async def test_surviving_minority_can_seed_new_cluster(tmp_path: Path) -> None:
             await begin_run(old["n1"], client, "bill")
             old["n2"].kill()
             old["n3"].kill()
-            address, saved = f"unix:{old['n1'].socket}", tmp_path / "rest"
+            address = f"unix:{old['n1'].socket}"
+            saved = tmp_path / "rest"
             await command("backup", "save", saved, status=4, address=address)
             assert not any(name.startswith("rest") for name in os.listdir(tmp_path))
             await command("backup", "save", saved, "--local", address=address)

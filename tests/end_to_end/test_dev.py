@@ -32,7 +32,8 @@ class Dev:
 
     def __init__(self, state: Path, output: str = "output.txt", terminal: int | None = None, options=()) -> None:
         """``terminal``: a descriptor that it writes to instead of the file."""
-        self.state, self.folder = state, StateDir(state)
+        self.state = state
+        self.folder = StateDir(state)
         self.output = state.with_name(output)
         command = [sys.executable, "-m", "sidecar", "dev", "--plain", "--state-dir", str(state), *options]
         with self.output.open("w") as written:

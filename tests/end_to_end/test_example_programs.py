@@ -27,7 +27,8 @@ pytestmark = pytest.mark.process
 ROOT = Path(__file__).resolve().parents[2]
 # Each key by turns: a hang, a refusal that says how long to wait, and one for which the job's own wait is longer.
 SCRIPT = "hang, ok; 429:1.5, ok; 429:0.1, 500, ok"
-TIMEOUT_MS, BACKOFF_MS = 2_000, 500
+TIMEOUT_MS = 2_000
+BACKOFF_MS = 500
 # Two clocks and two processes are between a deadline and the end of a request.
 EARLY_MS = 100
 
@@ -64,7 +65,8 @@ def agent(folder: Path) -> list[str]:
 
 async def test_model_hang_is_aborted_and_429_is_waited_out(address: str, tmp_path: Path) -> None:
     """By the model's own account of who asked when."""
-    port, log = free_ports(1)[0], tmp_path / "requests.jsonl"
+    port = free_ports(1)[0]
+    log = tmp_path / "requests.jsonl"
     url = f"http://127.0.0.1:{port}/v1/summarize"
 
     def asked() -> dict[str, list[dict[str, Any]]]:

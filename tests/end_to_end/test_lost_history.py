@@ -146,7 +146,8 @@ async def split_without_an_identity(site):
     for node in site.nodes.values():
         node.settings["feature_level_max"] = 2
     n1, n2, n3 = await site.grow()
-    settings, listen_ms = site.relay_settings(*NAMES), n1.settings.get("bootstrap_listen_ms")
+    settings = site.relay_settings(*NAMES)
+    listen_ms = n1.settings.get("bootstrap_listen_ms")
     async with running_relay("old", site.folder, settings) as relay:
         await relay.voter()
         n2.kill()
@@ -176,7 +177,8 @@ async def check_that_it_halts(n1, start_members):
     async with connect(n1.address) as agent, n1.channel() as channel:
         lost = asyncio.Event()
         agent.on_session_lost(lambda _: lost.set())
-        sessions, leases = session_pb2_grpc.SessionServiceStub(channel), lease_pb2_grpc.LeaseServiceStub(channel)
+        sessions = session_pb2_grpc.SessionServiceStub(channel)
+        leases = lease_pb2_grpc.LeaseServiceStub(channel)
         opened = await sessions.OpenSession(
             session_pb2.OpenSessionRequest(tenant="default", ttl_ms=600_000), timeout=DEADLINE_S
         )

@@ -21,7 +21,8 @@ class Site:
 
     def __init__(self, folder):
         write_development_certificates(folder / "certs", NAMES, "c1")
-        self.folder, self.nodes = folder, {}
+        self.folder = folder
+        self.nodes = {}
         self.ports = dict(zip(NAMES, free_ports(len(NAMES)), strict=True))
 
     def start(self, name, *, knows="n1"):
@@ -74,7 +75,9 @@ class Load:
     """Takes tokens all the time. No call may fail, and each token is higher than the last."""
 
     def __init__(self, client):
-        self.client, self.tokens, self.going = client, [], True
+        self.client = client
+        self.tokens = []
+        self.going = True
 
     async def __aenter__(self):
         self.task = asyncio.create_task(self.work())

@@ -23,7 +23,9 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.process
 
 # A request reserves a little more than $0.02, and an answer costs $0.002.
-PRICE, ANSWER_MICROS, CAP_MICROS = tenure.Price(input=0, output=20), 2_000, 125_000
+PRICE = tenure.Price(input=0, output=20)
+ANSWER_MICROS = 2_000
+CAP_MICROS = 125_000
 REQUEST = {"model": "m", "max_tokens": 1_000, "messages": [{"role": "user", "content": "hi"}]}
 USAGE = {"prompt_tokens": 5, "completion_tokens": 100, "total_tokens": 105}
 CUSTOMERS = ("ann", "bob", "eve")
@@ -33,16 +35,20 @@ class Server:
     """A model that answers 502 to its next ``failures`` requests, and a chat."""
 
     def __init__(self):
-        self.bill, self.failures, self.chat = 0, 0, []
+        self.bill = 0
+        self.failures = 0
+        self.chat = []
 
     async def serve(self, reader, writer):
         head = (await reader.readuntil(b"\r\n\r\n")).decode()
         body = await reader.readexactly(int(re.search(r"(?i)content-length: (\d+)", head)[1]))
-        status, answer = 200, b"{}"
+        status = 200
+        answer = b"{}"
         if head.startswith("POST /chat "):
             self.chat.append(read_slack(body)[0])
         elif self.failures:
-            status, self.failures = 502, self.failures - 1
+            status = 502
+            self.failures = self.failures - 1
         else:
             self.bill += ANSWER_MICROS
             answer = json.dumps({"object": "chat.completion", "model": "m", "choices": [], "usage": USAGE}).encode()
@@ -136,12 +142,14 @@ async def test_outage_is_named_and_one_command_repairs_it(folder):
         assert named in explained and "(1 call got HTTP 502)" in explained and "Raise" not in explained
         assert named in (await last(cluster.stubs(), "eve")).error, "the client's error"
         assert named in await run(cluster, "tenure status --all", status=1)
-        stub, request = budget_pb2_grpc.BudgetServiceStub(cluster.stubs().channel), {"page_size": 2}
+        stub = budget_pb2_grpc.BudgetServiceStub(cluster.stubs().channel)
+        request = {"page_size": 2}
         first = await stub.ListUnsettledRuns(budget_pb2.ListUnsettledRunsRequest(**request), timeout=60)
         request["page_token"] = first.next_page_token
         second = await stub.ListUnsettledRuns(budget_pb2.ListUnsettledRunsRequest(**request), timeout=60)
         assert [[each.job for each in page.runs] for page in (first, second)] == [["ann", "bob"], ["eve"]]
-        command, before = command_in(chat), spent(cluster)
+        command = command_in(chat)
+        before = spent(cluster)
         assert command in explained.splitlines() and explained.count(command) == 1
 
         preview = await run(cluster, command, status=2)

@@ -72,8 +72,10 @@ async def assert_protected(bot: tenure.Client) -> None:
 
 
 async def test_agents_serve_a_protected_job_but_cannot_change_it(tmp_path, capsys):
-    old, new = node_in(tmp_path / "a"), node_in(tmp_path / "b", cluster_id="c2", bootstrap="false")
-    file, backup = tmp_path / "jobs.yaml", tmp_path / "backup"
+    old = node_in(tmp_path / "a")
+    new = node_in(tmp_path / "b", cluster_id="c2", bootstrap="false")
+    file = tmp_path / "jobs.yaml"
+    backup = tmp_path / "backup"
 
     async def cli(words: str, address: str = old.address, status: int = 0) -> str:
         ended = await asyncio.to_thread(run, [*words.split(), "--address", address])

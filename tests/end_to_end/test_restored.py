@@ -69,7 +69,8 @@ async def test_a_node_that_lost_its_history_waits_for_admission_and_catches_up(n
     assert await take_token(n2) > token
 
     # With this timeout, the node does not ask for admission before it is emptied again.
-    usual, n3.settings["election_max_ms"] = n3.settings["election_max_ms"], 60_000
+    usual = n3.settings["election_max_ms"]
+    n3.settings["election_max_ms"] = 60_000
     lose_disk(n3)
     n3.start()
     await until_reported(n3, "not a voter yet")

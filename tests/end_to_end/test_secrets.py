@@ -105,7 +105,8 @@ class World:
         return f"http://127.0.0.1:{server.server_port}"
 
     def _start_sidecars(self, receiver: str) -> None:
-        root, certs = self.folder.root, self.folder.certificates
+        root = self.folder.root
+        certs = self.folder.certificates
         write_certificates(certs, "c1", {"n1": ["127.0.0.1"]}, clients=READERS)
         (root / "key").write_bytes(base64.b64encode(bytes(32)))
         self.grpc_port, self.page_port = free_ports(2)
@@ -117,7 +118,8 @@ class World:
         )  # fmt: skip
         self.node.start()
         self._stack.callback(self.node.kill)
-        self.runner, relays = self._stack.enter_context(asyncio.Runner()), AsyncExitStack()
+        self.runner = self._stack.enter_context(asyncio.Runner())
+        relays = AsyncExitStack()
         self._stack.callback(lambda: self.runner.run(relays.aclose()))
         settings = relay_environment(self.folder, "c1", [f"127.0.0.1:{self.grpc_port}"]) | {"TENURE_LOG_LEVEL": "debug"}
         self.folder.log("r").parent.mkdir(exist_ok=True)
@@ -197,7 +199,8 @@ class World:
 
     def _questions(self, name: str) -> Iterator[dict[str, Any]]:
         """Yield the requests of a method for everything that exists."""
-        known, has = self.planter.known, METHODS[name].input_type.fields_by_name
+        known = self.planter.known
+        has = METHODS[name].input_type.fields_by_name
         if name in ("GetStory", "GetStoredValue"):
             for row in self.planter.plain("ListOccurrences", tenant=OWN, page_size=1_000).occurrences:
                 yield {"tenant": OWN, "job": row.job, "due_wall_ms": row.due_wall_ms, "sequence": row.sequence}
@@ -234,7 +237,8 @@ def test_secret_markers_are_planted_in_every_writable_text_field(world: World) -
 
 
 def test_an_operator_can_read_the_secret_of_every_field(world: World) -> None:
-    fields, text = world.planter.fields, world.by_token("operator")
+    fields = world.planter.fields
+    text = world.by_token("operator")
     secret = {field for marker, field in fields.items() if marker.startswith(SECRET)}
     # These are not stored.
     secret -= {"TestHooksRequest.url", "TriggerJobOnceRequest.key", "CostCause.code", "CostCause.text"}
@@ -264,7 +268,8 @@ def test_search_does_not_match_secret_values(world: World) -> None:
 
 
 def test_only_an_export_with_the_real_values_can_be_applied(world: World) -> None:
-    job, file = world.planter.known["undelivered"][0], world.folder.root / "job.yaml"
+    job = world.planter.known["undelivered"][0]
+    file = world.folder.root / "job.yaml"
     status, shown = world.tenure("operator", f"job show {job} -o yaml")
     file.write_text(shown)
     assert not status and "1 unchanged" in world.tenure("operator", f"job apply -f {file}")[1]

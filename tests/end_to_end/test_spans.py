@@ -152,7 +152,8 @@ async def run_each(client: tenure.Client, handler: Any, count: int = 1) -> None:
 
 
 def record_agent(monkeypatch: Any, ratio: float = 1) -> InMemorySpanExporter:
-    exporter, provider = InMemorySpanExporter(), TracerProvider(ParentBasedTraceIdRatio(ratio), shutdown_on_exit=False)
+    exporter = InMemorySpanExporter()
+    provider = TracerProvider(ParentBasedTraceIdRatio(ratio), shutdown_on_exit=False)
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     monkeypatch.setattr(trace, "get_tracer", provider.get_tracer)
     monkeypatch.setattr(trace, "get_tracer_provider", lambda: provider)
@@ -177,7 +178,8 @@ async def test_failure_span_is_error_and_deferral_span_is_not(
     }
     async with serving(tmp_path, receiver.base, **variables) as client:
         await run_each(client, report)
-    of_agent, of_sidecar = agent.get_finished_spans(), receiver.spans.values()
+    of_agent = agent.get_finished_spans()
+    of_sidecar = receiver.spans.values()
     assert [(span.attributes["tenure.outcome"], span.status.is_ok, len(span.events)) for span in of_agent] == [
         ("deferred", True, 0), ("failed", False, 1), ("succeeded", True, 0),
     ]  # fmt: skip

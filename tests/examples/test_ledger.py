@@ -37,7 +37,8 @@ def test_a_document_is_posted_with_the_sum_of_its_counts(ledger: Ledger) -> None
 
 @pytest.mark.parametrize("step", ["start", "count", "seal", "post"])
 def test_stale_token_is_rejected_at_every_step(ledger: Ledger, step: str) -> None:
-    old, new = writer(1), writer(2)
+    old = writer(1)
+    new = writer(2)
     ledger.start(old, KEY, 2)
     ledger.start(new, "inbox/1/b.txt", 1)
     steps: dict[str, Callable[[], object]] = {

@@ -17,7 +17,9 @@ from tests.support.waiting import eventually
 
 class Model:
     def __init__(self, port: int, lines: list[dict[str, Any]], http: aiohttp.ClientSession) -> None:
-        self.url, self.lines, self.http = f"http://127.0.0.1:{port}/v1/summarize", lines, http
+        self.url = f"http://127.0.0.1:{port}/v1/summarize"
+        self.lines = lines
+        self.http = http
 
     async def ask(self, key: str, text: str = "one two\n\nthree\n") -> tuple[int, Any]:
         headers = {"Idempotency-Key": key, "Fencing-Token": "7"}

@@ -204,7 +204,8 @@ def test_error_reports_its_line(fields: str, said: str) -> None:
 
 
 def test_all_errors_are_reported_together_by_file(tmp_path: Path) -> None:
-    first, second = tmp_path / "a.yaml", tmp_path / "b.yaml"
+    first = tmp_path / "a.yaml"
+    second = tmp_path / "b.yaml"
     first.write_text("jobs:\n- name: x\n  schedule: nonsense\n- nothing\n")
     second.write_text(
         f"jobs:\n- {{name: y, schedule: manual, {MINIMAL}}}\n- {{name: y, schedule: manual, {MINIMAL}}}\n"
@@ -331,11 +332,9 @@ def specs(draw: st.DrawFn) -> job_pb2.JobSpec:
         delivery=draw(st.sampled_from(job_pb2.Delivery.values())),
     )  # fmt: skip
     if draw(st.booleans()):
-        spec.canary.percent, spec.canary.label, spec.canary.value = (
-            draw(st.integers(1, 99)),
-            draw(PRINTABLE),
-            draw(ANY_TEXT),
-        )
+        spec.canary.percent = draw(st.integers(1, 99))
+        spec.canary.label = draw(PRINTABLE)
+        spec.canary.value = draw(ANY_TEXT)
     for key in draw(st.sets(PRINTABLE, max_size=3)):
         spec.selector.add(key=key, values=draw(st.lists(ANY_TEXT, min_size=1, max_size=3)))
     kind = draw(st.sampled_from(["cron", "interval", "once", "manual"]))

@@ -39,17 +39,20 @@ def bits(field: str, least: int, most: int) -> tuple[set[int], bool]:
     for part in field.split(","):
         range_, _, step = part.partition("/")
         if range_ in "*?":
-            low, high = least, most
+            low = least
+            high = most
             star = star or step in ("", "1")
         else:
             first, dash, last = range_.partition("-")
-            low, high = int(first), int(last) if dash else most if step else int(first)
+            low = int(first)
+            high = int(last) if dash else most if step else int(first)
         values |= set(range(low, high + 1, int(step or 1)))
     return values, star
 
 
 def fires_there(days: str, weekdays: str, day: date) -> bool:
-    (dom, every_day), (dow, every_weekday) = bits(days, 1, 31), bits(weekdays, 0, 6)
+    (dom, every_day) = bits(days, 1, 31)
+    (dow, every_weekday) = bits(weekdays, 0, 6)
     fits = day.day in dom, day.isoweekday() % 7 in dow
     return all(fits) if every_day or every_weekday else any(fits)
 

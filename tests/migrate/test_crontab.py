@@ -92,7 +92,8 @@ def test_seconds_and_year_fields_are_rejected(line: str) -> None:
 
 
 def test_other_cron_dialects_are_reported() -> None:
-    (job,), lines = imported("0 5 * * * -n /opt/backup\n@daily -qs /opt/x\n")[0][:1], imported("0 5 * * * -n /opt/b")[1]
+    (job,) = imported("0 5 * * * -n /opt/backup\n@daily -qs /opt/x\n")[0][:1]
+    lines = imported("0 5 * * * -n /opt/b")[1]
     assert job.definition.spec.payload == b'{"command":"/opt/backup"}'
     assert any("-n before the command" in line for line in lines)
     for line in ("1 5 cron.daily nice run-parts /etc/cron.daily", "@monthly 45 cron.monthly run-parts /etc/x"):

@@ -74,7 +74,8 @@ def test_gauges_are_read_on_scrape() -> None:
 
 
 def test_external_counters_are_read_on_scrape() -> None:
-    metrics, counted = Metrics(), {"silent": 1}
+    metrics = Metrics()
+    counted = {"silent": 1}
     metrics.add_external_counter("things_dropped", "by cause", lambda: counted)
     metrics.add_external_counter("things", "all of them", lambda: sum(counted.values()))
     counted |= {"silent": 2, "late": 3}
@@ -250,11 +251,13 @@ async def test_an_address_in_use_is_an_error() -> None:
 
 
 def test_call_metrics_match_prometheus_client_output():
-    names, ours = ("service", "method"), CallMetrics(FAST_SECONDS)
+    names = ("service", "method")
+    ours = CallMetrics(FAST_SECONDS)
     counts = Counter("tenure_requests", "", (*names, "code"), registry=None)
     times = Histogram("tenure_request_seconds", "", names, buckets=FAST_SECONDS, registry=None)
     for number, seconds in enumerate((0, *FAST_SECONDS, 0.003, 60, None)):
-        method, code = "Watch" if seconds is None else f"M{number % 2}", f"C{number % 3}"
+        method = "Watch" if seconds is None else f"M{number % 2}"
+        code = f"C{number % 3}"
         ours.record("S", method, code, seconds)
         counts.labels("S", method, code).inc()
         if seconds is not None:

@@ -120,7 +120,8 @@ async def test_dashboard_fits_screen_width(browser: Browser, server: DashboardSe
 async def test_dashboard_is_read_only_without_token(
     browser: Browser, server: DashboardServer, cluster: Cluster
 ) -> None:
-    job, pause = switch_pb2.SWITCH_SCOPE_JOB, switch_pb2.SWITCH_MODE_PAUSE
+    job = switch_pb2.SWITCH_SCOPE_JOB
+    pause = switch_pb2.SWITCH_MODE_PAUSE
     await set_switch(cluster.stubs(), job, pause, tenant="default", job="well")
     page = await open_dashboard(browser, server)
     await expect(page.get_by_role("heading", level=1)).to_have_text("1 job needs attention")
@@ -326,7 +327,8 @@ async def test_a_backfill_is_started_and_undone(browser: Browser, server: Dashbo
 async def test_forgotten_due_time_is_backfilled_only_if_confirmed(
     browser: Browser, server: DashboardServer, cluster: Cluster
 ) -> None:
-    stubs, hour_ms = cluster.stubs(local=True), 3_600_000
+    stubs = cluster.stubs(local=True)
+    hour_ms = 3_600_000
     await apply(stubs, definition("hourly", "other", schedule={"cron": "0 * * * *"}, history_count=1))
     agent = Agent(stubs.job, await open_session(stubs, tenant="other", ttl_ms=600_000), "other", stubs.dedup)
     times = {"from_wall_ms": wall_ms() - 12 * hour_ms, "to_wall_ms": wall_ms() - 10 * hour_ms}
@@ -403,7 +405,8 @@ async def test_unconfirmed_cost_is_shown_with_its_cause(browser, server, cluster
     report.MergeFrom(job_pb2.FailRunRequest(error="no", spent=cost, in_doubt=in_doubt))
     await stubs.job.FailRun(report, timeout=DEADLINE_S)
     await eventually(lambda: cluster[0].runtime.proposer.machine.count_budget_waiters(("default", "lab")))
-    page, named = await open_dashboard(browser, server, TOKEN, 375), "(5 calls got HTTP 500, cause not recorded)"
+    page = await open_dashboard(browser, server, TOKEN, 375)
+    named = "(5 calls got HTTP 500, cause not recorded)"
     await expect(page.locator(".attention > li", has_text="Spent $9.00")).to_contain_text(named)
     for view in ("budgets", "job/default/dear", f"occurrence/default/dear/{run.due_ms}/{run.sequence}"):
         await page.goto(f"{page.url.partition('#')[0]}#/{view}")

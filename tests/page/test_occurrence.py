@@ -154,7 +154,8 @@ async def test_bad_answer_is_dropped_by_keyboard_alone(cluster, visit):
 
 
 async def test_effect_is_settled_and_gets_its_result_later(cluster, visit):
-    sent, received = [], []
+    sent = []
+    received = []
 
     @tenure.effect
     async def send(to):
@@ -184,7 +185,8 @@ async def test_effect_is_settled_and_gets_its_result_later(cluster, visit):
 
 
 async def test_updates_keep_open_details_focus_selection_and_scroll(cluster, visit):
-    more, runs = asyncio.Event(), []
+    more = asyncio.Event()
+    runs = []
 
     @tenure.step
     async def fetch(number):
@@ -278,7 +280,8 @@ async def test_stored_values_are_formatted_without_loss(cluster, visit):
         json.dumps(["x"] * 180_000).encode(): "Only the start is shown. Download all 900,000 bytes",
     }
     await apply(cluster.stubs(), definition("work"))
-    row, agent = await trigger(cluster.stubs(), "work", payload=b'{"z":1}'), await polling_agent(cluster)
+    row = await trigger(cluster.stubs(), "work", payload=b'{"z":1}')
+    agent = await polling_agent(cluster)
     run = await agent.claim("work")
     for at, value in enumerate(values):
         request = job_pb2.SaveStepRequest(
@@ -300,14 +303,18 @@ async def test_stored_values_are_formatted_without_loss(cluster, visit):
 
 async def test_thousands_of_calls_fold_around_the_failed_ones(cluster, visit):
     await apply(cluster.stubs(), definition("work", retry={"attempts_max": 5, "initial_ms": 1}))
-    row, agent = await trigger(cluster.stubs(), "work"), await polling_agent(cluster)
+    row = await trigger(cluster.stubs(), "work")
+    agent = await polling_agent(cluster)
     for attempt in range(5):
-        run, state = await agent.claim("work"), "CALL_STATE_REUSED" if attempt else "CALL_STATE_DONE"
+        run = await agent.claim("work")
+        state = "CALL_STATE_REUSED" if attempt else "CALL_STATE_DONE"
         calls = [
             job_pb2.Call(number=at, kind="CALL_KIND_STEP", name=f"step{at}", offset_ms=at, state=state)
             for at in range(1, 1_001)
         ]
-        calls[449].state, calls[0].cost.tokens, calls[1].cost.usd_micros = job_pb2.CALL_STATE_FAILED, 1_200, 4_500
+        calls[449].state = job_pb2.CALL_STATE_FAILED
+        calls[0].cost.tokens = 1_200
+        calls[1].cost.usd_micros = 4_500
         await agent.stub.ReportCalls(job_pb2.ReportCallsRequest(**agent._named(run), calls=calls), timeout=DEADLINE_S)
         await agent.fail(run, "broken", retryable=True)
     page = await visit(row)
@@ -325,7 +332,8 @@ async def test_thousands_of_calls_fold_around_the_failed_ones(cluster, visit):
 async def test_job_links_to_occurrence_and_back_once_it_is_forgotten(cluster, browser, server):
     stubs = cluster.stubs()
     await apply(stubs, definition("a%#b c", history_count=1))
-    row, agent = await trigger(stubs, "a%#b c"), await polling_agent(cluster)
+    row = await trigger(stubs, "a%#b c")
+    agent = await polling_agent(cluster)
     await agent.complete(await agent.claim("a%#b c"))
     page = await open_dashboard(browser, server)
     await page.get_by_role("link", name="default/a%#b c").first.click()

@@ -25,7 +25,8 @@ async def test_approvals_fold_below_incidents_and_stay_open(
     for payload in payloads:
         await trigger(stubs, "reply", payload=payload)
     page = await open_dashboard(browser, server, TOKEN, width)
-    summary, values = page.locator(".folded > summary"), page.locator(".folded pre:visible")
+    summary = page.locator(".folded > summary")
+    values = page.locator(".folded pre:visible")
     await expect(summary).to_contain_text("4 requests of default/reply. If no one acts on the most urgent: it is rej")
     assert (await page.locator("h2").all_inner_texts())[:2] == ["Needs attention", "Awaiting approval"]
     await expect(values).to_have_count(0)

@@ -150,7 +150,8 @@ async def test_a_pause_keeps_queued_work_and_a_kill_cancels_it(
 async def test_automatically_paused_jobs_are_resumed_together(
     browser: Browser, server: DashboardServer, cluster: Cluster
 ) -> None:
-    stubs, errors = cluster.stubs(), provider_errors(7)
+    stubs = cluster.stubs()
+    errors = provider_errors(7)
     await fail_jobs(cluster, errors, pause_after_failures=1)
     for name in errors:
         (row,) = (await explain(stubs, name, tenant="other")).occurrences
@@ -173,7 +174,8 @@ async def test_job_view_reads_all_pages_of_runs_and_holds(
     browser: Browser, server: DashboardServer, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pages, "SCAN_MAX", 2)
-    stubs, work = cluster.stubs(local=True), [commands.TriggerJob(tenant="other", name="pay", payload=b"1", **BY)] * 3
+    stubs = cluster.stubs(local=True)
+    work = [commands.TriggerJob(tenant="other", name="pay", payload=b"1", **BY)] * 3
     await apply(
         stubs,
         definition(

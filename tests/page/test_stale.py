@@ -34,7 +34,8 @@ async def test_a_banner_gives_the_age_of_the_state_and_actions_are_disabled(brow
         await server.start("127.0.0.1", 0)
         try:
             page = await open_dashboard(browser, server, TOKEN, 375)
-            banner, actions = page.locator("#stale"), page.get_by_role("button", name="…")
+            banner = page.locator("#stale")
+            actions = page.get_by_role("button", name="…")
             await expect(page.locator("#live")).to_have_text("Live", timeout=WAIT_MS)
             await expect(banner).to_be_hidden(timeout=WAIT_MS)
 

@@ -121,7 +121,9 @@ def test_events_are_published_on_every_node_after_the_result(cluster: ProposingC
 
 
 def test_subscriber_receives_only_its_event_kinds(cluster: ProposingCluster) -> None:
-    host, of_jobs, of_sessions = cluster.lead(), [], []
+    host = cluster.lead()
+    of_jobs = []
+    of_sessions = []
     host.proposer.subscribe(of_jobs.extend, kinds=[Kind.JOB_APPLIED])
     host.proposer.subscribe(of_sessions.extend, kinds=[Kind.JOB_APPLIED, Kind.SESSION_OPENED])
     cluster.open_session(host, "open")
@@ -142,7 +144,8 @@ def test_unsubscribed_listener_receives_nothing(cluster: ProposingCluster) -> No
 
 
 def test_proposal_survives_leader_death_and_applies_once(cluster: ProposingCluster) -> None:
-    leader, follower = cluster.lead(), cluster.follow()[0]
+    leader = cluster.lead()
+    follower = cluster.follow()[0]
     # The leader has it in its log, and nobody else has.
     cluster.drop = lambda source, target, envelope: source == leader.name and _carries_entries(envelope)
     call = follower.submit(open_session(), "open", timeout_ms=10_000)
@@ -157,7 +160,8 @@ def test_proposal_survives_leader_death_and_applies_once(cluster: ProposingClust
 
 def test_an_item_sent_again_after_silence_is_applied_once(cluster: ProposingCluster) -> None:
     """Committed by the others while this follower hears nothing of it: it repeats itself, and that is harmless."""
-    leader, follower = cluster.lead(), cluster.follow()[0]
+    leader = cluster.lead()
+    follower = cluster.follow()[0]
     session = cluster.open_session(follower, "open")
     cluster.drop = lambda source, target, envelope: target == follower.name and _carries_entries(envelope)
     call = follower.submit(
@@ -479,9 +483,11 @@ def test_renewals_in_one_window_share_one_entry(cluster: ProposingCluster) -> No
 
 def test_renewing_ended_session_is_rejected(cluster: ProposingCluster) -> None:
     host = cluster.lead()
-    alive, gone = cluster.open_session(host, "a"), cluster.open_session(host, "b")
+    alive = cluster.open_session(host, "a")
+    gone = cluster.open_session(host, "b")
     cluster.await_call(host.submit(CloseSession(tenant="default", session=gone), "close"))
-    good, bad = host.renew(alive), host.renew(gone)
+    good = host.renew(alive)
+    bad = host.renew(gone)
     cluster.run(200)
     assert good.result == SessionsRenewed()
     assert isinstance(bad.result, Rejected) and bad.result.reason is Reason.SESSION_NOT_FOUND
@@ -492,7 +498,8 @@ def test_keepalive_from_superseded_stream_does_not_renew(cluster: ProposingClust
     session = cluster.open_session(host, "a")
     attach = AttachSession(tenant="default", session=session, connection="new", node=host.name)
     cluster.await_call(host.submit(attach))
-    old, new = host.renew(session, connection="old"), host.renew(session, connection="new")
+    old = host.renew(session, connection="old")
+    new = host.renew(session, connection="new")
     cluster.run(300)
     assert old.result == SessionsRenewed(superseded=(session,))
     assert new.result == SessionsRenewed()
@@ -512,7 +519,8 @@ def test_renewal_without_leader_fails_in_time() -> None:
     session = cluster.open_session(host, "open")
     cluster.isolate(host.name)
     cluster.run(2_000)
-    call, short = host.renew(session, timeout_ms=30_000), host.renew(session, timeout_ms=300)
+    call = host.renew(session, timeout_ms=30_000)
+    short = host.renew(session, timeout_ms=300)
     cluster.run(2_000)
     assert call.failed.failure is Failure.NO_LEADER
     assert short.failed.failure is Failure.DEADLINE
@@ -597,7 +605,8 @@ def test_wall_clock_steps_change_no_ttl(cluster: ProposingCluster, step_ms: int)
 
 def test_caller_is_answered_when_snapshot_skips_its_entry() -> None:
     cluster = ProposingCluster(3, compact_entries=20)
-    leader, follower = cluster.lead(), cluster.follow()[0]
+    leader = cluster.lead()
+    follower = cluster.follow()[0]
     session = cluster.open_session(follower, "open", ttl_ms=3_600_000)
     # The leader takes both, and the follower hears nothing of it until a snapshot is all that is left.
     cluster.drop = lambda source, target, envelope: target == follower.name and _carries_entries(envelope)
@@ -642,7 +651,8 @@ class _Node:
     def __init__(self) -> None:
         self.forwarded: list[bytes] = []
         self.compared: list[tuple[int, str]] = []
-        self.reachable = self.leads = True
+        self.reachable = True
+        self.leads = True
 
     def is_leader(self) -> bool:
         return self.leads
@@ -659,7 +669,9 @@ class _Node:
 def test_only_keyed_command_is_resent_after_snapshot_install() -> None:
     proposer, _, node, _ = proposer_alone()
     proposer.role_changed(Role.FOLLOWER, 1, "n2")
-    keyed, bare, unsent = Call(), Call(), Call()
+    keyed = Call()
+    bare = Call()
+    unsent = Call()
     proposer.submit(open_session(), keyed, timeout_ms=5_000, key=RequestKey("default", "", "a"))
     proposer.submit(open_session(), bare, timeout_ms=5_000)
     proposer.poll()
@@ -734,7 +746,8 @@ def test_snapshot_publishes_missed_events_or_reports_gap() -> None:
 
 
 def test_digests_are_compared_at_same_indexes_after_snapshot_restore() -> None:
-    (one, _, seen, _), (two, _, seen_again, _) = proposer_alone(compare_ms=1_000), proposer_alone(compare_ms=1_000)
+    (one, _, seen, _) = proposer_alone(compare_ms=1_000)
+    (two, _, seen_again, _) = proposer_alone(compare_ms=1_000)
     for index, stamp_ms in enumerate((10, 500, 999, 1_000, 1_001, 5_500, 5_600, 7_000), 2):
         batch = encode_batch(Stamp(stamp_ms, 0), [encode_item(Item("n2/1", index, Request(command=open_session())))])
         one.apply(index, batch)
@@ -788,7 +801,8 @@ def test_command_above_cluster_level_is_rejected_definitely(monkeypatch: pytest.
     proposer, machine, _, _ = proposer_alone()
     proposer.role_changed(Role.LEADER, 1, "n1")
     proposer.why_not_enabled = lambda level: f"n3 runs 0.1.0, and level {level} is needed"
-    early, later = Call(), Call()
+    early = Call()
+    later = Call()
     proposer.submit(open_session(), early, timeout_ms=5_000)
     proposer.forwarded("n2", encode_forwarded([encode_item(Item("n2/1", 1, Request(command=open_session())))]))
     assert (early.failed.failure, early.failed.definite) == (Failure.NOT_ENABLED, True)
@@ -826,7 +840,8 @@ def test_forbidden_forwarded_command_does_not_enter_log() -> None:
 
 @given(st.lists(st.tuples(st.sampled_from(["n1/1", "n1/2", "n2/1"]), st.integers(1, 40)), max_size=200))
 def test_dedup_window_accepts_each_item_once(items: list[tuple[str, int]]) -> None:
-    window, model = AppliedWindow(), set[tuple[str, int]]()
+    window = AppliedWindow()
+    model = set[tuple[str, int]]()
     newest: dict[str, int] = {}
     for origin, sequence in items:
         node, life = origin.split("/")
@@ -947,7 +962,8 @@ def test_cluster_time_is_monotonic_and_never_outruns_real_time(history: list[Any
     clocks = [_Skewed(1_000.0 * number) for number in range(3)]
     times = [ClusterTime(clock) for clock in clocks]
     real_s = 0.0
-    last_ms, last_s = 0, 0.0
+    last_ms = 0
+    last_s = 0.0
     stamped: list[tuple[int, float]] = []
 
     def move(to_s: float) -> None:
@@ -964,7 +980,8 @@ def test_cluster_time_is_monotonic_and_never_outruns_real_time(history: list[Any
             # Between any two entries, not only neighbours: what rounding gives is never more than its one millisecond.
             assert all(stamp_ms - ms < (real_s - s) * 1000 + 1.001 for ms, s in stamped)
             stamped.append((stamp_ms, real_s))
-            last_ms, last_s = stamp_ms, real_s
+            last_ms = stamp_ms
+            last_s = real_s
         # The others get the last entry some time later; only who has it can lead next.
         for node in sorted((n for n in range(3) if n != leader), key=lambda n: latencies[n]):
             move(last_s + latencies[node])
@@ -977,7 +994,8 @@ def test_cluster_time_is_monotonic_and_never_outruns_real_time(history: list[Any
 
 def test_time_continues_across_failover_and_full_restart(cluster: ProposingCluster) -> None:
     cluster.open_session(cluster.lead(), "a", ttl_ms=3_600_000)
-    began_s, began_ms = cluster.clock.now_s, cluster.lead().proposer.cluster_now_ms()
+    began_s = cluster.clock.now_s
+    began_ms = cluster.lead().proposer.cluster_now_ms()
     for number in range(3):
         cluster.run(1_000)
         leader = cluster.lead()

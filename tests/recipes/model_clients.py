@@ -13,8 +13,10 @@ from typing import Any
 
 from tests.recipes.provider_server import BEDROCK, CLAUDE, DEPLOYMENT, GEMINI, GPT, GPT_WITH_CACHE_WRITES, GROK, VLLM
 
-KEY, OUTPUT_MAX = "none", 1_000
-SYSTEM, QUESTION = "Help the customers of a shop. " * 400, "Where are my orders?"
+KEY = "none"
+OUTPUT_MAX = 1_000
+SYSTEM = "Help the customers of a shop. " * 400
+QUESTION = "Where are my orders?"
 CACHED = {"type": "text", "text": SYSTEM, "cache_control": {"type": "ephemeral"}}
 
 
@@ -218,11 +220,13 @@ async def langgraph(call: Call) -> list[Any]:
     if call.model == CLAUDE:
         from langchain_anthropic import ChatAnthropic
 
-        model, system = ChatAnthropic(base_url=call.url, **options), [CACHED]
+        model = ChatAnthropic(base_url=call.url, **options)
+        system = [CACHED]
     else:
         from langchain_openai import ChatOpenAI
 
-        model, system = ChatOpenAI(base_url=f"{call.url}/v1", **options), SYSTEM
+        model = ChatOpenAI(base_url=f"{call.url}/v1", **options)
+        system = SYSTEM
 
     async def ask(state: dict[str, Any]) -> dict[str, Any]:
         return {"messages": [await model.bind_tools([order_status]).ainvoke(state["messages"])]}

@@ -24,14 +24,23 @@ from urllib.parse import unquote
 
 Json = dict[str, Any]
 
-GPT, GPT_WITH_CACHE_WRITES = "gpt-5", "gpt-5.6-terra"
-CLAUDE, GEMINI, GROK, VLLM = "claude-sonnet-4-5", "gemini-2.5-flash", "grok-3-mini", "own-model"
+GPT = "gpt-5"
+GPT_WITH_CACHE_WRITES = "gpt-5.6-terra"
+CLAUDE = "claude-sonnet-4-5"
+GEMINI = "gemini-2.5-flash"
+GROK = "grok-3-mini"
+VLLM = "own-model"
 BEDROCK = "us.anthropic.claude-sonnet-4-5-20250929-v1:0"
 # A router reports its charge. It has these names for models, and Azure has this deployment.
-ROUTED, ROUTER, DEPLOYMENT = "openai/gpt-5", "openrouter/auto", "prod-chat"
+ROUTED = "openai/gpt-5"
+ROUTER = "openrouter/auto"
+DEPLOYMENT = "prod-chat"
 ALIASES = dict.fromkeys((ROUTED, f"{ROUTED}:online", ROUTER, DEPLOYMENT), GPT)
 # The image tool makes this many tokens at $30 per million. A router's web plugin costs $0.02, and a search $0.01.
-IMAGE_TOKENS, IMAGE_PRICE, WEB_PLUGIN_MICROS, SEARCH_MICROS = 7_024, 30, 20_000, 10_000
+IMAGE_TOKENS = 7_024
+IMAGE_PRICE = 30
+WEB_PLUGIN_MICROS = 20_000
+SEARCH_MICROS = 10_000
 # A background response reads this many tokens that its request does not contain.
 RESEARCH_TOKENS = 900_000
 
@@ -49,10 +58,12 @@ PRICES = {
     "claude-sonnet-5-5": ("2", "0.1", "2.5", "10"),
 }
 # The prices of a whole request whose prompt has more than LONG_PROMPT tokens.
-LONG_PROMPT, LONG_PRICES = 200_000, {CLAUDE: ("6", "0.6", "7.5", "22.5")}
+LONG_PROMPT = 200_000
+LONG_PRICES = {CLAUDE: ("6", "0.6", "7.5", "22.5")}
 
 CACHE_MIN = 1_024  # A shorter system prompt is not cached.
-TEXT_TOKENS, REASONING_TOKENS = 100, 300
+TEXT_TOKENS = 100
+REASONING_TOKENS = 300
 TOOL_CALLS = 2  # The model calls the first tool this often before it answers.
 WORDS = ("All ", "done.")
 HOLD_S = 120
@@ -286,7 +297,8 @@ class Responses(Format):
     def events(self, charge: Charge) -> Iterator[bytes]:
         whole = self.answer(charge)
         item = whole["output"][0]
-        is_text, place = item["type"] == "message", {"item_id": item["id"], "output_index": 0}
+        is_text = item["type"] == "message"
+        place = {"item_id": item["id"], "output_index": 0}
         events = [
             ("created", {"response": whole | {"status": "in_progress", "output": [], "usage": None}}),
             ("output_item.added", {"output_index": 0, "item": item | {"content": []} if is_text else item}),
@@ -336,9 +348,11 @@ class Messages(Format):
         whole = self.answer(charge)
         block = whole["content"][0]
         if block["type"] == "text":
-            empty, deltas = {"text": ""}, [{"type": "text_delta", "text": word} for word in WORDS]
+            empty = {"text": ""}
+            deltas = [{"type": "text_delta", "text": word} for word in WORDS]
         else:
-            empty, deltas = {"input": {}}, [{"type": "input_json_delta", "partial_json": json.dumps(block["input"])}]
+            empty = {"input": {}}
+            deltas = [{"type": "input_json_delta", "partial_json": json.dumps(block["input"])}]
         # The first event has the prompt's tokens, and only the last delta has the final count of the output.
         start = whole | {"content": [], "stop_reason": None, "usage": whole["usage"] | {"output_tokens": 1}}
         yield sse({"type": "message_start", "message": start})
@@ -368,7 +382,8 @@ class Gemini(Format):
 
     def parse(self, path: str, body: Json) -> Request:
         model, _, method = path.rpartition("/")[2].partition(":")
-        config, contents = body.get("generationConfig", {}), body["contents"]
+        config = body.get("generationConfig", {})
+        contents = body["contents"]
         # The API accepts each field in camel case and in snake case.
         return Request(
             model, body.get("systemInstruction") or body.get("system_instruction"), [contents, body.get("tools")], True,
@@ -433,7 +448,8 @@ class Converse(Format):
         }  # fmt: skip
 
     def events(self, charge: Charge) -> Iterator[bytes]:
-        whole, index = self.answer(charge), {"contentBlockIndex": 0}
+        whole = self.answer(charge)
+        index = {"contentBlockIndex": 0}
         yield self.frame("messageStart", {"role": "assistant"})
         deltas: list[Json] = [{"text": word} for word in WORDS]
         if call := whole["output"]["message"]["content"][0].get("toolUse"):
@@ -512,8 +528,11 @@ class ProviderServer(ThreadingHTTPServer):
             return step, self.charges[-1]
 
     def _count(self, request: Request) -> Charge:
-        bytes_per_token, prefix = 1 if self.worst_case else 4, text_of(request.system)
-        system, read, written = len(prefix) // bytes_per_token, 0, 0
+        bytes_per_token = 1 if self.worst_case else 4
+        prefix = text_of(request.system)
+        system = len(prefix) // bytes_per_token
+        read = 0
+        written = 0
         if request.cacheable and system >= CACHE_MIN:
             if (request.model, prefix) in self._cache:
                 read = system
@@ -571,10 +590,12 @@ class Handler(BaseHTTPRequestHandler):
             self.send_stored(wire, charge, "queued")
             return
         if wire.request.stream:
-            kind, parts = wire.stream_type, list(wire.events(charge))
+            kind = wire.stream_type
+            parts = list(wire.events(charge))
         else:
             whole = json.dumps(wire.answer(charge)).encode()
-            kind, parts = "application/json", [whole[:40], whole[40:]]
+            kind = "application/json"
+            parts = [whole[:40], whole[40:]]
         self.send(200, kind, parts, cut=step is Step.CUT)
 
     def send(

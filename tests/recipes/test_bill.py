@@ -159,7 +159,8 @@ def sidecar() -> Iterator[testing.Sidecar]:
 @pytest.fixture(autouse=True)
 def only_loopback(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Fail a test in which a library tries to resolve another host, even if the library hides the error."""
-    resolve, others = socket.getaddrinfo, []
+    resolve = socket.getaddrinfo
+    others = []
 
     def resolve_loopback(host: Any, *arguments: Any, **options: Any) -> Any:
         if host not in ("127.0.0.1", b"127.0.0.1"):
@@ -574,7 +575,8 @@ async def test_later_attempt_counts_a_background_response(
 
 @pytest.mark.parametrize("model", [GPT])
 async def test_another_run_settles_a_background_response(budget: Budget, call: Call) -> None:
-    api, costs = model_clients.openai_client(call).responses, []
+    api = model_clients.openai_client(call).responses
+    costs = []
     await budget.define(overlap_policy="allow", concurrent_max=2)
 
     async def handler(run: tenure.Run) -> None:
@@ -601,7 +603,8 @@ async def test_forgotten_background_response_still_counts(
     api = model_clients.openai_client(call).responses
 
     async def handler(run: tenure.Run) -> None:
-        first, second = await api.create(**RESEARCH), await api.create(**RESEARCH)
+        first = await api.create(**RESEARCH)
+        second = await api.create(**RESEARCH)
         budget.server.release()
         for each in (second, first):
             await api.retrieve(each.id)
@@ -762,7 +765,8 @@ async def test_requests_of_killed_agent_have_unconfirmed_cost(
 async def test_concurrent_agents_stay_under_the_cap(
     budget: Budget, start_agent: Callable[[], subprocess.Popen[bytes]], unit: str, cap: int, kill: bool
 ) -> None:
-    server, runs = budget.server, 2 * SLOTS
+    server = budget.server
+    runs = 2 * SLOTS
     await budget.define(**{unit: cap}, overlap_policy="allow", concurrent_max=runs, **NOT_RETRIED)
     server.worst_case = True
     server.script.extend([Step.HOLD] * runs)
@@ -786,7 +790,8 @@ async def test_concurrent_agents_stay_under_the_cap(
 @each_of([(model_clients.openai_agents, GPT), (model_clients.pydantic_ai, CLAUDE), (model_clients.langgraph, GPT)])
 async def test_the_cap_stops_a_framework_without_failing_its_run(budget: Budget, send: Client, call: Call) -> None:
     """The SDK's retries are on, as they are by default."""
-    cap, budget.server.worst_case = 30_000, True
+    cap = 30_000
+    budget.server.worst_case = True
     await budget.define(tokens=cap)
     budget.client.job(budget.name)(lambda run: send(replace(call, retries=2)))
 

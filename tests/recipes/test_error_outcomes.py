@@ -238,7 +238,8 @@ def test_timeout_stays_in_doubt_when_fallback_connection_is_refused(send: Send) 
 
 def test_pool_timeout_is_classified_not_done() -> None:
     httpx = package("httpx")
-    limits, timeout = httpx.Limits(max_connections=1), httpx.Timeout(PATIENCE, pool=0.01)
+    limits = httpx.Limits(max_connections=1)
+    timeout = httpx.Timeout(PATIENCE, pool=0.01)
     with (
         serving(Http, "body hang") as server,
         httpx.Client(limits=limits, timeout=timeout) as client,

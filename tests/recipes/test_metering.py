@@ -32,7 +32,8 @@ httpx2 = pytest.importorskip("httpx2", reason="make test-frameworks")
 PRICE = tenure.Price(input=2, output=10)
 ASK = {"model": "m", "messages": [{"role": "user", "content": "hello"}], "max_tokens": 50}
 USAGE = {"prompt_tokens": 10, "completion_tokens": 5, "total_tokens": 15}
-PAID, NOTHING = Cost(70, 15), Cost()
+PAID = Cost(70, 15)
+NOTHING = Cost()
 CHAT = {"id": "c", "model": "m", "choices": [{"index": 0, "message": {"content": "hi"}}], "usage": USAGE}
 MESSAGE = {"type": "message", "model": "m", "content": [], "usage": {"input_tokens": 10, "output_tokens": 5}}
 RESPONSE = {"id": "resp_1", "model": "m", "status": "completed", "output": [], "usage": MESSAGE["usage"]}
@@ -212,7 +213,8 @@ def test_each_retry_and_redirect_is_metered_separately(provider: Provider) -> No
 @pytest.mark.parametrize("library", ["httpx", "httpx2"])
 @pytest.mark.parametrize("compressed", [False, True])
 def test_a_stream_is_not_delayed_and_hides_the_added_usage(provider: Provider, library: str, compressed: bool) -> None:
-    released, texts = [], []
+    released = []
+    texts = []
 
     def wait(handler: Handler) -> None:
         released.append(provider.proceed.wait(PATIENCE))
@@ -229,7 +231,8 @@ def test_a_stream_is_not_delayed_and_hides_the_added_usage(provider: Provider, l
 
 
 def test_a_caller_that_asks_for_usage_receives_it(provider: Provider) -> None:
-    provider.script, chunks = [stream(*CHUNKS)], []
+    provider.script = [stream(*CHUNKS)]
+    chunks = []
     options = {"stream": True, "stream_options": {"include_usage": True}}
     cost = measure(lambda sdk: chunks.extend(sdk.chat.completions.create(**ASK, **options)), provider.url)
     assert cost == (PAID, NOTHING) and chunks[-1].usage.total_tokens == 15
@@ -237,7 +240,8 @@ def test_a_caller_that_asks_for_usage_receives_it(provider: Provider) -> None:
 
 def test_server_rejecting_stream_options_gets_original_request(provider: Provider) -> None:
     own_usage = stream(CHUNKS[0], {**CHUNKS[1], "usage": USAGE}, "[DONE]")
-    provider.script, texts = [refuse(422, "extra input: stream_options"), own_usage, own_usage], []
+    provider.script = [refuse(422, "extra input: stream_options"), own_usage, own_usage]
+    texts = []
     cost = measure(lambda sdk: texts.extend([ask_stream(sdk), ask_stream(sdk)]), provider.url)
     assert cost == (Cost(140, 30), NOTHING) and texts == [["hi", None]] * 2
     assert ["stream_options" in body for body in provider.bodies] == [True, False, False]
@@ -268,7 +272,8 @@ def test_streamed_usage_above_reservation_is_charged_in_full(provider: Provider)
 @pytest.mark.parametrize("how", ["closed", "dropped", "kept"])
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
 def test_abandoned_stream_has_unconfirmed_cost(provider: Provider, how: str) -> None:
-    provider.script, kept = [stream(CHUNKS[0], hang)], []
+    provider.script = [stream(CHUNKS[0], hang)]
+    kept = []
 
     def handler(run: tenure.SyncRun) -> None:
         kept.append(sdk.chat.completions.create(**ASK, stream=True))
@@ -507,7 +512,8 @@ def test_wrapped_over_budget_error_counts_unless_handler_overrides_it(
 
     def wrap(error: Exception) -> Exception:
         outer = wrapper("wrapped")
-        outer.__cause__, outer.__context__ = error if chained else None, error
+        outer.__cause__ = error if chained else None
+        outer.__context__ = error
         return outer
 
     assert testing.run(handler, budget_tokens=40).state == state

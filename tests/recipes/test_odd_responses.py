@@ -9,7 +9,8 @@ import tenure.metering
 from tenure import testing
 
 REQUEST = {"model": "gpt-4o", "max_tokens": 2_000, "messages": []}
-TEXT, STOP = {"choices": [{"delta": {"content": "hi"}}]}, {"choices": [{"finish_reason": "stop"}]}
+TEXT = {"choices": [{"delta": {"content": "hi"}}]}
+STOP = {"choices": [{"finish_reason": "stop"}]}
 START = {"type": "message_start", "message": {"usage": {"input_tokens": 10, "output_tokens": 1}}}
 USAGE = {"prompt_tokens": 10, "completion_tokens": 5}
 

@@ -145,7 +145,8 @@ def bedrock_client(url: str) -> Any:
 
 
 def boto3(url: str, stream: bool) -> None:
-    client, request = bedrock_client(url), {"modelId": "m", "messages": [{"role": "user", "content": [{"text": "hi"}]}]}
+    client = bedrock_client(url)
+    request = {"modelId": "m", "messages": [{"role": "user", "content": [{"text": "hi"}]}]}
     consume(client.converse_stream(**request)["stream"] if stream else client.converse(**request), stream)
 
 

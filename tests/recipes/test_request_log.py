@@ -8,7 +8,8 @@ from tests.client.failing_servers import Http, refusing, serving
 from tests.client.metering.test_request_log import SCRIPTS, cost_of_block
 from tests.recipes import test_error_outcomes as clients
 
-isolated, no_backoff = clients.isolated, clients.no_backoff
+isolated = clients.isolated
+no_backoff = clients.no_backoff
 SDKS = [clients.with_openai, clients.with_anthropic, clients.with_boto3]
 
 

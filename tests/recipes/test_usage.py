@@ -15,7 +15,8 @@ from tenure.usage import Price, read_usage
 pytest.importorskip("anthropic", reason="make test-frameworks")
 
 HELLO = [{"role": "user", "content": "hello"}]
-SONNET, BEDROCK_SONNET = "claude-sonnet-4-5", "us.anthropic.claude-sonnet-4-5-20250929-v1:0"
+SONNET = "claude-sonnet-4-5"
+BEDROCK_SONNET = "us.anthropic.claude-sonnet-4-5-20250929-v1:0"
 GPT_4O_PRICE = Price(input=2.5, output=10, cache_read=1.25)
 GROK_PRICE = Price(input=3, output=15, cache_read=0.75)
 SONNET_PRICE = Price(input=3, output=15, cache_read=0.3)
@@ -46,9 +47,12 @@ def chat_usage(total):
     }
 
 
-CHAT, CHAT_COST = completion("gpt-4o-2024-08-06", chat_usage(1100)), (1000 + 750 + 1000, 1100)
-PRIORITY, PRIORITY_COST = {**CHAT, "service_tier": "priority"}, (1700 + 1275 + 1700, 1100)
-GROK, GROK_COST = completion("grok-4-0709", chat_usage(1140)), (1200 + 450 + 2100, 1140)
+CHAT = completion("gpt-4o-2024-08-06", chat_usage(1100))
+CHAT_COST = (1000 + 750 + 1000, 1100)
+PRIORITY = {**CHAT, "service_tier": "priority"}
+PRIORITY_COST = (1700 + 1275 + 1700, 1100)
+GROK = completion("grok-4-0709", chat_usage(1140))
+GROK_COST = (1200 + 450 + 2100, 1140)
 TEXT = {"type": "output_text", "text": "hi", "annotations": []}
 RESPONSE = {
     "id": "resp_1",
@@ -66,7 +70,8 @@ RESPONSE = {
     },
 }
 SEARCH = {"type": "web_search_call", "id": "ws_1", "status": "completed", "action": {"type": "search", "query": "a"}}
-SEARCHED, SEARCHED_COST = {**RESPONSE, "output": [SEARCH, *RESPONSE["output"]]}, (2750 + 10_000, 1100)
+SEARCHED = {**RESPONSE, "output": [SEARCH, *RESPONSE["output"]]}
+SEARCHED_COST = (2750 + 10_000, 1100)
 CLAUDE = {
     "id": "msg_1",
     "type": "message",
@@ -165,7 +170,8 @@ def serve():
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
 
         def answer_with(answer, headers=None):
-            server.answer, server.extra_headers = answer, headers or {}
+            server.answer = answer
+            server.extra_headers = headers or {}
             return f"http://127.0.0.1:{server.server_port}"
 
         yield answer_with
@@ -286,7 +292,8 @@ def test_langchain_usage_is_priced(serve, bedrock):
     from langchain_openai import ChatOpenAI
 
     local = {"base_url": serve(CHAT), "api_key": "none"}
-    openai, claude = ChatOpenAI(model="gpt-4o", **local), ChatAnthropic(model=SONNET, **local)
+    openai = ChatOpenAI(model="gpt-4o", **local)
+    claude = ChatAnthropic(model=SONNET, **local)
     converse = ChatBedrockConverse(model=BEDROCK_SONNET, client=bedrock, bedrock_client=bedrock)
     for model, answer, cost, price in (
         (openai, CHAT, CHAT_COST, GPT_4O_PRICE),

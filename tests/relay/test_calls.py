@@ -24,7 +24,8 @@ async def test_stopping_relay_keeps_listening_briefly_after_last_stream_ends(end
     async def wait_for_voter(_):
         return voter
 
-    calls, now_s = Calls(SimpleNamespace(current=voter, wait_for_voter=wait_for_voter)), 100.0
+    calls = Calls(SimpleNamespace(current=voter, wait_for_voter=wait_for_voter))
+    now_s = 100.0
     monkeypatch.setattr(calls, "_now", lambda: now_s)
     agent = End(ConnectRequest(attach={"open": {}}).SerializeToString())
     serving = asyncio.create_task(calls.service(SimpleNamespace(method=CONNECT)).stream_stream(None, agent))

@@ -42,7 +42,8 @@ def test_a_voter_is_used_unless_it_may_belong_to_another_cluster(known, found, o
 
 
 def test_new_relay_may_use_voter_with_empty_log():
-    cluster, empty = KnownCluster("c"), status(ready=False, voter=False, last_index=1, commit_index=1)
+    cluster = KnownCluster("c")
+    empty = status(ready=False, voter=False, last_index=1, commit_index=1)
     cluster.learn(empty)
     assert not cluster.find_objection(empty) and not cluster.describe_history()
 

@@ -8,7 +8,8 @@ from tenure.v1.session_pb2 import ConnectRequest, ConnectResponse
 from sidecar.relay.conversation import UNDO_TIMEOUT_MS, StreamState
 from sidecar.services.calls import errors
 
-LEASE, RUN = {"name": "a", "token": 1}, {"run_id": "r", "job": "j"}
+LEASE = {"name": "a", "token": 1}
+RUN = {"run_id": "r", "job": "j"}
 
 
 def talking(*bodies, **attached):

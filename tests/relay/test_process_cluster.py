@@ -126,7 +126,8 @@ async def shared():
 async def one(shared):
     """One voter and one relay. ``near`` calls the relay, ``far`` and ``operator`` call the voter."""
     await shared.relay.voter()
-    shared.near, shared.far = Stubs(shared.relay.address), Stubs(shared.voter.address)
+    shared.near = Stubs(shared.relay.address)
+    shared.far = Stubs(shared.voter.address)
     operating = tenure.connect(shared.voter.address, **BRITTLE, **PATIENT)
     async with shared.near.channel, shared.far.channel, operating as shared.operator:
         yield shared
@@ -217,7 +218,8 @@ async def test_the_socket_is_for_agents_of_one_tenant(one):
     for name in (name for name, role in NEEDED.items() if role > Role.AGENT):
         call = one.near.channel.unary_stream(f"/tenure.v1.{name.replace('.', '/')}")(b"", timeout=WAIT_S)
         assert (await refused_stream(call)).reason == "NOT_ALLOWED", name
-    request, stated = lease_pb2.GetLeaseRequest(tenant="other", name="a"), [(RELAYED_TENANT, "other")]
+    request = lease_pb2.GetLeaseRequest(tenant="other", name="a")
+    stated = [(RELAYED_TENANT, "other")]
     assert (await refused(one.near.lease.GetLease(request, timeout=WAIT_S, metadata=stated))).reason == "NOT_ALLOWED"
     with pytest.raises(AttachRefused, match="fleet may act for tenant default only"):
         await Agent(one.near).attach(tenant="other")
@@ -242,9 +244,11 @@ async def test_access_token_works_through_relay(one):
     assert (await refused(who("tenure_b"))).reason == "TOKEN_INVALID"
 
     near = access_pb2_grpc.AccessServiceStub(one.near.channel).CreateToken
-    create.name, create.sha256 = "page-0123abcd", sha256(b"tenure_link").digest()
+    create.name = "page-0123abcd"
+    create.sha256 = sha256(b"tenure_link").digest()
     await near(create, timeout=WAIT_S, metadata=[("authorization", "Bearer tenure_a")])
-    create.name, create.sha256 = "child", sha256(b"tenure_child").digest()
+    create.name = "child"
+    create.sha256 = sha256(b"tenure_child").digest()
     from_link = near(create, timeout=WAIT_S, metadata=[("authorization", "Bearer tenure_link")])
     assert (await refused(from_link)).reason == "NOT_ALLOWED"
 
@@ -324,7 +328,8 @@ async def test_events_during_voter_outage_are_pushed_afterwards(one):
             "taken": (await holder.acquire(2, "taken")).token,
             "unary": (await acquire(one.near, holder.session, "unary")).token,
         }
-        gift, awaited = await operator.acquire("gift"), await operator.acquire("awaited")
+        gift = await operator.acquire("gift")
+        awaited = await operator.acquire("awaited")
         await holder.start(3, 500_000, acquire_lease=lease_pb2.AcquireLeaseRequest(name="awaited", wait_ms=400_000))
         await waiters(one, "awaited", 1)
         await holder.do(4, serve_jobs={"jobs": ["gap"], "slots": 1})

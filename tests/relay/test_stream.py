@@ -22,7 +22,9 @@ class End:
     """One end of a call. It reads what it was given, and raises for a status."""
 
     def __init__(self, *given):
-        self.given, self.written, self.closed_in_order = asyncio.Queue(), [], False
+        self.given = asyncio.Queue()
+        self.written = []
+        self.closed_in_order = False
         for each in given:
             self.given.put_nowait(each)
 
@@ -43,7 +45,8 @@ class End:
 
 
 def relayed(agent, calls, stopping=None, generation=7, **attach):
-    left, calls = asyncio.Future(), iter(calls)
+    left = asyncio.Future()
+    calls = iter(calls)
     voter = SimpleNamespace(address="n1", left=left, call=lambda *_: next(calls))
 
     async def wait_for_voter(_):
@@ -58,7 +61,9 @@ def relayed(agent, calls, stopping=None, generation=7, **attach):
 @pytest.mark.parametrize("case", ["knows", "silent", "stopping", "not attached"])
 async def test_session_deadline_is_shortened_only_if_agent_saw_disconnect(case, monkeypatch):
     monkeypatch.setattr(stream, "SILENCE_MAX_S", -1 if case == "silent" else 600)
-    agent, voter, stopping = End(), End() if case == "not attached" else End(ATTACHED), asyncio.Event()
+    agent = End()
+    voter = End() if case == "not attached" else End(ATTACHED)
+    stopping = asyncio.Event()
     running = relayed(agent, [voter], stopping)
     await eventually(lambda: voter.written if case == "not attached" else agent.written)
     if case == "stopping":
@@ -80,7 +85,8 @@ async def test_session_deadline_is_shortened_only_if_agent_saw_disconnect(case, 
 )
 async def test_relay_shortens_session_according_to_rule_it_announced(attach, used, rule, shortened, monkeypatch):
     monkeypatch.setattr(stream, "SILENCE_MAX_S", 600)
-    agent, voter = End(), End(ATTACHED)
+    agent = End()
+    voter = End(ATTACHED)
     running = relayed(agent, [voter], **attach)
     await eventually(lambda: agent.written)
     if used:

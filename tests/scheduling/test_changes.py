@@ -37,7 +37,8 @@ def test_cache_block_boundary_does_not_change_due_times(minutes: int, rule: Rule
     expected = list(range(EDGE - 4 * HOUR, EDGE + 4 * HOUR, MINUTE))
     if not forward and rule is not Rule.PLAIN:
         expected = [moment for moment in expected if not at <= moment < at + HOUR]
-    found, moment = [], EDGE - 4 * HOUR
+    found = []
+    moment = EDGE - 4 * HOUR
     while (following := times.first(moment, EDGE + 4 * HOUR)) is not None:
         found.append(following)
         moment = following + 1

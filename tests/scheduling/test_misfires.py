@@ -39,7 +39,8 @@ def missed(result: Plan) -> list[tuple[str, str, int, str]]:
 
 
 # All nodes are down from 03:10:30 until 05:05:30: 115 minutes, from 03:11 to 05:05, passed.
-DOWN, BACK = "2026-06-01T03:10:30", "2026-06-01T05:05:30"
+DOWN = "2026-06-01T03:10:30"
+BACK = "2026-06-01T05:05:30"
 
 
 def minutely(misfire: Misfire, **more: int) -> JobSpec:
@@ -282,7 +283,8 @@ def check_range(compiled: Compiled, gone: MissedRange) -> None:
 @given(specs, st.integers(MISFIRE_THRESHOLD_MS, 3 * HOUR), st.integers(1, 40))
 def test_plan_limit_does_not_change_the_result(spec: JobSpec, behind: int, limit: int) -> None:
     compiled = compile_schedule(spec.schedule)
-    settled, now = ms("2026-10-25T00:00"), ms("2026-10-25T00:00") + behind
+    settled = ms("2026-10-25T00:00")
+    now = ms("2026-10-25T00:00") + behind
     whole = plan(compiled, spec, settled, now, 100_000)
     due: list[DueTime] = []
     missed: list[MissedRange] = []

@@ -123,7 +123,8 @@ def test_due_times_match_known_values(
     expression: str, zone: str, policy: DstPolicy, start: str, expected: list[str]
 ) -> None:
     schedule = compiled(expression, zone, policy)
-    before, end = ms(start) - 1, ms(expected[-1])
+    before = ms(start) - 1
+    end = ms(expected[-1])
     assert [iso(at) for at in schedule.due(before, end, 100)] == expected
     assert [iso(at) for at in schedule.latest(before, end, 100)] == expected
     assert schedule.count(before, end) == len(expected)

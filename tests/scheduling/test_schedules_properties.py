@@ -24,7 +24,8 @@ ZONES = (
     "America/Santiago", "Africa/Casablanca", "Africa/Cairo", "Asia/Beirut", "America/Havana", "Asia/Kathmandu",
     "Europe/Dublin", "America/St_Johns", "Atlantic/Azores",
 )  # fmt: skip
-EARLIEST, LATEST = ms("1975-01-01"), ms("2120-01-01")
+EARLIEST = ms("1975-01-01")
+LATEST = ms("2120-01-01")
 
 
 @st.composite
@@ -64,7 +65,8 @@ def test_due_times_match_brute_force_walk(case: tuple[Expression, str, DstPolicy
     assert schedule.due(after, until, limit) == expected[:limit]
     assert schedule.latest(after, until, limit) == expected[max(0, len(expected) - limit) :]
     assert schedule.count(after, until) == len(expected)
-    following, previous = schedule.next_after(after), schedule.previous_at_or_before(until)
+    following = schedule.next_after(after)
+    previous = schedule.previous_at_or_before(until)
     if expected:
         assert (following, previous) == (expected[0], expected[-1])
     else:
@@ -91,12 +93,14 @@ def agree(schedule: Compiled, after: int, until: int) -> None:
     assert all(after < at <= until for at in due)
     assert schedule.latest(after, until, 400) == due
     assert schedule.count(after, until) == len(due)
-    chain, at = [], after
+    chain = []
+    at = after
     while (following := schedule.next_after(at)) is not None and following <= until:
         assert following > at
         chain.append(at := following)
     assert chain == due
-    back, at = [], until
+    back = []
+    at = until
     while (previous := schedule.previous_at_or_before(at)) is not None and previous > after:
         assert previous <= at
         back.append(previous)
@@ -141,8 +145,10 @@ def test_interval_queries_are_consistent(interval: int, anchor: int, after: int,
 def test_start_and_end_times_filter_due_times_without_shifting_them(
     start: int, length: int, shift: int, span: int
 ) -> None:
-    after, until = start + shift, start + shift + span
-    expression, name = "17 */3 * * *", "America/Santiago"
+    after = start + shift
+    until = start + shift + span
+    expression = "17 */3 * * *"
+    name = "America/Santiago"
     whole = compiled(expression, name).due(after, until, 1_000)
     clipped = compiled(expression, name, start_ms=start, end_ms=start + length)
     assert clipped.due(after, until, 1_000) == [at for at in whole if start <= at < start + length]
@@ -165,7 +171,8 @@ def test_next_due_time_advances_around_every_clock_change(name: str) -> None:
         for at in range(change.at_ms - 2 * HOUR, change.at_ms + 2 * HOUR + 1, 15 * MINUTE):
             for schedule in schedules:
                 for moment in (at - 1, at):
-                    following, previous = schedule.next_after(moment), schedule.previous_at_or_before(moment)
+                    following = schedule.next_after(moment)
+                    previous = schedule.previous_at_or_before(moment)
                     assert following is not None and moment < following <= moment + 50 * HOUR
                     assert previous is not None and moment - 50 * HOUR <= previous <= moment
                     assert schedule.next_after(previous) == following

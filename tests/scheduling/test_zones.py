@@ -27,7 +27,8 @@ def changes_of_table(name: str) -> list[Change]:
     indexes = data[start + 8 * times : start + 9 * times]
     start += 9 * times
     offsets = [struct.unpack(">l", data[start + 6 * i : start + 6 * i + 4])[0] for i in range(types)]
-    found, before = [], offsets[0]
+    found = []
+    before = offsets[0]
     for moment, index in zip(moments, indexes, strict=True):
         if offsets[index] != before and moment >= 0:
             found.append(Change(moment * 1000, before * 1000, offsets[index] * 1000))

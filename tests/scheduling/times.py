@@ -11,7 +11,10 @@ from sidecar.scheduling.schedules import Compiled, compile_schedule
 MINUTE = 60_000
 HOUR = 60 * MINUTE
 DAY = 24 * HOUR
-V, K, N, S = DstPolicy.VIXIE, DstPolicy.TWICE, DstPolicy.SKIP, DstPolicy.SHIFT
+V = DstPolicy.VIXIE
+K = DstPolicy.TWICE
+N = DstPolicy.SKIP
+S = DstPolicy.SHIFT
 
 
 def ms(text: str) -> int:

@@ -94,7 +94,8 @@ def days_of_month(draw: st.DrawFn) -> tuple[str, Callable[[date], bool]]:
 
 @st.composite
 def days_of_week(draw: st.DrawFn) -> tuple[str, Callable[[date], bool]]:
-    special, weekday = draw(st.integers(0, 5)), draw(st.integers(0, 7))
+    special = draw(st.integers(0, 5))
+    weekday = draw(st.integers(0, 7))
     if special == 0:
         return f"{weekday}L", lambda day: day.isoweekday() % 7 == weekday % 7 and day.day + 7 > length_of_month(day)
     if special == 1:

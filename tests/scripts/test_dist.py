@@ -29,7 +29,8 @@ def dist(tmp_path):
         for name, script in (tools | {"uv": "\n".join(f'echo >"$7/{wheel}"' for wheel in WHEELS)}).items():
             (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
             (tmp_path / name).chmod(0o755)
-        command, environment = [sys.executable, tmp_path / "scripts/dist.py", *arguments], {"PATH": str(tmp_path)}
+        command = [sys.executable, tmp_path / "scripts/dist.py", *arguments]
+        environment = {"PATH": str(tmp_path)}
         done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=120, check=False)
         return done.returncode, done.stdout + done.stderr, set(os.listdir(tmp_path / "dist"))
 

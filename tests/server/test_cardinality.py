@@ -18,7 +18,8 @@ from tests.support.sidecars import Process, leases, one, sessions
 
 pytestmark = pytest.mark.process
 
-SERIES_MAX, BYTES_MAX = 500, 200_000
+SERIES_MAX = 500
+BYTES_MAX = 200_000
 MANY = 5_000
 MARK = "hostile"
 NAMES = [

@@ -38,7 +38,8 @@ def empty(machine):
 
 
 def test_load_gives_way_and_changes_nothing_before_swap(large):
-    machine, seen = Machine(), []
+    machine = Machine()
+    seen = []
     swap = machine.load(large, lambda: seen.append(machine.counts()["records"]))
     assert len(seen) >= RECORDS // 1_000 and not any(seen)
     assert machine.digest() == Machine().digest()

@@ -35,12 +35,11 @@ from tests.services.work import definition
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
-FLEET, OF_TENANT, OF_JOB = (
-    switch_pb2.SWITCH_SCOPE_FLEET,
-    switch_pb2.SWITCH_SCOPE_TENANT,
-    switch_pb2.SWITCH_SCOPE_JOB,
-)
-KILL, PAUSE = switch_pb2.SWITCH_MODE_KILL, switch_pb2.SWITCH_MODE_PAUSE
+FLEET = switch_pb2.SWITCH_SCOPE_FLEET
+OF_TENANT = switch_pb2.SWITCH_SCOPE_TENANT
+OF_JOB = switch_pb2.SWITCH_SCOPE_JOB
+KILL = switch_pb2.SWITCH_MODE_KILL
+PAUSE = switch_pb2.SWITCH_MODE_PAUSE
 CLIENTS = {
     "agent": ("a", "agent"), "viewer": ("a", "viewer"), "of-b": ("b", "operator"), "operator": ("*", "operator"),
     "admin": ("*", "admin"), "odd": ("a", "king"),
@@ -222,7 +221,8 @@ async def test_certificate_without_known_role_has_no_access(ways: Ways) -> None:
 
 @pytest.mark.parametrize("way", ["agent socket", "agent"])
 async def test_agent_cannot_clear_operator_switch(ways: Ways, way: str) -> None:
-    agent, operator = ways.to(way), ways.to("operator")
+    agent = ways.to(way)
+    operator = ways.to("operator")
     await apply(agent, "a", "digest")
     switch_id = await switch(operator, PAUSE, "a", "digest")
     for attempt in (clear(agent, switch_id, "a"), switch(agent, KILL, "a", "digest")):
@@ -236,7 +236,8 @@ async def test_agent_cannot_clear_operator_switch(ways: Ways, way: str) -> None:
 
 async def test_operator_cannot_clear_admin_switch(ways: Ways) -> None:
     """What was stopped at the socket that both share does not."""
-    operator, admin = ways.to("operator"), ways.to("admin")
+    operator = ways.to("operator")
+    admin = ways.to("admin")
     switch_id = await switch(admin)
     assert (await refused(clear(operator, switch_id))).facts["needs"] == "admin"
     await clear(ways.to("operator socket"), switch_id)
@@ -278,7 +279,8 @@ async def changes(stubs: Stubs, **wanted: Any) -> list[audit_pb2.Change]:
 
 async def test_audit_records_authenticated_identity(ways: Ways, caplog: pytest.LogCaptureFixture) -> None:
     """The finding: an agent signed as the person on call."""
-    agent, operator = ways.to("agent"), ways.to("operator")
+    agent = ways.to("agent")
+    operator = ways.to("operator")
     with caplog.at_level("INFO", "tenure.audit"):
         await apply(agent, "a", "forged", actor="oncall-1")
         deletion = job_pb2.DeleteJobRequest(tenant="a", name="forged", actor="oncall-1", reason="over")
@@ -310,7 +312,8 @@ async def test_audit_records_authenticated_identity(ways: Ways, caplog: pytest.L
 
 async def test_access_token_works_until_revoked(ways: Ways) -> None:
     """In place of the way in, also on a stream that is open."""
-    socket, operator = ways.to("agent socket"), access_pb2_grpc.AccessServiceStub(ways.to("operator").channel)
+    socket = ways.to("agent socket")
+    operator = access_pb2_grpc.AccessServiceStub(ways.to("operator").channel)
     token = "tenure_for-the-board"
     shown = (("authorization", f"Bearer {token}"),)
     listing = job_pb2.ListJobsRequest(tenant="b")
@@ -339,12 +342,14 @@ async def test_access_token_works_until_revoked(ways: Ways) -> None:
 async def test_revoked_token_ends_its_open_streams(ways: Ways) -> None:
     """The next keepalive, or the next event, is the last."""
     operator = access_pb2_grpc.AccessServiceStub(ways.to("operator").channel)
-    token, named = "tenure_of-a-leaver", {"name": "leaver", "tenant": "a", "actor": "ann", "reason": "has left"}
+    token = "tenure_of-a-leaver"
+    named = {"name": "leaver", "tenant": "a", "actor": "ann", "reason": "has left"}
     request = access_pb2.CreateTokenRequest(
         role=access_pb2.ACCESS_ROLE_AGENT, sha256=sha256(token.encode()).digest(), expires_after_ms=60_000, **named
     )
     await operator.CreateToken(request, timeout=DEADLINE_S)
-    shown, stubs = (("authorization", f"Bearer {token}"),), ways.to("agent socket")
+    shown = (("authorization", f"Bearer {token}"),)
+    stubs = ways.to("agent socket")
     watch = stubs.watch.Watch(watch_pb2.WatchRequest(tenant="a"), metadata=shown)
     stream: Any = stubs.session.Connect(metadata=shown)
     opening = session_pb2.Attach(tenant="a", open=session_pb2.OpenSessionRequest())

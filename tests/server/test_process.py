@@ -405,7 +405,8 @@ async def test_node_with_outdated_data_is_rejected(folder: Path, started: list[P
     nodes = three(folder)
     started += nodes.values()
     n1, n2, n3 = nodes.values()
-    data, old = folder / "n3", folder / "old"
+    data = folder / "n3"
+    old = folder / "old"
     for node in nodes.values():
         node.start()
     await all_ready([n1, n2, n3])

@@ -12,10 +12,12 @@ from sidecar.server import sampler
     ("why", "probes"), [("rest", 121), ("waiting", 600), ("changes", 600), ("not ready", 600), ("late", 600)]
 )
 async def test_idle_node_samples_loop_lag_less_often_but_runs_all_checks(monkeypatch, why, probes):
-    now_s, runtime = 0.0, MagicMock()
+    now_s = 0.0
+    runtime = MagicMock()
     runtime.clock.monotonic_s = lambda: now_s
     runtime.ready = lambda: "no leader is known" if why == "not ready" else ""
-    runtime.proposer.in_flight, runtime.proposer.machine.revision = int(why == "waiting"), 0
+    runtime.proposer.in_flight = int(why == "waiting")
+    runtime.proposer.machine.revision = 0
 
     async def sleep(seconds):
         nonlocal now_s

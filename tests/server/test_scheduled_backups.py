@@ -34,7 +34,8 @@ class Node:
         self.node = SimpleNamespace(cluster_identity=lambda: "ours")
         self.metrics = Metrics()
         self.warnings: list[Any] = []
-        self.not_ready = self.no_quorum = ""
+        self.not_ready = ""
+        self.no_quorum = ""
 
     def ready(self) -> str:
         return self.not_ready

@@ -41,7 +41,8 @@ def test_memory_and_disk_shortages_are_reported() -> None:
     ],
 )
 def test_cgroup_memory_limits_are_read(tmp_path: Path, groups: str, files: dict[str, str], bounds: list[int]) -> None:
-    of_process, root = tmp_path / "cgroup", tmp_path / "fs"
+    of_process = tmp_path / "cgroup"
+    root = tmp_path / "fs"
     of_process.write_text(groups)
     for name, text in files.items():
         (root / name).parent.mkdir(parents=True, exist_ok=True)

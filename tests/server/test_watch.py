@@ -128,7 +128,9 @@ async def test_watch_starts_at_first_retained_revision_but_not_before() -> None:
     source.write(25)
     hub = source.hub()
     assert source.machine.first_revision() == 16
-    early, edge, ahead = Reader(hub, 15), Reader(hub, 16), Reader(hub, 26)
+    early = Reader(hub, 15)
+    edge = Reader(hub, 16)
+    ahead = Reader(hub, 26)
     await eventually(lambda: early.error and edge.revisions and ahead.deliveries)
     assert isinstance(early.error, CompactedError) and early.error.first_revision == 16
     assert edge.revisions == list(range(16, 26))
@@ -189,7 +191,8 @@ async def test_stuck_watcher_is_dropped_and_others_continue(monkeypatch: pytest.
     monkeypatch.setattr(WatchHub, "SLOW_AFTER_S", 0.05)
     source = Source()
     hub = source.hub(lag_max=100)
-    stuck, lively = Reader(hub, 0), Reader(hub, 0)
+    stuck = Reader(hub, 0)
+    lively = Reader(hub, 0)
     stuck.may_go_on.clear()
     await eventually(lambda: stuck.deliveries and lively.deliveries)
     written = 0
@@ -236,7 +239,8 @@ async def test_watcher_overtaken_by_compaction_gets_error() -> None:
 async def test_watcher_slots_are_bounded_and_released() -> None:
     source = Source()
     hub = source.hub(watchers_max=2)
-    one, two = Reader(hub, 0), Reader(hub, 0)
+    one = Reader(hub, 0)
+    two = Reader(hub, 0)
     await eventually(lambda: one.deliveries and two.deliveries)
     three = Reader(hub, 0)
     await eventually(lambda: three.error)

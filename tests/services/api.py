@@ -98,7 +98,8 @@ class Agent:
     """The agent's end of a Connect stream."""
 
     def __init__(self, stubs: Stubs) -> None:
-        self.call, self.socket_id = stubs.session.Connect(), stubs.socket_id()
+        self.call = stubs.session.Connect()
+        self.socket_id = stubs.socket_id()
         self.attached = session_pb2.Attached()
         self.results: dict[int, session_pb2.OperationResult] = {}
         self.messages = 0

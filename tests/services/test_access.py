@@ -33,13 +33,17 @@ async def test_follower_accepts_new_tokens_and_batches_unknown_lookups(
     trio: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await eventually(lambda: trio.leader.runtime.proposer.machine.level == LEVEL)
-    leader, follower = trio.stubs(trio.leader), trio.stubs(trio.follower)
+    leader = trio.stubs(trio.leader)
+    follower = trio.stubs(trio.follower)
     for number in range(15):
         await create(leader, f"t{number}")
         assert (await identify(follower, f"t{number}")).identity == f"token t{number}"
 
-    proposer, barriers = trio.follower.runtime.proposer, []
-    read_barrier, admission, arrived = proposer.read_barrier, trio.follower.api.admission, []
+    proposer = trio.follower.runtime.proposer
+    barriers = []
+    read_barrier = proposer.read_barrier
+    admission = trio.follower.api.admission
+    arrived = []
     wait_for_token = admission.wait_for_token
 
     async def count_call(peer: Any) -> None:

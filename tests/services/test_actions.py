@@ -76,7 +76,8 @@ async def test_agent_gets_no_link_and_viewer_no_arguments():
             ).code == Code.PERMISSION_DENIED
 
         await fleet.approve(shown.approval_id)
-        audit, request = audit_pb2_grpc.AuditServiceStub(fleet.stubs.channel), audit_pb2.ListChangesRequest(object="j")
+        audit = audit_pb2_grpc.AuditServiceStub(fleet.stubs.channel)
+        request = audit_pb2.ListChangesRequest(object="j")
         for metadata, arguments in (((), f"{ARGUMENTS[:1_000]}…"), (fleet.as_viewer, HIDDEN)):
             change = (await audit.ListChanges(request, timeout=DEADLINE_S, metadata=metadata)).changes[0]
             assert (change.detail, change.arguments) == (f"approved {shown.approval_id}: refund", arguments)
@@ -85,7 +86,8 @@ async def test_agent_gets_no_link_and_viewer_no_arguments():
 async def test_largest_report_is_accepted_and_larger_ones_are_not():
     async with running_fleet() as fleet, worker(fleet.stubs, ["j"]) as agent:
         await fleet.operator_applies()
-        run, keys = await start(fleet, agent), [f"{number:064}" for number in range(1_000)]
+        run = await start(fleet, agent)
+        keys = [f"{number:064}" for number in range(1_000)]
         for number, (report, field) in enumerate(
             (
                 (asking(run, *keys, "one more", arguments="{}"), "actions is 1001"),

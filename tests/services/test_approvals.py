@@ -33,8 +33,10 @@ class Fleet:
     """A sidecar with an operator, an agent's access token, and a receiver that records its notifications."""
 
     def __init__(self, stubs, server, address):
-        self.stubs, self.server = stubs, server
-        self.ours, self.theirs = f"{address}/tenure/ours", f"{address}/tenure/theirs"
+        self.stubs = stubs
+        self.server = server
+        self.ours = f"{address}/tenure/ours"
+        self.theirs = f"{address}/tenure/theirs"
         self.approvals = approval_pb2_grpc.ApprovalServiceStub(stubs.channel)
         self.as_agent = self.as_viewer = ()
 
@@ -87,10 +89,8 @@ class Fleet:
 async def running_fleet():
     async with hooked() as parts:
         fleet = Fleet(*parts)
-        fleet.as_agent, fleet.as_viewer = (
-            await fleet.token("bot", "ROLE_AGENT"),
-            await fleet.token("eye", "ROLE_VIEWER"),
-        )
+        fleet.as_agent = await fleet.token("bot", "ROLE_AGENT")
+        fleet.as_viewer = await fleet.token("eye", "ROLE_VIEWER")
         yield fleet
 
 
@@ -129,7 +129,8 @@ async def test_agent_payload_needs_approval_and_truncation_is_flagged():
         assert not await fleet.agent_triggers(payload=b"usual")
         assert not (await trigger(fleet.stubs, "j", payload=b"an operator's")).approval_id
         name = await fleet.agent_triggers(payload=b"\xff" + b" " * 60_000 + b"the end")
-        (brief,), (full,) = await fleet.listed(), await fleet.listed(approval_id=name)
+        (brief,) = await fleet.listed()
+        (full,) = await fleet.listed(approval_id=name)
         assert (brief.shortened, brief.payload_differs, brief.payload_size_bytes) == (True, True, 60_008)
         assert brief.payload_text.endswith("more characters)")
         assert full.payload_text == "(binary, 60,008 bytes) \\xff" + " " * 60_000 + "the end"

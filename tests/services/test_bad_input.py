@@ -15,9 +15,17 @@ from tests.services.cluster import Cluster, Stubs
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
-S, L, D = "session", "lease", "dedup"
-OPEN, ACQUIRE, RELEASE, TRANSFER = "OpenSession", "AcquireLease", "ReleaseLease", "TransferLease"
-BEGIN, COMPLETE, FAIL, RESOLVE = "BeginRecord", "CompleteRecord", "FailRecord", "ResolveRecord"
+S = "session"
+L = "lease"
+D = "dedup"
+OPEN = "OpenSession"
+ACQUIRE = "AcquireLease"
+RELEASE = "ReleaseLease"
+TRANSFER = "TransferLease"
+BEGIN = "BeginRecord"
+COMPLETE = "CompleteRecord"
+FAIL = "FailRecord"
+RESOLVE = "ResolveRecord"
 REQUESTS: dict[str, Any] = {
     OPEN: lambda **f: session_pb2.OpenSessionRequest(**{"tenant": "default", **f}),
     "GetSession": lambda **f: session_pb2.GetSessionRequest(**{"tenant": "default", **f}),
@@ -46,7 +54,8 @@ REQUESTS: dict[str, Any] = {
     "GetRecord": lambda **f: dedup_pb2.GetRecordRequest(**{"tenant": "default", "key": "k", **f}),
     "ListRecords": lambda **f: dedup_pb2.ListRecordsRequest(**{"tenant": "default", **f}),
 }
-INVALID, MISSING = Code.INVALID_ARGUMENT, Code.NOT_FOUND
+INVALID = Code.INVALID_ARGUMENT
+MISSING = Code.NOT_FOUND
 
 # Service, method, the fields that are bad, status, reason, the field that is named.
 CASES: list[tuple[str, str, dict[str, Any], grpc.StatusCode, str, str]] = [
@@ -192,7 +201,8 @@ async def test_session_of_other_tenant_is_rejected(shared: Cluster) -> None:
 
 async def test_stale_and_future_tokens_are_rejected(shared: Cluster) -> None:
     stubs = shared.stubs()
-    mine, theirs = await open_session(stubs), await open_session(stubs)
+    mine = await open_session(stubs)
+    theirs = await open_session(stubs)
     old = (await acquire(stubs, mine, "tokens")).token
     await release(stubs, mine, "tokens", old)
     new = (await acquire(stubs, theirs, "tokens")).token
@@ -283,9 +293,11 @@ async def test_values_at_their_limits_are_accepted(shared: Cluster) -> None:
         disconnect_grace_ms=0,
         info={"agent": "x" * 128, "labels": {f"{n:0128}": "y" * 128 for n in range(16)}},
     )
-    name, metadata = "n" * 254 + "\u00e9", "\x00\n" + "m" * 1_022
+    name = "n" * 254 + "\u00e9"
+    metadata = "\x00\n" + "m" * 1_022
     await acquire(stubs, session, name, capacity=10_000, priority=-100, lock_delay_ms=3_600_000, metadata=metadata)
-    key, result = "\u2603" * 170 + "k\n", b"\x00" * 65_536
+    key = "\u2603" * 170 + "k\n"
+    result = b"\x00" * 65_536
     begun = await call(stubs, D, BEGIN, {"key": key, "session_id": session, "fingerprint": b"f" * 64})
     assert begun.outcome == dedup_pb2.BEGIN_OUTCOME_NEW
     await call(stubs, D, COMPLETE, {"key": key, "session_id": session, "result": result})

@@ -24,7 +24,8 @@ async def spend(agent, number, dollars):
 
 async def test_budget_and_job_notify_each_state_change_once():
     async with hooked() as (stubs, server, address):
-        url, zone = f"{address}/tenure", zone_far_from_midnight()
+        url = f"{address}/tenure"
+        zone = zone_far_from_midnight()
         await set_budget(stubs, amount=10 * DOLLAR, notify=url, zone=zone)
         job = definition("report", budget="b", estimated_cost_micros=DOLLAR, on_missed=url, on_recovery=url)
         await apply(stubs, job)

@@ -20,11 +20,10 @@ async def set_budget(stubs, tenant="default", amount=1_000_000, **spec):
 
 async def test_budget_file_is_applied_atomically(cluster):
     await eventually(lambda: machine(cluster).level == LEVEL)
-    stub, state = budget_pb2_grpc.BudgetServiceStub(cluster.stubs(local=True).channel), machine(cluster)
-    own, caps = (
-        {"tenant": "default", **BY},
-        [{"unit": "BUDGET_UNIT_TOKENS", "window": "BUDGET_WINDOW_DAY", "amount": 9}],
-    )
+    stub = budget_pb2_grpc.BudgetServiceStub(cluster.stubs(local=True).channel)
+    state = machine(cluster)
+    own = {"tenant": "default", **BY}
+    caps = [{"unit": "BUDGET_UNIT_TOKENS", "window": "BUDGET_WINDOW_DAY", "amount": 9}]
 
     def apply_file(parent="top", limits=1, **jobs):
         request = budget_pb2.ApplyFileRequest(

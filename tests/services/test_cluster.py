@@ -97,7 +97,9 @@ async def test_status_reports_scheduling_state(cluster: Cluster, monkeypatch: py
 @pytest.mark.asyncio(loop_scope="function")
 async def test_clock_that_ran_ahead_causes_warning(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """What it has dealt with is not due again, and that is said: else the job would only seem to have stopped."""
-    stubs, now_ms, minute_ms = cluster.stubs(), wall_ms(), 60_000
+    stubs = cluster.stubs()
+    now_ms = wall_ms()
+    minute_ms = 60_000
     by_minutes = {"interval": {"every_ms": minute_ms, "anchor_wall_ms": 0}}
     await apply(stubs, definition("early", schedule=by_minutes), definition("late"))
 

@@ -14,7 +14,9 @@ from tenure.v1 import lease_pb2, lease_pb2_grpc
 
 from sidecar.services.registration import SERVER_OPTIONS
 
-SETTINGS, PING, GOAWAY = 4, 6, 7
+SETTINGS = 4
+PING = 6
+GOAWAY = 7
 ACKNOWLEDGED = 1
 INITIAL_WINDOW_SIZE = 4
 NOTICED_WITHIN_MS = 30_000
@@ -108,7 +110,8 @@ async def test_dead_sidecar_is_detected() -> None:
 
 
 def test_ping_settings_agree_and_detect_dead_peer_in_time() -> None:
-    server, client = dict(SERVER_OPTIONS), dict(addresses.CHANNEL_OPTIONS)
+    server = dict(SERVER_OPTIONS)
+    client = dict(addresses.CHANNEL_OPTIONS)
     assert int(client["grpc.keepalive_time_ms"]) > server["grpc.http2.min_ping_interval_without_data_ms"]
     for end in (server, client):
         assert sum(int(end[name]) for name in TIMES[::2]) <= NOTICED_WITHIN_MS

@@ -20,7 +20,8 @@ from tests.services.work import apply, definition, machine, trigger
 from tests.support.waiting import eventually
 
 Work = Callable[[tenure.Client], Awaitable[None]]
-MODEL, CHAT = "https://models.test/v1/chat/completions", "https://hooks.chat.test/post"
+MODEL = "https://models.test/v1/chat/completions"
+CHAT = "https://hooks.chat.test/post"
 
 
 def too_many(url: str, headers: Any = None) -> Exception:

@@ -33,7 +33,9 @@ from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
-INVALID, MISSING, FAILED = Code.INVALID_ARGUMENT, Code.NOT_FOUND, Code.FAILED_PRECONDITION
+INVALID = Code.INVALID_ARGUMENT
+MISSING = Code.NOT_FOUND
+FAILED = Code.FAILED_PRECONDITION
 HOUR_MS = 3_600_000
 HOURLY: dict[str, Any] = {"interval": {"every_ms": HOUR_MS}}
 
@@ -74,13 +76,11 @@ REQUESTS: dict[str, Any] = {
     "GetRun": lambda **f: job_pb2.GetRunRequest(**{"tenant": "default", "run_id": "r1", **f}),
     "ListRuns": lambda **f: job_pb2.ListRunsRequest(**{"tenant": "default", **f}),
 }
-REQUIRED, BAD, RANGE, LARGE, NAME = (
-    "FIELD_REQUIRED",
-    "FIELD_INVALID",
-    "VALUE_OUT_OF_RANGE",
-    "FIELD_TOO_LARGE",
-    "NAME_INVALID",
-)
+REQUIRED = "FIELD_REQUIRED"
+BAD = "FIELD_INVALID"
+RANGE = "VALUE_OUT_OF_RANGE"
+LARGE = "FIELD_TOO_LARGE"
+NAME = "NAME_INVALID"
 
 OF_RUNS = ("CheckpointRun", "CompleteRun", "FailRun", "AcknowledgeInterrupt")
 BY_NAME = ("DeleteJob", "RollbackJob", "GetJob", "ListJobRevisions", "TriggerJob", "BackfillJob")
@@ -274,7 +274,8 @@ async def test_delete_removes_job_and_cancels_occurrences(shared: Cluster) -> No
 async def test_job_list_is_paginated(shared: Cluster) -> None:
     stubs = shared.stubs()
     await apply(stubs, *(definition(f"page-{n}", payload=b"secret") for n in range(5)))
-    names, token = [], ""
+    names = []
+    token = ""
     while True:
         page = await call(stubs, "ListJobs", prefix="page-", page_size=2, page_token=token)
         assert len(page.jobs) <= 2
@@ -397,7 +398,8 @@ async def test_occurrences_of_all_jobs_are_paginated(shared: Cluster) -> None:
     await apply(stubs, *(definition(name, tenant="other") for name in names))
     for name in names * 3:
         await trigger(stubs, name, "other")
-    walked, token = [], ""
+    walked = []
+    token = ""
     while True:
         page = await call(stubs, "ListOccurrences", tenant="other", page_size=2, page_token=token)
         walked += [(row.job, row.due_wall_ms, row.sequence) for row in page.occurrences]
@@ -526,7 +528,8 @@ async def test_explain_reports_who_deferred_and_until_when(shared: Cluster) -> N
 async def test_explain_names_the_overlapping_occurrence(shared: Cluster) -> None:
     stubs = shared.stubs()
     await apply(stubs, definition("jammed"))
-    first, skipped = await trigger(stubs, "jammed"), await trigger(stubs, "jammed")
+    first = await trigger(stubs, "jammed")
+    skipped = await trigger(stubs, "jammed")
     assert (skipped.state, skipped.reason) == (job_pb2.OCCURRENCE_STATE_SKIPPED, "overlap")
 
     async def why() -> str:
@@ -543,7 +546,8 @@ async def test_explain_names_the_overlapping_occurrence(shared: Cluster) -> None
 
 @pytest.mark.asyncio(loop_scope="function")
 async def test_explain_is_linearizable_on_each_node(trio: Cluster) -> None:
-    leader, follower = trio.stubs(trio.leader), trio.stubs(trio.follower)
+    leader = trio.stubs(trio.leader)
+    follower = trio.stubs(trio.follower)
     await apply(leader, definition("seen"))
     async with worker(leader, ["seen"]) as one:
         for number in range(1, 11):

@@ -17,7 +17,8 @@ from tests.services.api import DEADLINE_S, Code, refused
 from tests.services.cluster import Cluster, running_cluster
 from tests.support.waiting import eventually
 
-OLD, NEW = VoterVersion(level=1, release=RELEASES[1]), VoterVersion(level=2, release=RELEASES[2])
+OLD = VoterVersion(level=1, release=RELEASES[1])
+NEW = VoterVersion(level=2, release=RELEASES[2])
 
 
 class Voters:

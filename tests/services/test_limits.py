@@ -28,7 +28,8 @@ async def limits(cluster: Cluster, tenant: str = "default") -> list[limit_pb2.Li
 
 async def test_limits_are_set_seen_and_removed(cluster: Cluster) -> None:
     await eventually(lambda: cluster[0].runtime.proposer.machine.level == LEVEL)
-    stub, wanted = cluster.stubs().limit, limit_pb2.Bounds(runs_at_once=2, starts_per_minute=60)
+    stub = cluster.stubs().limit
+    wanted = limit_pb2.Bounds(runs_at_once=2, starts_per_minute=60)
     for tenant in ("default", ""):
         request = limit_pb2.SetLimitRequest(tenant=tenant, name="openai", bounds=wanted, actor="ann", reason="tier 1")
         await stub.SetLimit(request, timeout=DEADLINE_S)
@@ -42,7 +43,8 @@ async def test_limits_are_set_seen_and_removed(cluster: Cluster) -> None:
 
 
 async def test_metrics_report_limit_usage() -> None:
-    machine, registry = Machine(), CollectorRegistry()
+    machine = Machine()
+    registry = CollectorRegistry()
     shown = LimitMetrics(registry, lambda: machine)
     for command in (
         SetLevel(level=LEVEL, release="0", actor="ann"),
@@ -83,7 +85,8 @@ async def test_occurrence_waiting_for_limit_is_explained(cluster: Cluster) -> No
 @pytest.mark.gate
 async def test_client_takes_from_limit_and_reports_overload(cluster: Cluster) -> None:
     await eventually(lambda: cluster[0].runtime.proposer.machine.level == LEVEL)
-    stub, bounds = cluster.stubs().limit, limit_pb2.Bounds(requests_per_minute=12, tokens_per_minute=9_000)
+    stub = cluster.stubs().limit
+    bounds = limit_pb2.Bounds(requests_per_minute=12, tokens_per_minute=9_000)
     request = limit_pb2.SetLimitRequest(tenant="default", name="openai", bounds=bounds, actor="ann")
     await stub.SetLimit(request, timeout=DEADLINE_S)
     async with tenure.connect(cluster[0].socket) as client:
@@ -117,7 +120,8 @@ async def test_client_takes_from_limit_and_reports_overload(cluster: Cluster) ->
 
 async def test_repeated_take_from_limit_counts_once_despite_shorter_timeout(cluster: Cluster) -> None:
     await eventually(lambda: cluster[0].runtime.proposer.machine.level == LEVEL)
-    stub, named = cluster.stubs().limit, {"tenant": "default", "name": "once"}
+    stub = cluster.stubs().limit
+    named = {"tenant": "default", "name": "once"}
     bounds = limit_pb2.Bounds(requests_per_minute=600)
     await stub.SetLimit(limit_pb2.SetLimitRequest(**named, bounds=bounds, actor="ann"), timeout=DEADLINE_S)
     request = limit_pb2.TakeFromLimitRequest(**named, requests=1, wait_ms=3_600_000, request_id="same")
@@ -134,7 +138,8 @@ def priorities(cluster):
 
 async def test_requests_wait_in_the_cluster_with_the_priority_of_their_job(cluster):
     await eventually(lambda: machine(cluster).level == LEVEL)
-    stubs, done = cluster.stubs(), []
+    stubs = cluster.stubs()
+    done = []
     await apply(stubs, definition("task", priority=7), definition("thread", priority=8))
     await stubs.limit.SetLimit(
         limit_pb2.SetLimitRequest(name="api", trusted_tenants=["other"], actor="ann"), timeout=DEADLINE_S
@@ -169,7 +174,8 @@ async def test_requests_wait_in_the_cluster_with_the_priority_of_their_job(clust
 
 async def test_queued_take_fails_with_its_reason(cluster):
     await eventually(lambda: machine(cluster).level == LEVEL)
-    stub, bounds = cluster.stubs().limit, {"tokens_per_minute": 1_200}
+    stub = cluster.stubs().limit
+    bounds = {"tokens_per_minute": 1_200}
     await stub.SetLimit(limit_pb2.SetLimitRequest(name="api", bounds=bounds, actor="ann"), timeout=DEADLINE_S)
     async with tenure.connect(cluster[0].socket) as client:
         await client.limit("api").take(tokens=1)

@@ -32,11 +32,9 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 FAILED = Code.FAILED_PRECONDITION
-SUCCEEDED, CANCELLED, UNKNOWN = (
-    job_pb2.OCCURRENCE_STATE_SUCCEEDED,
-    job_pb2.OCCURRENCE_STATE_CANCELLED,
-    job_pb2.OCCURRENCE_STATE_UNKNOWN,
-)
+SUCCEEDED = job_pb2.OCCURRENCE_STATE_SUCCEEDED
+CANCELLED = job_pb2.OCCURRENCE_STATE_CANCELLED
+UNKNOWN = job_pb2.OCCURRENCE_STATE_UNKNOWN
 AT_ONCE: dict[str, Any] = {"retry": {"initial_ms": 0, "jitter_percent": 0}}
 ALLOW: dict[str, Any] = {"overlap_policy": job_pb2.OVERLAP_POLICY_ALLOW, "concurrent_max": 100}
 
@@ -328,7 +326,8 @@ async def test_run_is_claimed_and_completed_by_unary_calls(shared: Cluster) -> N
     request.session_id = other
     stale = await refused(stubs.job.CompleteRun(request, timeout=DEADLINE_S))
     assert (stale.code, stale.reason) == (FAILED, "RUN_STALE")
-    request.session_id, request.request_id = session, "end"
+    request.session_id = session
+    request.request_id = "end"
     done = await stubs.job.CompleteRun(request, timeout=DEADLINE_S)
     assert (await stubs.job.CompleteRun(request, timeout=DEADLINE_S)).revision == done.revision
     over = await refused(claim(stubs, session, "claim*", request_id="mine"))
@@ -384,7 +383,8 @@ async def test_timed_out_claim_returns_no_run(shared: Cluster) -> None:
 
 
 async def test_abandoned_claim_releases_its_run(shared: Cluster) -> None:
-    stubs, other = shared.stubs(), shared.stubs()
+    stubs = shared.stubs()
+    other = shared.stubs()
     await apply(stubs, definition("unheard", **AT_ONCE))
     session = await open_session(stubs, ttl_ms=60_000)
     waiting = claim(other, session, "unheard", wait_ms=60_000, timeout_s=60)

@@ -11,7 +11,8 @@ from tests.services.api import DEADLINE_S, Code, refused
 from tests.services.work import BY, apply, clear_switch, definition, machine, set_switch, trigger
 from tests.support.waiting import eventually
 
-STEP, MODEL = job_pb2.CALL_KIND_STEP, job_pb2.CALL_KIND_MODEL
+STEP = job_pb2.CALL_KIND_STEP
+MODEL = job_pb2.CALL_KIND_MODEL
 RUNNING, DONE, REUSED, FAILED = (
     job_pb2.CallState.Value(f"CALL_STATE_{name}") for name in ("RUNNING", "DONE", "REUSED", "FAILED")
 )
@@ -21,7 +22,8 @@ class Scene:
     """One triggered occurrence of the job ``mail``."""
 
     def __init__(self, stubs):
-        self.stubs, self.stub = stubs, story_pb2_grpc.StoryServiceStub(stubs.channel)
+        self.stubs = stubs
+        self.stub = story_pb2_grpc.StoryServiceStub(stubs.channel)
 
     async def start(self, payload=None, **spec):
         await apply(self.stubs, definition("mail", **{"retry": {"initial_ms": 1}, **spec}))

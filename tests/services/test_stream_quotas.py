@@ -18,7 +18,8 @@ from tests.support.waiting import eventually
 
 async def test_tenant_at_limits_does_not_affect_other_watchers(tmp_path: Path) -> None:
     async with running_cluster(tmp_path, limits=Limits(events_max=10), watchers_max=20) as cluster:
-        stubs, machine = cluster.stubs(), cluster[0].runtime.proposer.machine
+        stubs = cluster.stubs()
+        machine = cluster[0].runtime.proposer.machine
         await eventually(lambda: machine.level == LEVEL and machine.limits.events_max == 10)
 
         async def open_session(tenant: str) -> str:
@@ -46,7 +47,8 @@ async def test_tenant_at_limits_does_not_affect_other_watchers(tmp_path: Path) -
 
 
 async def test_observer_quota_rejects_only_its_tenant(cluster: Cluster) -> None:
-    stubs, runtime = cluster.stubs(), cluster[0].runtime
+    stubs = cluster.stubs()
+    runtime = cluster[0].runtime
     await eventually(lambda: runtime.proposer.machine.level == LEVEL)
     quota = tenant_pb2.SetTenantSharesRequest(shares={"observers": 1}, actor="ann", reason="fair")
     await stubs.tenant.SetTenantShares(quota, timeout=DEADLINE_S)

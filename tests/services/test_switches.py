@@ -30,10 +30,17 @@ from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
-FAILED, MISSING, INVALID = Code.FAILED_PRECONDITION, Code.NOT_FOUND, Code.INVALID_ARGUMENT
-FLEET, TENANT, JOB = switch_pb2.SWITCH_SCOPE_FLEET, switch_pb2.SWITCH_SCOPE_TENANT, switch_pb2.SWITCH_SCOPE_JOB
-PAUSE, DRAIN, KILL = switch_pb2.SWITCH_MODE_PAUSE, switch_pb2.SWITCH_MODE_DRAIN, switch_pb2.SWITCH_MODE_KILL
-SKIPPED, CANCELLED = job_pb2.OCCURRENCE_STATE_SKIPPED, job_pb2.OCCURRENCE_STATE_CANCELLED
+FAILED = Code.FAILED_PRECONDITION
+MISSING = Code.NOT_FOUND
+INVALID = Code.INVALID_ARGUMENT
+FLEET = switch_pb2.SWITCH_SCOPE_FLEET
+TENANT = switch_pb2.SWITCH_SCOPE_TENANT
+JOB = switch_pb2.SWITCH_SCOPE_JOB
+PAUSE = switch_pb2.SWITCH_MODE_PAUSE
+DRAIN = switch_pb2.SWITCH_MODE_DRAIN
+KILL = switch_pb2.SWITCH_MODE_KILL
+SKIPPED = job_pb2.OCCURRENCE_STATE_SKIPPED
+CANCELLED = job_pb2.OCCURRENCE_STATE_CANCELLED
 
 
 async def off(call: Any) -> dict[str, str]:
@@ -176,7 +183,8 @@ async def test_switch_list_is_paginated(shared: Cluster) -> None:
     await apply(stubs, *(definition(name, tenant="other") for name in names))
     for name in names:
         await set_switch(stubs, JOB, PAUSE, tenant="other", job=name)
-    seen, token = [], ""
+    seen = []
+    token = ""
     while True:
         request = switch_pb2.ListSwitchesRequest(tenant="other", page_size=2, page_token=token)
         page = await stubs.switch.ListSwitches(request, timeout=DEADLINE_S)
@@ -247,7 +255,8 @@ async def test_a_kill_is_in_force_on_every_node_at_once(trio: Cluster) -> None:
     every = [trio.stubs(sidecar) for sidecar in trio.sidecars]
     stubs = every[0]
     await apply(stubs, definition("stop"), definition("go", tenant="other"))
-    session, other = await open_session(stubs), await open_session(stubs, "other")
+    session = await open_session(stubs)
+    other = await open_session(stubs, "other")
     held = (await acquire(stubs, session, "held")).token
     await begin(stubs, session, "key")
     events: list[watch_pb2.Event] = []

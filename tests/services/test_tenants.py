@@ -118,7 +118,8 @@ async def test_lists_span_all_tenants(cluster: Cluster) -> None:
     for tenant in ("default", "other"):
         await open_session(cluster, tenant)
     for size in (1, 2, 3, 4, 6, 100):
-        names, token = list[str](), ""
+        names = list[str]()
+        token = ""
         while not names or token:
             request = job_pb2.ListJobsRequest(page_size=size, page_token=token)
             page = await stubs.job.ListJobs(request, timeout=DEADLINE_S)

@@ -119,7 +119,8 @@ async def test_session_list_is_paginated(shared: Cluster) -> None:
 
 async def test_lease_is_reacquired_after_release(shared: Cluster) -> None:
     stubs = shared.stubs()
-    one, two = await open_session(stubs, info={"agent": "a1", "host": "h1"}), await open_session(stubs)
+    one = await open_session(stubs, info={"agent": "a1", "host": "h1"})
+    two = await open_session(stubs)
     first = await acquire(stubs, one, "turns", metadata="m")
     assert (first.already_held, first.ttl_ms) == (False, 15_000)
     again = await acquire(stubs, one, "turns")
@@ -189,7 +190,8 @@ async def test_waiters_are_granted_in_queue_order(shared: Cluster) -> None:
 
 async def test_timed_out_wait_leaves_queue(shared: Cluster) -> None:
     stubs = shared.stubs()
-    holder, waiter = await open_session(stubs), await open_session(stubs)
+    holder = await open_session(stubs)
+    waiter = await open_session(stubs)
     token = (await acquire(stubs, holder, "patience")).token
     held = await refused(acquire(stubs, waiter, "patience", wait_ms=50))
     assert (held.code, held.reason, held.definite) == (Code.ALREADY_EXISTS, "LEASE_HELD", True)
@@ -200,7 +202,8 @@ async def test_timed_out_wait_leaves_queue(shared: Cluster) -> None:
 async def test_disconnected_caller_leaves_queue(shared: Cluster) -> None:
     """Neither a place in line nor a lease stays behind, whether the caller cancelled or ran out of time."""
     stubs = shared.stubs()
-    holder, waiter = await open_session(stubs), await open_session(stubs)
+    holder = await open_session(stubs)
+    waiter = await open_session(stubs)
     token = (await acquire(stubs, holder, "ghosts")).token
     call = asyncio.ensure_future(acquire(stubs, waiter, "ghosts", 30, wait_ms=20_000))
     await in_line(shared, "ghosts")
@@ -219,7 +222,8 @@ async def test_random_cancellations_leave_no_holder_or_waiter(shared: Cluster) -
     sessions = [await open_session(stubs) for _ in range(4)]
 
     async def one(number: int) -> None:
-        session, request = sessions[number % 4], f"storm/{number}"
+        session = sessions[number % 4]
+        request = f"storm/{number}"
         timeout_s = 0.02 + number % 7 / 100
         try:
             grant = await acquire(stubs, session, "storm", timeout_s, wait_ms=5_000, request_id=request)
@@ -248,10 +252,13 @@ async def test_grant_to_cancelled_call_is_released(shared: Cluster) -> None:
     seed = random.randrange(2**32)
     print(f"seed {seed}")
     rng = random.Random(seed)
-    stubs, codes = shared.stubs(), Counter[str]()
-    holder, session = await open_session(stubs, ttl_ms=600_000), await open_session(stubs, ttl_ms=600_000)
+    stubs = shared.stubs()
+    codes = Counter[str]()
+    holder = await open_session(stubs, ttl_ms=600_000)
+    session = await open_session(stubs, ttl_ms=600_000)
     runtime = shared[0].runtime
-    before, runtime.observe_request = runtime.observe_request, lambda _, method, code, __: codes.update([method + code])
+    before = runtime.observe_request
+    runtime.observe_request = lambda _, method, code, __: codes.update([method + code])
     answered = {}
     try:
         for number in range(200):
@@ -307,8 +314,10 @@ async def test_grant_is_released_if_response_cannot_be_sent(shared: Cluster, err
 
 
 async def test_repeated_acquire_keeps_queue_position(shared: Cluster) -> None:
-    stubs, others = shared.stubs(), shared.stubs()
-    holder, waiter = await open_session(stubs), await open_session(stubs)
+    stubs = shared.stubs()
+    others = shared.stubs()
+    holder = await open_session(stubs)
+    waiter = await open_session(stubs)
     token = (await acquire(stubs, holder, "repeat")).token
     first = asyncio.ensure_future(acquire(stubs, waiter, "repeat", 30, wait_ms=20_000, request_id="again"))
     await in_line(shared, "repeat")
@@ -325,7 +334,8 @@ async def test_repeated_acquire_keeps_queue_position(shared: Cluster) -> None:
 
 async def test_operator_can_release_and_transfer_lease(shared: Cluster) -> None:
     stubs = shared.stubs()
-    one, two = await open_session(stubs), await open_session(stubs)
+    one = await open_session(stubs)
+    two = await open_session(stubs)
     token = (await acquire(stubs, one, "operated")).token
     moved = await stubs.lease.TransferLease(
         lease_pb2.TransferLeaseRequest(
@@ -387,7 +397,9 @@ async def test_list_page_stays_under_one_mebibyte(shared: Cluster) -> None:
         await asyncio.gather(
             *(acquire(stubs, session, name, metadata="m" * 1_024) for name in names[start : start + 100])
         )
-    seen, sizes, token = [], [], ""
+    seen = []
+    sizes = []
+    token = ""
     while True:
         request = lease_pb2.ListLeasesRequest(tenant="default", prefix="bulk/", page_size=1_000, page_token=token)
         page = await stubs.lease.ListLeases(request, timeout=DEADLINE_S)
@@ -454,7 +466,8 @@ def fail(stubs: Stubs, session: str, key: str, attempt: int, *, retryable: bool)
 
 async def test_idempotency_key_completes_once(shared: Cluster) -> None:
     stubs = shared.stubs()
-    one, two = await open_session(stubs), await open_session(stubs)
+    one = await open_session(stubs)
+    two = await open_session(stubs)
     new = await begin(stubs, one, "once", fingerprint=b"f", request_id="b1")
     assert (new.outcome, new.record.attempt, new.record.owner_session_id) == (dedup_pb2.BEGIN_OUTCOME_NEW, 1, one)
     repeat = await begin(stubs, one, "once", fingerprint=b"f", request_id="b1")
@@ -474,7 +487,8 @@ async def test_idempotency_key_completes_once(shared: Cluster) -> None:
 
 async def test_waiting_begin_returns_completed_result(shared: Cluster) -> None:
     stubs = shared.stubs()
-    one, two = await open_session(stubs), await open_session(stubs)
+    one = await open_session(stubs)
+    two = await open_session(stubs)
     await begin(stubs, one, "await")
     waiting = asyncio.ensure_future(begin(stubs, two, "await", 10, wait_ms=9_000))
     await eventually(lambda: len(_notices(shared).records))
@@ -485,7 +499,8 @@ async def test_waiting_begin_returns_completed_result(shared: Cluster) -> None:
 
 async def test_waiting_begin_reports_a_lost_result(shared: Cluster) -> None:
     stubs = shared.stubs()
-    one, two = await open_session(stubs), await open_session(stubs)
+    one = await open_session(stubs)
+    two = await open_session(stubs)
     await begin(stubs, one, "lost")
     waiting = asyncio.ensure_future(begin(stubs, two, "lost", 10, wait_ms=9_000))
     await eventually(lambda: len(_notices(shared).records))
@@ -498,7 +513,8 @@ async def test_waiting_begin_reports_a_lost_result(shared: Cluster) -> None:
 
 async def test_waiting_begin_takes_over_after_failure(shared: Cluster) -> None:
     stubs = shared.stubs()
-    one, two = await open_session(stubs), await open_session(stubs)
+    one = await open_session(stubs)
+    two = await open_session(stubs)
     await begin(stubs, one, "turn")
     waiting = asyncio.ensure_future(begin(stubs, two, "turn", 10, wait_ms=9_000, request_id="mine"))
     await eventually(lambda: len(_notices(shared).records))
@@ -513,7 +529,8 @@ async def test_waiting_begin_takes_over_after_failure(shared: Cluster) -> None:
 
 async def test_waiting_begin_times_out_as_in_progress(shared: Cluster) -> None:
     stubs = shared.stubs()
-    one, two = await open_session(stubs), await open_session(stubs)
+    one = await open_session(stubs)
+    two = await open_session(stubs)
     await begin(stubs, one, "endless")
     assert (await begin(stubs, two, "endless", wait_ms=30)).outcome == dedup_pb2.BEGIN_OUTCOME_IN_PROGRESS
     call = asyncio.ensure_future(begin(stubs, two, "endless", 10, wait_ms=9_000))
@@ -552,7 +569,8 @@ async def test_record_is_fenced_failed_and_resolved(shared: Cluster) -> None:
 
 async def test_closing_owner_session_applies_owner_loss_policy_to_records(shared: Cluster) -> None:
     stubs = shared.stubs()
-    one, two = await open_session(stubs), await open_session(stubs)
+    one = await open_session(stubs)
+    two = await open_session(stubs)
     await begin(stubs, one, "lost/retry")
     await begin(stubs, one, "lost/unknown", owner_loss=dedup_pb2.OWNER_LOSS_POLICY_UNKNOWN)
     close = session_pb2.CloseSessionRequest(tenant="default", session_id=one)
@@ -577,7 +595,8 @@ async def test_record_list_is_paginated(shared: Cluster) -> None:
         (dedup_pb2.RECORD_STATE_UNSPECIFIED, keys),
         (dedup_pb2.RECORD_STATE_COMPLETED, keys[::3]),
     ):
-        seen, token = [], ""
+        seen = []
+        token = ""
         while True:
             request = dedup_pb2.ListRecordsRequest(
                 tenant="default", prefix="many/", state=state, page_size=4, page_token=token

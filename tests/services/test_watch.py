@@ -99,7 +99,8 @@ async def test_watch_reports_occurrence_lifecycle(shared: Cluster) -> None:
 
 async def test_watch_filters_by_prefix_and_tenant(shared: Cluster) -> None:
     stubs = shared.stubs()
-    mine, theirs = await open_session(stubs), await open_session(stubs, "other")
+    mine = await open_session(stubs)
+    theirs = await open_session(stubs, "other")
     start = last_revision(shared) + 1
     await acquire(stubs, mine, "filter/a")
     await acquire(stubs, theirs, "filter/b", tenant="other")
@@ -118,7 +119,8 @@ async def test_watch_filters_by_prefix_and_tenant(shared: Cluster) -> None:
 async def test_compacted_revision_is_rejected(tmp_path: Path) -> None:
     """Every event is delivered, or reported as compacted."""
     async with running_cluster(tmp_path, limits=Limits(events_max=20)) as cluster:
-        stubs, machine = cluster.stubs(), cluster[0].runtime.proposer.machine
+        stubs = cluster.stubs()
+        machine = cluster[0].runtime.proposer.machine
         await eventually(lambda: machine.limits.events_max == 20)
         session = await open_session(stubs)
         for number in range(40):
@@ -145,8 +147,10 @@ async def test_slow_reader_is_disconnected_and_resumes(
     """Cut off for being far behind, or for not reading at all."""
     monkeypatch.setattr(*(handlers, "WRITE_MAX_S", 0.5) if by == "silence" else (WatchHub, "SLOW_AFTER_S", 0.2))
     async with running_cluster(tmp_path) as cluster:
-        stubs, hub = cluster.stubs(), cluster[0].runtime.hub
-        slow, quick = watch(stubs, 1), watch(stubs, 1)
+        stubs = cluster.stubs()
+        hub = cluster[0].runtime.hub
+        slow = watch(stubs, 1)
+        quick = watch(stubs, 1)
         assert not (await slow.read()).events
         session = await open_session(stubs, ttl_ms=600_000)
         names = [f"slow/{number:05}/" + "x" * 200 for number in range(3_000)]
@@ -181,7 +185,8 @@ async def test_slow_reader_is_disconnected_and_resumes(
 
 async def test_watch_resumes_on_another_node(tmp_path: Path) -> None:
     async with running_cluster(tmp_path, 3) as cluster:
-        leader, follower = cluster.stubs(cluster.leader), cluster.stubs(cluster.follower)
+        leader = cluster.stubs(cluster.leader)
+        follower = cluster.stubs(cluster.follower)
         session = await open_session(leader)
         first = watch(leader, 1)
         seen = await take(first, 1)

@@ -125,6 +125,7 @@ async def together(*calls: Any) -> list[Any]:
 
 async def propose_all(cluster: Cluster, commands: Iterable[Command]) -> None:
     """Commit many commands without the cost of one call for each."""
-    proposer, left = cluster[0].runtime.proposer, iter(commands)
+    proposer = cluster[0].runtime.proposer
+    left = iter(commands)
     while batch := [proposer.propose(each, timeout_ms=int(DEADLINE_S * 1_000)) for each in islice(left, 250)]:
         assert not [each for each in await asyncio.gather(*batch) if isinstance(each, Failed | Rejected)]

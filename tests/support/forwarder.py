@@ -14,7 +14,8 @@ class Forwarder:
     """Copies bytes in both directions. It never passes on the end of a connection, unless a test injects that fault."""
 
     def __init__(self, target: str) -> None:
-        self.address, self._target = "", target
+        self.address = ""
+        self._target = target
         self._server: asyncio.Server | None = None
         self._agents: list[asyncio.StreamWriter] = []
         self._sidecars: list[asyncio.StreamWriter] = []
@@ -27,7 +28,8 @@ class Forwarder:
             self._server = await asyncio.start_server(self._accept, "127.0.0.1", port)
             self.address = f"127.0.0.1:{port}"
         else:
-            self._server, self.address = await asyncio.start_unix_server(self._accept, path), f"unix:{path}"
+            self._server = await asyncio.start_unix_server(self._accept, path)
+            self.address = f"unix:{path}"
 
     async def _accept(self, from_agent: asyncio.StreamReader, to_agent: asyncio.StreamWriter) -> None:
         self._agents.append(to_agent)

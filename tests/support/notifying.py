@@ -15,7 +15,9 @@ class Notifying(World):
 
     def __init__(self, level=3, epoch_ms=EPOCH_MS, **spec):
         self.epoch_ms = epoch_ms
-        self.tried, self.delivered, self.unanswered = [], [], []
+        self.tried = []
+        self.delivered = []
+        self.unanswered = []
         self.answer = lambda message: Attempt()
         super().__init__(level=level, **spec)
         self.leave()

@@ -64,14 +64,17 @@ class DroppingProxy:
 
 class _Connection:
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._reader, self._writer = reader, writer
+        self._reader = reader
+        self._writer = writer
         self._far: asyncio.StreamWriter | None = None
-        self._forgotten = self._silent = False
+        self._forgotten = False
+        self._silent = False
 
     def forget(self, silently: bool) -> bool:
         if self._far is None or self._forgotten:
             return False
-        self._forgotten, self._silent = True, silently
+        self._forgotten = True
+        self._silent = silently
         self._far.close()
         return True
 

@@ -119,9 +119,11 @@ class Process:
         """Return the HTTP status and body of ``path``. The status is 0 if the node does not respond."""
         try:
             with urllib.request.urlopen(f"http://127.0.0.1:{self.http_port}/{path}", timeout=2) as response:
-                status, body = response.status, response.read()
+                status = response.status
+                body = response.read()
         except urllib.error.HTTPError as error:
-            status, body = error.code, error.read()
+            status = error.code
+            body = error.read()
         except OSError:
             return 0, None
         return status, json.loads(body) if path.endswith("z") else body.decode()

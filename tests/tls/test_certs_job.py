@@ -19,13 +19,15 @@ from sidecar.tls import contexts, ownership
 from sidecar.tls.issue import write_certificates
 from tests.deploy.test_manifests import VOTERS, of_kind, plan
 
-NOW, PLAN = datetime.now(UTC), plan()
+NOW = datetime.now(UTC)
+PLAN = plan()
 AGENTS = PLAN.holders[-1]
 
 
 class Handler(BaseHTTPRequestHandler):
     def do_GET(self):
-        name, server = self.path.removeprefix("/api/v1/namespaces/tenure/secrets/"), self.server
+        name = self.path.removeprefix("/api/v1/namespaces/tenure/secrets/")
+        server = self.server
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         allowed = of_kind(VOTERS, "Role")[0]["rules"][0]["resourceNames"]
         known = self.headers["Authorization"] == "Bearer ours" and name in allowed
@@ -45,7 +47,9 @@ class Handler(BaseHTTPRequestHandler):
 class Kubernetes(HTTPServer):
     def __init__(self, folder):
         super().__init__(("127.0.0.1", 0), Handler)
-        self.folder, self.refusals, self.written = folder, {}, []
+        self.folder = folder
+        self.refusals = {}
+        self.written = []
         self.secrets = {each["metadata"]["name"]: each for each in of_kind(VOTERS, "Secret")}
         authority, own = write_certificates(folder, "kubernetes", {"api": ["127.0.0.1"]})
         authority.certificate.rename(folder / "ca.crt")
@@ -62,7 +66,8 @@ class Kubernetes(HTTPServer):
 
     def mount(self, name):
         """Certificate, key and authority."""
-        folder, data = Path(tempfile.mkdtemp(dir=self.folder)), self.secrets[name]["data"]
+        folder = Path(tempfile.mkdtemp(dir=self.folder))
+        data = self.secrets[name]["data"]
         assert len(data) == 3
         for key, content in data.items():
             (folder / key).write_bytes(b64decode(content))
@@ -90,7 +95,8 @@ def test_year_of_renewals_has_no_warning_or_mismatch(kubernetes):
     kubernetes.run_job()
     authorities = 0
     for day in (59, 118, 177, 236, 295, 334, 393):  # each is the last day before a warning
-        now, old = NOW + timedelta(days=day), kubernetes.mount("tenure-0-tls")
+        now = NOW + timedelta(days=day)
+        old = kubernetes.mount("tenure-0-tls")
         validities = contexts.read_validities({"peer_tls_cert": old[0], "peer_tls_ca": old[2]})
         assert not any(validity.warning(now) for validity in validities.values())
         authorities += PLAN.authority in kubernetes.run_job(now)

@@ -54,7 +54,9 @@ def write(path: Path, *made: Made) -> Path:
 
 
 def write_key(path: Path, made: Made) -> Path:
-    pem, form, none = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    pem = serialization.Encoding.PEM
+    form = serialization.PrivateFormat.PKCS8
+    none = serialization.NoEncryption()
     path.write_bytes(made[1].private_bytes(pem, form, none))
     return path
 
@@ -67,7 +69,8 @@ def accepted(folder: Path, chain: tuple[Made, ...], trusted: tuple[Made, ...]) -
 
 def shake_hands(one: PeerContexts, other: PeerContexts) -> None:
     """``other`` dials ``one``. Raises ssl.SSLError when a side refuses."""
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
     server = one.server.wrap_bio(to_server, to_client, server_side=True)
     sides = (other.client.wrap_bio(to_client, to_server), server)
     done: set[ssl.SSLObject] = set()
@@ -91,7 +94,8 @@ def test_intermediate_ca_alone_is_accepted(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("names", [("old", "new"), ("same", "same")])
 def test_expired_ca_beside_new_one_is_harmless(names: tuple[str, str], tmp_path: Path) -> None:
-    old, new = sign(names[0], authority=True, days=(-20, -1)), sign(names[1], authority=True)
+    old = sign(names[0], authority=True, days=(-20, -1))
+    new = sign(names[1], authority=True)
     node = sign("n1", new, usages=BOTH)
     accepted(tmp_path, (node,), (old, new))
     accepted(tmp_path, (node,), (new, old))

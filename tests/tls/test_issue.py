@@ -58,7 +58,8 @@ def use(
 
 
 def test_certificate_contains_identity_and_hosts(folder: Path) -> None:
-    certificate, authority = load(folder / "n1.pem"), load(folder / "ca.pem")
+    certificate = load(folder / "n1.pem")
+    authority = load(folder / "ca.pem")
     certificate.verify_directly_issued_by(authority)
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     assert names.get_values_for_type(x509.UniformResourceIdentifier) == ["tenure://prod/n1"]

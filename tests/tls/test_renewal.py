@@ -45,7 +45,8 @@ async def connects(sidecar: Path, agent: Path) -> None:
 
 async def test_old_and_renewed_certificates_interoperate(tmp_path: Path) -> None:
     """In whatever order they come to the machines."""
-    old, new = tmp_path / "old", tmp_path / "new"
+    old = tmp_path / "old"
+    new = tmp_path / "new"
     write_certificates(old, "prod", NODES, clients=CLIENTS)
     shutil.copytree(old, new)
     assert not any(each.renewed for each in renew_certificates(new))
@@ -78,7 +79,8 @@ def test_foreign_certificates_are_not_renewed(tmp_path: Path) -> None:
 
 def test_expiring_certificate_causes_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     made = datetime.datetime(2026, 1, 1, tzinfo=datetime.UTC)
-    clock, own = [made], tmp_path / "n1.pem"
+    clock = [made]
+    own = tmp_path / "n1.pem"
     write_certificates(tmp_path, "prod", NODES, now=made)
     files = {"peer_tls_cert": own, "peer_tls_key": tmp_path / "n1.key", "peer_tls_ca": tmp_path / "ca.pem"}
     reload = CertReload("peers", files, lambda: None, lambda: clock[0])

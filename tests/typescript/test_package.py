@@ -115,7 +115,8 @@ def test_adapter_works_in_both_module_systems(project: Path, tmp_path: Path) -> 
         const ended = runHandler(handler, { crashAfter: 2, attempts: 2 });
         ended.then(({ result }) => console.log(result, model.doGenerateCalls.length));
     """
-    folder, names = with_libraries(project, tmp_path), ("loop.mts", "loop.cts")
+    folder = with_libraries(project, tmp_path)
+    names = ("loop.mts", "loop.cts")
     for name in names:
         (folder / name).write_text(program)
     run(TSC, "--strict", "--skipLibCheck", "--module", "node16", "--types", "node", *names, folder=folder)
@@ -175,7 +176,8 @@ async def test_election_guides_standby_replaces_killed_leader(project: Path, sid
 
 
 def test_the_snippets_of_the_manual_have_strict_types(project: Path, tmp_path: Path) -> None:
-    folder, before = with_libraries(project, tmp_path), ""
+    folder = with_libraries(project, tmp_path)
+    before = ""
     for page, part in ((each, one) for each in PAGES for one in parts(each)):
         if part.kind == "before":
             before = part.text

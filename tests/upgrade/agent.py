@@ -30,7 +30,9 @@ PARTS = 2
 class Agent:
     def __init__(self, name: str, folder: Path, started_us: int, prefix: str) -> None:
         """``started_us``: on the monotonic clock; all times count from it. ``prefix``: of the names of the jobs."""
-        self._name, self._started_us, self._prefix = name, started_us, prefix
+        self._name = name
+        self._started_us = started_us
+        self._prefix = prefix
         self._notes = os.open(folder / f"{name}.jsonl", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
         self._number = 0
         self._over = asyncio.Event()
@@ -86,7 +88,8 @@ class Agent:
         while not self._over.is_set():
             number += 1
             key = f"{self._name}/{number}"
-            subject, value = f"record/{key}", f"result of {key}"
+            subject = f"record/{key}"
+            value = f"result of {key}"
             begun = await self._ask(
                 "begin", subject, client.begin(key), _begun,
                 session=client.session_id,

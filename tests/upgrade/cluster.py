@@ -49,7 +49,8 @@ def program_environment(release: Release) -> dict[str, str]:
 
 class Cluster:
     def __init__(self, folder: StateDir, nodes: Sequence[str]) -> None:
-        self.folder, self.nodes = folder, tuple(nodes)
+        self.folder = folder
+        self.nodes = tuple(nodes)
         self._peers = {node: f"127.0.0.1:{port}" for node, port in zip(nodes, free_ports(len(nodes)), strict=True)}
         self.with_relays = False
         self.for_relays = {node: f"127.0.0.1:{free_ports(1)[0]}" for node in nodes}
@@ -149,7 +150,8 @@ class Load:
     """Agents of several releases, and jobs that are due every second."""
 
     def __init__(self, cluster: Cluster, releases: Sequence[Release]) -> None:
-        self._cluster, self._folder = cluster, cluster.folder.root / "histories"
+        self._cluster = cluster
+        self._folder = cluster.folder.root / "histories"
         self._started_us = time.monotonic_ns() // 1_000
         self._wall_ms_at_zero = time.time() * 1_000
         self._schedule = Schedule(cluster.addresses(), Access(), PREFIX, Workload(jobs=2, job_every_ms=1_000))

@@ -223,7 +223,9 @@ def command(*arguments: str) -> Any:
     from sidecar.cli import main
 
     sys.argv = ["tenure", *arguments]
-    out, err, status = io.StringIO(), io.StringIO(), 0
+    out = io.StringIO()
+    err = io.StringIO()
+    status = 0
     with contextlib.redirect_stdout(out), contextlib.redirect_stderr(err):
         try:
             main()

@@ -59,7 +59,8 @@ async def agent(
 @pytest.mark.parametrize("release", ["0.2.0", "now"])
 async def test_a_deleted_job_stays_deleted(tmp_path: Path, release: str) -> None:
     async with fleet_of(NOW, tmp_path) as fleet:
-        client, address = fleet.client, fleet.address
+        client = fleet.client
+        address = fleet.address
 
         async def operate(*words: str) -> None:
             assert await asyncio.to_thread(run, [*words, "--reason", "moved", "--address", address]) == 0

@@ -28,7 +28,8 @@ FINISH = ("cluster", "upgrade", "--finish", "--reason", "all is well")
 
 @pytest.mark.parametrize("name", [name for name in releases.RELEASES if level_of(name) < LEVEL])
 async def test_an_upgrade_is_finished_when_no_node_is_behind(name: str, tmp_path: Path) -> None:
-    old, first = releases.get(name), level_of(name) == 1
+    old = releases.get(name)
+    first = level_of(name) == 1
     async with cluster(tmp_path / "c") as nodes:
         await nodes.start_all(old)
         status, said = await command(nodes, "cluster", "upgrade")

@@ -27,7 +27,8 @@ from tests.upgrade.cluster import NOW, STOP_S, Cluster, cluster, program_environ
 pytestmark = pytest.mark.process
 
 WORKER = str(Path(__file__).with_name("worker.py"))
-JOB, BLOCKER = "mixed-mail", "mixed-blocker"
+JOB = "mixed-mail"
+BLOCKER = "mixed-blocker"
 RESULTS = {"plain": "{'to': 'ann'}", "typed": "Receipt(to='ann', day=datetime.date(2030, 1, 2))"}
 
 
@@ -47,7 +48,8 @@ class Worker:
 
     def __init__(self, process: asyncio.subprocess.Process, close_at: str = "") -> None:
         """If ``close_at`` is given, ``kill`` also closes the process's sessions at that sidecar."""
-        self._process, self._close_at = process, close_at
+        self._process = process
+        self._close_at = close_at
 
     async def report(self) -> Any:
         assert self._process.stdout is not None
@@ -75,7 +77,10 @@ class Fleet:
     """One sidecar, an operator's client and the workers that a test starts."""
 
     def __init__(self, nodes: Cluster, address: str, client: tenure.Client, stack: AsyncExitStack) -> None:
-        self.nodes, self.address, self.client, self._stack = nodes, address, client, stack
+        self.nodes = nodes
+        self.address = address
+        self.client = client
+        self._stack = stack
 
     async def worker(self, release: Release) -> Worker:
         process = await asyncio.create_subprocess_exec(

@@ -131,7 +131,8 @@ def differences(old: Any, new: Any, path: str = "", *, objects: bool = False) ->
     if APPLIED_PAYLOAD.search(path) and old and new == base64.b64encode(HIDDEN.encode()).decode():
         return []
     if isinstance(old, str) and isinstance(new, str) and not objects:
-        old, new = NAMED.sub("ID", old), NAMED.sub("ID", new)
+        old = NAMED.sub("ID", old)
+        new = NAMED.sub("ID", new)
     return [] if old == new else [f"{path}: {old!r}, now {new!r}"]
 
 

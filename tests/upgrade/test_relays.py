@@ -21,7 +21,8 @@ pytestmark = pytest.mark.process
 
 @pytest.mark.parametrize("name", [*OLDER, pytest.param(LATEST, marks=pytest.mark.gate)])
 async def test_agents_behind_relays_do_not_notice_an_upgrade(name, tmp_path):
-    old, first = releases.get(name), level_of(name) == 1
+    old = releases.get(name)
+    first = level_of(name) == 1
     async with cluster(tmp_path / "c") as nodes:
         nodes.with_relays = True
         await nodes.start_all(old)

@@ -32,7 +32,9 @@ class Bench:
     """A sidecar and one process of spender.py."""
 
     def __init__(self, fleet: Fleet, worker: asyncio.subprocess.Process, channel: grpc.aio.Channel) -> None:
-        self.fleet, self.worker, self._budgets = fleet, worker, budget_pb2_grpc.BudgetServiceStub(channel)
+        self.fleet = fleet
+        self.worker = worker
+        self._budgets = budget_pb2_grpc.BudgetServiceStub(channel)
 
     async def share_a_dollar(self) -> None:
         """Set a budget for all jobs, in a zone where it is noon now, so that its window outlasts the test."""

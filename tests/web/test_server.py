@@ -29,7 +29,8 @@ JSON = {"Content-Type": "application/json"}
 
 class Page:
     def __init__(self, session: aiohttp.ClientSession, port: int) -> None:
-        self.session, self.address = session, f"http://127.0.0.1:{port}"
+        self.session = session
+        self.address = f"http://127.0.0.1:{port}"
 
     async def call(self, method: str, request: Any = None, **headers: str) -> tuple[int, Any]:
         body = json.dumps(request or {})
@@ -95,7 +96,8 @@ async def test_cross_site_requests_are_rejected(page: Page) -> None:
 
 
 async def test_malformed_requests_get_status_400(page: Page, caplog: pytest.LogCaptureFixture) -> None:
-    call, local = "/call/JobService.GetJob", "Host: localhost"
+    call = "/call/JobService.GetJob"
+    local = "Host: localhost"
     bodies = (b"5", b"null", b"\xff", b'{"name": "\\ud800"}', b'{"\\ud800": 1}', b'{"consistency": 1e999}')
     for target, headers, body in (
         ("/", "Host: [bad", b""),

@@ -14,7 +14,8 @@ TIMEOUT_S = 600.0
 
 def main() -> None:
     options = parse_options()
-    mailer, agent = Mailer(options, TIMEOUT_S), tenure.Agent(options.name)
+    mailer = Mailer(options, TIMEOUT_S)
+    agent = tenure.Agent(options.name)
 
     def send_receipt(run: tenure.SyncRun) -> None:
         customer = run.json()["to"]

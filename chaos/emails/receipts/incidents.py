@@ -48,8 +48,11 @@ JOB_SPEC = {
 
 class Incidents:
     def __init__(self, fleet: Fleet, servers: ReceiptServers, shell: Shell, directory: Path, batch_size: int) -> None:
-        self._fleet, self._servers, self._shell = fleet, servers, shell
-        self._directory, self._batch_size = directory, batch_size
+        self._fleet = fleet
+        self._servers = servers
+        self._shell = shell
+        self._directory = directory
+        self._batch_size = batch_size
         self._receipts = Receipts()
         self._queue = Queue(fleet.addresses, self._receipts.accepted, batch_size)
         # The operator never resolves this customer's receipt, so `tenure job held` must still list it at the end.
@@ -124,12 +127,14 @@ class Incidents:
 
         Return the customer whose blocked draft keeps the US job waiting.
         """
-        failed, queued = await self._submit_during_outage(), await self._submit_blocked()
+        failed = await self._submit_during_outage()
+        queued = await self._submit_blocked()
         await self._shell.tenure(f"backup save {shlex.quote(str(backup))}")
         self._queue.period = Period.BEFORE_RESTORE
         self._servers.release(queued[EU][0])
         await self._queue.submit(self._queue.new_batch())
-        retried, self._left_for_review = self._queue.ids[failed[EU][0]], failed[EU][-1]
+        retried = self._queue.ids[failed[EU][0]]
+        self._left_for_review = failed[EU][-1]
         due = due_time(retried.due_wall_ms).isoformat(timespec="milliseconds")
         await self._shell.tenure(f"job retry {EU} {due} --sequence {retried.sequence} --reason urgent")
         await self._wait_until_none(*UNFINISHED, jobs=[EU])
@@ -168,7 +173,8 @@ class Incidents:
 
     async def _submit_during_outage(self) -> dict[str, list[str]]:
         """Submit a batch while the mail server rejects all emails. Return the batch when its attempts are used up."""
-        batch, self._servers.outage = self._queue.new_batch(), True
+        batch = self._queue.new_batch()
+        self._servers.outage = True
         await self._queue.submit(batch)
         await self._finish_queue()
         self._servers.outage = False

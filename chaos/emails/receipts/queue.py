@@ -36,7 +36,9 @@ class Queue:
         """Create the queue. It records each accepted trigger in ``accepted``."""
         self.period = Period.BEFORE_BACKUP
         self.ids: dict[str, OccurrenceId] = {}
-        self._addresses, self._accepted, self._batch_size = addresses, accepted, batch_size
+        self._addresses = addresses
+        self._accepted = accepted
+        self._batch_size = batch_size
         self._next_customer = FIRST_CUSTOMER
         self._client: tenure.Client
 

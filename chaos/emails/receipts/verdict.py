@@ -72,7 +72,8 @@ def find_gaps(receipts: Receipts) -> list[str]:
 
 
 def summarize(receipts: Receipts) -> list[str]:
-    guaranteed, late = receipts.guaranteed, receipts.accepted_in(Period.BEFORE_RESTORE)
+    guaranteed = receipts.guaranteed
+    late = receipts.accepted_in(Period.BEFORE_RESTORE)
     held = sum(customer in receipts.held for customer in guaranteed)
     done = sum(receipts.sent[customer] == 1 and customer not in receipts.held for customer in guaranteed)
     lost = sum(not receipts.sent[customer] for customer in late)

@@ -157,7 +157,8 @@ class Agent:
         self._to_resend.clear()
         self._last_acquire = None
         self._checker.session_safe.pop(self._session, None)
-        self._session = self._connection = ""
+        self._session = ""
+        self._connection = ""
         self._safe_until_us = 0
 
     def _live(self) -> Step:
@@ -221,7 +222,8 @@ class Agent:
         )
 
     def _begin_session(self, session: str, connection: str, sent_us: int) -> None:
-        self._session, self._connection = session, connection
+        self._session = session
+        self._connection = connection
         self._generation = 1 if connection else 0
         self._operations = 0
         self._trust_from(sent_us)
@@ -308,10 +310,13 @@ class Agent:
 
     def _send_acquire(self, command: AcquireLease, key: RequestKey, gives_up_us: int, *, given_up: bool) -> Wait:
         """Return a ``Wait`` that sends the acquire once. The wait also ends if the stream is replaced."""
-        world, sidecar_host, connection = self._world, self._sidecar_host, self._connection
+        world = self._world
+        sidecar_host = self._sidecar_host
+        connection = self._connection
         timeout_ms = command.wait_ms + _CALL_TIMEOUT_MS
         undo: list[Callable[[], None]] = []
-        unwanted = over = False
+        unwanted = False
+        over = False
 
         def sidecar_call(process: CoreProcess, done: Callable[[Any], None]) -> None:
             give_up = process.services.acquire(command, key, timeout_ms, connection, done, given_up=given_up)
@@ -396,7 +401,8 @@ class Agent:
         name = RequestKey(tenant=self._tenant, origin="", name=self._new_name("late"))
         command = CompleteRecord(tenant=TENANT, key=key, session=self._session, attempt=attempt, result=b"late")
         self._record_request(command)
-        sidecar_host, stopped_us = self._any_host(), self._world.between(self._ttl_ms, 2 * self._ttl_ms) * MILLISECOND
+        sidecar_host = self._any_host()
+        stopped_us = self._world.between(self._ttl_ms, 2 * self._ttl_ms) * MILLISECOND
         self._after(stopped_us, lambda: self._send_command(sidecar_host, command, name)(lambda _: None))
 
     def _next_document(self, lease: str, key: str) -> None:
@@ -461,7 +467,9 @@ class Agent:
         if life != self._life or not self._session:
             return
         sent_us = self._clock.monotonic_us()
-        session, connection, sidecar_host = self._session, self._connection, self._sidecar_host
+        session = self._session
+        connection = self._connection
+        sidecar_host = self._sidecar_host
 
         def on_response(outcome: Any) -> None:
             if life != self._life or session != self._session:
@@ -502,7 +510,8 @@ class Agent:
         When a stream closes, the cluster may end the session after the disconnect grace period. So the agent also moves
         ``safe_until`` to just before the end of that period.
         """
-        old, connection = self._sidecar_host, self._connection
+        old = self._sidecar_host
+        connection = self._connection
         others = [host for host in self._world.hosts.values() if host is not old]
         if others:
             self._sidecar_host = others[self._world.between(0, len(others) - 1)]
@@ -534,7 +543,9 @@ class Agent:
         """Attach the session to a new connection, concurrently with the main script."""
         command = self._attach_command()
         self._listen()
-        life, connection, sidecar_host = self._life, self._connection, self._sidecar_host
+        life = self._life
+        connection = self._connection
+        sidecar_host = self._sidecar_host
         sent_us = self._clock.monotonic_us()
 
         def on_response(outcome: Any) -> None:
@@ -559,7 +570,8 @@ class Agent:
         """
         self._connection = self._new_name("stream")
         self._generation += 1
-        to_resend, self._to_resend = self._to_resend, []
+        to_resend = self._to_resend
+        self._to_resend = []
         for done in to_resend:
             self._after(0, partial(done, None))
         return AttachSession(
@@ -580,7 +592,9 @@ class Agent:
 
     def _listen(self) -> None:
         """Subscribe to this session's events at the agent's current sidecar."""
-        session, sidecar_host, life = self._session, self._sidecar_host, self._life
+        session = self._session
+        sidecar_host = self._sidecar_host
+        life = self._life
 
         def forward_event(event: Event | None) -> None:
             self._after(self._world.between(*_LOCAL_US), lambda: self._on_event(life, session, event))
@@ -619,7 +633,9 @@ class Agent:
     def _crash(self) -> None:
         """Simulate a crash of the agent's process. Its sidecar sees the stream break."""
         self._world.reach("agent crashed")
-        session, connection, sidecar_host = self._session, self._connection, self._sidecar_host
+        session = self._session
+        connection = self._connection
+        sidecar_host = self._sidecar_host
         if connection:
             self._end_stream(sidecar_host, session, connection)
 
@@ -700,7 +716,8 @@ class Agent:
         done: Callable[[Any], None],
     ) -> None:
         """Run ``sidecar_call`` on the host's sidecar and pass the response to ``done``. Pass None after a timeout."""
-        world, connection = self._world, self._connection
+        world = self._world
+        connection = self._connection
         answered = False
 
         def answer(outcome: Any) -> None:

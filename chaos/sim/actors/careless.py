@@ -38,7 +38,8 @@ class CarelessClient(Client):
         return options | {"ttl_ms": _LONG_TTL_MS} if self._world.chance(500) else options
 
     async def _live(self, program: Program) -> None:
-        self._held, self._spared = None, False
+        self._held = None
+        self._spared = False
         program.tap = partial(self._on_message, program)
         await super()._live(program)
 
@@ -103,7 +104,8 @@ class CarelessClient(Client):
         except tenure.TenureError:
             pass
         finally:
-            self._held, self._spared = None, False
+            self._held = None
+            self._spared = False
 
     # ---- jobs
 

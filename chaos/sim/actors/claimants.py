@@ -23,12 +23,15 @@ class Claimant:
     """Tries to acquire the lease of each round, and relies on it until its session, which it never renews, expires."""
 
     def __init__(self, world: World, checker: HistoryChecker, host: Host) -> None:
-        self._world, self._checker, self._host = world, checker, host
+        self._world = world
+        self._checker = checker
+        self._host = host
         self._name = f"claimant-{host.name}"
         self._tried = ""  # the latest lease that this agent has requested
 
     def start(self) -> None:
-        world, process = self._world, self._host.process
+        world = self._world
+        process = self._host.process
         if world.calm:
             return
         world.after(_RETRY_MS * MILLISECOND, self.start)

@@ -37,8 +37,12 @@ class Client:
         self, routes: Routes, checker: HistoryChecker, name: str, tenant: str, addresses: Sequence[str]
     ) -> None:
         world = routes.world
-        self._world, self._checker, self.name, self._tenant = world, checker, name, tenant
-        self._routes, self._addresses = routes, addresses
+        self._world = world
+        self._checker = checker
+        self.name = name
+        self._tenant = tenant
+        self._routes = routes
+        self._addresses = addresses
         self._job_checker = cast(JobChecker, checker.jobs)
         self._clock = HostClock(world, world.between(1, 1_000_000) * MILLISECOND, 0)
         self._clock.drift(world.between(-world.shape.drift_ppm, world.shape.drift_ppm))
@@ -87,7 +91,9 @@ class Client:
         with suppress(tenure.TenureError):
             async with tenure.connect(self._addresses, **self._draw_options()) as client:
                 client.job("*")(self._work)
-                stop, slots, actions_left = asyncio.Event(), world.between(1, 3), world.between(3, 30)
+                stop = asyncio.Event()
+                slots = world.between(1, 3)
+                actions_left = world.between(3, 30)
                 working = asyncio.ensure_future(client.work(slots=slots, stop=stop, finish_timeout=3.0))
                 while not (working.done() or self.leaving) and (actions_left or world.calm):
                     await self._sleep(10 * MILLISECOND, 500 * MILLISECOND)
@@ -111,7 +117,8 @@ class Client:
     def _inject_fault(self, program: Program) -> None:
         """Inject a random fault into the process or its connections."""
         world = self._world
-        what, lasts_us = world.between(1, 100), world.between(50 * MILLISECOND, 4 * SECOND)
+        what = world.between(1, 100)
+        lasts_us = world.between(50 * MILLISECOND, 4 * SECOND)
         connections = [link for link in program.connections[-3:] if not link.local]
         if what <= 10:
             world.reach("client killed")
@@ -145,7 +152,8 @@ class Client:
         """Acquire a random lease and work under it. A random timeout can cancel the operation at any point."""
         world = self._world
         names = LEASES[self._tenant]
-        name, wait_s = names[world.between(0, len(names) - 1)], world.between(0, 2_000) / 1_000
+        name = names[world.between(0, len(names) - 1)]
+        wait_s = world.between(0, 2_000) / 1_000
         timeout_s = world.between(1, 4_000) / 1_000
         # Sometimes provoke a race between the timeout and the grant. The timeout expires first, but the user's event
         # loop is stalled, so it sees both events together when it resumes.
@@ -168,7 +176,8 @@ class Client:
             self._checker.disbelieve(held.name, self.name)
 
     async def _record(self, client: tenure.Client, held: tenure.Lease) -> None:
-        key, result = f"{held.name}/{held.token}", self.name.encode()
+        key = f"{held.name}/{held.token}"
+        result = self.name.encode()
         begun = await client.begin(key, fence=held)
         if isinstance(begun, tenure.Attempt):
             await begun.complete(result)
@@ -190,7 +199,8 @@ class Client:
     # ---- jobs ----------------------------------------------------------------------------------------------------
 
     async def _work(self, run: tenure.Run) -> None:
-        job_checker, key = self._job_checker, (run.tenant, run.job)
+        job_checker = self._job_checker
+        key = (run.tenant, run.job)
         if not job_checker.check_run_exists(self.name, run.run_id, run.token):
             return
         self._world.reach("run begun by a client")
@@ -228,7 +238,9 @@ class _Holding:
     """A period in which an agent relies on a lease (see ``Belief``). Its end moves forward with each renewal."""
 
     def __init__(self, agent: str, token: int, until: Callable[[], int]) -> None:
-        self.agent, self.token, self._until = agent, token, until
+        self.agent = agent
+        self.token = token
+        self._until = until
 
     @property
     def until_us(self) -> int:

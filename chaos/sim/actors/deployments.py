@@ -23,7 +23,8 @@ _KINDS: dict[str, type[Client]] = {
 
 
 def deploy_clients(world: World, checker: HistoryChecker) -> list[Client]:
-    routes, kind = Routes(world), _KINDS[world.shape.program_kind]
+    routes = Routes(world)
+    kind = _KINDS[world.shape.program_kind]
     if world.shape.second_cluster:
         routes.second_cluster = start_second_cluster(world)
     clients = []
@@ -43,7 +44,8 @@ def _add_route(routes: Routes, number: int, tenant: str) -> list[str]:
             routes.listeners[name] = RelayHost(routes, name, tenant)
         return [f"unix:/{name}"]
     voters = list(world.hosts)
-    first, over_tcp = world.between(0, len(voters) - 1), world.chance(500)
+    first = world.between(0, len(voters) - 1)
+    over_tcp = world.chance(500)
     if world.shape.route == "forwarder":
         name = f"f{number + 1}"
         routes.listeners[name] = Forwarder(world, name, world.hosts[voters[first]])

@@ -38,7 +38,9 @@ class MemberOperator:
         return hosts[self._world.between(0, len(hosts) - 1)]
 
     def _act(self) -> None:
-        world, via_host, subject = self._world, self._pick_host(), self._pick_host()
+        world = self._world
+        via_host = self._pick_host()
+        subject = self._pick_host()
         self.start()
         process = via_host.process
         if not via_host.running or not isinstance(process, NodeProcess):

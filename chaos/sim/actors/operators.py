@@ -115,7 +115,8 @@ class SpecMaker:
         return MANUAL
 
     def draw(self, name: str) -> JobSpec:
-        world, once = self._world, name.startswith("once")
+        world = self._world
+        once = name.startswith("once")
         overlap = Overlap.ALLOW if name.startswith("batch") else self._one_of(list(Overlap)[:4])
         misfire = self._one_of(Misfire)
         starting_deadline_ms = self._one_of((2_000, 10_000, 60_000, 4 * 3_600_000))
@@ -153,7 +154,8 @@ class SpecMaker:
 
     def _with_budget(self, spec: JobSpec) -> JobSpec:
         world = self._world
-        required, otherwise = self._one_of(ApprovalCondition), self._one_of(Decision)
+        required = self._one_of(ApprovalCondition)
+        otherwise = self._one_of(Decision)
         approval = ApprovalPolicy(required=required, within_ms=world.between(1_000, 4_000), otherwise=otherwise)
         return replace(
             spec,
@@ -253,7 +255,8 @@ class Operator(Agent):
         yield from self._call_with_retries(lambda: self._define(key, drawn))
 
     def _roll_back(self) -> Step:
-        key, to_revision = self._pick_job(), self._world.between(0, 2)
+        key = self._pick_job()
+        to_revision = self._world.between(0, 2)
         command = RollbackJob(tenant=key[0], name=key[1], to_revision=to_revision, actor=self.name, reason="sim")
         result = yield from self._call_with_retries(lambda: command)
         if result is not None and not isinstance(result, Rejected):
@@ -285,7 +288,8 @@ class Operator(Agent):
 
         Prefer an occurrence that has a checkpoint or a payload, to test that the retry keeps them.
         """
-        world, (tenant, job) = self._world, key or self._pick_job()
+        world = self._world
+        (tenant, job) = key or self._pick_job()
         found = yield from self._read_state(lambda machine: machine.occurrences(tenant, job, None, 50))
         rows = [row for row in found or () if row.ended_ms]
         if world.chance(800):
@@ -345,7 +349,8 @@ class Operator(Agent):
             yield from self._call(command)
 
     def _set_switch(self) -> Step:
-        world, (tenant, job) = self._world, self._pick_job()
+        world = self._world
+        (tenant, job) = self._pick_job()
         scope = ("", "") if world.chance(200) else (tenant, "") if world.chance(400) else (tenant, job)
         command = SetSwitch(
             mode=list(SwitchMode)[world.between(0, 2)], actor=self.name, reason="sim", tenant=scope[0], job=scope[1],
@@ -386,11 +391,13 @@ class Operator(Agent):
 
         Then queue some requests, and finally remove the maximums.
         """
-        world, tenant = self._world, "" if self._world.chance(500) else self._pick_job()[0]
+        world = self._world
+        tenant = "" if self._world.chance(500) else self._pick_job()[0]
         most = {"runs_max": 2, "starts_max": 20, "requests_max": 4, "tokens_max": 99} if world.chance(800) else {}
         yield from self._set_limit(tenant, **{name: world.between(0, high) for name, high in most.items()})
         if world.chance(350):
-            held, for_ms = world.rng.choice(("", *TENANTS)), world.between(1, 2_000)
+            held = world.rng.choice(("", *TENANTS))
+            for_ms = world.between(1, 2_000)
             yield from self._call(HoldSharedLimit(tenant=held, name=LIMIT, for_ms=for_ms, held_by="a"), idempotent=True)
         for _ in range(world.between(0, 6)):
             take = TakeFromLimit(
@@ -415,7 +422,8 @@ class Operator(Agent):
             # a budget.
             yield from self._queue_work(self._pick_job())
             return
-        by, for_ms = Cost(world.between(0, 300), world.between(0, 300)), world.between(1_000, 4_000)
+        by = Cost(world.between(0, 300), world.between(0, 300))
+        for_ms = world.between(1_000, 4_000)
         yield from self._call(RaiseBudget(tenant=tenant, name=name, by=by, for_ms=for_ms, actor=self.name, reason="x"))
 
     def _set_budget(self, key: JobKey, amount: int) -> Step:
@@ -424,7 +432,9 @@ class Operator(Agent):
         The budget's time zone is chosen so that a new hour or day starts 9 s into the simulation. A fleet budget never
         asks for approval when it is exhausted.
         """
-        world, (tenant, name), at = self._world, key, BUDGETS.index(key)
+        world = self._world
+        (tenant, name) = key
+        at = BUDGETS.index(key)
         caps = [Cap(unit, window, amount if tenant else 2 * amount) for unit in Unit for window in Window]
         spec = BudgetSpec(
             caps=tuple(world.rng.sample(caps, world.between(1, 3))),
@@ -439,12 +449,14 @@ class Operator(Agent):
         """Approve or reject up to two pending approvals. The other operator may decide them at the same time."""
         rows = yield from self._read_state(lambda machine: list(machine.approvals(TENANTS)))
         for row in (rows or [])[:2]:
-            name, decision = row.question.approval, Decision.APPROVE if self._world.chance(750) else Decision.REJECT
+            name = row.question.approval
+            decision = Decision.APPROVE if self._world.chance(750) else Decision.REJECT
             command = DecideApproval(tenant=row.tenant, approval=name, decision=decision, actor=self.name)
             self._note_rejection((yield from self._call(command)))
 
     def _settle_run(self) -> Step:
-        tenant, spent = self._pick_job()[0], Cost(self._world.between(0, 60), self._world.between(0, 60))
+        tenant = self._pick_job()[0]
+        spent = Cost(self._world.between(0, 60), self._world.between(0, 60))
         runs = yield from self._read_state(lambda machine: list(machine.run_costs.unsettled.get(tenant, ())))
         if not runs or self._world.chance(300):
             rows = yield from self._read_state(lambda machine: list(machine.run_costs.table.values()))
@@ -499,7 +511,8 @@ class Operator(Agent):
 
     def _call_with_retries(self, command: Callable[[], Command]) -> Step:
         """Send a command. Like the product's services, retry while the job has past due times left to process."""
-        built, key = command(), self._new_key()
+        built = command()
+        key = self._new_key()
         result: Any = None
         for _ in range(40 if self._world.calm else 10):
             result = yield from self._call(built, key=key)

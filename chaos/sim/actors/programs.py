@@ -43,10 +43,14 @@ class _SimulatedIOThread(io_loop.IOThread):
     """The client's I/O loop, run in virtual time instead of on a real thread."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self.owner, self.loop = forks.Owner(), loop
-        self._inbox, self._mailboxes, self.deadlines = Mailbox(loop), {}, io_loop.Deadlines(loop)
+        self.owner = forks.Owner()
+        self.loop = loop
+        self._inbox = Mailbox(loop)
+        self._mailboxes = {}
+        self.deadlines = io_loop.Deadlines(loop)
         self.callbacks = self.writer = CallbackThread("not started")
-        self.open, self._pinging = {}, False
+        self.open = {}
+        self._pinging = False
 
     @property
     def is_current(self) -> bool:
@@ -59,7 +63,8 @@ class Program(Dialer):
     def __init__(self, routes: Routes, checker: HistoryChecker, name: str, host_clock: HostClock) -> None:
         super().__init__(routes, name, host_clock)
         self._checker = checker
-        self.user, own = self.add_thread(), self.add_thread()
+        self.user = self.add_thread()
+        own = self.add_thread()
         with running(own.loop):
             self.io_thread = _SimulatedIOThread(cast(Any, own.loop))
         self.tap: Tap | None = None

@@ -36,7 +36,9 @@ class Repairer:
         self._effects = effects
         self._dialer = Dialer(routes, "operator", HostClock(world, SECOND, 0))
         self._stubs: dict[object, Any] = {}
-        self.has_jobs = self.paused = self.leaving = False
+        self.has_jobs = False
+        self.paused = False
+        self.leaving = False
         self.is_thorough = False  # the next round retries all that it can
         self.before_resume: Callable[[], None] | None = None  # called once, after the retries that follow a restore
         self.rounds = 0
@@ -124,7 +126,8 @@ class Repairer:
             # The effects of such a due time are in doubt, so the operator may insist without risking a duplicate.
             is_new = not self._effects.has_started(Work.of(SCHEDULED, due.due_wall_ms, 0))
             if due.what == "restored" and is_new and self._world.chance(500):
-                request.from_wall_ms, request.to_wall_ms = due.due_wall_ms - 1, due.due_wall_ms + 1
+                request.from_wall_ms = due.due_wall_ms - 1
+                request.to_wall_ms = due.due_wall_ms + 1
                 request.repeat_forgotten = True
                 await self._call(request)
                 self._world.reach("backfill of a restored due time confirmed")
@@ -168,7 +171,8 @@ class Repairer:
         left = (row for row in rows if row.state < job_pb2.OCCURRENCE_STATE_SUCCEEDED or row.held or row.can_retry)
         self.unfinished = [Work.of(row.job, row.due_wall_ms, row.sequence) for row in left]
         self.rounds += 1
-        retries_all, self.is_thorough = world.calm or self.is_thorough, False
+        retries_all = world.calm or self.is_thorough
+        self.is_thorough = False
         for row in rows:
             work = Work.of(row.job, row.due_wall_ms, row.sequence)
             which = {"tenant": TENANT, "job": row.job, "due_wall_ms": row.due_wall_ms, "sequence": row.sequence} | _BY

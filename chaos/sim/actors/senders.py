@@ -85,7 +85,8 @@ class Sender(Client):
             raise
 
     async def _draft_and_send(self, release: int, run: tenure.Run) -> None:
-        world, work = self._world, _current_work()
+        world = self._world
+        work = _current_work()
         self._effects.on_handler_started(work, release)
         for name in work.effects:
             text = await self.draft(name)
@@ -157,7 +158,9 @@ class Sender(Client):
         return invoice
 
     async def _send(self, name: str) -> None:
-        world, program, run = self._world, self.program, current.get().run_id
+        world = self._world
+        program = self.program
+        run = current.get().run_id
         self._effects.on_effect_started(self.name, run, name)
         what = 100 if world.calm else world.between(1, 100)
         if what <= 20:

@@ -86,8 +86,10 @@ class SidecarStream:
         ``send`` buffers a message for the agent. The caller must report when that message has left the buffer.
         """
         self._machine = process.machine
-        self._session, self._connection = session, connection
-        self._send, self._unsent = send, 0
+        self._session = session
+        self._connection = connection
+        self._send = send
+        self._unsent = 0
         proposer = SimpleNamespace(machine=process.machine, cluster_now_ms=process.proposer.cluster_now_ms)
         runtime = SimpleNamespace(clock=process.clock, proposer=proposer, settings=_SETTINGS, spans=None)
         self._views = Views(cast(Any, runtime))
@@ -162,7 +164,8 @@ class Worker(Agent):
         assert checker.jobs is not None
         self._own_sidecar: Host | None = None
         super().__init__(world, checker, name, tenant)
-        self._jobs, self._job_checker = jobs, checker.jobs
+        self._jobs = jobs
+        self._job_checker = checker.jobs
         # Half of the workers use only the sidecar in their own pod. The others know the addresses of all sidecars.
         self._own_sidecar = self._sidecar_host if world.chance(500) else None
         self._local = self._local or self._own_sidecar is not None
@@ -305,7 +308,8 @@ class Worker(Agent):
         result = yield from self._call(command)
         if not isinstance(result, RunClaimed) or not result.run:
             return
-        stream, sidecar_host = self._stream, self._sidecar_host
+        stream = self._stream
+        sidecar_host = self._sidecar_host
 
         def read_run(process: CoreProcess, done: Callable[[Any], None]) -> None:
             if stream is not None and process.listeners.get(self._session) == stream.on_event:
@@ -322,7 +326,8 @@ class Worker(Agent):
         """Do nothing. A worker receives events over its stream as soon as it has attached."""
 
     def _make_attach_call(self, command: AttachSession) -> SidecarCall:
-        life, connection = self._life, command.connection
+        life = self._life
+        connection = command.connection
 
         def receive(push: Push, stream: list[SidecarStream]) -> None:
             def arrive() -> None:
@@ -357,7 +362,8 @@ class Worker(Agent):
 
     def _arrive(self, action: Callable[[], None]) -> None:
         """Deliver a message from the sidecar, in the order in which messages were sent."""
-        now_us, connection = self._world.now_us, self._connection
+        now_us = self._world.now_us
+        connection = self._connection
         self._arrival_us = max(self._arrival_us, now_us + self._world.between(100, 3_000))
 
         def arrive() -> None:
@@ -456,7 +462,8 @@ class Worker(Agent):
         for name in list(self._work):
             self._stop_work(name)
         self._finished.clear()
-        self._fresh_us = self._reporting = 0
+        self._fresh_us = 0
+        self._reporting = 0
         super()._forget_everything()
 
     def _drop_connection(self, life: int) -> None:
@@ -490,7 +497,8 @@ class Worker(Agent):
     def _on_interrupted(self, name: str, cause: str, grace_ms: int) -> None:
         work = self._work.get(name)
         if work is not None and not work.cause:
-            work.cause, work.grace_us = cause, grace_ms * MILLISECOND
+            work.cause = cause
+            work.grace_us = grace_ms * MILLISECOND
             work.until_us = self._clock.monotonic_us() + work.grace_us
             life = self._life
             self._after(self._clock.until_us(work.until_us / 1_000_000), lambda: self._on_grace_expired(work, life))
@@ -513,7 +521,8 @@ class Worker(Agent):
         self._wake(work)
 
     def _wake(self, work: Work) -> None:
-        waiting, work.wake = work.wake, []
+        waiting = work.wake
+        work.wake = []
         for resume in waiting:
             self._after(0, partial(resume, None))
 
@@ -550,7 +559,8 @@ class Worker(Agent):
 
         Like some real handlers, continue even if an effect is in doubt (its outcome is unknown).
         """
-        run, world = work.run, self._world
+        run = work.run
+        world = self._world
         separator = "-" if self._plain_keys and not run.slash_keys and "/" not in run.idempotency_key else "/"
         if self._plain_keys or not work.claimed:
             self._job_checker.progress.check_key_separator(self.name, run.run_id, separator)
@@ -589,7 +599,8 @@ class Worker(Agent):
 
     def _write_parts(self, work: Work) -> Step:
         """Write the parts of the effect, starting at the last checkpoint. Return True if all parts were written."""
-        world, effects = self._world, self._job_checker.effects
+        world = self._world
+        effects = self._job_checker.effects
         if not self._may_act(work) or not effects.open(work.run.run_id):
             return False
         longest_us = (2_500 if work.run.job.startswith("long") else 500) * MILLISECOND
@@ -620,11 +631,14 @@ class Worker(Agent):
 
     def _pay(self, work: Work) -> Step:
         """Reserve the maximum cost of one part and spend some of it. Return False if the reservation fails."""
-        run, world, spent = work.run, self._world, work.spent or NOTHING
+        run = work.run
+        world = self._world
+        spent = work.spent or NOTHING
         if run.token % 7 == 0:  # One run in seven skips this step, like a handler that never reports its costs.
             return True
         most = world.between(1, 30), world.between(1, 30)
-        needed, share = spent + Cost(*most), work.granted.at_least(Cost(run.share.usd_micros, run.share.tokens))
+        needed = spent + Cost(*most)
+        share = work.granted.at_least(Cost(run.share.usd_micros, run.share.tokens))
         if run.HasField("share") and not needed.fits(share):
             version = run.share.version if run.token % 3 else 0  # One run in three acts like an older client.
             extend = ExtendAllowance(
@@ -671,7 +685,8 @@ class Worker(Agent):
         return wait
 
     def _checkpoint(self, work: Work, parts: int) -> Step:
-        run, state = work.run, str(parts).encode()
+        run = work.run
+        state = str(parts).encode()
         yield from self._call(
             CheckpointRun(tenant=run.tenant, session=self._session, run=run.run_id, token=run.token, state=state)
         )
@@ -711,7 +726,8 @@ class Worker(Agent):
         )
 
     def _give_up(self, work: Work) -> Step:
-        run, world = work.run, self._world
+        run = work.run
+        world = self._world
         if work.cause:
             if work.ignores_interrupt and world.chance(500):
                 # Imitate a broken agent, which stops the run but never acknowledges the interrupt.

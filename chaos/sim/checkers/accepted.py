@@ -53,11 +53,14 @@ class AcceptedWorkChecker:
 
     def begin(self, command: object, level: int) -> None:
         """Prepare for the events of a request. ``level`` is the feature level before that request."""
-        self._command, self._seen, self._enforced = command, {}, level >= LEVEL
+        self._command = command
+        self._seen = {}
+        self._enforced = level >= LEVEL
 
     def event(self, host: str, event: Event) -> None:
         """Check an event. Call this before the job checker processes it."""
-        key, command = (event.tenant, event.subject, event.due_ms, event.sequence), self._command
+        key = (event.tenant, event.subject, event.due_ms, event.sequence)
+        command = self._command
         if event.kind is Kind.SWITCH_SET and isinstance(command, SetSwitch) and event.cause == "kill":
             self._kills[event.subject] = (command.tenant, command.job)
         elif event.kind is Kind.SWITCH_CLEARED and event.subject in self._kills:
@@ -100,8 +103,10 @@ class AcceptedWorkChecker:
 
     def _why_it_may_end(self, key: OccurrenceKey, event: Event) -> str:
         """Return the valid reason why this accepted work may end without a run, or "" if there is none."""
-        jobs, command = self._jobs, self._command
-        is_new, decision = (Kind.OCCURRENCE_CREATED, key) in self._seen, self._seen.get((Kind.APPROVAL_DECIDED, key))
+        jobs = self._jobs
+        command = self._command
+        is_new = (Kind.OCCURRENCE_CREATED, key) in self._seen
+        decision = self._seen.get((Kind.APPROVAL_DECIDED, key))
         if key[:2] not in jobs.jobs:
             return "delete"
         if jobs.effective(key[:2]) is SwitchMode.KILL or (is_new and not key[3] and self._was_due_under_kill(key)):
@@ -161,7 +166,8 @@ class AcceptedWorkChecker:
         Each such occurrence must also have kept its payload and checkpoint.
         """
         for key, held in self._owed.items():
-            row, model = machine.occurrence(*key), self._jobs.occurrences[key]
+            row = machine.occurrence(*key)
+            model = self._jobs.occurrences[key]
             if row is None or row.held != held:
                 found = "gone" if row is None else f"{row.state.name.lower()} ({row.reason})"
                 self._jobs.violation("accepted-dropped", host, f"{key} must be {'held' if held else 'open'}: {found}")

@@ -23,7 +23,8 @@ from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.kernel.identity import Role
 from sidecar.core.machine import Machine
 
-TEAM, RECENT_RUNS = "team", 8
+TEAM = "team"
+RECENT_RUNS = 8
 WINDOW_NAMES = {Window.HOUR: "%Y%m%d%H", Window.DAY: "%Y%m%d", Window.MONTH: "%Y%m"}
 Key = tuple[str, str]
 
@@ -98,7 +99,8 @@ def _beyond(amount: Cost, reserved: Cost, left: Mapping[Unit, int]) -> Cost:
 
 class BudgetChecker:
     def __init__(self, checkers: Checkers) -> None:
-        self._violation, self._reach = checkers.violation, checkers.world.reach
+        self._violation = checkers.violation
+        self._reach = checkers.world.reach
         self._budgets: dict[Key, BudgetModel] = {}
         self._jobs: dict[Key, JobCosts] = {}
         self._due: dict[tuple[str, str, int, int], ApprovalState] = {}
@@ -193,14 +195,16 @@ class BudgetChecker:
             self._level = max(self._level, command.level)
         elif isinstance(command, c.RaiseBudget):
             budget = self._budgets[command.tenant, command.name]
-            budget.raised, budget.raised_until_ms = command.by, wall_ms + command.for_ms
+            budget.raised = command.by
+            budget.raised_until_ms = wall_ms + command.for_ms
         elif isinstance(command, c.DeliverRun):
             self._undelivered.discard(command.run)
         elif isinstance(command, c.ExtendAllowance) and isinstance(result, results.AllowanceExtended):
             held = self._held[command.run]
             # A raise may have ended in this entry, just before the command.
             changes = sum(e.kind is Kind.RUN_SHARE_CHANGED and e.run == command.run for e in events)
-            version, held.pending = held.version + changes, held.pending or bool(changes)
+            version = held.version + changes
+            held.pending = held.pending or bool(changes)
             at_risk = command.in_use if held.pending and command.share_version == version else held.granted
             allowed = held.granted - held.withdrawn
             self._report(held, command.spent)
@@ -210,7 +214,8 @@ class BudgetChecker:
             self._check_fits(host, held.start, held.budgets, result.granted - held.granted)
             held.granted = result.granted.at_least(at_risk)
             held.withdrawn = held.granted - result.granted
-            held.pending, self._asked = bool(held.withdrawn), command.run
+            held.pending = bool(held.withdrawn)
+            self._asked = command.run
             self._reach("share refused" if result.refused_by else "share extended")
         elif isinstance(command, c.SettleRun):
             self._reach("lost run settled")
@@ -220,13 +225,16 @@ class BudgetChecker:
 
     def _on_settled(self, held: Reservation, command: c.SettleRun) -> None:
         """Apply an operator's correction, which in the simulator always sets both units."""
-        run, tenant, known = held.start.run, held.start.tenant, held.corrected
+        run = held.start.run
+        tenant = held.start.tenant
+        known = held.corrected
         before = held.reported if known is None else known
         total = command.spent.at_least(held.reported)
         if self._level >= 3:
             total = Cost(*(command.spent.of(unit) or before.of(unit) for unit in Unit))
         charged = held.booked if known is None else known
-        left, held.corrected = self._own_left(held, charged), total
+        left = self._own_left(held, charged)
+        held.corrected = total
         for key in held.budgets:
             for account in self._budgets[key].accounts.values():
                 if run not in account.ended:
@@ -235,14 +243,16 @@ class BudgetChecker:
                 # A budget that had left the run was not charged its allowance, so it gets only an increase beyond it.
                 covered = held.reported if key in held.last_budgets else held.booked
                 new = account.reported.get(run, NOTHING).at_most(total) + (total - covered)
-                account.spent, account.ended[run] = account.spent - old + new, new
+                account.spent = account.spent - old + new
+                account.ended[run] = new
                 account.in_doubt.pop(run, None)
                 if not key[0] and self._level >= 3:
                     overrun = (
                         account.overruns.get(tenant, NOTHING) - (old - new) + _beyond(total - charged, NOTHING, left)
                     )
                     account.overruns[tenant] = overrun if not left or any(map(overrun.of, left)) else NOTHING
-        job, last = self._jobs.get((tenant, held.start.subject)), self._last_attempt(held.start)
+        job = self._jobs.get((tenant, held.start.subject))
+        last = self._last_attempt(held.start)
         if self._level < 3 or job is None or job.created > held.start.revision:
             return
         is_recent = len(job.recent) < RECENT_RUNS or held.start.token > next(iter(job.recent))
@@ -281,7 +291,8 @@ class BudgetChecker:
 
     def _cover_active_runs(self) -> None:
         """Add the active runs to their new budgets, and withdraw the allowances that a change has made too large."""
-        old, self._caps = self._caps, {
+        old = self._caps
+        self._caps = {
             key: {(cap.unit, cap.window): cap.amount + budget.raised.of(cap.unit) for cap in budget.spec.caps}
             for key, budget in self._budgets.items()
         }  # fmt: skip
@@ -314,12 +325,14 @@ class BudgetChecker:
         for event in events:
             if event.kind is Kind.RUN_SHARE_CHANGED and event.run in self._held:
                 held = self._held[event.run]
-                held.version, held.pending = held.version + 1, held.pending or event.run != self._asked
+                held.version = held.version + 1
+                held.pending = held.pending or event.run != self._asked
             if event.kind in (Kind.RUN_SHARE_CHANGED, Kind.RUN_ENDED):
                 self._to_notify.discard(event.run)
         if self._to_notify:
             self._violation("over-budget", host, f"{sorted(self._to_notify)} keep allowances that no longer fit")
-        self._to_notify, self._asked = set(), ""
+        self._to_notify = set()
+        self._asked = ""
 
     # ---- approvals -----------------------------------------------------------------------------------------------
 
@@ -330,7 +343,8 @@ class BudgetChecker:
         key = (event.tenant, event.subject)
         job = self._jobs[key] = JobCosts(spec, created=event.revision) if event.cause == "created" else self._jobs[key]
         guarded = job.spec.approval is not None and job.spec.approval.required is not ApprovalCondition.OVER_BUDGET
-        job.spec, job.unapproved = spec, event.cause == "changed" and (job.unapproved or guarded)
+        job.spec = spec
+        job.unapproved = event.cause == "changed" and (job.unapproved or guarded)
         self._due = {name: due for name, due in self._due.items() if name[:2] != key}
 
     def _follow_actions(self, host: str, event: Event, command: c.Command | None) -> bool:
@@ -360,8 +374,10 @@ class BudgetChecker:
             self._approval_state(event).asked_for = self._estimate_cost(event)
 
     def _on_approval_decided(self, host: str, event: Event, command: c.Command | None) -> None:
-        due, approved = self._approval_state(event), event.cause == "approved"
-        question, due.question = due.question, None
+        due = self._approval_state(event)
+        approved = event.cause == "approved"
+        question = due.question
+        due.question = None
         self._reach(f"{event.cause} by {'a person' if event.actor else 'default'}")
         if question is None:
             self._violation("unapproved", host, f"{event.subject} is {event.cause}, and no question was open")
@@ -369,14 +385,16 @@ class BudgetChecker:
         decision = (command.approval, command.decision) if isinstance(command, c.DecideApproval) else None
         if approved and (event.actor or question.cause == "budget") and decision != (question.reason, Decision.APPROVE):
             self._violation("unapproved", host, f"{question.reason} is approved, and the request was {command}")
-        due.approved, due.may_exceed = approved, approved and question.cause == "budget"
+        due.approved = approved
+        due.may_exceed = approved and question.cause == "budget"
         if approved and question.cause == "change":
             self._jobs[event.tenant, event.subject].unapproved = False
 
     # ---- runs ----------------------------------------------------------------------------------------------------
 
     def _on_run_started(self, host: str, event: Event, *, claimed: bool) -> None:
-        job, due = self._jobs[event.tenant, event.subject], self._approval_state(event)
+        job = self._jobs[event.tenant, event.subject]
+        due = self._approval_state(event)
         always = job.spec.approval is not None and job.spec.approval.required is ApprovalCondition.ALWAYS
         payload = self._payloads.get((event.tenant, event.subject, event.due_ms, event.sequence), job.spec.payload)
         after_change = job.spec.approval is not None and job.spec.approval.required is ApprovalCondition.AFTER_CHANGE
@@ -386,23 +404,25 @@ class BudgetChecker:
         budgets = self._covering(event.tenant, job.spec.budget)
         need = due.asked_for if due.may_exceed else self._estimate_cost(event)
         self._check_fits(host, event, budgets[1:] if due.may_exceed else budgets, need)
-        self._held[event.run], due.may_exceed, due.needed = Reservation(event, budgets, need), False, NOTHING
+        self._held[event.run] = Reservation(event, budgets, need)
+        due.may_exceed = False
+        due.needed = NOTHING
         self._last[event.tenant, event.subject, event.due_ms, event.sequence] = LastAttempt(event.run)
         if job.spec.delivery is Delivery.AT_MOST_ONCE and not claimed:
             self._undelivered.add(event.run)
 
     def _estimate_cost(self, event: Event) -> Cost:
-        job, amounts = self._jobs[event.tenant, event.subject], []
+        job = self._jobs[event.tenant, event.subject]
+        amounts = []
         caps = [cap for key in self._covering(event.tenant, job.spec.budget) for cap in self._budgets[key].spec.caps]
         for unit, stated in zip(Unit, (job.spec.estimated_cost_micros, job.spec.estimated_tokens), strict=True):
-            cap_amounts, total = (
-                [cap.amount for cap in caps if cap.unit is unit],
-                sum(each.of(unit) for each in job.recent.values()),
-            )
+            cap_amounts = [cap.amount for cap in caps if cap.unit is unit]
+            total = sum(each.of(unit) for each in job.recent.values())
             amounts.append(
                 max(int(bool(cap_amounts)), min([total // len(job.recent), *cap_amounts]) if job.recent else stated)
             )
-        estimate, needed = Cost(*amounts), self._approval_state(event).needed
+        estimate = Cost(*amounts)
+        needed = self._approval_state(event).needed
         if self._level >= 4:
             estimate = estimate.replacing({unit: 0 for unit in Unit if needed.of(unit)})
         return estimate.at_least(needed) if caps else NOTHING
@@ -427,10 +447,12 @@ class BudgetChecker:
             if self._level >= 3:
                 earlier = window_account.reported.get(held.start.run, NOTHING)
                 window_account.reported[held.start.run] = earlier + (total - held.reported)
-        held.reported, held.granted = held.reported.at_least(total), held.granted.at_least(total)
+        held.reported = held.reported.at_least(total)
+        held.granted = held.granted.at_least(total)
 
     def _on_run_ended(self, event: Event, command: c.Command | None) -> None:
-        held, occurrence = self._held.pop(event.run), (event.tenant, event.subject, event.due_ms, event.sequence)
+        held = self._held.pop(event.run)
+        occurrence = (event.tenant, event.subject, event.due_ms, event.sequence)
         if isinstance(command, c.CompleteRun | c.FailRun | c.AcknowledgeInterrupt) and command.run == event.run:
             is_free = occurrence in self._reporting and (event.cause == "succeeded" or self._level >= 5)
             reused = (is_free or (event.cause == "approval" and self._level >= 5)) and not held.reported
@@ -453,7 +475,8 @@ class BudgetChecker:
         self._ended[event.run] = held
         if held.reported and self._level >= 3:
             self._reporting.add(occurrence)
-        held.last_budgets, held.booked = held.budgets, held.booked.at_least(held.reported)
+        held.last_budgets = held.budgets
+        held.booked = held.booked.at_least(held.reported)
         # A correction also reaches the budgets that left the run after they were charged.
         for key, budget in self._budgets.items():
             if key not in held.budgets and any(each.reported.get(event.run) for each in budget.accounts.values()):

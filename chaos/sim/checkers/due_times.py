@@ -32,7 +32,8 @@ def due_times(schedule: Schedule, after_ms: int, until_ms: int) -> list[int]:
         return [schedule.at_ms] if after_ms < schedule.at_ms <= until_ms else []
     if schedule.kind is ScheduleKind.MANUAL:
         return []
-    pattern, zone = _pattern(schedule.cron), _zone(schedule.zone)
+    pattern = _pattern(schedule.cron)
+    zone = _zone(schedule.zone)
     first_ms = (after_ms // _MINUTE_MS + 1) * _MINUTE_MS
     return [at_ms for at_ms in range(first_ms, until_ms + 1, _MINUTE_MS) if _is_due(pattern, zone, schedule.dst, at_ms)]
 

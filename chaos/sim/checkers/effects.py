@@ -18,7 +18,8 @@ from sidecar.core.kernel.events import Event, Kind
 from sidecar.core.kernel.results import StepsDropped
 from sidecar.core.machine import Machine
 
-SCHEDULED, TRIGGERED = "news", "orders"
+SCHEDULED = "news"
+TRIGGERED = "orders"
 EFFECTS = ("mail", "post", "charge", "file", "ticket")
 PAYMENTS = ("pay", "transfer")  # the effects with job scope
 _ACCEPTS = ("trigger", "backfill", "retry")
@@ -44,7 +45,8 @@ class Work(NamedTuple):
     @property
     def effects(self) -> tuple[str, str]:
         """The two effects that the handler performs for this work."""
-        first, distance = self.number % len(EFFECTS), 1 + self.number % (len(EFFECTS) - 1)
+        first = self.number % len(EFFECTS)
+        distance = 1 + self.number % (len(EFFECTS) - 1)
         return EFFECTS[first], EFFECTS[(first + distance) % len(EFFECTS)]
 
     @property
@@ -223,7 +225,8 @@ class EffectsChecker:
     # ---- steps
 
     def on_step_paid(self, agent: str, run: str, name: str) -> None:
-        work, at_loss = self._runs[run], self._stored_at_loss.get(run)
+        work = self._runs[run]
+        at_loss = self._stored_at_loss.get(run)
         # A run of a lost cluster can continue for a moment, and knows nothing of what the backup has.
         if self._stored.holds((work, name)) if at_loss is None else (work, name) in at_loss:
             self._violation("step-twice", agent, f"the draft for {name} of {work} is paid for again in run {run}")

@@ -181,9 +181,11 @@ class JobChecker:
         self._level = 1  # the cluster's feature level
         self._beliefs: dict[JobKey, list[RunBelief]] = {}
         self._settlement_events: list[Event] = []
-        self._tenants, self._limits = TenantChecker(world.checkers), LimitChecker(world.checkers)
+        self._tenants = TenantChecker(world.checkers)
+        self._limits = LimitChecker(world.checkers)
         self.budgets = BudgetChecker(world.checkers)
-        self.effects, self.progress = Effects(self), ProgressChecker(self)
+        self.effects = Effects(self)
+        self.progress = ProgressChecker(self)
         self.accepted = AcceptedWorkChecker(self)
         self._turns = TurnChecker(self)
 
@@ -291,13 +293,16 @@ class JobChecker:
         for key, row in self.occurrences.items():
             row.one_shot = key[:2] in self.jobs and is_one_shot(self.jobs[key[:2]].spec, key)
             if row.exists_once:
-                row.wait_max_ms, row.waited_ms, row.waits_since_ms = STARTING_DEADLINE_MAX_MS, 0, now_ms
+                row.wait_max_ms = STARTING_DEADLINE_MAX_MS
+                row.waited_ms = 0
+                row.waits_since_ms = now_ms
 
     # ---- jobs ----------------------------------------------------------------------------------------------------
 
     def _on_job_applied(self, host: str, stamp: Stamp, event: Event, command: object) -> None:
         key = (event.tenant, event.subject)
-        model, spec = self.jobs.get(key), self._spec_of(event, command)
+        model = self.jobs.get(key)
+        spec = self._spec_of(event, command)
         if event.cause == "created":
             if model is not None:
                 self.violation("created-twice", host, f"job {event.subject}")
@@ -333,7 +338,8 @@ class JobChecker:
         From feature level 2 on, a one-shot schedule whose time has just passed is due immediately, unless the cluster
         has already processed that due time.
         """
-        at_ms, settled_ms = spec.schedule.at_ms, model.settled_ms if model else 0
+        at_ms = spec.schedule.at_ms
+        settled_ms = model.settled_ms if model else 0
         again = model and at_ms <= settled_ms and any(old.schedule.at_ms == at_ms for old in model.specs.values())
         if self._level > 1 and not again and 0 < at_ms <= wall_ms <= at_ms + spec.catch_up_window_ms:
             return at_ms - 1
@@ -436,12 +442,14 @@ class JobChecker:
         if known is not None and (known.model is model or known.state in OPEN):
             self.violation("created-twice", host, f"{key}")
         row = self.occurrences[key] = OccurrenceModel(model, event.cause, model.spec, waits_since_ms=event.cluster_ms)
-        row.wait_max_ms, row.gated = model.spec.starting_deadline_ms, bool(model.spec.budget)
+        row.wait_max_ms = model.spec.starting_deadline_ms
+        row.gated = bool(model.spec.budget)
         row.one_shot = is_one_shot(model.spec, key)
         if row.one_shot and self._level > 2:
             row.payload = model.spec.payload
         if self._trigger is not None:
-            row.despite_pause, row.payload = self._trigger.despite_pause, self._trigger.payload
+            row.despite_pause = self._trigger.despite_pause
+            row.payload = self._trigger.payload
         if self.is_accepted(row) or (self._level > 1 and row.payload is not None):
             row.wait_max_ms = STARTING_DEADLINE_MAX_MS
         self._missed.pop(key, None)
@@ -470,7 +478,8 @@ class JobChecker:
             text = f"{key} ends {event.reason}: {row.attempts}, {row.uncounted} without fault, of {attempts_max}"
             self.violation("attempts", host, text)
         self.reach(f"ended: {event.cause} {_strip_numbers(event.reason)}".rstrip())
-        row.state, row.reason = event.cause, event.reason
+        row.state = event.cause
+        row.reason = event.reason
         del self._open[key]
         self._count(key[:2], event.cause, 1)
         if event.cause == "succeeded":
@@ -489,13 +498,17 @@ class JobChecker:
         if event.cause == "retry":
             if row.reason != IN_DOUBT:  # Any other hold ends by an operator's order, which overrides a deferral.
                 row.not_before_ms = 0
-            row.state, row.reason, row.reopened = "retrying", "", True
+            row.state = "retrying"
+            row.reason = ""
+            row.reopened = True
             # Restart the wait that counts against the starting deadline, because time spent held for review does not
             # count. If the last run was deferred, the new wait starts only when that deferral's delay has ended.
-            row.waited_ms, row.waits_since_ms = 0, max(event.cluster_ms, row.not_before_ms)
+            row.waited_ms = 0
+            row.waits_since_ms = max(event.cluster_ms, row.not_before_ms)
             self._open[key] = None
         else:
-            row.state, row.reason = event.cause, "resolved"
+            row.state = event.cause
+            row.reason = "resolved"
             self._count(key[:2], event.cause, 1)
 
     def _on_occurrence_retried(self, host: str, key: OccurrenceKey, event: Event) -> None:
@@ -513,16 +526,23 @@ class JobChecker:
         self.reach(f"retried: {row.state}")
         if row.checkpoint:
             self.reach("retried with a checkpoint")
-        row.state, row.reason, row.despite_pause = "pending", "", False
-        row.retried, row.reopened, row.uncounted = True, True, row.attempts
-        row.wait_max_ms, row.waited_ms = STARTING_DEADLINE_MAX_MS, 0
-        row.waits_since_ms, row.not_before_ms = event.cluster_ms, 0
+        row.state = "pending"
+        row.reason = ""
+        row.despite_pause = False
+        row.retried = True
+        row.reopened = True
+        row.uncounted = row.attempts
+        row.wait_max_ms = STARTING_DEADLINE_MAX_MS
+        row.waited_ms = 0
+        row.waits_since_ms = event.cluster_ms
+        row.not_before_ms = 0
         row.gated |= bool(self.jobs[key[:2]].spec.budget)
         self._open[key] = None
 
     def _on_approval_requested(self, host: str, event: Event) -> None:
         row = self.occurrences[_key(event)]
-        row.gated, row.asked = True, row.asked or event.cause == "action"
+        row.gated = True
+        row.asked = row.asked or event.cause == "action"
         row.waits_a_day = event.cause == "action" and row.model.spec.approval is None
 
     def _count(self, key: JobKey, outcome: str, count: int) -> None:
@@ -550,7 +570,9 @@ class JobChecker:
         if event.token <= self._last_token:
             self.violation("run-token", host, f"{event.run}: token {event.token} after {self._last_token}")
         self._last_token = event.token
-        row.state, row.run, row.attempts = "running", event.run, row.attempts + 1
+        row.state = "running"
+        row.run = event.run
+        row.attempts = row.attempts + 1
         row.client = max(row.client, self._clients.get(event.session, row.client))
         row.first_level = row.first_level or self._level
         # A run that was claimed by polling reaches its agent at once. From feature level 2 on, a run that is sent over
@@ -601,7 +623,8 @@ class JobChecker:
 
     def fits(self, session: str, key: OccurrenceKey) -> bool:
         """Return whether the session's labels match the job's selector and canary."""
-        spec, labels = self.jobs[key[:2]].spec, self._labels.get(session, {})
+        spec = self.jobs[key[:2]].spec
+        labels = self._labels.get(session, {})
         if spec.canary and (labels.get(spec.canary.label) == spec.canary.value) != is_canary(spec, *key[:3]):
             return False
         return all(labels.get(label) in values for label, values in spec.selector)
@@ -623,15 +646,18 @@ class JobChecker:
             self.reach("start rate reached")
 
     def _on_run_ended(self, host: str, event: Event) -> None:
-        run, key = self.runs[event.run], _key(event)
+        run = self.runs[event.run]
+        key = _key(event)
         if run.ended or key != run.key:
             self.violation("outcome-changed", host, f"{event.run} of {key} ends twice, or is another's")
             return
-        run.ended, run.unacknowledged = True, event.reason.endswith("no acknowledgement")
+        run.ended = True
+        run.unacknowledged = event.reason.endswith("no acknowledgement")
         del self.live_runs[event.run]
         self._limits.on_run_ended(event)
         row = self.occurrences[key]
-        row.run, row.state = "", "retrying"
+        row.run = ""
+        row.state = "retrying"
         no_failure = event.cause in ("failed", "not_now") and self._no_failure
         doubted = not run.unacknowledged and self.progress.in_doubt(key)
         is_planned = event.cause in ("approval", "handed_over")
@@ -640,7 +666,8 @@ class JobChecker:
         self._check_hand_over(host, event, run)
         if no_failure and self._nothing_done:
             row.delivered = False
-        row.waits_since_ms, row.not_before_ms = event.cluster_ms, 0
+        row.waits_since_ms = event.cluster_ms
+        row.not_before_ms = 0
         if event.cause == "not_now":
             row.not_before_ms = event.cluster_ms + self._retry_after_ms
             # Below feature level 3, the cluster treats a deferred run as if it had never reached an agent.
@@ -666,7 +693,8 @@ class JobChecker:
         run = self.runs[event.run]
         if run.cause or run.ended:
             self.violation("outcome-changed", host, f"{event.run} is interrupted ({event.cause}) after {run.cause}")
-        run.cause, run.interrupted_us = event.cause, self._world.now_us
+        run.cause = event.cause
+        run.interrupted_us = self._world.now_us
         self.reach(f"interrupted: {event.cause}")
 
     # ---- switches ------------------------------------------------------------------------------------------------

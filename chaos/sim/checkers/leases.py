@@ -67,10 +67,12 @@ class HistoryChecker:
     """Checks three sources against each other: the applied log, the responses, and the leases that agents rely on."""
 
     def __init__(self, world: World, observer: Observer | None = None) -> None:
-        self._world, self._observer = world, observer
+        self._world = world
+        self._observer = observer
         self.checkers = world.checkers
         self._entries: dict[int, int] = {}  # index -> checksum of results and events
-        self._applied_items = self._repeated_items = 0
+        self._applied_items = 0
+        self._repeated_items = 0
         self._revision = 0
         self._old_revision: int | None = None  # the old cluster's last revision, until a restored one has an event
         self._start_ms = 0  # an upper bound on the cluster time at the start
@@ -138,7 +140,8 @@ class HistoryChecker:
 
     def _event(self, host: str, event: Event) -> None:
         if self._old_revision is not None:
-            self._revision, self._old_revision = max(self._old_revision, event.revision - 1), None
+            self._revision = max(self._old_revision, event.revision - 1)
+            self._old_revision = None
         if event.revision != self._revision + 1:
             self.checkers.violation("revision", host, f"{event.revision} after {self._revision}")
         self._revision = event.revision
@@ -156,7 +159,8 @@ class HistoryChecker:
             self.checkers.violation("expired-early", host, text)
 
     def _request(self, host: str, stamp: Stamp, request: Request, result: Result, events: Sequence[Event]) -> None:
-        command, key = request.command, request.key
+        command = request.command
+        key = request.key
         self._results.setdefault(name_of(command, key), []).append(result)
         forgotten = self._leases.request(host, command, key, result, events)
         # If this request cancelled an earlier acquire, forget that the acquire took effect. Otherwise a resend of that
@@ -231,7 +235,8 @@ class LeaseHistory:
 
     def __init__(self, checkers: Checkers, *, old: bool = False) -> None:
         """Create the tracker. Set ``old`` if some sidecars run a release that can grant a cancelled request twice."""
-        self._checkers, self._old = checkers, old
+        self._checkers = checkers
+        self._old = old
         self.last_tokens: dict[str, int] = {}  # lease -> latest token
         self._current: dict[str, dict[int, str]] = {}  # lease -> valid token -> session
         self._tenant_of: dict[str, str] = {}
@@ -332,7 +337,8 @@ class RecordHistory:
     """Tracks and checks the active attempt for each idempotency key, using the applied log."""
 
     def __init__(self, checkers: Checkers, leases: LeaseHistory) -> None:
-        self._checkers, self._leases = checkers, leases
+        self._checkers = checkers
+        self._leases = leases
         self._running: dict[str, Event] = {}  # key -> the event that started the current attempt
         self._completed: dict[str, None] = {}
         self._unreported: dict[str, None] = {}  # keys whose latest attempt has neither a report nor a resolution

@@ -26,7 +26,8 @@ class LimitModel:
 
 class LimitChecker:
     def __init__(self, checkers: Checkers) -> None:
-        self._violation, self._reach = checkers.violation, checkers.world.reach
+        self._violation = checkers.violation
+        self._reach = checkers.world.reach
         self._limits: dict[tuple[str, str], LimitModel] = defaultdict(LimitModel)
         self._queue: dict[str, c.TakeFromLimit] = {}  # in order of arrival
         self._repeats = Repeats()
@@ -57,9 +58,11 @@ class LimitChecker:
             model.maximums = {
                 what: getattr(command, f"{what}_max") for what in ("runs", "starts", "requests", "tokens")
             }
-            model.trusted, model.usage = command.trusted, [each for each in model.usage if model.maximums[each[1]]]
+            model.trusted = command.trusted
+            model.usage = [each for each in model.usage if model.maximums[each[1]]]
         elif isinstance(command, c.HoldSharedLimit) and not self._repeats.record(request.key):
-            own, fleet = self._limits[command.tenant, command.name], self._limits["", command.name]
+            own = self._limits[command.tenant, command.name]
+            fleet = self._limits["", command.name]
             for model in (own, fleet) if command.tenant in fleet.trusted else (own,):
                 model.held_until_ms = max(model.held_until_ms, now_ms + command.for_ms)
 

@@ -107,7 +107,8 @@ class ProgressChecker:
             self._jobs.violation("progress-lost", host, f"{key} begins the completed effect {command.key} again")
 
     def _on_effect_resolved(self, host: str, effect: str, events: Sequence[Event]) -> None:
-        jobs, key = self._jobs, self._occurrence_of.get(effect)
+        jobs = self._jobs
+        key = self._occurrence_of.get(effect)
         if key is None or key[:2] not in jobs.jobs:
             return
         row = jobs.occurrences[key]

@@ -30,7 +30,9 @@ def acknowledge_before_fsync() -> Patches:
     def sync_late(self: Node) -> Turn:
         turn = begin_turn(self)
         if turn.durable is not None:
-            turn.durable, vars(self)["late"] = vars(self).get("late", lambda: None), turn.durable
+            late = vars(self).get("late", lambda: None)
+            vars(self)["late"] = turn.durable
+            turn.durable = late
         return turn
 
     yield Node, "begin_turn", sync_late
@@ -73,7 +75,8 @@ def count_the_own_vote_twice() -> Patches:
 @register_mutant("elections", "kill9", breaks="leader-completeness acked-lost")
 def vote_for_a_shorter_log() -> Patches:
     """Grant a vote to any candidate, even if its log is missing entries."""
-    vote, promise = Raft._on_vote_request, Raft._on_pre_vote_request
+    vote = Raft._on_vote_request
+    promise = Raft._on_pre_vote_request
     complete = {"last_index": 1 << 60, "last_term": 1 << 60}
     yield (
         Raft,
@@ -95,7 +98,8 @@ _TWO_MAJORITIES = "commit-without-quorum election-safety leader-completeness sta
 @register_mutant("members", breaks=_TWO_MAJORITIES)
 def commit_without_the_new_voters() -> Patches:
     """Drop removed voters from the commit quorum, but never add promoted voters to it."""
-    use, become_leader = Raft._use_last_roster, Raft.become_leader
+    use = Raft._use_last_roster
+    become_leader = Raft.become_leader
 
     def only_shrink(self: Raft) -> None:
         before = self.other_voters
@@ -179,7 +183,8 @@ def count_what_was_sent_as_stored() -> Patches:
 @register_mutant("snap", breaks="false-acknowledgement")
 def acknowledge_the_whole_log() -> Patches:
     """Make a follower acknowledge its whole log, although the leader's message covers only a part of it."""
-    on_append, answer = Raft._on_append, Raft._answer
+    on_append = Raft._on_append
+    answer = Raft._answer
 
     def answer_for_all(self: Raft, peer: str, *, accepted: bool, match: int, retry_from: int) -> None:
         answer(self, peer, accepted=accepted, match=self.last_index() if accepted else match, retry_from=retry_from)

@@ -58,7 +58,8 @@ def leave_applied_items_out_of_snapshots() -> Patches:
 @register_mutant("lost-disks", breaks="cluster-time expired-early")
 def expire_by_the_wall_clock() -> Patches:
     """Derive cluster time from the leader's wall clock, so that a clock step expires sessions early or never."""
-    init, received = ClusterTime.__init__, ClusterTime.note_received
+    init = ClusterTime.__init__
+    received = ClusterTime.note_received
     began_ms: dict[int, int] = {}
 
     def begin(self: ClusterTime, clock: Any, cluster_ms: int = 0) -> None:

@@ -21,7 +21,8 @@ from sidecar.services.registration import add_services
 from sidecar.watch import WatchHub
 
 TENANTS = ("sim", "two")
-_DRAIN_POLL_MS, _STOP_GRACE_S = 50, 1.0
+_DRAIN_POLL_MS = 50
+_STOP_GRACE_S = 1.0
 
 
 class ApiProcess(CoreProcess):
@@ -50,7 +51,8 @@ class ApiProcess(CoreProcess):
             self._host.loop.create_task(self._drain(drain_ms))
 
     async def _drain(self, drain_ms: int) -> None:
-        runtime, host = self._runtime, self._host
+        runtime = self._runtime
+        host = self._host
         for notify in list(runtime.streams.values()):
             notify(drain_ms)
         if self.is_leader():

@@ -45,10 +45,12 @@ class Restores:
     """
 
     def __init__(self, world: World, content: bytes) -> None:
-        self._world, self._content = world, content
+        self._world = world
+        self._content = content
 
     def before_start(self, host: Host) -> None:
-        world, volume = self._world, host.disk.volume
+        world = self._world
+        volume = host.disk.volume
         if volume.durable.created:
             return
         if volume.lost and not world.chance(_KEEPS_COMMAND_PER_THOUSAND):

@@ -144,7 +144,8 @@ class NodeRunner:
     # ---- reports to the checker of Raft's invariants
 
     def _read_state(self) -> State:
-        raft, last = self.node._raft, self.store.image.entries[-1]
+        raft = self.node._raft
+        last = self.store.image.entries[-1]
         return State(raft.term(), raft.leads(), raft.commit_index(), last.index, last.term)
 
     def _on_sent(self, peer: str, envelope: Envelope) -> None:
@@ -193,7 +194,8 @@ class NodeRunner:
     def _finish(self, turn: Turn) -> None:
         stop_on_store_error(lambda: self.node.end_turn(turn))
         self._turning = False
-        waiting, self._between_turns = self._between_turns, []
+        waiting = self._between_turns
+        self._between_turns = []
         for action in waiting:
             action()
         if self._wake_at_us is not None:
@@ -380,7 +382,8 @@ def check_copies(world: World, host: str, index: int) -> None:
 
 def _voters_since(world: World, host: str, index: int) -> list[tuple[str, ...]]:
     """Return every set of voters that could have committed the entry: the set at ``index`` and all later sets."""
-    bootstrap_nodes, process = tuple(world.hosts)[: world.shape.founders or None], world.hosts[host].process
+    bootstrap_nodes = tuple(world.hosts)[: world.shape.founders or None]
+    process = world.hosts[host].process
     if not world.shape.founders or not isinstance(process, NodeProcess):
         return [bootstrap_nodes]
     since = process.rosters.at(index).index

@@ -98,7 +98,8 @@ class RegisterApplication:
             self._settled.append((waiting[1], self.command_indexes[command]))
 
     def settle(self) -> None:
-        settled, self._settled = self._settled, []
+        settled = self._settled
+        self._settled = []
         for done, index in settled:
             done(index)
 

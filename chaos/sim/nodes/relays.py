@@ -52,9 +52,13 @@ class RelayHost:
     """The machine of a relay that serves one tenant. It starts a new process whenever the previous one ends."""
 
     def __init__(self, routes: Routes, name: str, tenant: str) -> None:
-        self._routes, self._world, self.name, self._tenant = routes, routes.world, name, tenant
+        self._routes = routes
+        self._world = routes.world
+        self.name = name
+        self._tenant = tenant
         self._clock = HostClock(self._world, self._world.between(1, 1_000_000) * MILLISECOND, 0)
-        self.state, self.life = HostState.DOWN, 0
+        self.state = HostState.DOWN
+        self.life = 0
         self.process: RelayProcess | None = None
         self._world.after(self._world.between(0, 3 * SECOND), self._start)
         self._schedule_fault()
@@ -81,7 +85,8 @@ class RelayHost:
             http_listen="",
             drain_timeout_ms=world.between(0, 3_000),
         )
-        self.state, self.life = HostState.RUNNING, self.life + 1
+        self.state = HostState.RUNNING
+        self.life = self.life + 1
         world.note(self.name, f"starts (life {self.life})")
         started = self.process = RelayProcess(self._routes, self.name, self._clock)
         started.thread.loop.create_task(started.serve(settings)).add_done_callback(partial(self._on_ended, started))
@@ -96,7 +101,8 @@ class RelayHost:
             self._world.note(self.name, "exits")
             if ended.relay is not None and ended.relay.voters.moves:
                 self._world.reach("relay moved to another voter")
-            self.state, self.process = HostState.DOWN, None
+            self.state = HostState.DOWN
+            self.process = None
             ended.end()
             self._routes.close_connections_to(self)
             self._world.after(self._world.between(*self._world.shape.down_us), self._start)
@@ -107,11 +113,13 @@ class RelayHost:
         self._world.after(self._world.between(SECOND, 5 * SECOND), self._inject_fault)
 
     def _inject_fault(self) -> None:
-        world, target = self._world, self.process
+        world = self._world
+        target = self.process
         if world.calm:
             return
         self._schedule_fault()
-        what, lasts_us = world.between(1, 100), world.between(50 * MILLISECOND, 4 * SECOND)
+        what = world.between(1, 100)
+        lasts_us = world.between(50 * MILLISECOND, 4 * SECOND)
         if target is None or target.relay is None:
             return
         voter = target.relay.voters.current
@@ -158,7 +166,8 @@ class _Socket:
         self.id = self._process.name
 
     def bind(self, server: Server) -> None:
-        self._process.server, self._process.has_socket = server, True
+        self._process.server = server
+        self._process.has_socket = True
 
     def close(self) -> None:
         self._process.has_socket = False
@@ -167,7 +176,8 @@ class _Socket:
 @contextmanager
 def patch_relay(world: World) -> Iterator[None]:
     """Replace gRPC, the socket file and the sources of randomness in the relay's code."""
-    rng, numbers = world.rng, itertools.count()
+    rng = world.rng
+    numbers = itertools.count()
 
     def open_channel(target: str, options: object) -> Channel:
         name = target.removeprefix("dns:///").partition(":")[0]

@@ -23,7 +23,9 @@ class _SecondWorld(World):
     def __init__(self, first: World) -> None:
         self._first = first
         super().__init__(first.seed, replace(first.shape, nodes=1))
-        self.rng, self.loops, self.epoch_us = first.rng, first.loops, first.epoch_us
+        self.rng = first.rng
+        self.loops = first.loops
+        self.epoch_us = first.epoch_us
         self.network = Network(self, self.shape)
         self.checkers.code_crashed = first.checkers.code_crashed  # type: ignore[method-assign]
 
@@ -41,7 +43,8 @@ class _SecondWorld(World):
 
 def start_second_cluster(first: World) -> Host:
     """Start the second cluster, and return its only host."""
-    world, name = _SecondWorld(first), "second"
+    world = _SecondWorld(first)
+    name = "second"
     checker = HistoryChecker(world)
     disk = Disk(world, name, LogVolume(name, world.checkers, ideal=True))
     clock = HostClock(world, SECOND, world.epoch_us)

@@ -80,7 +80,8 @@ class CoreProcess(NodeProcess):
 
     def _draw_identity(self) -> tuple[str, ...]:
         """Return the cluster identity that this node would propose, if any. Older releases take no such argument."""
-        shape, host = self._world.shape, self._host
+        shape = self._world.shape
+        host = self._host
         can_split = shape.recovery or shape.founders
         return (f"{host.name}-{host.life}",) if can_split and self._version is load_current() else ()
 
@@ -89,12 +90,15 @@ class CoreProcess(NodeProcess):
 
     def _make_application(self, host: Host, store: SimLogStore) -> Proposer:
         """Create this version's proposer and state machine, and wrap their methods to report to the checkers."""
-        version, shape = self._version, host.world.shape
+        version = self._version
+        shape = host.world.shape
         machine = version.Machine(version.from_current(limits_of(shape)))
         settings = version.ProposerSettings(entry_bytes_max=entry_bytes_max(shape.append_bytes_max))
         self.proposer: Proposer = version.Proposer(machine, host.clock, host.name, store.incarnation, settings=settings)
         proposer: Any = self.proposer  # Typed as Any, so that the type checker allows its methods to be replaced below.
-        apply_request, apply_entry, change_role = machine.apply, proposer.apply, proposer.role_changed
+        apply_request = machine.apply
+        apply_entry = proposer.apply
+        change_role = proposer.role_changed
 
         def note_request(stamp: Any, request: Any) -> tuple[Any, Any]:
             result, events = apply_request(stamp, request)
@@ -114,8 +118,11 @@ class CoreProcess(NodeProcess):
                 host.world.raft.on_level_proposed(self._runner.watched, command.level)
             return submit(command, *args, **options)
 
-        machine.apply, proposer.apply, proposer.role_changed = note_request, note_entry, note_role
-        submit, proposer.submit = proposer.submit, note_proposal
+        machine.apply = note_request
+        proposer.apply = note_entry
+        proposer.role_changed = note_role
+        submit = proposer.submit
+        proposer.submit = note_proposal
         self.machine: Machine = version.wrap_machine(machine)
         self._store = store
         return self.proposer
@@ -126,7 +133,8 @@ class CoreProcess(NodeProcess):
         digest = self.proposer.digest() if index % _DIGEST_EVERY == 0 else None
         self._report_applied(self._store.image, index, payload, digest)
         self._applied_index = index
-        batch, self._batch = self._batch, []
+        batch = self._batch
+        self._batch = []
         items = len(decode_batch(payload).items)
         self._checker.on_apply(self._host.name, index, items, batch, self.machine)
 

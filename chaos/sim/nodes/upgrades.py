@@ -22,7 +22,8 @@ _TIMEOUT_MS = 2_000
 class Upgrades:
     def __init__(self, world: World) -> None:
         """Schedule the upgrade events. Raise ``ReleaseError`` if the code of the release is not available."""
-        self._world, self._release = world, world.shape.release
+        self._world = world
+        self._release = world.shape.release
         self._raises_level = load_release(self._release).level < LEVEL
         self._old: dict[str, bool] = {}  # host name -> True if the host runs the old release
         self._finishing = False
@@ -34,7 +35,8 @@ class Upgrades:
 
     def version_of(self, host: Host) -> Version:
         """Choose the version for a process that is starting on ``host``."""
-        world, late = self._world, self._level_may_have_risen()
+        world = self._world
+        late = self._level_may_have_risen()
         likely = 300 if late else 0 if self._finishing else 500
         old = host.name not in self._old or (not world.calm and world.chance(likely))
         if self._old.get(host.name, old) != old:
@@ -53,7 +55,8 @@ class Upgrades:
 
         The threshold is half of ``upgrade_after_ms``, which leaves ample margin for clock drift.
         """
-        since_us, enough_us = self._all_since_us, self._world.shape.upgrade_after_ms * MILLISECOND // 2
+        since_us = self._all_since_us
+        enough_us = self._world.shape.upgrade_after_ms * MILLISECOND // 2
         return self._raises_level and since_us is not None and self._world.now_us - since_us > enough_us
 
     def _restart_random_host(self) -> None:
@@ -94,7 +97,8 @@ class MemberUpgrades:
 
     def __init__(self, world: World) -> None:
         """Schedule the upgrade events. Raise ``ReleaseError`` if the code of the release is not available."""
-        self._world, self._release = world, load_release(world.shape.release)
+        self._world = world
+        self._release = load_release(world.shape.release)
         self._old: dict[str, bool] = {}  # host name -> True if the host runs the old release
         self._last = f"n{world.between(1, world.shape.nodes)}"
         self._risen = False

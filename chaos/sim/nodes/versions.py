@@ -57,20 +57,25 @@ class Version:
             return importlib.import_module(f"{package}.{name}")
 
         self.level = level
-        node, proposer = module("consensus.node"), module("proposer")
+        node = module("consensus.node")
+        proposer = module("proposer")
         duty = module("duties.scheduler" if level >= 2 else "scheduling.scheduler")
-        self.Node, self.NodeSettings = node.Node, node.NodeSettings
+        self.Node = node.Node
+        self.NodeSettings = node.NodeSettings
         # Node settings that announce the version to peers. Release 0.1.0 announces nothing.
         self.version_settings: dict[str, Any] = {"level": level, "release": RELEASES[level]} if level >= 2 else {}
         self.Proposer: type[Proposer] = proposer.AsyncProposer if level >= 2 else proposer.Proposer
         self.ProposerSettings = proposer.ProposerSettings
-        self.Machine, self.Limits = module("core.machine").Machine, module("core.commands").Limits
-        self.Scheduler, self.SchedulerSettings = duty.Scheduler, duty.SchedulerSettings
+        self.Machine = module("core.machine").Machine
+        self.Limits = module("core.commands").Limits
+        self.Scheduler = duty.Scheduler
+        self.SchedulerSettings = duty.SchedulerSettings
         # Factory for the leader's other background tasks. Its arguments are the proposer, the node, the clock,
         # upgrade_after_ms and the cluster name.
         self.duties: Callable[..., list[Any]] = lambda *args: []
         if level >= 2:
-            levels, presence = module("duties.levels").Levels, module("duties.presence").Presence
+            levels = module("duties.levels").Levels
+            presence = module("duties.presence").Presence
             self.duties = lambda *args: [levels(*args), presence(*args[:3])]
         self._messages = module("consensus.messages")
         self._values = _find_structs(module("core")) if package != CURRENT_PACKAGE else {}
@@ -105,7 +110,9 @@ class _MachineProxy:
     """A proxy for a released state machine that converts its results to the current code's types."""
 
     def __init__(self, target: Any, version: Version) -> None:
-        self._target, self._to_current, self._from_current = target, version.to_current, version.from_current
+        self._target = target
+        self._to_current = version.to_current
+        self._from_current = version.from_current
         self._highest_level = version.level
 
     def __getattr__(self, name: str) -> Any:
@@ -205,7 +212,8 @@ def _find_current_structs() -> dict[str, type[msgspec.Struct]]:
 
 class _Finder(MetaPathFinder):
     def __init__(self, package: str, folder: Path) -> None:
-        self._package, self._folder = package, folder
+        self._package = package
+        self._folder = folder
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None

@@ -270,7 +270,8 @@ class SimLogStore:
         count = len(self._volume.queued) - self._taken
         self._taken += count
         self._unsafe = 0
-        disk, volume = self._disk, self._volume
+        disk = self._disk
+        volume = self._volume
 
         def sync() -> None:
             disk.step("before the sync")

@@ -35,7 +35,8 @@ class ForwardedConnection(Connection):
     def close(self, *, sidecar_after_us: int = 0, agent_after_us: int = 0) -> None:
         """Stop forwarding, and close each side after its delay."""
         if self._forwarding:
-            self._forwarding, world = False, self.world
+            self._forwarding = False
+            world = self.world
             world.after(sidecar_after_us + world.between(*_CLOSE_US), partial(super()._arrive, True, self._end))
             world.after(agent_after_us + world.between(*_CLOSE_US), partial(super()._arrive, False, self.fail))
 
@@ -44,7 +45,9 @@ class Forwarder:
     """Forwards connections to the socket of ``host``. It dies, restarts, freezes, and closes one side only."""
 
     def __init__(self, world: World, name: str, host: Host) -> None:
-        self._world, self.name, self._host = world, name, host
+        self._world = world
+        self.name = name
+        self._host = host
         self._thread = Thread(world, name, host.clock)
         self._connections: list[ForwardedConnection] = []
         self.listening = True
@@ -64,7 +67,8 @@ class Forwarder:
         if world.calm:
             return
         self._schedule_fault()
-        what, lasts_us = world.between(1, 100), world.between(50 * MILLISECOND, 4 * SECOND)
+        what = world.between(1, 100)
+        lasts_us = world.between(50 * MILLISECOND, 4 * SECOND)
         if not self.listening:
             return
         if what <= 40:
@@ -86,7 +90,8 @@ class Forwarder:
         self._world.note(self.name, f"{what} ({lasts_us // MILLISECOND} ms)")
 
     def _close_all(self, *, sidecar_after_us: int, agent_after_us: int) -> None:
-        closing, self._connections = self._connections, []
+        closing = self._connections
+        self._connections = []
         for link in closing:
             link.close(sidecar_after_us=sidecar_after_us, agent_after_us=agent_after_us)
 

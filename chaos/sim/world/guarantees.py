@@ -6,7 +6,10 @@ required did not happen. ``CODE`` means that the code raised an exception or sto
 
 from __future__ import annotations
 
-SAFETY, LIVENESS, CODE = 1, 3, 4  # argparse uses 2 for usage errors
+# argparse uses 2 for usage errors
+SAFETY = 1
+LIVENESS = 3
+CODE = 4
 
 _CONSENSUS = {
     "election-safety": "each term has at most one leader, and a majority of the voters elected it",

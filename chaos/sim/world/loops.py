@@ -60,7 +60,9 @@ class Loop:
         ``after`` schedules a function on the process's thread, with this loop as the running loop. ``failed`` receives
         exceptions that no task retrieved.
         """
-        self._clock, self._after, self._failed = clock, after, failed
+        self._clock = clock
+        self._after = after
+        self._failed = failed
         self._numbers = 0
         self._tasks: dict[asyncio.Task[Any], None] = {}
         self._closed = False

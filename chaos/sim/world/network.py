@@ -268,7 +268,8 @@ class Network:
         self.world.after(self.world.between(*self.shape.idle_timeout_us), give_up)
 
     def _notice_later(self, direction: tuple[str, str]) -> None:
-        source, host = direction[0], self.world.hosts[direction[1]]
+        source = direction[0]
+        host = self.world.hosts[direction[1]]
 
         def notice() -> None:
             silent = direction in self._blocked or direction in self._held

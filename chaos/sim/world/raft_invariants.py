@@ -172,7 +172,8 @@ class RaftInvariants:
 
     def _check_first_commit(self, node: Watched, index: int) -> None:
         """Check and record a commit index that no node has had before."""
-        image, term = node.image, node.image.term_at(index)
+        image = node.image
+        term = node.image.term_at(index)
         if term is None:
             self._violation("commit-without-quorum", node.host, f"commits entry {index}, which is not in its log")
             return
@@ -203,7 +204,8 @@ class RaftInvariants:
 
     def _check_acknowledgement(self, node: Watched, term: int, match: int) -> None:
         """Check that the follower's disk holds the same entry at ``match`` as the log of the leader of ``term``."""
-        durable, elected_with = self._volumes[node.host].durable, self._elected_with.get(term)
+        durable = self._volumes[node.host].durable
+        elected_with = self._elected_with.get(term)
         # If the follower has moved to a later term within the same step, the new leader may have replaced the entry.
         if elected_with is None or durable.term > term or match <= 1:
             return

@@ -52,7 +52,10 @@ class Dialer:
     """A simulated process that opens connections. All its threads end together."""
 
     def __init__(self, routes: Routes, name: str, clock: HostClock) -> None:
-        self.routes, self.world, self.name, self.clock = routes, routes.world, name, clock
+        self.routes = routes
+        self.world = routes.world
+        self.name = name
+        self.clock = clock
         self.threads: list[Thread] = []
         self.connections: list[Connection] = []
         self._partitions: list[tuple[str, tuple[bool, ...], int]] = []  # sidecar, directions and end time

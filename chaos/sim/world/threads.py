@@ -14,7 +14,8 @@ class Thread:
     """An event loop that can be stalled. Work that becomes due during a stall runs afterwards, in its order."""
 
     def __init__(self, world: World, name: str, clock: Clock) -> None:
-        self._world, self._name = world, name
+        self._world = world
+        self._name = name
         self._stalled_until_us = 0
         self._deferred: deque[Callable[[], None]] = deque()
         self.loop = Loop(clock, self._after, self._report_crash)

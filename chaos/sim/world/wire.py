@@ -23,7 +23,8 @@ from chaos.sim.world.loops import Loop
 from chaos.sim.world.world import HostState, World
 
 # One-way latency ranges to a local sidecar and to a remote one.
-_NEAR_US, _FAR_US = (100, 3_000), (1_000, 100_000)
+_NEAR_US = (100, 3_000)
+_FAR_US = (1_000, 100_000)
 _EXIT_S = 0.01
 _LOST = (grpc.StatusCode.UNAVAILABLE, "Socket closed", ())
 
@@ -107,7 +108,9 @@ class Connection:
     """A connection from an agent to a sidecar. Responses are delivered on the event loop that created it."""
 
     def __init__(self, world: World, host: Endpoint, *, local: bool, refused: bool = False) -> None:
-        self.world, self.host, self.local = world, host, local
+        self.world = world
+        self.host = host
+        self.local = local
         self.loop = cast(Loop, asyncio.get_running_loop())
         self.state = grpc.ChannelConnectivity.CONNECTING
         self.changed = asyncio.Event()
@@ -181,7 +184,9 @@ class ClientCall:
     def __init__(
         self, connection: Connection, path: str, timeout_s: float | None, metadata: Metadata, encode: Any, decode: Any
     ) -> None:
-        self._connection, self._encode, self._decode = connection, encode or bytes, decode or bytes
+        self._connection = connection
+        self._encode = encode or bytes
+        self._decode = decode or bytes
         self._number = len(connection.calls)
         self._inbox = _Inbox()
         self._status: asyncio.Future[Status] = asyncio.get_running_loop().create_future()
@@ -287,7 +292,10 @@ class ServerCall:
     def __init__(
         self, connection: Connection, path: str, timeout_s: float | None, metadata: Metadata, client: ClientCall
     ) -> None:
-        self._connection, self._path, self._timeout_s, self._client = connection, path, timeout_s, client
+        self._connection = connection
+        self._path = path
+        self._timeout_s = timeout_s
+        self._client = client
         self._metadata = metadata
         self._status: Status = (grpc.StatusCode.OK, "", ())
         self._task: asyncio.Task[None] | None = None
@@ -295,7 +303,8 @@ class ServerCall:
 
     def begin(self) -> None:
         """Start the handler. This method and all those below run on the sidecar's thread."""
-        self._inbox, self._loop = _Inbox(), asyncio.get_running_loop()
+        self._inbox = _Inbox()
+        self._loop = asyncio.get_running_loop()
         self._began_s = self._loop.time()
         server = cast(Serving, self._connection.host.process).server
         if server.stopping:
@@ -382,7 +391,8 @@ class Channel:
     """A replacement for ``grpc.aio.Channel``. A call reconnects if the connection has failed."""
 
     def __init__(self, connect: Callable[[], Connection]) -> None:
-        self._connect, self._connection = connect, connect()
+        self._connect = connect
+        self._connection = connect()
 
     def get_state(self, try_to_connect: bool = False) -> grpc.ChannelConnectivity:
         return self._connection.state

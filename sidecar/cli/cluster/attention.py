@@ -63,8 +63,10 @@ def _describe(group: overview_pb2.JobGroup) -> Iterator[str]:
 
 def _commands(group: overview_pb2.JobGroup) -> Iterator[tuple[str, str]]:
     """Yield (label, command) pairs: first a command to investigate the group's problem, then a command to repair it."""
-    job, cause = group.example, group.example.cause
-    tenant_flag, held = f"--tenant {display.quote(job.tenant)}", job.condition == overview_pb2.JOB_CONDITION_HELD
+    job = group.example
+    cause = group.example.cause
+    tenant_flag = f"--tenant {display.quote(job.tenant)}"
+    held = job.condition == overview_pb2.JOB_CONDITION_HELD
     lacks_workers = cause in (overview_pb2.JOB_CAUSE_NO_WORKER, overview_pb2.JOB_CAUSE_NO_FREE_SLOT)
     if group.HasField("doubt"):
         yield "next", preview_command(job.tenant, group.doubt.function, group.doubt.cause, "")

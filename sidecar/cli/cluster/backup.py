@@ -212,7 +212,8 @@ def describe_restored(machine: Machine) -> list[str]:
     from sidecar.core.commands import Request, SwitchMode, Tick
 
     machine.apply(machine.stamp, Request(command=Tick()))
-    switch, counts = machine.effective_switch("", ""), machine.counts()
+    switch = machine.effective_switch("", "")
+    counts = machine.counts()
     if switch is None or not counts["jobs"]:
         return []
     tenants = sorted(machine.usage["occurrences"].used)

@@ -55,7 +55,8 @@ class _Changer:
                     response: cluster_pb2.ChangeMemberResponse = await calls.send(self.target, request, channel)
                     return response
                 except grpc.aio.AioRpcError as error:
-                    now_s, rejection = time.monotonic(), from_rpc_error(error, error.trailing_metadata())
+                    now_s = time.monotonic()
+                    rejection = from_rpc_error(error, error.trailing_metadata())
                     busy_s = now_s if rejection.reason == "MEMBERS_BUSY" else busy_s
                     end_s = min(started_s + self.wait_s, busy_s + self.target.timeout)
                     if rejection.reason not in TRANSIENT_REASONS or now_s >= end_s:

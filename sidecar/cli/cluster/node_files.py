@@ -96,7 +96,8 @@ def _parse_nodes(words: Sequence[str]) -> dict[str, tuple[str, int]]:
     for word in words:
         if not (found := _NODE.fullmatch(word)) or not 0 < (port := int(found[3] or PEER_PORT)) < 65_535:
             raise UsageError(f"{word!r} must be like n1=host, n1=10.0.0.1:7070 or n1=[fd00::1]")
-        node, host = found[1], found[2].lower()
+        node = found[1]
+        host = found[2].lower()
         if re.fullmatch(r"[\d.]+|\[.*", host) and not _is_ip_address(host):
             raise UsageError(f"{host} is not an IP address")
         if node in addresses:

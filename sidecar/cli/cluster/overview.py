@@ -14,7 +14,9 @@ from sidecar.cli.terminal.stubs import overview_pb2
 from sidecar.cli.terminal.target import Target
 from sidecar.text import display
 
-RECENT_MAX, LOST_MAX, ROWS_MAX = 10, 3, 10
+RECENT_MAX = 10
+LOST_MAX = 3
+ROWS_MAX = 10
 NEARLY_FULL = 0.8
 NODE_RUNBOOK = "docs/operate/on-call.md#a-node-is-down"
 
@@ -31,7 +33,8 @@ async def show_all(target: Target) -> None:
 
 
 def _print(target: Target, now: overview_pb2.GetOverviewResponse) -> None:
-    status, flags = now.status, target.connection_flags
+    status = now.status
+    flags = target.connection_flags
     if not status.ready:
         output.line(f"{status.node_id} is NOT READY: {status.not_ready_reason}")
     needs = "needs" if 1 in (now.troubled_total, now.jobs_total) else "need"

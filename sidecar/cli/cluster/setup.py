@@ -176,7 +176,9 @@ def check_certificates(settings: Settings) -> None:
     from sidecar.tls.contexts import CertificateError, check_server_files, peer_contexts
     from sidecar.tls.issue import check_agent_certificate
 
-    certificate, key, authority = settings.peer_tls_cert, settings.peer_tls_key, settings.peer_tls_ca
+    certificate = settings.peer_tls_cert
+    key = settings.peer_tls_key
+    authority = settings.peer_tls_ca
     try:
         if settings.join:
             from sidecar.relay.identity import Identity

@@ -51,7 +51,8 @@ async def upgrade(
 
 
 def print_upgrade(now: cluster_pb2.GetStatusResponse) -> None:
-    present, following = now.feature_level, now.next_feature_level
+    present = now.feature_level
+    following = now.next_feature_level
     by = (
         f"; raised {display.wall(present.raised_wall_ms)} by {present.actor}: {present.reason}" if present.actor else ""
     )

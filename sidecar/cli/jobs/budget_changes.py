@@ -18,7 +18,8 @@ from sidecar.text.redacted import HIDDEN, HIDDEN_CHANGED, hide_url
 
 BudgetsByKey = Mapping[tuple[str, str], "budget_pb2.Budget"]
 # How long a command waits for the holders of active runs to confirm a smaller allowance, and how often it checks.
-CONFIRM_WAIT_S, CONFIRM_POLL_S = 3.0, 0.2
+CONFIRM_WAIT_S = 3.0
+CONFIRM_POLL_S = 0.2
 
 
 class Change(NamedTuple):

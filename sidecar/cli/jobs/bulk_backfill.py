@@ -55,7 +55,8 @@ async def backfill(
         _report(batch)
         return
     for item in batch.active:
-        item.request.dry_run, item.request.request_id = False, calls.new_request_id()
+        item.request.dry_run = False
+        item.request.request_id = calls.new_request_id()
     await batch.send()
     _report(batch, f"  {display.pluralize(_count_created(batch.responses), 'occurrence')} will run")
 

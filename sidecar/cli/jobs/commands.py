@@ -159,10 +159,12 @@ def print_applied(jobs: Sequence[job_pb2.AppliedJob], dry_run: bool, other_chang
     output.lines(other_changes)
     counts = {"created": 0, "changed": 0, "unchanged": 0}
     for job in jobs:
-        name, change = f"{job.tenant}/{job.name}", display.enum(job, "change")
+        name = f"{job.tenant}/{job.name}"
+        change = display.enum(job, "change")
         counts[change] += 1
         if job.change == job_pb2.JOB_CHANGE_CHANGED:
-            old, new = f"revision {job.revision - 1}", f"revision {job.revision}"
+            old = f"revision {job.revision - 1}"
+            new = f"revision {job.revision}"
             if job.HasField("before"):
                 print("\n".join(job_yaml.spec_diff(name, job.before, job.after, old, new)))
         if job.change != job_pb2.JOB_CHANGE_UNCHANGED:
@@ -192,7 +194,8 @@ async def list_(
     owner: Owner = "",
 ) -> None:
     """List the jobs of a tenant, with their next due time and last outcome."""
-    tenant, filters = "" if everywhere else target.tenant, Filters(failed_since, label, owner)
+    tenant = "" if everywhere else target.tenant
+    filters = Filters(failed_since, label, owner)
     headings = ("job", "schedule", "next due (UTC)", "running", "waiting", "slots/workers", "last outcome", "owner")
     extra = ("owner", "slots/workers", "waiting", "running", "schedule", "last outcome", "next due (UTC)")
     table = target.table(headings, extra)
@@ -277,7 +280,9 @@ async def show(target: Target, job: JobName) -> None:
 
 
 def print_job(job: job_pb2.Job, flags: str = "") -> None:
-    spec, zone, now_ms = job.spec, job.spec.schedule.zone, times.now_ms()
+    spec = job.spec
+    zone = job.spec.schedule.zone
+    now_ms = times.now_ms()
     line = job_helpers.label
     mode = " (shadow: no runs are assigned)" if spec.mode == job_pb2.JOB_MODE_SHADOW else ""
     output.line(f"{line('job')}{job.tenant}/{job.name}, revision {job.revision}{mode}")
@@ -464,7 +469,8 @@ async def history(
         target.print_table(("revision", "when (UTC)", "who", "rollback", "why"), rows)
         return
     for newer, older in zip(revisions, [*revisions[1:], None], strict=True):
-        when, author = format_utc(newer.wall_ms), display.author(newer.identity, newer.actor)
+        when = format_utc(newer.wall_ms)
+        author = display.author(newer.identity, newer.actor)
         output.line(f"revision {newer.revision}, {when} by {author or '-'}: {newer.reason or '-'}")
         if older is not None:
             lines = job_yaml.spec_diff(
@@ -505,10 +511,12 @@ async def rollback(
                 f"revision {wanted} of {job} is not retained; retained revisions: {', '.join(map(str, sorted(kept)))}"
             )
             if now == 1 and not to:
-                message, todo = f"{job} has never been changed: there is no older revision than 1", ""
+                message = f"{job} has never been changed: there is no older revision than 1"
+                todo = ""
             raise CliError(message, reason="JOB_REVISION_GONE", todo=todo)
         lines = diff_revisions(f"{tenant}/{name}", kept[now], kept[wanted])
-        found, changes = await job_helpers.get_job(target, channel, tenant, name), []
+        found = await job_helpers.get_job(target, channel, tenant, name)
+        changes = []
         if found.cost.budgets and found.source and not keep_budgets:
             changes = budget_changes.plan_rollback(
                 await budget_changes.fetch_budgets(target, channel), found, kept[wanted].wall_ms
@@ -549,7 +557,8 @@ async def rollback(
 def diff_revisions(name: str, before: job_pb2.JobRevision, after: job_pb2.JobRevision) -> list[str]:
     from sidecar.files import job_yaml
 
-    old, new = f"revision {before.revision}", f"as revision {after.revision}"
+    old = f"revision {before.revision}"
+    new = f"as revision {after.revision}"
     return job_yaml.spec_diff(name, before.spec, after.spec, old, new)
 
 

@@ -55,7 +55,8 @@ async def delete(
         jobs = await job_groups.find_jobs(target, channel, selection, filters)
         items = [JobRequest(each.name, build_request(each.name)) for each in jobs]
         batch = Batch(target, channel, selection, "delete", items, dry_run)
-        waiting, running = sum(each.pending for each in jobs), sum(each.running for each in jobs)
+        waiting = sum(each.pending for each in jobs)
+        running = sum(each.running for each in jobs)
         batch.preview(*count_lines(waiting, running, "would be "))
         batch.confirm(yes=yes)
         await (batch.check() if dry_run else batch.send(delete_and_block))

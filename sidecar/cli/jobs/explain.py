@@ -79,7 +79,8 @@ async def explain(
         if not time or lacks_definer(response.job):
             held = job_pb2.ListOccurrencesRequest(tenant=tenant, job=name, held_only=True, page_size=OTHER_HELD_MAX)
             listed = await calls.send(target, held, channel)
-        complete, has_held = target.output is OutputFormat.WIDE, bool(listed.occurrences)
+        complete = target.output is OutputFormat.WIDE
+        has_held = bool(listed.occurrences)
         about = (response, stories, f"{tenant}/{name}", due_ms, flags)
         output.lines(explanation_lines(*about, complete=complete, has_held=has_held, approvals=approvals))
         if not time:
@@ -240,7 +241,8 @@ def occurrence_lines(
     """Return the occurrence's timeline, its totals and its outcome."""
     flags = "".join(f", {flag}" for flag in ("canary", "shadow") if getattr(occurrence, flag))
     number = f"sequence {occurrence.sequence}, " if occurrence.sequence else ""
-    due, progress = format_zoned_time(occurrence.due_wall_ms, zone), occurrence.progress
+    due = format_zoned_time(occurrence.due_wall_ms, zone)
+    progress = occurrence.progress
     if occurrence.count > 1:
         due = f"{format_zoned_time(occurrence.first_due_wall_ms, zone)} to {due}, {occurrence.count} times"
     lines = [
@@ -289,7 +291,8 @@ def advice_lines(
     job = response.job
     if not job.name:
         return [f"{label('job')}it has been deleted", *story_lines(response, stories, flags)]
-    name, do = display.quote(f"{job.tenant}/{job.name}"), label("do")
+    name = display.quote(f"{job.tenant}/{job.name}")
+    do = label("do")
     lines = [f"{label('runbook')}{job.spec.runbook_url}", f"{label('owner')}{job.spec.owner}"]
     if job.switch_id:
         lines += [f"{do}A switch stops the job. To see who set it and why:"]

@@ -37,14 +37,18 @@ class FileParts:
     ) -> None:
         from sidecar.files import job_files
 
-        self._target, self._channel, self._actor, self._reason = target, channel, actor, reason
+        self._target = target
+        self._channel = channel
+        self._actor = actor
+        self._reason = reason
         self._beside = beside if beside.limits or beside.budgets else None
         self._parts = job_files.parts_of(jobs, len(actor.encode()) + len(reason.encode()) + beside.ByteSize())
         self.warnings: Sequence[str] = ()  # about the budgets in ``beside``, once they have been sent
 
     async def check(self) -> job_pb2.ApplyJobsResponse:
         """Send every part as a dry run. Each is checked as if the parts before it had been applied."""
-        dry_runs, done = DryRuns(self._target, self._channel), job_pb2.ApplyJobsResponse()
+        dry_runs = DryRuns(self._target, self._channel)
+        done = job_pb2.ApplyJobsResponse()
         if self._beside is not None and not self._parts:
             self._keep_warnings(await dry_runs.send(self._beside))
         growth: Sequence[job_pb2.JobGrowth] = ()
@@ -59,7 +63,8 @@ class FileParts:
                 response = await calls.send(self._target, request, self._channel) if checked is None else checked.apply
             except Exception as error:
                 raise locate_error(error, part) or error from error
-            growth, done.revision = response.growth, response.revision
+            growth = response.growth
+            done.revision = response.revision
             done.jobs.extend(response.jobs)
         return done
 
@@ -122,6 +127,7 @@ def locate_error(error: Exception, located: Sequence[Located]) -> CliError | Non
     found = _FIELD.match(failure.facts.get("field", "")) if failure is not None else None
     if failure is None or found is None or int(found[1]) >= len(located):
         return None
-    job, path = located[int(found[1])], found[2]
+    job = located[int(found[1])]
+    path = found[2]
     message = to_file_notation(failure.message.replace(f"jobs[{found[1]}].", "").replace("spec.", ""))
     return CliError(f"{job.at(path)}: {job.name}: {message}", reason=failure.reason, status=failure.status)

@@ -70,7 +70,8 @@ def budget_section(change: Change) -> Iterator[str]:
 
 
 def job_section(job: job_pb2.AppliedJob) -> Iterator[str]:
-    name, created = f"{job.tenant}/{job.name}", not job.HasField("before")
+    name = f"{job.tenant}/{job.name}"
+    created = not job.HasField("before")
     after = job_yaml.spec_fields(job.after)
     before = {} if created else job_yaml.spec_fields(job.before)
     yield f"### {format_inline_code(name)}: {'new' if created else f'revision {job.revision - 1} to {job.revision}'}\n"
@@ -79,7 +80,8 @@ def job_section(job: job_pb2.AppliedJob) -> Iterator[str]:
         shown = job_yaml.spec_fields(job_yaml.without_secrets(job.after))
         yield format_code_block("yaml", job_yaml.dump(shown).rstrip())
     else:
-        old, new = f"revision {job.revision - 1}", f"revision {job.revision}"
+        old = f"revision {job.revision - 1}"
+        new = f"revision {job.revision}"
         yield format_code_block("diff", "\n".join(job_yaml.spec_diff(name, job.before, job.after, old, new)))
     yield "\n**Risk**\n"
     yield from (f"* {line}" for line in list_risks(before, after, created=created))

@@ -93,8 +93,12 @@ async def trigger(
         raise UsageError("give either --payload or --payload-file, not both")
     tenant, name = job_helpers.split_name(target, job)
     request = job_pb2.TriggerJobRequest() if key is None else job_pb2.TriggerJobOnceRequest(key=key)
-    request.tenant, request.name, request.actor, request.reason = tenant, name, actor, reason
-    request.request_id, request.despite_pause = calls.new_request_id(), despite_pause
+    request.tenant = tenant
+    request.name = name
+    request.actor = actor
+    request.reason = reason
+    request.request_id = calls.new_request_id()
+    request.despite_pause = despite_pause
     if payload is not None or payload_file is not None:
         request.payload = payload.encode() if payload is not None else read_file(payload_file) or b""
     async with target.channel() as channel:
@@ -131,7 +135,8 @@ async def wait_for_outcome(
 
     Print a notice whenever its state, or its reason for waiting, changes.
     """
-    until, message = time.monotonic() + limit_s, ""
+    until = time.monotonic() + limit_s
+    message = ""
     while True:
         occurrence, why = await fetch_explanation(target, channel, occurrence)
         if has_ended(occurrence) or time.monotonic() > until:
@@ -225,7 +230,9 @@ async def backfill(
             await bulk_backfill.backfill(target, channel, selection, jobs, ranges, request, yes=yes)
             return
         zone = (await job_helpers.get_job(target, channel, tenant, name)).spec.schedule.zone
-        request.tenant, request.name, request.request_id = tenant, name, calls.new_request_id()
+        request.tenant = tenant
+        request.name = name
+        request.request_id = calls.new_request_id()
         request.from_wall_ms, request.to_wall_ms = parse_range(from_, to, zone)
         response = await calls.send(target, request, channel)
     if target.json:
@@ -245,15 +252,14 @@ def parse_range(from_: str, to: str, zone: str) -> tuple[int, int]:
     """Parse the range of a backfill into Unix milliseconds. Reject a range that is empty or ends in the future."""
     from sidecar.core.kernel.field_bounds import CLOCK_DIFFERENCE_MAX_MS
 
-    from_ms, to_ms, now_ms = (
-        job_helpers.parse_time(from_, zone, "FROM"),
-        job_helpers.parse_time(to, zone, "TO"),
-        sidecar_clock.now_ms(),
-    )
+    from_ms = job_helpers.parse_time(from_, zone, "FROM")
+    to_ms = job_helpers.parse_time(to, zone, "TO")
+    now_ms = sidecar_clock.now_ms()
     # Treat an end time slightly in the future as now. A script may have read it from a clock that runs ahead.
     if to_ms <= now_ms + CLOCK_DIFFERENCE_MAX_MS:
         to_ms = min(to_ms, now_ms)
-    start, end = format_zoned_time(from_ms, zone), format_zoned_time(to_ms, zone)
+    start = format_zoned_time(from_ms, zone)
+    end = format_zoned_time(to_ms, zone)
     message = ""
     if to_ms > now_ms:
         message = f"TO is {end}, which is in the future (it is {format_zoned_time(now_ms, zone)})"

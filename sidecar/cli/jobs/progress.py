@@ -12,7 +12,9 @@ from sidecar.text.durations import rounded_duration
 
 # A list of more than LISTED_MAX entries is summarised in up to GROUPS_MAX groups. It then shows only the entries in
 # doubt, the last LATEST_MAX entries, and the last LATEST_MAX unfinished ones.
-LISTED_MAX, LATEST_MAX, GROUPS_MAX = 20, 5, 10
+LISTED_MAX = 20
+LATEST_MAX = 5
+GROUPS_MAX = 10
 
 
 def progress_lines(progress: job_pb2.Progress, *, complete: bool = False) -> list[str]:

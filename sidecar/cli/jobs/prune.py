@@ -73,7 +73,8 @@ async def prune(
             # Any agent can send a definition for a protected job. That must not get the job pruned.
             of_code = [job for job in jobs if job.defined_by_code and not job.spec.protected]
             gone = [job for job in of_code if not job.definers and not job.workers]
-            limits_gone, budgets_gone = [], []
+            limits_gone = []
+            budgets_gone = []
         reason = f"it has left {', '.join(file)}" if file else "it has left the code of the agents"
         for job in gone:
             output.line(f"{job.tenant}/{job.name}: {'to be' if dry_run or not yes else 'is'} removed, {reason}")
@@ -111,14 +112,17 @@ async def prune(
             return
         for removal in removals:
             await calls.send(target, removal, channel)
-        cancelled = interrupted = 0
+        cancelled = 0
+        interrupted = 0
         for request in deletes:
             response = await calls.send(target, request, channel)
-            cancelled, interrupted = cancelled + response.cancelled, interrupted + response.interrupted
+            cancelled = cancelled + response.cancelled
+            interrupted = interrupted + response.interrupted
         await budget_changes.store(target, channel, budgets_gone, actor, reason)
     target.print_notice(f"removed {display.pluralize(len(gone), 'job')}; their history stays until it expires")
     if cancelled or interrupted:
-        waiting, runs = display.pluralize(cancelled, "waiting occurrence"), display.pluralize(interrupted, "run")
+        waiting = display.pluralize(cancelled, "waiting occurrence")
+        runs = display.pluralize(interrupted, "run")
         target.print_notice(f"cancelled {waiting} and interrupted {runs}")
 
 

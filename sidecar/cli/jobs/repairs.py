@@ -35,7 +35,8 @@ async def warn_before_trigger(target: Target, channel: Channel, job: Selection, 
     occurrence = None if target.json else await _find_unrepaired(target, channel, job)
     if occurrence is None:
         return
-    due, flags = format_utc(occurrence.due_wall_ms), target.connection_flags
+    due = format_utc(occurrence.due_wall_ms)
+    flags = target.connection_flags
     target.print_notice(f"tenure: warning: the occurrence of {job} due {due} is {format_outcome(occurrence)}.")
     target.print_notice(
         "A trigger has new idempotency keys, so it can repeat that occurrence's effects, such as emails."

@@ -129,7 +129,8 @@ async def require_retries(target: Target, channel: Channel) -> None:
     # A node that is not ready may not know the cluster's feature level yet, so skip the check. The next call then
     # reports why the node is not ready.
     if status.ready and status.feature_level.level < Feature.ACCEPTED_WORK:
-        level, release = status.feature_level.level or 1, RELEASES[Feature.ACCEPTED_WORK]
+        level = status.feature_level.level or 1
+        release = RELEASES[Feature.ACCEPTED_WORK]
         raise CliError(
             f"a retry needs feature level {Feature.ACCEPTED_WORK}, and the cluster is at level {level}",
             reason="NOT_UPGRADED",

@@ -35,7 +35,8 @@ async def notes(
 
 async def _switch_lines(target: Target, channel: Channel, occurrences: Sequence[job_pb2.Occurrence]) -> list[str]:
     """Name the pauses and drains that keep the retried work from starting."""
-    tenant, jobs = occurrences[0].tenant, {"", *(each.job for each in occurrences)}
+    tenant = occurrences[0].tenant
+    jobs = {"", *(each.job for each in occurrences)}
     active = await calls.fetch_all(target, switch_pb2.ListSwitchesRequest(), "switches", channel)
     blocking = [each for each in active if each.tenant in ("", tenant) and each.job in jobs]
     lines = []
@@ -60,7 +61,8 @@ def confirm_repeat(target: Target, *, ask: bool) -> None:
 
 def next_step(target: Target, occurrence: job_pb2.Occurrence, failure: CliError) -> str:
     """Return the advice for a rejected retry, with any command on its own line, or "" if there is none."""
-    flags, cause = target.connection_flags, failure.facts.get("cause", "")
+    flags = target.connection_flags
+    cause = failure.facts.get("cause", "")
     if failure.status == UNKNOWN:
         return "Run this command again. An occurrence that is already queued is not retried twice."
     if cause == "at_most_once":

@@ -23,7 +23,8 @@ from sidecar.text import display, sentences
 from sidecar.text.reasons import in_words
 
 # The number of groups, and of single occurrences, that a preview shows without -o wide.
-GROUPS_MAX, EXAMPLES_MAX = 8, 5
+GROUPS_MAX = 8
+EXAMPLES_MAX = 5
 CAUSE_CHARS_MAX = 120
 EXAMPLE_NOTE = " (one example; the others are similar)"
 
@@ -214,7 +215,8 @@ def _rejection_lines(target: Target, items: Sequence[Item]) -> list[str]:
 def _summary(items: Sequence[Item], *, dry_run: bool) -> str:
     if not items:
         return "no matching occurrences"
-    retried, rejected = sum(item.failure is None for item in items), sum(item.rejected for item in items)
+    retried = sum(item.failure is None for item in items)
+    rejected = sum(item.rejected for item in items)
     start = f"dry run, nothing is changed: {retried} would be retried" if dry_run else f"{retried} queued again"
     superseded = len(items) - retried - rejected
     return f"{start}, {rejected} not retried" + (f", {superseded} already done or queued" if superseded else "")

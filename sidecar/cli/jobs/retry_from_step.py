@@ -30,7 +30,8 @@ async def find_step(target: Target, channel: Channel, occurrence: job_pb2.Occurr
     found = found or [each for each in steps if text == each.name]
     if len(found) == 1:
         return str(found[0].key)
-    choices, flags = found or steps, target.connection_flags
+    choices = found or steps
+    flags = target.connection_flags
     todo = [f"Choose one of the latest {CHOICES_MAX}:" if len(choices) > CHOICES_MAX else "Choose one:"]
     for each in choices[-CHOICES_MAX:]:
         todo.append(f"{describe(each.name, each.detail)}, started {display.wall(each.started_wall_ms)}:")

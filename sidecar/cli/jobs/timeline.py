@@ -13,16 +13,20 @@ from sidecar.text.durations import rounded_duration, shorten
 
 # An attempt with more than LISTED_MAX calls is summarised in up to GROUPS_MAX groups. It then shows only the calls in
 # doubt, the last LATEST_MAX calls, and the last LATEST_MAX that did not finish.
-LISTED_MAX, LATEST_MAX, GROUPS_MAX = 20, 5, 10
+LISTED_MAX = 20
+LATEST_MAX = 5
+GROUPS_MAX = 10
 DATE_LENGTH = len("2026-03-29")
 DEPTH_MAX = 8
 
 
 def timeline_lines(story: story_pb2.Story, due_ms: int, explanation: str = "", *, complete: bool = False) -> list[str]:
     """Return a line for each period and call. With ``complete``, long lists are not summarised."""
-    lines, day = [], display.wall(due_ms)[:DATE_LENGTH]
+    lines = []
+    day = display.wall(due_ms)[:DATE_LENGTH]
     for period in story.periods:
-        before, (day, _, time) = day, display.wall(period.started_wall_ms).partition(" ")
+        before = day
+        (day, _, time) = display.wall(period.started_wall_ms).partition(" ")
         lines += [f"  {day}"] if day != before else []
         lines.append(f"  {time}  {_describe_period(period, explanation)}")
         lines += [f"    {period.calls_omitted} earlier calls are no longer kept"] if period.calls_omitted else []
@@ -52,7 +56,8 @@ def effect_list_lines(heading: str, listed: story_pb2.EffectList) -> list[str]:
 
 
 def _describe_period(period: story_pb2.Period, explanation: str) -> str:
-    text, lasted = display.one_line(period.text), rounded_duration(period.duration_ms) + " so far" * period.open
+    text = display.one_line(period.text)
+    lasted = rounded_duration(period.duration_ms) + " so far" * period.open
     if period.kind == story_pb2.PERIOD_KIND_EVENT:
         return text
     if period.kind == story_pb2.PERIOD_KIND_WAIT:
@@ -70,7 +75,8 @@ def _call_lines(calls: Sequence[job_pb2.Call], *, complete: bool) -> list[str]:
     groups: defaultdict[tuple[str, str, str], list[job_pb2.Call]] = defaultdict(list)
     for call in calls:
         groups[_kind(call), _state(call), call.name].append(call)
-    lines, others = [], len(calls)
+    lines = []
+    others = len(calls)
     for (_, _, name), group in sorted(groups.items(), key=lambda item: -len(item[1]))[:GROUPS_MAX]:
         total = job_pb2.Call(kind=group[0].kind, state=group[0].state, name=f"{len(group)} x {name or 'unnamed'}")
         total.duration_ms = sum(each.duration_ms for each in group)

@@ -58,7 +58,8 @@ def report(url: str, needed: timedelta, age_max: timedelta) -> tuple[list[dict[s
     with connect_redis(url) as client:
         from tenure.redis.change_over import LOCKS, LOCKS_MAX, change_overs
 
-        locks, now = change_overs(client), datetime.fromtimestamp(client.time()[0], UTC)
+        locks = change_overs(client)
+        now = datetime.fromtimestamp(client.time()[0], UTC)
     warnings = [
         f"lock {lock.name}: it has been in dual-lock mode for {(now - lock.began).days} days, last at "
         f"{_time(lock.used)}; remove also=, then its field in the hash {LOCKS}"

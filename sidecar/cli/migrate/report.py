@@ -92,7 +92,8 @@ def _read(target: Target, file: str, zone: str, since: str, tolerance: float) ->
     job_helpers.parse_time("12:00", zone, "--zone")  # Reject an unknown zone once, rather than on every line.
     since_ms = job_helpers.parse_time(since, zone, "--since") if since else 0
     found = old_runs.read(file, zone or None)
-    first, last = min(map(min, found.values())), max(map(max, found.values()))
+    first = min(map(min, found.values()))
+    last = max(map(max, found.values()))
     if since_ms > last:
         message = f"the file ends at {times.rfc3339(last)}, before --since"
         raise UsageError(message, todo="export the old scheduler's starts again")

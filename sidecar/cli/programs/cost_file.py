@@ -31,7 +31,8 @@ class CostFile:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.problem = ""  # a warning about the first part of the file that could not be counted
-        self._position, self._tail = 0, b""
+        self._position = 0
+        self._tail = b""
         self._sums: dict[str, Decimal] = {}
         self._taken: dict[str, int] = {}
 
@@ -54,7 +55,8 @@ class CostFile:
             assert unfinished is not None
             if unfinished.end() < READ_BYTES_MAX:
                 data = data[: len(data) - unfinished.end()]
-        self._position, self._tail = self._position + len(data), (self._tail + data)[-TAIL_BYTES:]
+        self._position = self._position + len(data)
+        self._tail = (self._tail + data)[-TAIL_BYTES:]
         for word in data.split():
             self._add(word)
         return more
@@ -65,13 +67,16 @@ class CostFile:
         for unit, exact in self._sums.items():
             total = math.ceil(min(exact * _SCALES[unit], Decimal(AMOUNT_MAX)))
             if total > self._taken.get(unit, -1):
-                new[unit], self._taken[unit] = total - self._taken.get(unit, 0), total
+                new[unit] = total - self._taken.get(unit, 0)
+                self._taken[unit] = total
         return new.get("usd"), new.get("tokens")
 
     def _read_new(self, file: BinaryIO) -> bytes:
         file.seek(self._position - len(self._tail))
         if file.read(len(self._tail)) != self._tail:
-            self._position, self._tail, self._sums = 0, b"", {}
+            self._position = 0
+            self._tail = b""
+            self._sums = {}
             file.seek(0)
         return file.read(READ_BYTES_MAX) or b""
 

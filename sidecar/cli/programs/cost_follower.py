@@ -24,7 +24,9 @@ class CostFollower:
     def __init__(self, run: tenure.Run, process: RunProcess) -> None:
         from tenure.run import state_of
 
-        self._account, self._process, self._file = state_of(run).account, process, process.costs
+        self._account = state_of(run).account
+        self._process = process
+        self._file = process.costs
         self._stopped_by: tenure.OverBudget | None = None
 
     async def __aenter__(self) -> CostFollower:

@@ -34,11 +34,15 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("tenure")
 
-NOT_ACQUIRED, LOST, NOT_EXECUTABLE, NOT_FOUND = 75, 76, 126, 127
+NOT_ACQUIRED = 75
+LOST = 76
+NOT_EXECUTABLE = 126
+NOT_FOUND = 127
 FORWARDED_SIGNALS = (signal.SIGTERM, signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 # Send SIGKILL this long before the lease's ``safe_until``, so that the kernel has terminated the program by then.
 KILL_MARGIN_S = 0.25
-CONNECT_S, GRACE_S = 10.0, 3.0
+CONNECT_S = 10.0
+GRACE_S = 3.0
 
 HELP = f"""Run a command while holding a lease, so that only one replica runs it at a time.
 
@@ -169,8 +173,11 @@ class LeasedCommand:
     def __init__(
         self, target: Target, signals: Signals, command: list[str], stop_wait_s: float, *, keep_background: bool
     ) -> None:
-        self._target, self._signals, self._command = target, signals, command
-        self._stop_wait_s, self._keep = stop_wait_s, keep_background
+        self._target = target
+        self._signals = signals
+        self._command = command
+        self._stop_wait_s = stop_wait_s
+        self._keep = keep_background
         # A command that reads the terminal must stay in the foreground process group. It gets Ctrl-C directly there.
         self._with_terminal = sys.stdin.isatty()
         # The exit status, if the command exited by itself. As in a shell, signal n is reported as 128 + n.

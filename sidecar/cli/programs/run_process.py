@@ -40,16 +40,21 @@ from sidecar.cli.programs.cost_file import CostFile
 from sidecar.cli.terminal.outlet import NonBlockingOutput
 from sidecar.files import times
 
-RESULT_BYTES_MAX = CHECKPOINT_BYTES_MAX = 900_000
+RESULT_BYTES_MAX = 900_000
+CHECKPOINT_BYTES_MAX = 900_000
 ERROR_BYTES_MAX = 4_096
 PERMANENT = frozenset({64, 65, 78, 126, 127})
-NOT_NOW, NOT_NOW_BYTES_MAX = 79, 1_024
+NOT_NOW = 79
+NOT_NOW_BYTES_MAX = 1_024
 STILL_AT_WORK = "may still be at work"
-PIPE_BYTES, PIPE_READS_MAX = 65_536, 16
+PIPE_BYTES = 65_536
+PIPE_READS_MAX = 16
 FULL_POLL_S = 0.05
 # If the program exits with status 0 and leaves processes behind, they are killed at the latest REPORT_S before the
 # run's deadline. The worker then waits at most ABANDON_S for them to exit.
-REPORT_S, ABANDON_S, LEFTOVERS_POLL_S = 1.0, 0.25, 0.02
+REPORT_S = 1.0
+ABANDON_S = 0.25
+LEFTOVERS_POLL_S = 0.02
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -143,7 +148,8 @@ class StderrForwarder:
 
     def __init__(self, source: int, onward: NonBlockingOutput) -> None:
         self.kept = bytearray()
-        self._source, self._onward = source, onward
+        self._source = source
+        self._onward = onward
         self._loop = asyncio.get_running_loop()
         os.set_blocking(source, False)
         self._loop.add_reader(source, self._on_readable)
@@ -202,8 +208,11 @@ class RunProcess:
         ``safe_until`` returns the time until which this worker is sure to own the run, on the clock of ``tenure.now``.
         The program's standard error is forwarded to ``onward``.
         """
-        self._command, self._details, self._safe_until = [program, *arguments], details, safe_until
-        self._onward, self._keep = onward, keep_background
+        self._command = [program, *arguments]
+        self._details = details
+        self._safe_until = safe_until
+        self._onward = onward
+        self._keep = keep_background
         self._kill_at = math.inf
         self.is_running = True  # until the program itself has exited. Its descendants may run for longer.
 
@@ -283,7 +292,9 @@ class RunProcess:
 
     def _build_outcome(self, code: int) -> Outcome:
         status = code if code >= 0 else 128 - code
-        result, state, remarks = b"", None, []
+        result = b""
+        state = None
+        remarks = []
         if self.child.left:
             remarks.append(f"it left processes behind, which were ended: {'; '.join(self.child.left)}")
         if self.child.stuck:
@@ -297,7 +308,8 @@ class RunProcess:
             found, problem = read_bounded(self._state, CHECKPOINT_BYTES_MAX)
             state = found if found and found != self._details.checkpoint else None
         remark = "; ".join(filter(None, [*remarks, problem]))
-        error, still_running = self._error(code) if status else "", bool(self.child.stuck)
+        error = self._error(code) if status else ""
+        still_running = bool(self.child.stuck)
         later = None
         if status == NOT_NOW:
             later, _, reason = read_bounded(self._later, NOT_NOW_BYTES_MAX)[0].decode(errors="replace").partition("\n")

@@ -38,11 +38,13 @@ log = logging.getLogger("tenure")
 
 # An interrupted run has a grace period, within which the worker must acknowledge the interrupt. To leave time for that,
 # the worker sends SIGKILL early: by one second or by a quarter of the grace period, whichever is shorter.
-ACKNOWLEDGE_S, ACKNOWLEDGE_SHARE = 1.0, 0.25
+ACKNOWLEDGE_S = 1.0
+ACKNOWLEDGE_SHARE = 0.25
 CHECKPOINT_S = 2.0
 # When a machine or service shuts down, the command may get SIGTERM slightly before the worker does. So if the command
 # ends with SIGTERM_STATUS, the worker waits up to STOPPING_TOO_S for its own signal before it reports a failure.
-SIGTERM_STATUS, STOPPING_TOO_S = 143, 1.0
+SIGTERM_STATUS = 143
+STOPPING_TOO_S = 1.0
 
 HELP = """Run any command as the worker for scheduled jobs. Each run starts the command once.
 
@@ -138,7 +140,9 @@ class CommandWorker:
     """Starts the command for each run."""
 
     def __init__(self, target: Target, program: str, arguments: list[str], *, keep_background: bool) -> None:
-        self._target, self._program, self._arguments = target, program, arguments
+        self._target = target
+        self._program = program
+        self._arguments = arguments
         self._keep = keep_background
         self._stopping = asyncio.Event()
 
@@ -236,7 +240,8 @@ class CommandWorker:
 
     async def until_stopped(self, client: tenure.Client, slots: int, wait_s: float, signals: Signals) -> None:
         """Serve jobs until a signal arrives, then wait for active runs until ``wait_s`` or a second signal."""
-        loop, stop = asyncio.get_running_loop(), self._stopping
+        loop = asyncio.get_running_loop()
+        stop = self._stopping
         working = loop.create_task(client.work(slots=slots, stop=stop, finish_timeout=wait_s))
         signal_count = 0
 

@@ -33,7 +33,8 @@ async def stop(
     wait_s: float | None,
 ) -> None:
     """Set a switch like ``template`` on each selected job. As an emergency stop, this never asks for confirmation."""
-    scope, verb = Scope(selection.tenant, selection.name), display.enum(template, "mode")
+    scope = Scope(selection.tenant, selection.name)
+    verb = display.enum(template, "mode")
     arguments = scope.arguments + filters.arguments
     is_one_name = not selection.is_pattern and not filters
     is_lease = is_one_name and await lease_helpers.is_only_lease(target, channel, scope.tenant, scope.job)
@@ -75,7 +76,8 @@ def _plan(template: switch_pb2.SetSwitchRequest, job: str, existing: switch_pb2.
     """
     request = switch_pb2.SetSwitchRequest()
     request.CopyFrom(template)
-    request.job, request.request_id = job, calls.new_request_id()
+    request.job = job
+    request.request_id = calls.new_request_id()
     if existing is None or existing.mode < template.mode:
         return JobRequest(job, request)
     state = reports.format_state(existing.mode)
@@ -95,7 +97,8 @@ async def _check_capacity(batch: Batch, needed: int) -> None:
     if not needed or (usage := await batch.fetch_usage("switches")) is None:
         return
     tenant, cluster = usage
-    used, beyond = tenant.used + needed, cluster.used + needed - cluster.most
+    used = tenant.used + needed
+    beyond = cluster.used + needed - cluster.most
     if used <= tenant.most and (beyond <= 0 or _fits_reserve(used, beyond, cluster.most)):
         return
     free = max(0, min(tenant.most - tenant.used, cluster.most - cluster.used))

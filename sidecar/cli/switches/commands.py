@@ -91,7 +91,8 @@ def build_switch_command(mode: str, help_: str) -> Callable[..., None]:
         dry_run: DryRun = False,
         yes: NeverAsks = False,
     ) -> None:
-        scope, filters = parse_scope(target, job, fleet), Filters(failed_since, label, owner)
+        scope = parse_scope(target, job, fleet)
+        filters = Filters(failed_since, label, owner)
         request = build_set_request(scope, mode, actor, reason, expiry)
         await stop(target, request, filters, dry_run=dry_run, wait_s=None)
 
@@ -206,7 +207,8 @@ async def resume(
     Skipped occurrences are not caught up. A pattern clears the switch of every job that matches, no matter who set it.
     """
     job_groups.require_reason(reason, dry_run=dry_run)
-    scope, filters = parse_scope(target, job, fleet), Filters(failed_since, label, owner)
+    scope = parse_scope(target, job, fleet)
+    filters = Filters(failed_since, label, owner)
     async with target.channel() as channel:
         if selection := await select_many(target, channel, scope, filters, dry_run=dry_run):
             if id_:

@@ -101,7 +101,8 @@ async def fetch_interrupted_runs(
     target: Target, channel: Channel, switches: Sequence[switch_pb2.Switch]
 ) -> list[job_pb2.Run]:
     """Return the runs that the switches have interrupted. All must belong to one tenant, or to the fleet."""
-    first, jobs = switches[0], {each.job for each in switches}
+    first = switches[0]
+    jobs = {each.job for each in switches}
     found = await fetch_runs(target, channel, first.tenant, first.job if len(jobs) == 1 else "")
     return [run for run in found if run.interrupted and jobs & {"", run.job}]
 

@@ -26,7 +26,8 @@ def format_state(mode: int) -> str:
 
 
 def set_lines(target: Target, scope: Scope, response: switch_pb2.SetSwitchResponse) -> list[str]:
-    switch, flags = response.switch, target.connection_flags
+    switch = response.switch
+    flags = target.connection_flags
     until = f", expires in {rounded_duration(switch.remaining_ms)}" if switch.remaining_ms else ""
     lines = [f"{format_scope(switch)} is {format_state(switch.mode)} (switch {switch.switch_id}{until})"]
     if response.replaced_switch_id:
@@ -46,7 +47,8 @@ def stopped_work_lines(target: Target, scope: Scope, responses: Sequence[switch_
 
     All switches have the same mode. ``scope.job`` may be a pattern.
     """
-    switches, lines = [each.switch for each in responses], []
+    switches = [each.switch for each in responses]
+    lines = []
     if queued := sum(each.queued for each in responses):
         lines.append(f"  {_count(queued, 'occurrence', 'stays', 'stay')} queued until the switch ends")
     if cancelled := sum(each.cancelled for each in switches):
@@ -77,7 +79,8 @@ def cleared_lines(target: Target, response: switch_pb2.ClearSwitchResponse) -> l
 
 def resumed_work_lines(target: Target, scope: Scope, responses: Sequence[switch_pb2.ClearSwitchResponse]) -> list[str]:
     """Describe the work that continues after switches were cleared, and the work that they ended or skipped."""
-    switches, lines = [each.switch for each in responses], []
+    switches = [each.switch for each in responses]
+    lines = []
     wider = next((each.wider_switch_id for each in responses if each.wider_switch_id), "")
     if wider:
         lines.append(f"  the wider switch {wider} still applies: tenure switch show {wider}{target.connection_flags}")
@@ -86,7 +89,8 @@ def resumed_work_lines(target: Target, scope: Scope, responses: Sequence[switch_
     if queued := sum(each.queued for each in responses):
         lines.append(f"  {_count(queued, 'occurrence', 'stays', 'stay')} queued under another switch")
     # Report the two counters separately. A sum would count twice each pending occurrence that a kill ended.
-    suppressed, cancelled = sum(each.suppressed for each in switches), sum(each.cancelled for each in switches)
+    suppressed = sum(each.suppressed for each in switches)
+    cancelled = sum(each.cancelled for each in switches)
     if cancelled:
         lines.append(f"  the kill cancelled {display.pluralize(cancelled, 'waiting occurrence')}")
     if suppressed:

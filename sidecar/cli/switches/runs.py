@@ -66,5 +66,6 @@ async def interrupt(
     found = response.run
     who = f"{found.agent or 'its agent'} on {found.host or 'an unknown host'}"
     output.line(f"{run} of {found.job}: {who} is interrupted, and has {rounded_duration(found.remaining_ms)} to stop")
-    name, due = display.quote(f"{found.tenant}/{found.job}"), times.rfc3339(found.due_wall_ms)
+    name = display.quote(f"{found.tenant}/{found.job}")
+    due = times.rfc3339(found.due_wall_ms)
     output.line(f"  tenure explain {name} {due}{target.connection_flags}")

@@ -120,7 +120,8 @@ class Batch:
                 if failure.reason in TRANSIENT and attempt < ATTEMPTS_MAX:
                     await asyncio.sleep(failure.retry_delay_ms / 1_000 * attempt)
                     continue
-                item.response, item.failure = None, failure
+                item.response = None
+                item.failure = failure
             return
 
     def report(self, state: str, *details: str, uncertain: bool = False, **extra: Any) -> None:

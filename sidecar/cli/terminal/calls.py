@@ -27,7 +27,8 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 T = TypeVar("T")
-FIRST_PAGE_SIZE, PAGE_SIZE = 200, 1_000
+FIRST_PAGE_SIZE = 200
+PAGE_SIZE = 1_000
 # Names of the options that every command accepts if it calls a sidecar.
 SHARED_OPTIONS = tuple(inspect.signature(Target).parameters)
 
@@ -117,14 +118,16 @@ async def fetch_pages(
 
     The first page is small, so that output starts quickly. One item beyond ``limit`` reveals that there are more.
     """
-    size, found = min(FIRST_PAGE_SIZE, limit + 1) if limit else FIRST_PAGE_SIZE, 0
+    size = min(FIRST_PAGE_SIZE, limit + 1) if limit else FIRST_PAGE_SIZE
+    found = 0
     while True:
         if hasattr(request, "page_size"):
             request.page_size = size
         response = await send(target, request, channel)
         page = list(filter(wanted, getattr(response, field)))
         yield apply_limit(target, page, limit, found)
-        size, found = PAGE_SIZE, found + len(page)
+        size = PAGE_SIZE
+        found = found + len(page)
         if not response.next_page_token or 0 < limit < found:
             break
         request.page_token = response.next_page_token
@@ -195,7 +198,8 @@ def _make_readable(descriptor: Any, value: dict[str, Any]) -> dict[str, Any]:
     result: dict[str, Any] = {}
     for name, item in value.items():
         field = descriptor.fields_by_name[name]
-        kind, repeated = field.message_type, isinstance(item, list)
+        kind = field.message_type
+        repeated = isinstance(item, list)
         if kind is not None and kind.GetOptions().map_entry:
             item = {key: _parse_int64(kind.fields_by_name["value"], each) for key, each in item.items()}
         elif kind is not None:

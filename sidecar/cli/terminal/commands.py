@@ -53,8 +53,16 @@ class Option:
         complete: Callable[..., list[Any]] | None = None,
         hidden: bool = False,
     ) -> None:
-        self.names, self.metavar, self.help, self.envvar, self.default = names, metavar, help, envvar, default
-        self.min, self.max, self.show_default, self.parser, self.complete = min, max, show_default, parser, complete
+        self.names = names
+        self.metavar = metavar
+        self.help = help
+        self.envvar = envvar
+        self.default = default
+        self.min = min
+        self.max = max
+        self.show_default = show_default
+        self.parser = parser
+        self.complete = complete
         self.hidden = hidden
 
 
@@ -66,7 +74,8 @@ class ParserType(click.ParamType):  # type: ignore[type-arg]  # generic since cl
     """A click parameter type that converts text with a parser function."""
 
     def __init__(self, parser: Callable[[str], Any], name: str = "text") -> None:
-        self.name, self._parser = name, parser
+        self.name = name
+        self._parser = parser
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         if not isinstance(value, str):
@@ -90,7 +99,8 @@ def build_parameter(parameter: inspect.Parameter) -> click.Parameter:
         given["default"] = declaration.default or parameter.default
     if isinstance(declaration, Argument):
         name = declaration.names[0]
-        metavar, nargs = name if required else f"[{name}]", -1 if repeated else 1
+        metavar = name if required else f"[{name}]"
+        nargs = -1 if repeated else 1
         argument = click.Argument([parameter.name], nargs=nargs, metavar=metavar, **given)
         argument.help = declaration.help
         return argument
@@ -106,7 +116,8 @@ def build_parameter(parameter: inspect.Parameter) -> click.Parameter:
 
 def format_help_suffix(parameter: inspect.Parameter, declaration: Option) -> str:
     """Return the suffix of an option's help that shows its default and its environment variable."""
-    default, shown = parameter.default, declaration.show_default
+    default = parameter.default
+    shown = declaration.show_default
     if not shown and default not in ("", None, parameter.empty) and not isinstance(default, bool):
         seconds = get_args(parameter.annotation)[0] is float
         shown = f"{default:g}s" if seconds else str(default)
@@ -234,7 +245,9 @@ class Group(click.Group):
         self, help: str, table: Table, *, function: str = "", aliases: Mapping[str, str] | None = None
     ) -> None:
         super().__init__(help=help, no_args_is_help=not function, invoke_without_command=bool(function))
-        self._table, self._function, self._aliases = table, function, aliases or {}
+        self._table = table
+        self._function = function
+        self._aliases = aliases or {}
         self.sources = {name: source for section in table.values() for name, source in section.items()}
 
     def get_params(self, ctx: click.Context) -> list[click.Parameter]:
@@ -245,7 +258,10 @@ class Group(click.Group):
         """Import the group's own function on first use, and adopt its help and options."""
         if self._function:
             own = Command("", import_function(self._function))
-            self.help, self.params, self.callback, self._function = own.help, own.params, own.callback, ""
+            self.help = own.help
+            self.params = own.params
+            self.callback = own.callback
+            self._function = ""
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         self.format_commands(ctx, formatter)

@@ -38,9 +38,11 @@ def name_completer(kind: str) -> Callable[[click.Context, click.Parameter, str],
 async def fetch_names(target: Target, kind: str, incomplete: str) -> list[str]:
     tenant, slash, prefix = incomplete.partition("/") if kind == "job" else ("", "", incomplete)
     if not slash:
-        tenant, prefix = "", incomplete
+        tenant = ""
+        prefix = incomplete
     file, plural, field = KINDS[kind]
-    messages, stubs = import_module(f"tenure.v1.{file}_pb2"), import_module(f"tenure.v1.{file}_pb2_grpc")
+    messages = import_module(f"tenure.v1.{file}_pb2")
+    stubs = import_module(f"tenure.v1.{file}_pb2_grpc")
     request = getattr(messages, f"List{plural}Request")(tenant=tenant or target.tenant, page_size=OFFERED_MAX)
     if kind == "switch":
         request.tenant = ""  # Offer the switches of all tenants, because a switch id is unique without its tenant.

@@ -24,7 +24,8 @@ async def find_dashboard(target: Target, at: str) -> str:
     if at:
         return at.rstrip("/")
     status: cluster_pb2.GetStatusResponse = await calls.send(target, cluster_pb2.GetStatusRequest())
-    node, dashboard = status.node_id, status.dashboard
+    node = status.node_id
+    dashboard = status.dashboard
     todo = "pass --at with the URL at which your browser reaches the dashboard"
     if not status.HasField("dashboard"):
         why = f"{node} runs release {status.version}, which does not report its dashboard's address"

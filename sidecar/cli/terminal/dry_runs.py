@@ -17,7 +17,8 @@ class DryRuns:
     """Sends the dry runs of one command, for requests whose ``dry_run`` field is new in 0.3.0."""
 
     def __init__(self, target: Target, channel: Channel) -> None:
-        self._target, self._channel = target, channel
+        self._target = target
+        self._channel = channel
         self._is_supported: bool | None = None
         self._lock = asyncio.Lock()
 

@@ -17,7 +17,12 @@ from sidecar.text.durations import rounded_duration
 if TYPE_CHECKING:
     from tenure.errors import TenureError
 
-DONE, REFUSED, USAGE, UNKNOWN, UNREACHABLE, INTERRUPTED = 0, 1, 2, 3, 4, 130
+DONE = 0
+REFUSED = 1
+USAGE = 2
+UNKNOWN = 3
+UNREACHABLE = 4
+INTERRUPTED = 130
 
 MEANING = {
     REFUSED: "definite: the request was rejected",
@@ -74,8 +79,12 @@ class CliError(Exception):
         retry_delay_ms: int = 0,
     ) -> None:
         super().__init__(message)
-        self.message, self.retry_delay_ms = message, retry_delay_ms
-        self.reason, self.status, self.todo, self.facts = reason, status, todo, facts or {}
+        self.message = message
+        self.retry_delay_ms = retry_delay_ms
+        self.reason = reason
+        self.status = status
+        self.todo = todo
+        self.facts = facts or {}
 
     @property
     def outcome(self) -> str:
@@ -120,9 +129,11 @@ def format_facts(message: str, facts: Mapping[str, str]) -> list[str]:
         ):
             continue
         if value.isdigit() and name.endswith("_wall_ms"):
-            name, value = name.removesuffix("_wall_ms"), display.wall(int(value))
+            name = name.removesuffix("_wall_ms")
+            value = display.wall(int(value))
         elif value.isdigit() and name.endswith("_ms"):
-            name, value = name.removesuffix("_ms"), rounded_duration(int(value))
+            name = name.removesuffix("_ms")
+            value = rounded_duration(int(value))
         lines.append(f"  {name.replace('_', ' ')}: {value}")
     return lines
 
@@ -225,7 +236,8 @@ def suggest_next_step(error: TenureError) -> str:
         return "'tenure status' shows the node's state and its leader; --address selects another node"
     if isinstance(error, errors.Indefinite):
         return "a get or list command shows the current state; a retry with the same request id returns the outcome"
-    step, switch = NEXT_STEPS.get(error.reason, ""), error.facts.get("switch_id", "")
+    step = NEXT_STEPS.get(error.reason, "")
+    switch = error.facts.get("switch_id", "")
     if switch and error.reason in ("SWITCHED_OFF", "SWITCH_STRONGER"):
         clear = f"tenure switch clear {display.quote(switch)} --reason '...'"
         return f"{step}.\nUnless you set the switch yourself, only an operator can clear it:\n{clear}"

@@ -83,7 +83,8 @@ class Filters:
         except Exception as error:
             if reason_of(error) != "UNKNOWN_FIELD":
                 raise
-            request.job_prefix, request.ended_since_wall_ms = "", 0
+            request.job_prefix = ""
+            request.ended_since_wall_ms = 0
             found = await calls.fetch_all(target, request, "occurrences", channel)
         # Apply the time filter here as well, because an older sidecar has not applied it. Release 0.1.0 ignores the
         # request's filters. Release 0.2.0 rejects them, so the request was repeated without them.

@@ -29,7 +29,8 @@ class NonBlockingOutput(io.RawIOBase):
     def __init__(self, descriptor: int) -> None:
         self._descriptor = self.name = descriptor
         self._buffer: deque[bytes] = deque()
-        self._bytes = self._dropped = 0
+        self._bytes = 0
+        self._dropped = 0
         self._changed = threading.Condition()
         threading.Thread(target=self._write_loop, name="tenure-outlet", daemon=True).start()
 
@@ -58,7 +59,9 @@ class NonBlockingOutput(io.RawIOBase):
         while True:
             with self._changed:
                 self._changed.wait_for(lambda: self._buffer)
-                data, dropped, self._dropped = self._buffer.popleft(), self._dropped, 0
+                data = self._buffer.popleft()
+                dropped = self._dropped
+                self._dropped = 0
             if dropped:
                 write_all(
                     self._descriptor,

@@ -58,7 +58,8 @@ class Table:
     """
 
     def __init__(self, headings: Sequence[str], *, extra: Sequence[str] = (), wide: bool = False) -> None:
-        self._headings, self._extra = headings, extra
+        self._headings = headings
+        self._extra = extra
         self._limit = 0 if wide else _terminal_columns(sys.stdout)
         self._widths = list(map(width, headings))
         self._shown: list[int] = []

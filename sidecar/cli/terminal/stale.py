@@ -84,7 +84,8 @@ async def call(target: Target, channel: grpc.aio.Channel, request: Any) -> Any:
     """Call the RPC that takes ``request``. Fall back to a local read if the current command allows it."""
     import grpc
 
-    rpc, fallback = find_rpc(channel, request), _fallback.get()
+    rpc = find_rpc(channel, request)
+    fallback = _fallback.get()
     if fallback is None:
         return await rpc(request, timeout=target.timeout)
     if "consistency" not in request.DESCRIPTOR.fields_by_name:

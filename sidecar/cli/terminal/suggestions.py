@@ -13,7 +13,8 @@ if TYPE_CHECKING:
     from sidecar.cli.terminal.target import Target
 
 # How many job names to fetch for comparison, and how many to suggest.
-CANDIDATES_MAX, SUGGESTIONS_MAX = 500, 3
+CANDIDATES_MAX = 500
+SUGGESTIONS_MAX = 3
 
 
 def add_suggestions(target: Target, error: Exception, job: object) -> CliError | None:

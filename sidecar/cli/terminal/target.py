@@ -127,7 +127,8 @@ class Target:
             addresses.require_protected(candidates, credentials, insecure=False)
         except ValueError as error:
             raise UsageError(str(error)) from error
-        missing, listening = [], []
+        missing = []
+        listening = []
         for candidate in candidates:
             with self.notice_if_slow(str(candidate), self.timeout):
                 found = await addresses.probe(candidate, self.timeout)

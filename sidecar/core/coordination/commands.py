@@ -121,7 +121,8 @@ class SetUnreachableNodes(Command, frozen=True, tag=15):
     """
 
     LEVEL = Feature.LOST_WORKERS
-    REPEATABLE = IS_DUTY = True
+    REPEATABLE = True
+    IS_DUTY = True
 
     nodes: tuple[str, ...]
 

@@ -131,12 +131,15 @@ class Leases(Part):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._sessions, self._switches = context.part(Sessions), context.part(Switches)
+        self._sessions = context.part(Sessions)
+        self._switches = context.part(Switches)
         self._requests = context.part(Requests)
         self._wait_ends = context.agenda.kind(Rank.LEASE_WAIT, self._wait_due_ms, self._end_wait)
         self._delay_ends = context.agenda.kind(Rank.LOCK_DELAY, self._delay_due_ms, self._end_delay)
         usages = context.part(Tenants).usage
-        self._names, self._holders, self._waiters = usages["leases"], usages["holders"], usages["waiters"]
+        self._names = usages["leases"]
+        self._holders = usages["holders"]
+        self._waiters = usages["waiters"]
         self.last_token = context.stored.value(LAST_TOKEN)
         self.table = {(row.tenant, row.name): row for row in context.stored.rows(LEASES)}
         waiters = context.stored.rows(WAITERS)
@@ -419,7 +422,8 @@ class Leases(Part):
         if isinstance(remembered, LeaseGranted):
             self._rename_holder(key, remembered.token, command.waiter, request)
             return remembered
-        old, new = (*key, command.session, remembered.waiter), (*key, command.session, command.waiter)
+        old = (*key, command.session, remembered.waiter)
+        new = (*key, command.session, command.waiter)
         if old not in self.waiters or new in self.waiters or not command.waiter:
             return remembered
         waiter = self.waiters[old]

@@ -216,12 +216,14 @@ class Records(Part):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._sessions, self._leases = context.part(Sessions), context.part(Leases)
+        self._sessions = context.part(Sessions)
+        self._leases = context.part(Leases)
         self._switches = context.part(Switches)
         self.table = {(row.tenant, row.key): row for row in context.stored.rows(RECORDS)}
         # The remaining attributes are derived from the table.
         usages = context.part(Tenants).usage
-        self._rows, self._bytes = usages["records"], usages["record_bytes"]
+        self._rows = usages["records"]
+        self._bytes = usages["record_bytes"]
         keys_by_state: dict[RecordState, list[RecordKey]] = {state: [] for state in RecordState}
         self._running: dict[str, dict[RecordKey, None]] = {}
         # ``_effects`` holds the record keys of each occurrence's effects, ``_doubts`` those with an unknown outcome,
@@ -447,7 +449,8 @@ class Records(Part):
         if record.holds_whole_path:
             result = b""
         elif earlier is not None and not result and state is earlier.state is RecordState.COMPLETED:
-            result, error = earlier.result, earlier.error
+            result = earlier.result
+            error = earlier.error
         ended = self._with_outcome(record, state, result=result, error=error)
         return self._store_resolution(replace(ended, resolved=can_repair), command)
 

@@ -107,7 +107,8 @@ class Sessions(Part):
         return self._usage.used.get(tenant, 0)
 
     def open(self, command: OpenSession) -> SessionOpened | Rejected:
-        context, limits = self._context, self._context.limits
+        context = self._context
+        limits = self._context.limits
         refusal = self._usage.refusal(command.tenant)
         if refusal is not None:
             return refusal
@@ -140,7 +141,8 @@ class Sessions(Part):
         return SessionOpened(session=session, opened_ms=row.opened_ms, deadline_ms=row.deadline_ms, revision=revision)
 
     def renew(self, command: RenewSessions) -> SessionsRenewed:
-        table, now_ms = self.table, self._context.now_ms
+        table = self.table
+        now_ms = self._context.now_ms
         ended: list[str] = []
         superseded: list[str] = []
         connections = command.connections or ("",) * len(command.sessions)

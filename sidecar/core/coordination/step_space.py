@@ -38,8 +38,10 @@ Group = tuple[str, Need, str]  # tenant, need, job. The job is "" for Need.NONE.
 
 class StepSpace:
     def __init__(self, context: Context) -> None:
-        self._context, tenants = context, context.part(Tenants)
-        self.bytes, self._unfinished = tenants.usage["step_bytes"], Usage(tenants, "step_bytes")
+        self._context = context
+        tenants = context.part(Tenants)
+        self.bytes = tenants.usage["step_bytes"]
+        self._unfinished = Usage(tenants, "step_bytes")
         self._groups: dict[ProgressKey, Group] = {}
         self._sizes: dict[Group, int] = {}
         self._by_age: dict[Group, Sorted[tuple[int, ProgressKey]]] = {}
@@ -84,7 +86,8 @@ class StepSpace:
 
     def next_to_evict(self, tenant: str, growth: int) -> ProgressKey | None:
         """Return the occurrence whose steps give way next, or None if ``growth`` fits or no steps may be evicted."""
-        largest, used = self.bytes.tenant_to_evict(tenant, growth), self.bytes.used
+        largest = self.bytes.tenant_to_evict(tenant, growth)
+        used = self.bytes.used
         if not largest:
             return None
         evicts_results = self._context.has(Feature.STEP_EVICTION)

@@ -77,7 +77,8 @@ LOSSES = Table(37, list[Loss], since=Feature.STEP_EVICTION)
 class Steps(Part):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._records, self._space = context.part(Records), StepSpace(context)
+        self._records = context.part(Records)
+        self._space = StepSpace(context)
         self._table: dict[ProgressKey, dict[str, StoredStep]] = {}
         self._journals: dict[ProgressKey, dict[str, StoredStep]] = {}
         self.losses = {row.occurrence: row for row in context.stored.rows(LOSSES)}

@@ -211,7 +211,8 @@ class Switches(Part):
         return SwitchIsSet(switch=row.switch, replaced="", revision=self._emit_set(row, command.actor, command.reason))
 
     def _emit_set(self, row: Switch, actor: str, reason: str) -> int:
-        cause, count = row.mode.name.lower(), row.runs_at_set
+        cause = row.mode.name.lower()
+        count = row.runs_at_set
         return self._context.emit(
             Kind.SWITCH_SET, row.tenant, row.switch, cause=cause, actor=actor, reason=reason, count=count
         )
@@ -256,7 +257,8 @@ class Switches(Part):
     def _check_role(self, row: Switch, by: Author | None) -> Rejected | None:
         if by is None or row.may_be_ended_by(by.identity, by.role):
             return None
-        needed, role = max(row.role, Role.OPERATOR).name.lower(), by.role.name.lower()
+        needed = max(row.role, Role.OPERATOR).name.lower()
+        role = by.role.name.lower()
         return reject(
             Reason.SWITCH_PROTECTED,
             (
@@ -319,7 +321,8 @@ class Switches(Part):
         for row in self.pauses_over(tenant, job):
             if row.may_be_ended_by(by.identity, by.role) and (row.tenant or for_fleet):
                 continue
-            needed, role = max(row.role, Role.OPERATOR).name.lower(), by.role.name.lower()
+            needed = max(row.role, Role.OPERATOR).name.lower()
+            role = by.role.name.lower()
             return reject(
                 Reason.SWITCH_PROTECTED,
                 (

@@ -54,7 +54,8 @@ BUILT_IN_QUOTAS = {"tokens": 1_000}
 # are not replicated.
 REQUESTS = "requests"
 # The quotas on a tenant's open watches and lease observers. Each node counts these itself (sidecar/stream_quotas.py).
-WATCHES, OBSERVERS = "watches", "observers"
+WATCHES = "watches"
+OBSERVERS = "observers"
 # The quota on a tenant's retained events. Exceeding it evicts events, and rejects nothing (event_history.py).
 EVENTS = "events"
 # The quota on a tenant's pending notifications. A new one beyond it evicts the tenant's oldest (webhooks.py).
@@ -93,7 +94,8 @@ class Usage:
     __slots__ = ("_tenants", "kind", "limit_name", "reason", "total", "used", "what")
 
     def __init__(self, tenants: Tenants, kind: str) -> None:
-        self._tenants, self.kind = tenants, kind
+        self._tenants = tenants
+        self.kind = kind
         self.limit_name, self.reason, self.what = KINDS[kind]
         self.total = 0
         self.used: dict[str, int] = {}
@@ -106,7 +108,8 @@ class Usage:
     def copy(self) -> Usage:
         """Return an independent copy, in which a dry run can count its changes."""
         copy = Usage(self._tenants, self.kind)
-        copy.total, copy.used = self.total, dict(self.used)
+        copy.total = self.total
+        copy.used = dict(self.used)
         return copy
 
     def most(self, tenant: str) -> int:
@@ -144,7 +147,8 @@ class Usage:
         quota = self._tenants.quota(tenant, self.kind)
         if quota is not None and used > quota:
             return False
-        limit, total = self.limit, self.total + growth + beside
+        limit = self.limit
+        total = self.total + growth + beside
         return total <= limit or (self._tenants.fairness_enabled and fits_reserve(limit, total, used))
 
     def refusal_of(self, growths: Mapping[str, int]) -> Rejected | None:
@@ -157,7 +161,9 @@ class Usage:
         """Return a rejection if the tenant cannot grow by ``growth``, or None. A growth of 0 or less always fits."""
         if growth <= 0 or self.fits(tenant, growth, beside):
             return None
-        name, limit, used = self.limit_name, self.limit, self.used.get(tenant, 0)
+        name = self.limit_name
+        limit = self.limit
+        used = self.used.get(tenant, 0)
         quota = self._tenants.quota(tenant, self.kind)
         message = f"{what or self.what}: the limit {name} of {limit} is reached"
         facts = [("limit", name), ("limit_value", str(limit))]

@@ -52,11 +52,16 @@ from sidecar.core.kernel.results import Rejected
 class Gates(Part, StartChecks):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._occurrences, self._approvals = context.part(Occurrences), context.part(Approvals)
-        self._budgets, self._spending = context.part(Budgets), context.part(Spending)
-        self._estimates, self._starts = context.part(Estimates), context.part(RunStarts)
-        self._blocked_jobs, self._budget_alerts = context.part(BlockedJobs), context.part(BudgetAlerts)
-        self._actions, self._costs = context.part(Actions), context.part(RunCosts)
+        self._occurrences = context.part(Occurrences)
+        self._approvals = context.part(Approvals)
+        self._budgets = context.part(Budgets)
+        self._spending = context.part(Spending)
+        self._estimates = context.part(Estimates)
+        self._starts = context.part(RunStarts)
+        self._blocked_jobs = context.part(BlockedJobs)
+        self._budget_alerts = context.part(BudgetAlerts)
+        self._actions = context.part(Actions)
+        self._costs = context.part(RunCosts)
 
     def review(self, row: Occurrence, job: Job) -> None:
         self._approvals.review(row, job)
@@ -166,7 +171,10 @@ class Gates(Part, StartChecks):
         budgets = self._budgets
         if not (budgets.changed or budgets.renewed):
             return
-        changed, renewed, budgets.changed, budgets.renewed = budgets.changed, budgets.renewed, {}, False
+        changed = budgets.changed
+        renewed = budgets.renewed
+        budgets.changed = {}
+        budgets.renewed = False
         for key in sorted(self._occurrences.budget_waiters if renewed else changed):
             if renewed:
                 self._reopen_all(key)

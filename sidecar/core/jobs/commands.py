@@ -147,7 +147,9 @@ class Settlement(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     failed: Annotated[bool, Since(Feature.ALERTS)] = False  # True if the leader cannot compute the schedule
 
     def problem(self) -> str | None:
-        start_ms, end_ms, next_ms = self.settled_ms, self.through_ms, self.next_due_ms
+        start_ms = self.settled_ms
+        end_ms = self.through_ms
+        next_ms = self.next_due_ms
         if not (
             bounds.fits(self.tenant, 1, bounds.TENANT_BYTES_MAX)
             and bounds.fits(self.name, 1, bounds.JOB_NAME_BYTES_MAX)
@@ -178,7 +180,8 @@ class SettleDue(Command, frozen=True, tag=43):
     A decision is ignored if its job has changed since the leader computed it.
     """
 
-    REPEATABLE = IS_DUTY = True
+    REPEATABLE = True
+    IS_DUTY = True
 
     settlements: tuple[Settlement, ...]
 
@@ -199,7 +202,8 @@ class SetTzdata(Command, frozen=True, tag=44):
     processed do not change.
     """
 
-    REPEATABLE = IS_DUTY = True
+    REPEATABLE = True
+    IS_DUTY = True
     REQUIRED = ("version",)
 
     version: Annotated[str, Bound(0, bounds.TZDATA_BYTES_MAX)]
@@ -266,7 +270,8 @@ class SetClusterName(Command, frozen=True, tag=48):
     """
 
     LEVEL = Feature.UNIQUE_KEYS
-    REPEATABLE = IS_DUTY = True
+    REPEATABLE = True
+    IS_DUTY = True
     REQUIRED = ("cluster",)
 
     # The name is partly random, so that two clusters that are configured with the same id still get different names.
@@ -277,7 +282,8 @@ class SetClusterIdentity(Command, frozen=True, tag=4):
     """Give the cluster its identity, unless it has one. See restored.py."""
 
     LEVEL = Feature.SAFE_RESTORE
-    REPEATABLE = IS_DUTY = True
+    REPEATABLE = True
+    IS_DUTY = True
     REQUIRED = ("identity",)
 
     identity: Name

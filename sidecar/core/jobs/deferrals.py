@@ -21,7 +21,9 @@ from sidecar.core.jobs.runs.commands import DelaySource, FailRun
 from sidecar.core.jobs.specification import Retry
 from sidecar.core.kernel.levels import Feature
 
-DELAY_MIN_MS, POLL_MIN_MS, BACKOFF_MAX_MS = 1_000, 5_000, 60_000
+DELAY_MIN_MS = 1_000
+POLL_MIN_MS = 5_000
+BACKOFF_MAX_MS = 60_000
 DOUBLINGS_MAX = 32
 
 
@@ -47,7 +49,8 @@ def _outage_since_ms(row: Occurrence) -> int:
 
 def delay_ms(row: Occurrence, retry: Retry, command: FailRun, left_ms: int, level: int) -> int:
     """Return the delay before jitter. ``row`` already counts this deferral, and must start within ``left_ms``."""
-    named_ms, source = command.retry_after_ms, command.delay_source
+    named_ms = command.retry_after_ms
+    source = command.delay_source
     if not backs_off(command, level):
         return max(named_ms or backoff_ms(retry, row, step=row.postponed), DELAY_MIN_MS)
     if not named_ms:

@@ -77,7 +77,8 @@ DEFINERS = Table(18, list[SessionDefinition], since=Feature.CODE_DEFINITIONS)
 class Definitions(Part):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._sessions, self._jobs = context.part(Sessions), context.part(Jobs)
+        self._sessions = context.part(Sessions)
+        self._jobs = context.part(Jobs)
         self._tombstones = context.part(Tombstones)
         self._bytes = context.part(Tenants).usage["job_bytes"]
         # For each job: its definitions in order of number, and the sessions that define it.
@@ -144,7 +145,8 @@ class Definitions(Part):
 
         If the job's tombstone lists the definition, the definition gets its old number back.
         """
-        old_number, edited = self._tombstones.number_of(key, spec), []
+        old_number = self._tombstones.number_of(key, spec)
+        edited = []
         # The job was deleted, and an apply or a rollback has set its specification since. Mark the fields that differ
         # as edited, so that this old definition does not overwrite them.
         if old_number and not self._is_from_code(key):
@@ -298,7 +300,9 @@ def _merge(base: JobSpec, present: JobSpec, new: JobSpec, edited: tuple[str, ...
 def _with_changes(base: S, present: S, new: S, edited: tuple[str, ...], prefix: str = "") -> S:
     changes: dict[str, Any] = {}
     for name in base.__struct_fields__:
-        was, there, wanted = getattr(base, name), getattr(present, name), getattr(new, name)
+        was = getattr(base, name)
+        there = getattr(present, name)
+        wanted = getattr(new, name)
         if was != wanted and prefix + name not in edited:
             is_nested = isinstance(wanted, Retry)
             changes[name] = _with_changes(was, there, wanted, edited, f"{name}.") if is_nested else wanted
@@ -309,7 +313,8 @@ def _changed_fields(before: S, after: S, prefix: str = "") -> list[str]:
     """Return the names of the fields that differ, in the form that ``Definition.edited`` uses."""
     names: list[str] = []
     for name in before.__struct_fields__:
-        was, now = getattr(before, name), getattr(after, name)
+        was = getattr(before, name)
+        now = getattr(after, name)
         if was != now:
             names += _changed_fields(was, now, f"{name}.") if isinstance(now, Retry) else [prefix + name]
     return names

@@ -37,8 +37,10 @@ from sidecar.core.kernel.results import Done, Reason, Rejected, reject
 class Holds(Part):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._jobs, self._switches = context.part(Jobs), context.part(Switches)
-        self._occurrences, self._repeats = context.part(Occurrences), context.part(Repeats)
+        self._jobs = context.part(Jobs)
+        self._switches = context.part(Switches)
+        self._occurrences = context.part(Occurrences)
+        self._repeats = context.part(Repeats)
         self._records = context.part(Records)
 
     def handlers(self) -> Handlers:
@@ -96,7 +98,8 @@ class Holds(Part):
         for row in self._occurrences.sharing_progress(occurrence):
             if not row.held or reasons.parse(row.reason).why is not Why.IN_DOUBT:
                 continue
-            job, switch = self._jobs.table.get((row.tenant, row.job)), self._switches.effective(row.tenant, row.job)
+            job = self._jobs.table.get((row.tenant, row.job))
+            switch = self._switches.effective(row.tenant, row.job)
             if row.cancelled_for or job is None:
                 self._leave_unknown(row, OccurrenceState.CANCELLED, row.cancelled_for or Why.JOB_DELETED, actor, reason)
             elif self._check_repeat(row):

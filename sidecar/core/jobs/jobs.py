@@ -151,7 +151,8 @@ class RevisionRows:
     """All stored revisions, for a snapshot. The rows are built lazily, because building all at once stalls the node."""
 
     def __init__(self, revisions: Mapping[Key, tuple[JobRevision, ...]], *, repeat_spec: bool) -> None:
-        self._of_jobs, self._repeat_spec = list(revisions.values()), repeat_spec
+        self._of_jobs = list(revisions.values())
+        self._repeat_spec = repeat_spec
 
     def __len__(self) -> int:
         return sum(map(len, self._of_jobs))
@@ -227,7 +228,8 @@ class Jobs(Part):
             self.revisions[key] = (*self.revisions.get(key, ()), revision)
         # The remaining attributes are derived from the tables.
         usages = context.part(Tenants).usage
-        self._rows, self._bytes = usages["jobs"], usages["job_bytes"]
+        self._rows = usages["jobs"]
+        self._bytes = usages["job_bytes"]
         for key, kept in self.revisions.items():
             self._rows.add(key[0], 1)
             self._bytes.add(key[0], sum(size_of(each.spec) for each in kept))
@@ -295,7 +297,8 @@ class Jobs(Part):
         ``earlier`` is the capacity that the preceding commands of the same dry run would take.
         """
         definitions = [self._resolve(definition, by) for definition in command.jobs]
-        rows, sizes = self._rows.copy(), self._bytes.copy()
+        rows = self._rows.copy()
+        sizes = self._bytes.copy()
         for tenant, (count, size) in earlier.items():
             rows.add(tenant, count)
             sizes.add(tenant, size)
@@ -347,7 +350,8 @@ class Jobs(Part):
         job = self.table.get((definition.tenant, definition.name))
         if job is not None and job.spec == definition.spec:
             return None
-        found, expected = 0 if job is None else job.revision, definition.expected_revision
+        found = 0 if job is None else job.revision
+        expected = definition.expected_revision
         if expected not in (-1, found):
             there_is = "there is none" if job is None else f"it has revision {found}"
             wanted = f"revision {expected} was expected" if expected else "no such job was expected"
@@ -355,16 +359,20 @@ class Jobs(Part):
         return None
 
     def _apply(self, definition: JobDefinition, command: ApplyJobs, identity: str) -> AppliedJob:
-        tenant, name, spec = definition.tenant, definition.name, definition.spec
+        tenant = definition.tenant
+        name = definition.name
+        spec = definition.spec
         job = self.table.get((tenant, name))
         if job is not None and job.spec == spec:
             return AppliedJob(tenant, name, JobChange.UNCHANGED, job.revision)
         if job is None:
-            updated, change = self._create(definition, command.actor), JobChange.CREATED
+            updated = self._create(definition, command.actor)
+            change = JobChange.CREATED
         else:
             if command.reason != BY_CODE:
                 self._callbacks.on_edited(job, spec)
-            updated, change = self._change(self._review.before_change(job), spec, command.actor), JobChange.CHANGED
+            updated = self._change(self._review.before_change(job), spec, command.actor)
+            change = JobChange.CHANGED
         updated = self._review.after_change(updated, job, from_code=command.reason == BY_CODE)
         self._keep_revision(updated, command.actor, command.reason, cause=change.name.lower(), identity=identity)
         return AppliedJob(tenant, name, change, updated.revision)
@@ -393,7 +401,8 @@ class Jobs(Part):
 
         The result is never negative, even if the leader's clock shows a time before 1970.
         """
-        wall_ms, at_ms = self._context.stamp.wall_ms, spec.schedule.at_ms
+        wall_ms = self._context.stamp.wall_ms
+        at_ms = spec.schedule.at_ms
         just_passed = 0 < at_ms <= wall_ms <= at_ms + spec.catch_up_window_ms
         if just_passed and self._context.has(Feature.JOB_POLICIES) and not self._was_due_at(job, at_ms):
             return at_ms - 1
@@ -609,7 +618,8 @@ class Jobs(Part):
     def _keep_revision(
         self, job: Job, actor: str, reason: str, *, cause: str, rolled_back_to: int = 0, identity: str = ""
     ) -> int:
-        key, by = (job.tenant, job.name), self._context.by
+        key = (job.tenant, job.name)
+        by = self._context.by
         revision = JobRevision(
             tenant=job.tenant,
             name=job.name,

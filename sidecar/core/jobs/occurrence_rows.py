@@ -21,7 +21,8 @@ from sidecar.core.kernel.costs import NOTHING, Cost
 from sidecar.core.kernel.levels import Feature, Since
 from sidecar.core.kernel.ordering import Key
 
-TIMELINE_MAX, TIMELINE_HEAD_KEPT = 64, 8
+TIMELINE_MAX = 64
+TIMELINE_HEAD_KEPT = 8
 TIMELINE_TEXT_MAX = 1_024
 # The maximum number of characters of the job's name in an idempotency key. The name only makes the key readable.
 KEY_NAME_MAX = 40

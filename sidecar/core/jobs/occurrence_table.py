@@ -89,7 +89,8 @@ class JobIndex:
         # These two cover both ``unfinished`` and ``asking``. ``states`` counts the rows by (state, parked).
         self.special: dict[tuple[int, int], None] = {}
         self.states: Counter[tuple[OccurrenceState, bool]] = Counter()
-        self.running = self.retrying = 0
+        self.running = 0
+        self.retrying = 0
         self.ready: dict[Lane, list[Position]] = {}
 
 
@@ -102,14 +103,17 @@ class OccurrenceTable(Part, ABC):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._jobs = context.part(Jobs)
-        self._records, self._steps = context.part(Records), context.part(Steps)
+        self._records = context.part(Records)
+        self._steps = context.part(Steps)
         self._start_by = context.agenda.kind(Rank.OCCURRENCE_START, self._start_due_ms, self._on_start_deadline)
         self._becomes_ready = context.agenda.kind(Rank.OCCURRENCE_READY, self._ready_due_ms, self._become_ready)
         self.table: dict[OccurrenceKey, Occurrence] = {}
-        self._records.occurrences, self.trimmed = self.table, Trimmed()
+        self._records.occurrences = self.table
+        self.trimmed = Trimmed()
         # The remaining attributes are derived from the table.
         self._tenants = context.part(Tenants)
-        self._rows, self._bytes = self._tenants.usage["occurrences"], self._tenants.usage["job_bytes"]
+        self._rows = self._tenants.usage["occurrences"]
+        self._bytes = self._tenants.usage["job_bytes"]
         self.pending = 0
         self._history = 0  # number of history rows of all jobs
         self.by_job: dict[Key, JobIndex] = {}
@@ -205,7 +209,8 @@ class OccurrenceTable(Part, ABC):
         index = self.by_job.get((tenant, job))
         if index is None:
             return []
-        start, end = bisect_left(index.order, (due_ms, 0)), bisect_left(index.order, (due_ms + 1, 0))
+        start = bisect_left(index.order, (due_ms, 0))
+        end = bisect_left(index.order, (due_ms + 1, 0))
         found = [self.table[(tenant, job, *position)] for position in index.order[start:end]]
         # Triggers and backfills can lie inside a range, so only the next scheduled row can be the range's own.
         after = bisect_right(index.scheduled, due_ms)
@@ -423,7 +428,8 @@ class OccurrenceTable(Part, ABC):
         self.changed[index.key] = None
 
     def _remove_ready(self, index: JobIndex, row: Occurrence) -> bool:
-        lane, position = lane_of(row), position_of(row)
+        lane = lane_of(row)
+        position = position_of(row)
         positions = index.ready.get(lane, [])
         at = bisect_left(positions, position)
         if at == len(positions) or positions[at] != position:
@@ -439,7 +445,8 @@ class OccurrenceTable(Part, ABC):
 
     def trim_history(self, key: Key) -> None:
         """Remove the job's oldest history rows until at most ``history_count`` of each outcome remain."""
-        job, index = self._jobs.table.get(key), self.by_job.get(key)
+        job = self._jobs.table.get(key)
+        index = self.by_job.get(key)
         if job is None or index is None:
             return
         for positions in index.counted.values():
@@ -453,7 +460,8 @@ class OccurrenceTable(Part, ABC):
         self._remove(self.table[(*key, due_ms, sequence)])
 
     def _arm_expiry(self, index: JobIndex) -> None:
-        expires_ms, tenant = self._expires_ms(index.key), index.key[0]
+        expires_ms = self._expires_ms(index.key)
+        tenant = index.key[0]
         if tenant not in self._expiries_of:
             self._expiries_of[tenant] = Deadlines(self._expires_ms)
         for expiries in (self.expiries, self._expiries_of[tenant]):

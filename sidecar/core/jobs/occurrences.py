@@ -114,7 +114,8 @@ ORPHAN_AGE_MS = 30 * 86_400_000
 NOT_EXPECTED = (*SWITCHED, Why.SHADOW, Why.RECORD_COMPLETED)
 # An occurrence that overlaps with the previous run waits for that run to report its end. It waits at most one second,
 # and at most a tenth of the job's period.
-REPORT_WAIT_MAX_MS, REPORT_WAIT_DIVISOR = 1_000, 10
+REPORT_WAIT_MAX_MS = 1_000
+REPORT_WAIT_DIVISOR = 10
 # The jitter after a deferral is a percentage of the delay. A longer delay gets only as much jitter as one of this
 # length.
 NOT_NOW_SPREAD_MAX_MS = 60_000
@@ -148,9 +149,11 @@ class Occurrences(OccurrenceTable):
 
     def __init__(self, context: Context, callbacks: OccurrenceCallbacks) -> None:
         super().__init__(context)
-        self._callbacks, self._listeners = callbacks, context.parts(JobListener)
+        self._callbacks = callbacks
+        self._listeners = context.parts(JobListener)
         self._switches = context.part(Switches)
-        self._repeats, self._restoration = context.part(Repeats), context.part(Restoration)
+        self._repeats = context.part(Repeats)
+        self._restoration = context.part(Restoration)
         self.identity = context.stored.value(IDENTITY)
         # The jobs that have reached ``pause_after_failures``, each with its last error. At the end of each apply,
         # ``Machine`` pauses these jobs and clears the dict.
@@ -207,7 +210,8 @@ class Occurrences(OccurrenceTable):
         job = self._find_startable(command.tenant, command.name, despite_pause=command.despite_pause)
         if isinstance(job, Rejected):
             return job
-        by, refusal = self._context.by, None
+        by = self._context.by
+        refusal = None
         if command.payload is not None:
             refusal = protection.check_action(job.name, job.spec, "trigger it with a payload", by)
         overrides = command.despite_pause and self._context.has(Feature.OPERATOR_RIGHTS)
@@ -215,7 +219,8 @@ class Occurrences(OccurrenceTable):
             refusal = refusal or self._switches.check_override(job.tenant, job.name, by, for_fleet=command.for_fleet)
         payload = job.spec.payload if command.key and command.payload is None else command.payload
         refusal = refusal or self._reserve(command.tenant, 1, len(payload or b""))
-        due_ms, sequence = self._context.stamp.wall_ms, self._context.revision + 1
+        due_ms = self._context.stamp.wall_ms
+        sequence = self._context.revision + 1
         if command.key and refusal is None:
             created = (job.tenant, job.name, due_ms, sequence)
             fingerprint = trigger_payloads.fingerprint(self._context, command.payload)
@@ -247,7 +252,8 @@ class Occurrences(OccurrenceTable):
             return refusal
         due: list[tuple[int, int, str]] = []
         for due_ms in command.due_ms:
-            skipped_for, sequence = self.why_no_backfill(job, due_ms, command), 0
+            skipped_for = self.why_no_backfill(job, due_ms, command)
+            sequence = 0
             if not self._context.has(Feature.SAFE_REPEATS) and skipped_for not in SUPERSEDED:
                 skipped_for = ""
             if not skipped_for:
@@ -387,7 +393,9 @@ class Occurrences(OccurrenceTable):
     def _new_row(
         self, job: Job, due_ms: int, sequence: int, origin: Origin, payload: bytes | None, actor: str, reason: str
     ) -> Occurrence:
-        spec, now_ms, wall_ms = job.spec, self._context.now_ms, self._context.stamp.wall_ms
+        spec = job.spec
+        now_ms = self._context.now_ms
+        wall_ms = self._context.stamp.wall_ms
         ready_ms = now_ms
         start_by_ms = now_ms + spec.starting_deadline_ms
         if origin is Origin.SCHEDULE:
@@ -530,11 +538,14 @@ class Occurrences(OccurrenceTable):
             return
         if count == 1 and reason != Why.TABLE_FULL and self._hold_missed_one_shot(job, last_due_ms, reason):
             return
-        total, forgotten = count, Spans()
+        total = count
+        forgotten = Spans()
         before = self._last_missed_while_full(job) if reason == Why.TABLE_FULL else None
         if before is not None and before.due_ms < first_due_ms:
             self._remove(before)
-            first_due_ms, total, forgotten = before.first_due_ms, before.count + count, before.forgotten
+            first_due_ms = before.first_due_ms
+            total = before.count + count
+            forgotten = before.forgotten
         context = self._context
         row = Occurrence(
             tenant=job.tenant,
@@ -605,18 +616,18 @@ class Occurrences(OccurrenceTable):
         elif row.attempt and self._records.doubts(progress_key(row)):
             cancelled = state is OccurrenceState.CANCELLED
             row = replace(row, cancelled_for=str(reason) if cancelled else "")
-            state, reason, held = (
-                OccurrenceState.UNKNOWN,
-                reasons.IN_DOUBT_CANCELLED if cancelled else Why.IN_DOUBT,
-                True,
-            )
+            state = OccurrenceState.UNKNOWN
+            reason = reasons.IN_DOUBT_CANCELLED if cancelled else Why.IN_DOUBT
+            held = True
         elif (
             state is OccurrenceState.MISSED
             and reasons.parse(reason).why is Why.STARTING_DEADLINE
             and self.is_accepted(row)
         ):
-            state, held = OccurrenceState.UNKNOWN, True
-        cause, reason = state.name.lower(), str(reason)
+            state = OccurrenceState.UNKNOWN
+            held = True
+        cause = state.name.lower()
+        reason = str(reason)
         step = self.new_timeline_entry("ended", row.attempt, run=run, session=session, cause=cause, reason=reason)
         row = replace(row, result=result, error=error, held=held, steps=append_to_timeline(row.steps, step))
         ended = self.put_ended(row, state, reason)
@@ -659,7 +670,8 @@ class Occurrences(OccurrenceTable):
 
         The checkpoint and the payload are kept for a retry. A success keeps them only if ``row`` is ``resumable``.
         """
-        context, key = self._context, (row.tenant, row.job)
+        context = self._context
+        key = (row.tenant, row.job)
         job = self._jobs.table.get(key)
         age_ms = ORPHAN_AGE_MS if job is None else history_age_ms(job.spec)
         unknown = state is OccurrenceState.UNKNOWN
@@ -833,7 +845,9 @@ class Occurrences(OccurrenceTable):
         """
         switch = self._switches.effective(*key)
         assert switch is not None, f"no switch over {key}"
-        kill, skipped, cancelled = switch.mode is SwitchMode.KILL, 0, 0
+        kill = switch.mode is SwitchMode.KILL
+        skipped = 0
+        cancelled = 0
         for row in self.unfinished(key):
             if row.state is OccurrenceState.PENDING and not kill and self.is_accepted(row):
                 self.put(replace(row, parked=True, despite_pause=False))

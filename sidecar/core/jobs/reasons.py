@@ -113,8 +113,10 @@ def write(keyword: str, detail: str = "", *, subject: str = "") -> str:
 
 # The reasons of held occurrences whose detail decides what happens next.
 IN_DOUBT_CANCELLED = write(Why.IN_DOUBT, "cancelled")
-SETTLED_AT_MOST_ONCE, SETTLED_KILLED = write(Why.SETTLED, Why.AT_MOST_ONCE), write(Why.SETTLED, Why.KILLED)
-DEFERRED_AT_MOST_ONCE, STOPPED_AT_MOST_ONCE = write(Why.AT_MOST_ONCE, "deferred"), write(Why.AT_MOST_ONCE, "stopped")
+SETTLED_AT_MOST_ONCE = write(Why.SETTLED, Why.AT_MOST_ONCE)
+SETTLED_KILLED = write(Why.SETTLED, Why.KILLED)
+DEFERRED_AT_MOST_ONCE = write(Why.AT_MOST_ONCE, "deferred")
+STOPPED_AT_MOST_ONCE = write(Why.AT_MOST_ONCE, "stopped")
 
 
 class Waiting(NamedTuple):
@@ -164,7 +166,8 @@ def split_not_done(stored: str) -> tuple[str, int]:
 
 
 # The start and the end of the advice that a budget adds to a reason or an error (extensions/budgets/unconfirmed.py).
-ADVICE, ADVICE_END = "If the unconfirmed cost was not billed, run: ", "--reason '...'"
+ADVICE = "If the unconfirmed cost was not billed, run: "
+ADVICE_END = "--reason '...'"
 
 
 def without_advice(text: str, instead: str = "") -> str:

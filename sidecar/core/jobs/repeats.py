@@ -40,7 +40,8 @@ from sidecar.core.kernel.part import Part
 from sidecar.core.kernel.results import Reason, Rejected
 from sidecar.core.kernel.snapshot import Saved, Table
 
-SPANS_MAX, BUCKETS = 8, 1_024
+SPANS_MAX = 8
+BUCKETS = 1_024
 
 # A tenant with the name of a job, or with the number of a bucket.
 Owner = tuple[str, str | int]
@@ -70,7 +71,8 @@ CONFIRMED = (*REVIEWED, Obstacle.AT_MOST_ONCE)
 class Repeats(Part):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._jobs, self._records = context.part(Jobs), context.part(Records)
+        self._jobs = context.part(Jobs)
+        self._records = context.part(Records)
         self._forgotten = dict(context.stored.rows(FORGOTTEN))
 
     def collect_state(self) -> Saved:
@@ -80,7 +82,8 @@ class Repeats(Part):
         self, job: Job, due_ms: int, rows: Sequence[Occurrence], waived: Container[Obstacle], *, restored: bool
     ) -> Obstacle | None:
         """Return the first obstacle that is not waived. ``rows`` are all occurrences of the work."""
-        states, forgotten = [row.state for row in rows], self.is_forgotten(job, due_ms, rows)
+        states = [row.state for row in rows]
+        forgotten = self.is_forgotten(job, due_ms, rows)
         started = forgotten or restored or any(row.attempt for row in rows)
         found = {
             Obstacle.SUCCEEDED: OccurrenceState.SUCCEEDED in states,
@@ -105,17 +108,20 @@ class Repeats(Part):
                 return None
             case Obstacle.EFFECT_IN_DOUBT:
                 doubts = self._records.doubts(progress_key(row))
-                cause, message = "effect_in_doubt", f"the occurrence has effects in doubt ({doubts}): settle them first"
+                cause = "effect_in_doubt"
+                message = f"the occurrence has effects in doubt ({doubts}): settle them first"
             case Obstacle.FORGOTTEN:
                 cause = "forgotten"
                 message = "another occurrence of the same due time may have run, and has left the history"
             case Obstacle.AT_MOST_ONCE:
-                cause, started = "at_most_once", "this occurrence has" if row.attempt else "its work may have"
+                cause = "at_most_once"
+                started = "this occurrence has" if row.attempt else "its work may have"
                 message = f"the job is at-most-once and {started} started, so a retry must be confirmed"
             case _:
                 other = next(each for each in rows if each.state in (*UNFINISHED, OccurrenceState.SUCCEEDED))
                 state = "has succeeded" if other.state is OccurrenceState.SUCCEEDED else "is unfinished"
-                cause, message = "superseded", f"another occurrence of the same due time {state}"
+                cause = "superseded"
+                message = f"another occurrence of the same due time {state}"
         return not_retryable(row, cause, message)
 
     def is_forgotten(self, job: Job, due_ms: int, rows: Sequence[Occurrence]) -> bool:

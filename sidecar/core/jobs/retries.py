@@ -49,15 +49,19 @@ from sidecar.core.kernel.results import Done, Reason, Rejected, StepsDropped
 class Retries(Part):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._jobs, self._switches = context.part(Jobs), context.part(Switches)
-        self._occurrences, self._repeats = context.part(Occurrences), context.part(Repeats)
-        self._restoration, self._steps = context.part(Restoration), context.part(Steps)
+        self._jobs = context.part(Jobs)
+        self._switches = context.part(Switches)
+        self._occurrences = context.part(Occurrences)
+        self._repeats = context.part(Repeats)
+        self._restoration = context.part(Restoration)
+        self._steps = context.part(Steps)
 
     def handlers(self) -> Handlers:
         return {RetryOccurrence: self.retry}
 
     def retry(self, command: RetryOccurrence) -> Done | Rejected:
-        by, now_ms = self._context.by, self._context.now_ms
+        by = self._context.by
+        now_ms = self._context.now_ms
         role = Role.OPERATOR if by is None else by.role
         row = self.check(command, role)
         if isinstance(row, Rejected):

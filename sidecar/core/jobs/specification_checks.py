@@ -45,7 +45,8 @@ def _bounds_problem(part: object, where: str) -> str | None:
     if part is None:
         return None
     kind: type = type(part)
-    texts, numbers = _checks(kind, str), _checks(kind, int)
+    texts = _checks(kind, str)
+    numbers = _checks(kind, int)
     return bounds.texts_problem(part, where, texts) or bounds.numbers_problem(part, where, numbers)
 
 

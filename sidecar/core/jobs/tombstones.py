@@ -27,7 +27,8 @@ from sidecar.core.kernel.results import Reason, Rejected, reject
 from sidecar.core.kernel.snapshot import Saved, Table
 
 # How many definitions of a job, and how many characters of the operator's reason, a tombstone keeps.
-DEFINITIONS_MAX, REASON_CHARACTERS_MAX = 16, 200
+DEFINITIONS_MAX = 16
+REASON_CHARACTERS_MAX = 200
 
 
 class Tombstone(msgspec.Struct, frozen=True, kw_only=True, array_like=True):

@@ -11,7 +11,8 @@ from collections import OrderedDict
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceKey, Origin, row_key
 
 AGE_MAX_MS = 60_000
-BYTES_MAX, ROW_BYTES = 32 << 20, 2_048
+BYTES_MAX = 32 << 20
+ROW_BYTES = 2_048
 
 
 class Trimmed:

@@ -44,7 +44,8 @@ class Alarms(Generic[Key]):
     """The handle with which a part of the state machine sets deadlines of one kind. See ``Deadlines.arm``."""
 
     def __init__(self, deadlines: Deadlines[tuple[Rank, Any]], rank: Rank) -> None:
-        self._deadlines, self._rank = deadlines, rank
+        self._deadlines = deadlines
+        self._rank = rank
 
     def arm(self, key: Key, at_ms: int) -> None:
         self._deadlines.arm((self._rank, key), at_ms)

@@ -142,7 +142,8 @@ class SetLevel(Command, frozen=True, tag=3):
     The command itself belongs to the first level, so every release can read it.
     """
 
-    REPEATABLE = IS_DUTY = True
+    REPEATABLE = True
+    IS_DUTY = True
     REQUIRED = ("release", "actor")
 
     level: Annotated[int, Bound(1, LEVEL)]

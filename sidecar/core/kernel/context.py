@@ -129,7 +129,8 @@ class Context:
 
     def take_new_events(self) -> list[Event]:
         """Return the events that were emitted since the last call."""
-        fresh, self._new_events = self._new_events, []
+        fresh = self._new_events
+        self._new_events = []
         return fresh
 
     def set_limits(self, limits: Limits) -> None:

@@ -15,7 +15,8 @@ AMOUNT_MAX = 10**15
 # A sum that would exceed this value is capped at it, so that every amount fits into 64 bits.
 SUM_MAX = 2**62
 MICROS = 1_000_000
-CAUSES_MAX, CAUSE_BYTES_MAX = 8, 16
+CAUSES_MAX = 8
+CAUSE_BYTES_MAX = 16
 
 # Why a cost is unconfirmed: codes, each with its number of calls or runs (extensions/budgets/unconfirmed.py).
 Causes = tuple[tuple[str, int], ...]

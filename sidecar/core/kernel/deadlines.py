@@ -57,7 +57,8 @@ class Deadlines(Generic[Key]):
 
     def next_ms(self) -> int | None:
         """Return the earliest real deadline, and leave its key at the top of the heap."""
-        heap, armed = self._heap, self._armed
+        heap = self._heap
+        armed = self._armed
         while heap:
             at_ms, key = heap[0]
             if armed.get(key) != at_ms:

@@ -49,14 +49,16 @@ OLDER = Value(16, OlderEventsHeader, OlderEventsHeader(), since=Feature.TENANT_I
 
 class EventHistory:
     def __init__(self, stored: Stored, revision: int) -> None:
-        rows, older = stored.rows(EVENTS), stored.value(OLDER)
+        rows = stored.rows(EVENTS)
+        older = stored.value(OLDER)
         # Derived by ``Tenants``: the quota of events of each tenant that has quotas. Tenant "" holds the default.
         self.quotas: dict[str, int | None] = {}
         self.clear(revision)
         self._recent: list[Event] = rows[older.count :]
         for event in rows[: older.count]:
             self._older.setdefault(event.tenant, deque()).append(event)
-        self._older_count, self._since = older.count, older.since
+        self._older_count = older.count
+        self._since = older.since
         self._evicted: dict[str, int] = dict(older.evicted)
         self.used.update(event.tenant for event in rows)
 
@@ -67,7 +69,8 @@ class EventHistory:
         self._recent = []
         self._start = 0
         self._older: dict[str, deque[Event]] = {}
-        self._older_count = self._since = 0
+        self._older_count = 0
+        self._since = 0
         self._evicted = {}
         # Derived: the number of recent and older events of each tenant.
         self.used: Counter[str] = Counter()

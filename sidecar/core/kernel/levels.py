@@ -35,22 +35,81 @@ class Feature(IntEnum):
     """
 
     # Release 0.2.0
-    ACCESS_CONTROL = APPROVALS = ATOMIC_FILES = BACKUPS = BUDGETS = CODE_DEFINITIONS = 2
-    DEFERRALS = HISTORY_BY_OUTCOME = JOB_POLICIES = LARGE_RESULTS = LEASE_METADATA = LONG_RETENTION = 2
-    LOST_WORKERS = MEMBERSHIP = OVERLAP_WAITS = QUOTAS = SHARED_LIMITS = STORED_LEVEL = 2
-    SWITCH_REASONS = TRACING = UNIQUE_KEYS = WEBHOOKS = 2
+    ACCESS_CONTROL = 2
+    APPROVALS = 2
+    ATOMIC_FILES = 2
+    BACKUPS = 2
+    BUDGETS = 2
+    CODE_DEFINITIONS = 2
+    DEFERRALS = 2
+    HISTORY_BY_OUTCOME = 2
+    JOB_POLICIES = 2
+    LARGE_RESULTS = 2
+    LEASE_METADATA = 2
+    LONG_RETENTION = 2
+    LOST_WORKERS = 2
+    MEMBERSHIP = 2
+    OVERLAP_WAITS = 2
+    QUOTAS = 2
+    SHARED_LIMITS = 2
+    STORED_LEVEL = 2
+    SWITCH_REASONS = 2
+    TRACING = 2
+    UNIQUE_KEYS = 2
+    WEBHOOKS = 2
     # Release 0.3.0
-    ACCEPTED_WORK = ALERTS = AUTHORS = COST_LEDGER = DEFERRAL_BACKOFF = EFFECTS = 3
-    FASTER_STARTS = LIVE_BUDGETS = OPERATOR_RIGHTS = RUN_CAPS = SAFE_RESTORE = STABLE_KEYS = 3
-    STOPPED_RUNS = STRICT_APPROVALS = TENANT_ISOLATION = TOKEN_CREATORS = TOMBSTONES = 3
+    ACCEPTED_WORK = 3
+    ALERTS = 3
+    AUTHORS = 3
+    COST_LEDGER = 3
+    DEFERRAL_BACKOFF = 3
+    EFFECTS = 3
+    FASTER_STARTS = 3
+    LIVE_BUDGETS = 3
+    OPERATOR_RIGHTS = 3
+    RUN_CAPS = 3
+    SAFE_RESTORE = 3
+    STABLE_KEYS = 3
+    STOPPED_RUNS = 3
+    STRICT_APPROVALS = 3
+    TENANT_ISOLATION = 3
+    TOKEN_CREATORS = 3
+    TOMBSTONES = 3
     # Release 0.4.0
-    ACTION_APPROVALS = EXPIRING_COSTS = LARGE_SNAPSHOTS = RECORDED_PATHS = SAFE_REPEATS = STEP_EVICTION = 4
-    CALL_REPORTS = COST_CAUSES = EXACT_NEEDS = NAMED_REQUESTS = REPAIRS = RESULT_TYPES = TRIGGER_KEYS = 4
+    ACTION_APPROVALS = 4
+    EXPIRING_COSTS = 4
+    LARGE_SNAPSHOTS = 4
+    RECORDED_PATHS = 4
+    SAFE_REPEATS = 4
+    STEP_EVICTION = 4
+    CALL_REPORTS = 4
+    COST_CAUSES = 4
+    EXACT_NEEDS = 4
+    NAMED_REQUESTS = 4
+    REPAIRS = 4
+    RESULT_TYPES = 4
+    TRIGGER_KEYS = 4
     # Release 0.5.0
-    BOUND_APPROVALS = CALL_NOTICES = JOB_SCOPE = JOURNAL = LOST_ANSWERS = RESOLVED_CALLS = RETRIED_SUCCESSES = 5
-    KEY_WORDS = PAST_DOUBTS = RESTORE_ANSWERS = REVIEW_ALERTS = TRUSTED_PATTERNS = 5
-    CAP_CAUSES = FREE_REPLAYS = OUTAGES = UNORDERED_PAYLOADS = 5
-    HAND_OVERS = JOB_TURNS = LATE_OUTCOMES = LEASE_SWITCHES = 5
+    BOUND_APPROVALS = 5
+    CALL_NOTICES = 5
+    JOB_SCOPE = 5
+    JOURNAL = 5
+    LOST_ANSWERS = 5
+    RESOLVED_CALLS = 5
+    RETRIED_SUCCESSES = 5
+    KEY_WORDS = 5
+    PAST_DOUBTS = 5
+    RESTORE_ANSWERS = 5
+    REVIEW_ALERTS = 5
+    TRUSTED_PATTERNS = 5
+    CAP_CAUSES = 5
+    FREE_REPLAYS = 5
+    OUTAGES = 5
+    UNORDERED_PAYLOADS = 5
+    HAND_OVERS = 5
+    JOB_TURNS = 5
+    LATE_OUTCOMES = 5
+    LEASE_SWITCHES = 5
 
 
 T = TypeVar("T", bound=msgspec.Struct)
@@ -114,7 +173,8 @@ def _layout(kind: type) -> _Layout | None:
 
 def _compute_layout(kind: type[msgspec.Struct]) -> _Layout | None:
     hints = get_type_hints(kind, include_extras=True)
-    names, defaults = kind.__struct_fields__, kind.__struct_defaults__
+    names = kind.__struct_fields__
+    defaults = kind.__struct_defaults__
     fields = []
     nested = []
     for position, name in enumerate(names):
@@ -182,7 +242,8 @@ def as_of_level(level: int, value: T, explicit: Container[str] = ()) -> T:
     the field holds the new default, the field gets the old default, unless ``explicit`` names the field.
     """
     kind = type(value)
-    layout, names = _layout(kind), kind.__struct_fields__
+    layout = _layout(kind)
+    names = kind.__struct_fields__
     changed = {names[at]: default for at, since, default in (layout.fields if layout else ()) if since > level}
     for name, becomes in _changed_defaults(kind).items():
         if becomes.level > level and getattr(value, name) == becomes.default and name not in explicit:

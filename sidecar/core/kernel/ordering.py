@@ -48,7 +48,8 @@ class Sorted(Generic[Entry]):
 
     def add(self, key: Entry) -> None:
         if not self._chunks:
-            self._chunks, self._lasts = [[key]], [key]
+            self._chunks = [[key]]
+            self._lasts = [key]
             return
         index = bisect_left(self._lasts, key, 0, len(self._lasts) - 1)
         chunk = self._chunks[index]
@@ -75,7 +76,8 @@ def round_robin(iterators: Iterable[Iterator[Item]]) -> Iterator[Item]:
     """Yield items round-robin: the first item of each iterator, then the second item of each, and so on."""
     active = list(iterators)
     while active:
-        active, iterators = [], active
+        iterators = active
+        active = []
         for iterator in iterators:
             for item in iterator:
                 yield item

@@ -39,14 +39,19 @@ class Table(Generic[Row]):
     """The declaration of a replicated table. ``since`` is the feature level that added it; below that, it is empty."""
 
     def __init__(self, place: int, rows: type[list[Row]], since: int = 1) -> None:
-        self.place, self.rows, self.since = place, rows, since
+        self.place = place
+        self.rows = rows
+        self.since = since
 
 
 class Value(Generic[T]):
     """The declaration of a single replicated value. ``default`` is its value in a new cluster."""
 
     def __init__(self, place: int, kind: type[T], default: T, since: int = 1) -> None:
-        self.place, self.kind, self.default, self.since = place, kind, default, since
+        self.place = place
+        self.kind = kind
+        self.default = default
+        self.since = since
 
 
 # The current state of a part: the rows of each of its tables, and the content of each of its values.
@@ -62,7 +67,8 @@ class Items(Generic[Key, Row]):
     """
 
     def __init__(self, table: Mapping[Key, Row]) -> None:
-        self._keys, self._rows = list(table), list(table.values())
+        self._keys = list(table)
+        self._rows = list(table.values())
 
     def __len__(self) -> int:
         return len(self._keys)
@@ -83,7 +89,8 @@ class Captured:
 
     def __init__(self, saved: Saved) -> None:
         self._level = saved[FEATURE].level
-        self._values, self._tables = _in_place(saved, Value), _in_place(saved, Table)
+        self._values = _in_place(saved, Value)
+        self._tables = _in_place(saved, Table)
 
     def encode(self, give_way: Callable[[], object] = never_yield) -> list[bytes]:
         """Encode the state as the pieces of one MessagePack value, calling ``give_way`` after every thousand rows.
@@ -99,7 +106,8 @@ class Captured:
         return digest.hexdigest()
 
     def _pieces(self, give_way: Callable[[], object], *, share_results: bool) -> Iterator[bytes]:
-        values, tables = list(self._values), list(self._tables)
+        values = list(self._values)
+        tables = list(self._tables)
         _omit_unused(values, tables)
         yield array_start(2 + len(tables))
         yield _ENCODER.encode(FORMAT if self._level >= Feature.STORED_LEVEL else 1)

@@ -56,7 +56,8 @@ class Level3Occurrences(Occurrences):
 
 def assume_forgotten(context: Context) -> None:
     """At the upgrade to level 4, count every past due time as forgotten unless a row proves its outcome."""
-    jobs, occurrences = context.part(Jobs).table, context.part(Level3Occurrences)
+    jobs = context.part(Jobs).table
+    occurrences = context.part(Level3Occurrences)
     for key in sorted(jobs | occurrences.by_job):
         job = jobs.get(key)
         context.part(Repeats).forget(key, ((0, job.settled_ms if job else context.stamp.wall_ms),))

@@ -31,7 +31,8 @@ def render(rows: Sequence[Notification], sender: Sender) -> Message:
 
     The generic format takes one notification, and PagerDuty those of one alert.
     """
-    url, name = rows[0].target, generic.message_id(rows[-1])
+    url = rows[0].target
+    name = generic.message_id(rows[-1])
     receiver = receiver_of(url)
     if receiver is Receiver.GENERIC:
         (row,) = rows

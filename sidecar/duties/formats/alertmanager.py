@@ -51,10 +51,12 @@ def _latest(rows: Sequence[Notification]) -> Iterable[Notification]:
 def _times(row: Notification, sender: Sender) -> dict[str, str]:
     if row.what == TEST:  # Alertmanager uses its own clock, and ends the alert after its resolve_timeout.
         return {}
-    starts_ms, ends_ms = row.wall_ms if row.budget else row.since_ms, sender.wall_ms + EXPIRY_MS
+    starts_ms = row.wall_ms if row.budget else row.since_ms
+    ends_ms = sender.wall_ms + EXPIRY_MS
     if row.is_ending:
         # Alertmanager merges only intervals that overlap, so the backdated one must not be empty.
-        starts_ms, ends_ms = min(starts_ms, row.wall_ms - SKEW_MAX_MS - 1_000), row.wall_ms
+        starts_ms = min(starts_ms, row.wall_ms - SKEW_MAX_MS - 1_000)
+        ends_ms = row.wall_ms
     return {"startsAt": iso(min(starts_ms, ends_ms)), "endsAt": iso(ends_ms)}
 
 

@@ -19,9 +19,11 @@ def message_id(row: Notification) -> str:
 
 def encode_payload(row: Notification, page_url: str = "") -> bytes:
     if row.budget:
-        kind, facts = row.what.replace("_", "."), _budget_facts(row)
+        kind = row.what.replace("_", ".")
+        facts = _budget_facts(row)
     else:
-        kind, facts = TEST if row.what == TEST else f"job.{row.event}", _job_facts(row)
+        kind = TEST if row.what == TEST else f"job.{row.event}"
+        facts = _job_facts(row)
     if row.facts:
         facts |= json.loads(row.facts)
     if page_url:

@@ -19,7 +19,9 @@ from sidecar.duties.formats.decisions import decision_lines
 from sidecar.text.reasons import in_words
 
 TEST = "test"
-NAME_MAX, CAUSE_MAX, ARGUMENTS_MAX = 150, 300, 600
+NAME_MAX = 150
+CAUSE_MAX = 300
+ARGUMENTS_MAX = 600
 ADVICE_MAX = 600
 # A message about more jobs than this lists their names, and not a line for each.
 DETAILED_MAX = 3
@@ -157,7 +159,8 @@ def _summarize(subjects: Sequence[Sequence[Notification]]) -> list[str]:
     """Return a line with counts, causes and owners, and a list of names for each outcome."""
     outcomes: dict[tuple[str, tuple[str, ...]], list[str]] = {}
     for each in subjects:
-        first, last = each[0], each[-1]
+        first = each[0]
+        last = each[-1]
         story = tuple(dict.fromkeys((first.what, last.what)))
         outcomes.setdefault((_noun(last), story), []).append(name_of(last))
     counts = []
@@ -207,7 +210,9 @@ def _describe_arguments(arguments: str) -> str:
 
 def links(rows: Sequence[Notification], sender: Sender) -> dict[str, str]:
     """Return the URLs of a message by label, most important first. They contain no characters that end a link."""
-    last, page, found = rows[-1], sender.page_url.rstrip("/"), {}
+    last = rows[-1]
+    page = sender.page_url.rstrip("/")
+    found = {}
     if page and last.link:
         found["Approve or reject"] = f"{page}/approve.html#{last.link}"
     if runbooks := Counter(row.runbook_url for row in rows if row.runbook_url):
@@ -219,7 +224,8 @@ def links(rows: Sequence[Notification], sender: Sender) -> dict[str, str]:
 
 def dashboard_url(rows: Sequence[Notification], page_url: str) -> str:
     """Return the URL of the narrowest view that covers all notifications of a message."""
-    last, start = rows[-1], f"{page_url.rstrip('/')}/#/"
+    last = rows[-1]
+    start = f"{page_url.rstrip('/')}/#/"
     if len({(row.job, row.budget) for row in rows}) > 1 or not last.job:
         return start + "budgets" * all(row.budget for row in rows)
     job = f"{quote(last.tenant, safe='')}/{quote(last.job, safe='')}"

@@ -51,8 +51,12 @@ class _TenantPager:
     def __init__(
         self, list_page: Callable[..., None], field: str, request: Any, caller: Caller, answer: Answer
     ) -> None:
-        self._list_page, self._field, self._caller, self._answer = list_page, field, caller, answer
-        self._request, self._size = request, request.page_size or SIZE_DEFAULT
+        self._list_page = list_page
+        self._field = field
+        self._caller = caller
+        self._answer = answer
+        self._request = request
+        self._size = request.page_size or SIZE_DEFAULT
         self._scope = (field,)
         position = decode_page_token(request.page_token, self._scope) if request.page_token else ""
         tenant, _, self._token = position.partition("\n")
@@ -64,7 +68,8 @@ class _TenantPager:
     def query_tenant(self) -> None:
         request = type(self._request)()
         request.CopyFrom(self._request)
-        request.tenant, request.page_token = self._tenants[0], self._token
+        request.tenant = self._tenants[0]
+        request.page_token = self._token
         request.page_size = self._size - (len(getattr(self._found, self._field)) if self._found is not None else 0)
         caller = msgspec.structs.replace(self._caller, tenant=request.tenant, tenants=(request.tenant,))
         self._list_page(request, caller, self._on_page)
@@ -77,7 +82,8 @@ class _TenantPager:
             self._found = page
         else:
             self._found.MergeFrom(page)
-        found, self._token = self._found, getattr(page, "next_page_token")  # noqa: B009  every list has one
+        found = self._found
+        self._token = getattr(page, "next_page_token")  # noqa: B009  every list has one
         if not self._token:
             self._tenants.pop(0)
             if self._tenants and len(getattr(found, self._field)) < self._size and found.ByteSize() < ITEM_BYTES_MAX:

@@ -31,18 +31,21 @@ class Batcher:
         self._is_committing = is_committing
         self._closed: asyncio.Event | None = None  # None unless a batch is open
         self._age_limit: asyncio.TimerHandle | None = None  # None unless that batch waits for an earlier write
-        self._active = self._quiet = 0
+        self._active = 0
+        self._quiet = 0
         self._arrived_s = self._until_s = -math.inf
 
     async def join(self) -> None:
         """Wait for the current batch to close, if there is one. Its calls resume together, in arrival order."""
         loop = asyncio.get_running_loop()
-        previous_s, self._arrived_s = self._arrived_s, loop.time()
+        previous_s = self._arrived_s
+        self._arrived_s = loop.time()
         self._active += 1
         if self._closed is None:
             if self._active == 1 or self._arrived_s - previous_s >= GAP_S or not self._is_committing():
                 return
-            self._closed, self._until_s = asyncio.Event(), self._arrived_s + AGE_MAX_S
+            self._closed = asyncio.Event()
+            self._until_s = self._arrived_s + AGE_MAX_S
             self._age_limit = loop.call_at(self._until_s, self._begin_closing)
         self._quiet = 0
         await self._closed.wait()

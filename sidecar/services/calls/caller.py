@@ -39,7 +39,8 @@ from sidecar.services.calls.unknown_fields import ITEMS_MAX, reject_unknown_fiel
 
 log = logging.getLogger("tenure.audit")
 
-_PROCESS_PREFIX, _NUMBERS = secrets.token_hex(16), itertools.count()
+_PROCESS_PREFIX = secrets.token_hex(16)
+_NUMBERS = itertools.count()
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -134,12 +135,14 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
 
     def attribution(self, request: Any, *, needs_reason: bool = True) -> Attribution:
         """Validate and return who a request says is making a change, and why."""
-        actor, check_reason = self.actor_of(request.actor), check.required_text if needs_reason else check.text
+        actor = self.actor_of(request.actor)
+        check_reason = check.required_text if needs_reason else check.text
         return {"actor": actor, "reason": check_reason(request.reason, "reason", field_bounds.REASON_BYTES_MAX)}
 
     def as_holder(self, request: Any) -> RunHolder:
         """Validate and return the fields with which a request proves that it comes from a run's holder."""
-        session, run = self.session_of(request.session_id), check.run_id(request.run_id)
+        session = self.session_of(request.session_id)
+        run = check.run_id(request.run_id)
         return {"tenant": self.tenant, "session": session, "run": run, "token": check.token(request.token)}
 
     @property
@@ -208,9 +211,12 @@ class Operation:
 
     def __init__(self, method: MethodDescriptor, serve: Callable[..., Any], request: Descriptor | None = None) -> None:
         """Describe a method. For a stream, ``request`` is the type of the message that names the stream's tenant."""
-        self.method, self.name, self.serve = method, method.name, serve
+        self.method = method
+        self.name = method.name
+        self.serve = serve
         self.is_coroutine = inspect.iscoroutinefunction(serve)
-        self.undoable, self.allows_empty_tenant = hasattr(serve, "undoable"), hasattr(serve, "allows_empty_tenant")
+        self.undoable = hasattr(serve, "undoable")
+        self.allows_empty_tenant = hasattr(serve, "allows_empty_tenant")
         self.ours = method.containing_service.file.package == "tenure.v1"
         self.needs = roles.NEEDED.get(roles.name_of(method))
         self.needs_for_fleet = roles.FLEET.get(roles.name_of(method))
@@ -250,10 +256,13 @@ class Admission:
         ``check_available`` raises ApiError if this node cannot serve a call in its current state. ``catch_up``
         returns once this node knows all access tokens that were created before it was called.
         """
-        self._check_available, self._catch_up = check_available, catch_up
+        self._check_available = check_available
+        self._catch_up = catch_up
         self._find_session = find_session
         self.open_calls = OpenCalls(rpcs_max)
-        self._tenants, self._normalizer, self._token_of = tuple(tenants), normalizer, token_of
+        self._tenants = tuple(tenants)
+        self._normalizer = normalizer
+        self._token_of = token_of
 
     def check(self, caller: Caller) -> None:
         """Raise ApiError if the caller may not make this call. Every call passes through this check."""
@@ -304,7 +313,8 @@ class Admission:
             raise reject_caller(peer, operation.name, message)
         if operation.strict:
             reject_unknown_fields(request)
-        only, tenants = peer.access.tenant, self._tenants
+        only = peer.access.tenant
+        tenants = self._tenants
         if only:
             tenants = (only,) if only in tenants else ()
         everywhere = needs is Role.ADMIN
@@ -312,7 +322,8 @@ class Admission:
             stated = request.tenant
             if operation.allows_empty_tenant and not (stated or tenant):
                 if operation.needs_for_fleet is not None:
-                    needs, everywhere = operation.needs_for_fleet, True
+                    needs = operation.needs_for_fleet
+                    everywhere = True
             else:
                 tenant = self._resolve_tenant(operation, peer, stated, tenant)
                 tenants = (tenant,)

@@ -206,7 +206,8 @@ def rejection(reason: Reason, message: str, /, **facts: object) -> ApiError:
 
 def error_from_rejection(refusal: Rejected) -> ApiError:
     """Build the error for a command that the state machine rejected."""
-    reason, facts = refusal.reason, dict(refusal.facts)
+    reason = refusal.reason
+    facts = dict(refusal.facts)
     try:
         # The proposer's own SESSION_NOT_FOUND names the session. It is never cached, and already has a good text.
         message = refusal.message if "session_id" in facts else MESSAGES[reason].format_map(facts)

@@ -264,7 +264,9 @@ class Writer:
     """Writes the responses of a server stream. Disconnects a client that blocks a write for WRITE_MAX_S."""
 
     def __init__(self, context: Context, caller: Caller, admission: Admission) -> None:
-        self._context, self._caller, self._admission = context, caller, admission
+        self._context = context
+        self._caller = caller
+        self._admission = admission
         self._limit: asyncio.Timeout | None = None
 
     async def write(self, message: Message, resume_revision: int = 0) -> None:

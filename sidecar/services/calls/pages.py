@@ -19,14 +19,16 @@ from sidecar.services.calls.errors import ApiError, Problem
 R = TypeVar("R")
 M = TypeVar("M", bound=Message)
 
-SIZE_DEFAULT, SIZE_MAX = 100, 1_000
+SIZE_DEFAULT = 100
+SIZE_MAX = 1_000
 # A token for all tenants wraps a tenant's token, which can hold a record's key and a prefix of the same length.
 TOKEN_BYTES_MAX = 4_096
 # The total size of a page's items. The rest of the 1 MiB is left for the other response fields.
 ITEM_BYTES_MAX = 900 * 1024
 # A filtered list scans at most SCAN_MAX rows per page, and fetches them SCAN_STEP at a time. Otherwise a filter that
 # matches few rows could block the event loop.
-SCAN_MAX, SCAN_STEP = 5_000, 500
+SCAN_MAX = 5_000
+SCAN_STEP = 500
 
 
 class _Token(msgspec.Struct, array_like=True):
@@ -49,7 +51,8 @@ class Page:
         self.after = decode_page_token(token, scope) if token else ""
         if self.after and form and not re.fullmatch(form, self.after, re.ASCII | re.DOTALL):
             raise invalid_token(token)
-        self._bytes = self._count = 0
+        self._bytes = 0
+        self._count = 0
         self._finished = False
 
     @property

@@ -78,8 +78,10 @@ class Reads:
         )
 
     def _start(self) -> None:
-        waiting, self._waiting = self._waiting, []
-        timeout_ms, self._timeout_ms = self._timeout_ms, 0
+        waiting = self._waiting
+        self._waiting = []
+        timeout_ms = self._timeout_ms
+        self._timeout_ms = 0
         task = asyncio.create_task(self._barrier(waiting, timeout_ms))
         self._barriers.add(task)
         task.add_done_callback(self._barriers.discard)

@@ -46,7 +46,8 @@ class Resource:
         self._runtime = runtime
         self._proposer = runtime.proposer
         self._machine = runtime.proposer.machine
-        self._notices, self._reads = notices, reads
+        self._notices = notices
+        self._reads = reads
         self._set_up()
 
     def _set_up(self) -> None:
@@ -61,7 +62,8 @@ class Resource:
     def _propose(
         self, command: commands.Command, key: RequestKey, caller: Caller, answer: Answer, build_response: BuildResponse
     ) -> None:
-        by, retrying = self._author(command, caller), caller.anew or not caller.session
+        by = self._author(command, caller)
+        retrying = caller.anew or not caller.session
 
         def on_outcome(outcome: Outcome) -> None:
             if isinstance(outcome, Rejected):
@@ -120,7 +122,8 @@ class Resource:
 
     def _audit(self, caller: Caller, about: str, note: commands.AuditOperation | None = None) -> None:
         """Record an operation that changes no state. It gets an audit row too, if the feature level allows that."""
-        by, note = caller.author(about), note or commands.AuditOperation()
+        by = caller.author(about)
+        note = note or commands.AuditOperation()
         write_audit_line(by, note.tenant, "done", note.actor, note.reason)
         if self._machine.level >= max(note.LEVEL, required_level(note)):
             self._proposer.submit(note, lambda _: None, timeout_ms=AUDIT_TIMEOUT_MS, by=by)

@@ -15,7 +15,9 @@ from google.protobuf.descriptor import Descriptor
 from sidecar.core.machine import Machine
 
 # The kind of name that each request field holds, by (service, field). A ``prefix`` field holds the start of a name.
-_LEASES, _JOBS, _RECORDS = "lease", "job", "record"
+_LEASES = "lease"
+_JOBS = "job"
+_RECORDS = "record"
 _KINDS = {
     ("LeaseService", "name"): _LEASES,
     ("LeaseService", "prefix"): _LEASES,
@@ -61,7 +63,8 @@ class NameNormalizer:
             if len(path) > 1:
                 holders = found if hasattr(found, "add") else [found]
             for holder in holders:
-                value, owner = getattr(holder, path[-1]), getattr(holder, "tenant", "") or tenant
+                value = getattr(holder, path[-1])
+                owner = getattr(holder, "tenant", "") or tenant
                 if isinstance(value, str):
                     if not value.isascii():
                         setattr(holder, path[-1], self._choose_form(kind, owner, value))
@@ -69,7 +72,8 @@ class NameNormalizer:
                     value[:] = [self._choose_form(kind, owner, each) for each in value]
 
     def _choose_form(self, kind: str, tenant: str, name: str) -> str:
-        composed, decomposed = unicodedata.normalize("NFC", name), unicodedata.normalize("NFD", name)
+        composed = unicodedata.normalize("NFC", name)
+        decomposed = unicodedata.normalize("NFD", name)
         stored = self._stored[kind]
         if composed == decomposed == name or stored(tenant, composed) is not None:
             return composed

@@ -84,14 +84,17 @@ class WaitingCall(ABC, Generic[C]):
     def __init__(
         self, proposer: AsyncProposer, command: C, key: RequestKey, wait_ms: int, timeout_ms: int, answer: Answer
     ) -> None:
-        self._proposer, self._command, self._answer = proposer, command, FirstResponse(answer)
+        self._proposer = proposer
+        self._command = command
+        self._answer = FirstResponse(answer)
         self._first_key = self._key = key
         self._loop = asyncio.get_running_loop()
         now_s = self._loop.time()
         self._deadline_s = now_s + timeout_ms / 1000
         self._wait_until_s = min(now_s + wait_ms / 1000, self._deadline_s)
         self._round = 0
-        self._given_up = self._dropped = False
+        self._given_up = False
+        self._dropped = False
         self._leave: list[Callable[[], None]] = []  # removes the event callback and the timers; empty unless waiting
 
     @abstractmethod

@@ -21,9 +21,11 @@ from sidecar.story.doubts import ask_group
 from sidecar.text.durations import shorten
 from sidecar.text.redacted import cut_command
 
-GROUPS_MAX, NAMES_MAX = 20, 3
+GROUPS_MAX = 20
+NAMES_MAX = 3
 # Only the start of each error is used to group jobs, so that long errors do not slow down a scan.
-ERROR_SCAN_MAX, SIGNATURE_MAX = 600, 200
+ERROR_SCAN_MAX = 600
+SIGNATURE_MAX = 200
 
 # Matches the parts of an error that differ between otherwise equal errors: email addresses, words with a digit, long
 # hexadecimal words, and ids such as req_aBcDeFgHiJ.
@@ -63,7 +65,8 @@ class Group(NamedTuple):
 
     def message(self, example: overview_pb2.JobSummary, scan: Sequence[JobHealth]) -> overview_pb2.JobGroup:
         """Build the group's message. ``scan`` holds all jobs of the tenant, sorted by name."""
-        first, names = self.members[0], [health.job.name for health in self.members]
+        first = self.members[0]
+        names = [health.job.name for health in self.members]
         with_detail, without_detail = _SUMMARIES[first.cause]
         message = overview_pb2.JobGroup(
             group_id=self.group_id,
@@ -138,7 +141,8 @@ def _keys(health: JobHealth) -> list[tuple[object, ...]]:
     If the job's error contains the job's name, there are two keys. One key masks the name, to match jobs whose
     errors differ only in their own names. The other keeps the name, in case it is just an ordinary word in the error.
     """
-    job, state = health.job, _retry_state(health)
+    job = health.job
+    state = _retry_state(health)
     failed = health.cause == JobCause.JOB_CAUSE_FAILED
     error = health.about.error[:ERROR_SCAN_MAX] if failed and health.about is not None else ""
     signatures = dict.fromkeys(map(error_signature, dict.fromkeys((error, error.replace(job.name, "0")))))

@@ -86,7 +86,8 @@ class JobHealth(NamedTuple):
 
 class HealthCheck:
     def __init__(self, machine: Machine, views: Views) -> None:
-        self._machine, self._views = machine, views
+        self._machine = machine
+        self._views = views
 
     def assess(self, job: Job, holds: list[JobHealth]) -> list[JobHealth]:
         """Return all problems of the job, or else its condition. The first entry stands for the job as a whole."""
@@ -161,11 +162,14 @@ class HealthCheck:
         budgets = self._machine.budgets
         wait = None if waiting is None else waiting.wait
         if waiting is not None and wait is not None and wait.budget is not None and wait.question is None:
-            shortage, since_ms = budgets.shortage(job.tenant, [wait.budget], wait.need), waiting.due_ms
+            shortage = budgets.shortage(job.tenant, [wait.budget], wait.need)
+            since_ms = waiting.due_ms
         elif budgets.table and job.next_due_ms > 0:
             allowance = self._machine.spending.estimate(job)
             need = allowance.granted.at_least(self._machine.estimates.least_to_start((job.tenant, job.name), job.spec))
-            shortage, since_ms, waiting = budgets.shortage(job.tenant, allowance.budgets, need), 0, None
+            shortage = budgets.shortage(job.tenant, allowance.budgets, need)
+            since_ms = 0
+            waiting = None
             if shortage is not None and shortage.can_ever_fit and shortage.ends_wall_ms <= job.next_due_ms:
                 return None
         else:
@@ -190,7 +194,8 @@ class HealthCheck:
 
     def _check_start(self, job: Job, waiting: Occurrence | None, workers: int) -> JobHealth | None:
         if not workers and (waiting is not None or job.next_due_ms > 0):
-            unserved, since_ms = JobCondition.JOB_CONDITION_UNSERVED, 0 if waiting is None else waiting.due_ms
+            unserved = JobCondition.JOB_CONDITION_UNSERVED
+            since_ms = 0 if waiting is None else waiting.due_ms
             selector = ", ".join(f"{key}={'|'.join(values)}" for key, values in job.spec.selector)
             return JobHealth(job, unserved, JobCause.JOB_CAUSE_NO_WORKER, waiting, since_ms, selector)
         if waiting is None or waiting.question is not None:  # the overview lists pending approvals separately
@@ -225,10 +230,12 @@ def _describe_failure(
     job: Job, last: Occurrence, since_ms: int, triggers: FailedTriggers, others: int = 0
 ) -> JobHealth:
     if last.state is OccurrenceState.MISSED:
-        condition, cause = JobCondition.JOB_CONDITION_MISSED, JobCause.JOB_CAUSE_MISSED
+        condition = JobCondition.JOB_CONDITION_MISSED
+        cause = JobCause.JOB_CAUSE_MISSED
         detail = describe_reason(last.reason)
     else:
-        condition, cause = JobCondition.JOB_CONDITION_FAILING, JobCause.JOB_CAUSE_FAILED
+        condition = JobCondition.JOB_CONDITION_FAILING
+        cause = JobCause.JOB_CAUSE_FAILED
         # If there is an error, leave out the reason why the attempts ended. Jobs with the same error then share a
         # group, even if their retry policies differ.
         detail = "" if last.error else describe_reason(last.reason)

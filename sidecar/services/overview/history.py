@@ -14,9 +14,12 @@ from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState
 from sidecar.core.kernel.events import Event, Kind
 from sidecar.runtime import Runtime
 
-EVERY_MS, BUCKETS = 5 * 60_000, 36
-SCAN_STEP, SCAN_MAX = 40, 1_000
-MINUTE_MS, HOUR_MS = 60_000, 3_600_000
+EVERY_MS = 5 * 60_000
+BUCKETS = 36
+SCAN_STEP = 40
+SCAN_MAX = 1_000
+MINUTE_MS = 60_000
+HOUR_MS = 3_600_000
 LOST_MAX = 200  # per tenant
 
 _KINDS = {
@@ -118,7 +121,8 @@ class AgentHistory:
     """Tracks the agents that connected or were lost since this node started or last installed a snapshot."""
 
     def __init__(self, runtime: Runtime) -> None:
-        self._clock, self._machine = runtime.clock, runtime.proposer.machine
+        self._clock = runtime.clock
+        self._machine = runtime.proposer.machine
         self._tenants = runtime.settings.tenants
         self._lost: dict[str, deque[LostAgent]] = {}
         self._reset()
@@ -179,7 +183,8 @@ class AgentHistory:
         connected = [team.agents]
         for minute in sorted((at for at in changes if at >= since_ms // MINUTE_MS), reverse=True):
             connected.append(connected[-1] - changes[minute])
-        team.agents_most, team.since_wall_ms = max(connected), since_ms
+        team.agents_most = max(connected)
+        team.since_wall_ms = since_ms
         team.agents_lost = sum(each.wall_ms >= since_ms for each in self._lost.get(team.tenant, ()))
 
     def last_lost(self, tenants: Iterable[str], limit: int) -> list[overview_pb2.LostAgent]:

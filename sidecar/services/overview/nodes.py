@@ -9,7 +9,8 @@ from tenure.v1 import overview_pb2
 from sidecar.duties.vitals import ClusterEvent, PeerReport, Vitals
 from sidecar.runtime import Runtime
 
-NOTES_MAX, LIMITS_MAX = 12, 3
+NOTES_MAX = 12
+LIMITS_MAX = 3
 
 
 class Nodes:
@@ -25,7 +26,8 @@ class Nodes:
 
     def all(self, *, warnings: bool) -> Iterator[overview_pb2.NodeSummary]:
         """Yield a summary of each node. Set ``warnings`` if the caller may see the nodes' warnings."""
-        runtime, status = self._runtime, self._runtime.node.status()
+        runtime = self._runtime
+        status = self._runtime.node.status()
         own = runtime.settings.node_id
         heard = self._collect_vitals()
         leader = status.leader or ""

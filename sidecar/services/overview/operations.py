@@ -44,8 +44,11 @@ SCAN_INTERVAL_S = 1.0
 SCAN_PAUSE_FACTOR = 10
 JOBS_STEP = 200
 HOLDS_STEP = 500
-SHOWN_MAX, PAGE_MAX = 200, 500
-QUEUES_MAX, HOLDERS_MAX, LOST_MAX = 5, 3, 10
+SHOWN_MAX = 200
+PAGE_MAX = 500
+QUEUES_MAX = 5
+HOLDERS_MAX = 3
+LOST_MAX = 10
 RECENT_MAX = 12
 LEASES_MAX = 10
 COSTLIEST_MAX = 10
@@ -68,8 +71,10 @@ class Overviews(Resource):
         self._cluster = Cluster(self._runtime, self._notices, self._reads)
         self._leases = Leases(self._runtime, self._notices, self._reads)
         self._limits = Limits(self._runtime, self._notices, self._reads)
-        self._views, self._explainer = Views(self._runtime), Explainer(self._runtime)
-        self._nodes, self._agent_history = Nodes(self._runtime), AgentHistory(self._runtime)
+        self._views = Views(self._runtime)
+        self._explainer = Explainer(self._runtime)
+        self._nodes = Nodes(self._runtime)
+        self._agent_history = AgentHistory(self._runtime)
         self._occurrence_counts = OccurrenceCounts(self._runtime)
         self._scans: dict[str, _Scan] = {}  # by tenant
         self._health_check = HealthCheck(self._machine, self._views)
@@ -255,7 +260,8 @@ class Overviews(Resource):
             yield team
 
     def _summary(self, health: JobHealth) -> overview_pb2.JobSummary:
-        job, about = health.job, health.about
+        job = health.job
+        about = health.about
         _, _, workers, free_slots = self._machine.job_counts(job.tenant, job.name)
         newest = self._machine.occurrences(job.tenant, job.name, None, RECENT_SCAN_MAX)
         recent = list(islice((row for row in newest if row.state in ENDED), RECENT_MAX))
@@ -290,14 +296,16 @@ class Overviews(Resource):
                 )
             )
         if about is not None:
-            summary.due_wall_ms, summary.sequence = about.due_ms, about.sequence
+            summary.due_wall_ms = about.due_ms
+            summary.sequence = about.sequence
         if health.postponed is not None:
             summary.postponed_until_wall_ms = self._explainer.wall_ms_of(health.postponed.ready_ms)
             summary.postponed_by = describe_deferral(health.postponed)
         return summary
 
     def _explain(self, health: JobHealth) -> str:
-        job, about = health.job, health.about
+        job = health.job
+        about = health.about
         if health.cause == JobCause.JOB_CAUSE_BUDGET_MISSING:
             return f"it cannot run, because its budget {job.spec.budget} does not exist"
         if about is not None:
@@ -309,7 +317,8 @@ class Overviews(Resource):
         return self._explainer.explain_no_worker(job) if job.spec.selector else "no connected agent serves it"
 
     def _describe_default_outcome(self, health: JobHealth) -> str:
-        job, about = health.job, health.about
+        job = health.job
+        about = health.about
         if health.condition == JobCondition.JOB_CONDITION_HELD:
             if about is not None and (doubts := self._machine.effect_counts(about)[1]):
                 if doubts == self._machine.count_path_holds(about):

@@ -23,8 +23,11 @@ class Keepalives:
     ) -> None:
         """Start tracking. The session is known to live for at least its TTL after the time ``confirmed_s``."""
         self._loop = asyncio.get_running_loop()
-        self.ttl_ms, self.ttl_s, self._confirmed_s = ttl_ms, ttl_ms / 1000, confirmed_s
-        self._acknowledge, self._push = acknowledge, push
+        self.ttl_ms = ttl_ms
+        self.ttl_s = ttl_ms / 1000
+        self._confirmed_s = confirmed_s
+        self._acknowledge = acknowledge
+        self._push = push
         # The id and arrival time of each unacknowledged keepalive, oldest first.
         self._unconfirmed: deque[tuple[int, float]] = deque()
         self._jeopardy = False

@@ -12,9 +12,11 @@ from tenure.v1 import session_pb2
 # MESSAGE_BYTES_MAX is the approximate size limit of one message. A client whose backlog exceeds ITEMS_MAX or BYTES_MAX
 # is disconnected.
 MESSAGE_BYTES_MAX = 512 * 1024
-ITEMS_MAX, BYTES_MAX = 4_096, 4 << 20
+ITEMS_MAX = 4_096
+BYTES_MAX = 4 << 20
 # Once the backlog reaches either of these sizes, pushes that can wait, such as run assignments, are held back.
-SOFT_ITEMS_MAX, SOFT_BYTES_MAX = 1_024, 1 << 20
+SOFT_ITEMS_MAX = 1_024
+SOFT_BYTES_MAX = 1 << 20
 ITEM_OVERHEAD_BYTES = 24  # tags, lengths and the operation id
 
 
@@ -27,7 +29,8 @@ class _Unsent(msgspec.Struct):
 class Outbox:
     def __init__(self) -> None:
         self._unsent: deque[_Unsent] = deque()
-        self._items = self._bytes = 0
+        self._items = 0
+        self._bytes = 0
         self._filled = asyncio.Event()
         self.ended = False
 

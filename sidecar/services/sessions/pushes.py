@@ -70,7 +70,9 @@ class Notifications:
 
     def build_renewal(self, session: Session) -> session_pb2.RenewSessionResponse:
         """Build the renewal response for a session, including its notifications."""
-        machine, now_ms, repeat_ms = self._machine, self._machine.stamp.cluster_ms, REPEAT_FOR_TTLS * session.ttl_ms
+        machine = self._machine
+        now_ms = self._machine.stamp.cluster_ms
+        repeat_ms = REPEAT_FOR_TTLS * session.ttl_ms
         events: deque[Event] | tuple[()] = self._by_session.get(session.session, ())
         while events and events[0].cluster_ms + repeat_ms < now_ms:
             events.popleft()

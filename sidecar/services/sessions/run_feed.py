@@ -33,7 +33,10 @@ from sidecar.services.translate.job_views import Views
 ATTACHED_BYTES_MAX = 1 << 20
 WAITING_MAX = 8_192
 RUN_EVENTS = (Kind.RUN_ASSIGNED, Kind.RUN_INTERRUPTED, Kind.RUN_SHARE_CHANGED, Kind.RUN_ENDED)
-_ASSIGNED, _STOPPED, _LOST, _ALLOWANCE = "given", "stopped", "lost", "allowance"
+_ASSIGNED = "given"
+_STOPPED = "stopped"
+_LOST = "lost"
+_ALLOWANCE = "allowance"
 
 
 class RunFeed:
@@ -49,8 +52,12 @@ class RunFeed:
         deliver: Callable[[DeliverRun, Callable[[], None]], None],
     ) -> None:
         """Create the feed. ``deliver`` retries a command until it has been applied, then calls the callback."""
-        self._machine, self._views, self._session = machine, views, session
-        self._push, self._has_capacity, self._deliver = push, has_capacity, deliver
+        self._machine = machine
+        self._views = views
+        self._session = session
+        self._push = push
+        self._has_capacity = has_capacity
+        self._deliver = deliver
         self._waiting: deque[tuple[str, str, str]] = deque()  # notification kind, run id, cause
         self._known: dict[str, None] = {}  # ids of the runs that this stream has sent to the holder
         self._allowance_waiting: set[str] = set()  # ids of the runs with a queued _ALLOWANCE notification

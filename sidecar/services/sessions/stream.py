@@ -67,11 +67,13 @@ OPERATIONS_MAX = 1_024
 KEEPALIVE_TIMEOUT_MAX_MS = 5_000
 RENEWALS_PER_TTL = 5  # Operations trigger at most this many renewals per TTL. Keepalives do not count.
 ATTACH_TIMEOUT_MS = 5_000
-OWN_ENDS_MAX = REJECTED_MAX = 4_096
+OWN_ENDS_MAX = 4_096
+REJECTED_MAX = 4_096
 HELD_MAX = 10_000
 # If the lease names are very long, a session's leases can exceed HELD_BYTES_MAX in total. The attach response then
 # lists only HELD_LONG_MAX of them, to stay within the client's message size limit.
-HELD_BYTES_MAX, HELD_LONG_MAX = 1 << 20, 3_500
+HELD_BYTES_MAX = 1 << 20
+HELD_LONG_MAX = 3_500
 GENERATION_MAX = 2**62
 FLUSH_MAX_S = 5.0
 
@@ -83,7 +85,10 @@ class Streams:
         self, runtime: Runtime, notices: EventDispatcher, admission: Admission, operations: Iterable[Operation]
     ) -> None:
         """Index the operations that a stream can carry. Other entries of ``operations`` are ignored."""
-        self.runtime, self.notices, self.admission, self.views = runtime, notices, admission, Views(runtime)
+        self.runtime = runtime
+        self.notices = notices
+        self.admission = admission
+        self.views = Views(runtime)
         method = session_pb2.DESCRIPTOR.services_by_name["SessionService"].methods_by_name["Connect"]
         self.operation = Operation(method, self.connect, session_pb2.Attach.DESCRIPTOR)
         # Keyed by the field name in the ``Operation.body`` oneof.
@@ -124,7 +129,9 @@ class AgentStream:
 
     def __init__(self, streams: Streams, context: Context, peer: Peer) -> None:
         runtime = streams.runtime
-        self._runtime, self._streams, self._context = runtime, streams, context
+        self._runtime = runtime
+        self._streams = streams
+        self._context = context
         self._peer = peer
         self._proposer = runtime.proposer
         self._machine = runtime.proposer.machine
@@ -135,8 +142,10 @@ class AgentStream:
         self._end_error: ApiError | None = None  # the error that ends the stream, if any
         self._agent_left = False
         # Rule 4 in the module docstring: whether the agent counts on the grace period, and whether it uses this stream.
-        self._agreed = self._adopted = False
-        self._session = self._tenant = ""
+        self._agreed = False
+        self._adopted = False
+        self._session = ""
+        self._tenant = ""
         self._generation = 0
         self._received_s = self._renewed_s = self._loop.time()
         # Operations in progress, by id: the request and its cancellation handle.
@@ -234,7 +243,8 @@ class AgentStream:
         self._runtime.streams[self._connection] = self.draining
         self._cleanups += [notices.switches.add(tenant, self._on_switch_event) for tenant in (FLEET, self._tenant)]
         self._cleanups.append(self._keepalives.stop)
-        outbox, views = self._outbox, self._streams.views
+        outbox = self._outbox
+        views = self._streams.views
         self._feed = RunFeed(
             self._machine, views, self._session, self._push, lambda: outbox.has_capacity, self._deliver
         )
@@ -301,7 +311,8 @@ class AgentStream:
                     self._agent_left = True
                     self._end(None)
                     return
-                self._received_s, self._adopted = self._loop.time(), True
+                self._received_s = self._loop.time()
+                self._adopted = True
                 self._handle_request(require_parsed(message))
         except ApiError as error:
             self._end(error)
@@ -362,7 +373,8 @@ class AgentStream:
         if not operation.timeout_ms:
             raise problem(Problem.DEADLINE_REQUIRED, "the operation has no timeout_ms", field="timeout_ms")
         timeout_ms = check.number(operation.timeout_ms, "timeout_ms", 1, check.DEADLINE_MAX_MS)
-        request, wanted = getattr(operation, body), self._streams.operations[body]
+        request = getattr(operation, body)
+        wanted = self._streams.operations[body]
         caller = self._streams.admission.admit(
             wanted, request, self._peer, timeout_ms, self._tenant, self._session, number, self._acknowledged
         )
@@ -379,7 +391,8 @@ class AgentStream:
         self._running.pop(number, None)
         code = "OK"
         if isinstance(result, ApiError):
-            code, error = result.code.name, result.on_stream()
+            code = result.code.name
+            error = result.on_stream()
             self._note_rejected(number, result)
             self._outbox.reserve(error).results.add(id=number, error=error)
             if body in _ENDING and result.row.definite:
@@ -396,7 +409,8 @@ class AgentStream:
 
     def _renew(self, number: int | None) -> None:
         """Renew the session. ``number`` is the keepalive's id, or None if an operation triggered the renewal."""
-        keepalives, arrived_s = self._keepalives, self._received_s
+        keepalives = self._keepalives
+        arrived_s = self._received_s
         self._renewed_s = arrived_s
 
         def on_outcome(outcome: Outcome) -> None:
@@ -522,7 +536,8 @@ class AgentStream:
                 # Reading cannot tell which. Write an empty message to find out: the write fails if the connection
                 # broke.
                 await self._context.write(session_pb2.ConnectResponse())
-                self._agreed = self._adopted = True
+                self._agreed = True
+                self._adopted = True
         except grpc.aio.BaseError:  # the connection broke during the write
             self._agent_left = True
         self._over.set()

@@ -13,13 +13,15 @@ from sidecar.services.translate.budget_specs import cost_message
 from sidecar.text.durations import utc
 
 # A list has hundreds of approvals, so it includes only this much of each.
-LISTED_CHARACTERS_MAX, LISTED_CHANGES_MAX = 120, 8
+LISTED_CHARACTERS_MAX = 120
+LISTED_CHANGES_MAX = 8
 OCCURRENCES_COMPARED_MAX = 200
 
 
 def approval(machine: Machine, row: Occurrence, *, listed: bool) -> approval_pb2.Approval:
     """Build an approval's message. With ``listed``, shorten long facts and mark what was left out."""
-    question, job = row.approval_request()[1], machine.job(row.tenant, row.job)
+    question = row.approval_request()[1]
+    job = machine.job(row.tenant, row.job)
     assert job is not None, "a job that is deleted ends its questions"
     complete = machine.approval_facts(row)
     facts = _shorten_facts(complete) if listed else complete

@@ -17,7 +17,8 @@ from sidecar.services.calls.errors import Problem
 from sidecar.services.translate import webhooks
 
 # When a budget is set, it stores the UTC offsets of its time zone from PAST_MS before that moment to AHEAD_MS after it.
-PAST_MS, AHEAD_MS = 40 * windows.DAY_MS, 3_660 * windows.DAY_MS
+PAST_MS = 40 * windows.DAY_MS
+AHEAD_MS = 3_660 * windows.DAY_MS
 REPORTED_CAUSES_MAX = 64
 
 
@@ -37,7 +38,8 @@ def cost_of(message: job_pb2.Cost, at: str) -> Cost:
 
 def doubt_of(request: Any, level: int) -> Cost:
     """Validate and return the part of a report's ``spent`` that is unconfirmed. Below feature level 3 it is dropped."""
-    in_doubt, spent = request.in_doubt, request.spent
+    in_doubt = request.in_doubt
+    spent = request.spent
     amount = Cost(
         check.number(in_doubt.usd_micros, "in_doubt.usd_micros", 0, max(0, spent.usd_micros)),
         check.number(in_doubt.tokens, "in_doubt.tokens", 0, max(0, spent.tokens)),
@@ -100,12 +102,14 @@ def budget_message(spec: BudgetSpec) -> budget_pb2.BudgetSpec:
 
 
 def cap_message(cap: Cap) -> budget_pb2.BudgetCap:
-    unit, window = budget_pb2.BudgetUnit.ValueType(cap.unit), budget_pb2.BudgetWindow.ValueType(cap.window)
+    unit = budget_pb2.BudgetUnit.ValueType(cap.unit)
+    window = budget_pb2.BudgetWindow.ValueType(cap.window)
     return budget_pb2.BudgetCap(unit=unit, window=window, amount=cap.amount)
 
 
 def offsets_of(name: str, wall_ms: int) -> windows.Offsets:
-    zone, from_ms = zones.zone(name), max(1, wall_ms - PAST_MS)
+    zone = zones.zone(name)
+    from_ms = max(1, wall_ms - PAST_MS)
     changes = zone.changes(from_ms, wall_ms + AHEAD_MS)
     return ((0, zone.offset_ms(from_ms)), *((each.at_ms, zone.offset_ms(each.at_ms)) for each in changes))
 

@@ -27,7 +27,9 @@ from sidecar.services.translate.unconfirmed_costs import (
     unsettled_message,
 )
 
-UNSETTLED_SHOWN_MAX, SPENDERS_SHOWN_MAX, RUNS_SHOWN_PER_CAP = 20, 10, 5
+UNSETTLED_SHOWN_MAX = 20
+SPENDERS_SHOWN_MAX = 10
+RUNS_SHOWN_PER_CAP = 5
 UNCONFIRMED_SHOWN_MAX = 20
 # A job gets a warning once this many consecutive runs have reported no cost.
 UNREPORTED_MIN = 3
@@ -45,7 +47,8 @@ def budgets(
     found = []
     for key, row in sorted(machine.budgets.table.items()):
         if not row.tenant or row.tenant in tenants:
-            current, unsettled = row.at(wall_ms, machine.revision), lost.get(key, ())
+            current = row.at(wall_ms, machine.revision)
+            unsettled = lost.get(key, ())
             found.append(_budget(machine, current, tenants, unsettled))
             if details:
                 found[-1].costliest_runs.extend(_costliest_runs(machine, current, tenants, unsettled))
@@ -75,7 +78,8 @@ def _costliest_runs(
 ) -> Iterator[budget_pb2.BudgetRun]:
     found: dict[str, RunCost] = {}
     for cap in row.spec.caps:
-        opened, runs = row.account(cap).opened, list(unsettled)
+        opened = row.account(cap).opened
+        runs = list(unsettled)
         for tenant in [row.tenant] if row.tenant else tenants:
             # A window may hold only part of a run's cost. Only runs that it holds entirely rule out the cheaper ones.
             entire = 0
@@ -105,7 +109,8 @@ def urgency(budget: budget_pb2.Budget) -> tuple[bool, float]:
 
 
 def _budget(machine: Machine, row: Budget, tenants: Collection[str], lost: Iterable[RunCost]) -> budget_pb2.Budget:
-    first, opened = row.spec.caps[0], min(row.account(cap).opened for cap in row.spec.caps)
+    first = row.spec.caps[0]
+    opened = min(row.account(cap).opened for cap in row.spec.caps)
     spenders = machine.budgets.spenders[row.key].values() if row.account(first).spent else ()
     seen = (each for each in spenders if each.job[0] in tenants)
     counted = [each for each in lost if each.revision > opened]
@@ -130,7 +135,8 @@ def _budget(machine: Machine, row: Budget, tenants: Collection[str], lost: Itera
 
 
 def _spender(machine: Machine, row: Budget, spender: Spender) -> budget_pb2.BudgetSpender:
-    first, (tenant, job) = row.spec.caps[0], spender.job
+    first = row.spec.caps[0]
+    (tenant, job) = spender.job
     ended = (each for each in machine.run_costs.unconfirmed_of_job(spender.job) if row.key in each.charge.budgets)
     held = [each.held_by(row.key, first.window) for each in ended if each.revision > row.account(first).opened]
     held += (booked_by(run) for run in machine.runs_of_job(tenant, job) if row.key in run.share.budgets)
@@ -195,7 +201,8 @@ def run_allowance(machine: Machine, run: Run) -> job_pb2.Share | None:
         message.MergeFrom(job_pb2.Share(fallback=cost_message(fallback)))
         if not run.share.granted:
             # Limit both units, so that the cluster learns of the run's first paid call, whichever unit it reserves.
-            message.usd_micros = message.tokens = 0
+            message.usd_micros = 0
+            message.tokens = 0
     if message is not None:
         message.free = machine.estimates.is_free((run.tenant, run.job))
     if run.change.version:
@@ -222,10 +229,12 @@ def add_unconfirmed(machine: Machine, found: Iterable[budget_pb2.Budget], tenant
 
 
 def job_cost(machine: Machine, job: Job) -> job_pb2.JobCost | None:
-    key, active = (job.tenant, job.name), machine.cost_of_active_runs(job.tenant, job.name)
+    key = (job.tenant, job.name)
+    active = machine.cost_of_active_runs(job.tenant, job.name)
     if key not in machine.estimates.costs and not active and not machine.budgets.covering(job.tenant, job.spec.budget):
         return None
-    known, estimate = machine.estimates.history(key), machine.spending.estimate(job)
+    known = machine.estimates.history(key)
+    estimate = machine.spending.estimate(job)
     return job_pb2.JobCost(
         total=cost_message(known.total + active),
         last=cost_message(known.last),
@@ -262,7 +271,8 @@ def warnings(machine: Machine, tenant: str, name: str, spec: JobSpec) -> Iterato
     stated = Cost(spec.estimated_cost_micros, spec.estimated_tokens)
     for row in rows:
         for cap in row.spec.caps:
-            most, what = format_amount(cap.unit, cap.amount), UNIT_NAMES[cap.unit]
+            most = format_amount(cap.unit, cap.amount)
+            what = UNIT_NAMES[cap.unit]
             if not known.recent and stated.of(cap.unit) > cap.amount:
                 yield f"budget: its estimate is more than the {most} of {row.name}; lower it, or raise the budget"
             elif known.total and not known.total.of(cap.unit):

@@ -72,7 +72,8 @@ def _read(kind: Callable[..., T], message: Message, at: str) -> T:
 @cache
 def _readers(kind: type, descriptor: Any) -> list[tuple[str, str, Reader, bool]]:
     """Return for each field its name, its name in the core, its reader, and whether it may be absent."""
-    types, found = get_type_hints(kind), []
+    types = get_type_hints(kind)
+    found = []
     for field in descriptor.fields:
         name = CORE_NAMES.get(field.name, field.name)
         read = _OWN_READERS.get((kind, name)) or _plain_reader(field, types[name], s.bounds_of(kind).get(name))
@@ -151,7 +152,8 @@ def _check_together(spec: JobSpec, at: str) -> None:
 def _check_estimates(spec: JobSpec, at: str) -> None:
     """Reject an estimate that contradicts ``free`` or the job's cap."""
     for unit in ("cost_micros", "tokens"):
-        estimate, cap = getattr(spec, f"estimated_{unit}"), getattr(spec, f"max_{unit}")
+        estimate = getattr(spec, f"estimated_{unit}")
+        cap = getattr(spec, f"max_{unit}")
         if estimate and spec.free:
             allowed = "no value, because a free job costs nothing. Remove the estimate, or remove free"
             raise check.invalid(Problem.FIELD_INVALID, f"{at}.estimated_{unit}", estimate, allowed)
@@ -244,7 +246,8 @@ def _schedule_error(schedule: Schedule, wrong: schedules.Problem, at: str) -> Ap
         return problem(
             Problem.FIELD_INVALID, f"{field} is {shown}{wrong.explanation}", field=field, value=shown, allowed=allowed
         )
-    field, shown = f"{at}.cron", shorten(repr(schedule.cron), 96)
+    field = f"{at}.cron"
+    shown = shorten(repr(schedule.cron), 96)
     part = wrong.field.removeprefix("cron").strip()
     where = f": {part} {shorten(repr(wrong.value), 64)}" if part else ""
     message = f"{field} is {shown}{where}{wrong.explanation}"
@@ -309,7 +312,8 @@ def schedule_message(schedule: Schedule) -> job_pb2.Schedule:
     if schedule.kind is ScheduleKind.CRON:
         message.cron = schedule.cron
     elif schedule.kind is ScheduleKind.INTERVAL:
-        message.interval.every_ms, message.interval.anchor_wall_ms = schedule.interval_ms, schedule.anchor_ms
+        message.interval.every_ms = schedule.interval_ms
+        message.interval.anchor_wall_ms = schedule.anchor_ms
     elif schedule.after_ms >= 0:
         message.once_after_ms = schedule.after_ms
     elif schedule.kind is ScheduleKind.ONCE:
@@ -363,11 +367,13 @@ def differences(wanted: JobSpec | Schedule | Retry, there: JobSpec | Schedule | 
     """List the fields in which two specifications differ, such as "timeout: 1 h in the code, 2 h in the cluster"."""
     found = []
     for name in wanted.__struct_fields__:
-        here, now = getattr(wanted, name), getattr(there, name)
+        here = getattr(wanted, name)
+        now = getattr(there, name)
         if isinstance(here, Schedule | Retry):
             found += differences(here, now, f"{name}.")
         elif here != now:
-            code, cluster = _format_value(name, here), _format_value(name, now)
+            code = _format_value(name, here)
+            cluster = _format_value(name, now)
             found.append(f"{at}{name.removesuffix('_ms')}: {code} in the code, {cluster} in the cluster")
     return found
 
@@ -400,7 +406,8 @@ def warnings_of(spec: JobSpec, wall_ms: int, flag_since_ms: int = 0, *, applied:
         found.append(f"starting_deadline_ms: {deadline} is shorter than a leader change can take; runs may be missed")
     period_ms = _period_ms(spec.schedule, wall_ms)
     if spec.overlap is s.Overlap.SKIP and period_ms and spec.timeout_ms > period_ms:
-        timeout, period = durations.duration(spec.timeout_ms), durations.duration(period_ms)
+        timeout = durations.duration(spec.timeout_ms)
+        period = durations.duration(period_ms)
         found.append(
             f"timeout_ms: {timeout} is longer than the period of {period}; a hung run causes later ones to be skipped"
         )

@@ -28,18 +28,22 @@ from sidecar.services.translate.unconfirmed_costs import (
 RECENT_MAX = 5
 # The number of occurrences to scan for a job's recent results. Unfinished occurrences are skipped.
 RECENT_SCAN_MAX = 20
-RUNS_SHOWN_MAX, RUNS_LISTED_MAX = 1_000, 20
+RUNS_SHOWN_MAX = 1_000
+RUNS_LISTED_MAX = 20
 # An agent receives SWITCHES_SENT_IN_FULL_MAX switches in full, and only the essentials of the others. SWITCH_BYTES_MAX
 # holds the default limit of 10,000 switches, even with the longest names and reasons.
-SWITCH_BYTES_MAX, SWITCHES_SENT_IN_FULL_MAX = 2_500_000, 500
+SWITCH_BYTES_MAX = 2_500_000
+SWITCHES_SENT_IN_FULL_MAX = 500
 
 
 class Views:
     """Builds API messages. Every method reads the current state of the state machine."""
 
     def __init__(self, runtime: Runtime) -> None:
-        self._clock, self._proposer = runtime.clock, runtime.proposer
-        self._machine, self._runtime = runtime.proposer.machine, runtime
+        self._clock = runtime.clock
+        self._proposer = runtime.proposer
+        self._machine = runtime.proposer.machine
+        self._runtime = runtime
         self._spans = runtime.spans
 
     def now_ms(self) -> int:
@@ -278,12 +282,15 @@ class Views:
         is sent with the scope of the whole tenant.
         """
         rows = sorted(self._machine.switches_concerning(tenant), key=lambda row: (bool(row.job), -row.mode, row.job))
-        shown, size = list[switch_pb2.Switch](), 0
+        shown = list[switch_pb2.Switch]()
+        size = 0
         for index, row in enumerate(rows):
             shown.append(self.switch(row, counted=False) if index < SWITCHES_SENT_IN_FULL_MAX else _brief_switch(row))
             size += shown[-1].ByteSize()
             if size > SWITCH_BYTES_MAX:
-                shown[-1].scope, shown[-1].job, shown[-1].actor = switch_pb2.SWITCH_SCOPE_TENANT, "", "the sidecar"
+                shown[-1].scope = switch_pb2.SWITCH_SCOPE_TENANT
+                shown[-1].job = ""
+                shown[-1].actor = "the sidecar"
                 shown[-1].reason = f"{len(rows) - index} job switches do not fit in the list for agents; clear some"
                 break
         return session_pb2.SwitchesChanged(
@@ -331,7 +338,8 @@ class Views:
 
 def _brief_switch(row: Switch) -> switch_pb2.Switch:
     """Build the fields of a job's active switch that a client needs to obey it."""
-    scope, mode = switch_pb2.SWITCH_SCOPE_JOB, switch_pb2.SwitchMode.ValueType(row.mode)
+    scope = switch_pb2.SWITCH_SCOPE_JOB
+    mode = switch_pb2.SwitchMode.ValueType(row.mode)
     return switch_pb2.Switch(
         switch_id=row.switch, scope=scope, job=row.job, mode=mode, set_wall_ms=row.set_wall_ms, active=True
     )

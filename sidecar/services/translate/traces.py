@@ -27,7 +27,8 @@ def context(row: OccurrenceRef, key: str, trigger: str, run: str = "") -> str:
     """
     beyond = "" if key == legacy_idempotency_key(row) else f"{key}/"
     due = f"{beyond}{row.tenant}/{row.job}/{row.due_ms}/{row.sequence}"
-    trace, flags = blake2b(due.encode(), digest_size=16).hexdigest(), "01"
+    trace = blake2b(due.encode(), digest_size=16).hexdigest()
+    flags = "01"
     if trigger:
         _, trace, _, flags = trigger.split("-")
     span = blake2b((f"{beyond}{row.tenant}/{run}" if run else due).encode(), digest_size=8).hexdigest()

@@ -87,9 +87,11 @@ def find_blocking(machine: Machine, row: Occurrence, job: Job) -> Settlement | N
 def add_to_story(machine: Machine, row: Occurrence, story: story_pb2.Story) -> None:
     """Give each attempt its corrected and its unconfirmed cost. The reports of its calls know neither."""
     for period in story.periods:
-        ended, active = machine.run_costs.get(row.tenant, period.run_id), machine.run(period.run_id)
+        ended = machine.run_costs.get(row.tenant, period.run_id)
+        active = machine.run(period.run_id)
         if ended is not None and ended.correction is not None:
-            period.cost.usd_micros, period.cost.tokens = ended.reported.usd_micros, ended.reported.tokens
+            period.cost.usd_micros = ended.reported.usd_micros
+            period.cost.tokens = ended.reported.tokens
         booked = ended.booked if ended else booked_by(active) if active else Booked()
         if (message := unconfirmed_message([booked])) is not None:
             period.in_doubt.CopyFrom(message)
@@ -109,9 +111,16 @@ def list_unsettled(machine: Machine, tenant: str) -> list[RunCost | Run]:
 
 def unsettled_message(row: RunCost | Run, *, with_budgets: bool = False) -> budget_pb2.UnsettledRun:
     if isinstance(row, Run):
-        (tenant, job), booked, budgets, ended_ms = (row.tenant, row.job), booked_by(row), row.share.budgets, 0
+        tenant = row.tenant
+        job = row.job
+        booked = booked_by(row)
+        budgets = row.share.budgets
+        ended_ms = 0
     else:
-        (tenant, job), booked, budgets, ended_ms = row.occurrence[:2], row.booked, row.charge.budgets, row.wall_ms
+        (tenant, job) = row.occurrence[:2]
+        booked = row.booked
+        budgets = row.charge.budgets
+        ended_ms = row.wall_ms
     return budget_pb2.UnsettledRun(
         tenant=tenant,
         job=job,

@@ -52,7 +52,8 @@ def reject_placeholder(value: str | bytes, field: str) -> None:
 
 def warnings(runtime: Runtime, tenant: str, targets: Mapping[str, str]) -> Iterator[str]:
     """Yield a warning for each target that will not be notified. ``targets`` is keyed by the options' names."""
-    machine, settings = runtime.proposer.machine, runtime.settings
+    machine = runtime.proposer.machine
+    settings = runtime.settings
     for name, target_name in targets.items():
         if not target_name:
             continue

@@ -48,7 +48,8 @@ def changed(rng: random.Random, operations: Sequence[Operation]) -> list[Operati
     """One or two of them say what another said, or were at another time."""
     found = list(operations)
     for _ in range(rng.randint(1, 2)):
-        place, other = rng.randrange(len(found)), rng.choice(found)
+        place = rng.randrange(len(found))
+        other = rng.choice(found)
         mine = found[place]
         if rng.random() < 0.5 and mine.end_us is not None:
             shift_us = rng.randrange(-mine.start_us, 3 * LATENCY_US)

@@ -93,7 +93,8 @@ async def test_partitions_block_the_expected_links() -> None:
 
 def test_overlapping_faults_apply_the_worst_condition() -> None:
     pair = ("n1", "n2")
-    late, slow = LinkConditions(latency_ms=20), LinkConditions(latency_ms=5, kbytes_per_s=9)
+    late = LinkConditions(latency_ms=20)
+    slow = LinkConditions(latency_ms=5, kbytes_per_s=9)
     assert merge_conditions([{pair: late}, {pair: slow}]) == {pair: LinkConditions(latency_ms=20, kbytes_per_s=9)}
     assert merge_conditions([{pair: slow}, {pair: LinkConditions(held=True)}])[pair].held
 

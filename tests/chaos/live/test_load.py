@@ -52,19 +52,22 @@ def test_the_plan_is_drawn_from_the_seed_and_keeps_its_rate() -> None:
     workload = Workload(rate_per_s=100, ramp_to_per_s=300, ramp_ms=10_000)
     first, again = (list(itertools.islice(arrivals(workload, 2, random.Random(7)), 4_000)) for _ in range(2))
     assert first == again
-    growing, steady = sum(at_s < 10 for at_s in first), sum(10 <= at_s < 20 for at_s in first)
+    growing = sum(at_s < 10 for at_s in first)
+    steady = sum(10 <= at_s < 20 for at_s in first)
     assert 900 < growing < 1_100, "half of 200 a second on average: two processes share the rate"
     assert 1_350 < steady < 1_650
 
 
 async def test_arrivals_go_to_idle_clients_then_queue_then_are_dropped() -> None:
     starts = Starts(backlog_max=1, now_us=lambda: 99)
-    free, ending = asyncio.create_task(starts.to_begin()), asyncio.create_task(starts.to_end())
+    free = asyncio.create_task(starts.to_begin())
+    ending = asyncio.create_task(starts.to_end())
     await asyncio.sleep(0)
     for intended_us in (1, 2, 3, 4):
         starts.arrive(intended_us)
     assert (await ending, await free, await starts.to_begin(), starts.dropped) == (1, 2, 3, 1)
-    free, ending = asyncio.create_task(starts.to_begin()), asyncio.create_task(starts.to_end())
+    free = asyncio.create_task(starts.to_begin())
+    ending = asyncio.create_task(starts.to_end())
     await asyncio.sleep(0)
     starts.end()
     assert (await free, await ending, await starts.to_begin(), await starts.to_end()) == (None, 99, None, 99)
@@ -113,11 +116,15 @@ async def test_failed_call_is_recorded_as_definite_only_if_certain(
 
 
 class Lease:
-    token, session_id, valid, safe_until = 5, "s", True, 0.0
+    token = 5
+    session_id = "s"
+    valid = True
+    safe_until = 0.0
 
 
 def test_recorded_lease_ownership_ends_on_release_or_expiry(tmp_path: Path) -> None:
-    recorder, lease = Recorder(tmp_path, "a1", 0), Lease()
+    recorder = Recorder(tmp_path, "a1", 0)
+    lease = Lease()
     lease.safe_until = tenure.now() + 60
     believed = recorder.believe("a1.1", "lease/x", lease)
     assert believed.line.until_us > recorder.now_us() + 59_000_000
@@ -128,7 +135,8 @@ def test_recorded_lease_ownership_ends_on_release_or_expiry(tmp_path: Path) -> N
     assert believed.line.until_us <= recorder.now_us()
 
     lost = recorder.believe("a1.2", "lease/x", lease)
-    lease.valid, lease.safe_until = False, tenure.now() - 1
+    lease.valid = False
+    lease.safe_until = tenure.now() - 1
     recorder.refresh_beliefs()
     recorder.believe("a1.3", "lease/x", lease)
     recorder.close()
@@ -213,7 +221,8 @@ async def test_jobs_of_killed_run_expire_and_next_run_removes_them(
     monkeypatch.setattr(schedule, "ABANDONED_AFTER_MS", 0)
     sidecar = sidecars.one(tmp_path)
     sidecar.start()
-    address, workload = f"unix:{sidecar.socket}", Workload(jobs=1)
+    address = f"unix:{sidecar.socket}"
+    workload = Workload(jobs=1)
     request = job_pb2.ListJobsRequest(tenant="default")
 
     async def ends_ms() -> dict[str, int]:

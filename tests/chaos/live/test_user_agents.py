@@ -62,7 +62,8 @@ async def test_example_agent_is_safe_only_with_fencing_check(
     assert CHECK in AGENT
     (tmp_path / "report_agent.py").write_text(AGENT if checked else AGENT.replace(CHECK, "if False:"))
     monkeypatch.chdir(tmp_path)
-    noted, started_us = Noted(tmp_path / "effects.jsonl"), time.monotonic_ns() // 1_000
+    noted = Noted(tmp_path / "effects.jsonl")
+    started_us = time.monotonic_ns() // 1_000
     writer = Writer(tmp_path / "run.jsonl", started_us)
     async with Cluster(tmp_path / "cluster", writer) as cluster:
         await cluster.until_ready()

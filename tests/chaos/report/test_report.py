@@ -194,7 +194,8 @@ def test_finding_shows_surrounding_operations() -> None:
 
 
 def test_check_reports_all_readable_histories(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    good, bad = tmp_path / "good.jsonl", tmp_path / "bad.jsonl"
+    good = tmp_path / "good.jsonl"
+    bad = tmp_path / "bad.jsonl"
     save(histories.history("a.1 acquire lease/x 0..10 token=1"), good)
     bad.write_text("no history\n")
     assert command.main([str(bad), str(good), "--report", str(tmp_path / "out")]) == 2

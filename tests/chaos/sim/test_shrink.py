@@ -18,7 +18,10 @@ from chaos.sim.simulation import ALL, Part, simulate
 from chaos.sim.world.guarantees import GUARANTEES
 from tests.support.waiting import wait_until
 
-MUTANT, PROFILE, SEED, KIND = "let-two-hold-one-lease", "core", 0, "two-holders"
+MUTANT = "let-two-hold-one-lease"
+PROFILE = "core"
+SEED = 0
+KIND = "two-holders"
 
 
 @pytest.mark.sim

@@ -246,7 +246,8 @@ def _run_with(hash_seed: str) -> str:
 
 @pytest.mark.sim
 def test_run_does_not_depend_on_python_hash_seed() -> None:
-    one, two = _run_with("1"), _run_with("4242")
+    one = _run_with("1")
+    two = _run_with("4242")
     assert one == two
     here = "".join(f"{profile} {simulate(profile, 4).digest}\n" for profile in _PROFILES)
     assert one == here, "a run depends on what ran before it in the same process"

@@ -26,7 +26,8 @@ class Ended(NamedTuple):
 
 class Terminal:
     def __init__(self, folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-        self._folder, self._capsys = folder, capsys
+        self._folder = folder
+        self._capsys = capsys
 
     def address(self, role: str = "operator") -> str:
         return f"unix:{self._folder}/{role}.sock"

@@ -128,7 +128,8 @@ def test_jobs_are_applied_shown_changed_and_rolled_back(run: Run, tmp_path: Path
 
 
 def test_job_file_is_applied_atomically(run: Run, tmp_path: Path) -> None:
-    good, bad = tmp_path / "good.yaml", tmp_path / "bad.yaml"
+    good = tmp_path / "good.yaml"
+    bad = tmp_path / "bad.yaml"
     good.write_text(MANUAL.format(name="whole", more=""))
     bad.write_text(MANUAL.format(name="broken", more="schedule: 0 25 * * *"))
     said = refused(run("job", "apply", "-f", str(good), "-f", str(bad)), 2, "nothing was applied")
@@ -252,7 +253,8 @@ async def test_run_of_lost_holder_is_held_for_review(run: Run, address: str) -> 
     assert words[4] == "--sequence"
     words = words[:4]  # there is only one of that time
     decided = ("--as", "succeeded", "--result", "seen", "--reason", "it is there")
-    resolve, stale = (*words, "--attempt", "1", *decided), (*words, "--attempt", "2", *decided)
+    resolve = (*words, "--attempt", "1", *decided)
+    stale = (*words, "--attempt", "2", *decided)
     refused(await asyncio.to_thread(run, *stale), 1, "ATTEMPT_STALE")
     assert "succeeded" in ok(await asyncio.to_thread(run, *resolve))
     assert parsed(await asyncio.to_thread(run, "job", "held", "--json")) == []
@@ -277,7 +279,8 @@ async def test_suggested_commands_resolve_effects_and_continue_occurrence(run: R
         await worker.doubt(first, "email", "bob", "ConnectionResetError")
         await worker.fail(first, f"email is in doubt: tenure dedup resolve {shlex.quote(ann)}", retryable=True)
 
-        story, held = await printed("explain", "acme/mail"), await printed("job", "held", "acme/mail")
+        story = await printed("explain", "acme/mail")
+        held = await printed("job", "held", "acme/mail")
         assert "1.5 s  draft (ann)" in story and "TimeoutError: no reply" in story and "email (bob)" in held
         assert "job trigger" not in story and "job backfill" not in story
         commands = advised(story, "tenure dedup resolve")
@@ -507,7 +510,8 @@ async def test_job_ls_fetches_all_pages(run: Run) -> None:
 
 def test_prune_removes_jobs_missing_from_file(run: Run, tmp_path: Path) -> None:
     file = tmp_path / "jobs.yaml"
-    stays, goes = MANUAL.format(name="pruned-stays", more=""), MANUAL.format(name="pruned-goes", more="")
+    stays = MANUAL.format(name="pruned-stays", more="")
+    goes = MANUAL.format(name="pruned-goes", more="")
     file.write_text(stays + goes.replace("\njobs:\n", ""))
     ok(run("job", "apply", "-f", str(file)))
     assert "nothing to remove" in ok(run("job", "prune", "-f", str(file)))
@@ -523,7 +527,8 @@ def test_prune_removes_jobs_missing_from_file(run: Run, tmp_path: Path) -> None:
 
 
 def test_limits_are_created_and_removed_with_their_file(run: Run, tmp_path: Path) -> None:
-    file, job = tmp_path / "limited.yaml", MANUAL.format(name="limited", more="limits: [openai, all]")
+    file = tmp_path / "limited.yaml"
+    job = MANUAL.format(name="limited", more="limits: [openai, all]")
     file.write_text(
         f"limits:\n  - {{name: openai, runs_at_once: 2}}\n  - {{name: all, fleet: true, starts_per_minute: 9}}{job}"
     )

@@ -24,7 +24,9 @@ def write(file: str, **sections: Any) -> str:
 
 
 def test_dry_run_fails_like_the_real_command(terminal: Terminal) -> None:
-    hourly, limit, money = {"schedule": "every 1h"}, {"name": "l", "runs_at_once": 1}, {"name": "b", "usd": "1/day"}
+    hourly = {"schedule": "every 1h"}
+    limit = {"name": "l", "runs_at_once": 1}
+    money = {"name": "b", "usd": "1/day"}
     jobs = [job("open", **hourly), job("paused", **hourly), job("user", budget="b")]
     terminal.ok(f"job apply -f {write('jobs', jobs=jobs)}")
     terminal.ok(f"job apply -f {write('jobs', jobs=[job('open', owner='b', **hourly)])}")
@@ -59,14 +61,16 @@ def test_dry_run_fails_like_the_real_command(terminal: Terminal) -> None:
         ("operator", f"job backfill open {times.now_ms() - 9 * times.DAY_MS} now --reason test", "OCCURRENCES_FULL"),
     ]
     for role, command, reason in cases:
-        dry, real = terminal.run(f"{command} --dry-run", role), terminal.run(command, role)
+        dry = terminal.run(f"{command} --dry-run", role)
+        real = terminal.run(command, role)
         assert reason in dry.out + dry.err and reason in real.err, (command, dry, real)
         assert dry.status == real.status != 0, command
 
 
 def test_a_dry_run_that_passes_changes_nothing(terminal: Terminal) -> None:
     for owner in "12":
-        budget, limit = {"name": "own", "usd": f"{owner}/day"}, {"name": "own", "runs_at_once": int(owner)}
+        budget = {"name": "own", "usd": f"{owner}/day"}
+        limit = {"name": "own", "runs_at_once": int(owner)}
         write("own", jobs=[job("own", owner=f"o{owner}", budget="own")], budgets=[budget], limits=[limit])
         terminal.ok("job apply -f own")
     before = terminal.ok("job export own").out, terminal.ok("audit --json").out

@@ -29,7 +29,8 @@ async def advice(job, result):
 
 
 async def test_added_result_unblocks_later_customers(terminal, style, mail):
-    mail.faults["bob"], ids = ["reset"], {}
+    mail.faults["bob"] = ["reset"]
+    ids = {}
 
     def send(to):
         return mail.post(to).json()
@@ -59,7 +60,8 @@ async def test_added_result_unblocks_later_customers(terminal, style, mail):
 
 async def test_added_result_repeats_no_later_effect(terminal, mail):
     mail.faults["order"] = ["reset"]
-    order, confirm = Async().effect(mail.send), Async().effect(mail.send, name="confirm", key="to")
+    order = Async().effect(mail.send)
+    confirm = Async().effect(mail.send, name="confirm", key="to")
 
     async def handler(run):
         await confirm(f"confirm-{await order('order')}")
@@ -75,7 +77,8 @@ async def test_added_result_repeats_no_later_effect(terminal, mail):
 
 
 async def test_result_that_was_not_stored_can_be_added(terminal, mail):
-    send, results = Async().effect(lambda: mail.send("ann") * 200_000, name="large"), []
+    send = Async().effect(lambda: mail.send("ann") * 200_000, name="large")
+    results = []
 
     async def handler(run):
         results.append(await send())
@@ -92,7 +95,9 @@ async def test_result_that_was_not_stored_can_be_added(terminal, mail):
 
 
 async def test_command_in_the_error_of_a_doubt_works(terminal, mail):
-    mail.faults["ann"], send, messages = ["reset"], Async().effect(mail.send), []
+    mail.faults["ann"] = ["reset"]
+    send = Async().effect(mail.send)
+    messages = []
 
     async def handler(run):
         with contextlib.suppress(OSError):

@@ -44,7 +44,9 @@ def sent(mail):
 
 
 async def test_model_is_asked_again_without_a_hold(terminal, start, style, mail):
-    answers, plain, keyed = ["{broken", '"fine"'], style.effect(mail.send), style.effect(mail.send, name="k", key="to")
+    answers = ["{broken", '"fine"']
+    plain = style.effect(mail.send)
+    keyed = style.effect(mail.send, name="k", key="to")
     ask = model(style, mail)
 
     @style.step
@@ -82,7 +84,9 @@ async def test_model_is_asked_again_without_a_hold(terminal, start, style, mail)
 
 @pytest.mark.parametrize("form", ["once", "effect", "keyed", "inside"])
 async def test_changed_effect_is_held(terminal, start, style, mail, form):
-    ask, plain, keyed = model(style, mail), style.effect(mail.send), style.effect(mail.send, name="k", key="to")
+    ask = model(style, mail)
+    plain = style.effect(mail.send)
+    keyed = style.effect(mail.send, name="k", key="to")
 
     @style.step
     async def enclosing():
@@ -130,7 +134,8 @@ async def test_loop_is_held_only_if_effects_followed_the_turn(terminal, start, s
 
 
 async def test_backfill_after_a_drop_repeats_no_effect(terminal, mail):
-    ask, send = model(Async(), mail), Async().effect(mail.send, key="to")
+    ask = model(Async(), mail)
+    send = Async().effect(mail.send, key="to")
 
     async def handler(run):
         words = await ask("text")
@@ -177,7 +182,8 @@ async def test_wrong_step_gets_choices_that_work(terminal, mail):
 
 
 async def test_same_work_answer_does_not_cover_a_later_drop(terminal, start, style, mail):
-    names, send = ["ann", "Ann", "bob"], style.effect(mail.send, key="to")
+    names = ["ann", "Ann", "bob"]
+    send = style.effect(mail.send, key="to")
     pick = style.step(lambda: names.pop(0), name="pick")
 
     async def handler(run):
@@ -195,7 +201,8 @@ async def test_same_work_answer_does_not_cover_a_later_drop(terminal, start, sty
 
 
 async def test_no_retry_is_advised_after_a_rejection(terminal, style, mail):
-    ask, refund = model(style, mail), style.effect(mail.send, name="refund", approval=True)
+    ask = model(style, mail)
+    refund = style.effect(mail.send, name="refund", approval=True)
 
     async def handler(run):
         await refund(await ask("whom"))

@@ -17,13 +17,16 @@ from sidecar.story.advice import SENTENCES
 from sidecar.text import display
 from tests.cli.test_display import stories_of, story, told
 
-STEP, EFFECT = job_pb2.PROGRESS_KIND_STEP, job_pb2.PROGRESS_KIND_EFFECT
-DONE, IN_DOUBT = job_pb2.PROGRESS_STATE_DONE, job_pb2.PROGRESS_STATE_IN_DOUBT
+STEP = job_pb2.PROGRESS_KIND_STEP
+EFFECT = job_pb2.PROGRESS_KIND_EFFECT
+DONE = job_pb2.PROGRESS_STATE_DONE
+IN_DOUBT = job_pb2.PROGRESS_STATE_IN_DOUBT
 UNKNOWN = job_pb2.OCCURRENCE_STATE_UNKNOWN
 
 
 def progress(*entries: job_pb2.ProgressEntry) -> job_pb2.Progress:
-    steps, doubts = sum(each.kind == STEP for each in entries), sum(each.state == IN_DOUBT for each in entries)
+    steps = sum(each.kind == STEP for each in entries)
+    doubts = sum(each.state == IN_DOUBT for each in entries)
     return job_pb2.Progress(steps=steps, effects=len(entries) - steps, effects_in_doubt=doubts, entries=entries)
 
 

@@ -31,7 +31,8 @@ async def failure(address, **variables):
 
 
 async def test_worker_waits_for_socket_and_leader(tmp_path):
-    node, log = sidecars.one(tmp_path, tenants="acme", bootstrap="false"), tmp_path / "worker.log"
+    node = sidecars.one(tmp_path, tenants="acme", bootstrap="false")
+    log = tmp_path / "worker.log"
 
     async def until_printed(text, count=1):
         await eventually(lambda: log.read_text().count(text) >= count or worker.poll(), sidecars.START_S)

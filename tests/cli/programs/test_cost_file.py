@@ -29,7 +29,8 @@ TEXT = b"\xef\xbb\xbfusd=.5 tokens=10\r\nusd=1.5e-06\ntokens=5"
 
 @given(cuts=strategies.sets(strategies.integers(0, len(TEXT))))
 def test_the_sum_does_not_depend_on_where_writes_are_split(tmp_path_factory, cuts):
-    costs, taken = CostFile(tmp_path_factory.mktemp("cost") / "cost"), []
+    costs = CostFile(tmp_path_factory.mktemp("cost") / "cost")
+    taken = []
     for start, end in zip([0, *sorted(cuts)], [*sorted(cuts), len(TEXT)], strict=True):
         append(costs, TEXT[start:end])
         taken.append(drain(costs))

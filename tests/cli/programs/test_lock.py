@@ -47,7 +47,8 @@ def start(settings: dict[str, str], command: Sequence[str], **more: Any) -> subp
 
 
 def test_lease_is_held_until_all_descendants_exit(settings: dict[str, str], tmp_path: Path) -> None:
-    seen, work = tmp_path / "seen", tmp_path / "work"
+    seen = tmp_path / "seen"
+    work = tmp_path / "work"
     work.write_text(f"trap '' TERM; while :; do echo $TENURE_FENCING_TOKEN >> {seen}; sleep 0.02; done")
     script = f"setsid sh {work} & while [ ! -s {seen} ]; do sleep 0.02; done; exit 7"
     with start(settings, ["left", "--", "sh", "-c", script]) as first:
@@ -101,7 +102,8 @@ def test_a_signal_ends_the_wait_for_a_lease(
     settings: dict[str, str], address: str, tmp_path: Path, number: int
 ) -> None:
     """As process 1 of a container: nothing starts after it was told to stop."""
-    begun, name = tmp_path / "begun", f"held{number}"
+    begun = tmp_path / "begun"
+    name = f"held{number}"
     with tenure.connect_sync(address) as client:
         held = client.acquire(name)
         with Container([*LOCK, name, "--wait", "600", "--", "touch", str(begun)], settings) as container:

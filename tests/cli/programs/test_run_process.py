@@ -234,7 +234,8 @@ async def test_unnamed_signal_is_reported_by_number() -> None:
 
 
 async def test_leaving_the_block_kills_the_command(tmp_path: Path) -> None:
-    pid, folder = tmp_path / "pid", tmp_path / "folder"
+    pid = tmp_path / "pid"
+    folder = tmp_path / "folder"
     with pytest.raises(RuntimeError):
         async with process(f'echo "$TENURE_RESULT_FILE" > {folder}; echo $$ > {pid}; sleep 600'):
             await eventually(lambda: pid.exists() and pid.read_text().strip())
@@ -260,7 +261,8 @@ asyncio.run(ended("sleep 600 & echo $! $$ > {pid}; wait"))
 
 async def test_guard_kills_command_when_run_ownership_expires(tmp_path: Path) -> None:
     """By the guard alone, as when the worker is stopped."""
-    until, begun = safe(), tmp_path / "begun"
+    until = safe()
+    begun = tmp_path / "begun"
     command = ["-c", f"touch {begun}; sleep 600"]
     async with RunProcess("/bin/sh", command, DETAILS, lambda: until, standard_error()) as run:
         await eventually(begun.exists)

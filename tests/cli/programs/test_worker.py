@@ -227,7 +227,8 @@ def test_run_error_names_unkillable_process(
 def test_a_leftover_process_does_not_fail_a_script_that_succeeded(
     run: Callable[..., Done], address: str, tmp_path: Path, powerless: list[str], killable: bool
 ) -> None:
-    name, pids = f"daemon-{int(killable)}", tmp_path / "pids"
+    name = f"daemon-{int(killable)}"
+    pids = tmp_path / "pids"
     applied(run, name, "timeout: 3s, interrupt_grace: 100ms")
     script = f"trap '' TERM; sleep 600 >/dev/null & echo $! >> {pids}"
     with worker(address, f"acme/{name}", script, tenure=TENURE if killable else powerless):
@@ -250,7 +251,8 @@ def test_slow_script_times_out(run: Callable[..., Done], address: str) -> None:
 
 def test_stopping_worker_lets_runs_finish(run: Callable[..., Done], address: str, tmp_path: Path) -> None:
     applied(run, "patient")
-    begun, go = tmp_path / "begun", tmp_path / "go"
+    begun = tmp_path / "begun"
+    go = tmp_path / "go"
     script = f'echo > {begun}; while [ ! -e {go} ]; do sleep 0.05; done; printf "to the end" > "$TENURE_RESULT_FILE"'
     with worker(address, "acme/patient", script) as process:
         run("job", "trigger", "acme/patient", "--reason", "test")
@@ -285,7 +287,8 @@ def test_stopped_worker_hands_over_its_runs(run: Callable[..., Done], address: s
 
 def test_deployments_do_not_use_up_the_attempts(run: Callable[..., Done], address: str, tmp_path: Path) -> None:
     applied(run, "nightly")
-    begun, go = tmp_path / "begun", tmp_path / "go"
+    begun = tmp_path / "begun"
+    go = tmp_path / "go"
     script = f"touch {begun}; while [ ! -e {go} ]; do sleep 0.05; done"
     for deployment in range(4):  # one more than there are attempts
         with worker(address, "acme/nightly", script, "--stop-wait", "0s"):
@@ -362,7 +365,8 @@ def pass_time(seconds: float) -> None:
 def test_machine_pause_does_not_lose_the_run(run: Callable[..., Done], address: str, tmp_path: Path) -> None:
     """As when a virtual machine is moved: worker, guard and program stand still together."""
     applied(run, "paused")
-    begun, go = tmp_path / "begun", tmp_path / "go"
+    begun = tmp_path / "begun"
+    go = tmp_path / "go"
     with worker(address, "acme/paused", f"touch {begun}; while [ ! -e {go} ]; do sleep 0.05; done") as process:
         run("job", "trigger", "acme/paused", "--reason", "test")
         wait_until(begun.exists, 30)
@@ -479,7 +483,8 @@ def test_command_of_frozen_worker_is_killed_at_run_deadline(
     run: Callable[..., Done], address: str, tmp_path: Path
 ) -> None:
     applied(run, "frozen", "timeout: 2s, interrupt_grace: 1s")
-    pid, done = tmp_path / "pid", tmp_path / "done"
+    pid = tmp_path / "pid"
+    done = tmp_path / "done"
     script = f"echo $$ >> {pid}; while [ ! -e {done} ]; do sleep 0.05; done"
     with worker(address, "acme/frozen", script, "--ttl", "10m") as process:
         run("job", "trigger", "acme/frozen", "--reason", "test")

@@ -142,7 +142,8 @@ def test_delete_prompts_and_counts_cancelled_occurrences(console: Console) -> No
     assert "1 waiting occurrence would be cancelled" in console.tenure("job delete b --dry-run").text
     assert "1 waiting occurrence cancelled" in console.tenure("job delete b --reason gone").text
     console.tenure("job delete 'a-*' --reason gone", status=2)
-    terminal, command = Shell(console.address, console.tenant), "job delete 'a-*' --reason gone"
+    terminal = Shell(console.address, console.tenant)
+    command = "job delete 'a-*' --reason gone"
     terminal.tenure(command, answer="n", status=1)
     assert console.names() == ["a-1", "a-2", "c"]
     deleted = terminal.tenure(command, answer="y")

@@ -95,7 +95,8 @@ STOPS = [f"{mode} --fleet{expiry}" for mode in ("pause", "drain", "kill") for ex
 def backups(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     """Return a backup for each command in STOPS. A trigger was queued when the command stopped the fleet."""
     folder = tmp_path_factory.mktemp("o")
-    old, files = sidecars.one(folder), {stop: folder / f"{number}.backup" for number, stop in enumerate(STOPS)}
+    old = sidecars.one(folder)
+    files = {stop: folder / f"{number}.backup" for number, stop in enumerate(STOPS)}
     old.start()
     try:
         asyncio.run(old.ready())
@@ -118,8 +119,10 @@ def test_a_restored_cluster_stays_stopped_and_keeps_its_queue(
     backups: dict[str, Path], tmp_path_factory: pytest.TempPathFactory, tmp_path: Path, stop: str
 ) -> None:
     new = sidecars.one(tmp_path_factory.mktemp("n"), cluster_id="c2")
-    file, killed = backups[stop], stop.startswith("kill")
-    console, address = Console(new.address, "default", tmp_path), f"--address {new.address}"
+    file = backups[stop]
+    killed = stop.startswith("kill")
+    console = Console(new.address, "default", tmp_path)
+    address = f"--address {new.address}"
     try:
         names = ("node_id", "cluster_id", "peers", "data_dir", "socket")
         flags = " ".join(f"--{name.replace('_', '-')} {new.settings[name]}" for name in names)

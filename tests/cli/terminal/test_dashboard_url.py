@@ -100,6 +100,7 @@ async def test_the_address_of_an_old_sidecar_is_not_guessed(monkeypatch):
 )
 def test_dashboard_url_is_derived_from_bound_address(bound, hosts, url):
     server = DashboardServer(None, "default", hosts)
-    server.host, server.port = bound, 9
+    server.host = bound
+    server.port = 9
     found, problem = server.locate()
     assert found == url and ("page_hosts" in problem) == (not url)

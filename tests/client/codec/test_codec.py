@@ -65,14 +65,17 @@ class Invoice(Generic[T]):
     gross: Any = dataclasses.field(init=False)
 
     def __post_init__(self) -> None:
-        self.net, self.gross = [self.net], (self.net, "tax")  # type: ignore[assignment]
+        self.gross = (self.net, "tax")
+        self.net = [self.net]  # type: ignore[assignment]
 
 
 class Candle:
     __slots__ = ("__dict__", "__secret_sauce", "close", "unset")
 
     def __init__(self, close: Any) -> None:
-        self.close, self.__secret_sauce, self.extra = close, 1, 2
+        self.close = close
+        self.__secret_sauce = 1
+        self.extra = 2
 
     def __repr__(self) -> str:
         return f"Candle({self.close!r}, {self.__secret_sauce}, {self.extra}, {hasattr(self, 'unset')})"
@@ -266,7 +269,8 @@ def test_zones_of_other_libraries_become_standard_zones() -> None:
             return "CEST"
 
     Summer.zone = "Europe/Berlin"
-    july, january = datetime(2026, 7, 1, tzinfo=Summer()), datetime(2026, 1, 1, tzinfo=Summer())
+    july = datetime(2026, 7, 1, tzinfo=Summer())
+    january = datetime(2026, 1, 1, tzinfo=Summer())
     assert again([july, january]) == [july, january]
     assert (again(july).tzinfo, again(january).tzinfo) == (BERLIN, timezone(timedelta(hours=2)))
     without_zone_data = decode(renamed(again(july), "Europe/Berlin", "Europe/Atlantis"))
@@ -325,7 +329,8 @@ def local_classes() -> tuple[Any, Any]:
 
 
 def test_local_class_decodes_to_type_hint_or_latest_definition() -> None:
-    (draft, line), (latest, latest_line) = local_classes(), local_classes()
+    (draft, line) = local_classes()
+    (latest, latest_line) = local_classes()
     value = [draft(lines=[line("a")])]
     assert again(value, list[draft] | None) == value
     assert again(value) == [latest(lines=[latest_line("a")])]
@@ -468,7 +473,8 @@ def test_a_socket_is_rejected() -> None:
 
 
 def test_private_connections_and_api_keys_are_dropped_with_warning(caplog: pytest.LogCaptureFixture) -> None:
-    order, candle = Order(orderId=1), Candle(1)
+    order = Order(orderId=1)
+    candle = Candle(1)
     order._note = Connection()
     vars(candle)["_api_key"] = "sk-hidden"
     data = encode([order, candle])

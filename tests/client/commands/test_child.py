@@ -194,7 +194,8 @@ async def test_process_does_not_start_after_deadline() -> None:
 
 async def test_resumed_guard_process_honours_extended_deadline(here: Path) -> None:
     """The guard is paused until the time that it knew of has passed, and a later one has arrived."""
-    until, go = safe(), here / "go"
+    until = safe()
+    go = here / "go"
     async with start_child("touch begun; while [ ! -e go ]; do sleep 0.05; done", lambda: until) as program:
         await eventually(lambda: there("begun"))
         until = short = tenure.now() + 3
@@ -275,7 +276,8 @@ async def test_death_by_signal_is_reported_as_signal() -> None:
 
 @pytest.mark.parametrize(("content", "status", "said"), [("exit 9", 9, ""), ("#!/no/such/shell", 127, "No such file")])
 async def test_executable_file_is_run_like_in_a_shell(here: Path, content: str, status: int, said: str) -> None:
-    program, words = here / "program", here / "words"
+    program = here / "program"
+    words = here / "words"
     program.write_text(content)
     program.chmod(0o755)
     with words.open("wb") as stderr:

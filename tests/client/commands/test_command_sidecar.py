@@ -148,7 +148,8 @@ with tenure.connect_sync(sys.argv[1], ttl_ms=3_000) as client:
 
 async def test_command_lives_exactly_as_long_as_its_agent(client: tenure.Client, address: str, tmp_path: Path) -> None:
     async def check(number: signal.Signals) -> None:
-        job, directory = number.name.lower(), tmp_path / number.name
+        job = number.name.lower()
+        directory = tmp_path / number.name
         directory.mkdir()
         agent = await asyncio.create_subprocess_exec(
             sys.executable, "-c", AGENT, address, job, cwd=directory, stdout=subprocess.PIPE
@@ -156,7 +157,8 @@ async def test_command_lives_exactly_as_long_as_its_agent(client: tenure.Client,
         try:
             await until_served(client, job)
             await client.trigger_job(job)
-            pids, first_expiry = await started(directory), float(await agent.stdout.readline())
+            pids = await started(directory)
+            first_expiry = float(await agent.stdout.readline())
             # The kernel's clock is shared, but other tests may have advanced this process's `tenure.now`.
             await eventually(lambda: guard.now() > first_expiry + 1)
             assert all(map(alive, pids))

@@ -24,7 +24,8 @@ def test_jitter_only_lengthens_delay() -> None:
 
 
 async def waits_after(connection, failures):
-    connection._dial, connection._wait_for_wakeup = AsyncMock(side_effect=[*failures, Mock()]), AsyncMock()
+    connection._dial = AsyncMock(side_effect=[*failures, Mock()])
+    connection._wait_for_wakeup = AsyncMock()
     await connection._establish()
     return [call.args[0] for call in connection._wait_for_wakeup.call_args_list]
 
@@ -49,16 +50,19 @@ async def test_rejected_attach_waits_for_retry_delay(connection):
 
 
 async def test_a_silent_stream_stays_open_until_another_has_attached(connection):
-    silent, other = Mock(ended=asyncio.Event(), close=AsyncMock()), Mock()
+    silent = Mock(ended=asyncio.Event(), close=AsyncMock())
+    other = Mock()
     connection.session = Mock(ended=None, stalled=True)
-    connection._attempt, connection._wait_for_wakeup = AsyncMock(side_effect=[None, other]), AsyncMock()
+    connection._attempt = AsyncMock(side_effect=[None, other])
+    connection._wait_for_wakeup = AsyncMock()
     assert await connection._watch(silent) is other
     assert not silent.close.called
 
 
 @pytest.mark.parametrize(("after", "which", "cut"), [(0, 0, False), (2 * DEATH_NOTICED_WITHIN, 0, True), (0, 1, True)])
 def test_full_ttl_is_restored_only_if_sidecar_death_caused_disconnect(connection, clock, after, which, cut):
-    session, known = connection.session, connection.options.addresses
+    session = connection.session
+    known = connection.options.addresses
     connection._mark_disconnected(known[0], session)
     clock.now += after
     connection._note_death(known[which], session, Mock(gone=True))
@@ -77,7 +81,8 @@ async def test_refused_connection_restores_ttl_only_if_sidecar_ended_attach(
         raise errors.ConnectError("failed", reason=reason)
 
     monkeypatch.setattr(Stream, "dial", dial)
-    session, address = connection.session, connection.options.addresses[0]
+    session = connection.session
+    address = connection.options.addresses[0]
     with pytest.raises(errors.ConnectError):
         await connection._attach(address, session, Mock(), None, direct=direct)
     connection._note_death(address, session, Mock(gone=True))
@@ -94,7 +99,9 @@ def test_stream_loses_ttl_guarantee_when_session_is_taken_over(connection, reaso
 
 def test_resumed_process_renews_before_checking_expiry(connection, clock):
     session = connection.session
-    connection._schedule_tick, connection._tick_due_at, session.tick = Mock(), clock.now, Mock(return_value=1)
+    connection._schedule_tick = Mock()
+    connection._tick_due_at = clock.now
+    session.tick = Mock(return_value=1)
     clock.now += 14
     connection._tick()
     assert not session.tick.called

@@ -58,7 +58,8 @@ async def test_next_holder_starts_after_disconnected_client_stops(
 async def test_next_holder_starts_after_raw_grpc_client_stops(cluster: Cluster, relay: DroppingProxy) -> None:
     """It counts as the comment at KeepAliveAck says, with plain stubs."""
     stubs = Stubs(f"127.0.0.1:{relay.port}")
-    one, loop = Agent(stubs), asyncio.get_running_loop()
+    one = Agent(stubs)
+    loop = asyncio.get_running_loop()
     await one.attach(ttl_ms=TTL_MS)
     await one.acquire(1, "job")
     sent_s = loop.time()

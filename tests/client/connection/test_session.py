@@ -27,7 +27,9 @@ def session():
 
 @pytest.mark.skipif(not hasattr(time, "CLOCK_BOOTTIME"), reason="only Linux has this clock")
 def test_clock_advances_during_machine_suspend(monkeypatch):
-    before, read = time.clock_gettime(time.CLOCK_BOOTTIME), time.clock_gettime  # other tests move clock.now()
+    # other tests move clock.now()
+    before = time.clock_gettime(time.CLOCK_BOOTTIME)
+    read = time.clock_gettime
     monkeypatch.setattr(time, "clock_gettime", lambda which: read(which) + 3_600 * (which == time.CLOCK_BOOTTIME))
     assert runpy.run_path(clock.__file__)["now"]() >= before + 3_599  # it takes its clock when it is loaded
 
@@ -59,7 +61,8 @@ def test_disconnect_reschedules_timer_to_cancel_work_in_time(session, attached):
 
 
 def test_new_stream_cancels_only_abandoned_acquires(session):
-    wanted, given_up = Operation(ACQUIRE, 9.0), Operation(ACQUIRE, 9.0)
+    wanted = Operation(ACQUIRE, 9.0)
+    given_up = Operation(ACQUIRE, 9.0)
     given_up.undo = Mock()
     for operation in (wanted, given_up):
         session.submit(operation, lease_pb2.AcquireLeaseRequest())
@@ -71,7 +74,8 @@ def test_new_stream_cancels_only_abandoned_acquires(session):
 
 
 def test_session_ended_by_cluster_ends_once_and_stays_invalid(session):
-    session.hooks.ended, lease = Mock(), Mock()
+    session.hooks.ended = Mock()
+    lease = Mock()
     session.on_message(session_pb2.ConnectResponse(pushes=[{"session_lost": {}}]))
     assert not session.valid
     session.end("expired")
@@ -90,7 +94,8 @@ def test_default_timing_fits_the_ttl() -> None:
 
 class FakeLease:
     def __init__(self, name: str, token: int) -> None:
-        self.name, self.token = name, token
+        self.name = name
+        self.token = token
         self.told: list[str] = []
 
     def interrupt(self) -> None:
@@ -267,7 +272,8 @@ async def test_abandoned_operation_is_dropped_cancelled_or_undone() -> None:
 
 
 async def test_abandoned_operation_is_resent_until_it_can_be_undone() -> None:
-    session, undone = attached_session(Clock()), list[Any]()
+    session = attached_session(Clock())
+    undone = list[Any]()
     abandoned = Operation(ACQUIRE, 5.0)
     abandoned.undo = undone.append
     session.submit(abandoned, lease_pb2.AcquireLeaseRequest(name="job"))
@@ -302,7 +308,8 @@ async def test_resumed_session_reconciles_its_leases() -> None:
     clock = Clock()
     granted: list[tuple[str, int]] = []
     session = attached_session(clock, granted=lambda session, name, token: granted.append((name, token)))
-    kept, gone = FakeLease("kept", 1), FakeLease("gone", 2)
+    kept = FakeLease("kept", 1)
+    gone = FakeLease("gone", 2)
     session.hold(kept)
     session.hold(gone)
     session.on_disconnect(clock())
@@ -331,7 +338,8 @@ async def test_suspected_disconnect_triggers_immediate_renewal() -> None:
 
 def test_refused_dial_does_not_cause_busy_loop() -> None:
     """A tick ends the backoff of a stalled session, so the client would dial in a busy loop."""
-    clock, ticks = Clock(), []
+    clock = Clock()
+    ticks = []
     session = attached_session(clock, rearm=lambda: ticks.append(clock()))
     session.on_disconnect(clock())
     clock.now += 0.1

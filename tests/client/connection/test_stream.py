@@ -244,7 +244,8 @@ async def test_lost_session_is_reported_once_and_replaced(server: Double) -> Non
         lost: list[tenure.Lease] = []
         sessions: list[str] = []
         client.on_session_lost(sessions.append)
-        one, two = await client.acquire("one"), await client.acquire("two")
+        one = await client.acquire("one")
+        two = await client.acquire("two")
         one.on_lost(lost.append)
         two.on_lost(lost.append)
         server.expire("s1")
@@ -326,7 +327,8 @@ async def test_lease_is_released_only_after_block_exits(server: Double) -> None:
     """L04: however long the body takes to stop, its lease is renewed until it has."""
     clock = Clock()
     async with connected(server, clock) as client:
-        begun, stop = asyncio.Event(), asyncio.Event()
+        begun = asyncio.Event()
+        stop = asyncio.Event()
 
         async def body() -> None:
             async with client.lease("job") as lease:
@@ -350,7 +352,8 @@ async def test_lease_is_released_only_after_block_exits(server: Double) -> None:
 
 async def test_close_waits_for_lease_blocks(server: Double) -> None:
     client = await connect(server)
-    begun, stop = asyncio.Event(), asyncio.Event()
+    begun = asyncio.Event()
+    stop = asyncio.Event()
 
     async def body() -> None:
         async with client.lease("job"):

@@ -29,7 +29,8 @@ class Mail:
     """
 
     def __init__(self):
-        self.received, self.faults = [], {}
+        self.received = []
+        self.faults = {}
         self.delays = {}  # for a recipient, the event that the answer waits for
         mail = self
 
@@ -120,7 +121,9 @@ class Job:
     async def accept_new_path(self):
         doubt = await self.doubt()
         request = dedup_pb2.ResolveRecordRequest(tenant="default", key=doubt.key, attempt=doubt.attempt, new_path=True)
-        request.resolution, request.actor, request.reason = dedup_pb2.RESOLUTION_RETRY, "ann", "checked"
+        request.resolution = dedup_pb2.RESOLUTION_RETRY
+        request.actor = "ann"
+        request.reason = "checked"
         await dedup_pb2_grpc.DedupServiceStub(self.channel).ResolveRecord(request, timeout=10)
 
     async def settle(self, *, happened, result=None):

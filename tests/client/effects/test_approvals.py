@@ -139,7 +139,8 @@ async def test_expiry_fails_and_retry_asks_again(start, style, mail):
 
 @pytest.mark.parametrize("then", ["returns", "fails", "acts"])
 async def test_handler_cannot_swallow_the_wait(start, style, mail, then):
-    refund, confirm = style.effect(mail.send, name="refund", approval=True), style.effect(mail.send, name="confirm")
+    refund = style.effect(mail.send, name="refund", approval=True)
+    confirm = style.effect(mail.send, name="confirm")
 
     async def handler(run):
         with contextlib.suppress(BaseException):
@@ -156,7 +157,8 @@ async def test_handler_cannot_swallow_the_wait(start, style, mail, then):
 
 @pytest.mark.parametrize("progress", ["checkpoint", "step"])
 async def test_nothing_is_stored_after_a_swallowed_wait(start, style, mail, progress):
-    refund, results = style.effect(mail.send, name="refund", approval=True), []
+    refund = style.effect(mail.send, name="refund", approval=True)
+    results = []
     summarize = style.step(lambda: list(results), name="summarize")
 
     async def handler(run):
@@ -175,7 +177,8 @@ async def test_nothing_is_stored_after_a_swallowed_wait(start, style, mail, prog
 @pytest.mark.parametrize("approve", [True, False])
 @pytest.mark.parametrize("swallows", [True, False])
 async def test_enclosing_effect_is_not_in_doubt(start, style, mail, approve, swallows):
-    refund, note = style.effect(mail.send, name="refund", approval=True), style.effect(mail.send, name="note")
+    refund = style.effect(mail.send, name="refund", approval=True)
+    note = style.effect(mail.send, name="note")
 
     @style.effect
     async def resolve(to):
@@ -214,7 +217,8 @@ async def test_enclosing_effect_that_has_acted_is_held(start, style, mail):
 
 
 async def test_task_group_finishes_begun_effects(address, mail):
-    begun, requested = asyncio.Event(), asyncio.Event()
+    begun = asyncio.Event()
+    requested = asyncio.Event()
 
     @tenure.effect(approval=lambda to: requested.set() or True)
     async def refund(to):

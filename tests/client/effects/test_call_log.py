@@ -71,7 +71,8 @@ async def test_retry_shows_reused_calls_without_cost(start, style, mail):
 
     async with start(handler) as job:
         await job.reaches("SUCCEEDED")
-        first, second = await read_calls(job), await read_calls(job, 2)
+        first = await read_calls(job)
+        second = await read_calls(job, 2)
     names = ["step research", "  step draft", "effect send", "step old", "effect older"]
     assert sorted(outline(first)) == sorted([*(f"{name} done" for name in names), "handler handler failed!"])
     assert outline(second) == [f"{name} reused" for name in names if "draft" not in name]
@@ -254,7 +255,8 @@ async def test_only_a_real_wait_for_a_limit_shows(address, monkeypatch):
 
 @pytest.fixture
 def sent(monkeypatch):
-    requests, submit = [], Session.submit
+    requests = []
+    submit = Session.submit
 
     def spy(self, operation, request):
         requests.extend([request] * (operation.kind.field == "report_calls"))

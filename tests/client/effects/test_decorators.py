@@ -80,7 +80,8 @@ def test_invalid_decoration_raises_immediately(decorate, message):
 @process
 @pytest.mark.parametrize("key", [None, "prompt"])
 async def test_each_repeated_step_call_has_its_own_result(start, style, key):
-    numbers, seen = itertools.count(), []
+    numbers = itertools.count()
+    seen = []
 
     @style.step(key=key)
     def sample(prompt, noise):
@@ -103,7 +104,8 @@ async def test_each_repeated_step_call_has_its_own_result(start, style, key):
 
 @process
 async def test_step_calls_are_numbered_per_enclosing_call(start, style):
-    numbers, seen = itertools.count(), []
+    numbers = itertools.count()
+    seen = []
     sample = style.step(lambda: next(numbers))
 
     @style.step
@@ -224,7 +226,8 @@ def reused_key():
 
 
 def changes_its_argument():
-    send, mail = tenure.effect(lambda mail: mail.setdefault("from", "shop")), {"to": "ann"}
+    send = tenure.effect(lambda mail: mail.setdefault("from", "shop"))
+    mail = {"to": "ann"}
     send(mail)
     send(mail)
 

@@ -80,7 +80,8 @@ def states_it(mail, to):
     ],
 )
 async def test_provably_rejected_effect_is_retried(start, style, mail, act, fault):
-    mail.faults, send = {"bob": [fault]}, style.effect(lambda to: act(mail, to))
+    mail.faults = {"bob": [fault]}
+    send = style.effect(lambda to: act(mail, to))
 
     async def handler(run):
         for to in ("ann", "bob", "eve"):
@@ -92,7 +93,8 @@ async def test_provably_rejected_effect_is_retried(start, style, mail, act, faul
 
 
 async def test_swallowed_http_rejection_puts_effect_in_doubt(start, style, mail):
-    mail.faults, send = {"ann": [429]}, style.effect(lambda to: ignores_the_response(mail, to))
+    mail.faults = {"ann": [429]}
+    send = style.effect(lambda to: ignores_the_response(mail, to))
 
     async def handler(run):
         await send("ann")
@@ -104,7 +106,9 @@ async def test_swallowed_http_rejection_puts_effect_in_doubt(start, style, mail)
 
 
 async def test_returned_error_response_raises_and_success_replays(start, style, mail):
-    mail.faults, seen, send = {"bob": [429]}, [], style.effect(mail.post)
+    mail.faults = {"bob": [429]}
+    seen = []
+    send = style.effect(mail.post)
 
     async def handler(run):
         response = await send("ann")
@@ -139,7 +143,8 @@ async def test_not_done_from_nested_call_leaves_outer_effect_in_doubt(start, sty
 
 
 async def test_requests_of_an_inner_step_cause_no_doubt(start, style, mail):
-    mail.faults, draft = {"ann": [429]}, style.step(lambda: mail.send("model"))
+    mail.faults = {"ann": [429]}
+    draft = style.step(lambda: mail.send("model"))
 
     @style.effect
     async def send(to):
@@ -156,7 +161,8 @@ async def test_requests_of_an_inner_step_cause_no_doubt(start, style, mail):
 
 @pytest.mark.parametrize("found", [0, "", "receipt", None])
 async def test_in_doubt_lookup_decides_unless_it_returns_none(start, style, mail, found):
-    mail.faults, results = {"ann": ["reset"]}, []
+    mail.faults = {"ann": ["reset"]}
+    results = []
     send = style.effect(mail.send, in_doubt=lambda to: found)
 
     async def handler(run):
@@ -181,7 +187,9 @@ async def test_in_doubt_lookup_step_is_not_replayed(start, style, mail):
 
 @pytest.mark.parametrize("decorated", [True, False])
 async def test_no_effect_starts_after_a_kill(start, style, mail, decorated):
-    mail.faults, looking, runs = {"ann": ["reset"]}, threading.Event(), []
+    mail.faults = {"ann": ["reset"]}
+    looking = threading.Event()
+    runs = []
 
     def find(to):
         looking.set()
@@ -202,7 +210,9 @@ async def test_no_effect_starts_after_a_kill(start, style, mail, decorated):
 
 @pytest.mark.parametrize("decorated", [True, False])
 async def test_effect_is_not_executed_if_run_is_lost_while_it_begins(start, style, mail, monkeypatch, decorated):
-    send, runs, begin = style.effect(mail.send), [], tenure.dedup.begin_record
+    send = style.effect(mail.send)
+    runs = []
+    begin = tenure.dedup.begin_record
 
     async def begin_and_freeze(*args, **options):
         begun = await begin(*args, **options)
@@ -243,7 +253,8 @@ async def test_loop_that_catches_shutdown_resumes_in_next_attempt(start, style, 
 
 @pytest.mark.parametrize("kind", ["step", "effect"])
 async def test_call_that_caught_a_stop_error_is_not_stored(start, style, mail, kind):
-    send, runs = style.effect(mail.send), []
+    send = style.effect(mail.send)
+    runs = []
 
     async def send_all():
         for to in ("ann", "bob"):
@@ -276,7 +287,8 @@ async def test_handler_returning_normally_after_stop_succeeds(start, style, mail
 
 
 async def test_loop_continues_past_effect_in_doubt(start, style, mail):
-    mail.faults, send = {"ann": ["reset"]}, style.effect(mail.send)
+    mail.faults = {"ann": ["reset"]}
+    send = style.effect(mail.send)
 
     async def handler(run):
         for to in ("ann", "bob"):
@@ -296,7 +308,8 @@ async def test_loop_continues_past_effect_in_doubt(start, style, mail):
     ("status", "state", "sent"), [(429, "SUCCEEDED", 1), (500, "UNKNOWN", 1), (404, "SUCCEEDED", 0)]
 )
 async def test_run_once_returns_response_and_checks_its_status(start, style, mail, status, state, sent):
-    mail.faults, statuses = {"ann": [status]}, []
+    mail.faults = {"ann": [status]}
+    statuses = []
 
     async def handler(run):
         statuses.append((await style.done(run.once("mail", "ann", mail.post))).status_code)

@@ -33,7 +33,8 @@ class Mail:
     """Accepts every email. For the names in ``faults`` it resets the connection afterwards, or rejects with 429."""
 
     def __init__(self):
-        self.received, self.faults = [], {}
+        self.received = []
+        self.faults = {}
         mail = self
 
         class Handler(http.server.BaseHTTPRequestHandler):
@@ -104,7 +105,8 @@ async def triggered(address, handler, **options):
 
 @pytest.mark.parametrize("asynchronous", [False, True])
 async def test_lost_response_holds_occurrence_until_resolved(address, mail, asynchronous):
-    mail.faults, raised = {"ann": "reset"}, []
+    mail.faults = {"ann": "reset"}
+    raised = []
 
     def handler(run):
         try:
@@ -134,7 +136,8 @@ async def test_lost_response_holds_occurrence_until_resolved(address, mail, asyn
 
 
 async def test_loop_continues_past_doubt_and_runs_each_step_once(address, mail):
-    mail.faults, drafts = {"ann": "reset", "cay": "reject"}, []
+    mail.faults = {"ann": "reset", "cay": "reject"}
+    drafts = []
 
     def draft(to):
         drafts.append(to)
@@ -219,7 +222,8 @@ class Answer:
 
 
 async def test_concurrent_steps_in_another_order_get_their_own_results(address):
-    asked, seen = [], []
+    asked = []
+    seen = []
 
     async def ask(number, *, image):
         asked.append(number)

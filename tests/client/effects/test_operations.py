@@ -32,7 +32,8 @@ async def test_in_doubt_lookup_is_called_after_restore(folder, style, mail):
     def find(to):
         return "found" if to in mail.received else None
 
-    send, plain = style.effect(mail.send, in_doubt=find), style.effect(mail.send, name="plain")
+    send = style.effect(mail.send, in_doubt=find)
+    plain = style.effect(mail.send, name="plain")
 
     async def handler(run):
         await style.done(run.once("mail", "ann", mail.send, in_doubt=find))

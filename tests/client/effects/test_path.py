@@ -133,7 +133,8 @@ async def test_resolving_effect_for_one_recipient_does_not_apply_to_another(star
 
 
 async def test_resolving_effect_as_not_done_does_not_unblock_other_effects(start, style, mail):
-    audit, send = style.effect(lambda to: None, name="audit"), style.effect(lambda to, text: mail.send(to), name="send")
+    audit = style.effect(lambda to: None, name="audit")
+    send = style.effect(lambda to, text: mail.send(to), name="send")
 
     async def handler(run):
         if run.attempt > 1:
@@ -149,7 +150,8 @@ async def test_resolving_effect_as_not_done_does_not_unblock_other_effects(start
 
 @pytest.mark.parametrize("rejected", CUSTOMERS)
 async def test_correct_resolutions_repeat_no_effect(start, style, mail, rejected):
-    mail.faults, send = {rejected: [429]}, style.effect(lambda to, cents, at: mail.send(to))
+    mail.faults = {rejected: [429]}
+    send = style.effect(lambda to, cents, at: mail.send(to))
 
     async def handler(run):
         for to in CUSTOMERS:
@@ -193,7 +195,8 @@ async def test_older_form_after_an_unstored_step_is_held(start, style, mail):
 
 
 async def test_hold_survives_cancellation_while_it_begins(start, style, mail, monkeypatch):
-    send, begin_result = style.effect(lambda to, text: mail.send(to)), records.begin_result
+    send = style.effect(lambda to, text: mail.send(to))
+    begin_result = records.begin_result
 
     def cancel_hold(connection, session, key, owner, response):
         if response.record.placement.stands_for:
@@ -226,7 +229,8 @@ async def test_timed_out_effect_with_changed_arguments_is_held(start, style, mai
 
 @pytest.mark.parametrize("in_doubt", ["raise", "repeat", lambda to: None])
 async def test_rejected_effect_stays_rejected_after_its_fallback(start, style, mail, in_doubt):
-    mail.faults, send = {"email": [429]}, style.effect(mail.send, in_doubt=in_doubt)
+    mail.faults = {"email": [429]}
+    send = style.effect(mail.send, in_doubt=in_doubt)
 
     async def handler(run):
         try:
@@ -241,7 +245,8 @@ async def test_rejected_effect_stays_rejected_after_its_fallback(start, style, m
 
 
 async def test_rejected_effect_may_change_its_arguments(start, style, mail):
-    mail.faults, send = {"bob": [429]}, style.effect(lambda to, text: mail.send(to))
+    mail.faults = {"bob": [429]}
+    send = style.effect(lambda to, text: mail.send(to))
 
     async def handler(run):
         await send("ann", "Hello")
@@ -254,7 +259,8 @@ async def test_rejected_effect_may_change_its_arguments(start, style, mail):
 
 @pytest.mark.parametrize("key", ["to", lambda to, text: {"to": to}])
 async def test_effects_with_keys_may_be_skipped_by_later_attempts(start, style, mail, key):
-    draft, send = style.step(lambda to: uuid.uuid4().hex), style.effect(lambda to, text: mail.send(to), key=key)
+    draft = style.step(lambda to: uuid.uuid4().hex)
+    send = style.effect(lambda to, text: mail.send(to), key=key)
     report = style.effect(lambda: mail.send("boss"), name="report")
 
     async def handler(run):
@@ -309,7 +315,8 @@ async def test_effects_inside_replayed_step_do_not_count_as_skipped(start, style
 
 
 async def test_retried_effect_skips_completed_nested_effects(start, style, mail):
-    mail.faults, send = {"bob": [429]}, style.effect(mail.send)
+    mail.faults = {"bob": [429]}
+    send = style.effect(mail.send)
 
     @style.effect
     async def send_all():
@@ -377,7 +384,8 @@ async def test_changed_explicit_run_key_holds_occurrence(address, mail, changes)
 
 
 async def test_new_effect_waits_for_slow_task_to_replay_earlier_effect(address, mail, monkeypatch):
-    polls, wait = [], IN_LOOP.wait
+    polls = []
+    wait = IN_LOOP.wait
     monkeypatch.setattr(IN_LOOP, "wait", lambda *arguments: polls.append(1) or wait(*arguments))
 
     @tenure.effect
@@ -447,7 +455,8 @@ async def test_concurrent_tasks_replay_in_their_order(address, mail, shape):
 async def test_thread_pool_inherits_the_run_context(address, mail):
     names = [f"c{number}" for number in range(40)]
     mail.faults = {"c39": [429]}
-    draft, send = tenure.step(lambda to: uuid.uuid4().hex), tenure.effect(lambda to, text: mail.send(to))
+    draft = tenure.step(lambda to: uuid.uuid4().hex)
+    send = tenure.effect(lambda to, text: mail.send(to))
 
     def handler(run):
         with ThreadPoolExecutor(8) as pool:

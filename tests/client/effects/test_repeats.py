@@ -63,7 +63,8 @@ async def test_vouching_for_one_backup_does_not_cover_the_next(folder, mail):
         await command("backup", "restore", folder / f"{name}.backup", **node.settings)
         return running(node)
 
-    retry, resume = ("job", "retry", "mail", "--state", "held"), ("resume", "--fleet")
+    retry = ("job", "retry", "mail", "--state", "held")
+    resume = ("resume", "--fleet")
     confirmed = ("--reason", "restored", "--yes")
     async with running(sidecars.one(folder)) as address, tenure.connect(address) as client:
         await client.apply_job("mail", **OPTIONS)

@@ -21,7 +21,8 @@ PATIENT = {"timeout": 60, "connect_timeout": 60}
 
 
 async def test_keys_and_waits_survive_loss_of_every_node(folder: Path) -> None:
-    nodes, runs = list(sidecars.three(folder).values()), Counter[int]()
+    nodes = list(sidecars.three(folder).values())
+    runs = Counter[int]()
     async with AsyncExitStack() as stack:
         for node in nodes:
             node.start()

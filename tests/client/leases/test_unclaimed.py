@@ -24,7 +24,8 @@ def connect(sidecar: Process):
 
 async def test_lease_transferred_and_killed_while_offline_is_released(nodes: list[Process]) -> None:
     async with connect(nodes[0]) as receiver, connect(nodes[1]) as giver:
-        lease, session = await giver.acquire("report"), receiver.session_id
+        lease = await giver.acquire("report")
+        session = receiver.session_id
         nodes[0].kill()
         await lease.transfer(session)
         switch = await giver.set_switch("kill", "drill")

@@ -15,7 +15,8 @@ from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.process
 
-PADDING, style = 20_000, Async()
+PADDING = 20_000
+style = Async()
 
 
 @style.step
@@ -25,7 +26,8 @@ def draft(words=None):
 
 def forms(mail):
     """Return, for each way to send one email after a step, the handler's body."""
-    plain, keyed = style.effect(mail.send, name="plain"), style.effect(mail.send, name="keyed", key="to")
+    plain = style.effect(mail.send, name="plain")
+    keyed = style.effect(mail.send, name="keyed", key="to")
 
     async def older_form(run):
         await run.once("mail", f"once-{(await draft())[0]}", mail.send)
@@ -50,7 +52,8 @@ def forms(mail):
 
 async def test_retry_after_eviction_repeats_no_effect(folder, mail):
     bodies = forms(mail)
-    failed, evicted = asyncio.Barrier(len(bodies) + 1), asyncio.Event()
+    failed = asyncio.Barrier(len(bodies) + 1)
+    evicted = asyncio.Event()
 
     async def retry(address, body):
         async def handler(run):

@@ -42,7 +42,8 @@ class Agent:
 
     async def run(self, message="hello", prompt="", data=None, key=None):
         driver = IN_THREAD if isinstance(self.style, Sync) else IN_LOOP
-        loop, told = Loop.start(FRAMEWORK, "support", [message], data, key), []
+        loop = Loop.start(FRAMEWORK, "support", [message], data, key)
+        told = []
 
         def bind(function):
             async def call():
@@ -73,7 +74,8 @@ def as_tool(style, decorated):
 
 
 async def test_later_attempt_replays_turns_and_tools(start, style, mail):
-    agent, results = Agent(style, lambda _, words: mail.send(words), turns=3), []
+    agent = Agent(style, lambda _, words: mail.send(words), turns=3)
+    results = []
 
     async def handler(run):
         results.append(await agent.run(prompt=f"It is 10:{run.attempt:02}. Request {uuid.uuid4()}"))
@@ -120,7 +122,8 @@ async def test_failed_loop_replays_within_its_attempt(start, style, mail, paddin
 
 class Customer:
     def __init__(self, name):
-        self.name, self.visits = name, [uuid.uuid4()]
+        self.name = name
+        self.visits = [uuid.uuid4()]
 
     def __repr__(self):
         return self.name
@@ -140,7 +143,8 @@ CUSTOMERS = {
 @pytest.mark.parametrize("named_by", CUSTOMERS)
 @pytest.mark.parametrize("first", [("ann", "bob"), ("ann",)], ids=["both started", "one started"])
 async def test_concurrent_customers_keep_their_own_turns(address, mail, named_by, first):
-    agent, seen = Agent(None, lambda _, words: mail.send(words)), []
+    agent = Agent(None, lambda _, words: mail.send(words))
+    seen = []
 
     async def serve(run, name):
         written_for, _ = await agent.run(**CUSTOMERS[named_by](name, run.attempt))
@@ -206,7 +210,9 @@ async def test_lost_turn_before_an_effect_holds(start, style, mail, skips_first)
 @pytest.mark.parametrize("form", ["plain", "effect", "step", "nested"])
 @pytest.mark.parametrize("fault", [TryAgain, 429])
 async def test_told_error_is_replayed_without_the_tool(start, style, mail, form, fault):
-    calls, results, mail.faults["ann"] = itertools.count(), [], [429]
+    calls = itertools.count()
+    results = []
+    mail.faults["ann"] = [429]
 
     def tool(context, words):
         if next(calls) == 0 and fault is TryAgain:
@@ -363,7 +369,10 @@ async def test_failing_tool_lets_its_siblings_finish(address, mail):
 
 @pytest.mark.parametrize("has_begun", [False, True])
 async def test_timed_out_tool_never_acts_unnoticed(address, mail, has_begun):
-    reached, release, tasks, told = asyncio.Event(), asyncio.Event(), [], []
+    reached = asyncio.Event()
+    release = asyncio.Event()
+    tasks = []
+    told = []
 
     async def pause():
         reached.set()

@@ -20,9 +20,13 @@ class Cluster:
     closed = False
 
     def __init__(self, share=None, level=3):
-        self.reports, self.answers, self.tasks, self.share = [], [], [], share
+        self.reports = []
+        self.answers = []
+        self.tasks = []
+        self.share = share
         self.io_thread = self.options = self
-        self.timeout, self.clock = 1, time.monotonic
+        self.timeout = 1
+        self.clock = time.monotonic
         self.account = Account(self, self, job_pb2.Run(share=share, feature_level=level))
 
     def post(self, function):
@@ -64,7 +68,8 @@ async def test_costs_are_batched_and_idle_run_sends_no_report(share):
 
 
 async def test_short_run_sends_only_final_cost():
-    cluster, final = Cluster({"tokens": 50, "usd_micros": 7}), job_pb2.CompleteRunRequest()
+    cluster = Cluster({"tokens": 50, "usd_micros": 7})
+    final = job_pb2.CompleteRunRequest()
     cluster.account.charge(None, 10)
     cluster.account.charge(None, 3, in_doubt=True)
     cluster.account.take(None, 20)

@@ -17,7 +17,8 @@ from tenure._metering.requests import (
 )
 
 ASSUMED = Assumptions(input=100_000, output=8_000)
-CHAT, GEMINI = "/v1/chat/completions", "/v1beta/models/gemini-2.5-pro:streamGenerateContent"
+CHAT = "/v1/chat/completions"
+GEMINI = "/v1beta/models/gemini-2.5-pro:streamGenerateContent"
 DATA = "A" * 500_000
 
 
@@ -78,7 +79,8 @@ def test_output_bound_is_read_from_request(body, output):
 
 def test_max_input_tokens_use_byte_count_and_typical_uses_a_quarter():
     body = {"input": "語" * 1_000, "max_output_tokens": 10}
-    request, embedding = read(body), read(body, "/v1/embeddings")
+    request = read(body)
+    embedding = read(body, "/v1/embeddings")
     assert 3_000 < request.input - TEMPLATE_TOKENS == embedding.input < 3_100 and embedding.output == 0
     assert request.typical == embedding.input // 4 + 10
 

@@ -14,7 +14,8 @@ from tenure.usage import read_usage
 
 USAGE = {"prompt_tokens": 10, "completion_tokens": 5}
 TEXT = {"choices": [{"delta": {"content": 'é \u2028 "usage": [\\'}}], "usage": None}
-STOP, ONLY_USAGE = {"choices": [{"finish_reason": "stop"}]}, {"choices": [], "usage": USAGE}
+STOP = {"choices": [{"finish_reason": "stop"}]}
+ONLY_USAGE = {"choices": [], "usage": USAGE}
 START = {"type": "message_start", "message": {"usage": {"input_tokens": 10, "output_tokens": 1}}}
 DELTA = {"type": "message_delta", "usage": {"input_tokens": None, "output_tokens": 5}}
 RESPONSE = {"status": "completed", "usage": {"input_tokens": 10, "output_tokens": 5}}
@@ -151,7 +152,8 @@ def test_large_response_is_parsed_with_long_values_dropped(monkeypatch, size):
     ],
 )
 def test_memory_is_bounded(start, filler, end, found):
-    reader, chunk = ResponseReader(hide_usage=True), filler * 13_000
+    reader = ResponseReader(hide_usage=True)
+    chunk = filler * 13_000
     tracemalloc.start()
     try:
         for each in (start, *[chunk] * 100, end, json.dumps({"usage": USAGE}).encode()[1:]):

@@ -25,8 +25,10 @@ def test_forked_child_never_garbage_collects_parent_calls_or_tasks():
     class Inherited:
         pass
 
-    call, task = Inherited(), Inherited()
-    calls, tasks = weakref.WeakSet([call]), weakref.WeakSet([task])
+    call = Inherited()
+    task = Inherited()
+    calls = weakref.WeakSet([call])
+    tasks = weakref.WeakSet([task])
     # It works on a copy of the module's state: this process has not forked.
     state = vars(forks) | {"_wire_objects": calls, "_tasks": tasks, "_loops": {}}
     FunctionType(forks._after_fork_in_child.__code__, state)()
@@ -36,7 +38,8 @@ def test_forked_child_never_garbage_collects_parent_calls_or_tasks():
 
 @pytest.mark.parametrize("kind", ["lease", "guard"])
 async def test_agent_with_lease_or_guard_stays_open_across_fork(server, kind):
-    busy, close = tenure.Agent("busy", server.address), Mock()
+    busy = tenure.Agent("busy", server.address)
+    close = Mock()
     async with getattr(busy, kind)("report"):
         with patch.multiple(agent, _agents={busy}, _close_in_time=close):
             agent._before_fork()
@@ -46,7 +49,8 @@ async def test_agent_with_lease_or_guard_stays_open_across_fork(server, kind):
 
 @pytest.mark.parametrize("environment", [{}, {forks.FORK_SUPPORT: "1"}])
 def test_grpc_fork_support_is_off_unless_environment_sets_it(environment):
-    seen, present = [], dict(environment)
+    seen = []
+    present = dict(environment)
     library = Mock(insecure_channel=lambda _: seen.append(present.get(forks.FORK_SUPPORT)) or Mock())
     with patch.multiple(forks, _initialized=False, grpc=library, os=Mock(environ=present)):
         forks._initialize_grpc()

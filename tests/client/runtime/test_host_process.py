@@ -67,7 +67,8 @@ def test_misspelled_patch_name_is_reported(monkeypatch: pytest.MonkeyPatch, capl
 
 
 def test_a_call_in_a_process_pool_is_tracked() -> None:
-    started, context = SpawnTracker(), contextvars.Context()
+    started = SpawnTracker()
+    context = contextvars.Context()
     started.enter(context)
     ours, theirs = multiprocessing.Pipe()
     with ours, theirs, ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("spawn")) as pool:
@@ -94,7 +95,10 @@ class WorkerThread(threading.Thread):
 
 def test_an_anyio_call_is_tracked_while_it_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "anyio", sys.modules.get("anyio") or ModuleType("anyio"))
-    started, context, finish, worker = SpawnTracker(), contextvars.Context(), threading.Event(), WorkerThread()
+    started = SpawnTracker()
+    context = contextvars.Context()
+    finish = threading.Event()
+    worker = WorkerThread()
     started.enter(context)
     worker.start()
     worker.calls.put((context, finish.wait))

@@ -17,7 +17,8 @@ from tests.support.waiting import eventually
 
 
 async def test_io_thread_logs_are_written_by_another_thread(monkeypatch):
-    writers, log = {}, logging.getLogger("tenure")
+    writers = {}
+    log = logging.getLogger("tenure")
     handler = Mock(level=0, handle=lambda record: writers.update({record.msg: threading.current_thread().name}))
     monkeypatch.setattr(log, "handlers", [handler])
     loop.current().post(log.critical, "from the I/O thread")
@@ -41,7 +42,8 @@ def open_blocks(count: int) -> Iterator[None]:
 async def test_only_concurrent_blocks_start_calls_together(monkeypatch, blocks, is_held):
     # Without checks for stalls, only the end of the iteration can start a held call.
     monkeypatch.setattr(loop.IOThread, "watch_for_stalls", lambda self: None)
-    io_thread, started = loop.IOThread(), []
+    io_thread = loop.IOThread()
+    started = []
 
     async def start() -> None:
         started.append(True)

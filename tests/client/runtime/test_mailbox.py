@@ -10,7 +10,8 @@ from tests.support.waiting import eventually
 
 
 async def test_posted_calls_arrive_in_order():
-    mailbox, arrived = Mailbox(asyncio.get_running_loop()), []
+    mailbox = Mailbox(asyncio.get_running_loop())
+    arrived = []
     for number in range(3):
         mailbox.post(arrived.append, number)
     await eventually(lambda: arrived)

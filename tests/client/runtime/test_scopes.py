@@ -24,7 +24,8 @@ async def cancel_at_every_turn(task: asyncio.Future[Any], done: asyncio.Event) -
 
 async def test_cancelling_threaded_call_keeps_cancel_message_and_result(server: Double) -> None:
     async with connected(server) as client:
-        begun, go = threading.Event(), threading.Event()
+        begun = threading.Event()
+        go = threading.Event()
 
         @client.idempotent(key=lambda: "refund/7")
         def refund() -> str:

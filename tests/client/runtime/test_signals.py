@@ -53,7 +53,8 @@ else:
     asyncio.run(main())
 """
 
-GOES_ON, ENDS = b"goes on\n", b""
+GOES_ON = b"goes on\n"
+ENDS = b""
 
 
 @pytest.mark.parametrize(
@@ -229,7 +230,8 @@ async def test_a_child_connects_when_its_parent_has_closed_its_clients(server: D
 
 @pytest.mark.parametrize("handled", [False, True])
 def test_work_handles_first_two_signals_unless_app_has_own_handler(handled):
-    own, asked = Mock() if handled else signal.default_int_handler, []
+    own = Mock() if handled else signal.default_int_handler
+    asked = []
     before = signal.signal(signal.SIGINT, own)
     try:
         with handle_signals(asked.append, signal.SIGINT):

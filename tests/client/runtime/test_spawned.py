@@ -14,7 +14,8 @@ from tests.support.waiting import eventually
 
 
 async def test_runs_ending_together_share_one_task_scan():
-    loop, over = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    over = asyncio.Event()
     runs = [SpawnTracker() for _ in range(100)]
     for run in runs:
         run.set_loop(loop)
@@ -38,7 +39,10 @@ async def test_runs_ending_together_share_one_task_scan():
 
 
 def test_thread_pool_call_is_tracked_by_its_scope_and_outer_scopes():
-    outer, other, context, go = SpawnTracker(), SpawnTracker(), contextvars.Context(), threading.Event()
+    outer = SpawnTracker()
+    other = SpawnTracker()
+    context = contextvars.Context()
+    go = threading.Event()
     inner = SpawnTracker(outer)
     inner.enter(context)
     with ThreadPoolExecutor(1) as pool:

@@ -177,7 +177,8 @@ async def queued(client: tenure.Client, name: str, count: int) -> None:
 async def test_lease_admits_holders_up_to_capacity(
     address: str, client: tenure.Client, other: tenure.Client, name: str
 ) -> None:
-    first, second = await client.acquire(name, capacity=2, metadata="a"), await other.acquire(name, capacity=2)
+    first = await client.acquire(name, capacity=2, metadata="a")
+    second = await other.acquire(name, capacity=2)
     info = await client.get_lease(name)
     holders = [(each.token, each.agent, each.metadata) for each in info.holders]
     assert (info.capacity, holders) == (2, [(first.token, "one", "a"), (second.token, "two", "")])

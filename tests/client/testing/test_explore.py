@@ -129,7 +129,8 @@ def test_crash_before_unprotected_effect_loses_it(outbox: list[Any]) -> None:
 @pytest.mark.parametrize("model", ["random", "scripted", "attempt"])
 @pytest.mark.gate
 def test_varying_effect_text_is_not_a_duplicate(outbox: list[Any], model: str) -> None:
-    chance, drafts = random.Random(1), Mock(side_effect=(f"draft {number}" for number in itertools.count()))
+    chance = random.Random(1)
+    drafts = Mock(side_effect=(f"draft {number}" for number in itertools.count()))
 
     def handler(run: tenure.SyncRun) -> None:
         for customer in CUSTOMERS:
@@ -152,7 +153,8 @@ def test_nondeterministic_recipients_are_tolerated(outbox: list[Any]) -> None:
 
 
 def test_effect_keys_reveal_both_duplicated_and_lost_effects() -> None:
-    send, chance = create_autospec(lambda text: None, return_value=None), random.Random(3)
+    send = create_autospec(lambda text: None, return_value=None)
+    chance = random.Random(3)
 
     def handler(run: tenure.SyncRun) -> None:
         for position, customer in enumerate(["ann", "bob"] if run.attempt == 1 else ["bob", "ann"]):
@@ -237,7 +239,10 @@ def test_a_handler_that_cannot_resume_is_reported(outbox: list[Any]) -> None:
 
 
 def test_explore_restores_test_objects() -> None:
-    outbox, page, stock, profile = ["earlier"], Mock(), {"lamp": [1]}, sys.getprofile()
+    outbox = ["earlier"]
+    page = Mock()
+    stock = {"lamp": [1]}
+    profile = sys.getprofile()
 
     def handler(run: tenure.SyncRun) -> None:
         with suppress(TimeoutError):

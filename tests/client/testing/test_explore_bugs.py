@@ -67,7 +67,8 @@ def test_explore_finds_newsletter_bugs(bug: str, found: dict[str, list[str]]) ->
 @pytest.mark.parametrize(("bug", "found"), [version(""), version("two effects in one once", partially=["bill"])])
 @pytest.mark.gate
 def test_explore_finds_payment_and_receipt_bugs(bug: str, found: dict[str, list[str]]) -> None:
-    charge, receipt = AsyncMock(side_effect=lambda customer, cents: uuid.uuid4().hex), AsyncMock(return_value=None)
+    charge = AsyncMock(side_effect=lambda customer, cents: uuid.uuid4().hex)
+    receipt = AsyncMock(return_value=None)
 
     async def bill(customer: str) -> None:
         await receipt(customer, await charge(customer, cents=500))

@@ -138,7 +138,8 @@ def test_timestamp_in_arguments_makes_run_once_repeat(outbox: list[Any]) -> None
 
 @pytest.mark.gate
 def test_explore_finds_held_occurrences_in_tasks_and_threads(outbox: list[Any]) -> None:
-    send, send_async = sender(outbox), sender(outbox, asynchronous=True)
+    send = sender(outbox)
+    send_async = sender(outbox, asynchronous=True)
 
     async def in_tasks(run: tenure.Run) -> None:
         await asyncio.gather(*(send_async(customer, date.today()) for customer in CUSTOMERS))
@@ -155,7 +156,8 @@ def test_explore_restores_clock_and_keeps_deadlines_valid(outbox: list[Any]) -> 
     def clocks() -> list[object]:
         return [time.time, time.strftime, strftime, vars(datetime)["now"], vars(date)["today"]]
 
-    before, send = clocks(), sender(outbox)
+    before = clocks()
+    send = sender(outbox)
 
     def handler(run: tenure.SyncRun) -> None:
         assert run.remaining() > 0 and type(datetime.now()) is datetime

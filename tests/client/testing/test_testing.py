@@ -353,7 +353,8 @@ async def test_advancing_time_expires_waits_records_and_switches(tenure_cluster:
     [({}, "failed", 5), ({"budget_usd": 1}, "failed", 5), ({"budget_usd": 0.05}, "not_now", 0)],
 )
 async def test_run_obeys_the_cap_of_the_job(given: Any, state: str, calls: int) -> None:
-    agent, paid = tenure.Agent("shop"), []
+    agent = tenure.Agent("shop")
+    paid = []
 
     @agent.job("report", owner="me", runbook_url="https://runbooks.test/x", max_cost_micros=550_000)
     async def report(run: tenure.Run) -> None:

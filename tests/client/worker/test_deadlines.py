@@ -115,7 +115,9 @@ async def test_a_run_with_an_imprecise_deadline_is_confirmed_before_it_starts(se
 
 
 async def test_run_confirmations_are_bounded_and_use_no_threads(server, clock, monkeypatch):
-    count, confirm, fetch = 2 * CONFIRMING_MAX, deadlines.confirm, deadlines._fetch_run
+    count = 2 * CONFIRMING_MAX
+    confirm = deadlines.confirm
+    fetch = deadlines._fetch_run
     waiting: set[str] = set()
     fetching: set[str] = set()
     concurrent: list[int] = []
@@ -149,7 +151,8 @@ async def test_run_confirmations_are_bounded_and_use_no_threads(server, clock, m
 async def test_the_event_loop_runs_between_slow_thread_starts(connection, monkeypatch):
     monkeypatch.setattr(handlers, "STARTING_S", 0)
     monkeypatch.setattr(deadlines, "needs_confirmation", lambda run: False)
-    starter, caller = handlers.Handlers(), handlers.CallerContext(None)
+    starter = handlers.Handlers()
+    caller = handlers.CallerContext(None)
     order: list[str] = []
     monkeypatch.setattr(threading.Thread, "start", lambda thread: order.append(thread.name))
     for name in ("r1", "r2", "r3"):
@@ -171,7 +174,8 @@ async def test_keepalive_confirms_run_when_get_run_call_fails(server, clock, mon
 
 
 async def test_handler_stopping_at_deadline_counts_as_timeout(server, clock):
-    runs, go = [], asyncio.Event()
+    runs = []
+    go = asyncio.Event()
     async with connected(server, clock) as client:
 
         @client.job("digest")

@@ -26,7 +26,8 @@ def test_a_handler_is_cancelled_once(connection):
 @pytest.mark.parametrize("left_s", [math.inf, 0], ids=["waited for", "named"])
 async def test_run_waits_for_tasks_its_handler_started(server, clock, monkeypatch, left_s):
     monkeypatch.setattr(leftovers, "TASKS_WAIT_S", left_s)
-    go, tasks = asyncio.Event(), []
+    go = asyncio.Event()
+    tasks = []
     async with connected(server, clock) as client:
 
         @client.job("digest")

@@ -26,7 +26,8 @@ from tests.client.session_helpers import run_of
     ],
 )
 async def test_report_flags_match_the_handler_exception(connection, raised, flags):
-    connection.call, body = AsyncMock(), asyncio.Future()
+    connection.call = AsyncMock()
+    body = asyncio.Future()
     body.set_exception(ExceptionGroup("tasks", raised))
     await Reports(connection).report_outcome(run_of(connection), body)
     report = connection.call.call_args.args[1]()
@@ -35,7 +36,9 @@ async def test_report_flags_match_the_handler_exception(connection, raised, flag
 
 @pytest.mark.parametrize("cause", ["timeout", "stopped", "client_closed", "session_in_danger", "switch_state_unknown"])
 async def test_cancelled_run_uses_an_attempt_only_if_it_timed_out(connection, cause):
-    connection.call, body, run = AsyncMock(), asyncio.Future(), run_of(connection)
+    connection.call = AsyncMock()
+    body = asyncio.Future()
+    run = run_of(connection)
     run.stop = body.cancel
     run.cancel(cause)
     await Reports(connection).report_outcome(run, body)

@@ -21,8 +21,10 @@ class Checks:
     """Makes the checks frequent, and counts them and their reads of jobs."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.finished = self.reads = 0
-        check, fetch = slot_warning.SlotWarning._check, vars(slot_warning)["fetch_jobs"]
+        self.finished = 0
+        self.reads = 0
+        check = slot_warning.SlotWarning._check
+        fetch = vars(slot_warning)["fetch_jobs"]
 
         async def count_check(*arguments: Any) -> None:
             await check(*arguments)

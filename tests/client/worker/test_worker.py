@@ -102,8 +102,10 @@ async def test_slot_count_is_announced_again_after_lost_response(
     """A stuck run takes the only slot, and ends while the announcement of that gets no answer."""
     async with connected(server) as client:
         Handler(client)
-        worker, announced = client._worker, []
-        serve, build = worker._serve, worker._build_announcement
+        worker = client._worker
+        announced = []
+        serve = worker._serve
+        build = worker._build_announcement
 
         async def lose_the_first_answer(session: Any, jobs: tuple[str, ...], slots: int, paths: bool) -> None:
             await serve(session, jobs, slots, paths)
@@ -261,7 +263,9 @@ async def test_interrupt_missed_while_offline_applies_once_full_run_arrives(serv
         async with working(client, server):
             run = server.assign(client.session_id)
             await eventually(lambda: handler.runs)
-            run.interrupted, run.interrupt_cause, run.remaining_ms = True, "killed", 4_000
+            run.interrupted = True
+            run.interrupt_cause = "killed"
+            run.remaining_ms = 4_000
             server.in_short = {run.run_id}
             server.break_streams()
             await eventually(lambda: len(server.attaches) == 2)
@@ -708,7 +712,8 @@ async def test_second_interrupt_leaves_cleanup_time_unchanged(server: Double) ->
     clock = Clock()
     async with connected(server, clock) as client:
         cleaned = asyncio.Event()
-        cancellations, left = 0, list[float]()
+        cancellations = 0
+        left = list[float]()
 
         @client.job("digest")
         async def handler(run: tenure.Run) -> None:
@@ -772,7 +777,8 @@ async def test_run_stays_valid_while_renewals_are_confirmed(server: Double) -> N
 async def test_run_arriving_after_freeze_does_not_start(server):
     clock = Clock()
     async with connected(server, clock) as client:
-        handler, connection = Handler(client), client._connection
+        handler = Handler(client)
+        connection = client._connection
         async with working(client, server):
             session = connection.session
 
@@ -1170,7 +1176,8 @@ async def test_attempt_ended_by_worker_stop_does_not_count(
 ) -> None:
     """Whatever a handler makes of its cancellation. Of those that end by themselves, only what Tenure has caused."""
     async with connected(server) as client:
-        begun, go_on = asyncio.Event(), asyncio.Event()
+        begun = asyncio.Event()
+        go_on = asyncio.Event()
 
         @client.job("digest")
         async def handler(run: tenure.Run) -> None:

@@ -24,7 +24,8 @@ class Loops:
     """One job, whose occurrences stay unfinished."""
 
     def __init__(self):
-        self.machine, self.now_ms = Machine(latest_defaults(c.Limits)), 1
+        self.machine = Machine(latest_defaults(c.Limits))
+        self.now_ms = 1
         self.do(c.SetLevel(level=LEVEL, release="x", **WHO))
         spec = msgspec.structs.replace(SPEC, concurrent_max=1_000)
         self.do(c.ApplyJobs(jobs=(c.JobDefinition(tenant="t", name="support", spec=spec),), actor="ann"))
@@ -40,21 +41,24 @@ class Loops:
         self.do(c.TriggerJob(tenant="t", name="support", **WHO))
         run = self.machine.run(self.do(c.ClaimRun(tenant="t", session=session, jobs=("support",))).run)
         for number, (size, texts) in enumerate(LOOP):
-            key, detail = f"{number:064}", "d" * (texts - 71)
+            key = f"{number:064}"
+            detail = "d" * (texts - 71)
             self.do(c.SaveStep(**holder(run), key=key, name="support", detail=detail, result=result_of(size)))
         return run
 
 
 @pytest.mark.gate
 def test_defaults_hold_a_thousand_unfinished_loops():
-    loops, results = Loops(), {size: bytes(size) for size, _ in TURN}
+    loops = Loops()
+    results = {size: bytes(size) for size, _ in TURN}
     runs = [loops.add(results.get) for _ in range(1_000)]
     assert {len(loops.machine.steps_of(run)) for run in runs} == {len(LOOP)}
     assert loops.machine.counts()["step_bytes"] > 210_000_000
 
 
 def test_results_cost_at_most_half_again_in_memory():
-    loops, count = Loops(), 40
+    loops = Loops()
+    count = 40
     tracemalloc.start()
     try:
         for _ in range(count):
@@ -72,6 +76,7 @@ def test_shared_results_leave_the_snapshot_unchanged():
     for result_of in (bytes, lambda size: b"0" * size, lambda size: b"r" * (size % 2 * 1_024), lambda _: b""):
         for _ in range(5):
             loops.add(result_of)
-    payload, copy = b"".join(loops.machine.capture().encode()), Machine()
+    payload = b"".join(loops.machine.capture().encode())
+    copy = Machine()
     copy.restore(payload)
     assert blake2b(payload, digest_size=32).hexdigest() == loops.machine.digest() == copy.digest()

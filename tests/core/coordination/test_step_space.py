@@ -18,7 +18,8 @@ SPEC = JobSpec(owner="a", runbook_url="https://a.example", schedule=MANUAL, over
 class Store(World):
     def __init__(self, level=4):
         super().__init__(replace(c.Limits(), step_bytes_max=100_000), level=level)
-        self.level, self.sessions = level, {}
+        self.level = level
+        self.sessions = {}
 
     def start(self, job, steps=1, tenant="t"):
         """Start an occurrence that tries to store ``steps`` results, and return its run."""
@@ -60,7 +61,9 @@ def test_largest_failing_job_gives_way_oldest_first(level, kept):
 
 def test_held_results_go_last_and_effects_stay():
     store = Store()
-    held, failed, running = store.failed("a", 4, held=True), store.failed("b", 2), store.start("c", 3)
+    held = store.failed("a", 4, held=True)
+    failed = store.failed("b", 2)
+    running = store.start("c", 3)
     assert store.kept(held, failed, running, store.start("d", 3)) == [4, 0, 3, 3]
     assert store.kept(held, running, store.start("e", 2)) == [0, 3, 2]
     assert (store.machine.loss_of(progress_key(held)).count, store.machine.effect_counts(held)) == (4, (1, 1))
@@ -109,13 +112,15 @@ def test_tenant_never_evicts_a_smaller_tenant():
 def test_quota_evicts_only_the_tenants_own_results():
     store = Store()
     store.do(c.SetQuotas(tenant="t", most=(("step_bytes", 20_000),), **WHO))
-    other, own = store.failed("a", 7, tenant="other"), store.failed("b")
+    other = store.failed("a", 7, tenant="other")
+    own = store.failed("b")
     assert store.kept(other, own, store.failed("b"), store.start("c")) == [7, 0, 1, 1]
 
 
 def test_retried_occurrence_is_protected_again():
     store = Store()
-    retried, other = store.failed("a", 4), store.failed("a", 4)
+    retried = store.failed("a", 4)
+    other = store.failed("a", 4)
     store.do(c.RetryOccurrence(tenant="t", job="a", due_ms=retried.due_ms, sequence=retried.sequence, **WHO))
     assert store.kept(retried, other, store.start("b", 3)) == [4, 0, 3]
 

@@ -68,7 +68,9 @@ def switch(mode: SwitchMode, tenant: str = "", expires_after_ms: int = 0) -> c.S
     return c.SetSwitch(mode=mode, actor="ann", reason="cost", tenant=tenant, expires_after_ms=expires_after_ms)
 
 
-KILL, DRAIN, PAUSE = SwitchMode.KILL, SwitchMode.DRAIN, SwitchMode.PAUSE
+KILL = SwitchMode.KILL
+DRAIN = SwitchMode.DRAIN
+PAUSE = SwitchMode.PAUSE
 
 
 def test_a_switch_is_in_force_over_its_scope_and_no_other() -> None:
@@ -152,7 +154,8 @@ def test_switch_survives_restart_and_expires_by_cluster_time() -> None:
 
 def test_kill_rejects_acquire_and_begin_even_when_repeated() -> None:
     life = Life()
-    a, b = life.open(), life.open("u")
+    a = life.open()
+    b = life.open("u")
     token = life.token(a)
     life.get(c.BeginRecord(tenant="t", key="k", session=a), results.RecordBegun)
     life.get(c.CompleteRecord(tenant="t", key="k", session=a, attempt=1, result=b"r"), results.RecordCompleted)
@@ -212,7 +215,8 @@ def test_fence_from_before_kill_stays_stale() -> None:
 
 def test_killed_lease_stays_held_until_released_or_reacquired() -> None:
     life = Life()
-    a, b = life.open(), life.open()
+    a = life.open()
+    b = life.open()
     old = life.token(a)
     life.clear(life.set(KILL))
     life.refused(life.acquire(b), Reason.LEASE_HELD)
@@ -230,7 +234,8 @@ def test_killed_lease_stays_held_until_released_or_reacquired() -> None:
 
 def test_waiter_stays_queued_and_is_granted_after_clear() -> None:
     life = Life()
-    a, b = life.open(), life.open()
+    a = life.open()
+    b = life.open()
     token = life.token(a)
     life.get(life.acquire(b, wait_ms=20_000, waiter="w"), results.LeaseQueued)
     found = life.set(KILL, "t", expires_after_ms=10_000)
@@ -248,10 +253,12 @@ def test_waiter_stays_queued_and_is_granted_after_clear() -> None:
 
 def test_queue_stays_blocked_while_another_kill_is_active() -> None:
     life = Life()
-    a, b = life.open(), life.open()
+    a = life.open()
+    b = life.open()
     token = life.token(a)
     life.get(life.acquire(b, wait_ms=20_000, waiter="w"), results.LeaseQueued)
-    of_fleet, of_tenant = life.set(KILL), life.set(KILL, "t")
+    of_fleet = life.set(KILL)
+    of_tenant = life.set(KILL, "t")
     life.get(c.ReleaseLease(tenant="t", name="x", token=token, session=a), results.Done)
     life.clear(of_fleet)
     row = life.machine.lease("t", "x")
@@ -263,7 +270,8 @@ def test_queue_stays_blocked_while_another_kill_is_active() -> None:
 
 def test_wait_timing_out_under_kill_reports_switched_off() -> None:
     life = Life()
-    a, b = life.open(), life.open()
+    a = life.open()
+    b = life.open()
     life.token(a)
     request = c.Request(
         command=life.acquire(b, wait_ms=2_000, waiter="w"), key=c.RequestKey("t", "", "once"), not_after_ms=0

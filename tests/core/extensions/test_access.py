@@ -20,7 +20,9 @@ from sidecar.core.machine import Machine
 from tests.core.derived import check_derived
 from tests.core.job_specs import SPEC
 
-AGENT, OPERATOR, ADMIN = Role.AGENT, Role.OPERATOR, Role.ADMIN
+AGENT = Role.AGENT
+OPERATOR = Role.OPERATOR
+ADMIN = Role.ADMIN
 TODAY_MS = 1_800_000_000_000
 
 
@@ -28,7 +30,8 @@ class Life:
     """A machine that is told who asks."""
 
     def __init__(self, level: int = LEVEL) -> None:
-        self.machine, self.now_ms = Machine(), 0
+        self.machine = Machine()
+        self.now_ms = 0
         self.do(c.SetLevel(level=level, release="2", actor="a"))
 
     def do(self, command: c.Command, by: Role | None = None, name: str = "") -> results.Result:
@@ -233,7 +236,8 @@ def test_cascading_revoke_reaches_descendants_of_removed_tokens() -> None:
 
 
 def test_cascading_revoke_distinguishes_tokens_with_same_name() -> None:
-    life, ids = Life(), []
+    life = Life()
+    ids = []
     for child in ("first", "second", "third"):
         create_chain(life, "ci", child)
         ids.append(revoke(life, "ci").token_id)

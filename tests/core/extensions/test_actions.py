@@ -22,7 +22,8 @@ from sidecar.core.jobs.waits import ApprovalCause
 from sidecar.core.kernel.results import Reason
 from tests.core.job_world import DAY_MS, EPOCH_MS, WHO, World
 
-APPROVE, REJECT = Decision.APPROVE, Decision.REJECT
+APPROVE = Decision.APPROVE
+REJECT = Decision.REJECT
 CHAT = "https://hooks.slack.com/services/a"
 ONLY_ACTIONS = ApprovalPolicy(required=ApprovalCondition.OVER_BUDGET, notify=CHAT)
 SCHEDULED = {"schedule": Schedule(kind=ScheduleKind.INTERVAL, interval_ms=1_000), "starting_deadline_ms": 5_000}
@@ -36,7 +37,8 @@ class Asking(World):
         self.created = self.come_due()
 
     def come_due(self):
-        job, due_ms = self.machine.job("t", "j"), EPOCH_MS + self.now_ms + 1
+        job = self.machine.job("t", "j")
+        due_ms = EPOCH_MS + self.now_ms + 1
         at = {"revision": job.revision, "settled_ms": job.settled_ms, "through_ms": due_ms, "due": (c.Due(due_ms),)}
         self.do(c.SettleDue(settlements=(c.Settlement(tenant="t", name="j", next_due_ms=due_ms + 1_000, **at),)))
         return self.machine.occurrence("t", "j", due_ms, 0)
@@ -156,7 +158,8 @@ def test_waiting_occurrence_neither_blocks_nor_is_replaced(overlap):
 def test_overlapping_occurrence_awaits_report_beside_waiting_one():
     world = Asking()
     world.ask("ann")
-    running, next_one = world.come_due(), world.come_due()
+    running = world.come_due()
+    next_one = world.come_due()
     world.finish(running)
     assert world.now(next_one).state is State.RUNNING
 

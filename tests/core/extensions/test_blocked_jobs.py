@@ -24,7 +24,8 @@ def sent(world):
 
 def settle(world, tenant="t", **facts):
     """Let the job's next occurrence become due now."""
-    job, now_ms = world.machine.job(tenant, "j"), EPOCH_MS + world.now_ms
+    job = world.machine.job(tenant, "j")
+    now_ms = EPOCH_MS + world.now_ms
     at = {"revision": job.revision, "settled_ms": job.settled_ms, "through_ms": now_ms, "next_due_ms": 0}
     facts = facts or {"due": (c.Due(now_ms, False),)}
     world.do(c.SettleDue(settlements=(c.Settlement(tenant=tenant, name="j", **at, **facts),)))

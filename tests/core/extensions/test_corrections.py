@@ -22,7 +22,8 @@ def world():
 
 @pytest.mark.parametrize("how", [None, {"retryable": False}, {"retryable": True}, {"retryable": True, "not_now": True}])
 def test_ended_run_cost_is_corrected_up_and_down_per_unit(world, how):
-    holder, spent = world.start(), usd(5_000, 70)
+    holder = world.start()
+    spent = usd(5_000, 70)
     world.do(c.FailRun(**holder, error="no", spent=spent, **how) if how else c.CompleteRun(**holder, spent=spent))
     for amounts, total in [((2, None), usd(2, 70)), ((9, None), usd(9, 70)), ((None, 0), usd(9)), ((0, 5), usd(0, 5))]:
         assert world.correct(holder["run"], *amounts).after == total
@@ -58,7 +59,8 @@ def test_correction_changes_only_its_run_in_recent_costs(world):
 
 
 def test_running_unknown_and_foreign_runs_are_rejected(world):
-    ended, running = world.spend(usd(5)), world.start()["run"]
+    ended = world.spend(usd(5))
+    running = world.start()["run"]
     assert world.correct(running, 1).reason is Reason.RUN_ACTIVE
     for run, tenant in [("r99", "a"), (ended, "b"), (running, "b")]:
         assert world.correct(run, 1, tenant=tenant).reason is Reason.RUN_NOT_FOUND
@@ -202,7 +204,8 @@ def test_the_audit_log_has_the_old_and_the_new_amounts(world):
 def test_only_lost_runs_from_before_upgrade_can_be_corrected():
     world = CostWorld(level=2)
     world.budget("a", 100)
-    ended, lost = world.spend(usd(5)), world.start()
+    ended = world.spend(usd(5))
+    lost = world.start()
     world.do(c.ExtendAllowance(**lost, spent=usd(3), needed=usd(9)))
     world.lose(lost)
     world.upgrade()
@@ -215,7 +218,8 @@ def test_cost_history_is_bounded_and_keeps_expensive_runs(monkeypatch):
     monkeypatch.setattr(run_costs, "RETIRED_PER_JOB", 2)
     world = CostWorld(history_count=1)
     empty = world.machine.counts()["job_bytes"]
-    dear, wordy = world.spend(usd(5_000)), world.spend(usd(0, 10**9))
+    dear = world.spend(usd(5_000))
+    wordy = world.spend(usd(0, 10**9))
     cheap = [world.spend(usd(2, 2)) for _ in range(4)]
     assert world.machine.run_costs.table.keys() == {dear, wordy, cheap[-1]}
     assert world.machine.counts()["job_bytes"] == empty + run_costs.ROW_BYTES

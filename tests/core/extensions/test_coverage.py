@@ -69,7 +69,8 @@ def test_new_budget_counts_later_costs_and_stops_run():
 
 
 RAISE = c.RaiseBudget(tenant="t", name="lab", by=tokens(4_500), for_ms=10_000, **WHO)
-WIDE, NARROW = budget(), budget(amount=500)
+WIDE = budget()
+NARROW = budget(amount=500)
 OTHER = budget("other", 500)
 STRICTER = {
     "a lower cap": ([WIDE], lambda world: world.do(NARROW)),
@@ -220,7 +221,8 @@ class Holder:
 
     def receive(self, share):
         if share.version >= self.version:
-            self.version, self.allowed = share.version, share.tokens if share.HasField("tokens") else float("inf")
+            self.version = share.version
+            self.allowed = share.tokens if share.HasField("tokens") else float("inf")
 
 
 STEPS = st.one_of(
@@ -242,7 +244,8 @@ def test_reservations_cover_allowances_and_stay_under_cap(steps):
     machine = world.machine
     runs = machine.session_runs(world.session)
     holders = [Holder(run.run, confirms=bool(number), allowed=100) for number, run in enumerate(runs)]
-    sent, charged = {run.run: [] for run in runs}, {}
+    sent = {run.run: [] for run in runs}
+    charged = {}
 
     def report(holder, more):
         row = machine.run(holder.run)

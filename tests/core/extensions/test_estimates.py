@@ -9,7 +9,8 @@ from sidecar.core.kernel.costs import NOTHING, Cost
 from sidecar.services.translate import budget_views
 from tests.core.budget_world import TEAM, BudgetWorld
 
-CAPS, DOLLARS = Cost(5_000, 900), Cost(5_000, 0)
+CAPS = Cost(5_000, 900)
+DOLLARS = Cost(5_000, 0)
 ENDS = {
     "succeeds": BudgetWorld.succeed,
     "fails": lambda world: world.fail(retryable=False),

@@ -40,10 +40,8 @@ def test_unapproved_change_cannot_enable_automatic_job_removal(approval):
 
 
 def test_approval_target_set_before_upgrade_is_untrusted_until_confirmed():
-    life, policy = (
-        Life(level=2),
-        ApprovalPolicy(required=ApprovalCondition.AFTER_CHANGE, notify="http://127.0.0.1/hook"),
-    )
+    life = Life(level=2)
+    policy = ApprovalPolicy(required=ApprovalCondition.AFTER_CHANGE, notify="http://127.0.0.1/hook")
     life.apply("j", by=OPERATOR, approval=policy)
     life.apply("j", by=AGENT, approval=policy, payload=b"first change")
     life.do(c.SetLevel(level=3, release="3", actor="a"))
@@ -86,7 +84,8 @@ def test_approved_revision_survives_revision_limit():
     ("required", "kept"), [(ApprovalCondition.OVER_BUDGET, True), (ApprovalCondition.AFTER_CHANGE, False)]
 )
 def test_operator_webhook_stays_trusted_until_it_is_replaced(required, kept):
-    life, ours = Life(), "http://127.0.0.1/ours"
+    life = Life()
+    ours = "http://127.0.0.1/ours"
     life.apply("j", by=OPERATOR, approval=ApprovalPolicy(required=required, notify=ours))
     for description in ("first", "second"):
         life.apply("j", by=AGENT, approval=ApprovalPolicy(notify="http://127.0.0.1/theirs"), description=description)

@@ -78,7 +78,8 @@ def test_cause_of_a_reached_cap_survives_the_upgrade(unconfirmed):
 
 def test_settling_keeps_a_need_that_omits_the_failed_calls():
     world = world_with_budget()
-    holder, amounts = world.start(), {"spent": usd(99), "in_doubt": usd(99), "causes": ERRORS}
+    holder = world.start()
+    amounts = {"spent": usd(99), "in_doubt": usd(99), "causes": ERRORS}
     world.do(c.FailRun(**holder, error="over", retryable=True, not_now=True, needed=usd(2), **amounts))
     world.correct(holder["run"], 0, 0)
     assert world.row.needed == usd(2)

@@ -364,7 +364,8 @@ def test_steps_stay_until_their_last_row_is_removed():
         world.created = results.OccurrenceCreated(due_ms=due_ms, sequence=sequence, revision=0)
 
     backfill()
-    first, shared = world.created, progress_key(world.row)
+    first = world.created
+    shared = progress_key(world.row)
     world.step("draft", b"paid for")
     world.fail(retryable=False)
     world.leave()

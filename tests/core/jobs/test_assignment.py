@@ -94,7 +94,8 @@ def test_work_per_run_start_does_not_grow_with_waiting_tenants() -> None:
         opened = apply(c.OpenSession(tenant=tenant, suffix="w", connection="c"))
         assert isinstance(opened, results.SessionOpened)
         apply(c.ServeJobs(tenant=tenant, session=opened.session, jobs=("*",), slots=1))
-    turn, asked = machine._tenants.turn, []
+    turn = machine._tenants.turn
+    asked = []
 
     def counted(tenant):
         asked.append(tenant)

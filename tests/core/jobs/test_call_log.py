@@ -68,7 +68,8 @@ def test_largest_tenant_gives_way():
 @pytest.mark.gate
 def test_calls_never_displace_steps():
     store = Store()
-    failed, running = store.failed("a", 4), store.start("b", 4)
+    failed = store.failed("a", 4)
+    running = store.start("b", 4)
     for number in range(1, 200):
         assert isinstance(report(store, running, call(number)), Done)
     assert store.kept(failed, running, store.start("c", 2)) == [4, 4, 2]

@@ -22,7 +22,8 @@ def scheduled(**spec):
     schedule = Schedule(kind=ScheduleKind.INTERVAL, interval_ms=DAY_MS)
     world = World(**{"retry": Retry(jitter_percent=0), "schedule": schedule, **spec})
     world.wait(1_000)
-    job, due_ms = world.machine.job("t", "j"), EPOCH_MS + world.now_ms
+    job = world.machine.job("t", "j")
+    due_ms = EPOCH_MS + world.now_ms
     where = {"tenant": "t", "name": "j", "revision": job.revision, "settled_ms": job.settled_ms}
     settlement = c.Settlement(**where, through_ms=due_ms, next_due_ms=due_ms + DAY_MS, due=(c.Due(due_ms=due_ms),))
     world.do(c.SettleDue(settlements=(settlement,)))

@@ -83,7 +83,8 @@ def test_limit_queue_is_bounded_and_deduplicates_requests(monkeypatch):
 
 
 def test_backoff_request_is_idempotent_across_listeners():
-    machine, key = fleet(), c.RequestKey("a", "", "once")
+    machine = fleet()
+    key = c.RequestKey("a", "", "once")
     for by in ("socket", "certificate"):
         assert isinstance(
             do(machine, c.HoldSharedLimit(tenant="a", name="api", for_ms=9, held_by=by), 0, key), results.Done

@@ -36,7 +36,8 @@ class Months(World):
         self.define("digest", schedule=Schedule(kind=ScheduleKind.INTERVAL, interval_ms=ROUND_MS))
         for name in ("broken", "payout", "support"):
             self.define(name, retry=ONCE)
-        self.rounds, self.held = 0, []
+        self.rounds = 0
+        self.held = []
 
     def define(self, name="j", **spec):
         return super().define(name, estimated_cost_micros=1_000, **spec)
@@ -54,13 +55,15 @@ class Months(World):
         return self.machine.occurrence("t", self.job, self.created.due_ms, self.created.sequence)
 
     def start(self, job):
-        self.job, self.created = job, self.do(c.TriggerJob(tenant="t", name=job, payload=b"order", **WHO))
+        self.job = job
+        self.created = self.do(c.TriggerJob(tenant="t", name=job, payload=b"order", **WHO))
 
     def come_due(self, name, due_ms, next_due_ms):
         job = self.machine.job("t", name)
         at = {"revision": job.revision, "settled_ms": job.settled_ms, "through_ms": due_ms, "due": (c.Due(due_ms),)}
         self.do(c.SettleDue(settlements=(c.Settlement(tenant="t", name=name, next_due_ms=next_due_ms, **at),)))
-        self.job, self.created = name, self.machine.occurrence("t", name, due_ms, 0)
+        self.job = name
+        self.created = self.machine.occurrence("t", name, due_ms, 0)
 
     def succeed(self, turns=1):
         for turn in range(turns):
@@ -72,7 +75,8 @@ class Months(World):
     def live_round(self):
         self.rounds += 1
         self.now_ms = self.rounds * ROUND_MS
-        now_ms, reminder = EPOCH_MS + self.now_ms, f"reminder-{self.rounds:04}"
+        now_ms = EPOCH_MS + self.now_ms
+        reminder = f"reminder-{self.rounds:04}"
         self.define(reminder, schedule=Schedule(kind=ScheduleKind.ONCE, at_ms=now_ms + 5), remove_when_over=True)
         self.session = self.join(jobs=("broken", "digest", "payout", reminder, "support"), follows_paths=True)
         self.wait(10)
@@ -122,7 +126,8 @@ class Months(World):
 
 
 def count_lines(work):
-    lines, earlier = 0, sys.gettrace()
+    lines = 0
+    earlier = sys.gettrace()
 
     def trace(*_):
         nonlocal lines
@@ -138,7 +143,8 @@ def count_lines(work):
 
 
 def size(root):
-    seen, left = {}, [root]
+    seen = {}
+    left = [root]
     while left:
         each = left.pop()
         if id(each) not in seen and not isinstance(each, (type, ModuleType, FunctionType)):

@@ -54,7 +54,8 @@ def test_canary_selection_is_proportional_and_monotonic() -> None:
         spec = msgspec.structs.replace(SPEC, canary=s.Canary(percent=percent, label="ring", value="1"))
         return [due_ms for due_ms in range(0, 2_000_000, 1_000) if is_canary(spec, "t", "j", due_ms)]
 
-    tenth, half = chosen(10), chosen(50)
+    tenth = chosen(10)
+    half = chosen(50)
     assert 150 < len(tenth) < 250
     assert 900 < len(half) < 1_100
     assert [due_ms for due_ms in tenth if due_ms not in half] == []

@@ -273,7 +273,8 @@ def test_poller_must_announce_path_support():
 
 def test_backfill_after_decorated_effects_waits_for_newer_client():
     world = World(level=4)
-    job, due_ms = world.machine.job("t", "j"), world.machine.stamp.wall_ms - 5_000
+    job = world.machine.job("t", "j")
+    due_ms = world.machine.stamp.wall_ms - 5_000
     backfill = c.BackfillJob(tenant="t", name="j", revision=job.revision, due_ms=(due_ms,), **WHO)
     world.do(backfill)
     (world.created,) = world.machine.occurrences_at("t", "j", due_ms)

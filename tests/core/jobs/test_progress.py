@@ -121,7 +121,8 @@ def test_killed_occurrence_is_cancelled_once_its_effect_is_resolved():
 
 
 def test_resolved_occurrence_does_not_start_under_pause_or_kill():
-    paused, killed = in_doubt(), in_doubt()
+    paused = in_doubt()
+    killed = in_doubt()
     for world, mode in ((paused, c.SwitchMode.PAUSE), (killed, c.SwitchMode.KILL)):
         world.complete()
         switch = world.switch(mode)
@@ -221,7 +222,9 @@ def test_old_client_never_continues_occurrence_with_new_key_format(new_client_re
 @pytest.mark.parametrize("seed", range(8))
 @pytest.mark.gate
 def test_occurrence_succeeds_only_if_each_effect_happened_once(seed):
-    chance, world, happened = random.Random(seed), World(retry=Retry(attempts_max=20)), []
+    chance = random.Random(seed)
+    world = World(retry=Retry(attempts_max=20))
+    happened = []
     world.trigger()
 
     def settle_one():

@@ -85,7 +85,8 @@ class History(World):
 
 @pytest.mark.parametrize("outcome", ["complete", "fail"])
 def test_backfill_leaves_out_runs_that_left_the_history(outcome):
-    world, due = History(retry=Retry(attempts_max=1)), []
+    world = History(retry=Retry(attempts_max=1))
+    due = []
     for _ in range(3):
         due.append(world.schedule())
         getattr(world, outcome)()
@@ -200,10 +201,8 @@ def test_at_most_once_backfill_needs_its_own_flag():
 
 
 def test_no_flag_backfills_past_a_doubt_or_hold():
-    world, flags = (
-        History(on_holder_loss=HolderLoss.HOLD_FOR_PERSON),
-        {"repeat_forgotten": True, "repeat_at_most_once": True},
-    )
+    world = History(on_holder_loss=HolderLoss.HOLD_FOR_PERSON)
+    flags = {"repeat_forgotten": True, "repeat_at_most_once": True}
     in_doubt = world.schedule()
     world.effect("ann", in_doubt=True)
     world.complete()

@@ -43,8 +43,10 @@ def test_any_state_can_be_restored_into_new_cluster(history: object, seed: int) 
 
 
 def test_first_token_after_restore_exceeds_all_earlier_ones() -> None:
-    year_ms, per_ms = 365 * DAY_MS, 999
-    first, wall_ms = 0, 57 * year_ms
+    year_ms = 365 * DAY_MS
+    per_ms = 999
+    first = 0
+    wall_ms = 57 * year_ms
     for gap_ms in (1, 1_000, DAY_MS, year_ms):
         reached = first + gap_ms * per_ms  # since its begin, as fast as it can
         wall_ms += gap_ms

@@ -19,7 +19,8 @@ def test_starts_per_second_never_exceed_limit(seed: int) -> None:
     chance = random.Random(seed)
     limit = chance.choice([1, 2, 7, 15, 200])
     machine = Machine(c.Limits(starts_per_second_max=limit))
-    context, rate = machine._context, machine._start_rate
+    context = machine._context
+    rate = machine._start_rate
     starts: list[int] = []
     for _ in range(400):
         now_ms = rate.next_ms() if chance.random() < 0.5 else context.now_ms + chance.randrange(150)
@@ -29,7 +30,8 @@ def test_starts_per_second_never_exceed_limit(seed: int) -> None:
             starts.append(now_ms)
         if chance.random() < 0.1:
             machine = restored(machine)
-            context, rate = machine._context, machine._start_rate
+            context = machine._context
+            rate = machine._start_rate
     for start_ms in starts:
         assert sum(start_ms <= other < start_ms + 1_000 for other in starts) <= limit
     by_step: dict[int, int] = {}
@@ -43,7 +45,8 @@ def test_start_rate_reports_earliest_allowed_start(
     limit: int,
 ) -> None:
     machine = Machine(c.Limits(starts_per_second_max=limit))
-    context, rate = machine._context, machine._start_rate
+    context = machine._context
+    rate = machine._start_rate
     started = 0
     while context.now_ms < 11_000:
         while rate.allowance():

@@ -99,7 +99,8 @@ def test_evicted_result_is_marked_despite_other_reason():
 
 def test_trimmed_results_are_bounded_by_size_and_age(monkeypatch):
     monkeypatch.setattr(trimmed, "BYTES_MAX", 2 * (trimmed.ROW_BYTES + 1))
-    world, keys = World(level=4, history_count=1), []
+    world = World(level=4, history_count=1)
+    keys = []
     for _ in range(4):
         world.trigger()
         world.do(c.CompleteRun(**world.holder, result=b"x"))

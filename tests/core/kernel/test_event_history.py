@@ -28,7 +28,8 @@ class Log:
 
     def read(self, *tenants: str) -> list[Event]:
         """Return the tenants' retained events, and check that none after the first revision is missing."""
-        history, found = self.machine.event_history, list[Event]()
+        history = self.machine.event_history
+        found = list[Event]()
         first = revision = history.first_revision_of(tenants)
         while events := history.events_for(set(tenants), revision, 7):
             found += [event for event in events if event.tenant in tenants]
@@ -55,9 +56,11 @@ def test_event_quota_limits_retained_events_of_tenant() -> None:
 
 @pytest.mark.parametrize("seed", range(3))
 def test_no_event_is_skipped_across_an_upgrade_and_snapshots(seed: int) -> None:
-    chance, logs = random.Random(seed), (Log(2), Log(2))
+    chance = random.Random(seed)
+    logs = (Log(2), Log(2))
     for step in range(40):
-        tenant, count = chance.choice("abcd"), chance.choice((1, 3, 30))
+        tenant = chance.choice("abcd")
+        count = chance.choice((1, 3, 30))
         for log in logs:
             if step == 10:
                 log.apply(c.SetLevel(level=3, release="next", actor="ann", reason="upgraded"))

@@ -27,7 +27,8 @@ def run(machine: Machine, steps: list[Step]) -> list[Result]:
 def test_snapshot_restore_does_not_change_later_results(seed: int) -> None:
     chance = random.Random(seed)
     steps = random_history(seed, 600)
-    direct, broken = Machine(), Machine()
+    direct = Machine()
+    broken = Machine()
     results = run(direct, steps)
     cut = chance.randrange(len(steps))
     before = run(broken, steps[:cut])
@@ -46,7 +47,8 @@ def test_capture_is_unaffected_by_later_commands() -> None:
     steps = random_history(3, 600)
     machine = Machine()
     run(machine, steps[:300])
-    picture, digest = machine.capture(), machine.digest()
+    picture = machine.capture()
+    digest = machine.digest()
     run(machine, steps[300:])
     assert machine.digest() != digest
     assert picture.digest() == digest
@@ -56,7 +58,8 @@ def test_capture_encodes_on_another_thread_during_writes() -> None:
     steps = random_history(4, 2_000)
     machine = Machine()
     run(machine, steps[:1_000])
-    picture, expected = machine.capture(), machine.capture().encode()
+    picture = machine.capture()
+    expected = machine.capture().encode()
     encoded: list[list[bytes]] = []
     thread = threading.Thread(target=lambda: encoded.extend(picture.encode() for _ in range(5)))
     thread.start()
@@ -66,7 +69,8 @@ def test_capture_encodes_on_another_thread_during_writes() -> None:
 
 
 def test_large_encoding_yields_periodically() -> None:
-    machine, rests = Machine(), 0
+    machine = Machine()
+    rests = 0
 
     def give_way() -> None:
         nonlocal rests
@@ -82,7 +86,8 @@ def test_large_encoding_yields_periodically() -> None:
 
 
 def test_digest_covers_every_table() -> None:
-    machine, seen = Machine(), [Machine().digest()]
+    machine = Machine()
+    seen = [Machine().digest()]
     for stamp, request in random_history(5, 200):
         revision = machine.revision
         machine.apply(stamp, request)
@@ -101,7 +106,8 @@ def test_unknown_snapshot_format_is_rejected() -> None:
 def test_damaged_snapshot_is_rejected_and_state_is_kept() -> None:
     machine = Machine()
     run(machine, random_history(6, 300))
-    payload, digest = b"".join(machine.capture().encode()), machine.digest()
+    payload = b"".join(machine.capture().encode())
+    digest = machine.digest()
     damaged = [b"", b"\x00", payload[:-1], payload + b"\x00", payload[: len(payload) // 2], b"\xff" * 64]
     for bad in damaged:
         with pytest.raises(SnapshotError):

@@ -49,7 +49,9 @@ class Pod:
 
 class Cluster:
     def __init__(self, plane):
-        self.plane, self.kubectl, self.until = plane, plane.kubectl, plane.until
+        self.plane = plane
+        self.kubectl = plane.kubectl
+        self.until = plane.until
 
     def apply(self, release="tenure", check=True, **values):
         words = f"upgrade --install {release} {CHART} --reuse-values --values=-"

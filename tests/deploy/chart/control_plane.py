@@ -16,7 +16,8 @@ from pathlib import Path
 
 from sidecar.tls.issue import write_certificates
 
-DEADLINE_S, POLL_S = 300, 0.5
+DEADLINE_S = 300
+POLL_S = 0.5
 # The address of a machine's host, the prefix length of the one link, and the range for Services.
 # The API server listens on its own Service's address, so pods need neither a route nor kube-proxy.
 NETWORKS = {"IPv4": ("10.77.{}.{}", 16, "10.77.0.0/24"), "IPv6": ("fd77::{}:{}", 64, "fd77::/112")}
@@ -62,7 +63,9 @@ def is_isolated():
 class ControlPlane(ExitStack):
     def __init__(self, folder, family):
         super().__init__()
-        self.folder, self.token, self.config = folder, secrets.token_hex(), folder / "kubeconfig"
+        self.folder = folder
+        self.token = secrets.token_hex()
+        self.config = folder / "kubeconfig"
         self.network, self.prefix, self.services = NETWORKS[family]
         self.address = self.network.format(0, 1)
         path = f"{sys.prefix}/bin:{os.environ['PATH']}"

@@ -58,7 +58,9 @@ class Counter(ThreadingHTTPServer):
     def __init__(self, address):
         super().__init__((address, 0), Handler)
         self.url = f"http://{address}:{self.server_port}"
-        self.effects, self.waiting, self.released = [], set(), set()
+        self.effects = []
+        self.waiting = set()
+        self.released = set()
         threading.Thread(target=self.serve_forever).start()
 
     def __exit__(self, *error):

@@ -67,7 +67,8 @@ KUBELET = {
 
 def start_machine(plane, number):
     """Start a node in its own zone. It stops with the control plane."""
-    name, address = f"m{number}", plane.network.format(number, 1)
+    name = f"m{number}"
+    address = plane.network.format(number, 1)
     folder = plane.folder / name
     write_settings(plane, folder, number)
     outer = psutil.Process(plane.spawn(name, Path(__file__).with_name("isolate.sh"), "catatonit", "-P").pid)
@@ -90,7 +91,8 @@ def start_machine(plane, number):
 
 
 def write_settings(plane, folder, number):
-    first, last = plane.network.format(number, 2), plane.network.format(number, 250)
+    first = plane.network.format(number, 2)
+    last = plane.network.format(number, 250)
     addresses = {"subnet": f"{plane.network.format(0, 0)}/{plane.prefix}", "rangeStart": first, "rangeEnd": last}
     bridge = {"type": "bridge", "bridge": "pods", "ipam": {"type": "host-local", "ranges": [[addresses]]}}
     (folder / "cni").mkdir(parents=True)

@@ -71,7 +71,8 @@ def install_as_documented(cluster, counter):
     cluster.until(lambda: cluster.plane.answers("http://127.0.0.1:8322/"))
     cluster.apply(tenants=["default", "team"], voters={"settings": PATIENT})
     cluster.rolled_out()
-    billing, worker = agent(AGENT), agent("")
+    billing = agent(AGENT)
+    worker = agent("")
     billing["container"]["args"] = [counter.url]
     worker["container"]["command"] = ["tenure", "worker", "--job=other", "--", "true"]
     values = {"agents": {"billing": billing, "worker": worker}}
@@ -125,7 +126,8 @@ def test_plain_manifests_deploy_and_certificates_renew(cluster):
     cluster.kubectl(f"apply -f {DEPLOY}/kubernetes/tenure.yaml")
     cluster.kubectl(f"apply --dry-run=server -f {DEPLOY}/kubernetes")
     cluster.rolled_out()
-    voters, first = cluster.pods(r"tenure-\d"), cluster.pod("tenure-0")
+    voters = cluster.pods(r"tenure-\d")
+    first = cluster.pod("tenure-0")
     machines = [cluster.plane.call("GET", f"nodes/{pod.spec['nodeName']}") for pod in voters]
     assert len({each["metadata"]["labels"]["topology.kubernetes.io/zone"] for each in machines}) == 3
     assert "ready" in first.exec("tenure status")
@@ -186,7 +188,8 @@ def test_voters_scale_up_and_down(cluster, founders):
     cluster.apply(voters=voters, agents={"billing": agent(HOLDER)})
     cluster.rolled_out()
     cluster.until(lambda: "token" in cluster.said("billing-.*"))
-    first, holder = cluster.pod("tenure-0"), cluster.pod("billing-.*")
+    first = cluster.pod("tenure-0")
+    holder = cluster.pod("billing-.*")
     assert f"voters.founders must stay {founders}" in cluster.apply(voters={"founders": 5}, check=False)
     assert "clusterId must stay tenure" in cluster.apply(clusterId="other", check=False)
     notes = cluster.apply(voters={"resizeTo": founders + 2})

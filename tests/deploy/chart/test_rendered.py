@@ -111,7 +111,8 @@ def test_cert_manager_fills_the_same_secrets_as_the_job():
     (job,) = one(render("--set=agents.own.tenant=team"), "Job")["template"]["spec"]["containers"]
     asked = {each["spec"]["secretName"]: each["spec"] for each in of_kind(render(MANAGED), "Certificate")}
     for holder in json.loads(job["args"][0])["holders"]:
-        spec, hosts = asked.pop(holder["secret"]), holder.get("hosts")
+        spec = asked.pop(holder["secret"])
+        hosts = holder.get("hosts")
         assert spec["uris"] == [identity_uri("prod", holder["name"]) if hosts else role_uri("prod", "team", "agent")]
         assert (spec.get("dnsNames"), "server auth" in spec["usages"]) == (hosts, bool(hosts))
     assert [spec["isCA"] for spec in asked.values()] == [True]

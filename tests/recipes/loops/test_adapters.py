@@ -25,7 +25,9 @@ def tool(case, name, before=lambda: None):
         before()
         return post(shop_url, name, note)
 
-    shop_url, function.__name__, function.__qualname__ = case.shop_url, name, name
+    shop_url = case.shop_url
+    function.__name__ = name
+    function.__qualname__ = name
     return function
 
 
@@ -59,7 +61,8 @@ async def test_agent_works_outside_a_run(framework, world, stream):
 
 @all_modes
 async def test_replay_is_equal_and_costs_nothing(framework, address, world, mode):
-    case, answers = world.case(["refund", "refund"], "refund"), []
+    case = world.case(["refund", "refund"], "refund")
+    answers = []
     handler = handler_for(framework, mode, case, [tool(case, "refund")], then=fail_first, answers=answers, metered=True)
     async with triggered(address, handler) as job:
         assert (await job.reaches("succeeded")).cost.tokens == 3_000
@@ -92,7 +95,8 @@ async def test_dropped_turn_is_asked_again_unless_effects_followed(framework, ad
     handler = handler_for(framework, "async", case, [tool(case, "refund")], then=fail_first)
     async with triggered(address, handler, attempts_max=1) as job, grpc.aio.insecure_channel(address) as channel:
         await job.reaches("failed")
-        stub, which = job_pb2_grpc.JobServiceStub(channel), {"tenant": "default", "job": job.name}
+        stub = job_pb2_grpc.JobServiceStub(channel)
+        which = {"tenant": "default", "job": job.name}
         (found,) = (await stub.ExplainOccurrence(job_pb2.ExplainOccurrenceRequest(**which), timeout=10)).occurrences
         (key,) = (each.key for each in found.progress.entries if each.detail == f"turn {turn}")
         which |= {"due_wall_ms": found.due_wall_ms, "sequence": found.sequence, "actor": "ann", "reason": "bad"}
@@ -111,7 +115,8 @@ async def test_throttled_model_defers_the_loop(framework, address, world, mode):
 
 @all_modes
 async def test_deferring_tool_is_not_told(framework, address, world, mode):
-    case, deferrals = world.case("refund"), [tenure.NotNow("busy")]
+    case = world.case("refund")
+    deferrals = [tenure.NotNow("busy")]
 
     def defer():
         if deferrals:
@@ -154,7 +159,8 @@ async def test_doubt_stops_the_loop(framework, address, world, mode, decorate):
 
 @all_modes
 async def test_kill_stops_the_loop(framework, address, world, mode):
-    case, runs = world.case("look_up", "refund"), []
+    case = world.case("look_up", "refund")
+    runs = []
 
     def wait_for_kill():
         runs.append(tenure.effects.current.get())
@@ -174,7 +180,9 @@ async def test_told_error_is_replayed_without_the_tool(framework, address, world
     if "answer" in kind and framework.ANSWER is None:
         pytest.skip("the framework has no exception for answers")
     first = {"invalid arguments": ("email", {"note": {"not": "text"}}), "MCP error": "notify"}.get(kind, "refund")
-    case, calls, answers = world.case(first, "email", notify=[429], turn_3=[429]), [], []
+    case = world.case(first, "email", notify=[429], turn_3=[429])
+    calls = []
+    answers = []
 
     def answer():
         calls.append(1)
@@ -203,14 +211,16 @@ async def test_read_only_mcp_tool_is_a_step(framework, address, world):
 @pytest.mark.parametrize("named_by", ["message", "instructions", "data", "key", "question"])
 async def test_concurrent_customers_keep_their_own_turns(framework, address, world, named_by):
     # The model takes a question for its first turn.
-    case, answers = world.case(*["refund"] * (1 + (named_by == "question"))), {"ann": [], "bob": []}
+    case = world.case(*["refund"] * (1 + (named_by == "question")))
+    answers = {"ann": [], "bob": []}
 
     async def serve(name):
         def refund(case: str, note: str) -> str:
             """Refund an order."""
             return f"{post(shop_url, 'refund', note)} for {name}"
 
-        shop_url, spec = case.shop_url, AgentSpec(case.base_url, [refund], key=name if named_by == "key" else None)
+        shop_url = case.shop_url
+        spec = AgentSpec(case.base_url, [refund], key=name if named_by == "key" else None)
         spec.instructions = name if named_by == "instructions" else spec.instructions
         spec.question = name if named_by == "question" else ""
         message = {"message": name, "key": uuid.uuid4().hex}.get(named_by, "hello")
@@ -228,7 +238,8 @@ async def test_concurrent_customers_keep_their_own_turns(framework, address, wor
 
 @pytest.mark.parametrize("decorate", [lambda function: function, tenure.step], ids=["effect", "step"])
 async def test_agent_inside_a_tool_continues(framework, address, world, decorate):
-    outer, inner = world.case("ask_billing"), world.case("refund", turn_2=[429])
+    outer = world.case("ask_billing")
+    inner = world.case("refund", turn_2=[429])
 
     async def ask_billing(case: str, note: str) -> str:
         """Ask the billing agent."""
@@ -242,7 +253,8 @@ async def test_agent_inside_a_tool_continues(framework, address, world, decorate
 
 @all_modes
 async def test_one_turn_files_all_its_requests(framework, address, world, mode):
-    case, answers = world.case(["refund", "refund"], "email"), []
+    case = world.case(["refund", "refund"], "email")
+    answers = []
     tools = [tenure.effect(tool(case, "refund"), approval=True), tool(case, "email")]
     async with triggered(address, handler_for(framework, mode, case, tools, answers=answers), attempts_max=1) as job:
         yes, no = await job.requests()

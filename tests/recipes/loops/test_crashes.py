@@ -20,7 +20,9 @@ PROCESSES.set_forkserver_preload([worker.__name__])
 @pytest.mark.parametrize("name", FRAMEWORKS)
 async def test_kills_repeat_no_call_and_no_action(address, world, name, mode):
     effects = ["email", "label", "refund", *(["notify"] if mode != "sync" else [])]
-    case, processes, held = world.case("look_up", ["refund", "label"], effects[3:] or "look_up", "email"), [], []
+    case = world.case("look_up", ["refund", "label"], effects[3:] or "look_up", "email")
+    processes = []
+    held = []
 
     def kill():
         processes[-1].kill()

@@ -116,7 +116,8 @@ def shop_agent(case, middleware=(), *, first=False, metered=False, wrap=lambda c
             error.close()
             raise
 
-    shop_url, ours = case.shop_url, [TenureMiddleware()]
+    shop_url = case.shop_url
+    ours = [TenureMiddleware()]
     model = model_for(AgentSpec(case.base_url, metered=metered))
     ordered = [*ours, *middleware] if first else [*middleware, *ours]
     return create_agent(model, [refund.model_copy(update=options)], middleware=ordered)
@@ -142,7 +143,8 @@ async def test_streams_equal_those_without_the_adapter(address, refund, mode):
         chunks = agent.stream(HELLO, stream_mode=mode)
         return [{name: len(each) for name, each in chunk.items()} for chunk in chunks]
 
-    plain, agent = create_agent(Model(plan=["refund"]), [refund]), durable(Model(plan=["refund"]), [refund])
+    plain = create_agent(Model(plan=["refund"]), [refund])
+    agent = durable(Model(plan=["refund"]), [refund])
     assert await replayed(address, lambda: shape(agent)) == shape(agent) == shape(plain)
 
 
@@ -167,7 +169,8 @@ async def test_batched_customers_keep_their_own_turns(address, refund, done, nam
         customer: str
 
     key = (lambda state, runtime: state["messages"][0].text[:3]) if named_by == "key" else None
-    agent, names = durable(model := Model(plan=["refund"]), [refund], state_schema=State, key=key), ["ann", "bob"]
+    agent = durable(model := Model(plan=["refund"]), [refund], state_schema=State, key=key)
+    names = ["ann", "bob"]
 
     def serve():
         names.reverse()
@@ -356,7 +359,8 @@ async def test_decorated_tool_cannot_wrap_a_doubt(address, world):
         return raising_from(lambda: post(shop_url, "refund", note))
 
     case = world.case("refund", "refund", refund=[RESET])
-    shop_url, refund.handle_tool_error = case.shop_url, True
+    shop_url = case.shop_url
+    refund.handle_tool_error = True
     async with triggered(address, invoking(durable(model_for(AgentSpec(case.base_url)), [refund]))) as job:
         assert (await job.reaches("unknown")).held
     assert (case.told, case.done) == ([[]], ["refund"])
@@ -414,7 +418,8 @@ async def test_handoff_there_and_back_is_replayed(address, refund, done, by_send
 
         return transfer
 
-    model, graph = Model(plan=["to_billing", "refund", "to_triage", "refund"]), StateGraph(MessagesState)
+    model = Model(plan=["to_billing", "refund", "to_triage", "refund"])
+    graph = StateGraph(MessagesState)
     for name, other in (("triage", "billing"), ("billing", "triage")):
         graph.add_node(name, durable(model, [refund, handoff(other)], name=name))
     compiled = graph.add_edge(START, "triage").compile()
@@ -423,7 +428,8 @@ async def test_handoff_there_and_back_is_replayed(address, refund, done, by_send
 
 
 async def test_parallel_nodes_keep_their_own_turns(address, refund, done):
-    names, graph = ["ann", "bob", "cy"], StateGraph(MessagesState)
+    names = ["ann", "bob", "cy"]
+    graph = StateGraph(MessagesState)
     graph.add_node("support", durable(model := Model(plan=["refund"]), [refund]))
     graph.add_conditional_edges(START, lambda _: [Send("support", {"messages": [each]}) for each in names])
 
@@ -511,7 +517,8 @@ async def test_later_attempt_resumes_from_the_checkpoint(address, world, fault):
 
 
 async def test_repeated_input_reaches_the_model_once(address, world):
-    case, prompts = world.case("refund", "refund", turn_2=[RESET, RESET]), []
+    case = world.case("refund", "refund", turn_2=[RESET, RESET])
+    prompts = []
     respond = case.respond
     case.respond = lambda chat: prompts.append([each["role"] for each in chat["messages"]]) or respond(chat)
     agent = shop_agent(case).copy({"checkpointer": InMemorySaver()})
@@ -545,7 +552,8 @@ async def apologize(request, handler):
 @pytest.mark.parametrize("name", ["retry", "fallback", "catch all"])
 @needs_newer_middleware
 async def test_budget_stop_passes_other_middleware(address, world, first, name):
-    case, fallback = world.case(), Model(plan=[])
+    case = world.case()
+    fallback = Model(plan=[])
     retry = built_in.ModelRetryMiddleware(retry_on=(Exception,), initial_delay=500)
     middleware = {"retry": retry, "fallback": built_in.ModelFallbackMiddleware(fallback), "catch all": apologize}[name]
     async with triggered(
@@ -560,7 +568,8 @@ async def test_budget_stop_passes_other_middleware(address, world, first, name):
 @needs_newer_middleware
 async def test_second_try_of_a_model_is_replayed(address, world, first, name):
     case = world.case("refund", turn_1=[500])
-    retry, other = built_in.ModelRetryMiddleware(initial_delay=0), model_for(AgentSpec(case.base_url))
+    retry = built_in.ModelRetryMiddleware(initial_delay=0)
+    other = model_for(AgentSpec(case.base_url))
     agent = shop_agent(case, [retry if name == "retry" else built_in.ModelFallbackMiddleware(other)], first=first)
     await replayed(address, lambda: texts(agent.invoke(HELLO)))
     assert (case.turns, case.done) == ([1, 2], ["refund"])
@@ -589,7 +598,8 @@ async def test_retried_rejection_is_replayed_as_told(address, world, first, reje
 
 @either_side
 async def test_deferral_passes_the_tool_retry(address, world, first):
-    case, attempts = world.case("refund"), []
+    case = world.case("refund")
+    attempts = []
 
     def defer(call):
         attempts.append(tenure.effects.current.get().attempt)
@@ -626,7 +636,8 @@ async def test_new_summaries_keep_the_loop(address, refund, done, first):
         def _generate(self, messages, *_, **__):
             return super()._generate([AIMessage("")] * len(self.asked))
 
-    summarizer, model = Summarizer(plan=[]), Counting(plan=["refund"] * 3)
+    summarizer = Summarizer(plan=[])
+    model = Counting(plan=["refund"] * 3)
     middleware = [built_in.SummarizationMiddleware(summarizer, trigger=("messages", 3), keep=("messages", 2))]
     middleware.insert(0 if first else 1, TenureMiddleware())
     agent = create_agent(model, [refund], middleware=middleware)

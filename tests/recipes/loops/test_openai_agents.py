@@ -94,7 +94,8 @@ class Responses:
     """A stand-in for the Responses API. It reasons and refunds, and then gives a verdict."""
 
     def __init__(self):
-        self.requests, self.failures = [], []
+        self.requests = []
+        self.failures = []
         http_client = httpx2.AsyncClient(transport=httpx2.MockTransport(self.respond))
         self.client = openai.AsyncOpenAI(
             base_url="http://127.0.0.1/v1", api_key="test", max_retries=0, http_client=http_client
@@ -142,7 +143,8 @@ async def test_any_model_is_replayed_with_its_defaults(address, refund, refunds,
 
 @both_modes
 async def test_server_conversation_continues_after_a_failure(address, refund, refunds, stream):
-    api, agent = Responses(), Agent("support", tools=[refund])
+    api = Responses()
+    agent = Agent("support", tools=[refund])
     api.failures.append(500)
 
     async def handler(run):
@@ -163,7 +165,8 @@ async def test_model_retry_repeats_no_tool(address, refund, refunds):
 
 
 async def test_tokens_arrive_before_the_turn_ends(address):
-    seen, events = asyncio.Event(), []
+    seen = asyncio.Event()
+    events = []
 
     class Waiting(ScriptedModel):
         async def stream_response(self, *args, **kwargs):
@@ -229,7 +232,8 @@ async def test_agent_with_own_config_is_one_effect(address, refund, refunds):
 
 
 async def test_tool_gets_the_users_context_and_config(address):
-    seen, config = [], agents.RunConfig(workflow_name="support")
+    seen = []
+    config = agents.RunConfig(workflow_name="support")
 
     @function_tool
     @tenure.effect
@@ -298,7 +302,8 @@ async def test_tool_disabled_during_the_turn_never_runs(address, refund, refunds
 @both_modes
 @pytest.mark.parametrize("trips", [False, True], ids=["passes", "trips"])
 async def test_tools_wait_for_parallel_guardrails(address, refund, refunds, stream, trips):
-    checker, seen = Agent("checker", model=script(*["fine"] * 5)), []
+    checker = Agent("checker", model=script(*["fine"] * 5))
+    seen = []
 
     @agents.input_guardrail
     async def check(context, agent, message):
@@ -381,7 +386,8 @@ async def test_session_of_the_provider_is_rejected(address):
 
 
 async def test_mcp_timeout_holds(address, world):
-    case, released = world.case(), threading.Event()
+    case = world.case()
+    released = threading.Event()
     case.faults["notify"] = [lambda: released.wait(60)]
 
     async def work():

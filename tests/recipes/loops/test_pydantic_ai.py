@@ -35,7 +35,8 @@ class Script(FunctionModel):
 
     def __init__(self, *plan):
         super().__init__(self.respond)
-        self.plan, self.asked = plan, 0
+        self.plan = plan
+        self.asked = 0
 
     async def respond(self, messages, info):
         self.asked += 1
@@ -156,7 +157,8 @@ async def test_output_function_and_validator_see_recorded_turns():
 
 
 async def test_tokens_arrive_live_and_unread_streams_repeat():
-    seen, streams = asyncio.Event(), []
+    seen = asyncio.Event()
+    streams = []
 
     async def stream(messages, info):
         streams.append(1)
@@ -194,7 +196,8 @@ async def test_conversation_continues_with_its_history(refund):
 
 
 async def test_key_function_separates_customers(refund):
-    agent, names = durable(Script("refund"), tools=[refund], key=lambda ctx: ctx.deps()), ["ann", "bob"]
+    agent = durable(Script("refund"), tools=[refund], key=lambda ctx: ctx.deps())
+    names = ["ann", "bob"]
 
     async def work():
         names.reverse()
@@ -346,7 +349,8 @@ async def test_no_handler_hides_a_doubt(world, way):
 
     hooks = {"error hook": {"tool_execute_error": apologize}, "retrying hook": {"tool_execute": retry}}
     hooks = capabilities.Hooks(**hooks.get(way, {"run_error": recover} if way == "run hook" else {}))
-    agent, answers = durable(script := Script("refund", "refund"), hooks, tools=[refund]), []
+    agent = durable(script := Script("refund", "refund"), hooks, tools=[refund])
+    answers = []
 
     async def handler(run):
         answers.append(await agent.run("hello"))
@@ -382,7 +386,8 @@ async def test_timeout_is_told_only_without_a_doubt(form, is_async):
 
 @pytest.mark.parametrize(("fault", "behavior"), [("timeout", "retry"), ("isError", "failed"), ("isError", "error")])
 async def test_mcp_timeout_is_the_only_doubt(fault, behavior):
-    server, calls = FastMCP("shop"), []
+    server = FastMCP("shop")
+    calls = []
 
     @server.tool
     async def notify() -> None:
@@ -405,7 +410,8 @@ async def test_mcp_timeout_is_the_only_doubt(fault, behavior):
 @pytest.mark.parametrize("way", ["model", "capability"])
 @pytest.mark.parametrize("fault", ["outage", "budget"])
 async def test_fallback_covers_outages_but_no_budget(address, world, way, fault, stream):
-    first, second = world.case(turn_1=[400]), world.case()
+    first = world.case(turn_1=[400])
+    second = world.case()
     models = model(first.base_url, metered=fault == "budget"), model(second.base_url)
     if way == "model":
         agent = durable(FallbackModel(*models, fallback_on=Exception))
@@ -452,7 +458,8 @@ async def test_unrecorded_input_is_rejected(way):
 
 
 def test_sync_stream_is_replayed(refund):
-    agent, answers = durable(TestModel(), tools=[refund]), []
+    agent = durable(TestModel(), tools=[refund])
+    answers = []
 
     def handler(run):
         with agent.run_stream_sync("hello") as result:

@@ -73,13 +73,17 @@ class Engine:
     name = "Tenure"
 
     def __init__(self, address, stack):
-        self.address, self.stack, self.counts = address, stack, Counter()
+        self.address = address
+        self.stack = stack
+        self.counts = Counter()
 
     def durability(self):
         return TenureDurability()
 
     async def run(self, agent, prompt, crash_after=None):
-        self.agent, self.prompt, self.crash_after = agent, prompt, crash_after
+        self.agent = agent
+        self.prompt = prompt
+        self.crash_after = crash_after
         self.job = await self.stack.enter_async_context(triggered(self.address, self.handler, attempts_max=1))
         return await self.result()
 

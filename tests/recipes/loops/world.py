@@ -148,7 +148,8 @@ class World(ThreadingHTTPServer):
 
     def __init__(self):
         super().__init__(("127.0.0.1", 0), Handler)
-        self.cases, self.mcp_url = {}, ""
+        self.cases = {}
+        self.mcp_url = ""
 
     def case(self, *plan, **faults):
         """Create a case. A turn is a tool's name, or a list of tools. A tool can be a name with changed arguments."""

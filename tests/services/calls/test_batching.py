@@ -48,7 +48,8 @@ async def test_an_occasional_call_never_waits(monkeypatch):
 
 
 async def test_batch_stays_open_until_commit_ends_and_calls_stop_arriving():
-    batcher, calls = await after_one_call(lambda: True), []
+    batcher = await after_one_call(lambda: True)
+    calls = []
     for _ in range(2):
         calls.append(asyncio.create_task(batcher.join()))
         await iterate(3 * QUIET_ITERATIONS)
@@ -64,7 +65,8 @@ async def test_batch_stays_open_until_commit_ends_and_calls_stop_arriving():
 
 async def test_batch_closes_at_maximum_age(monkeypatch):
     monkeypatch.setattr(batching, "AGE_MAX_S", 0)
-    batcher, calls = await after_one_call(lambda: True), []
+    batcher = await after_one_call(lambda: True)
+    calls = []
     for _ in range(QUIET_ITERATIONS):
         calls.append(asyncio.create_task(batcher.join()))
         await iterate(1)
@@ -73,7 +75,8 @@ async def test_batch_closes_at_maximum_age(monkeypatch):
 
 
 async def test_calls_keep_order_when_first_is_cancelled():
-    committing, through = True, []
+    committing = True
+    through = []
     batcher = await after_one_call(lambda: committing)
 
     async def call(number):

@@ -53,7 +53,8 @@ async def registered(monkeypatch: pytest.MonkeyPatch) -> Methods:
     """By path, whatever any gRPC server of this process is given to serve."""
     found: Methods = {}
     server: Any = type(grpc.aio.server())
-    add_generic, add_registered = server.add_generic_rpc_handlers, server.add_registered_method_handlers
+    add_generic = server.add_generic_rpc_handlers
+    add_registered = server.add_registered_method_handlers
 
     def generic(self: Any, handlers: Any) -> None:
         for handler in handlers:
@@ -180,7 +181,8 @@ async def test_manually_registered_method_is_detected(registered: Methods, monke
 async def test_no_stream_operation_bypasses_authorization(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """It has one name, on a stream or not."""
     seen = Asked(monkeypatch, "Connect")
-    stubs, machine = cluster.stubs(), cluster[0].runtime.proposer.machine
+    stubs = cluster.stubs()
+    machine = cluster[0].runtime.proposer.machine
     by_request = {method.input_type: method.name for service in cluster[0].api.services for method in service.methods}
     async with agent(stubs) as one:
         revision = machine.revision
@@ -291,7 +293,8 @@ def with_unknown(kind: Descriptor) -> Iterator[tuple[Any, str]]:
     """Messages that have an unknown field somewhere: in themselves, and in each message that they can have inside."""
     for path in places(kind, ()):
         message = addressed(kind)
-        inside, said = message, ""
+        inside = message
+        said = ""
         for field in path:
             within = getattr(inside, field.name)
             if field.is_repeated:
@@ -339,7 +342,8 @@ def test_unknown_field_is_rejected_at_any_depth(kind: Descriptor) -> None:
 async def test_newer_client_gets_unknown_field_error(cluster: Cluster) -> None:
     """By a unary call and by an operation on a stream, before anything happens. The messages around the operations may
     have grown: the stream lives on."""
-    stubs, machine = cluster.stubs(), cluster[0].runtime.proposer.machine
+    stubs = cluster.stubs()
+    machine = cluster[0].runtime.proposer.machine
     newer = lease_pb2.AcquireLeaseRequest(name="newer")
     newer.MergeFromString(UNKNOWN)
     attach = session_pb2.Attach(tenant="default", open=session_pb2.OpenSessionRequest())
@@ -364,7 +368,8 @@ async def test_newer_client_gets_unknown_field_error(cluster: Cluster) -> None:
         await one.call.write(envelope)
         assert (await one.result(2)).error.detail.reason == "UNKNOWN_FIELD"
         await one.until(lambda: 1 in one.acks)
-        newer.tenant, newer.session_id = "default", one.session
+        newer.tenant = "default"
+        newer.session_id = one.session
         refusal = await refused(stubs.lease.AcquireLease(newer, timeout=DEADLINE_S))
         assert (refusal.code, refusal.reason, refusal.definite) == (Code.INVALID_ARGUMENT, "UNKNOWN_FIELD", True)
         assert machine.revision == revision, "what was refused has changed something"

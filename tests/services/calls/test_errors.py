@@ -90,7 +90,9 @@ def test_rejection_fits_in_trailing_metadata(
     assert len(packed) * 4 / 3 + 3 * MESSAGE_BYTES_MAX < 8 * 1024
     status = error_pb2.RichStatus.FromString(packed)
     assert status.code == number_of(error.code)
-    info, retry, detail = ErrorInfo(), RetryInfo(), error_pb2.ErrorDetail()
+    info = ErrorInfo()
+    retry = RetryInfo()
+    detail = error_pb2.ErrorDetail()
     assert status.details[0].Unpack(info)
     assert status.details[-1].Unpack(detail)
     assert (info.reason, info.domain) == (reason.name, "tenure")

@@ -26,14 +26,16 @@ PROTO = Path(__file__).parents[3] / "proto/tenure/v1"
 LISTS = {
     name: file for file in sorted(PROTO.glob("*.proto")) for name in re.findall(r"rpc (List\w+)", file.read_text())
 }
-PAUSE, KILL = commands.SwitchMode.PAUSE, commands.SwitchMode.KILL
+PAUSE = commands.SwitchMode.PAUSE
+KILL = commands.SwitchMode.KILL
 
 
 def test_every_list_has_pages_or_states_its_bound() -> None:
     assert {"ListJobs", "ListTenants"} <= LISTS.keys()
     for name, file in LISTS.items():
         messages = importlib.import_module(f"tenure.v1.{file.stem}_pb2")
-        request, response = getattr(messages, f"{name}Request"), getattr(messages, f"{name}Response")
+        request = getattr(messages, f"{name}Request")
+        response = getattr(messages, f"{name}Response")
         source = file.read_text().partition(f"message {name}Response {{")[2].partition("\n}")[0]
         paged = hasattr(request(), "page_token") and hasattr(response(), "next_page_token")
         assert paged or re.search(r"Never cut: .*at most", source), f"add pages to {name}, or state why it is never cut"
@@ -58,7 +60,8 @@ async def test_switches_that_do_not_fit_cover_the_tenant(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, kills: int, mode: int
 ) -> None:
     monkeypatch.setattr(job_views, "SWITCH_BYTES_MAX", 200)
-    names, stubs = [f"j{number}" for number in range(20)], cluster.stubs(local=True)
+    names = [f"j{number}" for number in range(20)]
+    stubs = cluster.stubs(local=True)
     await apply(stubs, *map(definition, names))
     modes = dict.fromkeys(names, PAUSE) | dict.fromkeys(names[-kills:], KILL)
     await propose_all(cluster, (commands.SetSwitch(tenant="default", job=job, mode=modes[job], **BY) for job in names))
@@ -70,7 +73,9 @@ async def test_switches_that_do_not_fit_cover_the_tenant(
 
 
 async def test_streams_share_one_list_of_switches(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    stubs, built, concerning = cluster.stubs(local=True), list[str](), Machine.switches_concerning
+    stubs = cluster.stubs(local=True)
+    built = list[str]()
+    concerning = Machine.switches_concerning
 
     def note(self: Machine, tenant: str) -> list[Switch]:
         built.append(tenant)
@@ -97,7 +102,8 @@ async def test_long_page_of_jobs_continues_on_the_next(cluster: Cluster, monkeyp
 async def test_list_across_many_tenants_pages_and_yields(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     tenants = [f"t{number:03}".ljust(field_bounds.TENANT_BYTES_MAX - 1, "x") for number in range(100)]
     async with running_cluster(tmp_path, tenants=tuple(tenants)) as cluster:
-        stubs, last = cluster.stubs(local=True), tenants[-1]
+        stubs = cluster.stubs(local=True)
+        last = tenants[-1]
         await apply(stubs, *(definition("j", tenant) for tenant in tenants))
         jobs = await every(stubs.job.ListJobs, job_pb2.ListJobsRequest(page_size=30), "jobs")
         assert [job.tenant for job in jobs] == tenants
@@ -105,7 +111,8 @@ async def test_list_across_many_tenants_pages_and_yields(tmp_path: Path, monkeyp
         rest = await overview(cluster, page_size=60, page_token=first.next_page_token)
         assert [job.tenant for job in (*first.jobs, *rest.jobs)] == tenants
 
-        prefix, session = "k" * (field_bounds.KEY_BYTES_MAX - 1), await open_session(stubs, last)
+        prefix = "k" * (field_bounds.KEY_BYTES_MAX - 1)
+        session = await open_session(stubs, last)
         for key in (f"{prefix}1", f"{prefix}2"):
             claim = dedup_pb2.BeginRecordRequest(tenant=last, session_id=session, key=key)
             await stubs.dedup.BeginRecord(claim, timeout=DEADLINE_S)
@@ -115,7 +122,8 @@ async def test_list_across_many_tenants_pages_and_yields(tmp_path: Path, monkeyp
         foreign = job_pb2.ListJobsRequest(page_token=pages.encode_page_token(("jobs",), "zz\n"))
         assert (await refused(stubs.job.ListJobs(foreign, timeout=DEADLINE_S))).reason == "PAGE_TOKEN_INVALID"
 
-        order, scan = list[str](), Machine.walk_occurrences
+        order = list[str]()
+        scan = Machine.walk_occurrences
 
         def noting(*arguments: object, **options: bool) -> object:
             order.append("scan")

@@ -44,7 +44,8 @@ async def claim(stubs: Stubs, session: str, name: str, **spec: Any) -> dict[str,
 async def test_later_retry_with_same_request_id_can_succeed(shared: Cluster, way: str) -> None:
     stubs = shared.stubs()
     name = f"later {way}"
-    one, two = await open_session(stubs, ttl_ms=60_000 if way == "released" else 4_000), await open_session(stubs)
+    one = await open_session(stubs, ttl_ms=60_000 if way == "released" else 4_000)
+    two = await open_session(stubs)
     token = (await acquire(stubs, one, name, lock_delay_ms=500 if way == "lock delay" else 0)).token
     held = await refused(acquire(stubs, two, name, request_id=name))
     assert (held.reason, held.detail.retry_delay_ms > 0) == ("LEASE_HELD", True)
@@ -65,7 +66,8 @@ async def test_later_retry_with_same_request_id_can_succeed(shared: Cluster, way
 
 async def test_begin_does_not_wait_for_its_own_session(shared: Cluster) -> None:
     stubs = shared.stubs()
-    one, two = await open_session(stubs), await open_session(stubs)
+    one = await open_session(stubs)
+    two = await open_session(stubs)
     assert (await begin(stubs, one, "mine", request_id="lost")).outcome == dedup_pb2.BEGIN_OUTCOME_NEW
     for _ in range(2):
         again = await begin(stubs, one, "mine", request_id="anew", wait_ms=60_000)
@@ -79,7 +81,8 @@ async def test_begin_does_not_wait_for_its_own_session(shared: Cluster) -> None:
 
 async def test_repeated_begin_starts_new_attempt_once_other_attempt_has_failed(shared: Cluster) -> None:
     stubs = shared.stubs()
-    one, two = await open_session(stubs), await open_session(stubs)
+    one = await open_session(stubs)
+    two = await open_session(stubs)
     await begin(stubs, one, "polled")
     for _ in range(2):
         assert (await begin(stubs, two, "polled", request_id="poll")).outcome == dedup_pb2.BEGIN_OUTCOME_IN_PROGRESS
@@ -95,7 +98,8 @@ async def test_completed_call_can_be_repeated_with_new_request_id(shared: Cluste
     of: dict[str, Any] = {"tenant": "default", "session_id": one}
     freed, handed = [(await acquire(stubs, one, name)).token for name in ("freed", "handed")]
     final, later = [(await begin(stubs, one, key)).record.attempt for key in ("final", "later")]
-    lease, dedup = stubs.lease, stubs.dedup
+    lease = stubs.lease
+    dedup = stubs.dedup
     wishes: list[tuple[Any, Any]] = [
         (lease.ReleaseLease, lease_pb2.ReleaseLeaseRequest(**of, name="freed", token=freed)),
         (lease.TransferLease, lease_pb2.TransferLeaseRequest(**of, name="handed", token=handed, to_session_id=two)),

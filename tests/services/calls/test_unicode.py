@@ -21,7 +21,8 @@ ONE = unicodedata.normalize("NFC", "café")
 
 async def test_lease_name_is_normalized_in_unary_and_stream_calls(shared: Cluster) -> None:
     stubs = shared.stubs()
-    first, second = await open_session(stubs), await open_session(stubs)
+    first = await open_session(stubs)
+    second = await open_session(stubs)
     await acquire(stubs, first, ONE)
     assert (await refused(acquire(stubs, second, APART))).reason == "LEASE_HELD"
     async with agent(stubs) as streaming:
@@ -45,7 +46,8 @@ async def test_keys_and_job_names_are_normalized(shared: Cluster) -> None:
 
 async def test_unnormalized_stored_name_is_found_in_both_forms(shared: Cluster) -> None:
     """As release 0.1.0 has stored it."""
-    stubs, proposer = shared.stubs(), shared[0].runtime.proposer
+    stubs = shared.stubs()
+    proposer = shared[0].runtime.proposer
     schedule = specification.Schedule(kind=specification.ScheduleKind.MANUAL)
     spec = specification.JobSpec(owner="team", runbook_url="https://r", schedule=schedule)
     job = commands.JobDefinition(tenant="default", name=f"old-{APART}", spec=spec)

@@ -167,7 +167,8 @@ async def test_cancelled_operation_is_granted_at_most_once(order: tuple[int, int
     old.give_up()
     old.drop()
     _, answers = calls.acquire(session, operation(session), given_up=True)
-    turns, log.held_back = [log.held_back[:1], log.held_back[1:]], None
+    turns = [log.held_back[:1], log.held_back[1:]]
+    log.held_back = None
     for copy in order:
         for turn in turns[copy]:
             turn()
@@ -201,7 +202,8 @@ async def test_indefinite_acquire_is_undone_without_second_grant() -> None:
     log.held_back.pop(0)()
     assert len(in_doubt) == 1 and log.holders()
     _, answers = calls.acquire(session, operation(session), given_up=True)
-    turns, log.held_back = log.held_back, None
+    turns = log.held_back
+    log.held_back = None
     for turn in turns:
         turn()
     assert await answer_of(answers) == "WAIT_CANCELLED"
@@ -229,7 +231,8 @@ async def test_cancel_does_not_undo_grant_reported_to_another_call() -> None:
     await eventually(log.holders)
     log.held_back = []
     first.give_up()
-    cancel, log.held_back = log.held_back, None
+    cancel = log.held_back
+    log.held_back = None
     _, answers = calls.acquire(session, named("second"))
     assert (await answer_of(answers)).already_held
     for turn in cancel:
@@ -239,7 +242,8 @@ async def test_cancel_does_not_undo_grant_reported_to_another_call() -> None:
 
 async def test_begin_cancelled_before_queueing_reports_cancellation() -> None:
     log = Log()
-    one, two = log.session("a"), log.session("b")
+    one = log.session("a")
+    two = log.session("b")
     calls = Calls(log)
     await answer_of(calls.begin(one, operation(one))[1])
     call, answers = calls.begin(two, operation(two), wait_ms=50_000)
@@ -282,7 +286,8 @@ KEYS = pytest.mark.parametrize("key", [operation, lambda _: named("ask")], ids=[
 @pytest.mark.parametrize("lost", ["released", "transferred", "taken back"])
 async def test_repeated_acquire_does_not_return_lease_that_was_lost(key: Any, queued: bool, lost: str) -> None:
     log = Log()
-    one, two = log.session("a"), log.session("b")
+    one = log.session("a")
+    two = log.session("b")
     calls = Calls(log)
     if queued:
         before = (await answer_of(calls.acquire(two, named("before"))[1])).token
@@ -327,7 +332,8 @@ async def test_repeated_acquire_does_not_return_lease_revoked_by_kill() -> None:
 async def test_rejected_acquire_succeeds_on_repeat_once_lease_is_free() -> None:
     """ "Try again in a second" must help also with the same request id. And whoever was granted it then, is told so."""
     log = Log()
-    one, two = log.session("a"), log.session("b")
+    one = log.session("a")
+    two = log.session("b")
     calls = Calls(log)
     token = (await answer_of(calls.acquire(one, named("first"))[1])).token
     for _ in range(2):
@@ -341,7 +347,8 @@ async def test_rejected_acquire_succeeds_on_repeat_once_lease_is_free() -> None:
 @pytest.mark.parametrize("ended", ["failed", "completed", "by another"])
 async def test_repeated_begin_returns_completed_result(key: Any, ended: str) -> None:
     log = Log()
-    one, two = log.session("a"), log.session("b")
+    one = log.session("a")
+    two = log.session("b")
     calls = Calls(log)
     begun = await answer_of(calls.begin(one, key(one))[1])
     assert begun.record.attempt == 1

@@ -29,7 +29,8 @@ def provider_errors(count: int, prefix: str = "digest-") -> dict[str, str]:
 async def fail_jobs(cluster: Cluster, errors: Mapping[str, str], tenant: str = "other", **spec: Any) -> None:
     """Create the jobs, and fail one triggered occurrence of each with its error."""
     await eventually(lambda: machine(cluster).level == LEVEL)
-    stubs, names = cluster.stubs(local=True), list(errors)
+    stubs = cluster.stubs(local=True)
+    names = list(errors)
     agent = Agent(stubs.job, await open_session(stubs, tenant=tenant, ttl_ms=600_000), tenant, stubs.dedup)
 
     async def fail_one(name: str) -> None:

@@ -14,7 +14,8 @@ from tests.services.overview.test_operations import overview
 from tests.services.work import apply, assigned, complete, definition, fail, set_switch, trigger, worker
 from tests.support.waiting import eventually
 
-JOBS, STEP = 10_000, 1_000
+JOBS = 10_000
+STEP = 1_000
 WITH_HISTORY = 12
 State = job_pb2.OccurrenceState
 # What the timeline calls the outcomes.
@@ -63,10 +64,13 @@ async def test_overview_figures_match_api_results(cluster: Cluster) -> None:
             return len((await overview(cluster, conditions=[overview_pb2.JOB_CONDITION_STOPPED])).jobs) == 1
 
         await eventually(stopped, what="a look after the last change")
-        now, rows, token = await overview(cluster), list[Any](), ""
+        now = await overview(cluster)
+        rows = list[Any]()
+        token = ""
         while token or not rows:
             page = await overview(cluster, page_size=500, page_token=token)
-            rows, token = [*rows, *page.jobs], page.next_page_token
+            rows = [*rows, *page.jobs]
+            token = page.next_page_token
     assert now.jobs_total == len(rows) == JOBS
     for job, row in zip(jobs, rows, strict=True):
         compare(job, row, [each for each in due if (each.tenant, each.job) == (job.tenant, job.name)])

@@ -162,7 +162,8 @@ async def test_overview_pages_searches_and_rejects_bad_input(cluster: Cluster) -
 
 @pytest.mark.gate
 async def test_each_node_reports_status_of_all_nodes(trio: Cluster) -> None:
-    asked, gone = trio.leader, trio.follower
+    asked = trio.leader
+    gone = trio.follower
 
     async def all_heard() -> bool:
         return all(node.heard_wall_ms for node in (await overview(trio, asked)).nodes)

@@ -100,8 +100,10 @@ async def test_renewal_reports_run_lost_after_grace_period(shared: Cluster) -> N
 
 async def test_renewal_reports_lost_leases(shared: Cluster) -> None:
     stubs = shared.stubs()
-    one, two = await open_session(stubs), await open_session(stubs)
-    handed, taken = await acquire(stubs, one, "handed"), await acquire(stubs, one, "taken")
+    one = await open_session(stubs)
+    two = await open_session(stubs)
+    handed = await acquire(stubs, one, "handed")
+    taken = await acquire(stubs, one, "taken")
     await acquire(stubs, one, "kept")
     token = await transfer(stubs, "handed", handed.token, two)
     await release(stubs, "", "taken", taken.token, **BY)

@@ -65,7 +65,9 @@ class State:
 
 class Feeding:
     def __init__(self, *tokens: int) -> None:
-        self.state, self.pushes, self.room = State(), list[session_pb2.Push](), True
+        self.state = State()
+        self.pushes = list[session_pb2.Push]()
+        self.room = True
         self.add(*tokens)
         state: Any = self.state
         self.delivering: list[tuple[str, Callable[[], None]]] = []
@@ -220,7 +222,8 @@ class Behind:
     """A proposer whose job is behind a number of times."""
 
     def __init__(self, times: int) -> None:
-        self.times, self.asked = times, list[tuple[RequestKey | None, int]]()
+        self.times = times
+        self.asked = list[tuple[RequestKey | None, int]]()
 
     def submit(self, command: Any, done: Any, *, timeout_ms: int, key: RequestKey | None, by: None) -> int:
         self.asked.append((key, timeout_ms))

@@ -220,7 +220,8 @@ async def test_a_repeated_operation_has_the_first_outcome(shared: Cluster) -> No
 async def test_rejected_operation_may_be_resent(shared: Cluster) -> None:
     """ "Try again in half a second" holds for the same id, too: after that time, and on the stream that said so."""
     stubs = shared.stubs()
-    holder, wanted = await open_session(stubs), Acquire(name="again/op")
+    holder = await open_session(stubs)
+    wanted = Acquire(name="again/op")
     token = (await acquire(stubs, holder, "again/op")).token
     async with agent(stubs, disconnect_grace_ms=5_000) as one:
         assert (await one.do(1, acquire_lease=wanted)).error.detail.reason == "LEASE_HELD"
@@ -294,7 +295,8 @@ async def test_random_cancellations_leave_no_holder_or_waiter(shared: Cluster) -
     """A thousand acquires, most of them given up at some moment: in the end nobody holds and nobody waits."""
     seed = random.randrange(2**32)
     print(f"seed {seed}")
-    stubs, rng = shared.stubs(), random.Random(seed)
+    stubs = shared.stubs()
+    rng = random.Random(seed)
     async with agent(stubs) as one, agent(stubs) as two:
 
         async def live(agent_: Agent, number: int) -> None:
@@ -675,7 +677,8 @@ async def test_quorum_loss_pushes_jeopardy_and_keeps_token(folder: Path) -> None
 
 async def test_session_moves_to_another_node(folder: Path) -> None:
     async for cluster in _trio(folder):
-        first, second = cluster.leader, cluster.follower
+        first = cluster.leader
+        second = cluster.follower
         async with agent(cluster.stubs(first), disconnect_grace_ms=9_000) as one:
             token = (await one.acquire(1, "move")).token
             async with agent(cluster.stubs(second), one.session) as two:
@@ -690,7 +693,8 @@ async def test_session_moves_to_another_node(folder: Path) -> None:
 
 async def test_operation_can_be_repeated_after_leader_loss(folder: Path) -> None:
     async for cluster in _trio(folder):
-        leader, follower = cluster.leader, cluster.follower
+        leader = cluster.leader
+        follower = cluster.follower
         async with agent(cluster.stubs(follower)) as one:
             await one.acquire(1, "before")
             stopping = asyncio.ensure_future(leader.stop())

@@ -114,7 +114,8 @@ def example(path: str) -> job_pb2.JobSpec:
 @pytest.mark.parametrize("path", [path for path in FIELDS if path.rpartition(".")[0] in STRUCTS])
 def test_core_job_spec_has_every_api_field(path: str) -> None:
     at, _, name = path.rpartition(".")
-    struct, name = STRUCTS[at], CORE_NAMES.get(name, name)
+    struct = STRUCTS[at]
+    name = CORE_NAMES.get(name, name)
     todo = f"add {name} as the last field of {struct.__name__} in sidecar/core/jobs/specification.py, with Since"
     assert name in get_type_hints(struct), f'{todo}; see "Adding a job option" in CONTRIBUTING.md'
 

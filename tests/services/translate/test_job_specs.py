@@ -39,7 +39,10 @@ def refusal(call: Any) -> ApiError:
     return caught.value
 
 
-MISSING, BAD, RANGE, LARGE = "FIELD_REQUIRED", "FIELD_INVALID", "VALUE_OUT_OF_RANGE", "FIELD_TOO_LARGE"
+MISSING = "FIELD_REQUIRED"
+BAD = "FIELD_INVALID"
+RANGE = "VALUE_OUT_OF_RANGE"
+LARGE = "FIELD_TOO_LARGE"
 
 # The fields that are bad, the path that is named, the reason, and what the message says, too.
 CASES: list[tuple[dict[str, Any], str, str, str]] = [
@@ -325,7 +328,8 @@ def test_arbitrary_spec_bytes_are_translated_or_rejected(data: bytes) -> None:
     definition = job_pb2.JobSpec()
     with contextlib.suppress(Exception):  # does not parse: refused before it comes here
         definition = job_pb2.JobSpec.FromString(data)
-    definition.owner, definition.runbook_url = "team", BASE["runbook_url"]
+    definition.owner = "team"
+    definition.runbook_url = BASE["runbook_url"]
     with contextlib.suppress(ApiError):
         assert bounds.specification_problem(job_specs.spec_of(definition, "spec")) is None
 

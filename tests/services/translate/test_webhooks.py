@@ -134,10 +134,8 @@ async def test_url_fragment_selects_format_and_is_validated() -> None:
 async def test_redirect_is_not_followed_and_disallowed_url_gets_nothing() -> None:
     async with hooked() as (stubs, server, address):
         server.answers = ["HTTP/1.1 302 Found"]
-        beyond, moved = (
-            definition("beyond", on_failure=f"{address}/other"),
-            definition("moved", on_failure=f"{address}/tenure"),
-        )
+        beyond = definition("beyond", on_failure=f"{address}/other")
+        moved = definition("moved", on_failure=f"{address}/tenure")
         applied = await apply(stubs, beyond, moved, actor="ann")
         assert "does not cover" in applied.jobs[0].warnings[0] and not applied.jobs[1].warnings
         async with worker(stubs, ["*"], slots=2) as one:

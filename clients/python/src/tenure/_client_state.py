@@ -29,14 +29,16 @@ LOCK_DELAY_MAX_MS = 3_600_000
 # Seconds that `close` waits for open attempts, and for threads that still run under a lease or an idempotency key.
 # WORK_TIMEOUT_AFTER_WORK applies right after `work` has shut down. It is shorter because `work` has already waited, and
 # the process supervisor may be about to kill the process.
-WORK_TIMEOUT, WORK_TIMEOUT_AFTER_WORK = 20.0, 2.0
+WORK_TIMEOUT = 20.0
+WORK_TIMEOUT_AFTER_WORK = 2.0
 # Seconds between the checks that `close` makes for open attempts.
 ATTEMPTS_POLL_S = 0.02
 
 
 class ClientState:
     def __init__(self, connection: Connection, with_session: bool) -> None:
-        self.connection, self.with_session = connection, with_session
+        self.connection = connection
+        self.with_session = with_session
         self.leases = Leases(connection)
         self.worker = Worker(connection, self.leases)
         self.every_replica = EveryReplica(connection)
@@ -76,7 +78,9 @@ class ClientState:
     ) -> LeaseState:
         """Acquire a lease. For a ``with`` block, ``stop_block`` is the function that stops the block."""
         self.need_session()
-        response_timeout, name, wait_s = self.timeout(timeout), normalize_name(name), durations.seconds(wait, "wait")
+        response_timeout = self.timeout(timeout)
+        name = normalize_name(name)
+        wait_s = durations.seconds(wait, "wait")
         request = lease_pb2.AcquireLeaseRequest(name=name, capacity=capacity, priority=priority, metadata=metadata)
         if lock_delay_ms:
             request.lock_delay_ms = durations.parse_milliseconds(lock_delay_ms, "lock_delay_ms", LOCK_DELAY_MAX_MS)

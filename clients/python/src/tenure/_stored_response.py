@@ -17,7 +17,8 @@ class ErrorResponse(Exception):
 
     def __init__(self, response: Any) -> None:
         super().__init__(response)
-        self.response, self.status_code = response, status_of(response)
+        self.response = response
+        self.status_code = status_of(response)
 
     def __str__(self) -> str:
         return f"the response has the HTTP status {self.status_code}"

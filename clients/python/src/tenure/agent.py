@@ -64,7 +64,8 @@ T = TypeVar("T")
 # The connect timeout in seconds for a client that connects in the background, and should never give up.
 FOREVER = 1e9
 # Seconds before the first warning that jobs are waiting for a sidecar, and between later warnings.
-WARN_AFTER_S, WARN_AGAIN_S = 1.0, 60.0
+WARN_AFTER_S = 1.0
+WARN_AGAIN_S = 60.0
 # Seconds before `lifespan` retries after the sidecar rejected the agent, for example because of its tenant.
 RETRY_REJECTED_S = 10.0
 # The longest time, in seconds, that a fork waits for an idle client to close.
@@ -189,7 +190,8 @@ class _LazyClient:
     @property
     def idle(self) -> bool:
         """True if the client can be closed without disturbing any work."""
-        connection, worker = self.connection, self.state.worker
+        connection = self.connection
+        worker = self.state.worker
         busy = worker.busy or any(attempt.at_work for attempt in list(connection.attempts))
         holds = connection.session.leases or connection.session.in_flight or self.state.leases.waits
         return not (self.handed_out or busy or holds)
@@ -229,7 +231,9 @@ class Agent:
         if name is not None:
             options["agent"] = name
         self.name = name or options.get("agent") or "agent"
-        self._address, self._options, self._slots = address, options, slots
+        self._address = address
+        self._options = options
+        self._slots = slots
         # Validate the options now, so that an error points to the caller's line. The placeholder address keeps
         # TENURE_ADDRESS from being read before the first use.
         self._tenant = read_options(address or "unix:/not/used", options).tenant
@@ -531,7 +535,9 @@ class AgentLease:
     """The context manager that `Agent.lease` returns. Use ``async with``, or ``with`` outside an event loop."""
 
     def __init__(self, agent: Agent, name: str, options: LeaseOptions) -> None:
-        self._agent, self._name, self._options = agent, name, options
+        self._agent = agent
+        self._name = name
+        self._options = options
         self._context: LeaseContext | None = None
         self._sync: AbstractContextManager[SyncLease] | None = None
 
@@ -581,7 +587,8 @@ class AgentGuard(NeedsAsyncWith):
     _written = "async with agent.guard(job)"
 
     def __init__(self, agent: Agent, job: str | None) -> None:
-        self._agent, self._job = agent, job
+        self._agent = agent
+        self._job = job
         self._guard: Guard | None = None
 
     async def __aenter__(self) -> None:

@@ -46,8 +46,12 @@ class Reservation:
     ) -> None:
         if usd is None and tokens is None:
             raise errors.InvalidArgument("pass the maximum cost of the call: run.reserve(usd=..., tokens=...)")
-        self._run, self._account, self._entry = run, run.account, run.calls.current()
-        self._price, self._model, self._wait = price, model, wait
+        self._run = run
+        self._account = run.account
+        self._entry = run.calls.current()
+        self._price = price
+        self._model = model
+        self._wait = wait
         self._usd, self._tokens = amounts(run.account, None, usd, tokens, price, model)
         self._open: bool | None = None  # None until the block is entered
 
@@ -89,7 +93,8 @@ class Reservation:
             raise RuntimeError("settle a reservation once, inside its with block. run.spend(...) adds further cost")
 
     def _end(self, usd: int | None = None, tokens: int | None = None, **marks: bool) -> None:
-        self._open = self._requests.is_open = False
+        self._open = False
+        self._requests.is_open = False
         self._charge(usd, tokens, self._usd or 0, self._tokens or 0, **marks)
 
     def _charge(self, usd: int | None, tokens: int | None, *freed: int, **marks: bool) -> None:
@@ -110,7 +115,8 @@ class Reservation:
         wait = min(seconds(self._wait, "wait"), self._run.remaining() / 2)
         with self._run.calls.waiting("budget", self._entry):
             await self._account.take_more(self._usd, self._tokens, wait)
-        self._open = self._requests.is_open = True
+        self._open = True
+        self._requests.is_open = True
         try:
             self._run.raise_if_cancelled()
         except errors.RunEnded:
@@ -160,7 +166,8 @@ def amounts(
     account: Account, usage: object, usd: Dollars | None, tokens: int | None, price: Price | None, model: str | None
 ) -> tuple[int | None, int | None]:
     """Return millionths of a dollar and model tokens, each None if unknown. Explicit amounts override ``usage``."""
-    money = used = None
+    money = None
+    used = None
     if usage is not None:
         try:
             if usd is None:

@@ -68,7 +68,8 @@ TTL_DEFAULT_MS = 15_000
 TIMEOUT_DEFAULT = 10.0
 IN_FLIGHT_MAX = 1_000
 PAGE_SIZE = 500
-STALENESS_MIN, STALENESS_MAX = 1.0, 3_600.0
+STALENESS_MIN = 1.0
+STALENESS_MAX = 3_600.0
 
 
 class ConnectOptions(TypedDict, total=False):
@@ -142,7 +143,8 @@ def read_options(address: str | Sequence[str] | None, options: ConnectOptions) -
     in_flight_max = options.get("in_flight_max", IN_FLIGHT_MAX)
     if not 0 < in_flight_max <= IN_FLIGHT_MAX:
         raise ValueError(f"in_flight_max must be 1 to {IN_FLIGHT_MAX}, not {in_flight_max}")
-    where, credentials = addresses.parse_addresses(address), options.get("credentials")
+    where = addresses.parse_addresses(address)
+    credentials = options.get("credentials")
     addresses.require_protected(where, credentials, options.get("insecure", False))
     ttl_ms = options.get("ttl_ms", TTL_DEFAULT_MS)
     return Options(
@@ -161,7 +163,8 @@ def read_options(address: str | Sequence[str] | None, options: ConnectOptions) -
 
 
 def _agent_info(options: ConnectOptions) -> session_pb2.AgentInfo:
-    agent, host = options.get("agent"), options.get("host")
+    agent = options.get("agent")
+    host = options.get("host")
     return session_pb2.AgentInfo(
         agent=agent if agent is not None else f"python-{os.getpid()}",
         version=options.get("version", ""),
@@ -245,7 +248,8 @@ class Client(JobCalls):
 
     def __init__(self, connection: Connection, session: bool) -> None:
         self._state = ClientState(connection, session)
-        self._connection, self._worker = connection, self._state.worker
+        self._connection = connection
+        self._worker = self._state.worker
 
     def limit(self, name: str, *, tokens: int = 0, wait: Seconds = 60.0, priority: int | None = None) -> Limit:
         """Return a shared rate limit, for ``async with client.limit(name):`` around one request. See `Limit`.

@@ -105,7 +105,8 @@ class Validity:
 
     def attached(self, sent_at: float, ttl_ms: int, grace_ms: int) -> None:
         """Record that a new stream took over the session. The session is renewed, and past disconnects are ignored."""
-        self.ttl_ms, self.grace_ms = ttl_ms, grace_ms
+        self.ttl_ms = ttl_ms
+        self.grace_ms = grace_ms
         self._cut_at = None
         self.renewed(sent_at, ttl_ms)
 

@@ -71,8 +71,10 @@ def step(function: Any = None, /, *, name: str | None = None, key: Key = None) -
             return function(*args, **kwargs) if driver is IN_THREAD else await function(*args, **kwargs)
         definition = await choose_step(run, driver, declared, (args, kwargs))
         ids = MessageIds((args, kwargs))
-        identity, parent = _identify(run, definition, args, kwargs), current_call.get()
-        source, inside = "key" if definition.has_key else "arguments", "" if parent is None else call_id(parent.key)
+        identity = _identify(run, definition, args, kwargs)
+        parent = current_call.get()
+        source = "key" if definition.has_key else "arguments"
+        inside = "" if parent is None else call_id(parent.key)
         same = f"{definition.name}/{identity.digest}/{inside}"
         if difference := run.callers.setdefault(same, identity.caller).difference(identity.caller, is_step=True):
             message = f"step {definition.name!r} was not called, because {difference}"
@@ -239,7 +241,8 @@ def once(
     """
     if function is None:
         return functools.partial(once, key=key, in_doubt=in_doubt, classify=classify, other_errors=other_errors)
-    signature, name = inspect.signature(function), getattr(function, "__name__", "")
+    signature = inspect.signature(function)
+    name = getattr(function, "__name__", "")
 
     async def perform(
         run: RunState | None, driver: Driver, args: tuple[Any, ...], kwargs: dict[str, Any], _: Site
@@ -249,7 +252,8 @@ def once(
         given = signature.bind(*args, **kwargs)
         given.apply_defaults()
         caller = Caller(function, captured_by(function), given.arguments.pop("self", None))
-        which, options = None if key is None else key(*args, **kwargs), effect_options(in_doubt, classify, other_errors)
+        which = None if key is None else key(*args, **kwargs)
+        options = effect_options(in_doubt, classify, other_errors)
         bound = bind(function, args, kwargs)
         return await once_effect(run, name, dict(given.arguments), bound, caller, which, in_doubt, options).run(driver)
 
@@ -280,7 +284,8 @@ def _wrap(function: Callable[..., Any], name: str, perform: Perform) -> Callable
         return run.unawaited.track(coroutine, f"{name}(...)")
 
     # An adapter does not wrap such a tool again. `functools.wraps` passes the mark on to outer decorators.
-    call_sync.__tenure__ = call_async.__tenure__ = True  # type: ignore[attr-defined]
+    call_sync.__tenure__ = True  # type: ignore[attr-defined]
+    call_async.__tenure__ = True  # type: ignore[attr-defined]
     forms = (function, inspect.unwrap(function), getattr(function, "__call__", None))  # noqa: B004
     return as_coroutine_function(call_async) if any(map(inspect.iscoroutinefunction, forms)) else call_sync
 

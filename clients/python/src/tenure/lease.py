@@ -48,7 +48,9 @@ class Lease:
         """The ID of the session that holds the lease."""
         self.already_held = state.already_held
         """True if the session already held the lease, for example because an earlier response was lost."""
-        self._state, self._connection, self._session = state, state.connection, state.session
+        self._state = state
+        self._connection = state.connection
+        self._session = state.session
 
     # ---- state -------------------------------------------------------------------------------------------------
 
@@ -209,7 +211,8 @@ class LeaseContext(NeedsAsyncWith):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        lease, scope = self._lease, self._scope
+        lease = self._lease
+        scope = self._scope
         assert lease is not None
         assert scope is not None
         if not lease._connection.owner.is_current:

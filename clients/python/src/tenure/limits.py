@@ -56,7 +56,11 @@ class Limit(NeedsAsyncWith):
     def __init__(
         self, reach: Callable[[], Awaitable[Connection]], name: str, tokens: int, wait: Seconds, priority: int | None
     ) -> None:
-        self._reach, self.name, self._tokens, self._wait, self._priority = reach, name, tokens, wait, priority
+        self._reach = reach
+        self.name = name
+        self._tokens = tokens
+        self._wait = wait
+        self._priority = priority
 
     async def take(self, *, requests: int = 1, tokens: int = 0, wait: Seconds = 60.0) -> None:
         """Wait until the limit allows this many requests and model tokens.
@@ -75,7 +79,8 @@ class Limit(NeedsAsyncWith):
         return lambda: self._take(requests, tokens, wait, entry)
 
     async def _take(self, requests: int, tokens: int, wait: Seconds, entry: Entry | None) -> None:
-        connection, time = await self._reach(), seconds(wait, "wait") + RESPONSE_TIMEOUT_S
+        connection = await self._reach()
+        time = seconds(wait, "wait") + RESPONSE_TIMEOUT_S
         request = limit_pb2.TakeFromLimitRequest(
             tenant=connection.options.tenant,
             name=self.name,
@@ -128,7 +133,8 @@ class SyncLimit:
     """A rate limit that all replicas share, for threads: ``with client.limit(name):``. See `tenure.Limit`."""
 
     def __init__(self, limit: Limit, io_thread: IOThread) -> None:
-        self._limit, self._io_thread = limit, io_thread
+        self._limit = limit
+        self._io_thread = io_thread
 
     def take(self, *, requests: int = 1, tokens: int = 0, wait: Seconds = 60.0) -> None:
         """Wait until the limit allows this many requests and model tokens. See `Limit.take`."""

@@ -31,7 +31,8 @@ from tenure.usage import Price
 __all__ = ["Options", "async_client", "async_transport", "client", "rejection_in", "transport"]
 
 ASSUMED = {"assumed_input_tokens": 100_000, "assumed_output_tokens": 8_192}
-BUDGET_WAIT_S, LIMIT_WAIT_S = 30.0, 60.0
+BUDGET_WAIT_S = 30.0
+LIMIT_WAIT_S = 60.0
 LIBRARIES = ("httpx2", "httpx")
 
 
@@ -67,13 +68,15 @@ def async_client(
     ``limit`` is the name of a shared limit, or ``agent.limit(name, wait=..., priority=...)``. ``price`` overrides the
     known price of every model that this client calls. `Options` describes the other arguments.
     """
-    meter, library = _meter(limit, price, options), _library(options, "AsyncBaseTransport")
+    meter = _meter(limit, price, options)
+    library = _library(options, "AsyncBaseTransport")
     return _client(library.AsyncClient, _async_class(library, options), library, meter, options)
 
 
 def client(limit: str | Limit | SyncLimit | None = None, price: Price | None = None, **options: Unpack[Options]) -> Any:
     """Return a metered synchronous ``Client``. See `async_client`."""
-    meter, library = _meter(limit, price, options), _library(options, "BaseTransport")
+    meter = _meter(limit, price, options)
+    library = _library(options, "BaseTransport")
     return _client(library.Client, _sync_class(library, options), library, meter, options)
 
 
@@ -81,7 +84,8 @@ def async_transport(
     limit: str | Limit | SyncLimit | None = None, price: Price | None = None, **options: Unpack[Options]
 ) -> Any:
     """Return a metered transport, for an ``AsyncClient`` that you configure yourself. See `async_client`."""
-    meter, library = _meter(limit, price, options), _library(options, "AsyncBaseTransport")
+    meter = _meter(limit, price, options)
+    library = _library(options, "AsyncBaseTransport")
     inner = options.get("transport") or library.AsyncHTTPTransport(limits=_pool(library))
     return _async_class(library, options)(library, meter, inner)
 
@@ -90,7 +94,8 @@ def transport(
     limit: str | Limit | SyncLimit | None = None, price: Price | None = None, **options: Unpack[Options]
 ) -> Any:
     """Return a metered transport, for a synchronous ``Client`` that you configure yourself. See `async_client`."""
-    meter, library = _meter(limit, price, options), _library(options, "BaseTransport")
+    meter = _meter(limit, price, options)
+    library = _library(options, "BaseTransport")
     inner = options.get("transport") or library.HTTPTransport(limits=_pool(library))
     return _sync_class(library, options)(library, meter, inner)
 
@@ -130,7 +135,8 @@ def _meter(limit: object, price: object, options: Options) -> Meter:
         if type(value) is not int or not 1 <= value <= NUMBER_MAX:
             raise _invalid(name, f"a whole number from 1 to {NUMBER_MAX:,}", value)
         assumed.append(value)
-    outside_run, provider = options.get("outside_run", "raise"), options.get("provider")
+    outside_run = options.get("outside_run", "raise")
+    provider = options.get("provider")
     if outside_run not in ("raise", "allow"):
         raise _invalid("outside_run", "'raise' or 'allow'", outside_run)
     if provider is not None and not isinstance(provider, str):

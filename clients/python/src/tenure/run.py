@@ -67,7 +67,8 @@ class Retry(Exception):
 
     def __init__(self, message: str = "", *, after: Seconds | Answer | None = 0.0) -> None:
         super().__init__(message)
-        self.not_now = self.nothing_done = False
+        self.not_now = False
+        self.nothing_done = False
         self.limit: str | EllipsisType | None = ...
         self._verdict: Verdict | None = None
         if after is not None and not isinstance(after, (int, float, str, timedelta)):
@@ -107,7 +108,8 @@ class NotNow(Retry):
     ) -> None:
         super().__init__(reason, after=after)
         self.limit = check_limit(limit)
-        self.not_now, self.nothing_done = True, nothing_done
+        self.not_now = True
+        self.nothing_done = nothing_done
 
 
 class Permanent(Exception):
@@ -158,7 +160,8 @@ class Run:
     """One attempt at one occurrence of a job. The agent creates it and passes it to the job's handler."""
 
     def __init__(self, connection: Connection, session: Session, message: job_pb2.Run) -> None:
-        self._state, self._message = RunState(connection, session, message), message
+        self._state = RunState(connection, session, message)
+        self._message = message
         self.received_at = self._state.received_at
         self._tracker: SpawnTracker | None = None
 
@@ -574,7 +577,8 @@ class Run:
         in_doubt: InDoubt,
         *rules: Any,
     ) -> Effect:
-        bound, caller = bind_arguments(function, arguments), Caller(function, captured_by(function))
+        bound = bind_arguments(function, arguments)
+        caller = Caller(function, captured_by(function))
         return once_effect(self._state, name, arguments, bound, caller, key, in_doubt, effect_options(in_doubt, *rules))
 
 

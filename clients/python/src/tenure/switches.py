@@ -99,7 +99,10 @@ class Guard(NeedsAsyncWith):
     _written = "async with client.guard(job)"
 
     def __init__(self, io_thread: IOThread, switches: SwitchChecks, job: str | None, keeper: GuardMonitor) -> None:
-        self._io_thread, self._switches, self._job, self._monitor = io_thread, switches, job, keeper
+        self._io_thread = io_thread
+        self._switches = switches
+        self._job = job
+        self._monitor = keeper
         self._why: errors.TenureError | None = None
         self._scope: BlockScope | None = None
 

@@ -62,7 +62,8 @@ class SyncLease:
     """A lease held by a synchronous client. The members have the same meaning as those of `tenure.Lease`."""
 
     def __init__(self, lease: Lease) -> None:
-        self._lease, self._io_thread = lease, state_of(lease).connection.io_thread
+        self._lease = lease
+        self._io_thread = state_of(lease).connection.io_thread
 
     @property
     def name(self) -> str:
@@ -178,7 +179,8 @@ def _copy_description(method: Callable[..., object], wrapper: Any) -> None:
     """
     signature = inspect.signature(method)
     wrapper.__signature__ = signature.replace(return_annotation=signature.return_annotation.removeprefix("Async"))
-    wrapper.__name__, wrapper.__qualname__ = method.__name__, f"SyncClient.{method.__name__}"
+    wrapper.__name__ = method.__name__
+    wrapper.__qualname__ = f"SyncClient.{method.__name__}"
     wrapper.__doc__ = method.__doc__
 
 
@@ -189,7 +191,8 @@ class SyncClient:
     """
 
     def __init__(self, client: Client) -> None:
-        self._client, self._state = client, client_state_of(client)
+        self._client = client
+        self._state = client_state_of(client)
         self._io_thread = self._state.connection.io_thread
         # The thread that runs the ``with`` block of each lease.
         self._block_threads: dict[SyncLease, threading.Thread] = {}

@@ -41,7 +41,8 @@ __all__ = ["activity_key", "execute", "lease", "start", "workflow_key"]
 
 log = logging.getLogger("tenure")
 
-START_TIMEOUT, CANCEL_TIMEOUT = timedelta(seconds=30), timedelta(seconds=5)
+START_TIMEOUT = timedelta(seconds=30)
+CANCEL_TIMEOUT = timedelta(seconds=5)
 HEARTBEAT_MAX_S = 1.0
 # Interrupt causes that cancel the workflow. After any other cause, the next attempt can wait for the same workflow.
 UNWANTED = (causes.KILLED, causes.OPERATOR, causes.OVERLAP, causes.JOB_DELETED)

@@ -126,19 +126,23 @@ def read_usage(
     the tools and counters whose fees are missing. Raise `UnsupportedType` if ``usage`` cannot be read.
     """
     if price is not None and type(usage) is dict and usage.keys() <= _PLAIN_FIELDS:  # the fast path
-        given, made = usage.get("prompt_tokens"), usage.get("completion_tokens", 0)
+        given = usage.get("prompt_tokens")
+        made = usage.get("completion_tokens", 0)
         if type(given) is type(made) is int and given >= 0 <= made:
             tokens = given + made
             if usage.get("total_tokens", tokens) == tokens <= AMOUNT_MAX:
                 return _round_up(float(given * price.input + made * price.output)), tokens
     calls = _read(usage, provider)
-    tokens, money, responses = sum(call.tokens for call in calls), 0.0, list[list[Call]]()
+    tokens = sum(call.tokens for call in calls)
+    money = 0.0
+    responses = list[list[Call]]()
     for call in calls:
         if not call.is_part:
             responses.append([])
         responses[-1].append(call)
     for parts in responses:
-        costs, reported = [_cost(call, price, model, provider) for call in parts], parts[0].reported
+        costs = [_cost(call, price, model, provider) for call in parts]
+        reported = parts[0].reported
         if reported is None:
             if unpriced is not None:
                 unpriced([name for call in parts for name in call.unpriced])

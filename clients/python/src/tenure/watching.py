@@ -124,7 +124,9 @@ class Watch(AsyncIterator[Event]):
         return page.read.revision
 
     def _drop(self) -> None:
-        call, self._call, self._channel = self._call, None, None
+        call = self._call
+        self._call = None
+        self._channel = None
         if call is not None and self._connection.owner.is_current:
             call.cancel()
 

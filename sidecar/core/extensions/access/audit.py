@@ -51,7 +51,8 @@ from sidecar.core.kernel.snapshot import Saved, Table
 
 # The most rows that one tenant's partition for people, and each of its partitions for agents, can hold. A row that
 # names several objects, such as three jobs, counts as that many rows.
-PEOPLE_PARTITION_MAX, AGENT_PARTITION_MAX = 10_000, 1_000
+PEOPLE_PARTITION_MAX = 10_000
+AGENT_PARTITION_MAX = 1_000
 # The partition for agents' job definitions is larger, because one call can name 1,000 jobs.
 DEFINITIONS_PARTITION_MAX = 5_000
 # An agent's deletion that is older than this is evicted first, however long its job had existed.

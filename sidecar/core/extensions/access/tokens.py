@@ -110,7 +110,8 @@ class Tokens(Part):
             return reject(Reason.TOKEN_EXISTS, message)
         if (refusal := self._check_capacity(command.tenant)) is not None:
             return refusal
-        by, creator_id = self._context.by, "" if creator is None else creator.id
+        by = self._context.by
+        creator_id = "" if creator is None else creator.id
         row = Token(
             tenant=command.tenant,
             name=command.name,
@@ -166,7 +167,8 @@ class Tokens(Part):
         """Remove tokens, and pass their children to the nearest ancestor that remains."""
         if not rows:
             return
-        keys, removed = dict.fromkeys((row.tenant, row.name) for row in rows), dict[str, Token]()
+        keys = dict.fromkeys((row.tenant, row.name) for row in rows)
+        removed = dict[str, Token]()
         # The table is in order of creation, so each parent is updated before its children.
         for key, row in list(self.table.items()):
             if (parent := removed.get(row.parent)) is not None:

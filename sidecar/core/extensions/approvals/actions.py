@@ -40,7 +40,9 @@ from sidecar.core.kernel.snapshot import Saved, Table
 
 # A run carries all decisions of its occurrence. These bounds keep them under 2 MB: the reasons of rejections are
 # shortened once an occurrence has ``FULL_REASONS_MAX`` decisions.
-ACTIONS_MAX, FULL_REASONS_MAX, SHORT_REASON_BYTES = 5_000, 400, 100
+ACTIONS_MAX = 5_000
+FULL_REASONS_MAX = 400
+SHORT_REASON_BYTES = 100
 AUDITED_BYTES_MAX = 1_000  # of the arguments
 NOTIFIED_MAX = 20
 
@@ -51,7 +53,8 @@ ACTIONS = Table(36, list[Action], since=Feature.ACTION_APPROVALS)
 class Actions(JobListener):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._jobs, self._occurrences = context.part(Jobs), context.part(Occurrences)
+        self._jobs = context.part(Jobs)
+        self._occurrences = context.part(Occurrences)
         self._notifier = context.part(Notifications)
         self._table: dict[OccurrenceKey, dict[str, Action]] = {}
         # Derived: the open requests by approval id, and those of each occurrence in the order of its report.
@@ -85,7 +88,8 @@ class Actions(JobListener):
 
     def undecided(self, row: Occurrence, requests: Iterable[ActionRequest]) -> list[ActionRequest]:
         """Return the requests without a decision. Of several with the same key, the first counts."""
-        known, found = self._table.get(row_key(row), {}), dict[str, ActionRequest]()
+        known = self._table.get(row_key(row), {})
+        found = dict[str, ActionRequest]()
         for request in requests:
             if request.key not in known:
                 found.setdefault(request.key, request)
@@ -134,8 +138,10 @@ class Actions(JobListener):
     # ---- decisions ---------------------------------------------------------------------------------------------------
 
     def decide(self, approval: str, decision: Decision, actor: str, reason: str) -> ActionDecided:
-        action, approved = self.by_approval[approval], decision is Decision.APPROVE
-        row, word = self._occurrences.table[action.occurrence], "approved" if approved else "rejected"
+        action = self.by_approval[approval]
+        approved = decision is Decision.APPROVE
+        row = self._occurrences.table[action.occurrence]
+        word = "approved" if approved else "rejected"
         was_notified = approval in islice(self.open_requests(row), NOTIFIED_MAX)
         revision = self._occurrences.emit(Kind.APPROVAL_DECIDED, row, cause=word, actor=actor, reason=reason)
         row = self._occurrences.with_timeline_entry(row, word, cause=approval, actor=actor, reason=reason)
@@ -184,7 +190,8 @@ class Actions(JobListener):
 
     def _put(self, action: Action) -> None:
         actions = self._table.setdefault(action.occurrence, {})
-        before, actions[action.key] = actions.get(action.key), action
+        before = actions.get(action.key)
+        actions[action.key] = action
         self._occurrences.count_bytes(action.occurrence[0], _size_of(action) - (_size_of(before) if before else 0))
         self.claims.put(action)
         if action.question is not None:

@@ -50,9 +50,12 @@ LINKS_MAX = 64  # The most approval links per approval request. Creating one mor
 class Approvals(Part):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._jobs, self._occurrences = context.part(Jobs), context.part(Occurrences)
-        self._budgets, self._notifier = context.part(Budgets), context.part(Notifications)
-        self._changes, self._actions = context.part(JobChanges), context.part(Actions)
+        self._jobs = context.part(Jobs)
+        self._occurrences = context.part(Occurrences)
+        self._budgets = context.part(Budgets)
+        self._notifier = context.part(Notifications)
+        self._changes = context.part(JobChanges)
+        self._actions = context.part(Actions)
 
     def handlers(self) -> Handlers:
         return {DecideApproval: self.decide, AddApprovalLink: self.add_link, TrustApprovalTarget: self.trust_target}
@@ -65,7 +68,8 @@ class Approvals(Part):
 
     def _find_open(self, command: DecideApproval | AddApprovalLink) -> Occurrence | Rejected:
         name = command.approval
-        row, facts = self.find(name), (("approval_id", name),)
+        row = self.find(name)
+        facts = (("approval_id", name),)
         if row is None or row.tenant != command.tenant:
             message = f"there is no open approval {name}: it was decided, its time is over, or its job has changed"
             return Rejected(reason=Reason.APPROVAL_NOT_FOUND, message=message, facts=facts)
@@ -85,7 +89,8 @@ class Approvals(Part):
             if not self._context.has(Feature.STRICT_APPROVALS):
                 text = f"{job.changed_by} has changed the job, and nobody has approved revision {job.revision} yet"
             else:
-                text, policy = describe_change(job), policy_for_change(policy, job.spec.approval)
+                text = describe_change(job)
+                policy = policy_for_change(policy, job.spec.approval)
                 policy = replace(policy, notify=job.trusted_notify or policy.notify)
             self._ask(row, job, policy, Wait(), ApprovalCause.CHANGE, text)
             return True

@@ -71,9 +71,11 @@ class JobChanges(Part, ChangeReview):
         """Record which parts of a new revision's approval policy an operator has chosen, and store the job."""
         if not self._context.has(Feature.AUTHORS):
             return job
-        by, notify = self._context.by, notify_of(job.spec)
+        by = self._context.by
+        notify = notify_of(job.spec)
         by_operator = by is not None and by.role >= Role.OPERATOR and not from_code
-        trusted, floor_ms = job.trusted_notify, job.within_floor_ms
+        trusted = job.trusted_notify
+        floor_ms = job.within_floor_ms
         if by_operator and (before is None or notify != notify_of(before.spec)):
             earlier = [
                 each for each in self._jobs.revisions.get((job.tenant, job.name), ()) if notify_of(each.spec) == notify

@@ -67,7 +67,9 @@ class ApprovalFacts(NamedTuple):
 
 def collect(row: Occurrence, job: Job, revisions: Sequence[JobRevision], estimate: Cost) -> ApprovalFacts:
     payload = job.spec.payload if row.payload is None else row.payload
-    warnings, changes, unapproved = [], [], []
+    warnings = []
+    changes = []
+    unapproved = []
     approved = next((each for each in revisions if each.revision == job.approved_revision), None)
     if job.unapproved is not None:
         warnings = weakenings(job.unapproved, job.spec.approval)
@@ -106,7 +108,8 @@ def collect_for_action(facts: ApprovalFacts, action: Action) -> ApprovalFacts:
 
 def _compare(before: JobSpec | None, after: JobSpec) -> Iterator[FieldChange]:
     """Yield every field that differs. The approval policy and the payload come first, because lists are cut short."""
-    old, new = dict(_flatten(before)) if before else {}, dict(_flatten(after))
+    old = dict(_flatten(before)) if before else {}
+    new = dict(_flatten(after))
     for name in sorted(old | new, key=lambda name: (not name.startswith(("approval", "payload")), name)):
         if old.get(name) != new.get(name) and (before or new[name]):
             label = _FILE_KEYS.get(name, name.removesuffix("_ms"))

@@ -64,7 +64,8 @@ class Account(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fal
         return replace(self, spent=spent, overruns=overruns.with_amount((), tenant, own))
 
     def rebooked(self, old: Booked, new: Booked) -> Account:
-        in_doubt, causes = self.in_doubt - old.in_doubt + new.in_doubt, self.causes
+        in_doubt = self.in_doubt - old.in_doubt + new.in_doubt
+        causes = self.causes
         if old.causes != new.causes:
             causes = unconfirmed.combine((*causes, *new.causes), old.causes) or ((unconfirmed.UNKNOWN, 1),)
         return replace(
@@ -181,7 +182,8 @@ class Shortage(NamedTuple):
     @property
     def is_unconfirmed(self) -> bool:
         """True if the cap would have enough left without its unconfirmed cost."""
-        account, unit = self.budget.account(self.cap), self.cap.unit
+        account = self.budget.account(self.cap)
+        unit = self.cap.unit
         confirmed = account.spent.of(unit) - account.unconfirmed_in(unit)
         return self.is_spent and confirmed + self.need <= self.budget.most(self.cap)
 
@@ -193,7 +195,8 @@ class Shortage(NamedTuple):
         return self._describe_amounts() + note + advice
 
     def _describe_amounts(self) -> str:
-        row, cap = self.budget, self.cap
+        row = self.budget
+        cap = self.cap
         amounts = (row.remaining_under(cap, self.reserved), row.most(cap), self.need, self.reserved.of(cap.unit))
         left, most, need, held = (format_amount(cap.unit, each) for each in amounts)
         overrun = overruns.total(row.account(cap).overruns).of(cap.unit)
@@ -252,7 +255,9 @@ class Budgets(JobListener):
     # ---- commands ------------------------------------------------------------------------------------------------
 
     def set(self, command: SetBudget) -> Done | Rejected:
-        key, spec, context = (command.tenant, command.name), command.spec, self._context
+        key = (command.tenant, command.name)
+        spec = command.spec
+        context = self._context
         if spec is None:
             return self.check_removal(command) or self._remove(key)
         refusal = self._check_spec(key, spec)
@@ -279,7 +284,8 @@ class Budgets(JobListener):
 
     def refusal_of(self, commands: Iterable[SetBudget]) -> Rejected | None:
         """Return a rejection if the budgets cannot all be set in this order. The check runs on a copy of the table."""
-        kept, self.table = self.table, dict(self.table)
+        kept = self.table
+        self.table = dict(self.table)
         try:
             for command in commands:
                 key = (command.tenant, command.name)
@@ -305,7 +311,8 @@ class Budgets(JobListener):
         return None
 
     def check_removal(self, command: SetBudget) -> Rejected | None:
-        key, name = (command.tenant, command.name), command.name
+        key = (command.tenant, command.name)
+        name = command.name
         if key not in self.table:
             return _not_found(name)
         users = [("budget", *each) for each, row in self.table.items() if row.spec.parent == name]
@@ -395,7 +402,9 @@ class Budgets(JobListener):
     def charge(self, keys: Iterable[Key], job: Key, run: str, booked: Booked, *, reserved: Cost) -> None:
         """Charge a run's cost to the current windows. ``reserved`` is the amount that the run had reserved for it."""
         amount = booked.spent
-        rows, tenant, legacy = self.rows(keys) if amount else [], job[0], not self._context.has(Feature.COST_LEDGER)
+        rows = self.rows(keys) if amount else []
+        tenant = job[0]
+        legacy = not self._context.has(Feature.COST_LEDGER)
         overrun = NOTHING if legacy or amount.fits(reserved) else overruns.overrun_in(amount, reserved, _own_left(rows))
         for row in rows:
             accounts = [each.rebooked(_UNBOOKED, booked) for each in row.accounts]
@@ -413,11 +422,14 @@ class Budgets(JobListener):
         ``changes`` has the run's old and new portion in the hour, the day and the month of each budget. Windows that
         began after ``revision`` never contained the run, and do not change.
         """
-        rows, tenant = self.rows(changes), job[0]
+        rows = self.rows(changes)
+        tenant = job[0]
         left = {} if not self._context.has(Feature.COST_LEDGER) else _own_left(rows, revision, before)
         added = overruns.overrun_in(after - before, NOTHING, left)
         for row in rows:
-            accounts, more, less = list(row.accounts), NOTHING, NOTHING
+            accounts = list(row.accounts)
+            more = NOTHING
+            less = NOTHING
             for at, (old, new) in enumerate(changes[row.key]):
                 if (account := accounts[at]).opened >= revision:
                     continue
@@ -428,7 +440,8 @@ class Budgets(JobListener):
                     is_over = not left or any(overrun.of(unit) for unit in left)
                     accounts[at] = accounts[at].with_overrun(tenant, overrun if is_over else NOTHING)
                 if account.window is row.spec.caps[0].window:
-                    more, less = new.spent, old.spent
+                    more = new.spent
+                    less = old.spent
             self._book(row, accounts, job, more, less)
 
     def _book(self, row: Budget, accounts: Iterable[Account], job: Key, more: Cost, less: Cost) -> None:

@@ -39,7 +39,8 @@ class SetBudget(Command, frozen=True, tag=93):
         return replace(self, offsets=())
 
     def problem(self) -> str | None:
-        spec, offsets = self.spec, self.offsets
+        spec = self.spec
+        offsets = self.offsets
         if spec is None:
             return None
         if not spec.caps or len({(cap.unit, cap.window): None for cap in spec.caps}) < len(spec.caps):

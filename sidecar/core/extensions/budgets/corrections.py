@@ -33,8 +33,10 @@ from sidecar.core.kernel.results import Done, Reason, Rejected, RunCorrected
 class Corrections(Part):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._budgets, self._estimates = context.part(Budgets), context.part(Estimates)
-        self._jobs, self._occurrences = context.part(Jobs), context.part(Occurrences)
+        self._budgets = context.part(Budgets)
+        self._estimates = context.part(Estimates)
+        self._jobs = context.part(Jobs)
+        self._occurrences = context.part(Occurrences)
         self._costs = context.part(RunCosts)
 
     def handlers(self) -> Handlers:
@@ -66,7 +68,8 @@ class Corrections(Part):
         would_report = lost_by and self._context.has(Feature.FREE_REPLAYS) and self._estimates.history(key[:2]).recent
         if charge.reported or would_report:
             self._note_reports_costs(key)
-        charged, whole = self._budgets.portions.take(run), Booked(charge.total, in_doubt, causes)
+        charged = self._budgets.portions.take(run)
+        whole = Booked(charge.total, in_doubt, causes)
         budgets = tuple(dict.fromkeys((*charge.budgets, *(budget for budget, _ in charged))))
         if budgets or charge.total:
             held = ((each, window, charged.get((each, window), Booked())) for each in budgets for window in Window)
@@ -88,13 +91,15 @@ class Corrections(Part):
         return row if isinstance(row, Rejected) else self._correct(row, _amounts_of(command, row))
 
     def _settle_lost(self, command: SettleRun) -> Done | Rejected:
-        row, facts = self._costs.get(command.tenant, command.run), (("run", command.run),)
+        row = self._costs.get(command.tenant, command.run)
+        facts = (("run", command.run),)
         if row is None or not row.session:
             message = f"run {command.run} has no cost in doubt: it was not lost under a budget, or it is settled"
             return Rejected(reason=Reason.RUN_NOT_FOUND, message=message, facts=facts)
         if command.session not in ("", row.session):
             return Rejected(reason=Reason.RUN_STALE, message=f"run {row.run} belonged to another session", facts=facts)
-        total, certain = command.spent.at_least(row.reported), row.booked.certain
+        total = command.spent.at_least(row.reported)
+        certain = row.booked.certain
         in_doubt = command.in_doubt.at_least(row.reported - certain).at_most(total - certain)
         causes = (command.causes or row.booked.causes) if in_doubt else ()
         self._rebook(row, Correction(Booked(total, in_doubt, causes), total))
@@ -106,7 +111,8 @@ class Corrections(Part):
 
     def _find_in_history(self, command: SettleRun) -> RunCost | Rejected:
         """Return a new row for a run that had neither a cost nor a budget, or the reason why there can be none."""
-        run, facts = command.run, (("run", command.run),)
+        run = command.run
+        facts = (("run", command.run),)
         for key, row in self._occurrences.table.items():
             if key[0] != command.tenant:
                 continue
@@ -126,7 +132,8 @@ class Corrections(Part):
         return Rejected(reason=Reason.RUN_NOT_FOUND, message=message, facts=facts)
 
     def _correct(self, row: RunCost, amounts: dict[Unit, int]) -> RunCorrected:
-        before, key = row.booked, row.occurrence
+        before = row.booked
+        key = row.occurrence
         in_doubt = before.in_doubt.replacing(dict.fromkeys(amounts, 0))
         after = Booked(before.spent.replacing(amounts), in_doubt, before.causes if in_doubt else ())
         reported = row.reported.replacing(amounts)
@@ -169,7 +176,8 @@ class Corrections(Part):
             self._occurrences.put(replace(row, lost_allowance=row.lost_allowance - before + after))
 
     def _correct_job(self, row: RunCost, reported: Cost, amounts: dict[Unit, int]) -> None:
-        job, occurrence = row.occurrence[:2], self._occurrences.table.get(row.occurrence)
+        job = row.occurrence[:2]
+        occurrence = self._occurrences.table.get(row.occurrence)
         is_last = not any(each.reported for each in self._costs.ended_after(job, row.wall_ms))
         self._estimates.correct_total(job, row.reported, reported, is_last=is_last)
         state = occurrence.state if occurrence is not None and _last_run(occurrence) == row.run else None

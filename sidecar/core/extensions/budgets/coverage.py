@@ -53,10 +53,14 @@ class Terms(NamedTuple):
 class Coverage(JobListener):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._budgets, self._spending = context.part(Budgets), context.part(Spending)
-        self._jobs, self._runs, self._costs = context.part(Jobs), context.part(Runs), context.part(RunCosts)
+        self._budgets = context.part(Budgets)
+        self._spending = context.part(Spending)
+        self._jobs = context.part(Jobs)
+        self._runs = context.part(Runs)
+        self._costs = context.part(RunCosts)
         # The terms and the level that the active runs were last adjusted to. Between applies they are the current ones.
-        self._terms, self._level = self._read_terms(), context.level
+        self._terms = self._read_terms()
+        self._level = context.level
         self._has_raise = any(row.raised.by for row in self._budgets.table.values())
         self._changed_jobs: dict[Key, None] = {}
 
@@ -82,8 +86,10 @@ class Coverage(JobListener):
         upgraded = self._level < Feature.LIVE_BUDGETS <= self._context.level
         if not (self._budgets.renewed or self._changed_jobs or upgraded):
             return
-        before, jobs = self._terms, self._changed_jobs
-        self._level, self._changed_jobs = self._context.level, {}
+        before = self._terms
+        jobs = self._changed_jobs
+        self._level = self._context.level
+        self._changed_jobs = {}
         if self._budgets.renewed:
             self._terms = self._read_terms()
             self._has_raise = any(row.raised.by for row in self._budgets.table.values())
@@ -105,7 +111,8 @@ class Coverage(JobListener):
         # Move all reservations first, so that the decision about one run does not depend on the order of the runs.
         moved = [(run, *self._move(run, before)) for run in runs]
         for old, new, is_moved in moved:
-            was_capped, capped = _units(before, old.share.budgets), _units(self._terms, new.share.budgets)
+            was_capped = _units(before, old.share.budgets)
+            capped = _units(self._terms, new.share.budgets)
             withdrawn = capped - was_capped
             for row in self._budgets.seen_by(new.tenant, new.share.budgets):
                 known = before.get(row.key) if row.key in old.share.budgets else None
@@ -118,11 +125,13 @@ class Coverage(JobListener):
 
     def _move(self, run: Run, before: dict[Key, Terms]) -> tuple[Run, bool]:
         """Add the run to its new budgets. Return the new row, and whether a budget has come, gone or is leaving."""
-        share, covering = run.share, self._covering(run)
+        share = run.share
+        covering = self._covering(run)
         kept = (key for key in share.budgets if key in self._terms)
         keys = tuple(dict.fromkeys((*covering, *kept)))
         job = self._jobs.table.get((run.tenant, run.job))
-        granted, new_units = share.granted, _units(self._terms, keys) - _units(before, share.budgets)
+        granted = share.granted
+        new_units = _units(self._terms, keys) - _units(before, share.budgets)
         if new_units and job is not None:
             expected = (share.spent + self._spending.estimate(job).granted).at_most(share.cap)
             granted = _choose(new_units, granted.at_least(expected), granted)
@@ -155,7 +164,8 @@ class Coverage(JobListener):
             return run
         if run.change.allowed is None:
             return self._extend(command)
-        version, allowance = run.change.version, run.allowance
+        version = run.change.version
+        allowance = run.allowance
         at_risk = command.in_use if command.share_version == version else run.share.granted
         covering = self._covering(run)
         if len(covering) < len(run.share.budgets):
@@ -165,14 +175,16 @@ class Coverage(JobListener):
         self._set_allowance(run, share, run.change)
         result = self._extend(command, withdrawn=run.share.granted - share.granted)
         run = self._runs.table[run.run]
-        allowance, granted = run.share.granted, run.share.granted.at_least(at_risk)
+        allowance = run.share.granted
+        granted = run.share.granted.at_least(at_risk)
         change = AllowanceChange(version, None if allowance == granted else allowance)
         self._set_allowance(run, replace(run.share, granted=granted), change)
         return result
 
     def _extend(self, command: ExtendAllowance, withdrawn: Cost = NOTHING) -> AllowanceExtended:
         run = self._runs.table[command.run]
-        job, needed = (run.tenant, run.job), command.needed
+        job = (run.tenant, run.job)
+        needed = command.needed
         if (over := run_caps.exceeded_unit(run.share.cap, needed)) is not None:
             command = replace(command, needed=NOTHING, wanted=NOTHING)  # only record the spending
         share, shortage = self._spending.extend(job, run.share, command, withdrawn)

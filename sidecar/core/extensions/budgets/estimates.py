@@ -59,7 +59,8 @@ JOB_COSTS = Table(25, list[JobCost], since=Feature.BUDGETS)
 class Estimates(JobListener):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._budgets, self._jobs = context.part(Budgets), context.part(Jobs)
+        self._budgets = context.part(Budgets)
+        self._jobs = context.part(Jobs)
         self.costs = {row.job: row for row in context.stored.rows(JOB_COSTS)}
 
     def collect_state(self) -> Saved:
@@ -70,7 +71,8 @@ class Estimates(JobListener):
 
     def next_run(self, job: Key, spec: JobSpec) -> Cost:
         """Return the estimated cost of the job's next run, which that run reserves when it starts."""
-        budgets, known = self._budgets.rows(self._budgets.covering(job[0], spec.budget)), self.history(job)
+        budgets = self._budgets.rows(self._budgets.covering(job[0], spec.budget))
+        known = self.history(job)
         stated = Cost(spec.estimated_cost_micros, spec.estimated_tokens)
         may_guess = spec.budget or known.total or not self._context.has(Feature.COST_LEDGER)
 
@@ -123,7 +125,8 @@ class Estimates(JobListener):
             return
         if spent is not None and in_doubt:
             # A wholly unconfirmed unit keeps its estimate. Counting it as 0 would make the job free in that unit.
-            certain, before = spent - in_doubt, self.next_run(job, self._jobs.table[job].spec)
+            certain = spent - in_doubt
+            before = self.next_run(job, self._jobs.table[job].spec)
             spent = Cost(*(certain.of(unit) or min(before.of(unit), in_doubt.of(unit)) for unit in Unit))
         known = self.history(job)
         if spent is None:
@@ -138,7 +141,8 @@ class Estimates(JobListener):
     def correct_total(self, job: Key, before: Cost, after: Cost, *, is_last: bool) -> None:
         """Change the cost of one run in the job's total. ``is_last`` is true if no later run has had a cost."""
         known = self.history(job)
-        total, refunded = known.total - before + after, known.refunded + (before - after).at_most(known.total)
+        total = known.total - before + after
+        refunded = known.refunded + (before - after).at_most(known.total)
         if is_last:
             # An empty ``despite_free`` after a run with a cost means that a later run was free again.
             still_counts = self._jobs.table[job].spec.free and (known.despite_free or not before)
@@ -151,7 +155,8 @@ class Estimates(JobListener):
         """Correct a run's cost in the estimate. Add the run if it is a recent success whose cost was unknown."""
         known = self.history(job)
         if run in known.recent_runs:
-            recent, at = list(known.recent), known.recent_runs.index(run) - len(known.recent_runs)
+            recent = list(known.recent)
+            at = known.recent_runs.index(run) - len(known.recent_runs)
             recent[at] = recent[at].replacing(amounts)
             self.costs[job] = replace(known, recent=tuple(recent))
         elif succeeded and (len(known.recent_runs) < RECENT_MAX or int(run[1:]) > int(known.recent_runs[0][1:])):

@@ -34,9 +34,12 @@ class Booked(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 def total(costs: Iterable[Booked]) -> Booked:
-    spent, in_doubt, causes = NOTHING, NOTHING, list[tuple[str, int]]()
+    spent = NOTHING
+    in_doubt = NOTHING
+    causes = list[tuple[str, int]]()
     for each in costs:
-        spent, in_doubt = spent + each.spent, in_doubt + each.in_doubt
+        spent = spent + each.spent
+        in_doubt = in_doubt + each.in_doubt
         causes += each.causes
     return Booked(spent, in_doubt, unconfirmed.combine(causes) if causes else ())
 

@@ -52,7 +52,8 @@ def settling_helps(unit: Unit, missing: int, booked: Booked) -> bool:
 
 def describe_refusal(unit: Unit, cap: Cost, needed: Cost, tenant: str, booked: Booked) -> str:
     """Say why an attempt may not spend ``needed``. ``booked`` has the unconfirmed cost of all attempts."""
-    most, need = format_amount(unit, cap.of(unit)), format_amount(unit, needed.of(unit))
+    most = format_amount(unit, cap.of(unit))
+    need = format_amount(unit, needed.of(unit))
     remedy = _remedy(unit, (needed - cap).of(unit), tenant, booked)
     return f"the job's {OPTIONS[unit]} lets this attempt spend {most}, and it needs at least {need}{remedy}"
 

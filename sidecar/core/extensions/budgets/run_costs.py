@@ -34,7 +34,9 @@ from sidecar.core.kernel.ordering import Key, Sorted
 from sidecar.core.kernel.snapshot import Saved, Table
 
 UNSETTLED_MAX = 500  # per tenant
-RETIRED_PER_JOB, RETIRED_MAX, RETIRED_MS = 16, 10_000, 32 * DAY_MS
+RETIRED_PER_JOB = 16
+RETIRED_MAX = 10_000
+RETIRED_MS = 32 * DAY_MS
 ROW_BYTES = 300
 
 
@@ -104,7 +106,8 @@ RUN_COSTS = Table(31, list[RunCost], since=Feature.COST_LEDGER)
 class RunCosts(JobListener):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._occurrences, self._bytes = context.part(Occurrences), context.part(Tenants).usage["job_bytes"]
+        self._occurrences = context.part(Occurrences)
+        self._bytes = context.part(Tenants).usage["job_bytes"]
         # Each row is in one of these two. ``unsettled`` is keyed by tenant and then by run, oldest first.
         self.unsettled: dict[str, dict[str, RunCost]] = {}
         self.table: dict[str, RunCost] = {}

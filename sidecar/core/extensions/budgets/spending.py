@@ -47,8 +47,10 @@ SPARE_PART = 4
 class Spending(JobListener):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._budgets, self._estimates = context.part(Budgets), context.part(Estimates)
-        self._corrections, self._occurrences = context.part(Corrections), context.part(Occurrences)
+        self._budgets = context.part(Budgets)
+        self._estimates = context.part(Estimates)
+        self._corrections = context.part(Corrections)
+        self._occurrences = context.part(Occurrences)
         for run in context.part(Runs).table.values():
             self.on_run_started(run)
 
@@ -70,7 +72,8 @@ class Spending(JobListener):
         Return the new allowance, and the shortage if a cap prevented the extension to ``needed``. ``withdrawn`` was
         reserved for the run until this request, in addition to ``before`` (coverage.py).
         """
-        needed, wanted = command.needed, command.wanted
+        needed = command.needed
+        wanted = command.wanted
         share = self._exchange(
             before,
             self._report(job, command.run, before, Booked(command.spent, command.in_doubt, command.causes), withdrawn),
@@ -109,7 +112,9 @@ class Spending(JobListener):
 
     def _charge_ended(self, key: OccurrenceKey, share: Allowance, run: str, end: RunEnd) -> None:
         """Charge a run that its worker has ended. ``end.spent`` is None if there was no report."""
-        job, spent, succeeded = key[:2], end.spent, end.cause is EndCause.SUCCEEDED
+        job = key[:2]
+        spent = end.spent
+        succeeded = end.cause is EndCause.SUCCEEDED
         if spent is None and not share.spent and self._is_free_without_report(key, end):
             self._corrections.record(run, key, Charge(share.budgets))
             return
@@ -148,7 +153,8 @@ class Spending(JobListener):
         self, key: OccurrenceKey, share: Allowance, run: str, *, in_doubt: bool, lost_by: str = ""
     ) -> None:
         """Charge the part of an ended run's allowance that it has not reported."""
-        charge, doubt = Charge(share.budgets, share.granted, share.spent), share.held if in_doubt else NOTHING
+        charge = Charge(share.budgets, share.granted, share.spent)
+        doubt = share.held if in_doubt else NOTHING
         cause = unconfirmed.LOST if lost_by else unconfirmed.UNREPORTED
         causes: Causes = ((cause, 1),) if doubt and self._context.has(Feature.COST_CAUSES) else ()
         self._budgets.charge(share.budgets, key[:2], run, Booked(share.held, doubt, causes), reserved=share.held)

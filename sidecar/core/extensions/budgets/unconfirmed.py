@@ -14,7 +14,9 @@ from collections.abc import Iterable
 from sidecar.core.jobs.reasons import ADVICE, ADVICE_END
 from sidecar.core.kernel.costs import CAUSES_MAX, SUM_MAX, Causes
 
-LOST, UNREPORTED, UNKNOWN = "lost", "unreported", "unknown"
+LOST = "lost"
+UNREPORTED = "unreported"
+UNKNOWN = "unknown"
 _PHRASES = {
     "timeout": ("call", "timed out"),
     "connection": ("call", "lost the connection"),

@@ -11,7 +11,8 @@ from itertools import pairwise
 
 from sidecar.core.extensions.budgets.specification import Window
 
-HOUR_MS, DAY_MS = 3_600_000, 86_400_000
+HOUR_MS = 3_600_000
+DAY_MS = 86_400_000
 OFFSETS_MAX = 200
 
 # Sorted (UTC time, offset) pairs. Each offset applies from its time on; the first one also applies to earlier times.

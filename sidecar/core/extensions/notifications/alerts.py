@@ -75,7 +75,8 @@ class Alerts:
     def _close(self, rows: list[Notification]) -> list[Notification]:
         resolved = []
         for row in rows:
-            target, source = (row.tenant, row.target), (row.tenant, row.job, row.budget)
+            target = (row.tenant, row.target)
+            source = (row.tenant, row.job, row.budget)
             del self.table[row.number]
             unindex(self.by_target, target, row.number)
             unindex(self._by_source, source, (row.target, row.alert))

@@ -41,7 +41,11 @@ LONG_WAIT_MS = 300_000
 # A wait for a budget window that starts within this time is not worth a notification.
 SHORT_WAIT_MS = 60_000
 # The causes. Each is the first word of a notification's reason.
-BUDGET, LIMIT, OVERLAP, PAUSED, SCHEDULE = "budget", "limit", "overlap", "paused", "schedule"
+BUDGET = "budget"
+LIMIT = "limit"
+OVERLAP = "overlap"
+PAUSED = "paused"
+SCHEDULE = "schedule"
 
 
 class WatchedJob(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
@@ -60,9 +64,12 @@ WATCHES = Table(33, list[WatchedJob], since=Feature.ALERTS)
 class BlockedJobs(JobListener):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._jobs, self._occurrences = context.part(Jobs), context.part(Occurrences)
-        self._switches, self._limits = context.part(Switches), context.part(SharedLimits)
-        self._starts, self._notifier = context.part(RunStarts), context.part(Notifications)
+        self._jobs = context.part(Jobs)
+        self._occurrences = context.part(Occurrences)
+        self._switches = context.part(Switches)
+        self._limits = context.part(SharedLimits)
+        self._starts = context.part(RunStarts)
+        self._notifier = context.part(Notifications)
         self._alarms = context.agenda.kind(Rank.LONG_WAIT, self._check_ms, self._check_wait)
         self.table: dict[Key, WatchedJob] = {}
         for row in context.stored.rows(WATCHES):
@@ -99,7 +106,8 @@ class BlockedJobs(JobListener):
     def on_occurrence_queued(self, job: Job, row: Occurrence) -> None:
         if not self._is_watched(job):
             return
-        watch, now_ms = self._watch_of(job), self._context.now_ms
+        watch = self._watch_of(job)
+        now_ms = self._context.now_ms
         if not watch.check_ms:
             self._put(replace(watch, check_ms=max(now_ms, row.ready_ms) + LONG_WAIT_MS))
         limit = self._limits.blocking_limit(job.tenant, needed_limits(job))
@@ -141,7 +149,8 @@ class BlockedJobs(JobListener):
         return watch.check_ms if watch is not None and watch.check_ms else None
 
     def _check_wait(self, key: Key) -> None:
-        watch, index = self.table[key], self._occurrences.by_job.get(key)
+        watch = self.table[key]
+        index = self._occurrences.by_job.get(key)
         if index is None or not index.unfinished:
             self._put(replace(watch, check_ms=0, dropped=False))
             return
@@ -149,7 +158,8 @@ class BlockedJobs(JobListener):
         row = self._occurrences.table[(*key, *index.unfinished[0])]
         if index.running or watch.causes or self._is_meant_to_wait(row):
             return
-        job, waiting = self._jobs.table[key], self._starts.waits_for(row)
+        job = self._jobs.table[key]
+        waiting = self._starts.waits_for(row)
         if waiting and waiting.cause is WaitCause.BUDGET:
             self._hold(job, BUDGET, waiting.detail, row)
         elif waiting and waiting.cause is WaitCause.LIMIT:

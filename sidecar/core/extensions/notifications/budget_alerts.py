@@ -39,7 +39,8 @@ from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Part
 from sidecar.core.kernel.snapshot import Saved, Table
 
-WARNING_PERCENT, RECOVERY_PERCENT = 80, 70
+WARNING_PERCENT = 80
+RECOVERY_PERCENT = 70
 # The number of latest spenders whose targets are used if a budget has no other target.
 SPENDERS_MAX = 16
 
@@ -64,11 +65,9 @@ ALERTS = Table(34, list[Alert], since=Feature.ALERTS)
 class BudgetAlerts(Part):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._jobs, self._budgets, self._notifier = (
-            context.part(Jobs),
-            context.part(Budgets),
-            context.part(Notifications),
-        )
+        self._jobs = context.part(Jobs)
+        self._budgets = context.part(Budgets)
+        self._notifier = context.part(Notifications)
         self.table = {_key(row.budget, row.cap): row for row in context.stored.rows(ALERTS)}
 
     def collect_state(self) -> Saved:
@@ -102,14 +101,19 @@ class BudgetAlerts(Part):
                 self._judge(budget, shortage.cap, blocks=True)
 
     def _judge(self, budget: Budget, cap: Cap, *, blocks: bool = False) -> None:
-        account, most, key = budget.account(cap), budget.most(cap), _key(budget.key, cap)
-        spent, alert = account.spent.of(cap.unit), self.table.get(key)
+        account = budget.account(cap)
+        most = budget.most(cap)
+        key = _key(budget.key, cap)
+        spent = account.spent.of(cap.unit)
+        alert = self.table.get(key)
         warns = spent > 0 and spent * 100 >= most * WARNING_PERCENT
         if alert is None and not warns:
             return
-        exhausted, cap = blocks or spent >= most, replace(cap, amount=most)
+        exhausted = blocks or spent >= most
+        cap = replace(cap, amount=most)
         if alert is not None:
-            was, alert = alert, replace(alert, cap=cap, start_ms=account.start_ms, end_ms=account.end_ms)
+            was = alert
+            alert = replace(alert, cap=cap, start_ms=account.start_ms, end_ms=account.end_ms)
             self.table[key] = alert
             if why := _why_ended(was, most, account.opened, spent):
                 self._end(alert, spent, f"{_describe(alert, spent)}: {why}{account.describe_unconfirmed(cap.unit)}")
@@ -138,7 +142,8 @@ class BudgetAlerts(Part):
         self._notify(alert, BUDGET_RECOVERED, spent, reason)
 
     def _targets(self, budget: Budget) -> tuple[str, ...]:
-        tenant, spenders = budget.tenant, self._budgets.spenders[budget.key]
+        tenant = budget.tenant
+        spenders = self._budgets.spenders[budget.key]
         defaults = (scope.hooks.on_missed for each in (tenant, "") if (scope := self._notifier.scopes.get(each)))
         for target in (budget.spec.notify, *defaults):
             is_own_cause = len(spenders) == 1 and (tenant, target) in spenders

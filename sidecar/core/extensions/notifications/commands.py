@@ -35,7 +35,8 @@ class ReportLate(Command, frozen=True, tag=82):
     """
 
     LEVEL = Feature.WEBHOOKS
-    REPEATABLE = IS_DUTY = True
+    REPEATABLE = True
+    IS_DUTY = True
 
     tenant: Tenant
     name: JobName
@@ -47,7 +48,8 @@ class RecordDelivery(Command, frozen=True, tag=83):
     """Record the outcome of the leader's attempt to deliver a notification. ``tries`` counts the earlier attempts."""
 
     LEVEL = Feature.WEBHOOKS
-    REPEATABLE = IS_DUTY = True
+    REPEATABLE = True
+    IS_DUTY = True
 
     number: Annotated[int, Bound(0, bounds.COUNT_MAX)]
     tries: Annotated[int, Bound(0, bounds.COUNT_MAX)]
@@ -58,7 +60,8 @@ class RecordMessage(Command, frozen=True, tag=112):
     """Record the outcome of one message, which can carry several notifications. It replaces ``RecordDelivery``."""
 
     LEVEL = Feature.ALERTS
-    REPEATABLE = IS_DUTY = True
+    REPEATABLE = True
+    IS_DUTY = True
 
     sent: tuple[tuple[int, int, int], ...]  # the ``number``, ``tries`` and ``times`` of each notification
     trouble: ReasonText = ""  # the delivery error; empty on success

@@ -8,11 +8,16 @@ import msgspec
 
 from sidecar.core.kernel.levels import Feature, Since
 
-FAILED, MISSED, LATE, RECOVERED = "failed", "missed", "late", "recovered"
+FAILED = "failed"
+MISSED = "missed"
+LATE = "late"
+RECOVERED = "recovered"
 NEEDS_APPROVAL = "needs_approval"
 NEEDS_REVIEW = "needs_review"
 HELD = "held"
-BUDGET_WARNING, BUDGET_EXHAUSTED, BUDGET_RECOVERED = "budget_warning", "budget_exhausted", "budget_recovered"
+BUDGET_WARNING = "budget_warning"
+BUDGET_EXHAUSTED = "budget_exhausted"
+BUDGET_RECOVERED = "budget_recovered"
 
 
 class Subject(NamedTuple):

@@ -59,8 +59,10 @@ from sidecar.core.kernel.results import Done
 from sidecar.core.kernel.snapshot import Saved, Table, Value
 
 NOTIFICATIONS_MAX = 1_000  # per tenant
-RETRY_FOR_MS, KEPT_MS = 86_400_000, 7 * 86_400_000
-BACKOFF_MIN_MS, BACKOFF_MAX_MS = 5_000, 3_600_000
+RETRY_FOR_MS = 86_400_000
+KEPT_MS = 7 * 86_400_000
+BACKOFF_MIN_MS = 5_000
+BACKOFF_MAX_MS = 3_600_000
 TEXT_MAX = 1_024
 SPARED_MAX = 100  # the most notifications that one eviction skips
 OVERTAKEN = "a later notification was delivered first"
@@ -107,7 +109,8 @@ LAST = Value(13, int, 0, since=Feature.WEBHOOKS)
 class Notifications(JobListener):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._jobs, self._tenants = context.part(Jobs), context.part(Tenants)
+        self._jobs = context.part(Jobs)
+        self._tenants = context.part(Tenants)
         self._occurrences = context.part(Occurrences)
         self.scopes = {row.tenant: row for row in context.stored.rows(SCOPES)}
         self.troubles = {(row.tenant, row.job): row for row in context.stored.rows(TROUBLES)}
@@ -173,7 +176,8 @@ class Notifications(JobListener):
     def notify_late(self, command: ReportLate) -> Done:
         """Queue a "late" notification, once per missed deadline, unless the job has succeeded in the meantime."""
         key = (command.tenant, command.name)
-        job, trouble = self._jobs.table.get(key), self.troubles.get(key)
+        job = self._jobs.table.get(key)
+        trouble = self.troubles.get(key)
         known_ms = trouble.late_ms if trouble is not None else 0
         if job is not None and job.met_ms == command.met_ms and command.by_ms > known_ms:
             self._notify(job, LATE, command.by_ms)
@@ -211,7 +215,8 @@ class Notifications(JobListener):
         now_ms = self._context.now_ms
         next_ms = now_ms + max(retry_after_ms, min(BACKOFF_MAX_MS, BACKOFF_MIN_MS << min(row.tries, 20)))
         if gone or next_ms > row.created_ms + RETRY_FOR_MS or (row.next_ms < 0 and self._context.has(Feature.ALERTS)):
-            row, next_ms = replace(row, takes_repeats=False), -1
+            row = replace(row, takes_repeats=False)
+            next_ms = -1
         quiet_ms = now_ms + retry_after_ms if retry_after_ms else 0
         self._put(replace(row, tries=row.tries + 1, trouble=trouble, next_ms=next_ms, quiet_ms=quiet_ms))
 
@@ -292,7 +297,8 @@ class Notifications(JobListener):
         self._notify(job, HELD, self._context.stamp.wall_ms if row is None else row.due_ms, row, reason)
 
     def _notify(self, job: Job, what: str, due_ms: int, row: Occurrence | None = None, reason: str = "") -> None:
-        key, hooks = (job.tenant, job.name), self.of(job)
+        key = (job.tenant, job.name)
+        hooks = self.of(job)
         if not any(hooks):
             return
         # Within one ``since_ms``, the same news is only a reminder (duties/outbox.py). So each alert has its own.

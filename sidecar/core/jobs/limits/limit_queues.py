@@ -57,15 +57,18 @@ def waiter_of(tenant: str, request: str) -> str:
 class LimitQueues(Part):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._limits, self._requests = context.part(SharedLimits), context.part(Requests)
-        self._runs, self._jobs = context.part(Runs), context.part(Jobs)
+        self._limits = context.part(SharedLimits)
+        self._requests = context.part(Requests)
+        self._runs = context.part(Runs)
+        self._jobs = context.part(Jobs)
         self._table: dict[Key, LimitWaiter] = {}  # in order of arrival
         # For each limit name, the cluster time at which to check again whether a queued request can be granted.
         self._wakes_ms: dict[str, int] = {}
         # Derived from the table: the queues, by limit name and then by tenant.
         self._queues: dict[str, dict[str, Sorted[QueueEntry]]] = {}
         self._entries: dict[Key, QueueEntry] = {}
-        self._arrivals, self._waiting = count(), Counter[str]()
+        self._arrivals = count()
+        self._waiting = Counter[str]()
         self._wakes = context.agenda.kind(Rank.LIMIT_QUEUE, self._wakes_ms.get, self._serve)
         self._timeouts = context.agenda.kind(
             Rank.LIMIT_REQUEST_TIMEOUT, self._until_ms, lambda key: self._end(key, "timeout")
@@ -82,7 +85,8 @@ class LimitQueues(Part):
         return {TAKERS: list(self._table.values()), WAKES: sorted(self._wakes_ms.items())}
 
     def take(self, command: TakeFromLimit) -> Done | LimitQueued | Rejected:
-        key, now_ms = (command.tenant, command.request), self._context.now_ms
+        key = (command.tenant, command.request)
+        now_ms = self._context.now_ms
         if key in self._table:
             return LimitQueued()
         if oversize_reason := self._limits.oversize_reason(command):
@@ -135,8 +139,11 @@ class LimitQueues(Part):
 
     def _next(self, name: str) -> tuple[Key | None, int]:
         """Return the request to grant now. If there is none, return None and the time at which to check again."""
-        limits, now_ms = self._limits, self._context.now_ms
-        ready, later_ms, taken = [], [], limits.taken_by_tenants(name)
+        limits = self._limits
+        now_ms = self._context.now_ms
+        ready = []
+        later_ms = []
+        taken = limits.taken_by_tenants(name)
         for tenant, queue in self._queues[name].items():
             _, arrival, key = next(iter(queue))
             if (at_ms := limits.fits_ms(tenant, self._table[key].wants)) > now_ms:
@@ -160,7 +167,8 @@ class LimitQueues(Part):
         return self._table[key].until_ms if key in self._table else None
 
     def _end(self, key: Key, cause: str) -> None:
-        name, asked = self._table[key].wants.name, RequestKey(key[0], "", key[1])
+        name = self._table[key].wants.name
+        asked = RequestKey(key[0], "", key[1])
         self._remove(key)
         revision = self._context.emit(Kind.LIMIT_WAIT_ENDED, key[0], name, waiter=waiter_of(*key), cause=cause)
         if cause == GRANTED:
@@ -170,13 +178,15 @@ class LimitQueues(Part):
 
     def _add(self, row: LimitWaiter) -> None:
         tenant, _ = key = (row.wants.tenant, row.wants.request)
-        self._table[key], self._entries[key] = row, (-row.priority, next(self._arrivals), key)
+        self._table[key] = row
+        self._entries[key] = (-row.priority, next(self._arrivals), key)
         self._queues.setdefault(row.wants.name, {}).setdefault(tenant, Sorted()).add(self._entries[key])
         self._waiting[tenant] += 1
         self._timeouts.arm(key, row.until_ms)
 
     def _remove(self, key: Key) -> None:
-        tenant, name = key[0], self._table.pop(key).wants.name
+        tenant = key[0]
+        name = self._table.pop(key).wants.name
         self._timeouts.disarm(key)
         self._waiting[tenant] -= 1
         self.wake(name)

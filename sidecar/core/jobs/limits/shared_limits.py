@@ -39,7 +39,8 @@ from sidecar.core.kernel.part import Handlers, Part
 from sidecar.core.kernel.results import Done, Reason, Rejected
 from sidecar.core.kernel.snapshot import Saved, Table
 
-MINUTE_MS, STEP_MS = 60_000, 5_000
+MINUTE_MS = 60_000
+STEP_MS = 5_000
 # Usage is counted in intervals of ``STEP_MS``. Any period of one minute overlaps at most this many intervals.
 WINDOW_STEPS = MINUTE_MS // STEP_MS + 1
 # After a hold ends, the number of starts and requests that a limit admits doubles every second. This ramp-up ends after
@@ -165,10 +166,12 @@ class SharedLimits(Part):
         name.
         """
         hold = self._hold if command.actor or not command.for_ms else self.hold_for
-        key, by = (command.tenant, command.name), self._context.by
+        key = (command.tenant, command.name)
+        by = self._context.by
         refusal = hold(key, command.for_ms, command.held_by, command.reason, command.identity)
         if refusal is None and command.for_ms and self._context.caller_identity and by and by.role >= Role.OPERATOR:
-            row, until_ms = self.table[key], self._context.now_ms + command.for_ms
+            row = self.table[key]
+            until_ms = self._context.now_ms + command.for_ms
             if row.operator_hold is None or until_ms > row.operator_hold.until_ms:
                 placed = OperatorHold(until_ms, by.identity, command.held_by, command.reason)
                 self.table[key] = replace(row, operator_hold=placed)
@@ -181,7 +184,8 @@ class SharedLimits(Part):
         limit, so the agent's name and reason are not copied to it.
         """
         tenant, name = key
-        refusal, fleet = self._hold(key, for_ms, by, reason, identity), self.table.get(("", name))
+        refusal = self._hold(key, for_ms, by, reason, identity)
+        fleet = self.table.get(("", name))
         if fleet is not None and (tenant in fleet.trusted or EVERY_TENANT in fleet.trusted):
             by = f"tenant {tenant}"
             return self._hold(
@@ -236,7 +240,8 @@ class SharedLimits(Part):
 
         If the request is too large to ever fit, return the current time, so that it is rejected without waiting.
         """
-        row, now_ms = self.table.get((tenant, wants.name)), self._context.now_ms
+        row = self.table.get((tenant, wants.name))
+        now_ms = self._context.now_ms
         if row is None or self.oversize_reason(wants):
             return now_ms
         requests_ms = _fits_ms(row.requested, row.requests_max, wants.requests, now_ms)
@@ -256,7 +261,8 @@ class SharedLimits(Part):
 
     def taken_by_tenants(self, name: str) -> dict[str, int]:
         """Return each tenant's usage of a fleet limit in the last minute."""
-        fleet, now_ms = self.table.get(("", name)), self._context.now_ms
+        fleet = self.table.get(("", name))
+        now_ms = self._context.now_ms
         return {tenant: used_in_minute(used, now_ms) for tenant, used in fleet.taken_by} if fleet else {}
 
     # ---- runs ----------------------------------------------------------------------------------------------------

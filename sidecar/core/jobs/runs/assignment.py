@@ -131,9 +131,13 @@ class Assignment:
 
         The sessions in ``outdated`` get no occurrence that has ``needs_plain_keys``.
         """
-        self._free, self._outdated, self._follows_paths = free, outdated, follows_paths
-        self._occurrences, self._limits = context.part(Occurrences), context.part(SharedLimits)
-        self._job, self._session = context.part(Jobs).table.get, context.part(Sessions).table.get
+        self._free = free
+        self._outdated = outdated
+        self._follows_paths = follows_paths
+        self._occurrences = context.part(Occurrences)
+        self._limits = context.part(SharedLimits)
+        self._job = context.part(Jobs).table.get
+        self._session = context.part(Sessions).table.get
         self._turn = context.part(Tenants).turn  # the tenant with the lowest value starts the next run
         self.groups = Groups()
         self._group_of: dict[str, Group] = {}
@@ -173,7 +177,8 @@ class Assignment:
                 self._dirty[(group.key, demand)] = None
 
     def _list_free(self, session: str) -> bool:
-        group, free = self._group_of.get(session), self._free(session)
+        group = self._group_of.get(session)
+        free = self._free(session)
         if group is None or free is None:
             return False
         heapq.heappush(group.free, free)
@@ -197,7 +202,8 @@ class Assignment:
             self.groups.remove(group.key)
 
     def _ready_jobs(self, key: GroupKey) -> Iterable[JobIndex]:
-        by_job, found = self._occurrences.by_job, dict[Key, JobIndex]()
+        by_job = self._occurrences.by_job
+        found = dict[Key, JobIndex]()
         for pattern in key[1]:
             if pattern.endswith("*"):
                 found.update(
@@ -240,7 +246,8 @@ class Assignment:
         row = self._occurrences.table.get((*index.key, head.due_ms, head.sequence))
         if row is None:
             return None
-        lane, position = lane_of(row), position_of(row)
+        lane = lane_of(row)
+        position = position_of(row)
         positions = index.ready.get(lane)
         if not positions or positions[0] != position:
             return None

@@ -44,14 +44,17 @@ class _Calls:
     __slots__ = ("key", "rank", "rows", "size")
 
     def __init__(self, key: OccurrenceKey, *, succeeded: bool) -> None:
-        self.key, self.rank, self.size = key, (not succeeded, key[2], key), 0
+        self.key = key
+        self.rank = (not succeeded, key[2], key)
+        self.size = 0
         self.rows: dict[tuple[int, int], LoggedCall] = {}
 
 
 class CallLog(JobListener):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._runs, self._occurrences = context.part(Runs), context.part(Occurrences)
+        self._runs = context.part(Runs)
+        self._occurrences = context.part(Occurrences)
         self._table: dict[OccurrenceKey, _Calls] = {}
         self._ranked: dict[str, Sorted[tuple[bool, int, OccurrenceKey]]] = {}
         self._used: dict[str, int] = {}

@@ -101,9 +101,13 @@ RESTARTS_MAX = 25
 class RunEnds(JobListener):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._sessions, self._records = context.part(Sessions), context.part(Records)
-        self._jobs, self._occurrences, self._holds = context.part(Jobs), context.part(Occurrences), context.part(Holds)
-        self._runs, self._shared_limits = context.part(Runs), context.part(SharedLimits)
+        self._sessions = context.part(Sessions)
+        self._records = context.part(Records)
+        self._jobs = context.part(Jobs)
+        self._occurrences = context.part(Occurrences)
+        self._holds = context.part(Holds)
+        self._runs = context.part(Runs)
+        self._shared_limits = context.part(SharedLimits)
         self._scope = context.part(JobScope)
         self._workers = context.part(Workers)
         # The deadlines of runs, keyed by each run's fencing token.
@@ -136,12 +140,14 @@ class RunEnds(JobListener):
         if self._stop_for_doubts(run):
             return Done(revision=self._context.revision)
         reason = reasons.write(Why.AFTER_INTERRUPT, run.interrupt_cause) if run.interrupt_cause else ""
-        result, not_kept = command.result, command.not_kept
+        result = command.result
+        not_kept = command.not_kept
         not_done = len(self.find_not_done(self._runs.occurrence_of(run)))
         resumable = not_done > 0 and self._context.has(Feature.RETRIED_SUCCESSES)
         growth = len(result) - (0 if resumable else len(self._runs.occurrence_of(run).checkpoint))
         if len(result) > OUTCOME.high and self._occurrences.free_bytes_for(run.tenant, growth) is not None:
-            result, not_kept = b"", f"it has {len(result)} bytes, and there is no room"
+            not_kept = f"it has {len(result)} bytes, and there is no room"
+            result = b""
         if not_kept:
             reason = reasons.write(Why.RESULT_NOT_KEPT, not_kept)
         reason = reasons.add_not_done(reason, not_done)
@@ -179,7 +185,8 @@ class RunEnds(JobListener):
                 causes=command.causes,
             )
             return self._failure_result(run)
-        row, job = self._runs.occurrence_of(run), self._jobs.table[(run.tenant, run.job)]
+        row = self._runs.occurrence_of(run)
+        job = self._jobs.table[(run.tenant, run.job)]
         if not run.interrupt_cause and self._ask_or_restart(run, job, command):
             return self._failure_result(run)
         if command.provider_failed and not self._may_wait_for_provider(run, job, command):
@@ -278,11 +285,14 @@ class RunEnds(JobListener):
         cancelled = run.interrupt_cause not in ("", Why.TIMEOUT)
         job = self._jobs.table.get((run.tenant, run.job))
         if cancelled or job is None:
-            state, reason = OccurrenceState.CANCELLED, run.interrupt_cause
+            state = OccurrenceState.CANCELLED
+            reason = run.interrupt_cause
         elif in_doubt:
-            state, reason = OccurrenceState.UNKNOWN, Why.IN_DOUBT
+            state = OccurrenceState.UNKNOWN
+            reason = Why.IN_DOUBT
         elif job.spec.delivery is Delivery.AT_MOST_ONCE:
-            state, reason = OccurrenceState.UNKNOWN, reasons.SETTLED_AT_MOST_ONCE
+            state = OccurrenceState.UNKNOWN
+            reason = reasons.SETTLED_AT_MOST_ONCE
         else:
             self._retry(row, run, Why.SETTLED, 0, error=error)
             return True
@@ -305,7 +315,8 @@ class RunEnds(JobListener):
     def _end_at_most_once(self, run: Run, job: Job, command: FailRun) -> None:
         """End an at-most-once run that was deferred or stopped after it may have done part of its work."""
         self._runs.end(run, RunEnd(EndCause.FAILED, True, command.spent, command.in_doubt, command.causes))
-        row, held = self._runs.occurrence_of(run), _holds_unknown_outcome(job)
+        row = self._runs.occurrence_of(run)
+        held = _holds_unknown_outcome(job)
         reason = reasons.DEFERRED_AT_MOST_ONCE if command.not_now else reasons.STOPPED_AT_MOST_ONCE
         self._end_occurrence(run, row, OccurrenceState.UNKNOWN, reason, error=command.error, held=held)
         if command.not_now:
@@ -337,7 +348,8 @@ class RunEnds(JobListener):
         """
         unknown = command.delay_source is DelaySource.UNKNOWN
         if unknown and command.retry_after_ms and len(run.limits) == 1 and not command.needed:
-            by, error = _agent_name(self._sessions.table[run.session]), command.error[:TIMELINE_ERROR_MAX]
+            by = _agent_name(self._sessions.table[run.session])
+            error = command.error[:TIMELINE_ERROR_MAX]
             self._shared_limits.hold_for((run.tenant, run.limits[0]), command.retry_after_ms, by, error)
 
     def _failure_result(self, run: Run) -> RunFailed:
@@ -398,7 +410,8 @@ class RunEnds(JobListener):
         run = self._runs.table[name]
         if run.interrupt_cause:
             return
-        context, cause = self._context, why.value
+        context = self._context
+        cause = why.value
         job = self._jobs.table[(run.tenant, run.job)]
         interrupted = replace(
             run,
@@ -453,7 +466,8 @@ class RunEnds(JobListener):
 
     def _lose(self, run: Run) -> None:
         self._runs.end(run, RunEnd(EndCause.LOST, acknowledged=False))
-        row, job = self._runs.occurrence_of(run), self._jobs.table[(run.tenant, run.job)]
+        row = self._runs.occurrence_of(run)
+        job = self._jobs.table[(run.tenant, run.job)]
         if self._context.has(Feature.LOST_WORKERS):
             row = _count_disturbed(row)
         policy = job.spec.on_holder_loss
@@ -464,7 +478,8 @@ class RunEnds(JobListener):
         if policy is HolderLoss.RETRY and not why_not:
             self._retry(row, run, EndCause.LOST, _wait_after_disturbance(row, job))
             return
-        reason, held = reasons.write(Why.HOLDER_LOST, why_not), policy is HolderLoss.HOLD_FOR_PERSON
+        reason = reasons.write(Why.HOLDER_LOST, why_not)
+        held = policy is HolderLoss.HOLD_FOR_PERSON
         self._end_occurrence(run, row, OccurrenceState.UNKNOWN, reason, held=held)
 
     def forget_outcomes(self) -> None:

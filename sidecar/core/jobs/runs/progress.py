@@ -61,9 +61,12 @@ def _name_answer(command: ResolveRecord, effect: Effect) -> str:
 class Progress(Part):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._records, self._steps = context.part(Records), context.part(Steps)
-        self._holds, self._runs = context.part(Holds), context.part(Runs)
-        self._occurrences, self._restoration = context.part(Occurrences), context.part(Restoration)
+        self._records = context.part(Records)
+        self._steps = context.part(Steps)
+        self._holds = context.part(Holds)
+        self._runs = context.part(Runs)
+        self._occurrences = context.part(Occurrences)
+        self._restoration = context.part(Restoration)
         self._scope = context.part(JobScope)
 
     def handlers(self) -> Handlers:

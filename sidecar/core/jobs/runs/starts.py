@@ -57,11 +57,17 @@ RECORD_BUSY_MS = 1_000
 class RunStarts(Part):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._sessions, self._switches = context.part(Sessions), context.part(Switches)
-        self._leases, self._records = context.part(Leases), context.part(Records)
-        self._jobs, self._occurrences = context.part(Jobs), context.part(Occurrences)
-        self._start_rate, self._shared_limits = context.part(StartRate), context.part(SharedLimits)
-        self._runs, self._workers, self._tenants = context.part(Runs), context.part(Workers), context.part(Tenants)
+        self._sessions = context.part(Sessions)
+        self._switches = context.part(Switches)
+        self._leases = context.part(Leases)
+        self._records = context.part(Records)
+        self._jobs = context.part(Jobs)
+        self._occurrences = context.part(Occurrences)
+        self._start_rate = context.part(StartRate)
+        self._shared_limits = context.part(SharedLimits)
+        self._runs = context.part(Runs)
+        self._workers = context.part(Workers)
+        self._tenants = context.part(Tenants)
         self._assignment = self._workers.assignment
         # True if the start rate is keeping an occurrence from starting.
         self.held_back = False
@@ -171,7 +177,8 @@ class RunStarts(Part):
         allowance = start_checks(self._context).admit(row, job)
         if allowance is None:
             return None
-        context, token = self._context, self._leases.next_token()
+        context = self._context
+        token = self._leases.next_token()
         self._start_rate.count_start()
         self._tenants.record_start(row.tenant)
         self._jobs.record_start((row.tenant, row.job), token)

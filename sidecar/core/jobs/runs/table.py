@@ -30,8 +30,10 @@ RUNS = Table(12, list[Run])
 class Runs(Part):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._switches, self._shared_limits = context.part(Switches), context.part(SharedLimits)
-        self._occurrences, self._listeners = context.part(Occurrences), context.parts(JobListener)
+        self._switches = context.part(Switches)
+        self._shared_limits = context.part(SharedLimits)
+        self._occurrences = context.part(Occurrences)
+        self._listeners = context.parts(JobListener)
         self.table: dict[str, Run] = {}
         # Derived indexes, which map fencing tokens to run ids.
         self.by_session: dict[str, dict[int, str]] = {}
@@ -131,7 +133,8 @@ class Runs(Part):
         if run.session not in self.by_session:
             self._by_key.pop(run.session, None)
         elif run.session in self._by_key:
-            runs, key = self._by_key[run.session], self._occurrences.key_of(run)
+            runs = self._by_key[run.session]
+            key = self._occurrences.key_of(run)
             runs.pop(key, None)
             # A backfill shares its idempotency key with the scheduled occurrence, so the key just removed may still
             # belong to another run of this session. Drop the session's index, so that it is rebuilt on its next use.

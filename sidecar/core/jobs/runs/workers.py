@@ -36,7 +36,8 @@ WORKERS = Table(13, list[Worker])
 class Workers(JobListener):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._sessions, self._runs = context.part(Sessions), context.part(Runs)
+        self._sessions = context.part(Sessions)
+        self._runs = context.part(Runs)
         self.table = {row.session: row for row in context.stored.rows(WORKERS)}
         # Derived: each session's slots in use, and the sessions of clients that need legacy/level_1.py.
         self._busy = Counter(run.session for run in self._runs.table.values() if not run.claimed)
@@ -97,7 +98,8 @@ class Workers(JobListener):
         self.assignment.on_slot_freed(session)
 
     def set_nodes_away(self, command: SetUnreachableNodes) -> Done:
-        before, self._sessions.nodes_away = self._sessions.nodes_away, command.nodes
+        before = self._sessions.nodes_away
+        self._sessions.nodes_away = command.nodes
         back = [node for node in before if node not in command.nodes]
         for session in self.table if back else ():
             if self._sessions.table[session].node in back:

@@ -49,7 +49,9 @@ class Authenticator:
     prefix = ""  # prepended to the service names on this listener
 
     def __init__(self, access: Access, node: str = "", socket_id: str = "") -> None:
-        self._access, self._node, self.socket_id = access, node, socket_id
+        self._access = access
+        self._node = node
+        self.socket_id = socket_id
 
     def peer(self, context: Context) -> Peer:
         """Identify the caller from its connection and metadata."""
@@ -86,7 +88,8 @@ class CertificateAuthenticator(Authenticator):
         found = [match for uri in uris if (match := self._role.fullmatch(uri))]
         if not found:
             return Access(name, self._default_role) if name else self._access
-        tenant, role = unquote(found[0][1]), found[0][2].upper()
+        tenant = unquote(found[0][1])
+        role = found[0][2].upper()
         # A certificate with several role URIs is ambiguous, so it gets no role.
         known = role in Role.__members__ and len(found) == 1
         return Access(name, Role[role] if known else Role.NOBODY, "" if tenant == ALL_TENANTS else tenant)

@@ -33,7 +33,8 @@ class CatchUp:
             raise error
 
     def _start_next(self) -> None:
-        waiting, self._waiting = self._waiting, []
+        waiting = self._waiting
+        self._waiting = []
         self._busy = bool(waiting)
 
         def on_confirmed(error: ApiError | None) -> None:

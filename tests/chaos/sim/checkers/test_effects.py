@@ -17,8 +17,10 @@ class History:
     """The log of one occurrence, whose first run starts at index 1."""
 
     def __init__(self, job: str = TRIGGERED) -> None:
-        self._world, self._index = World(0, Shape()), 0
-        self.checker, self.work = EffectsChecker(self._world), Work(job, 1_000, 0)
+        self._world = World(0, Shape())
+        self._index = 0
+        self.checker = EffectsChecker(self._world)
+        self.work = Work(job, 1_000, 0)
         self.apply(Kind.RUN_ASSIGNED, run="r1")
 
     def apply(self, kind: Kind, **fields: Any) -> None:

@@ -122,7 +122,8 @@ def test_due_time_calculations_agree_around_clock_changes(zone: str, policy: Dst
     for change_s in (1_710_054_000, 1_730_613_600, 1_711_846_800, 1_729_990_800, 1_712_415_600, 1_728_142_200):
         for cron in ("*/7 * * * *", "30 2 * * *", "30 1,2 * * *", "*/7 2 * * *", "0 */2 * * *"):
             schedule = Schedule(kind=ScheduleKind.CRON, cron=cron, zone=zone, dst=policy)
-            after_ms, until_ms = (change_s - 6 * 3_600) * 1_000, (change_s + 6 * 3_600) * 1_000
+            after_ms = (change_s - 6 * 3_600) * 1_000
+            until_ms = (change_s + 6 * 3_600) * 1_000
             found = due_times(schedule, after_ms, until_ms)
             assert found == compile_schedule(schedule).due(after_ms, until_ms, 10_000)
 
@@ -266,13 +267,15 @@ def _a_deletion_over_due_times(h: History) -> None:
 
 
 def _settled_before_its_time(h: History) -> None:
-    h.world.epoch_us, h.world.wall_error_max_ms = WALL_MS * 1_000 - 20 * SECOND, 12_000
+    h.world.epoch_us = WALL_MS * 1_000 - 20 * SECOND
+    h.world.wall_error_max_ms = 12_000
     h.job()
     h.settle(3, 1, 2, 3)
 
 
 def _begins_hours_from_now(h: History) -> None:
-    h.world.epoch_us, h.world.wall_error_max_ms = WALL_MS * 1_000 - 20 * SECOND, 12_000
+    h.world.epoch_us = WALL_MS * 1_000 - 20 * SECOND
+    h.world.wall_error_max_ms = 12_000
     h.job(wall_ms=WALL_MS + 3_600_000)
 
 
@@ -562,7 +565,8 @@ def create_under_a_wrong_clock(world: World) -> None:
     def set_clock() -> None:
         leader = next(host for host in world.hosts.values() if host.process and host.process.is_leader())
         leader.clock.set_wall(leader.clock.wall_us() + 3_600 * SECOND)
-        world.wall_changed_us, world.wall_error_max_ms = world.now_us, 12_000
+        world.wall_changed_us = world.now_us
+        world.wall_error_max_ms = 12_000
         definition = JobDefinition(tenant="sim", name="plain99", spec=SPEC)
         command = ApplyJobs(jobs=(definition,), actor="a")
         process: Any = leader.process

@@ -69,11 +69,13 @@ def test_every_request_field_is_classified_once():
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def agents(ways):  # noqa: F811
     """The stubs of an agent of tenant ``a`` at each listener: the socket, TCP, and a relay."""
-    certs, socket = ways.certs, ways.certs / "relay.sock"
+    certs = ways.certs
+    socket = ways.certs / "relay.sock"
     files = {"join_tls_cert": certs / "agent.pem", "join_tls_key": certs / "agent.key", "join_tls_ca": certs / "ca.pem"}
     join = (f"127.0.0.1:{ways.sidecar.grpc_port}",)
     relay = Relay(Settings(join=join, agent_socket=str(socket), http_listen="", drain_timeout_ms=0, **files))
-    running, stubs = asyncio.create_task(relay.run()), Stubs(f"unix:{socket}")
+    running = asyncio.create_task(relay.run())
+    stubs = Stubs(f"unix:{socket}")
     try:
         await eventually(lambda: socket.exists() and relay.voters.current)
         yield ways.to("agent socket"), ways.to("agent"), stubs
@@ -135,7 +137,8 @@ STATIC = {
 @in_module_loop
 @pytest.mark.parametrize("rule", authority.NEEDS_OPERATOR)
 async def test_operator_only_request_is_rejected_for_agents(agents, operator, rule):
-    method, fields = rule.partition(":")[0], dict(STATIC[rule])
+    method = rule.partition(":")[0]
+    fields = dict(STATIC[rule])
     if method.endswith("Lease"):
         holder = await open_session(agents[0], "a")
         fields["token"] = (await acquire(agents[0], holder, fields["name"], tenant="a")).token
@@ -242,7 +245,9 @@ async def test_pause_override_and_audit_visibility_are_enforced_below_level_3():
     api = api_with(proposer, tenants=("t", "u"))
 
     def serve(method, role, of_tenant, **fields):
-        operation, request, answers = api.operations[method], build(method, **fields), []
+        operation = api.operations[method]
+        request = build(method, **fields)
+        answers = []
         caller = api.admission.admit(operation, request, Peer("unix:", Access("me", role, of_tenant)), 1_000)
         operation.serve(request, caller, answers.append)
         return answers

@@ -47,7 +47,8 @@ class Decoder:
 
     def _instance(self, stored: Stored) -> Any:
         tag, parts, state, *names = stored.parts
-        base, cls = BY_TAG[tag], self._finder.find(stored.reference)
+        base = BY_TAG[tag]
+        cls = self._finder.find(stored.reference)
         if cls is not None and cls is find_loaded("pydantic_core", "ValidationError"):
             return create_error(cls, parts)
         if cls is not None and (form := find_result_form(cls)):
@@ -87,7 +88,8 @@ class Decoder:
 
     def _stripe(self, stored: Stored) -> Any:
         data, account, version, filters = stored.parts
-        base, cls = find_loaded("stripe._stripe_object", "StripeObject"), self._finder.find(stored.reference)
+        base = find_loaded("stripe._stripe_object", "StripeObject")
+        cls = self._finder.find(stored.reference)
         if base is None or cls is None or not issubclass(cls, base):
             return self._stand_in(stored, {}, data)
         value = base.__new__(cls)
@@ -98,7 +100,8 @@ class Decoder:
 
     def _protobuf(self, stored: Stored) -> Any:
         (data,) = stored.parts
-        base, cls = find_loaded("google.protobuf.message", "Message"), self._finder.find(stored.reference)
+        base = find_loaded("google.protobuf.message", "Message")
+        cls = self._finder.find(stored.reference)
         if base is None or cls is None or not issubclass(cls, base):
             return self._stand_in(stored, {"serialized": data})
         return cls.FromString(data)

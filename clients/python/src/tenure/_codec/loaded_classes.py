@@ -20,12 +20,14 @@ def reference_to(hint: Any) -> Reference:
     """Return the reference to a class, or to a type argument of a generic pydantic model."""
     if type(hint) is TypeVar:
         return (hint.__module__, hint.__name__)
-    origin, arguments = get_origin(hint), get_args(hint)
+    origin = get_origin(hint)
+    arguments = get_args(hint)
     if origin in (Union, UnionType):
         return (*_UNION, *map(reference_to, arguments))
     if _is_class(hint):
         generics = vars(hint).get(_GENERICS) or {}
-        origin, arguments = generics.get("origin") or hint, generics.get("args", ())
+        origin = generics.get("origin") or hint
+        arguments = generics.get("args", ())
     if hint is None:
         origin = NoneType
     if not _is_class(origin):

@@ -11,7 +11,8 @@ from typing import Any, Generic
 
 from tenure._codec.standard_types import base_of
 
-_HEAP_TYPE, _IMMUTABLE_TYPE = 1 << 9, 1 << 8
+_HEAP_TYPE = 1 << 9
+_IMMUTABLE_TYPE = 1 << 8
 _RESOURCE_METHODS = ("__enter__", "__aenter__", "close", "aclose")
 PLAIN_BASES = (str, bytes, int, float, list, tuple, dict, set, frozenset)
 _CACHED_HASH = "_attrs_cached_hash"

@@ -87,7 +87,8 @@ def _build_ordered(cls: Any, items: dict[Any, Any]) -> Any:
 
 def _split_zone(value: datetime | time) -> list[object]:
     """Return the time zone's IANA key (or None), UTC offset and name. Third-party zones decode as standard ones."""
-    zone, offset = value.tzinfo, value.utcoffset()
+    zone = value.tzinfo
+    offset = value.utcoffset()
     key = getattr(zone, "key", None)
     # A pytz time zone has its IANA key in `zone` instead of `key`.
     if key is None and isinstance(value, datetime) and isinstance(name := getattr(zone, "zone", None), str):

@@ -75,7 +75,9 @@ class GuardedChild:
         * ``directory`` is removed by the guard if this process dies.
         """
         self._loop = asyncio.get_running_loop()
-        self._safe_until, self.sent_deadline, self._keep = safe_until, float("nan"), keep_background
+        self._safe_until = safe_until
+        self.sent_deadline = float("nan")
+        self._keep = keep_background
         self.pid = 0
         self.errno = 0  # Set if the fork or the exec has failed.
         self._not_started = ""
@@ -209,7 +211,8 @@ class GuardedChild:
             if report == "started":
                 self.pid = int(rest)
             elif report == "failed":
-                self._not_started, self._all_ended = rest, True
+                self._not_started = rest
+                self._all_ended = True
             elif report == "errno":
                 self.errno = int(rest)
             elif report == "ended" and not self._status.done():

@@ -160,7 +160,8 @@ class Command:
         from tenure._commands.child import GuardedChild, NotStarted
         from tenure._commands.guard import MARGIN_S
 
-        run, output = self.run, subprocess.PIPE if self.capture_output else None
+        run = self.run
+        output = subprocess.PIPE if self.capture_output else None
         stdin = subprocess.DEVNULL if self.input is None else subprocess.PIPE
         if not run.valid or run.reporting:
             raise self._stopped()

@@ -49,17 +49,20 @@ import time
 from collections.abc import Callable, Collection
 from typing import NamedTuple
 
-PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
+PR_SET_PDEATHSIG = 1
+PR_SET_CHILD_SUBREAPER = 36
 POLL_S = 0.25  # Wake up regularly, because poll's timeout does not advance while the machine is suspended.
 # Kill this long before the deadline, so that the kernel has terminated the program by the deadline.
 MARGIN_S = 0.1
 LEFT_S = 3.0
 STUCK_S = 3.0
-REPORTED_MAX, COMMAND_CHARS_MAX = 10, 100
+REPORTED_MAX = 10
+COMMAND_CHARS_MAX = 100
 REAPED_MAX = 1_000
 # Signals blocked while the guard starts, so that it survives a Ctrl-C or stop signal meant for its owner.
 BLOCKED_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGTSTP)
-NOT_EXECUTABLE, NOT_FOUND = 126, 127
+NOT_EXECUTABLE = 126
+NOT_FOUND = 127
 
 
 def now() -> float:
@@ -94,7 +97,8 @@ def find_descendants(root: int, skip: Collection[int] = ()) -> dict[int, Process
             seen[int(name)] = ProcessInfo(
                 head.partition(b"(")[2].decode(errors="replace"), int(group), state in (b"Z", b"X")
             )
-    found, stack = {}, [root]
+    found = {}
+    stack = [root]
     while stack:
         for pid in children.get(stack.pop(), ()):
             if pid not in skip:
@@ -126,15 +130,20 @@ class Guard:
     """Supervises one program. The module docstring describes the protocol and the rules."""
 
     def __init__(self, commands: int, reports: int, options: Collection[str]) -> None:
-        self._commands, self._reports = commands, reports
-        self._grouped, self._keep = "group" in options, "keep" in options
+        self._commands = commands
+        self._reports = reports
+        self._grouped = "group" in options
+        self._keep = "keep" in options
         self._tree = "tree" in options and adopt_orphans()
         self._program = 0
         self._owners_group = os.getpgrp()
         self._until = self._kill_at = float("inf")
         self._status: int | None = None  # The program's exit status, once it has exited.
         self._signalled: set[int] = set()  # The descendants that have received SIGTERM.
-        self._stopping = self._left_reported = self._stuck_reported = self._childless = False
+        self._stopping = False
+        self._left_reported = False
+        self._stuck_reported = False
+        self._childless = False
         self.ownerless = False
         # SIGCHLD writes a byte to this pipe, which wakes up the guard when a child exits.
         self._ends, end = os.pipe()
@@ -239,7 +248,8 @@ class Guard:
 
     def _terminate_leftovers(self, moment: float) -> None:
         """Send SIGTERM to the descendants that outlived the program."""
-        first, self._left_reported = not self._left_reported, True
+        first = not self._left_reported
+        self._left_reported = True
         others = self._find_running()
         if first and not self._stopping:
             self._kill_at = moment + LEFT_S
@@ -318,7 +328,8 @@ def send(pid: int, number: int) -> None:
 
 
 def fork_program(program: str, arguments: list[str], report: Callable[[str], None], *, grouped: bool) -> int:
-    guard, early = os.getpid(), signal.sigpending()
+    guard = os.getpid()
+    early = signal.sigpending()
     pid = os.fork()
     if pid:
         if grouped:

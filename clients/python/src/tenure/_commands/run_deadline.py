@@ -18,7 +18,8 @@ if TYPE_CHECKING:
 
 # Read the grace period this long before the timeout. Most runs have finished by then, and need no read.
 READ_AHEAD_S = 30.0
-READ_TIMEOUT_S, READ_RETRY_S = 5.0, 0.25
+READ_TIMEOUT_S = 5.0
+READ_RETRY_S = 0.25
 # The time to stop a command if the cluster has not asked for that. After any other cause, the cluster has already ended
 # the run. The command is then killed immediately, because the next attempt may have started.
 OWN_GRACE_S = 5.0

@@ -35,7 +35,8 @@ async def run_step(
         raise errors.InvalidArgument(f"a step's name must be non-empty text, not {name!r}", facts={"field": "name"})
     # If `function` is itself a partial, this merges in its arguments, so that they help to identify the step.
     bound = functools.partial(function, *args, **kwargs)
-    args, kwargs = bound.args, bound.keywords
+    args = bound.args
+    kwargs = bound.keywords
     run.unawaited.reject([args, kwargs])
     shown = [*args, kwargs] if args and kwargs else kwargs or (args[0] if len(args) == 1 else args)
     call = Call(run.key(f"step-{step_identity(name, [args, kwargs], key)}"), name, summarize(shown, key))

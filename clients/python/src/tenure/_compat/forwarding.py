@@ -30,7 +30,8 @@ def _locate(module: ModuleType, name: str) -> tuple[ModuleType, str] | None:
     """Return the module and the name that ``module.name`` forwards to, or ``None`` if it is not forwarded."""
     if name.startswith("__") or name in vars(module):
         return None
-    aliases, old_module = _load_aliases(), module.__name__.removeprefix(_PREFIX)
+    aliases = _load_aliases()
+    old_module = module.__name__.removeprefix(_PREFIX)
     target = aliases.get(f"{old_module}:{name}") or aliases.get(old_module)
     if target is None:
         return None
@@ -81,7 +82,8 @@ class AliasFinder:
 
     def exec_module(self, module: ModuleType) -> None:
         """Import the new module, and list the names that ``import *`` takes from the old one."""
-        aliases, old_module = _load_aliases(), module.__name__.removeprefix(_PREFIX)
+        aliases = _load_aliases()
+        old_module = module.__name__.removeprefix(_PREFIX)
         current = import_module(_PREFIX + aliases[old_module])
         public = getattr(current, "__all__", [name for name in vars(current) if not name.startswith("_")])
         renamed = [old.partition(":")[2] for old in aliases if old.startswith(f"{old_module}:")]

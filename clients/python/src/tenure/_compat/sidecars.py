@@ -28,10 +28,18 @@ class Feature(IntEnum):
 
     # Sidecars before 0.3.0 state no level. Later ones accept NEW_FIELDS at every level.
     DETAILED_REPORTS = 1
-    STEPS = EFFECT_NAMES = 3
-    CALL_REPORTS = COST_CAUSES = PATHS = RESULT_TYPES = 4
-    HAND_OVERS = LATE_OUTCOMES = 5
-    JOB_SCOPE = JOURNAL = NOTICES = OUTAGES = 5
+    STEPS = 3
+    EFFECT_NAMES = 3
+    CALL_REPORTS = 4
+    COST_CAUSES = 4
+    PATHS = 4
+    RESULT_TYPES = 4
+    HAND_OVERS = 5
+    LATE_OUTCOMES = 5
+    JOB_SCOPE = 5
+    JOURNAL = 5
+    NOTICES = 5
+    OUTAGES = 5
 
     def is_in(self, message: job_pb2.Run | session_pb2.SwitchesChanged) -> bool:
         """Return whether the cluster had this feature when it sent ``message``."""

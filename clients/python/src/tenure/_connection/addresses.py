@@ -36,7 +36,9 @@ KEEPALIVE_TIME_MS = 20_000
 KEEPALIVE_TIMEOUT_MS = 10_000
 # Durations for DNS lookups, in seconds. LOOKUP_TIMEOUT is the timeout for a name without a cached result, and
 # LOOKUP_KNOWN for a name with one. A lookup that takes longer than LOOKUP_SLOW logs a warning.
-LOOKUP_TIMEOUT, LOOKUP_KNOWN, LOOKUP_SLOW = 15.0, 0.1, 1.0
+LOOKUP_TIMEOUT = 15.0
+LOOKUP_KNOWN = 0.1
+LOOKUP_SLOW = 1.0
 MESSAGE_BYTES_MAX = 16 * 1024 * 1024
 
 CHANNEL_OPTIONS: Sequence[tuple[str, int | str]] = (
@@ -146,7 +148,8 @@ def _parse(text: str) -> Address:
 
 
 def open_channel(address: Address, credentials: grpc.ChannelCredentials | None) -> grpc.aio.Channel:
-    options, found_at = list(CHANNEL_OPTIONS), address.found_at
+    options = list(CHANNEL_OPTIONS)
+    found_at = address.found_at
     # gRPC parses the target as a URI, so '#', '?' and '%' in the path must be escaped.
     target = address.target if address.path is None else f"unix:{quote(address.path)}"
     if address.path is not None:
@@ -228,7 +231,8 @@ class _Lookup:
 
     def __init__(self, address: Address) -> None:
         self.loop = asyncio.get_running_loop()
-        self._address, self._started_at = address, self.loop.time()
+        self._address = address
+        self._started_at = self.loop.time()
         self.candidates = asyncio.ensure_future(
             self.loop.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
         )

@@ -5,12 +5,22 @@ in results. A sidecar can also send causes that are not listed here.
 """
 
 # A session ends for one of these causes, and passes it on to its leases and runs.
-EXPIRED, SESSION_ENDED, CLIENT_CLOSED, CLIENT_FAILED = "expired", "session_ended", "client_closed", "client_failed"
+EXPIRED = "expired"
+SESSION_ENDED = "session_ended"
+CLIENT_CLOSED = "client_closed"
+CLIENT_FAILED = "client_failed"
 # A lease or a run was ended by a kill switch, or for an unknown reason while the client was disconnected.
-KILLED, LOST = "killed", "lost"
+KILLED = "killed"
+LOST = "lost"
 # A lease was released, or its block was cancelled in time.
-RELEASED, INTERRUPTED = "released", "interrupted"
+RELEASED = "released"
+INTERRUPTED = "interrupted"
 # The cluster interrupts a run.
-TIMEOUT, OPERATOR, OVERLAP, JOB_DELETED = "timeout", "operator", "overlap", "job_deleted"
+TIMEOUT = "timeout"
+OPERATOR = "operator"
+OVERLAP = "overlap"
+JOB_DELETED = "job_deleted"
 # The worker cancels a run.
-STOPPED, SESSION_IN_DANGER, SWITCH_STATE_UNKNOWN = "stopped", "session_in_danger", "switch_state_unknown"
+STOPPED = "stopped"
+SESSION_IN_DANGER = "session_in_danger"
+SWITCH_STATE_UNKNOWN = "switch_state_unknown"

@@ -200,14 +200,16 @@ class Connection:
             task.cancel()
         if tasks:
             await asyncio.wait(tasks)
-        stream, self._stream = self._stream, None
+        stream = self._stream
+        self._stream = None
         if stream is not None:
             await stream.close()
         for channel in list(self._unary_channels):
             await channel.close()
         # Drop the supervisor task, because the traceback of its CancelledError references the stream. That reference
         # would keep gRPC running, and a forked child could then not use gRPC.
-        self._unary = self._supervisor = None
+        self._unary = None
+        self._supervisor = None
         self._finished = True
         forks.clients.discard(self)
 
@@ -383,7 +385,8 @@ class Connection:
 
     async def _adopt(self, stream: Stream) -> None:
         """Switch to a stream that has attached the current session, and then close the previous stream."""
-        older, self._stream = self._stream, stream
+        older = self._stream
+        self._stream = stream
         self._carried = self.session
         self._broken = None
         self.last_error = None
@@ -402,14 +405,17 @@ class Connection:
             self.spawn(self._retire())
 
     def _log_attached(self, stream: Stream) -> None:
-        where, lost_at, self._lost_at = f"{stream.node_id} ({stream.address})", self._lost_at, None
+        where = f"{stream.node_id} ({stream.address})"
+        lost_at = self._lost_at
+        self._lost_at = None
         if lost_at is not None:
             log.warning("sidecar %s is back after %.1f s", where, self.options.clock() - lost_at)
         else:
             log.info("connected to sidecar %s: session %s", where, self.session.id)
 
     async def _drop_stream(self) -> None:
-        stream, self._stream = self._stream, None
+        stream = self._stream
+        self._stream = None
         self._carried = None
         if stream is not None:
             await stream.close()
@@ -423,7 +429,8 @@ class Connection:
             if session.stalled:
                 if not rotated:
                     # Dial the next address, which is more likely to answer than the address of the stalled stream.
-                    self._dials, rotated = self._dials + 1, True
+                    self._dials = self._dials + 1
+                    rotated = True
                 replacement = await self._attempt_replacement(stream, session, None if alone else self._dial_timeout())
                 if replacement is not None:
                     return replacement
@@ -777,7 +784,8 @@ class Connection:
     def next_channel(self) -> None:
         """Move to the next address, or resolve the name again, after a failure. Running calls keep their channel."""
         if self._unary is not None and (len(self.options.addresses) > 1 or self._unary_found_at):
-            self._unary, self._unary_found_at = None, ""
+            self._unary = None
+            self._unary_found_at = ""
             self._unary_dials += 1
 
 
@@ -798,9 +806,13 @@ class _Try(Operation[Response]):
     ) -> None:
         super().__init__(kind, expires_at)
         self._wait = wait
-        self.target, self.undo = session or connection.session, undo
+        self.target = session or connection.session
+        self.undo = undo
         self.given_up = False
-        self._connection, self._build_request, self._accept, self._timeout = connection, request, accept, timeout
+        self._connection = connection
+        self._build_request = request
+        self._accept = accept
+        self._timeout = timeout
         self._mailbox = connection.io_thread.mailbox()
         self._outcome: asyncio.Future[Any] = self._mailbox.loop.create_future()
 

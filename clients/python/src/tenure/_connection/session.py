@@ -147,11 +147,14 @@ class Operation(Generic[Response]):
 
     def __init__(self, kind: Kind[Any, Response], expires_at: float) -> None:
         """Create an operation whose caller stops waiting at the monotonic time ``expires_at``."""
-        self.kind, self.expires_at = kind, expires_at
-        self.id = self.size = 0
+        self.kind = kind
+        self.expires_at = expires_at
+        self.id = 0
+        self.size = 0
         self.request: Message | None = None
         self.sent = 0  # how many times the request was sent
-        self.abandoned = self.answered = False
+        self.abandoned = False
+        self.answered = False
         self.value: Any = None
 
     def refresh(self) -> None:
@@ -167,7 +170,8 @@ class Operation(Generic[Response]):
     def settle(self, value: Any, error: Exception | None = None) -> None:
         """Deliver the outcome to the caller. If the caller has stopped waiting, call ``undo`` instead."""
         if not self.abandoned:
-            self.answered, self.value = True, value
+            self.answered = True
+            self.value = value
             self.deliver(value, error)
         elif self.undo is not None:
             self.undo(value)
@@ -249,7 +253,9 @@ class Session:
                 retry_delay=0.05,
             )
         self._last_id += 1
-        operation.id, operation.request, operation.size = self._last_id, request, size
+        operation.id = self._last_id
+        operation.request = request
+        operation.size = size
         self._pending[operation.id] = operation
         self._outbox.append(operation.id)
         self.hooks.wake()
@@ -287,7 +293,8 @@ class Session:
         if self.ended is not None or not (self._outbox or self._cancelled or self._keep_alives.due):
             return None
         message = session_pb2.ConnectRequest(acknowledged_id=self._compute_acknowledged_id())
-        operations, size = message.operations, 0
+        operations = message.operations
+        size = 0
         while self._outbox and len(operations) < OPERATIONS_PER_MESSAGE_MAX and size < MESSAGE_BYTES_TARGET:
             operation = self._pending.get(self._outbox.popleft())
             if operation is not None:
@@ -586,11 +593,13 @@ class Session:
         if self.ended is not None:
             return
         self.ended = cause
-        leases, self.leases = list(self.leases.values()), {}
+        leases = list(self.leases.values())
+        self.leases = {}
         for lease in leases:
             lease.lose(cause, 0)
         self.hooks.feed.on_session_end(self)
-        pending, self._pending = list(self._pending.values()), {}
+        pending = list(self._pending.values())
+        self._pending = {}
         self._outbox.clear()
         for operation in pending:
             operation.settle(None, self._pending_error(operation))

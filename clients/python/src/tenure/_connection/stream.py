@@ -161,11 +161,9 @@ class Stream:
 
     async def _failure(self) -> errors.TenureError:
         """Return the error with which the sidecar or the transport ended the call."""
-        code, details, metadata = (
-            await self._call.code(),
-            await self._call.details(),
-            await self._call.trailing_metadata(),
-        )
+        code = await self._call.code()
+        details = await self._call.details()
+        metadata = await self._call.trailing_metadata()
         error = grpc.aio.AioRpcError(code, await self._call.initial_metadata(), metadata, details=details)
         found = errors.from_rpc_error(error, metadata, read_only=True)
         log_if_exhausted(found)

@@ -31,7 +31,8 @@ from tenure.v1 import job_pb2
 __all__ = ["Approval"]
 
 # The limits of one report. A later attempt files the requests beyond them.
-REQUESTS_MAX, REQUEST_BYTES_MAX = 1_000, 800_000
+REQUESTS_MAX = 1_000
+REQUEST_BYTES_MAX = 800_000
 # An attribute that differs in every attempt would ask forever. The call fails after this many decisions.
 CHANGES_OF_SELF_MAX = 3
 # A method's key has two parts of this length. Only the second depends on the values of ``self``.
@@ -54,7 +55,10 @@ class Approval:
         is_needed: Callable[[], object] | bool,
         arguments: Callable[[], tuple[Mapping[str, object], object]],
     ) -> None:
-        self._state, self._call, self._is_needed, self._arguments = run, call, is_needed, arguments
+        self._state = run
+        self._call = call
+        self._is_needed = is_needed
+        self._arguments = arguments
 
     async def check(self, driver: Driver) -> None:
         """Return if the call may start with its present arguments. Raises ApprovalRejected or AwaitingApproval."""
@@ -126,7 +130,8 @@ class Approval:
             raise self._state.reject(errors.InvalidArgument(message))
 
     def _request(self, key: str, arguments: str) -> None:
-        run, call = self._state, self._call
+        run = self._state
+        call = self._call
         if acted := next((each for each in call.with_parents() if each.has_written), None):
             message = f"{call.name} needs an approval, but {acted.name} has already acted, and would repeat that"
             raise run.reject(

@@ -35,8 +35,12 @@ __all__ = [
     "summarize",
 ]
 
-NAME_BYTES_MAX, DETAIL_BYTES_MAX, ARGUMENTS_BYTES_MAX = 128, 256, 4_096
-TEXT_SHOWN_MAX, ITEMS_SHOWN_MAX, DEPTH_SHOWN_MAX = 80, 12, 3
+NAME_BYTES_MAX = 128
+DETAIL_BYTES_MAX = 256
+ARGUMENTS_BYTES_MAX = 4_096
+TEXT_SHOWN_MAX = 80
+ITEMS_SHOWN_MAX = 12
+DEPTH_SHOWN_MAX = 3
 # A summary decides nothing, so it also masks the names that only resemble those of credentials.
 _SECRET = re.compile(r"passw|secret|token|auth(?!or(?!i[sz]))|credential|cookie|api.?key|private.?key", re.IGNORECASE)
 # A password that begins in the shown part of a text is recognized if it ends within this many characters after it.
@@ -124,7 +128,8 @@ def fields_of(value: object) -> dict[str, object] | None:
 def comparable_fields(instance: object) -> dict[str, object]:
     """Return the fields of a dataclass or pydantic model that can identify it. A client among them cannot."""
     declared = dataclasses.fields(instance) if dataclasses.is_dataclass(instance) else ()
-    ignored, found = {field.name for field in declared if not field.compare}, {}
+    ignored = {field.name for field in declared if not field.compare}
+    found = {}
     for name, value in (fields_of(instance) or {}).items():
         with suppress(TypeError, ValueError, RecursionError):
             if name not in ignored and digest(value):

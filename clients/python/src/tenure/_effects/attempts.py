@@ -55,13 +55,18 @@ class AttemptState:
     """The state behind an `Attempt` or a `SyncAttempt`."""
 
     def __init__(self, connection: Connection, session: Session, key: str, number: int, owner: Owner) -> None:
-        self.connection, self._session, self.key, self.number, self.owner = connection, session, key, number, owner
+        self.connection = connection
+        self._session = session
+        self.key = key
+        self.number = number
+        self.owner = owner
         self._ending = False
         # If true, the outcome is resent until the cluster responds or the session ends. Otherwise it is sent once.
         self.persistent = False
         self.reports_late = False  # If true, a known outcome that the session cannot report is sent in a later one.
         # True if the cluster records the path of this effect's run, and true if an earlier try may have happened.
-        self.on_path = self.may_repeat = False
+        self.on_path = False
+        self.may_repeat = False
         self.why_not_kept = ""
 
     def __repr__(self) -> str:
@@ -134,7 +139,8 @@ class AttemptState:
     async def hold(self, why: str) -> None:
         """Put the effect in doubt without trying it, even if the caller is cancelled."""
         log.warning("%s. The occurrence is held for review", why)
-        request, self.persistent = self._failure(why, in_doubt=True), True
+        request = self._failure(why, in_doubt=True)
+        self.persistent = True
         try:
             await self._send(FAIL, request)
         except asyncio.CancelledError:

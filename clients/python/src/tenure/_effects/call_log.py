@@ -64,7 +64,10 @@ NOTICES_LOGGED_MAX = 20  # of each kind, in one attempt
 INTERVAL_S = 1.0
 # A shorter wait cannot be told from the round trip to the cluster, and is left out.
 WAIT_MIN_S = 0.25
-CALLS_MAX, UNSENT_BYTES_MAX, CALL_OVERHEAD_BYTES, KEY_BYTES_MAX = 1_000, 800_000, 100, 512
+CALLS_MAX = 1_000
+UNSENT_BYTES_MAX = 800_000
+CALL_OVERHEAD_BYTES = 100
+KEY_BYTES_MAX = 512
 
 # The innermost reported call of this context.
 current_entry: ContextVar[Entry | None] = ContextVar("tenure_entry", default=None)
@@ -75,7 +78,10 @@ class Entry:
     """One call, as people see it. ``arguments`` is a value for `describe_arguments`."""
 
     def __init__(self, log: CallLog, parent: Entry | None, message: job_pb2.Call, arguments: object = None) -> None:
-        self.log, self.parent, self.message, self.arguments = log, parent, message, arguments
+        self.log = log
+        self.parent = parent
+        self.message = message
+        self.arguments = arguments
         self.started_at = log.session.clock()
         self.span: Any = None
         self.is_wrapper = False  # True for a tool, until its own step or effect starts and takes over this entry
@@ -113,7 +119,8 @@ class Entry:
         if message.state != job_pb2.CALL_STATE_FAILED:
             state = state or self._state_after(error)
             if state != message.state:  # The cause of an interrupt says more than the cancellation that follows it.
-                message.state, message.error = state, describe_error(error)
+                message.error = describe_error(error)
+                message.state = state
             if self.log.is_on:
                 message.arguments = describe_arguments(self.arguments)
                 message.traceback = "" if isinstance(error, str) else format_traceback(error)
@@ -140,8 +147,12 @@ class CallLog:
     """The calls of one run. Thread-safe."""
 
     def __init__(self, connection: Connection, session: Session, run: job_pb2.Run) -> None:
-        self._connection, self.session, self.run, self.lock = connection, session, run, threading.RLock()
-        self._started_at, self._numbers = session.clock(), itertools.count(1)
+        self._connection = connection
+        self.session = session
+        self.run = run
+        self.lock = threading.RLock()
+        self._started_at = session.clock()
+        self._numbers = itertools.count(1)
         self.is_on = Feature.CALL_REPORTS.is_in(run) and not connection.closed
         # The worker sets these two, because they need modules that import this one.
         self.in_span: Callable[[Entry], AbstractContextManager[None]] = lambda _: nullcontext()
@@ -151,11 +162,13 @@ class CallLog:
         self._spared: set[Entry] = set()  # the calls of the logged notices, which are never dropped
         self.running: dict[Entry, None] = {}
         self._unsent: OrderedDict[Entry, int] = OrderedDict()  # with their sizes
-        self._unsent_bytes = self._unanswered = 0
+        self._unsent_bytes = 0
+        self._unanswered = 0
         self._raised: OrderedDict[object, Entry] = OrderedDict()  # the innermost call of each recent exception
         self._handler: Entry | None = None
         self._fatal: Entry | None = None
-        self._interrupted = self._is_armed = False
+        self._interrupted = False
+        self._is_armed = False
         self._timer: asyncio.TimerHandle | None = None
 
     def current(self) -> Entry:
@@ -191,7 +204,9 @@ class CallLog:
     def recording(self, kind: Any, name: str, detail: str, key: str, arguments: object) -> Iterator[Entry]:
         """Enclose a step, an effect or a model's turn."""
         if (tool := self.current()).is_wrapper:
-            tool.is_wrapper, tool.message.kind, tool.message.key = False, kind, shorten(key, KEY_BYTES_MAX)
+            tool.is_wrapper = False
+            tool.message.kind = kind
+            tool.message.key = shorten(key, KEY_BYTES_MAX)
             with tool.entered():
                 yield tool
             return
@@ -201,7 +216,8 @@ class CallLog:
                 with entry.entered():
                     yield entry
                 if entry.message.state == job_pb2.CALL_STATE_UNFINISHED:  # It has finished in the grace period.
-                    entry.message.state, entry.message.error = job_pb2.CALL_STATE_DONE, ""
+                    entry.message.state = job_pb2.CALL_STATE_DONE
+                    entry.message.error = ""
             finally:
                 entry.end()
 
@@ -237,7 +253,8 @@ class CallLog:
 
     def publish(self, entry: Entry) -> None:
         """Queue the present state of a call."""
-        message, age = entry.message, self.session.clock() - entry.started_at
+        message = entry.message
+        age = self.session.clock() - entry.started_at
         with self.lock:
             if not self.is_on:
                 return
@@ -252,7 +269,8 @@ class CallLog:
                 while self._unsent_bytes > UNSENT_BYTES_MAX:
                     oldest = next((each for each in self._unsent if each not in self._spared), next(iter(self._unsent)))
                     self._unsent_bytes -= self._unsent.pop(oldest)
-            was_armed, self._is_armed = self._is_armed, True
+            was_armed = self._is_armed
+            self._is_armed = True
         if not was_armed:
             with suppress(errors.ClientClosed):
                 self._connection.io_thread.post(self._arm)
@@ -270,11 +288,13 @@ class CallLog:
         if error is None:
             self._set_fatal(None)
             return
-        found, shown = self._fatal if self._interrupted else None, error
+        found = self._fatal if self._interrupted else None
+        shown = error
         for each in () if self._interrupted else list_causes(error):
             entry = self._raised.get(identify_error(each))
             if entry is not None and entry.message.number and (found is None or entry.is_inside(found)):
-                found, shown = entry, each if error.__suppress_context__ and not error.__cause__ else error
+                found = entry
+                shown = each if error.__suppress_context__ and not error.__cause__ else error
         if found is None or found is self._handler:
             (found := self._handler_entry()).fail(error)
         if found is not self._handler or found.message.state != job_pb2.CALL_STATE_DEFERRED:
@@ -282,7 +302,8 @@ class CallLog:
             self._set_fatal(found)
 
     def _set_fatal(self, entry: Entry | None) -> None:
-        before, self._fatal = self._fatal, entry
+        before = self._fatal
+        self._fatal = entry
         for each in filter(None, (before, entry)):
             each.message.fatal = each is entry
             self.publish(each)
@@ -327,10 +348,13 @@ class CallLog:
 
     def send(self) -> None:
         with self.lock:
-            entries, self._unsent, self._unsent_bytes = list(self._unsent), OrderedDict(), 0
+            entries = list(self._unsent)
+            self._unsent = OrderedDict()
+            self._unsent_bytes = 0
         for at in range(0, len(entries), CALLS_MAX):
             report = _Report(REPORT_CALLS, time.monotonic() + self._connection.options.timeout)
-            report.log, report.entries = self, entries[at : at + CALLS_MAX]
+            report.log = self
+            report.entries = entries[at : at + CALLS_MAX]
             calls = [each.message for each in report.entries]
             request = job_pb2.ReportCallsRequest(run_id=self.run.run_id, token=self.run.token, calls=calls)
             self._unanswered += 1

@@ -68,7 +68,10 @@ class LoopScope(NamedTuple):
 
 class Call:
     def __init__(self, key: str, name: str = "", detail: str = "", *, decorated: bool = False) -> None:
-        self.key, self.name, self.detail, self.decorated = key, name, detail, decorated
+        self.key = key
+        self.name = name
+        self.detail = detail
+        self.decorated = decorated
         self.parent = current_call.get()
         # Identifies how the key is derived from the arguments. Empty unless this is a decorated effect with a key.
         self.key_definition = ""
@@ -82,7 +85,8 @@ class Call:
         self.loop: LoopScope = LoopScope() if self.parent is None else self.parent.loop
         self.loops: dict[str, Any] = {}  # the numbering of the agent loops directly inside this call
         # True for a tool call of a loop, and for an effect whose function was called.
-        self.is_tool = self.has_begun = False
+        self.is_tool = False
+        self.has_begun = False
         self.is_model = False  # True for a model call of a loop
         self.is_wrapper = False  # True for a tool call whose work is an inner step or effect
         self.has_settled_effect = False  # True if an operator has settled an effect directly inside it as done
@@ -94,7 +98,9 @@ class Call:
         self.own_error: BaseException | None = None
         # The errors with which Tenure has rejected calls inside this one, by their keys.
         self.rejections: dict[str, BaseException] = {}
-        self.is_open, self.blocked = True, 0  # ``blocked`` counts the effects at or below it that wait in path.py
+        # ``blocked`` counts the effects at or below it that wait in path.py
+        self.is_open = True
+        self.blocked = 0
         self.is_observed = False
         self.requests = ObservedRequests()
 

@@ -96,7 +96,9 @@ class Definition:
         if yields(function) or yields(inner):
             message = f"{self.name} yields, so calling it does no work that could be recorded. Return a list instead"
             raise errors.UnsupportedType(message)
-        self.function, self._kind, self._class = function, kind, qualified.split(".")[-2:-1]
+        self.function = function
+        self._kind = kind
+        self._class = qualified.split(".")[-2:-1]
         self._signature = inspect.signature(function)
         self._stabilize: Callable[[Any], Any] = stabilize
         self._key = [key] if isinstance(key, str) else key
@@ -190,7 +192,8 @@ class Definition:
             if which is None:
                 message = f"the key of {self._kind} {self.name!r} is None in this call. Pass a key= that has a value"
                 raise errors.InvalidArgument(message, facts={"field": "key"})
-            detail, arguments = summarize(None, which) if isinstance(which, str) else summarize(which), _loosely(values)
+            detail = summarize(None, which) if isinstance(which, str) else summarize(which)
+            arguments = _loosely(values)
         try:
             hashed = hash_text(text := serialize(which)).hex()
         except (TypeError, ValueError, RecursionError) as error:

@@ -85,7 +85,8 @@ class InThread:
 
 
 Driver = InLoop | InThread
-IN_LOOP, IN_THREAD = InLoop(), InThread()
+IN_LOOP = InLoop()
+IN_THREAD = InThread()
 
 
 def run_blocking(protocol: Coroutine[Any, Any, T]) -> T:

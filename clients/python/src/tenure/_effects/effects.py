@@ -60,8 +60,12 @@ class Effect:
         lookup: Callable[[], Any] | None,
         approval: Approval | None = None,
     ) -> None:
-        self._state, self._call, self._caller = run, call, caller
-        self._idempotency, self._function, self._lookup = idempotency, function, lookup
+        self._state = run
+        self._call = call
+        self._caller = caller
+        self._idempotency = idempotency
+        self._function = function
+        self._lookup = lookup
         self._approval = approval
         self._recorded_arguments = ""  # With job scope, they can be those of another occurrence.
         self._was_settled = False
@@ -69,7 +73,8 @@ class Effect:
 
     async def run(self, driver: Driver, check: Callable[[], None] = lambda: None) -> Any:
         """Return the stored result, or perform the effect and record its outcome. ``check`` can stop its start."""
-        state, call = self._state, self._call
+        state = self._state
+        call = self._call
         if call.parent is not None and any(each.key == call.key for each in call.parent.with_parents()):
             message = f"effect {call} calls itself, and would wait forever. Decorate it once, or use other keys"
             raise state.reject(errors.InvalidArgument(message))
@@ -106,7 +111,8 @@ class Effect:
         return value
 
     async def _replay_or_perform(self, driver: Driver, check: Callable[[], None]) -> Any:
-        state, call = self._state, self._call
+        state = self._state
+        call = self._call
         if self._approval is not None:
             self._approval.check_not_rejected()
         await self._compare_arguments(driver)
@@ -246,7 +252,8 @@ class Effect:
 
     async def _begin(self, admission: Admission, *, peek: bool = False) -> BeginResult:
         """Begin the effect's record. If an earlier attempt is still running the effect, wait for its outcome."""
-        state, described = self._state, Feature.EFFECT_NAMES.is_in(self._state.message)
+        state = self._state
+        described = Feature.EFFECT_NAMES.is_in(self._state.message)
         reports_late = Feature.LATE_OUTCOMES.is_in(state.message)
         # A hold and an effect after a restore are in doubt although they have not started.
         would_start = not (peek or admission.hold or state.message.restored)
@@ -320,7 +327,8 @@ class Effect:
         return record is not None and record.resolved and record.attempt == attempt.number - 1
 
     def _replay(self, begun: Known, admission: Admission) -> Any:
-        state, call = self._state, self._call
+        state = self._state
+        call = self._call
         state.path.note_replay(call.key)
         finished = isinstance(begun, Completed) or (isinstance(begun, Failed) and begun.took_effect)
         is_repeat = call.key in state.callers

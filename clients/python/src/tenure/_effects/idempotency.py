@@ -261,7 +261,8 @@ async def perform(
     call: Call | None = None,
 ) -> Any:
     """Call the function of an attempt, and record its outcome. Return or raise what the function did."""
-    tracker, handled = SpawnTracker(), sys.exception()
+    tracker = SpawnTracker()
+    handled = sys.exception()
     leave = tracker.enter()
     if call is not None and idempotency.strict:
         call.observe_requests()

@@ -75,7 +75,9 @@ class Path:
         quiet_s: tuple[float, float],
     ) -> None:
         """Create a path. ``quiet_s`` is the quiet period of a handler without, and with, concurrent tasks."""
-        self._message, self._list_effects, self._quiet_s = message, list_effects, quiet_s
+        self._message = message
+        self._list_effects = list_effects
+        self._quiet_s = quiet_s
         self._lock = threading.RLock()
         self._earlier: dict[str, Record] | None = None if message.has_effects else {}
         self._listing: Future[None] | None = None
@@ -85,8 +87,11 @@ class Path:
         self._blockers: dict[tuple[str, str, bool], deque[Record]] = {}
         self._working: set[Call] = set()  # the open calls that do not wait here
         self._moves = 0
-        self._decorated = self._checkpoint_loaded = self._step_not_stored = False
-        self._winding_down = self._wound_down = False
+        self._decorated = False
+        self._checkpoint_loaded = False
+        self._step_not_stored = False
+        self._winding_down = False
+        self._wound_down = False
         self._lost_step_ms = math.inf
         self._hold = ""
         self._cleared_token = 0
@@ -114,7 +119,8 @@ class Path:
 
     def close(self, call: Call) -> None:
         with self._lock:
-            call.is_open, self._moves = False, self._moves + 1
+            call.is_open = False
+            self._moves = self._moves + 1
             self._working.discard(call)
             if self._tried_again:
                 self._tried_again.discard(call_id(call.key))
@@ -238,7 +244,8 @@ class Path:
     async def _list(self, driver: Driver) -> dict[str, Record]:
         while self._earlier is None:
             with self._lock:
-                other, mine = self._listing, Future[None]()
+                other = self._listing
+                mine = Future[None]()
                 self._listing = other or mine
             if other is not None:
                 await driver.wait(other, 1.0)
@@ -336,11 +343,16 @@ class Path:
         if not self._unreached(call, 1):
             return
         # Count the polls instead of reading a clock, so that a frozen process does not use up its quiet period.
-        left, quiet, moves, alone = remaining() / 2, 0.0, self._moves, None
+        left = remaining() / 2
+        quiet = 0.0
+        moves = self._moves
+        alone = None
         with self.blocked(call):
             while left > 0 and not self._hold and self._unreached(call, 1):
                 if self._working or self.has_queued_outcomes or moves != self._moves:
-                    quiet, moves, alone = 0.0, self._moves, None
+                    quiet = 0.0
+                    moves = self._moves
+                    alone = None
                 elif quiet >= self._quiet_s[0]:
                     if alone is None:
                         alone = self._is_alone()
@@ -348,7 +360,8 @@ class Path:
                         return
                 pause = min(POLL_S, self._quiet_s[0])
                 await driver.wait(Future(), pause)
-                left, quiet = min(left - pause, remaining()), quiet + pause
+                left = min(left - pause, remaining())
+                quiet = quiet + pause
 
     async def wind_down(
         self, driver: Driver, call: Call, remaining: Callable[[], float], is_busy: Callable[[], bool] = lambda: False
@@ -362,12 +375,15 @@ class Path:
         if not self._winding_down and self._is_alone():
             return
         self._winding_down = True
-        quiet, moves, reserve = 0.0, self._moves, min(REPORT_S, remaining() / 2)
+        quiet = 0.0
+        moves = self._moves
+        reserve = min(REPORT_S, remaining() / 2)
         with self.blocked(call):
             while remaining() > reserve:
                 acting = any(each.has_begun for each in list(self._working))
                 if acting or self.has_queued_outcomes or moves != self._moves:
-                    quiet, moves = 0.0, self._moves
+                    quiet = 0.0
+                    moves = self._moves
                 is_quiet = quiet >= self._quiet_s[0] and quiet >= self._quiet_s[bool(self._working) or is_busy()]
                 if not acting and (self._wound_down or is_quiet):
                     break
@@ -380,7 +396,8 @@ class Path:
 
     async def find_lost_turn(self, driver: Driver, turn: Call, loop: Call, lost_ms: int) -> Admission | None:
         """Return a hold if a turn that has no stored response was followed by effects. ``lost_ms`` is 0 if unknown."""
-        earlier, loop_id = await self._list(driver) if self._message.has_path else {}, call_id(loop.key)
+        earlier = await self._list(driver) if self._message.has_path else {}
+        loop_id = call_id(loop.key)
         if turn.key in earlier and earlier[turn.key].state != dedup_pb2.RECORD_STATE_UNKNOWN:
             return None  # An operator has settled this hold.
         for record in self._list_possible(earlier):
@@ -417,7 +434,8 @@ class Path:
         """Return up to ``limit`` earlier effects that the attempt must still reach before ``call`` may start."""
         if not self._earlier:
             return []
-        own, own_id = self._earlier.get(call.key), call_id(call.key)
+        own = self._earlier.get(call.key)
+        own_id = call_id(call.key)
         kind = (call.name, call.key_definition, call.is_retry)
         passed = own.run_token if own is not None and not own.rejected else 0
         was_tried = own is not None and not own.placement.stands_for

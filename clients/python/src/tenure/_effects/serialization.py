@@ -72,7 +72,9 @@ class ResultSerializer:
     """
 
     def __init__(self, function: Callable[..., Any], *, exact: bool) -> None:
-        self._released, self._hint, self._exact = serializer_for(function), return_hint(function), exact
+        self._released = serializer_for(function)
+        self._hint = return_hint(function)
+        self._exact = exact
 
     def dumps(self, value: Any, /) -> bytes:
         if not self._exact:
@@ -102,7 +104,8 @@ def return_hint(function: Callable[..., Any]) -> Any:
 
 def _restore_shape(value: Any, hint: Any) -> Any:
     """Restore the tuples and numeric keys that ``hint`` calls for, which JSON has turned into lists and strings."""
-    origin, inside = get_origin(hint) or hint, get_args(hint)
+    origin = get_origin(hint) or hint
+    inside = get_args(hint)
     if origin in (Union, types.UnionType):
         fitting = [each for each in inside if _fits(value, get_origin(each) or each)]
         return _restore_shape(value, fitting[0]) if len(fitting) == 1 else value

@@ -66,13 +66,13 @@ def owner_of(connection: Connection, key: str) -> RunState | None:
 
 class RunState:
     def __init__(self, connection: Connection, session: Session, message: job_pb2.Run) -> None:
-        self.connection, self.session, self.message = connection, session, message
-        self.run_id, self.job, self.token, self.checkpoint = (
-            message.run_id,
-            message.job,
-            message.token,
-            message.checkpoint,
-        )
+        self.connection = connection
+        self.session = session
+        self.message = message
+        self.run_id = message.run_id
+        self.job = message.job
+        self.token = message.token
+        self.checkpoint = message.checkpoint
         self.received_at = session.clock()
         # The deadline if the message took no time to arrive. The worker makes `deadline` earlier by its possible age.
         self.deadline = self.latest_deadline = self.received_at + message.remaining_ms / 1000
@@ -80,7 +80,8 @@ class RunState:
         self.started = False  # true once the handler has been called
         self.stop: Callable[[], None] | None = None  # cancels the handler
         self.interrupt_cause: str | None = None
-        self.interrupt_reason = self.switch_id = ""
+        self.interrupt_reason = ""
+        self.switch_id = ""
         self._grace_until: float | None = None  # set once the sidecar has interrupted the run
         self.interrupted_by_sidecar = False
         # Handlers in threads cannot be cancelled, so they check or wait for this event.
@@ -116,14 +117,17 @@ class RunState:
         self.last_tries: dict[str, int] = {}
         self.stopping = Stopping()
         self.has_raised_wait = False  # true once the handler may have caught AwaitingApproval
-        self.replayed_step = self.ended = False
+        self.replayed_step = False
+        self.ended = False
 
     # ---- the right to act ------------------------------------------------------------------------------------------
 
     @property
     def valid(self) -> bool:
         # Every reservation checks this property, so read the clock only once.
-        session, switches, now = self.session, self.connection.switches, self.session.clock()
+        session = self.session
+        switches = self.connection.switches
+        now = self.session.clock()
         return (
             not self.ended
             and self.interrupt_cause is None
@@ -159,7 +163,8 @@ class RunState:
         """Handle an interrupt from the sidecar. The handler gets a grace period, which ends by ``until``."""
         if self.ended or self.interrupted_by_sidecar:
             return
-        self.interrupt_reason, self.switch_id = message.reason, message.switch_id
+        self.interrupt_reason = message.reason
+        self.switch_id = message.switch_id
         self.interrupted_by_sidecar = True
         self._grace_until = min(until, self.session.clock() + message.grace_ms / 1000)
         if self.interrupt_cause is None:

@@ -48,11 +48,16 @@ class Step:
     def __init__(
         self, run: RunState, call: Call, function: functools.partial[Any], keeps: Callable[[Any], bool] = lambda _: True
     ) -> None:
-        self._state, self._call, self._function, self._keeps = run, call, function, keeps
+        self._state = run
+        self._call = call
+        self._function = function
+        self._keeps = keeps
         # When an earlier call saved the step, if its result is lost, and whether this call could not store its own.
-        self.lost_ms, self.is_dropped = 0, False
+        self.lost_ms = 0
+        self.is_dropped = False
         self.saved_ms = 0  # when an earlier call saved the step, with or without its result
-        self._key, self._message = call.key, run.message
+        self._key = call.key
+        self._message = run.message
         self._stored_as = call.key
         self._repeats = 0
         # How the call is reported. Tenure's own steps have no kind.
@@ -93,7 +98,8 @@ class Step:
 
     async def load(self, driver: Driver) -> Any:
         """Return the stored result, or MISSING."""
-        state, message = self._state, self._message
+        state = self._state
+        message = self._message
         if not (message.may_have_steps or not Feature.STEPS.is_in(message) or self._key in state.saved_steps):
             return MISSING
         with state.replay.order.loading():
@@ -192,7 +198,8 @@ class Step:
 
     def _drop_result(self, request: job_pb2.SaveStepRequest, why: str) -> None:
         log.warning("the result of step %r is not stored, so a later attempt repeats the step: %s", request.name, why)
-        request.result, request.not_stored = b"", shorten(why, NOT_STORED_BYTES_MAX)
+        request.result = b""
+        request.not_stored = shorten(why, NOT_STORED_BYTES_MAX)
         self._state.path.note_step_not_stored()
         self._state.replay.note_unreplayable(f"the result of {self._call} is not stored ({request.not_stored})")
         self.is_dropped = True
@@ -219,6 +226,7 @@ class Step:
             self._state.replay.has_new_step |= not (self.lost_ms or self.is_dropped)
 
     async def _persist(self, kind: Kind[Any, Any], request: Any, fallback: Callable[..., Awaitable[T]]) -> T:
-        state, supported = self._state, Feature.STEPS.is_in(self._message)
+        state = self._state
+        supported = Feature.STEPS.is_in(self._message)
         send = functools.partial(state.ask, kind) if supported else functools.partial(fallback, state)
         return await persist(self._message, self._state.remaining, lambda: send(request))

@@ -12,7 +12,9 @@ from tenure._effects.arguments import shorten
 
 __all__ = ["describe_error", "format_traceback", "identify_error", "list_causes"]
 
-ERROR_BYTES_MAX, TRACEBACK_BYTES_MAX, CAUSES_MAX = 1_024, 8_192, 100
+ERROR_BYTES_MAX = 1_024
+TRACEBACK_BYTES_MAX = 8_192
+CAUSES_MAX = 100
 _INTERNAL = [
     f'File "{each / "_"}'[:-1] for each in (Path(__file__).parents[1], Path(concurrent.futures.__file__).parent)
 ]

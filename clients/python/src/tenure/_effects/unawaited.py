@@ -62,7 +62,8 @@ class Unawaited:
 
 def _leaves(value: object) -> Iterator[object]:
     """Yield the values inside nested dicts, lists and tuples. Visit each container once, because they may be cyclic."""
-    waiting, seen = [value], set[int]()
+    waiting = [value]
+    seen = set[int]()
     while waiting:
         each = waiting.pop()
         if not isinstance(each, (dict, list, tuple)):

@@ -22,9 +22,11 @@ from tenure.v1._job_ranges import INTERVAL_MS, RANGES, SELECTOR_VALUES_MAX, WALL
 
 __all__ = ["Problem", "find_problems", "reword_rejection"]
 
-NAME_FIELD, FIELD_PREFIX = "jobs[0].name", "jobs[0].spec."
+NAME_FIELD = "jobs[0].name"
+FIELD_PREFIX = "jobs[0].spec."
 HOUR_MS = 3_600_000
-_CATCH_UP_MAX, _CONCURRENT_MAX = RANGES["catch_up_max"][1], RANGES["concurrent_max"][1]
+_CATCH_UP_MAX = RANGES["catch_up_max"][1]
+_CONCURRENT_MAX = RANGES["concurrent_max"][1]
 _TARGETS = ("on_failure", "on_missed", "on_recovery")
 # `_check_names` checks these texts, because their form matters more than their size.
 _NAMES = ("expected_by", "budget", *_TARGETS, "approval.notify")
@@ -133,7 +135,8 @@ def _is_exclusion(text: str) -> bool:
     try:
         if re.fullmatch(r"\d\d-\d\d", text):
             return bool(date.fromisoformat(f"{LEAP_YEAR}-{text}"))
-        start, end = datetime.fromisoformat(first), datetime.fromisoformat(last or first)
+        start = datetime.fromisoformat(first)
+        end = datetime.fromisoformat(last or first)
         whole_day = re.fullmatch(r"\d{4}-\d\d-\d\d", last or first) is not None
         return start.tzinfo is None and end.tzinfo is None and start < end + timedelta(days=whole_day)
     except (ValueError, OverflowError):
@@ -227,7 +230,8 @@ def _check_combinations(spec: job_pb2.JobSpec) -> Iterator[Problem]:
 
 def _check_estimates(spec: job_pb2.JobSpec) -> Iterator[Problem]:
     for unit in ("cost_micros", "tokens"):
-        field, cap = f"estimated_{unit}", getattr(spec, f"max_{unit}")
+        field = f"estimated_{unit}"
+        cap = getattr(spec, f"max_{unit}")
         if getattr(spec, field) and spec.free:
             yield Problem(field, f"{field} contradicts free=True, which means that runs cost nothing: pass only one")
         if 0 < cap < getattr(spec, field):

@@ -92,7 +92,8 @@ async def fetch_jobs(
 async def iterate_jobs(
     connection: Connection, pattern: str, page_size: int, timeout: float
 ) -> AsyncIterator[job_pb2.Job]:
-    tenant, prefix = connection.options.tenant, _literal_prefix(pattern)
+    tenant = connection.options.tenant
+    prefix = _literal_prefix(pattern)
     request = job_pb2.ListJobsRequest(tenant=tenant, prefix=prefix, page_size=page_size)
     async for page in iterate_pages(connection, job_pb2_grpc.JobServiceStub, request, timeout):
         for job in page.jobs:

@@ -86,4 +86,6 @@ class ShortTraceback:
     ) -> None:
         is_rejection = isinstance(error, errors.InvalidArgument) and Mark.ABOUT_OPTION.is_on(error)
         if isinstance(error, (TypeError, ValueError)) and (is_rejection or not self._only_rejections):
-            error.__traceback__ = error.__cause__ = None  # setting the cause also hides the context
+            # setting the cause also hides the context
+            error.__traceback__ = None
+            error.__cause__ = None

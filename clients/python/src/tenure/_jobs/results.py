@@ -20,7 +20,9 @@ from tenure.v1 import job_pb2, job_pb2_grpc
 __all__ = ["check_key", "read_result", "select_occurrence", "wait_for_outcome"]
 
 # One call waits at most POLL_S, so that the client leaves a sidecar that is partitioned or frozen.
-POLL_S, RESPONSE_S, PAUSE_S = 20.0, 1.0, 0.1
+POLL_S = 20.0
+RESPONSE_S = 1.0
+PAUSE_S = 0.1
 _UNFINISHED = (job_pb2.OCCURRENCE_STATE_PENDING, job_pb2.OCCURRENCE_STATE_RUNNING, job_pb2.OCCURRENCE_STATE_RETRYING)
 _ERRORS: dict[str, type[errors.TenureError]] = {
     "failed": errors.OccurrenceFailed,
@@ -39,7 +41,8 @@ def check_key(key: object) -> str:
 
 def select_occurrence(occurrence: OccurrenceInfo | str, key: str | None, tenant: str) -> job_pb2.GetOccurrenceRequest:
     if isinstance(occurrence, OccurrenceInfo):
-        occurrence, key = occurrence.ref, None
+        occurrence = occurrence.ref
+        key = None
     if key is not None:
         return job_pb2.GetOccurrenceRequest(tenant=tenant, job=job_name(occurrence, tenant), key=check_key(key))
     if not (ref := re.fullmatch(r"(.+)@(\d{1,18})\.(\d{1,18})", str(occurrence))):
@@ -79,13 +82,15 @@ async def wait_for_outcome(
 
 
 def read_result(response: job_pb2.GetOccurrenceResponse) -> Any:
-    found, kind = occurrence_info(response.occurrence), response.occurrence.result_type
+    found = occurrence_info(response.occurrence)
+    kind = response.occurrence.result_type
     facts = {"ref": found.ref, "state": found.state, "why": found.reason, "error": found.error}
     if kind == job_pb2.RESULT_TYPE_NOT_KEPT:
         message = f"occurrence {found.ref} has succeeded, but its result was not kept"
         raise errors.ResultNotKept(message, reason="RESULT_NOT_KEPT", facts=facts)
     if found.state != "succeeded":
-        message, reason = f"occurrence {found.ref}: {response.explanation}", "HELD" if found.held else found.state
+        message = f"occurrence {found.ref}: {response.explanation}"
+        reason = "HELD" if found.held else found.state
         raise _ERRORS.get(found.state, errors.OccurrenceUnknown)(message, reason=reason.upper(), facts=facts)
     value: Any = found.result
     with suppress(ValueError):  # keeps the last form that was valid

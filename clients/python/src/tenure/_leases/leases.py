@@ -28,14 +28,16 @@ log = logging.getLogger("tenure")
 
 class Leases:
     def __init__(self, connection: Connection) -> None:
-        self._connection, self._queue = connection, LocalQueue()
+        self._connection = connection
+        self._queue = LocalQueue()
         # The tasks that are inside a ``with`` block of a lease, and the leases of such blocks.
         self.block_tasks: set[asyncio.Task[Any]] = set()
         self._under: set[LeaseState] = set()
         self.waits = Waits()
         self.on_granted: Callable[[LeaseState], object] | None = None
         self._unclaimed = UnclaimedLeases(connection, self._queue)
-        connection.on_granted, connection.on_unknown_killed = self._accept_transfer, self._unclaimed.add
+        connection.on_granted = self._accept_transfer
+        connection.on_unknown_killed = self._unclaimed.add
 
     def interrupt(self) -> None:
         """End all waits, and ask the ``with`` blocks of all leases to stop."""
@@ -62,7 +64,8 @@ class Leases:
     async def _acquire(
         self, wanted: lease_pb2.AcquireLeaseRequest, wait: float, timeout: float, stop_block: Callable[[], None] | None
     ) -> LeaseState:
-        name, wait_until = wanted.name, time.monotonic() + wait
+        name = wanted.name
+        wait_until = time.monotonic() + wait
 
         def wait_left() -> float:
             return max(wait_until - time.monotonic(), 0.0)

@@ -52,7 +52,8 @@ class LocalQueue:
 
     def leave_once(self, name: str) -> Callable[[], None]:
         """Return a function that ends the caller's turn at ``name``. Only its first call has an effect."""
-        lock, left = threading.Lock(), False
+        lock = threading.Lock()
+        left = False
 
         def leave() -> None:
             # Hold the lock while leaving, so that a second caller returns only after the turn has ended.

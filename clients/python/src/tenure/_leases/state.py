@@ -38,7 +38,10 @@ log = logging.getLogger("tenure")
 
 T = TypeVar("T")
 
-HELD, ENDING, ENDED, LOST = "held", "ending", "ended", "lost"
+HELD = "held"
+ENDING = "ending"
+ENDED = "ended"
+LOST = "lost"
 RELEASE_RETRY_DELAY = 0.2
 # After a lease is lost for one of these causes, the cluster may keep the holder's slot reserved until the client
 # releases the lease. "killed" means that a kill switch ended the lease. "lost" means that the lease ended while the
@@ -60,7 +63,10 @@ class LeaseState:
         stop_block: Callable[[], None] | None = None,
     ) -> None:
         """Hold a lease. For the lease of a ``with`` block, ``stop_block`` is the function that stops the block."""
-        self.connection, self.session, self.name, self.token = connection, session, name, token
+        self.connection = connection
+        self.session = session
+        self.name = name
+        self.token = token
         self.already_held = already_held
         self.phase = HELD
         self._lost: errors.LeaseLost | None = None
@@ -121,7 +127,8 @@ class LeaseState:
     def interrupt(self) -> None:
         """Stop the ``with`` block now, so that it ends before ``safe_until``."""
         self.cancel_event.set()
-        stop, self._stop_block = self._stop_block, None
+        stop = self._stop_block
+        self._stop_block = None
         if stop is not None:
             stop()
 
@@ -155,7 +162,8 @@ class LeaseState:
             self._free()
 
     def _free(self) -> None:
-        freed, self._freed = self._freed, None
+        freed = self._freed
+        self._freed = None
         if freed is not None:
             freed(self)
 
@@ -198,7 +206,8 @@ class LeaseState:
         self._release_after_block(lambda _: None, None)
 
     def _mark_block_done(self) -> None:
-        over, self.block_done = self.block_done, None
+        over = self.block_done
+        self.block_done = None
         self._stop_block = None
         if over is not None:
             over.set()
@@ -282,7 +291,8 @@ class LeaseState:
             self._end(ENDED)
         if self._was_held is None:
             self._was_held = held
-            waiting, self._waiting = self._waiting, ()
+            waiting = self._waiting
+            self._waiting = ()
             for reply in waiting:
                 self.connection.io_thread.deadlines.discard(reply)
                 reply(held)

@@ -28,7 +28,8 @@ class UnclaimedLeases:
     """The unclaimed leases of one client. Used on the I/O thread only."""
 
     def __init__(self, connection: Connection, queue: LocalQueue) -> None:
-        self._connection, self._queue = connection, queue
+        self._connection = connection
+        self._queue = queue
         self._waiting: dict[tuple[str, int], asyncio.Task[None]] = {}
 
     def add(self, session: Session, name: str, token: int) -> None:

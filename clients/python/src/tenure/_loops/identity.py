@@ -18,7 +18,8 @@ from tenure._effects.arguments import digest, fields_of
 
 __all__ = ["digest_texts", "plain_values"]
 
-DEPTH_MAX, COLLECTIONS = 4, (list, tuple, set, frozenset)
+DEPTH_MAX = 4
+COLLECTIONS = (list, tuple, set, frozenset)
 # The attributes that count in a nested object, which may as well be a customer as a connection.
 _NAMES = re.compile(r"(^|_)(id|uuid|name|email)$")
 

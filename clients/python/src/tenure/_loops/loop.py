@@ -95,15 +95,21 @@ class Loop:
         return loop
 
     def __init__(self, run: RunState, framework: Framework, agent: str, subject: str, key: object) -> None:
-        self._run, self._framework, self._agent, self._key = run, framework, agent, key
+        self._run = run
+        self._framework = framework
+        self._agent = agent
+        self._key = key
         self._call = Call("", agent)
-        self._call.is_open, parent = False, self._call.parent
+        self._call.is_open = False
+        parent = self._call.parent
         self._identity = digest([agent, subject, "" if parent is None else call_id(parent.key)])[:32]
         self._numbering: Numbering = (parent or run.root).loops.setdefault(
             self._identity, Numbering(self._identity, agent)
         )
         self._place: Place | None = None
-        self._turn, self._branch, self._has_asked = 0, 0, False
+        self._turn = 0
+        self._branch = 0
+        self._has_asked = False
         self._roots = self._call.loop.roots
         self._started_at = run.session.clock()
         self._pending: Call | None = None  # the first turn of a response that is not final yet
@@ -188,7 +194,8 @@ class Loop:
             if call.key in run.unstored_turns:
                 return run.unstored_turns[call.key]
             await self._hold_if_lost(driver, call, step.lost_ms)
-            response, entry = await call_either(ask), run.calls.current()
+            response = await call_either(ask)
+            entry = run.calls.current()
             with suppress(Exception):  # A model need not state its usage.
                 entry.charge(0, 0 if entry.message.cost.tokens else max(tokens(response), 0))
             return [run.token, response]
@@ -354,13 +361,16 @@ class Loop:
         """Return the recorded loop whose first turns the conversation already has, and skip those turns."""
         if self.restored is None:
             return None
-        run, self._turn, self._branch = self._run, 0, 0
+        run = self._run
+        self._turn = 0
+        self._branch = 0
         for place in await self._numbering.list_free(run, driver):
             self._name(place)
             while (recorded := await Step(run, self._next_turn(), functools.partial(str)).load(driver)) is not MISSING:
                 if (calls := self.restored(recorded[1])) is None:
                     break
-                self._branch, self._turn = recorded[0], self._turn + 1
+                self._branch = recorded[0]
+                self._turn = self._turn + 1
                 for index, name, arguments in calls:
                     self._skip_tool(name, tool_key(run, digest([self._call.key, self._turn, index, name, arguments])))
             if self._turn:

@@ -97,9 +97,13 @@ class ToolCall:
         tell: Callable[[Exception], Any],
         roots: tuple[Root, ...],
     ) -> None:
-        self._state, self._which, self._invoke, self._tell = run, which[:FINGERPRINT_DIGITS], invoke, tell
+        self._state = run
+        self._which = which[:FINGERPRINT_DIGITS]
+        self._invoke = invoke
+        self._tell = tell
         self._call = Call(tool_key(run, which), name, summarize(arguments))
-        self._call.is_tool, self._arguments = True, arguments
+        self._call.is_tool = True
+        self._arguments = arguments
         self._call.loop = self._call.loop._replace(roots=roots)
         self._has_only_read = False
 
@@ -147,7 +151,8 @@ class ToolCall:
         return not await run.path.is_new(driver, effect) or run.path.find_record(effect.key) is not None
 
     async def _run_effect(self, driver: Driver, kind: Kind) -> Any:
-        run, name = self._state, self._call.name
+        run = self._state
+        name = self._call.name
         if not Feature.PATHS.is_in(run.message):
             raise run.reject(effects_not_enabled(name))
         effect = Call(run.key(f"{name}/{self._which}"), name, self._call.detail, decorated=True)

@@ -40,7 +40,8 @@ from tenure.v1 import budget_pb2, budget_pb2_grpc, job_pb2
 
 log = logging.getLogger("tenure")
 
-BACKOFF_FIRST_S, BACKOFF_MAX_S = 0.05, 1.0
+BACKOFF_FIRST_S = 0.05
+BACKOFF_MAX_S = 1.0
 # Seconds to wait before each try to report the real cost of a lost run. Several tries are needed, because the cluster
 # may notice the loss later than this process does.
 SETTLE_AFTER_S = (0, 5, 30)
@@ -54,12 +55,23 @@ class Account:
     """A run's allowance, spending and open reservations. Thread-safe. Money is in millionths of a dollar."""
 
     def __init__(self, connection: Connection, session: Session, run: job_pb2.Run) -> None:
-        self.connection, self._session, self._run = connection, session, run
-        self._lock, self._asking = threading.Lock(), asyncio.Lock()
-        self._allowance, self._granted = _bounds(run.share), run.share
+        self.connection = connection
+        self._session = session
+        self._run = run
+        self._lock = threading.Lock()
+        self._asking = asyncio.Lock()
+        self._allowance = _bounds(run.share)
+        self._granted = run.share
         self._confirmed_version = 0  # the last version of the allowance that a report has confirmed
-        self._usd = self._tokens = self._open_usd = self._open_tokens = 0
-        self._usd_named = self._tokens_named = self._closed = self._reporting = self._urgent = False
+        self._usd = 0
+        self._tokens = 0
+        self._open_usd = 0
+        self._open_tokens = 0
+        self._usd_named = False
+        self._tokens_named = False
+        self._closed = False
+        self._reporting = False
+        self._urgent = False
         self._in_doubt = self._reported = Cost()  # `_reported` is the last total that the cluster has confirmed
         self._causes = Counter[str]()
         self._wake = asyncio.Event()  # ends the delay before the first report
@@ -138,10 +150,12 @@ class Account:
                 self._usd_named = True
             if tokens is not None:
                 self._tokens_named = True
-            usd, tokens = self._open_usd + (usd or 0), self._open_tokens + (tokens or 0)
+            usd = self._open_usd + (usd or 0)
+            tokens = self._open_tokens + (tokens or 0)
             if self._usd + usd > self._allowance[0] or self._tokens + tokens > self._allowance[1]:
                 return False
-            self._open_usd, self._open_tokens = usd, tokens
+            self._open_usd = usd
+            self._open_tokens = tokens
             return True
 
     def charge(
@@ -160,9 +174,11 @@ class Account:
         """
         with self._lock:
             if usd is not None:
-                self._usd, self._usd_named = self._usd + usd, True
+                self._usd = self._usd + usd
+                self._usd_named = True
             if tokens is not None:
-                self._tokens, self._tokens_named = self._tokens + tokens, True
+                self._tokens = self._tokens + tokens
+                self._tokens_named = True
             self._open_usd -= freed_usd
             self._open_tokens -= freed_tokens
             if in_doubt:
@@ -181,7 +197,8 @@ class Account:
         """Record a cost that had no reservation. Then raise OverBudget if a budget is known to be exhausted."""
         rejection = self._rejection
         self.charge(usd, tokens)
-        total, rejected = self._total(), self._rejected_total
+        total = self._total()
+        rejected = self._rejected_total
         # A reservation that has since ended below its amount may have left enough of the budget.
         if rejection is not None and total.usd_micros >= rejected.usd_micros and total.tokens >= rejected.tokens:
             raise self._over_budget(rejection, total)
@@ -192,7 +209,8 @@ class Account:
             if share.version < self._granted.version:
                 return
             changed = share.version > self._granted.version
-            self._allowance, self._granted = _bounds(share), share
+            self._allowance = _bounds(share)
+            self._granted = share
         if changed:
             self._rejection = None  # the budget that was exhausted may be gone
             self._schedule_report()
@@ -213,8 +231,10 @@ class Account:
         """Start the reporting task if the cluster needs a report. Call this without holding the lock."""
         with self._lock:
             urgent = self._overdrawn() or self._unconfirmed()
-            start, wake = not self._reporting and self._needs_report(), urgent and not self._urgent
-            self._reporting, self._urgent = self._reporting or start, self._urgent or urgent
+            start = not self._reporting and self._needs_report()
+            wake = urgent and not self._urgent
+            self._reporting = self._reporting or start
+            self._urgent = self._urgent or urgent
         # A cost that was already paid must be recorded without an error, even while the process exits.
         with suppress(errors.ClientClosed):
             if wake:
@@ -257,10 +277,12 @@ class Account:
         If the cluster rejects the request, raise OverBudget. If other reservations are open and may still free part of
         the budget, first retry for up to ``wait`` seconds.
         """
-        until, pause = self._session.clock() + wait, BACKOFF_FIRST_S
+        until = self._session.clock() + wait
+        pause = BACKOFF_FIRST_S
         async with self._asking:
             while not self.take(usd, tokens):
-                own, needed = self._open_usd or self._open_tokens, self._total(usd or 0, tokens or 0)
+                own = self._open_usd or self._open_tokens
+                needed = self._total(usd or 0, tokens or 0)
                 answer = await self._ask(needed, extend=True)
                 if answer.refused_by:
                     if not (own or answer.held_by_others) or self._session.clock() + pause > until:
@@ -291,7 +313,8 @@ class Account:
                 if not self.fall_back(request, error):
                     raise
         with self._lock:
-            self._reported, self._confirmed_version = spent, request.share_version
+            self._reported = spent
+            self._confirmed_version = request.share_version
         self.apply_share(answer.share)
         if extend and not answer.refused_by:
             self._rejection = None
@@ -306,7 +329,8 @@ class Account:
         while True:
             with self._lock:
                 if not self._needs_report():
-                    self._reporting = self._urgent = False
+                    self._reporting = False
+                    self._urgent = False
                     self._wake.clear()
                     return
             pause = REPORT_INTERVAL_S
@@ -338,11 +362,13 @@ class Account:
         async with self._asking:
             if not self._needs_report():
                 return
-            overdrawn, total = self._overdrawn(), self._total()
+            overdrawn = self._overdrawn()
+            total = self._total()
             needed = Cost(*(amount + 1 if amount and overdrawn else amount for amount in total))
             answer = await self._ask(needed, extend=overdrawn)
         if answer.refused_by:
-            self._rejected_total, self._rejection = total, None if answer.held_by_others else answer
+            self._rejected_total = total
+            self._rejection = None if answer.held_by_others else answer
 
     def _write(self, request: Any, spent: Cost, in_doubt: Cost) -> None:
         request.spent.CopyFrom(_message(*spent))
@@ -361,16 +387,19 @@ class Account:
     def close(self, request: Any) -> bool:
         """Close the account, and write the final cost into ``request``. Return False if the cost is unknown."""
         with self._lock:
-            callbacks, self._closing = self._closing, None
+            callbacks = self._closing
+            self._closing = None
         for callback in callbacks or ():
             callback(self)
         with self._lock:
-            first, self._closed = not self._closed, True
+            first = not self._closed
+            self._closed = True
             total = [self._usd + self._open_usd, self._tokens + self._open_tokens]
             in_doubt = [self._in_doubt.usd_micros + self._open_usd, self._in_doubt.tokens + self._open_tokens]
             if self._open_usd or self._open_tokens:
                 self._causes["unsettled"] += first
-            named, share = (self._usd_named, self._tokens_named), self._allowance
+            named = (self._usd_named, self._tokens_named)
+            share = self._allowance
             # The amounts that may stand in for a unit that the handler has not reported.
             guesses = (self._granted.reserved, self._granted.fallback, self._run.share.fallback)
         guess = (max(each.usd_micros for each in guesses), max(each.tokens for each in guesses))
@@ -398,7 +427,8 @@ class Account:
             self.connection.spawn(self._settle(request))
 
     async def _settle(self, request: budget_pb2.SettleRunRequest) -> None:
-        run, time = self._run, self.connection.options.timeout
+        run = self._run
+        time = self.connection.options.timeout
         for pause in SETTLE_AFTER_S:
             await asyncio.sleep(pause)
             request.request_id = uuid.uuid4().hex

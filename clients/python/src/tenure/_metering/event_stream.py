@@ -12,7 +12,8 @@ from tenure._metering.requests import as_object, parse_json
 __all__ = ["EventStream"]
 
 # A frame starts with its size, the size of its headers and a checksum. It ends with another checksum.
-PRELUDE, CHECKSUM_BYTES = struct.Struct(">III"), 4
+PRELUDE = struct.Struct(">III")
+CHECKSUM_BYTES = 4
 # Larger frames hold content and no usage, so they are skipped.
 FRAME_BYTES_MAX = 1 << 20
 
@@ -21,7 +22,9 @@ class EventStream:
     """Reads frames from chunks of any size, in bounded memory. The caller's SDK verifies the checksums."""
 
     def __init__(self) -> None:
-        self._buffer, self._skip, self._broken = bytearray(), 0, False
+        self._buffer = bytearray()
+        self._skip = 0
+        self._broken = False
 
     def feed(self, chunk: bytes) -> Iterator[dict[str, Any]]:
         """Yield the events that ``chunk`` completes."""

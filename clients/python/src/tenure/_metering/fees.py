@@ -39,7 +39,8 @@ KNOWN_COUNTERS = re.compile(
     r"|web_(search|fetch)_requests|tool_search_requests|image_gen|web_search"
     r"|\w*(latency|per_sec|ttft)\w*|(queue|prompt|completion|total)_time|time_\w+"
 )
-NAME_LENGTH_MAX, DEPTH_MAX = 80, 3
+NAME_LENGTH_MAX = 80
+DEPTH_MAX = 3
 
 
 def warn_unpriced(name: str) -> None:

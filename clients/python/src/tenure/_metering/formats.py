@@ -210,7 +210,8 @@ def _describe(calls: list[Call], **facts: object) -> None:
 
 
 def _add_searches(call: Call, get: Fields, metadata: Fields) -> None:
-    web = files = 0
+    web = 0
+    files = 0
     # OpenAI's responses list their searches, also in a LangChain message and in a result of the Agents SDK.
     responses = (get, *_entries(get("raw_responses")))
     for item in (item for response in responses for item in _entries(response("output") or response("content"))):
@@ -220,7 +221,8 @@ def _add_searches(call: Call, get: Fields, metadata: Fields) -> None:
     for candidate in (*_entries(get("candidates")), metadata):
         grounding = _fields(candidate("groundingMetadata") or candidate("grounding_metadata"))
         queries = len(grounding("webSearchQueries") or grounding("web_search_queries") or ())
-        web, call.is_grounded = web + queries, call.is_grounded or queries > 0
+        web = web + queries
+        call.is_grounded = call.is_grounded or queries > 0
     web = max(web, _count(_fields(_fields(get("tool_usage"))("web_search"))("num_requests")))
     _add_unit(call, "web_searches", web)
     _add_unit(call, "storage_searches", files)
@@ -230,7 +232,8 @@ def _pydantic_ai_result(get: Fields, depth: int) -> list[Call]:
     """Read each response of an agent's run, because the model and the price tier can differ between them."""
     usage = get("usage")
     usage = usage() if callable(usage) else usage
-    whole, calls = read_calls(usage, depth + 1)[0], []
+    whole = read_calls(usage, depth + 1)[0]
+    calls = []
     for message in get("new_messages")():
         if _count(_fields(_fields(message)("usage"))("total_tokens")):
             calls += read_calls(message, depth + 1)
@@ -244,7 +247,8 @@ def _pydantic_ai_result(get: Fields, depth: int) -> list[Call]:
         if whole.estimated and (cost := whole.estimated - sum(call.estimated or 0 for call in own)) > 0:
             rest.billed = cost
         elif own:
-            rest.model, rest.provider = own[-1].model, own[-1].provider
+            rest.model = own[-1].model
+            rest.provider = own[-1].provider
         calls.append(_reconcile(rest, None))
     return calls or [whole]
 
@@ -270,7 +274,8 @@ def _messages(get: Fields) -> list[Call]:
     _add_details(call, get, inputs, get("output_tokens_details") or get("output_token_details"))
     _reconcile(call, get("total_tokens"))
     if iterations := get("iterations"):
-        inside, beside = list[Call](), list[Call]()
+        inside = list[Call]()
+        beside = list[Call]()
         for entry in _entries(iterations):
             is_inside = entry("type") in ("message", "fallback_message")
             (inside if is_inside else beside).append(_iteration(entry))
@@ -299,17 +304,22 @@ def _split(whole: Call, parts: list[Call]) -> list[Call]:
     missing = whole.long_write - sum(part.long_write for part in parts)
     for part in parts:
         moved = max(0, min(missing, part.cache_write - part.long_write))
-        part.long_write, missing = part.long_write + moved, missing - moved
+        part.long_write = part.long_write + moved
+        missing = missing - moved
     _add_unit(parts[0], "web_searches", whole.units.get("web_searches"))
     _describe(parts, tier=whole.tier, speed=whole.speed, region=whole.region)
-    parts[0].is_part, parts[0].reported = False, whole.reported
+    parts[0].is_part = False
+    parts[0].reported = whole.reported
     return parts
 
 
 def _add_details(call: Call, get: Fields, input_details: object, output_details: object) -> None:
-    read, written = _count(get("cache_read_input_tokens")), _count(get("cache_creation_input_tokens"))
-    retention, searches = get("cache_creation"), _fields(get("server_tool_use"))("web_search_requests")
-    call.tier, prefix = _tier(get("service_tier")), ""
+    read = _count(get("cache_read_input_tokens"))
+    written = _count(get("cache_creation_input_tokens"))
+    retention = get("cache_creation")
+    searches = _fields(get("server_tool_use"))("web_search_requests")
+    call.tier = _tier(get("service_tier"))
+    prefix = ""
     if input_details is None:
         call.input += read + written  # Anthropic's input count leaves the cache out
         read = read or _first(get, "cached_tokens", "prompt_cache_hit_tokens", "cached_prompt_text_tokens")
@@ -317,7 +327,8 @@ def _add_details(call: Call, get: Fields, input_details: object, output_details:
         inputs = _fields(input_details)
         for tier in ("priority", "flex"):  # LangChain puts the service tier into the names
             if inputs(tier) is not None:
-                call.tier, prefix = tier, f"{tier}_"
+                call.tier = tier
+                prefix = f"{tier}_"
         read = _first(inputs, "cached_tokens", f"{prefix}cache_read") or read
         written = _first(inputs, "cache_write_tokens", "cache_creation_tokens", f"{prefix}cache_creation") or written
         retention = retention or inputs("cache_write_tokens_details") or inputs("cache_creation_token_details")
@@ -327,7 +338,8 @@ def _add_details(call: Call, get: Fields, input_details: object, output_details:
         searches = searches or inputs("web_search_requests")
         _add_modalities(call, "input_{}_tokens", inputs)
         _add_modalities(call, "cache_{}_read_tokens", _fields(inputs("cached_tokens_details")))
-    call.cache_read, call.cache_write = read, written
+    call.cache_read = read
+    call.cache_write = written
     if retention:
         long = _sum(_fields(retention), "ephemeral_1h_input_tokens", "ephemeral_12h_input_tokens", "ttl_12h_tokens")
         call.long_write = min(long, written)
@@ -365,7 +377,8 @@ def _add_modalities(call: Call, key: str, details: Fields) -> None:
 def _pydantic_ai(get: Fields) -> list[Call]:
     names = ("input", "output", "cache_read", "cache_write", "cache_write_1h", "output_reasoning")
     given, made, read, written, long, reasoning = (_count(get(f"{name}_tokens")) for name in names)
-    call, details = Call(given, made, read, written, min(long, written), reasoning), _fields(get("details"))
+    call = Call(given, made, read, written, min(long, written), reasoning)
+    details = _fields(get("details"))
     if get("unmeasured_requests"):
         if not call.tokens:
             raise UnreadableUsage("has requests without usage")
@@ -468,7 +481,8 @@ _FORMATS: tuple[tuple[str, Callable[[Fields], list[Call]]], ...] = (
 
 def _reconcile(call: Call, reported_total: object) -> Call:
     """Add the tokens that turn out to be beside the input and output counts, so that none is left out."""
-    total, cached = _count(reported_total), call.cache_read + call.cache_write
+    total = _count(reported_total)
+    cached = call.cache_read + call.cache_write
     missing = total - call.tokens
     if call.reasoning > call.output or call.reasoning == missing or (call.reasoning < missing != cached):
         call.output += call.reasoning

@@ -33,9 +33,11 @@ __all__ = ["Call", "LimitUse", "Meter", "notice_websocket"]
 
 log = logging.getLogger("tenure")
 
-SIZES_MAX, NOTES_MAX = 10_000, 100
+SIZES_MAX = 10_000
+NOTES_MAX = 100
 # A fee that raises reservations expires. Otherwise one costly call could keep all later ones from fitting a budget.
-FEES_MAX, FEE_AGE_S = 1_000, 3_600
+FEES_MAX = 1_000
+FEE_AGE_S = 3_600
 MODEL_SOCKETS = re.compile(r"/(responses|realtime|live)(/|$)|BidiGenerate")
 
 # A shared limit's name, the longest wait for it, and the priority in its queue.
@@ -55,8 +57,14 @@ class Meter:
         wait: float,
         strict: bool,
     ) -> None:
-        self.limit, self.price, self._provider, self._assumed, self._strict = limit, price, provider, assumed, strict
-        self.wait, self._models, self._lock = wait, models, threading.Lock()
+        self.limit = limit
+        self.price = price
+        self._provider = provider
+        self._assumed = assumed
+        self._strict = strict
+        self.wait = wait
+        self._models = models
+        self._lock = threading.Lock()
         # For each kind of request, the most that one has recently cost beyond its tokens' bound, and when.
         self._fees: OrderedDict[int, tuple[int, float]] = OrderedDict()
         # The model tokens of recent responses and their items, to which a later request can refer by ID.
@@ -120,12 +128,15 @@ class Meter:
         self, answer: dict[str, Any], url: str, account: Account, request: ModelRequest | None = None
     ) -> tuple[int | None, int]:
         """Return the dollars and the model tokens of a response. Warn about the fees that they leave out."""
-        model, unpriced = answer.get("model"), list[str]()
+        model = answer.get("model")
+        unpriced = list[str]()
         if request is None:
             model = mapped = self._models.get(str(model))
         else:
             mapped = request.alias and (request.model if model == request.alias else None)
-            model, unpriced, tools = request.model, list(request.unpriced), answer.get("tools")
+            model = request.model
+            unpriced = list(request.unpriced)
+            tools = answer.get("tools")
             answer = {**answer, "tools": [*(tools if isinstance(tools, list) else ()), *request.hosted]}
             if request.tier and self.price is None and not _names_tier(answer):
                 unpriced.append(f"the service tier {request.tier}")
@@ -165,15 +176,19 @@ class Call:
     """One paid request of one run. The first of `free` and `finish` ends it, and later calls do nothing."""
 
     def __init__(self, meter: Meter, run: RunState, request: ModelRequest, url: str) -> None:
-        self.request, self.run, self.io_thread = request, run, run.connection.io_thread
-        self._meter, self._url = meter, url
+        self.request = request
+        self.run = run
+        self.io_thread = run.connection.io_thread
+        self._meter = meter
+        self._url = url
         provider = meter.provider_of(url, request.alias and request.model)
         self._bound = max_cost(request.model, request.input, request.output, meter.price, provider=provider)
         self._kind = hash((url, request.alias, request.model, repr(request.hosted), request.unpriced))
         self._usd = None if self._bound is None else min(self._bound + meter.fee_of(self._kind), AMOUNT_MAX)
         self._tokens = min(request.input + request.output, AMOUNT_MAX)
         # A request directly inside a loop's turn is shown as that turn.
-        self._entry, model = run.calls.current(), shorten(request.alias or request.model or "model", NAME_BYTES_MAX)
+        self._entry = run.calls.current()
+        model = shorten(request.alias or request.model or "model", NAME_BYTES_MAX)
         self._is_turn = self._entry.message.kind == job_pb2.CALL_KIND_MODEL
         if self._is_turn:
             self._entry.message.detail = f"{self._entry.message.detail.partition(',')[0]}, {model}"

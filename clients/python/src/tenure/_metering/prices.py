@@ -16,7 +16,8 @@ from tenure._metering.formats import MODALITIES, Call
 from tenure._metering.notices import warn_once
 
 # Anthropic and OpenAI bill cache writes at these multiples of the input price.
-CACHE_WRITE_FACTOR, LONG_WRITE_FACTOR = 1.25, 2
+CACHE_WRITE_FACTOR = 1.25
+LONG_WRITE_FACTOR = 2
 # Anthropic bills all tokens of a request that is kept in a region at this multiple.
 REGION_FACTORS = {"us": 1.1}
 # The price of the image tool if its model is not named or not listed.
@@ -111,7 +112,8 @@ def highest_rates(model: str | None, provider: str | None, input_tokens: int) ->
             return 0, 0, 0
         _warn_unpriced(model)
         return None
-    now, rates = datetime.now(UTC), []
+    now = datetime.now(UTC)
+    rates = []
     for moment in (now, now + timedelta(hours=1)):  # a discount may end before the response arrives
         for context in (None, *(variant.when for variant in listing.variants())):
             prices = listing.model.get_prices(moment, context)
@@ -150,7 +152,8 @@ def _long_write(prices: Any, input_tokens: int) -> float:
 
 def _dearest(prices: Any, input_tokens: int) -> tuple[float, float]:
     """Return the highest prices of an input token and of an output token in a prompt of up to this size."""
-    inputs, outputs = [0.0], [0.0]
+    inputs = [0.0]
+    outputs = [0.0]
     for key, price in vars(prices).items():
         if key.endswith("_mtok"):
             (outputs if key.startswith("output") else inputs).append(max(_rate(price, 0), _rate(price, input_tokens)))

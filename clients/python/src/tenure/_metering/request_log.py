@@ -32,7 +32,8 @@ class RequestLog:
     def __init__(self) -> None:
         watch_requests(_record_request)
         self.billable: set[object] = set()  # the requests that are not known to have been rejected
-        self.is_open, self.saw_request = True, False
+        self.is_open = True
+        self.saw_request = False
         # A block may end in another context than it started in, so closed logs are dropped here and not on exit.
         current_logs.set((*(log for log in current_logs.get() if log.is_open), self))
 
@@ -42,7 +43,8 @@ class RequestLog:
 
 
 def _record_request(sent: SentRequest) -> OnRequestEnd | None:
-    logs, request = [log for log in current_logs.get() if log.is_open], object()
+    logs = [log for log in current_logs.get() if log.is_open]
+    request = object()
     for log in logs:
         log.saw_request = True
         log.billable.add(request)

@@ -26,11 +26,14 @@ __all__ = [
 ]
 
 # Model tokens that a provider adds: its chat template, and its instructions for calling tools.
-TEMPLATE_TOKENS, TOOLS_TOKENS = 100, 1_000
+TEMPLATE_TOKENS = 100
+TOOLS_TOKENS = 1_000
 # Providers scale an image down to a fixed number of tiles. gpt-4o-mini bills 33 times as many tokens for a tile.
-IMAGE_TOKENS, MINI_IMAGE_TOKENS = 12_000, 50_000
+IMAGE_TOKENS = 12_000
+MINI_IMAGE_TOKENS = 50_000
 # Rate limits count typical sizes, as the providers do. An upper bound would waste three quarters of a limit.
-TYPICAL_BYTES_PER_TOKEN, TYPICAL_IMAGE_TOKENS = 4, 1_000
+TYPICAL_BYTES_PER_TOKEN = 4
+TYPICAL_IMAGE_TOKENS = 1_000
 # Larger numbers in a request are cut to this, so that their product is still a valid amount.
 NUMBER_MAX = 10**7
 
@@ -120,26 +123,33 @@ def read_request(
     models: Mapping[str, str] | None = None,
 ) -> ModelRequest:
     """Bound a model request. ``size_of`` returns the model tokens that an ID stands for, if they are known."""
-    path, body = path.rstrip("/"), as_object(parse_json(content))
+    path = path.rstrip("/")
+    body = as_object(parse_json(content))
     in_path = MODEL_IN_PATH.search(path)
     names = (body.get("model"), in_path and in_path[in_path.lastindex or 0])
-    named, models = [name.removeprefix("models/") for name in names if isinstance(name, str)], models or {}
+    named = [name.removeprefix("models/") for name in names if isinstance(name, str)]
+    models = models or {}
     # Azure ignores the body's model if the URL names a deployment.
     alias = next((name for name in reversed(named) if name in models), None)
     model = next(iter(named), "") if alias is None else models[alias]
 
-    size, images, stored, unseen = len(content), 0, 0, assumed.input * _has_unseen_context(body)
+    size = len(content)
+    images = 0
+    stored = 0
+    unseen = assumed.input * _has_unseen_context(body)
     for kind, part in _attachments(body):
         if kind == "item":  # the output of an earlier response
             known = size_of(str(part.get("id")))
-            stored, unseen = stored + (known or 0), unseen + (0 if known else assumed.output)
+            stored = stored + (known or 0)
+            unseen = unseen + (0 if known else assumed.output)
             continue
         size -= sum(len(each) for each in _strings(part))
         images += kind == "image"
         unseen += assumed.input * (kind == "file")
     if isinstance(previous := body.get("previous_response_id") or body.get("previous_interaction_id"), str):
         known = size_of(previous)
-        stored, unseen = stored + (known or 0), unseen + (0 if known else assumed.input)
+        stored = stored + (known or 0)
+        unseen = unseen + (0 if known else assumed.input)
     size = max(size, 0)
     most = size + stored + unseen
     most += images * (MINI_IMAGE_TOKENS if "gpt-4o-mini" in model else IMAGE_TOKENS)
@@ -233,7 +243,8 @@ def _attachments(body: dict[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
         if isinstance(value, list):
             pending += value
         elif isinstance(value, dict):
-            kind, media = value.get("type"), _object(value, *MEDIA_KEYS)
+            kind = value.get("type")
+            media = _object(value, *MEDIA_KEYS)
             is_text = _object(value, "source").get("type") in ("text", "content")
             if media:
                 mime = str(media.get("mimeType") or media.get("mime_type"))

@@ -17,11 +17,13 @@ __all__ = ["ResponseReader", "stored_sizes"]
 
 # A document up to this size is parsed whole. A larger one loses its long strings and arrays first.
 DOCUMENT_BYTES_MAX = 1 << 20
-ARRAY_BYTES_MAX, STRING_BYTES_MAX = 1 << 17, 1 << 10
+ARRAY_BYTES_MAX = 1 << 17
+STRING_BYTES_MAX = 1 << 10
 # An event that only reports usage is smaller than this, so a larger one is never withheld from the caller.
 WITHHELD_BYTES_MAX = 1 << 14
 
-STRUCTURE, IN_STRING = re.compile(rb'["\[\]]'), re.compile(rb'["\\]')
+STRUCTURE = re.compile(rb'["\[\]]')
+IN_STRING = re.compile(rb'["\\]')
 LINE = re.compile(rb"[^\r\n]*(?:\r\n|\r|\n)|[^\r\n]+")
 USAGE_KEYS = ("usage", "usageMetadata")
 UNFINISHED = ("queued", "in_progress")
@@ -38,18 +40,24 @@ class Document:
 
     def __init__(self) -> None:
         self._text = bytearray()
-        self._pruning = self._broken = self._escaped = False
+        self._pruning = False
+        self._broken = False
+        self._escaped = False
         # The offsets of the open string and of the outermost open array, and whether each has grown too long.
         self._string: int | None = None
-        self._array = self._depth = 0
-        self._long_string = self._long_array = False
+        self._array = 0
+        self._depth = 0
+        self._long_string = False
+        self._long_array = False
 
     def add(self, data: bytes) -> None:
         if not self._pruning:
             if len(self._text) + len(data) <= DOCUMENT_BYTES_MAX:
                 self._text += data
                 return
-            earlier, self._text, self._pruning = bytes(self._text), bytearray(), True
+            earlier = bytes(self._text)
+            self._text = bytearray()
+            self._pruning = True
             self._prune(earlier)
         self._prune(data)
 
@@ -67,7 +75,8 @@ class Document:
         while at < len(data) and not self._broken:
             if self._escaped:
                 self._keep(data[at : at + 1])
-                self._escaped, at = False, at + 1
+                self._escaped = False
+                at = at + 1
                 continue
             found = (STRUCTURE if self._string is None else IN_STRING).search(data, at)
             end = len(data) if found is None else found.end()
@@ -98,12 +107,14 @@ class Document:
         elif sign == b"]":
             self._depth = max(self._depth - 1, 0)
             if self._long_array and not self._depth:
-                self._text[self._array :], self._long_array = b"]", False
+                self._text[self._array :] = b"]"
+                self._long_array = False
         elif self._string is None:
             self._string = len(self._text)
         else:
             if self._long_string:
-                self._text[self._string :], self._long_string = b'"', False
+                self._text[self._string :] = b'"'
+                self._long_string = False
             self._string = None
 
 
@@ -119,27 +130,34 @@ class ResponseReader:
         # The latest object with a usage, in the format of a response that is not streamed.
         self.answer: dict[str, Any] | None = None
         # True if `answer` covers all the output, and if no later event can change it.
-        self.complete = self.final = False
+        self.complete = False
+        self.final = False
         # Whether the body has held an error, and whether it has reached its end, with or without a usage.
-        self.failed = self.ended = False
+        self.failed = False
+        self.ended = False
         self.closed = False  # True after the event that closes a stream
         self.status: object = None  # the last one that the response has stated
         # The ID under which the provider stores the response, and whether it has said that it works in the background.
         self.id: str | None = None
         self.background = False
-        self._unfinished, self._hide_usage, self._cost = choices, hide_usage, cost
+        self._unfinished = choices
+        self._hide_usage = hide_usage
+        self._cost = cost
         # The first byte shows whether the body has events, because not every server sends the right content type.
         self._events: bool | None = None
         self._frames: EventStream | None = None
         self._document = Document()
         self._field = b""  # the first bytes of the current line
-        self._after_cr = self._hidden = self._passing = False
+        self._after_cr = False
+        self._hidden = False
+        self._passing = False
         self._withheld = bytearray()
 
     def feed(self, chunk: bytes) -> bytes:
         """Read a chunk of the body. Return the bytes for the caller, which include every event that has ended."""
         if self._events is None and chunk.startswith(b"\0"):  # the size of a frame
-            self._events, self._frames = True, EventStream()
+            self._events = True
+            self._frames = EventStream()
         if self._frames is not None:
             for event in self._frames.feed(chunk):
                 self._read_frame(event)
@@ -155,7 +173,8 @@ class ResponseReader:
         passed = bytearray()
         for line in LINE.findall(chunk):
             # A chunk can end between the two bytes of a line break.
-            rest_of_break, self._after_cr = self._after_cr and line == b"\n", line.endswith(b"\r")
+            rest_of_break = self._after_cr and line == b"\n"
+            self._after_cr = line.endswith(b"\r")
             ended = not rest_of_break and self._read_line(line)
             if not self._hide_usage:
                 continue
@@ -182,7 +201,8 @@ class ResponseReader:
         elif isinstance(value, dict):
             self._identify(value, UNFINISHED)
             self._note_failed_choice(value.get("choices"))
-            self.failed, self.ended = bool(value.get("error")), True
+            self.failed = bool(value.get("error"))
+            self.ended = True
             self.complete = self._take(value) and value.get("status") not in UNFINISHED
         self._document = Document()
         return b"" if self._hidden else bytes(self._withheld)
@@ -196,33 +216,39 @@ class ResponseReader:
             self._document.add(line[missing:])
         if len(text) == len(line):
             return False
-        is_blank, self._field = not self._field, b""
+        is_blank = not self._field
+        self._field = b""
         if is_blank:
-            document, self._document = self._document, Document()
+            document = self._document
+            self._document = Document()
             self._read_event(document.parse())
         return is_blank
 
     def _read_frame(self, event: dict[str, Any]) -> None:
         """Read an event of Bedrock. The last one has the usage."""
         if "metrics" in event and self._take(event):  # Converse
-            self.complete = self.final = True
+            self.complete = True
+            self.final = True
             return
         self._read_event(event)
         # The model's own usage is preferred, because only that shows the retention of cache writes.
         if not self.complete and self._take({"usage": event.get(BEDROCK_METRICS)}):
-            self.complete = self.final = True
+            self.complete = True
+            self.final = True
 
     def _read_event(self, event: Any) -> None:
         self._hidden = False
         if event == "[DONE]":
-            self.ended = self.closed = True
+            self.ended = True
+            self.closed = True
             self.complete = self.final = self.answer is not None and (self.complete or not self.failed)
         if not isinstance(event, dict):
             return
         kind = event.get("type")
         self.failed = self.failed or bool(event.get("error")) or kind in ("error", "response.failed")
         if kind in ("message_stop", "response.completed", "response.incomplete"):
-            self.ended = self.closed = True
+            self.ended = True
+            self.closed = True
         if kind == "message_start" and isinstance(event.get("message"), dict):  # Anthropic
             self._take(event["message"])
         elif kind == "message_delta" and isinstance(event.get("usage"), dict):
@@ -235,7 +261,8 @@ class ResponseReader:
         elif isinstance(inner := event.get("response") or event.get("interaction"), dict):  # OpenAI's responses
             self._identify(inner, ("queued",))
             if inner.get("status") not in UNFINISHED and self._take(inner):
-                self.complete = self.final = True
+                self.complete = True
+                self.final = True
         else:
             self._read_chunk(event)
 
@@ -274,7 +301,8 @@ class ResponseReader:
 
 def stored_sizes(answer: dict[str, Any], tokens: int) -> Iterator[tuple[str, int]]:
     """Yield the IDs of a response and of its output items, each with the most model tokens that it stands for."""
-    output, items = as_object(answer.get("usage")).get("output_tokens"), answer.get("output")
+    output = as_object(answer.get("usage")).get("output_tokens")
+    items = answer.get("output")
     sizes = [(answer, tokens)]
     if isinstance(items, list):
         sizes += [(as_object(item), output if isinstance(output, int) and output > 0 else tokens) for item in items]

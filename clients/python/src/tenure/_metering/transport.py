@@ -48,7 +48,9 @@ class Exchange:
     _try: Try  # set by `admit`
 
     def __init__(self, library: Any, meter: Meter, request: Any) -> None:
-        self._library, self._meter, self._request = library, meter, request
+        self._library = library
+        self._meter = meter
+        self._request = request
         # The query is left out, because it can contain an API key.
         self._url = f"{request.url.scheme}://{request.url.netloc.decode()}{request.url.path}"
         self._handled = sys.exception()
@@ -81,13 +83,16 @@ class Exchange:
 
     def outgoing(self, call: Call) -> Any:
         """Return the request to send."""
-        request, body = self._request, call.request.body_with_usage
-        headers, extensions = request.headers.copy(), {**request.extensions, METERED: True}
+        request = self._request
+        body = call.request.body_with_usage
+        headers = request.headers.copy()
+        extensions = {**request.extensions, METERED: True}
         is_signed = headers.get("authorization", "").startswith("AWS4-")
         if body is None or is_signed or self._url in self._meter.without_stream_options:
             stream = request.stream
         else:
-            self._asked_for_usage, stream = True, self._library.ByteStream(body)
+            self._asked_for_usage = True
+            stream = self._library.ByteStream(body)
             headers.pop("transfer-encoding", None)
             headers["content-length"] = str(len(body))
         return self._library.Request(request.method, request.url, headers=headers, stream=stream, extensions=extensions)
@@ -124,7 +129,8 @@ class Exchange:
 
     def watch(self, stored_id: str) -> None:
         """Read a stored response that the caller has fetched, in case it has finished in the background."""
-        self._reader, self._stored = ResponseReader(), (self._request.url.netloc.decode(), stored_id)
+        self._reader = ResponseReader()
+        self._stored = (self._request.url.netloc.decode(), stored_id)
 
     def must_resend(self, status: int, body: bytes) -> bool:
         """Return whether the server has rejected only the field that was added to the caller's request."""
@@ -162,13 +168,15 @@ class Exchange:
         return rest
 
     def _notice_background(self) -> None:
-        call, reader = self._call, self._reader
+        call = self._call
+        reader = self._reader
         if call and reader and reader.id and not self._stored and (call.request.background or reader.background):
             self._stored = (self._request.url.netloc.decode(), reader.id)
             background.expect(self._stored, call)
 
     def finish(self, error: BaseException | None = None) -> None:
-        call, reader = self._call, self._reader
+        call = self._call
+        reader = self._reader
         if reader is None:
             return
         if call is not None:
@@ -222,13 +230,16 @@ class Body:
     """The decoded body of a response. It is its own iterator, because SDKs drain a stream with a second loop."""
 
     def __init__(self, exchange: Exchange, response: Any) -> None:
-        self._exchange, self._response = exchange, response
+        self._exchange = exchange
+        self._response = response
         self._ended = False
         # The start of an error response that was read ahead, and the exception that ended that reading.
-        self._ahead, self._failure = b"", list[Exception]()
+        self._ahead = b""
+        self._failure = list[Exception]()
 
     def _take_ahead(self) -> bytes:
-        ahead, self._ahead = self._ahead, b""
+        ahead = self._ahead
+        self._ahead = b""
         if not ahead and self._failure:
             raise self._failure.pop()
         return ahead
@@ -310,7 +321,9 @@ class AsyncBody(Body):
 
 class BaseTransport:
     def __init__(self, library: Any, meter: Meter, inner: Any) -> None:
-        self._library, self._meter, self._inner = library, meter, inner
+        self._library = library
+        self._meter = meter
+        self._inner = inner
 
     def _exchange(self, request: Any) -> Exchange | None:
         """Return the exchange for a request that must be metered, or None."""
@@ -332,7 +345,8 @@ class BaseTransport:
         self, request: Any, driver: Driver, read: Callable[[], Any], send: Callable[[Any], Any], make_body: Any
     ) -> Any:
         """Meter and send a request. With a blocking ``driver``, ``read`` and ``send`` block too."""
-        exchange, call = self._exchange(request), None
+        exchange = self._exchange(request)
+        call = None
         if exchange is not None:
             with guard_for(request):
                 call = exchange.prepare(await await_if_needed(read()))
@@ -345,7 +359,8 @@ class BaseTransport:
         except BaseException as error:
             exchange.fail(call, error)
             raise
-        body, status = make_body(exchange, response), response.status_code
+        body = make_body(exchange, response)
+        status = response.status_code
         if exchange.receive(call, response):
             close = body.close if driver is IN_THREAD else body.aclose
             try:

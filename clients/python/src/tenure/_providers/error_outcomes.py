@@ -309,7 +309,8 @@ def _classify(
         return NOT_DONE
     if not isinstance(error, Exception):  # cancellation, KeyboardInterrupt, SystemExit
         return IN_DOUBT
-    classes, functions = _class_names(error), _function_names(error)
+    classes = _class_names(error)
+    functions = _function_names(error)
     packages = {name.partition(".")[0] for name in classes}
     if functions & AFTER_RESPONSE_FUNCTIONS:
         return IN_DOUBT
@@ -424,7 +425,8 @@ def _classify_slack(error: BaseException) -> Outcome | None:
 
 
 def _classify_grpc(error: Any) -> Outcome:
-    code, details = error.code().name, error.details() or ""
+    code = error.code().name
+    details = error.details() or ""
     if code == "UNAVAILABLE":
         return NOT_DONE if GRPC_NOT_CONNECTED.match(details) else IN_DOUBT
     if "message larger than max" in details and not details.startswith(("SERVER", "Sent")):

@@ -87,7 +87,10 @@ _BEDROCK_OPERATIONS = ("Converse", "ConverseStream", "InvokeModel", "InvokeModel
 LEFT_LIMIT = "_tenure_left_limit"
 # The attribute of a replayed error that stands for its traceback.
 _ORIGIN = "_tenure_origin"
-ERRORS_MAX, NESTING_MAX, TEXT_MAX, MESSAGE_MAX = 20, 4, 16_384, 300
+ERRORS_MAX = 20
+NESTING_MAX = 4
+TEXT_MAX = 16_384
+MESSAGE_MAX = 300
 
 
 @dataclass(frozen=True)
@@ -209,7 +212,8 @@ def _decide(chain: Sequence[_Facts], *, has_response: bool = True) -> Verdict:
     failed = has_response and not overload and inner_first[0].is_model_failure
     if permanent or not (overload or failed):
         return Verdict(False, None, reason, permanent=permanent is not None, provider=provider)
-    verdict, delay = Verdict(True, None, reason, provider=provider, failed=failed), _best_delay(chain)
+    verdict = Verdict(True, None, reason, provider=provider, failed=failed)
+    delay = _best_delay(chain)
     return verdict if delay is None else replace(verdict, after=delay.seconds, guessed=delay.guessed)
 
 
@@ -223,7 +227,8 @@ def _best_delay(chain: Sequence[_Facts]) -> Delay | None:
 def find_delay(answer: Answer) -> tuple[Delay | None, Verdict | None]:
     """Return the delay in an exception, a response or headers, whether or not it is a deferral, and the verdict."""
     if isinstance(answer, BaseException):
-        chain, verdict = [_read_error(each) for each in _causes_of(answer)], classify(answer)
+        chain = [_read_error(each) for each in _causes_of(answer)]
+        verdict = classify(answer)
     elif headers_of(answer) is not None:
         facts = _read(answer, answer)
         # Headers alone have no status. Callers pass them after a 429.
@@ -281,7 +286,9 @@ def _causes_of(error: BaseException) -> Iterator[BaseException]:
 
 def _read_error(error: BaseException) -> _Facts:
     facts = _read(error, attribute(error, "response"))
-    codes, text, raiser = set(facts.codes), str(error)[:TEXT_MAX], _frame_modules(error)[-1]
+    codes = set(facts.codes)
+    text = str(error)[:TEXT_MAX]
+    raiser = _frame_modules(error)[-1]
     if facts.text not in text:
         text = f"{facts.text} {text}"
     module = raiser if _FRAMEWORK.match(raiser) else type(error).__module__

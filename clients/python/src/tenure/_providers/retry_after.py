@@ -20,7 +20,8 @@ OVERLOAD_STATUSES = frozenset({429, 503, 529})
 _PART = re.compile(r"(\d+(?:\.\d+)?)(ms|us|µs|ns|[dhms])")
 _UNITS = {"d": 86_400, "h": 3_600, "m": 60, "s": 1, "ms": 1e-3, "us": 1e-6, "µs": 1e-6, "ns": 1e-9}
 # Numbers above these thresholds are timestamps, in seconds and in milliseconds since 1970, rather than delays.
-_SECONDS_SINCE_1970, _MS_SINCE_1970 = 1e9, 1e12
+_SECONDS_SINCE_1970 = 1e9
+_MS_SINCE_1970 = 1e12
 # Gemini's ``retryDelay``, and "Please try again in 1.5s" of OpenAI and Groq.
 _DELAY_IN_TEXT = re.compile(
     r"""(?:retryDelay[\\"':\s]+|(?:[Tt]ry again|[Rr]etry) in )((?:\d+(?:\.\d+)?(?:ms|[hms]))+)\b"""

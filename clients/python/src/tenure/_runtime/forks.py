@@ -44,7 +44,8 @@ FORK_SUPPORT = "GRPC_ENABLE_FORK_SUPPORT"
 # Name prefixes of gRPC's threads.
 GRPC_THREAD_PREFIXES = ("event_engine", "grpc_", "lifeguard", "timer_manager", "default-execut", "resolver-execut")
 # How long a fork waits for those threads to exit, and how often it polls.
-GRPC_EXIT_TIMEOUT_S, POLL_S = 1.0, 0.002
+GRPC_EXIT_TIMEOUT_S = 1.0
+POLL_S = 0.002
 
 _generation = 0
 _initialized = False
@@ -93,13 +94,15 @@ def mark_used() -> None:
             reason="CLIENT_FORKED",
         )
     _reject_green_threads()
-    _used, _grpc_shared = True, False
+    _used = True
+    _grpc_shared = False
     _initialize_grpc()
 
 
 def _reject_green_threads() -> None:
     """Reject gevent and eventlet. With green threads, the first wait in gRPC or in the client would hang forever."""
-    gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
+    gevent = sys.modules.get("gevent.monkey")
+    eventlet = sys.modules.get("eventlet.patcher")
     by_gevent = gevent is not None and any(map(gevent.is_module_patched, ("threading", "selectors", "queue")))
     if by_gevent or (eventlet is not None and any(map(eventlet.is_monkey_patched, ("thread", "select")))):
         raise ConnectError(

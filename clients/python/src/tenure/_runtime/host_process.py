@@ -297,7 +297,8 @@ def _call_contexts(worker: threading.Thread, frame: FrameType | None) -> list[Co
     """
     called = None
     while frame is not None and frame.f_code is not type(worker).run.__code__:
-        called, frame = frame.f_code, frame.f_back
+        called = frame.f_code
+        frame = frame.f_back
     # Ignore a worker thread that is idle (waiting in `Queue.get`). Its variables may still hold the context of a
     # finished call.
     if frame is None or called is queue.Queue.get.__code__:
@@ -335,7 +336,8 @@ def waits_for_tasks(task: asyncio.Task[Any]) -> bool:
     if isinstance(waiter, asyncio.Task) or type(waiter).__name__ == "_GatheringFuture":
         return True
     awaited: Any = task.get_coro()
-    module = function = ""
+    module = ""
+    function = ""
     while (frame := getattr(awaited, "cr_frame", None)) is not None:
         module = frame.f_globals.get("__name__", "")
         function = frame.f_code.co_name

@@ -75,7 +75,9 @@ class Deadlines:
         self._timer = self._loop.call_later(max(until - time.monotonic(), 0.0), self._expire)
 
     def _expire(self) -> None:
-        now, self._next, self._timer = time.monotonic(), math.inf, None
+        now = time.monotonic()
+        self._next = math.inf
+        self._timer = None
         for what in [what for what, (at, _) in self._ends.items() if at <= now]:
             self._ends.pop(what)[1]()
         nearest = min((at for at, _ in self._ends.values()), default=math.inf)
@@ -89,7 +91,9 @@ class _RemoteTask(Generic[T]):
     def __init__(
         self, work: Work[T], deliver: Callable[[asyncio.Task[T]], object], undo: Callable[[T], object] | None
     ) -> None:
-        self._work, self._deliver, self._undo = work, deliver, undo
+        self._work = work
+        self._deliver = deliver
+        self._undo = undo
         self._task: asyncio.Task[T] | None = None
         self._abandoned = False
 
@@ -109,7 +113,8 @@ class _RemoteTask(Generic[T]):
             self._undo_result(self._task)
 
     def _undo_result(self, task: asyncio.Task[T]) -> None:
-        undo, self._undo = self._undo, None
+        undo = self._undo
+        self._undo = None
         if not task.cancelled() and task.exception() is None and undo is not None:
             undo(task.result())
 
@@ -152,7 +157,8 @@ class IOThread:
         self._inbox = Mailbox(self.loop)
         self._mailboxes: dict[asyncio.AbstractEventLoop, Mailbox] = {}
         # Threads for synchronous callbacks and for log output.
-        self.callbacks, self.writer = CallbackThread("tenure-callbacks"), CallbackThread("tenure-log")
+        self.callbacks = CallbackThread("tenure-callbacks")
+        self.writer = CallbackThread("tenure-log")
         # Maps each open client to the function that closes it at process exit.
         self.open: dict[object, Work[None]] = {}
         self._pinging = False
@@ -379,7 +385,9 @@ class _LogOffloader(logging.Filter):
         io_thread = _current
         if io_thread is None or not io_thread.is_current:
             return True
-        record.msg, record.args = record.getMessage(), None  # format now, because the arguments may change
+        # format now, because the arguments may change
+        record.msg = record.getMessage()
+        record.args = None
         io_thread.writer.post(log.handle, record)
         return False
 

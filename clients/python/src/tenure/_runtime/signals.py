@@ -58,7 +58,8 @@ class _Signals:
             listener(number)
 
     def _restore(self) -> None:
-        before, self._originals = self._originals, {}
+        before = self._originals
+        self._originals = {}
         for number, handler in before.items():
             if signal.getsignal(number) == self._on_signal:
                 signal.signal(number, handler)

@@ -87,7 +87,8 @@ class SpawnTracker:
             return []
         scanned_at, names = _last_scans.get(self._loop, (-math.inf, {}))
         if scanned_at <= since:
-            scanned_at, names = time.perf_counter(), {}
+            scanned_at = time.perf_counter()
+            names = {}
             for task in asyncio.all_tasks(self._loop):
                 for owner in _owners(task_context(task)):
                     names.setdefault(id(owner), []).append(task.get_name())

@@ -14,7 +14,8 @@ __all__ = ["StallDetector"]
 log = logging.getLogger("tenure")
 
 # How often a user's event loop is pinged, and how long a reply may take before the loop counts as blocked.
-PING_INTERVAL_S, STALL_THRESHOLD_S = 0.25, 1.0
+PING_INTERVAL_S = 0.25
+STALL_THRESHOLD_S = 1.0
 STALL_WARNING = (
     "the application's event loop was blocked for %.1f s%s. Leases and runs were still renewed, but nothing could be "
     "cancelled. Wrap blocking calls in `await asyncio.to_thread(...)`, or make the handler a plain function, which "
@@ -42,6 +43,8 @@ class StallDetector:
 
     def _pong(self) -> None:
         blocked_for = time.monotonic() - (self._pinged_at or 0)
-        where, self._where, self._pinged_at = self._where, "", None
+        where = self._where
+        self._where = ""
+        self._pinged_at = None
         if blocked_for >= STALL_THRESHOLD_S:
             log.warning(STALL_WARNING, blocked_for, where and f" in {where}")

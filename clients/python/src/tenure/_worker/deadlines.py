@@ -34,7 +34,8 @@ log = logging.getLogger("tenure")
 
 # A run starts without a confirmation if that costs it at most this fraction of its time, within the bounds below.
 TOLERANCE_FRACTION = 0.02
-TOLERANCE_MIN_S, TOLERANCE_MAX_S = 0.05, 0.5
+TOLERANCE_MIN_S = 0.05
+TOLERANCE_MAX_S = 0.5
 CONFIRM_TIMEOUT_S = 2.0
 CONFIRM_RETRY_S = 0.1
 
@@ -118,7 +119,8 @@ async def confirm(run: RunState) -> None:
 
 async def _fetch_run(run: RunState) -> None:
     """Read the run's state from the cluster, and apply it."""
-    connection, session = run.connection, run.session
+    connection = run.connection
+    session = run.session
     request = job_pb2.GetRunRequest(tenant=connection.options.tenant, run_id=run.run_id)
     sent_at = session.clock()
 

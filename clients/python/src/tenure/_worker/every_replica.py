@@ -91,7 +91,9 @@ class EveryReplica:
 
     async def _watch(self) -> None:
         """Call a job's function on the first attempt of each run. Runs on the I/O thread until the client closes."""
-        tenant, kinds, from_revision = self._connection.options.tenant, (EventKind.RUN_ASSIGNED.value,), 0
+        tenant = self._connection.options.tenant
+        kinds = (EventKind.RUN_ASSIGNED.value,)
+        from_revision = 0
         while True:
             events = self._events = Watch(self._connection, tenant, from_revision, kinds, self._prefix or "")
             from_revision = 0

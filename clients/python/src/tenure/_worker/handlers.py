@@ -173,7 +173,8 @@ class Handlers:
         return call
 
     def _start_in_thread(self, handler: Handler, run: SyncRun, call: HandlerCall) -> None:
-        context, mailbox = call.context, call.caller.mailbox
+        context = call.context
+        mailbox = call.caller.mailbox
 
         def work() -> None:
             value: Any = None
@@ -322,7 +323,8 @@ def _start_in_loop(handler: Handler, run: Run, call: HandlerCall, awaitable: obj
         try:
             value = task.result()
         except BaseException as error:  # noqa: BLE001  becomes the run's outcome
-            value, failure = None, error
+            value = None
+            failure = error
         with suppress(errors.ClientClosed):  # the process is exiting, so the result is not needed
             state_of(run).connection.io_thread.post(call.settle, value, failure, task.cancelled())
 

@@ -30,14 +30,16 @@ log = logging.getLogger("tenure")
 TASKS_WAIT_S = 10.0
 # Seconds to reserve for sending the report. The worker never reserves more than half of the run's remaining time.
 REPORT_S = 2.0
-POLL_S, POLL_MAX_S = 0.02, 0.5
+POLL_S = 0.02
+POLL_MAX_S = 0.5
 
 
 class Leftovers:
     """The tasks and executor calls that one handler leaves running. Used on the I/O thread only."""
 
     def __init__(self, run: RunState, call: HandlerCall) -> None:
-        self._run, self._call = run, call
+        self._run = run
+        self._call = call
         self._changed = asyncio.Event()
         self._shutting_down = False
 
@@ -48,9 +50,14 @@ class Leftovers:
 
     async def wait(self, is_lost: Callable[[], bool]) -> list[str]:
         """Wait until the finished handler's run may be reported. Return the names of what is still running."""
-        run, call, clock = self._run, self._call, asyncio.get_running_loop().time
-        tasks_until, delay, since = clock() + TASKS_WAIT_S, POLL_S, call.ended_at
-        reserved, cancelled = REPORT_S, False
+        run = self._run
+        call = self._call
+        clock = asyncio.get_running_loop().time
+        tasks_until = clock() + TASKS_WAIT_S
+        delay = POLL_S
+        since = call.ended_at
+        reserved = REPORT_S
+        cancelled = False
         reserved_in_grace: bool | None = None
         while left := call.tracker.list_unfinished(since):
             since = time.perf_counter()
@@ -58,7 +65,8 @@ class Leftovers:
                 cancelled = True
                 call.cancel()
             if reserved_in_grace != run.interrupted_by_sidecar:
-                reserved_in_grace, reserved = run.interrupted_by_sidecar, min(REPORT_S, run.remaining() / 2)
+                reserved_in_grace = run.interrupted_by_sidecar
+                reserved = min(REPORT_S, run.remaining() / 2)
             spare = run.remaining() - reserved
             if not self._keeps_waiting(lost=is_lost(), has_time=spare > 0, tasks_have_time=clock() < tasks_until):
                 log.warning("run %s of %s has ended and left running: %s", run.run_id, run.job, ", ".join(left))
@@ -71,7 +79,8 @@ class Leftovers:
         return []
 
     def _keeps_waiting(self, *, lost: bool, has_time: bool, tasks_have_time: bool) -> bool:
-        run, has_calls = self._run, bool(self._call.tracker.calls())
+        run = self._run
+        has_calls = bool(self._call.tracker.calls())
         # If no further attempt follows, stop waiting early enough to send the report in time. This does not apply to a
         # lost run, which sends no report and keeps its slot until its calls have finished.
         if not lost and self._is_last_attempt():

@@ -62,7 +62,8 @@ ERROR_BYTES_MAX = 4_096
 RETRY_AFTER_MAX_S = 86_400
 REPORT_RETRY_S = 0.2
 # How often to poll for a run's unfinished effects, and how long before the run's deadline to stop waiting.
-EFFECTS_POLL_S, EFFECTS_MARGIN_S = 0.01, 0.5
+EFFECTS_POLL_S = 0.01
+EFFECTS_MARGIN_S = 0.5
 OUTCOME_TEXTS = {
     "complete_run": "has succeeded",
     "fail_run": "has failed",
@@ -239,7 +240,8 @@ class Reports:
         if provider_failed and Feature.OUTAGES.is_in(run.message):
             request.provider_failed = True
         if Feature.DETAILED_REPORTS.is_in(run.message):
-            request.nothing_done, request.delay_source = nothing_done, source
+            request.nothing_done = nothing_done
+            request.delay_source = source
         await self._send(run, FAIL_RUN, request)
 
     async def _report_stopped(self, run: RunState, acknowledgement: str, failure: str) -> None:
@@ -249,7 +251,8 @@ class Reports:
             await self.report_failure(run, failure, disturbed=run.interrupt_cause in EXTERNAL_CAUSES)
 
     async def _report_success(self, run: RunState, value: object) -> None:
-        result, problem = b"", ""
+        result = b""
+        problem = ""
         try:
             result = encode_value(value, "result")
         except TypeError as error:
@@ -267,7 +270,8 @@ class Reports:
             except errors.TooLarge as error:
                 problem = error.message
         log.error("run %s of %s is done, but its result is not stored: %s", run.run_id, run.job, problem)
-        request.result, request.not_kept = b"", shorten(problem, NOT_KEPT_BYTES_MAX)
+        request.result = b""
+        request.not_kept = shorten(problem, NOT_KEPT_BYTES_MAX)
         await self._send(run, COMPLETE_RUN, request)
 
     async def _acknowledge(self, run: RunState, detail: str) -> None:

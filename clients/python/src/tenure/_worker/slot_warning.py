@@ -26,10 +26,14 @@ log = logging.getLogger("tenure")
 
 # Delays in seconds. The first check happens CHECK_AFTER_S after the last free slot is taken. The next follows after
 # CHECK_AGAIN_S, or after WARN_AGAIN_S if a warning was logged.
-CHECK_AFTER_S, CHECK_AGAIN_S, WARN_AGAIN_S = 3.0, 60.0, 600.0
+CHECK_AFTER_S = 3.0
+CHECK_AGAIN_S = 60.0
+WARN_AGAIN_S = 600.0
 # Each check reads at most NAMES_MAX served names and JOBS_PER_PREFIX_MAX jobs per prefix. It asks the sidecar to
 # explain at most EXPLAINED_MAX jobs. The next check continues with the remaining names.
-NAMES_MAX, JOBS_PER_PREFIX_MAX, EXPLAINED_MAX = 10, 200, 3
+NAMES_MAX = 10
+JOBS_PER_PREFIX_MAX = 200
+EXPLAINED_MAX = 3
 # The text to search for in the sidecar's explanation of a queued occurrence. No other field shows whether the
 # occurrence waits for a slot, or for jitter, a budget or an approval.
 WAITS_FOR_SLOT = "free slot"
@@ -50,7 +54,8 @@ class SlotWarning:
 
     def __init__(self, connection: Connection, get_load: Callable[[], Load]) -> None:
         self.option = "slots="  # the spelling of the option in the warning
-        self._connection, self._get_load = connection, get_load
+        self._connection = connection
+        self._get_load = get_load
         self._timer: asyncio.TimerHandle | None = None
         self._checking: asyncio.Task[None] | None = None
         self._not_before = 0.0
@@ -68,7 +73,8 @@ class SlotWarning:
         for pending in (self._timer, self._checking):
             if pending is not None:
                 pending.cancel()
-        self._timer = self._checking = None
+        self._timer = None
+        self._checking = None
 
     def _start_check(self) -> None:
         self._timer = None
@@ -87,7 +93,8 @@ class SlotWarning:
                     )  # fmt: skip
                     delay = WARN_AGAIN_S
                     break
-        self._checking, self._not_before = None, asyncio.get_running_loop().time() + delay
+        self._checking = None
+        self._not_before = asyncio.get_running_loop().time() + delay
         self.schedule_check()
 
     async def _find_candidates(self, load: Load) -> list[str]:
@@ -121,7 +128,8 @@ class SlotWarning:
 
     async def _waits_for_slot(self, job: str) -> bool:
         """Return whether the job's oldest queued occurrence waits for a slot."""
-        connection, timeout = self._connection, self._connection.options.timeout
+        connection = self._connection
+        timeout = self._connection.options.timeout
         queued = iterate_occurrences(connection, OccurrenceFilter(job, ("pending",)), 1_000, timeout)
         due_ms = min([each.due_wall_ms async for each in queued], default=0)
         request = job_pb2.ExplainOccurrenceRequest(tenant=connection.options.tenant, job=job, due_wall_ms=due_ms)

@@ -110,7 +110,8 @@ def in_span(run: Run) -> Iterator[None]:
 @contextmanager
 def _in_call_span(trace: Any, tracer: Any, run_span: Any, entry: Entry) -> Iterator[None]:
     """Run a step, an effect or a turn in a span. Its key and detail are left out, because they contain arguments."""
-    call, parent = entry.message, trace.get_current_span()
+    call = entry.message
+    parent = trace.get_current_span()
     if not parent.get_span_context().is_valid:  # A thread pool passes on Tenure's context, but not OpenTelemetry's.
         parent = (entry.parent and entry.parent.span) or run_span
 

@@ -17,7 +17,8 @@ __all__ = ["log_unknown", "unknown"]
 log = logging.getLogger("tenure.unknown")
 
 # How many job names to search for similar spellings, and how many to suggest.
-CANDIDATES_MAX, SUGGESTIONS_MAX = 500, 3
+CANDIDATES_MAX = 500
+SUGGESTIONS_MAX = 3
 
 
 async def unknown(connection: Connection, job: str) -> str:

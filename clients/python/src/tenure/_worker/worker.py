@@ -231,7 +231,10 @@ class Worker(Feed):
             raise ValueError("no handler: decorate a function with client.job(...) or agent.leader(...) first")
         if self._serving:
             raise RuntimeError("work() is already running on this client")
-        self._serving, self._caller, self._stop_requests, self._stop_pending = True, caller, 0, False
+        self._serving = True
+        self._caller = caller
+        self._stop_requests = 0
+        self._stop_pending = False
         self._signal = None
         self._finish_timeout = timeout
         self._has_default_timeout = isinstance(finish_timeout, begun_effects.DefaultTimeout)
@@ -261,13 +264,15 @@ class Worker(Feed):
             running.run.stopping.wants_hand_over = True
 
     async def work(self, slots: int, finish_timeout: float) -> None:
-        self._stopping, self._rejection = asyncio.Event(), None
+        self._stopping = asyncio.Event()
+        self._rejection = None
         if self._stop_pending:  # `stop` was called before this task started
             self._stopping.set()
         else:
             self.leaders.start(self._caller)
         self._cancel_deadline = None
-        self._slots, self._taking = slots, True
+        self._slots = slots
+        self._taking = True
         self._undefined = dict(self._definitions)
         self._adjust_keepalives(self._connection.session)
         self._announce()
@@ -388,7 +393,8 @@ class Worker(Feed):
 
     def begin_close(self) -> None:
         """Stop taking runs, and cancel all handlers and guarded blocks."""
-        self._closing, self._taking = True, False
+        self._closing = True
+        self._taking = False
         self._cancel_deadline = self._cancel_deadline or time.monotonic() + 5 * CANCEL_TIMEOUT_S
         self.stop()
         self._cancel_all(causes.CLIENT_CLOSED)
@@ -432,7 +438,8 @@ class Worker(Feed):
         while not self._closing:
             session = self._connection.session
             if session.id != self._defined_in and self._slots:
-                self._defined_in, self._undefined = session.id, dict(self._definitions)
+                self._defined_in = session.id
+                self._undefined = dict(self._definitions)
             try:
                 if self._slots and self._undefined:
                     name, define = next(iter(self._undefined.items()))
@@ -617,7 +624,8 @@ class Worker(Feed):
 
     async def _supervise(self, running: _Running) -> None:
         """Wait for a handler to finish and report its outcome. Only closing the connection cancels this task."""
-        run, call = running.run, running.call
+        run = running.run
+        call = running.call
         try:
             await asyncio.wait({call.outcome})
             left = await running.leftovers.wait(lambda: running.lost)

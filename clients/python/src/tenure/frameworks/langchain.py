@@ -77,7 +77,8 @@ class TenureMiddleware(AgentMiddleware):
     async def awrap_model_call(self, request: ModelRequest, handler: Handler) -> Any:
         return await self._wrap(IN_LOOP, request, handler)
 
-    wrap_tool_call, awrap_tool_call = wrap_model_call, awrap_model_call
+    wrap_tool_call = wrap_model_call
+    awrap_tool_call = awrap_model_call
 
     async def _wrap(self, driver: Driver, request: Any, handler: Handler) -> Any:
         if (run := find_run()) is None:
@@ -95,8 +96,11 @@ class TenureMiddleware(AgentMiddleware):
             raise
 
     def _start(self, run: RunState, graph: Chain, request: Any) -> Loop:
-        state, runtime, inputs = request.state, request.runtime, graph.inputs
-        config, given = get_config(), inputs.get("messages") if isinstance(inputs, dict) else None
+        state = request.state
+        runtime = request.runtime
+        inputs = graph.inputs
+        config = get_config()
+        given = inputs.get("messages") if isinstance(inputs, dict) else None
         # A summary may already have replaced the given messages.
         given = convert_to_messages(given if isinstance(given, list) else [])
         texts = [*list_user_contents([*state["messages"], *given]), *(each.text for each in given if each.type == "ai")]
@@ -127,13 +131,15 @@ def _list_restored_calls(
     graph: Chain, request: Any, given: list[Any], response: Any
 ) -> list[tuple[int, str, object]] | None:
     """Return the finished calls of a turn that the user's own checkpointer has restored. A final answer is replayed."""
-    message, messages = restore(response[0])[0], request.state["messages"]
+    message = restore(response[0])[0]
+    messages = request.state["messages"]
     if not message.tool_calls or all(each.id != message.id for each in messages):
         return None
     later = itertools.dropwhile(lambda each: each.id != message.id, messages)
     graph.repeated |= {each.id for each in later if each.type == "human" and each.content in given}
     answered = {each.tool_call_id for each in messages if each.type == "tool"}
-    in_tools, calls = isinstance(request, ToolCallRequest), enumerate(message.tool_calls)
+    in_tools = isinstance(request, ToolCallRequest)
+    calls = enumerate(message.tool_calls)
     return [(index, each["name"], each["args"]) for index, each in calls if in_tools or each["id"] in answered]
 
 

@@ -180,7 +180,9 @@ class _Config(agents.RunConfig):
     def __init__(self, loop: Any, agent: Any, given: Any, key: object) -> None:
         self.given = agents.RunConfig(**given) if isinstance(given, dict) else given
         self.__dict__.update(vars(self.given), model_provider=self)
-        self.loop, self.agent, self.key = loop, agent, key
+        self.loop = loop
+        self.agent = agent
+        self.key = key
         self.owns_provider = isinstance(given, dict) and "model_provider" not in given
         self.positions: dict[str, int] = {}  # of the last turn's calls, by their IDs, which the SDK keeps unique
         self.tools: list[Any] = []  # of the last turn
@@ -241,7 +243,8 @@ class _Model:
     """Records the calls of a model. It is no subclass, so that every other method is the model's own."""
 
     def __init__(self, config: _Config, model: Any) -> None:
-        self._config, self._model = config, model
+        self._config = config
+        self._model = model
 
     def __getattr__(self, name: str) -> Any:
         # Tracing libraries copy a model, and `copy` asks the new object for attributes before it has any.
@@ -264,7 +267,8 @@ class _Model:
         return live[0] if live else agents.ModelResponse(stored.output, usage, stored.id)
 
     async def stream_response(self, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
-        events, completed = asyncio.Queue[Any](), list[Any]()
+        events = asyncio.Queue[Any]()
+        completed = list[Any]()
 
         async def ask() -> dict[str, Any]:
             items = []
@@ -334,10 +338,12 @@ def _record(config: _Config, tool: Any) -> Any:
         # The SDK repeats this check only for the originals.
         if callable(tool.is_enabled) and not await call_either(lambda: tool.is_enabled(context, context.agent)):
             raise agents.ModelBehaviorError(f"The tool {tool.name} was disabled while the model was answering")
-        invoke, arguments = functools.partial(_invoke, config, tool, agent, context, text), text
+        invoke = functools.partial(_invoke, config, tool, agent, context, text)
+        arguments = text
         with suppress(ValueError):
             arguments = json.loads(text)
-        index, tell = config.positions[context.tool_call_id], functools.partial(_tell, tool, context)
+        index = config.positions[context.tool_call_id]
+        tell = functools.partial(_tell, tool, context)
         result = await config.loop.tool(IN_LOOP, index, tool.qualified_name, arguments, kind, invoke, tell)
         return result.value if isinstance(result, Told) else result
 

@@ -88,7 +88,8 @@ class TenureDurability(BaseDurabilityCapability):
 
     def __init__(self, *, key: object = None) -> None:
         super().__init__()
-        self._key, self._is_active = key, False
+        self._key = key
+        self._is_active = False
 
     @property
     def in_durable_context(self) -> bool:
@@ -128,7 +129,8 @@ class _Operations(JournalCallableOperationBackend):
         return super().bind(replace(operation, cache_identity=SimpleNamespace(project=lambda params: (params,))))
 
     async def execute(self, *, name: str, body: Callable[[], Awaitable[Any]], cache_key: Any, **_: Any) -> Any:
-        ctx, params = cache_key[0].run_context, cache_key[0]
+        ctx = cache_key[0].run_context
+        params = cache_key[0]
         arguments = plain_values(params.call if hasattr(params, "call") else params.arguments)
         recorder = ctx.capabilities.get(RECORDER_ID)
         return await (recorder.operate(ctx, name.rpartition("__")[2], arguments, body) if recorder else body())
@@ -140,7 +142,9 @@ class _Recorder(capabilities.AbstractCapability):
     id = RECORDER_ID
 
     def __init__(self, agent: str, key: object) -> None:
-        self._agent, self._key, self._operations = agent, key, Counter[str]()
+        self._agent = agent
+        self._key = key
+        self._operations = Counter[str]()
         self._loop: Loop | None = None
         self._setup: Loop | None = None  # has the operations before the first turn
         self._is_bound_in_run = find_run() is not None
@@ -260,7 +264,8 @@ class _Model(_Watched):
         self, messages: Any, model_settings: Any, model_request_parameters: Any, run_context: Any = None
     ) -> AsyncIterator[models.StreamedResponse]:
         """Yield the live stream or a replay. The turn waits in a task of its own while the caller reads the stream."""
-        asked, answer = asyncio.Future[Any](), asyncio.Future[Any]()
+        asked = asyncio.Future[Any]()
+        answer = asyncio.Future[Any]()
 
         async def ask() -> Any:
             asked.set_result(current_entry.get())
@@ -379,7 +384,8 @@ class _Tools(ai.WrapperToolset):
 
         async def tell(error: Exception) -> Any:
             if not isinstance(error, (*ANSWERS, _Unanswered)):
-                hook, definition = ctx.root_capability.on_tool_execute_error, tool.tool_def
+                hook = ctx.root_capability.on_tool_execute_error
+                definition = tool.tool_def
                 try:
                     result = await hook(ctx, call=call, tool_def=definition, args=tool_args, error=error)
                     return with_notes({"result": result})

@@ -29,7 +29,9 @@ __all__ = ["Done", "enter", "enter_fence", "enter_sync", "fenced_transaction", "
 
 T = TypeVar("T")
 
-STALE, NO_SCHEMA, NO_FUNCTION = "TN001", "3F000", "42883"
+STALE = "TN001"
+NO_SCHEMA = "3F000"
+NO_FUNCTION = "42883"
 SERIALIZATION_FAILURE = "40001"
 
 # The setting tenure.direct tells successors whether they may disconnect this transaction (see tenure.take_over). It is

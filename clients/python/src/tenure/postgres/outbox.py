@@ -63,7 +63,8 @@ async def deliver(connection: Any, right: Right, send: Callable[[Message], Await
     during ``send``.
     """
     database = Database(connection)
-    sent, last = 0, 0
+    sent = 0
+    last = 0
     failures: list[str] = []
     stopped: set[str] = set()
 

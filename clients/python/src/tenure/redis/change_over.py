@@ -22,8 +22,10 @@ from tenure.redis.clients import script, text
 __all__ = ["LOCKS", "LOCKS_MAX", "ChangeOver", "change_overs", "note", "watch"]
 
 # A Redis hash with one field for each lock or pattern. All times in it come from the Redis server's clock.
-LOCKS, LOCKS_MAX = "tenure:locks", 1_000
-ROUND_S, ANSWER_S = 1.0, 10.0
+LOCKS = "tenure:locks"
+LOCKS_MAX = 1_000
+ROUND_S = 1.0
+ANSWER_S = 10.0
 
 # ARGV: the maximum number of rows, the field to set to the current time, and then the names of the locks.
 NOTE = """
@@ -120,7 +122,8 @@ def _until_probe(redis: Any, events: Any, probe: str) -> Iterator[tuple[str, str
     """Yield the kind and pattern of each new subscription and each SET of a lock, until the probe's event arrives."""
     events.ping()  # the reply proves that the subscriptions are active
     while event := events.get_message(timeout=ANSWER_S):
-        kind, is_set = event["type"], event["data"] in ("set", b"set")
+        kind = event["type"]
+        is_set = event["data"] in ("set", b"set")
         if kind == "pong":
             redis.set(probe, "", ex=60)
         elif kind == "psubscribe":

@@ -56,7 +56,8 @@ class _Hold:
     """One grant of the lease and, during a migration, the matching redis-py lock."""
 
     def __init__(self, lease: Lease | SyncLease) -> None:
-        self.lease, self.state = lease, state_of(unwrap_lease(lease))
+        self.lease = lease
+        self.state = state_of(unwrap_lease(lease))
         self.old: Any = None
         self.until = math.inf
 
@@ -66,12 +67,14 @@ class _Hold:
 
     def expire_at(self, until: float) -> None:
         """Have the I/O thread release the lease at ``until``, even if the holder hangs or never releases it."""
-        self.until, io_thread = until, self.state.connection.io_thread
+        self.until = until
+        io_thread = self.state.connection.io_thread
         io_thread.post(io_thread.deadlines.add, self, until, self.state.start_release)
 
     async def release(self) -> bool:
         """Release the Redis lock and the lease. Return whether both were still held."""
-        valid, io_thread = self.valid, self.state.connection.io_thread
+        valid = self.valid
+        io_thread = self.state.connection.io_thread
         io_thread.post(io_thread.deadlines.discard, self)
         try:
             if self.old is not None:
@@ -111,8 +114,11 @@ class _Lock(Generic[L]):
             raise TypeError(f"{type(self).__name__} needs {needs}; pass a Redis client as also=")
         if pattern and not fnmatchcase(text(name), pattern):
             raise errors.InvalidArgument(f"the pattern {pattern!r} must match {name!r}", facts={"field": "pattern"})
-        self.name, self.timeout, self.sleep = name, seconds(timeout, "timeout") if timeout else None, sleep
-        self.blocking, self.blocking_timeout = blocking, blocking_timeout
+        self.name = name
+        self.timeout = seconds(timeout, "timeout") if timeout else None
+        self.sleep = sleep
+        self.blocking = blocking
+        self.blocking_timeout = blocking_timeout
         self.raise_on_release_error = raise_on_release_error
         self.redis = None if also is None else require_client(also, blocking=self._threads, otherwise=other)
         self._tenure = client
@@ -171,7 +177,8 @@ class _Lock(Generic[L]):
     async def _take_old(self, hold: _Hold, sleep: float, deadline: float) -> float | None:
         """Take the lock in Redis, and return when it was taken. Return None after a timeout or if the lease is lost."""
         assert self.redis is not None
-        ours, token = f"tenure:{hold.state.connection.options.tenant}:", hold.lease.token
+        ours = f"tenure:{hold.state.connection.options.tenant}:"
+        token = hold.lease.token
         await note(self.redis, "used", self._pattern)
         hold.old = self.redis.lock(self.name, timeout=self.timeout, thread_local=False)
         hold.old.local.token = f"{ours}{token}".encode()
@@ -189,7 +196,8 @@ class _Lock(Generic[L]):
         return None
 
     async def _release(self) -> None:
-        hold, self._local.hold = self._hold, None
+        hold = self._hold
+        self._local.hold = None
         if not await hold.release():
             raise self._lost_error(hold)
 

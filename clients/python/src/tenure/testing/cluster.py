@@ -149,7 +149,8 @@ def cluster() -> Iterator[Cluster]:
         try:
             yield _present
         finally:
-            _present = addresses.override = None
+            _present = None
+            addresses.override = None
             io_thread.run(lambda: _shut_down(sidecar, fake_addresses))
 
 

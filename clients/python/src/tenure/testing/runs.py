@@ -142,7 +142,8 @@ def run(handler: Callable[[Any], Any], **given: Unpack[Given]) -> Ended | Corout
 
 def spec_of(handler: Callable[[Any], Any], given: Given) -> job_pb2.JobSpec:
     """Return the definition of the handler's job, with the arguments of `run` applied as overrides."""
-    job, spec = given.get("job", "test"), job_pb2.JobSpec()
+    job = given.get("job", "test")
+    spec = job_pb2.JobSpec()
     check_job_name(job.rpartition("/")[2], "job")
     specs = specs_of(handler)
     if not specs and (cluster := present()) is not None and job in cluster.sidecar.jobs:
@@ -181,7 +182,8 @@ class _Case:
         async with AsyncExitStack() as stack:
             cluster = present() or stack.enter_context(new_cluster())
             client = await stack.enter_async_context(connect(agent="test"))
-            sidecar, connection = cluster.sidecar, state_of(client).connection
+            sidecar = cluster.sidecar
+            connection = state_of(client).connection
             connection.replay_quiet_s = (ALONE_QUIET_S, connection.replay_quiet_s[1])
             client.job(self.job)(self._wrap_handler())
             sidecar.manual_sessions.add(client.session_id)
@@ -246,7 +248,8 @@ class _Case:
 
     async def _run_attempts(self, sidecar: PretendSidecar, client: Client) -> Ended:
         await until(lambda: any(session == client.session_id for session, _, _ in sidecar.served))
-        history, count = self._new_history(sidecar), self.given.get("attempts", 1)
+        history = self._new_history(sidecar)
+        count = self.given.get("attempts", 1)
         # The loop limits the attempts instead of the job, so that an error which could be retried ends as "retrying".
         self.spec.retry.attempts_max = count + 1
         while sum(not (each.waits or each.only_replayed) for each in history.attempts) < count:
@@ -318,7 +321,9 @@ class _Case:
         sidecar.lose(run, "holder_lost")
 
     def _summarize(self, history: History) -> Ended:
-        run, last, outcome = history.run, history.attempts[-1], history.outcome
+        run = history.run
+        last = history.attempts[-1]
+        outcome = history.outcome
         report = last.report or last.failure
         state = "held" if outcome.held else "crashed" if last.report is None else _STATES.get(outcome.state, "crashed")
         return Ended(

@@ -19,7 +19,8 @@ from tenure.sync import connect_sync
 
 __all__ = ["Sidecar", "sidecar"]
 
-START_S, TRY_S = 60.0, 1.0
+START_S = 60.0
+TRY_S = 1.0
 # Seconds to wait for a graceful shutdown before the sidecar is killed. A graceful shutdown waits for any clients that
 # tests have left open. The data is discarded anyway, so a kill loses nothing.
 STOP_S = 2.0

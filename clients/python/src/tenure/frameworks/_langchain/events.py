@@ -148,7 +148,9 @@ class Watch:
 class _Observer(BaseCallbackHandler):
     """Gets the events of all LangChain code in the process, and ignores those from outside a run."""
 
-    run_inline = raise_error = ignore_chat_model = True
+    run_inline = True
+    raise_error = True
+    ignore_chat_model = True
 
     def on_chain_start(self, _: Any, inputs: Any, *, run_id: UUID, parent_run_id: UUID | None, **__: Any) -> None:
         if find_run() is not None:

@@ -40,7 +40,8 @@ def _store_message(value: Any, conversation: Sequence[BaseMessage]) -> Any:
 def _restore_message(value: Any, conversation: Sequence[BaseMessage]) -> Any:
     if not (isinstance(value, dict) and MESSAGE in value):
         return DESCEND
-    at, fields = value[MESSAGE], value["fields"]
+    at = value[MESSAGE]
+    fields = value["fields"]
     if fields is None:
         return conversation[at]
     data = fields if at is None else fields | {"id": conversation[at].id}

@@ -33,7 +33,8 @@ def read_prompt(loop: Loop, agent: Any, instructions: str | None, template: obje
 
 async def preview_prompt(loop: Loop, agent: Any, context: Any, items: object) -> Prompt:
     """Build the first turn's prompt ahead of the SDK."""
-    instructions = template = None
+    instructions = None
+    template = None
     with suppress(Exception):  # A function may rely on a hook that has not run yet. The SDK calls it again.
         instructions = await agent.get_system_prompt(context)
         template = await agent.get_prompt(context)

@@ -58,7 +58,8 @@ class Expectation:
     def __init__(
         self, name: str, key: Callable[..., object] | None, baselines: Sequence[Scenario], others: Sequence[Scenario]
     ) -> None:
-        self.name, self._key = name, key
+        self.name = name
+        self._key = key
         self._fields_of = functools.cache(lambda event: dict(list_fields(event.value)))
         runs = [scenario.events[name] for scenario in baselines]
         self._runs = runs
@@ -124,7 +125,8 @@ class Expectation:
         return functools.reduce(operator.or_, (Counter(map(self._identify_fully, events)) for events in self._runs))
 
     def check(self, scenario: Scenario) -> Iterator[Finding]:
-        events, total = scenario.events[self.name], len(self._example)
+        events = scenario.events[self.name]
+        total = len(self._example)
         groups: dict[object, list[Event]] = {}
         for event in events:
             groups.setdefault(self._identify(event), []).append(event)
@@ -134,7 +136,8 @@ class Expectation:
             group = groups[repeated]
             yield Finding("twice", self.name, f"{group[0]} happened {_times(len(group))}.", group)
         elif repeated is not None:
-            group, most = groups[repeated], self._most[repeated]
+            group = groups[repeated]
+            most = self._most[repeated]
             yield Finding("twice", self.name, f"{self.name} happened {len(group)} times instead of {most}.", group)
         elif self.fixed_count and len(events) > total:
             yield Finding("twice", self.name, miscount, events)
@@ -241,7 +244,8 @@ def _length(scenario: Scenario, finding: Finding) -> tuple[int, int, int]:
 
 def format_story(scenario: Scenario, events: Collection[Event] = ()) -> tuple[str, ...]:
     """Return the scenario's events as sentences. If there are many, replace the unimportant ones with a count."""
-    short, required = len(scenario.story) <= FULL_STORY_LINES_MAX, set(events)
+    short = len(scenario.story) <= FULL_STORY_LINES_MAX
+    required = set(events)
     sentences = []
     for matters, group in itertools.groupby(
         scenario.story, lambda line: short or line.essential or line.text in required

@@ -66,7 +66,9 @@ class InlineIOThread(threading.local):
             self.run(work)
 
     def run(self, work: Callable[[], Coroutine[Any, Any, T]], undo: object = None) -> T:
-        coroutine, before, self.blocking = work(), self.blocking, True
+        coroutine = work()
+        before = self.blocking
+        self.blocking = True
         try:
             coroutine.send(None)
         except StopIteration as stop:
@@ -86,8 +88,10 @@ class MemoryConnection:
     closed = True
 
     def __init__(self, store: Store, scenario: Scenario, run: job_pb2.Run, quiet_s: tuple[float, float]) -> None:
-        self.replay_quiet_s, self._run = quiet_s, run
-        self.io_thread, self.owner = InlineIOThread(), forks.Owner()
+        self.replay_quiet_s = quiet_s
+        self._run = run
+        self.io_thread = InlineIOThread()
+        self.owner = forks.Owner()
         self.attempts: set[object] = set()
         self.options = SimpleNamespace(timeout=CALL_TIMEOUT_S, tenant="default", info=SimpleNamespace(agent="explore"))
         self.switches = SimpleNamespace(none_in_force=lambda now: True, stops=lambda: False)
@@ -161,14 +165,16 @@ class MemoryConnection:
         return job_pb2.SaveStepResponse()
 
     def _apply_in_turn(self, operation: str, request: Any) -> Any:
-        has_turn, thread = self._turn.acquire(timeout=THREAD_TURN_S), threading.get_ident()
+        has_turn = self._turn.acquire(timeout=THREAD_TURN_S)
+        thread = threading.get_ident()
         if operation in ("complete_record", "fail_record") and self._holding_turn.get(request.key) == thread:
             del self._holding_turn[request.key]
             self._turn.release()
         try:
             response = self._apply(operation, request)
             if has_turn and operation == "begin_record" and response.outcome == dedup_pb2.BEGIN_OUTCOME_NEW:
-                self._holding_turn[request.key], has_turn = thread, False
+                self._holding_turn[request.key] = thread
+                has_turn = False
             return response
         finally:
             if has_turn:
@@ -262,7 +268,8 @@ class MemoryConnection:
 
     def _complete_record(self, request: dedup_pb2.CompleteRecordRequest) -> dedup_pb2.CompleteRecordResponse:
         self._scenario.poll()
-        record, effect = self._store.records[request.key], self._scenario.latest_calls[request.key]
+        record = self._store.records[request.key]
+        effect = self._scenario.latest_calls[request.key]
         effect.result = request.result
         self._scenario.finished.add(CallId(record.name, record.key, record.placement.arguments))
         # Add an interruption point before the call is recorded, but only if the call had no real-world effects.

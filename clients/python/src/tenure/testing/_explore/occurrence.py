@@ -75,10 +75,12 @@ class _Callers(dict[str, Caller]):
     """The first caller of each record in an attempt. Reports different calls that no argument or key tells apart."""
 
     def __init__(self, store: Store, scenario: Scenario) -> None:
-        self._records, self._scenario = store.records, scenario
+        self._records = store.records
+        self._scenario = scenario
 
     def setdefault(self, key: str, caller: Caller) -> Caller:
-        first, record = super().setdefault(key, caller), self._records.get(key)
+        first = super().setdefault(key, caller)
+        record = self._records.get(key)
         if record is not None and record.detail in ("", "{}", "[]") and first.difference(caller):
             summary = f'Different calls of effect "{record.name}" share one record, so only the first one is made.'
             self._scenario.report(Finding("never", record.name, summary, hint="Pass what differs as an argument."))
@@ -89,8 +91,11 @@ class Occurrence:
     """Runs one scenario."""
 
     def __init__(self, job: Job, scenario: Scenario, loop: SimulationLoop, quiet_s: tuple[float, float]) -> None:
-        self._job, self._scenario, self._loop = job, scenario, loop
-        self._store, self._quiet_s = Store(now_ms=itertools.count(1).__next__), quiet_s
+        self._job = job
+        self._scenario = scenario
+        self._loop = loop
+        self._store = Store(now_ms=itertools.count(1).__next__)
+        self._quiet_s = quiet_s
         self._history = History(self._store, job.spec, job.template)
         # If two occurrences run, each sees one day, so that the clock does not tell an overlap from a sequence.
         self._fixed_day: int | None = None
@@ -202,7 +207,8 @@ class Occurrence:
             self._store.finish(record, dedup_pb2.RECORD_STATE_COMPLETED, next(results, b""))
             finding = "happened, and marks it as done"
             if self._job.omits_results and self.trial is None:
-                record.result, finding = b"", f"{finding}, without a result"
+                record.result = b""
+                finding = f"{finding}, without a result"
             if effect.result is None and len(effect.events) < expected:
                 summary = f"{effect.label} stopped after {len(effect.events)} of its {expected} real-world effects."
                 self._scenario.report(Finding("partially", effect.name, summary, effect.events))
@@ -221,7 +227,8 @@ class Occurrence:
         view = Run(cast("Any", connection), connection.session, copy.deepcopy(message))
         run = state_of(view)
         run.stop = lambda: self._in_loop(self._cancel_handler)
-        scenario.stop, self._task = lambda fault: self._stop(run, fault), None
+        scenario.stop = lambda fault: self._stop(run, fault)
+        self._task = None
         run.callers = _Callers(store, scenario)
         if self.trial is not None and self.trial.is_approved:
             run.decisions = _Approvals()
@@ -296,7 +303,8 @@ class Occurrence:
 
     def _stop(self, run: RunState, fault: Fault) -> None:
         if fault == "kill":
-            self._history.run.interrupted, self._history.run.interrupt_cause = True, causes.KILLED
+            self._history.run.interrupted = True
+            self._history.run.interrupt_cause = causes.KILLED
             run.handle_interrupt(session_pb2.RunInterrupted(cause=causes.KILLED, grace_ms=GRACE_MS))
         elif fault == "shutdown":
             run.cancel(causes.STOPPED)

@@ -163,7 +163,9 @@ class Scenario:
         self.rejected = False
         self.stop: Callable[[Fault], None] = lambda fault: None
         self._at_crash: list[tuple[Any, Any]] = []
-        self._world, self._may_repeat, self._timeout_error = world, may_repeat, timeout_error
+        self._world = world
+        self._may_repeat = may_repeat
+        self._timeout_error = timeout_error
         self._visits: Counter[str] = Counter()
         self._lock = threading.RLock()
         self._polling = False
@@ -203,7 +205,8 @@ class Scenario:
         """Reset the attempt's state. If it crashed, undo the changes that the handler made after the crash."""
         if self.crashed:
             self._world.restore(self._at_crash)
-        self.stopped_by, self.rejected = None, False
+        self.stopped_by = None
+        self.rejected = False
         for effect in self.effects:
             effect.running = False
 
@@ -279,7 +282,8 @@ class Scenario:
     def _read(self) -> bool:
         if self._polling:
             return False
-        self._polling, found = True, False
+        self._polling = True
+        found = False
         try:
             for name, source in self._world.polled.items():
                 for value in source.read_new():
@@ -293,7 +297,8 @@ class Scenario:
         event = Event(source, value)
         self.events[source].append(event)
         self.story.append(Line(event))
-        effect, visit = running_effect(), len(self.events[source])
+        effect = running_effect()
+        visit = len(self.events[source])
         # A rejection after an effect's first real-world effect would only show again that the effect can be partial.
         if (isinstance(value, Call) or source in self._world.lists.values()) and not (effect and effect.events):
             self._offer(f"before:{source}", visit, ("rejection",) if effect else ("crash", "rejection"))

@@ -35,7 +35,8 @@ BASELINES = 2
 CONFIRMING_BASELINES = 24
 # How long a new effect waits for other tasks to replay (`Connection.replay_quiet_s`). A hold after the hurried wait is
 # confirmed with a longer one. That costs real time in a thread, but not in the simulated event loop.
-HURRIED_S, IN_THREAD_S = (0.002, 0.002), (0.05, 1.0)
+HURRIED_S = (0.002, 0.002)
+IN_THREAD_S = (0.05, 1.0)
 NEXT_OCCURRENCE_FAILS = "Note: the job's next occurrence fails without any interruption, so it was not checked."
 
 
@@ -143,7 +144,8 @@ def _check_names(argument: str, names: Collection[str], known: Collection[str]) 
 def _mute_client_log() -> Iterator[None]:
     """Keep hundreds of simulated failures out of the test's output."""
     log = logging.getLogger("tenure")
-    before, log.disabled = log.disabled, True
+    before = log.disabled
+    log.disabled = True
     try:
         yield
     finally:
@@ -294,12 +296,14 @@ class _Search:
     def _interrupt(self, interruptions: int, limit: int, chance: random.Random) -> tuple[list[Scenario], bool]:
         """Run the scenarios that have interruptions. Return them, and whether they are only a random sample."""
         scenarios: list[Scenario] = []
-        previous, sampled = self.baselines, False
+        previous = self.baselines
+        sampled = False
         for level in range(1, max(interruptions, 2) + 1):
             extended = ((*each.plan, point) for each in previous for point in each.further)
             plans = list(dict.fromkeys(plan for plan in extended if plan[-1].fault in self.faults))
             if len(plans) > limit:
-                plans, sampled = [plans[index] for index in sorted(chance.sample(range(len(plans)), limit))], True
+                plans = [plans[index] for index in sorted(chance.sample(range(len(plans)), limit))]
+                sampled = True
             played = (self._play(plan) for plan in plans)
             # Drop scenarios in which a planned interruption never happened. A handler that behaves randomly may not
             # reach the planned point.

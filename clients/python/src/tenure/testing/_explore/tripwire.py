@@ -39,7 +39,9 @@ class Tripwire:
     """Calls ``before`` when a watched list is about to grow, and ``after`` when a call in user code returns."""
 
     def __init__(self, lists: Mapping[int, str], before: Callable[[str], None], after: Callable[[], None]) -> None:
-        self._lists, self._before, self._after = lists, before, after
+        self._lists = lists
+        self._before = before
+        self._after = after
         self.armed = False
 
     def install(self) -> None:

@@ -20,7 +20,11 @@ BETWEEN_ATTEMPTS_S = 86_400 + 3_600 + 60 + 1
 ahead_s: ContextVar[int] = ContextVar("tenure_explore_ahead_s", default=0)
 pass_to_thread_pools(ahead_s)
 
-_time, _time_ns, _localtime, _gmtime, _strftime = time.time, time.time_ns, time.localtime, time.gmtime, time.strftime
+_time = time.time
+_time_ns = time.time_ns
+_localtime = time.localtime
+_gmtime = time.gmtime
+_strftime = time.strftime
 
 
 def _now(given: float | None = None) -> float:

@@ -30,7 +30,8 @@ class ListSource:
         self._seen = len(entries)
 
     def read_new(self) -> list[Any]:
-        new, self._seen = self.entries[self._seen :], len(self.entries)
+        new = self.entries[self._seen :]
+        self._seen = len(self.entries)
         return new
 
 
@@ -38,7 +39,8 @@ class FunctionSource:
     """A function that returns everything that has happened so far, in any order."""
 
     def __init__(self, name: str, read: Callable[[], Iterable[Any]]) -> None:
-        self._name, self._read = name, read
+        self._name = name
+        self._read = read
         self._seen: Counter[str] = Counter()
 
     def read_new(self) -> list[Any]:
@@ -178,7 +180,8 @@ class Call:
     """The arguments of one call of a mock."""
 
     def __init__(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        self.args, self.kwargs = args, kwargs
+        self.args = args
+        self.kwargs = kwargs
 
     def __repr__(self) -> str:
         return ", ".join([*map(repr, self.args), *(f"{name}={value!r}" for name, value in self.kwargs.items())])

@@ -64,7 +64,8 @@ def check_range(value: int, field: str, minimum: int, maximum: int) -> None:
 def check_sizes(request: Any, prefix: str = "", /, **maximums: int) -> None:
     """Check the size of each named field in bytes. ``prefix`` is the path of ``request`` in errors."""
     for name, maximum in maximums.items():
-        value, field = getattr(request, name), prefix + name
+        value = getattr(request, name)
+        field = prefix + name
         if (size := len(value.encode() if isinstance(value, str) else value)) > maximum:
             message = f"{field} has {size} bytes; allowed: at most {maximum}"
             raise Rejected(refusal(Code.INVALID_ARGUMENT, "FIELD_TOO_LARGE", message=message, field=field))

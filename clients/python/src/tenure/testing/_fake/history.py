@@ -62,8 +62,11 @@ class History:
     def start_attempt(self, token: int, session_id: str = "") -> job_pb2.Run:
         run = self.run = copy.deepcopy(self.run)
         run.attempt += bool(run.token)  # the first run has its number already
-        run.run_id, run.token, run.session_id = f"r{token}", token, session_id
-        run.interrupted, run.interrupt_cause = False, ""
+        run.run_id = f"r{token}"
+        run.token = token
+        run.session_id = session_id
+        run.interrupted = False
+        run.interrupt_cause = ""
         run.ClearField("share")
         run.MergeFrom(job_pb2.Run(share=self.cap.share()))
         self.store.announce_progress(run)
@@ -74,10 +77,13 @@ class History:
         """Record the facts about the latest run. ``report`` is None if its holder was lost."""
         if report is not None and report.HasField("spent"):
             self.cap.count(report.spent, final=True)
-        last, key = self.attempts[-1], self.run.idempotency_key
+        last = self.attempts[-1]
+        key = self.run.idempotency_key
         effects = [each for each in self.store.effects(key) if not each.placement.whole_path]
-        last.report, last.cause = report, self.run.interrupt_cause
-        last.over_cap, last.cap_error = self.cap.reached, self.cap.error
+        last.report = report
+        last.cause = self.run.interrupt_cause
+        last.over_cap = self.cap.reached
+        last.cap_error = self.cap.error
         last.in_doubt = bool(self.store.effects_in_doubt(key))
         recent = self.attempts[-RESTARTS_MAX - 1 : -1]
         last.may_restart = sum(each.only_replayed for each in recent) < RESTARTS_MAX
@@ -116,5 +122,6 @@ class History:
     def continue_if_resolved(self) -> bool:
         """End a hold for effects in doubt if none is left. Return True if that has changed the outcome."""
         if resolved := self.outcome.awaits_effects and not self.store.effects_in_doubt(self.run.idempotency_key):
-            self.attempts[-1].in_doubt, self.attempts[-1].skipped_effect = False, True
+            self.attempts[-1].in_doubt = False
+            self.attempts[-1].skipped_effect = True
         return resolved

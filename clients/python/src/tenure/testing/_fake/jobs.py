@@ -35,7 +35,8 @@ from tenure.v1 import dedup_pb2, job_pb2
 log = logging.getLogger("tenure.testing")
 
 NO_SCHEDULES = "schedules never fire in the fake cluster. Use tenure.testing.run(), or tenure.testing.sidecar()"
-PENDING, RUNNING = job_pb2.OCCURRENCE_STATE_PENDING, job_pb2.OCCURRENCE_STATE_RUNNING
+PENDING = job_pb2.OCCURRENCE_STATE_PENDING
+RUNNING = job_pb2.OCCURRENCE_STATE_RUNNING
 _QUEUED = (PENDING, RETRYING)
 _UNFINISHED = (*_QUEUED, RUNNING)
 
@@ -75,7 +76,8 @@ class FakeJobs(FakeRuns):
 
     def _apply_jobs(self, session: Session, number: int, request: job_pb2.ApplyJobsRequest) -> Any:
         (wanted,) = request.jobs
-        name, known = wanted.name, self.jobs.get(wanted.name)
+        name = wanted.name
+        known = self.jobs.get(wanted.name)
         check_job_name(name, "jobs[0].name")
         check_spec(wanted.spec, "jobs[0].spec")
         self._claim(session.tenant, "job", name)
@@ -89,7 +91,8 @@ class FakeJobs(FakeRuns):
         if known != wanted.spec:
             change = job_pb2.JOB_CHANGE_CREATED if known is None else job_pb2.JOB_CHANGE_CHANGED
             revision = self._revisions[name] = revision + 1
-            self.jobs[name], self._applied_at[name] = wanted.spec, (self.wall_ms(), self.advanced_ms)
+            self.jobs[name] = wanted.spec
+            self._applied_at[name] = (self.wall_ms(), self.advanced_ms)
             (self._from_code.add if request.from_code else self._from_code.discard)(name)
         return job_pb2.ApplyJobsResponse(jobs=[job_pb2.AppliedJob(name=name, change=change, revision=revision)])
 
@@ -100,7 +103,8 @@ class FakeJobs(FakeRuns):
         spec = self._spec(name)
         states = [each.state for each in self._occurrences(name)]
         ended = [each for each in self._occurrences(name) if each.state not in _UNFINISHED]
-        workers, switch = self._workers(name), self._strongest_switch(name)
+        workers = self._workers(name)
+        switch = self._strongest_switch(name)
         return job_pb2.Job(
             tenant=tenant,
             name=name,
@@ -138,7 +142,8 @@ class FakeJobs(FakeRuns):
         """
         for name, spec in self.jobs.items():
             wall_ms, advanced_ms = self._applied_at.get(name, (0, 0))
-            schedule, due_in_ms = spec.schedule, shortest_gap_ms(spec.schedule)
+            schedule = spec.schedule
+            due_in_ms = shortest_gap_ms(spec.schedule)
             if schedule.HasField("once_after_ms"):
                 due_in_ms = schedule.once_after_ms
             elif schedule.HasField("once_wall_ms"):
@@ -176,7 +181,8 @@ class FakeJobs(FakeRuns):
         """Update the fields that report whether the occurrence can be retried, and return it."""
         unsuccessful = occurrence.state not in _UNFINISHED and not self._is_plain_success(occurrence)
         obstacle = self._find_retry_obstacle(occurrence) if unsuccessful else None
-        occurrence.can_retry, occurrence.why_no_retry = unsuccessful and obstacle is None, str(obstacle or "")
+        occurrence.can_retry = unsuccessful and obstacle is None
+        occurrence.why_no_retry = str(obstacle or "")
         return occurrence
 
     async def _call_list_occurrences(self, request: job_pb2.ListOccurrencesRequest, context: Any) -> Any:
@@ -257,7 +263,8 @@ class FakeJobs(FakeRuns):
         return job_pb2.GetOccurrenceResponse(occurrence=found, explanation=explanation)
 
     def _trigger(self, tenant: str, request: Any) -> job_pb2.Occurrence:
-        name, spec = request.name, self._spec(request.name)
+        name = request.name
+        spec = self._spec(request.name)
         check_sizes(request, payload=65_536)
         check_can_trigger(spec)
         if (switch := self._strongest_switch(name)) is not None:
@@ -281,7 +288,9 @@ class FakeJobs(FakeRuns):
         """Start every queued occurrence that can start."""
         unfinished: dict[str, int] = {}
         for each in sorted(self._triggered, key=lambda each: each.occurrence.state == PENDING):
-            occurrence, job, history = each.occurrence, each.occurrence.job, each.history
+            occurrence = each.occurrence
+            job = each.occurrence.job
+            history = each.history
             if occurrence.state not in _UNFINISHED:
                 continue
             unfinished[job] = unfinished.get(job, 0) + 1
@@ -295,8 +304,11 @@ class FakeJobs(FakeRuns):
                     unfinished[job] -= 1
                     continue
                 run = self.start_run(free[0], history)
-                occurrence.state, occurrence.reason, occurrence.attempt = RUNNING, "", run.attempt
-                occurrence.run_id, occurrence.session_id = run.run_id, run.session_id
+                occurrence.state = RUNNING
+                occurrence.reason = ""
+                occurrence.attempt = run.attempt
+                occurrence.run_id = run.run_id
+                occurrence.session_id = run.session_id
 
     def _end_run(self, run: job_pb2.Run, report: Report | None) -> None:
         super()._end_run(run, report)
@@ -313,7 +325,9 @@ class FakeJobs(FakeRuns):
 
     def _apply_outcome(self, each: _Triggered, outcome: Outcome) -> None:
         occurrence = each.occurrence
-        occurrence.state, occurrence.reason, occurrence.held = outcome.state, outcome.reason, outcome.held
+        occurrence.state = outcome.state
+        occurrence.reason = outcome.reason
+        occurrence.held = outcome.held
         occurrence.error = outcome.error or occurrence.error
         occurrence.ended_wall_ms = 0 if outcome.state in _UNFINISHED else self.wall_ms()
         if outcome.state == RETRYING:

@@ -124,7 +124,8 @@ class FakeLeases(FakeSwitches):
         self._claim(tenant, "lease", name)
 
     def _acquire_lease(self, session: Session, number: int, request: lease_pb2.AcquireLeaseRequest) -> Any:
-        name, capacity = request.name, request.capacity if request.HasField("capacity") else 1
+        name = request.name
+        capacity = request.capacity if request.HasField("capacity") else 1
         self._check_name(session.tenant, name)
         check_range(capacity, "capacity", 1, 10_000)
         check_range(request.priority, "priority", -100, 100)
@@ -173,7 +174,8 @@ class FakeLeases(FakeSwitches):
         return lease_pb2.ReleaseLeaseResponse()
 
     def _transfer_lease(self, session: Session, number: int, request: lease_pb2.TransferLeaseRequest) -> Any:
-        name, target = request.name, request.to_session_id
+        name = request.name
+        target = request.to_session_id
         held = self._holder(name, request.token)
         self._check_not_killed(name)
         if target not in self.sessions or self._held_by(target, name) is not None:
@@ -223,10 +225,13 @@ class FakeLeases(FakeSwitches):
         for held in self.holders(name):
             holder = lease.holders.add(token=held.token, session_id=held.session_id, metadata=held.metadata)
             if (session := self.sessions.get(held.session_id)) is not None:
-                holder.agent, holder.host, holder.remaining_ms = session.info.agent, session.info.host, session.ttl_ms
+                holder.agent = session.info.agent
+                holder.host = session.info.host
+                holder.remaining_ms = session.ttl_ms
         for waiter in self.waiting.get(name, []):
             lease.waiters.add(session_id=waiter.session.session_id, priority=waiter.request.priority)
-        lease.holder_count, lease.waiter_count = len(lease.holders), len(lease.waiters)
+        lease.holder_count = len(lease.holders)
+        lease.waiter_count = len(lease.waiters)
         return lease
 
     # ---- sessions and switches ---------------------------------------------------------------------------------

@@ -13,17 +13,23 @@ from typing import NamedTuple
 
 from tenure.v1 import job_pb2
 
-SUCCEEDED, FAILED = job_pb2.OCCURRENCE_STATE_SUCCEEDED, job_pb2.OCCURRENCE_STATE_FAILED
-CANCELLED, UNKNOWN = job_pb2.OCCURRENCE_STATE_CANCELLED, job_pb2.OCCURRENCE_STATE_UNKNOWN
+SUCCEEDED = job_pb2.OCCURRENCE_STATE_SUCCEEDED
+FAILED = job_pb2.OCCURRENCE_STATE_FAILED
+CANCELLED = job_pb2.OCCURRENCE_STATE_CANCELLED
+UNKNOWN = job_pb2.OCCURRENCE_STATE_UNKNOWN
 RETRYING = job_pb2.OCCURRENCE_STATE_RETRYING
 
 Report = job_pb2.CompleteRunRequest | job_pb2.FailRunRequest | job_pb2.AcknowledgeInterruptRequest
 
-OVER_CAP, TIMEOUT = "over_cap", "timeout"
-DELAY_MIN_MS, POLL_MIN_MS, BACKOFF_MAX_MS = 1_000, 5_000, 60_000
+OVER_CAP = "over_cap"
+TIMEOUT = "timeout"
+DELAY_MIN_MS = 1_000
+POLL_MIN_MS = 5_000
+BACKOFF_MAX_MS = 60_000
 DOUBLINGS_MAX = 64
 _CANNOT_ASK = "an at-most-once job cannot continue after a decision; set its delivery to at_least_once and retry"
-_SKIP, _HOLD = job_pb2.HOLDER_LOSS_POLICY_SKIP, job_pb2.HOLDER_LOSS_POLICY_HOLD_FOR_PERSON
+_SKIP = job_pb2.HOLDER_LOSS_POLICY_SKIP
+_HOLD = job_pb2.HOLDER_LOSS_POLICY_HOLD_FOR_PERSON
 _CHOSEN_BY_HANDLER = (job_pb2.DELAY_SOURCE_UNSPECIFIED, job_pb2.DELAY_SOURCE_HANDLER)
 
 
@@ -128,7 +134,8 @@ def _after_doubts(spec: job_pb2.JobSpec, last: Attempt) -> Outcome:
 
 def _after_disturbance(spec: job_pb2.JobSpec, attempts: Sequence[Attempt]) -> Outcome:
     """Return what follows a deferral, a stopped worker or a lost holder."""
-    last, failure = attempts[-1], attempts[-1].failure
+    last = attempts[-1]
+    failure = attempts[-1].failure
     held = last.in_doubt or spec.on_holder_loss != _SKIP
     if last.report is None and (_at_most_once(spec) or spec.on_holder_loss in (_SKIP, _HOLD)):
         return Outcome(UNKNOWN, "holder_lost", held)

@@ -26,8 +26,11 @@ class FakeRecords(FakeLeases):
     def __init__(self, path: Path) -> None:
         super().__init__(path)
         self.store = store = Store(self.wall_ms, on_finished=self._wake_waiters)
-        self.records, self.steps, self.lose_owner = store.records, store.steps, store.lose_owner
-        self.effects, self.effects_in_doubt = store.effects, store.effects_in_doubt
+        self.records = store.records
+        self.steps = store.steps
+        self.lose_owner = store.lose_owner
+        self.effects = store.effects
+        self.effects_in_doubt = store.effects_in_doubt
         # Each request with the key that it waits for, which may be that of another occurrence's effect.
         self._waiting_begins: dict[tuple[Session, int], tuple[dedup_pb2.BeginRecordRequest, str]] = {}
 

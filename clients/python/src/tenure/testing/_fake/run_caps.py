@@ -22,9 +22,11 @@ class RunCap:
     def start_attempt(self, spec: job_pb2.JobSpec) -> None:
         """Compute what is left for the next attempt."""
         for unit in _OPTIONS:
-            self._earlier[unit], self._current[unit] = self._earlier[unit] + self._current[unit], 0
+            self._earlier[unit] = self._earlier[unit] + self._current[unit]
+            self._current[unit] = 0
         caps = {unit: getattr(spec, option) for unit, option in _OPTIONS.items()}
-        self.left, self.reached = {unit: cap - self._earlier[unit] for unit, cap in caps.items() if cap}, False
+        self.left = {unit: cap - self._earlier[unit] for unit, cap in caps.items() if cap}
+        self.reached = False
 
     @property
     def error(self) -> str:

@@ -53,7 +53,8 @@ class FakeRuns(FakeRecords):
         """Assign the next attempt of an occurrence to a session."""
         self.last_token += 1
         run = history.start_attempt(self.last_token, session_id)
-        self.runs[run.run_id], self._histories[run.run_id] = run, history
+        self.runs[run.run_id] = run
+        self._histories[run.run_id] = history
         history.deadline = clock.now() + run.remaining_ms / 1000
         self.tell(session_id, run_assigned=session_pb2.RunAssigned(run=run))
         return run
@@ -123,7 +124,8 @@ class FakeRuns(FakeRecords):
         return self.store.get_step(self._find_run(request.run_id), request.key)
 
     def _extend_share(self, session: Session, number: int, request: budget_pb2.ExtendShareRequest) -> Any:
-        run, history = self._find_run(request.run_id), self._histories.get(request.run_id)
+        run = self._find_run(request.run_id)
+        history = self._histories.get(request.run_id)
         cap = RunCap(budget=amounts_of(run.share)) if history is None else history.cap
         refused_by, explanation = cap.extend(run.share, request)
         return budget_pb2.ExtendShareResponse(share=run.share, refused_by=refused_by, explanation=explanation)
@@ -161,7 +163,8 @@ class FakeRuns(FakeRecords):
         return run
 
     def interrupt(self, run: job_pb2.Run, cause: str = "killed", grace_ms: int = 10_000) -> None:
-        run.interrupted, run.interrupt_cause = True, cause
+        run.interrupted = True
+        run.interrupt_cause = cause
         message = session_pb2.RunInterrupted(
             run_id=run.run_id, cause=cause, reason="test", grace_ms=grace_ms, switch_id="k1"
         )

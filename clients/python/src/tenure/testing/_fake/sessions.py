@@ -119,7 +119,8 @@ class FakeSessions:
 
     async def stop(self, grace: float | None = None) -> None:
         """Stop serving and keep all state. Without ``grace``, streams break as if the process had died."""
-        server, self._server = self._server, None
+        server = self._server
+        self._server = None
         if server is not None:
             await server.stop(grace)
         for session in self.sessions.values():
@@ -178,7 +179,8 @@ class FakeSessions:
         session = Session(
             f"s{number}", attach.open.request_id, attach.open.ttl_ms or 15_000, attach.open.disconnect_grace_ms or 1_000
         )
-        session.tenant, session.info = attach.tenant or session.tenant, attach.open.info
+        session.tenant = attach.tenant or session.tenant
+        session.info = attach.open.info
         self.sessions[session.session_id] = session
         return session
 
@@ -293,7 +295,8 @@ class FakeSessions:
 
     def cancel_timers(self) -> list[tuple[float, Callable[[], None]]]:
         """Cancel all timers and return them, earliest first."""
-        timers, self._timers = self._timers, {}
+        timers = self._timers
+        self._timers = {}
         for timer in timers:
             timer.cancel()
         return sorted(timers.values(), key=lambda timer: timer[0])

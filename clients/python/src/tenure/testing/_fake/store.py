@@ -97,14 +97,20 @@ class Store:
                 record.placement.CopyFrom(request.placement)
             if before.placement.after_loss:
                 _require_on_path(record, after_loss=True)
-            record.job, record.due_wall_ms, record.sequence = run.job, run.due_wall_ms, run.sequence
-            record.run_token, self.occurrence_of[record.key] = run.token, run.idempotency_key
+            record.job = run.job
+            record.due_wall_ms = run.due_wall_ms
+            record.sequence = run.sequence
+            record.run_token = run.token
+            self.occurrence_of[record.key] = run.idempotency_key
         return dedup_pb2.BeginRecordResponse(outcome=dedup_pb2.BEGIN_OUTCOME_NEW, record=record)
 
     def finish(self, record: Record, state: Any, result: bytes = b"", error: str = "") -> None:
         if record.job and record.state == RECORD_STATE_IN_PROGRESS:
             record.ended_revision = self._next_revision()
-        record.state, record.result, record.error, record.ended_ms = state, result, error, self._now_ms()
+        record.state = state
+        record.result = result
+        record.error = error
+        record.ended_ms = self._now_ms()
         record.expires_ms = 0 if state == RECORD_STATE_UNKNOWN else record.ended_ms + record.retention_ms
         self._on_finished(record.key)
 
@@ -196,7 +202,8 @@ class Store:
         if run.interrupted:
             raise conflict("RUN_INTERRUPTED", f"run {run.run_id} was interrupted")
         if state != run.checkpoint or not run.checkpoint_revision:
-            run.checkpoint, run.checkpoint_revision = state, self._next_revision()
+            run.checkpoint = state
+            run.checkpoint_revision = self._next_revision()
 
     def announce_progress(self, run: job_pb2.Run) -> None:
         """Set the fields that tell a new run about the steps and effects of earlier attempts."""

@@ -90,8 +90,10 @@ class FakeSwitches(FakeSessions):
         if switch is None:
             raise not_found("SWITCH_NOT_FOUND", f"no switch {request.switch_id} is active")
         self._end_switch(switch.switch_id)
-        switch.active, switch.end_cause = False, "cleared"
-        switch.end_actor, switch.end_reason = request.actor, request.reason
+        switch.active = False
+        switch.end_cause = "cleared"
+        switch.end_actor = request.actor
+        switch.end_reason = request.reason
         return switch_pb2.ClearSwitchResponse(switch=switch)
 
     def switch(self, mode: int = KILL, job: str = "", **fields: Any) -> switch_pb2.Switch:
