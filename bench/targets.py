@@ -89,8 +89,8 @@ class _TargetChecks:
         return f"{failed:.0f} failed, worst {_ms(worst)}", failed == 0 and worst < 100
 
     def holder(self) -> tuple[str, bool]:
-        (usual, _) = self._worst("holder: kill -9")
-        (without, _) = self._worst("holder: same, grace 0")
+        usual, _ = self._worst("holder: kill -9")
+        without, _ = self._worst("holder: same, grace 0")
         return f"worst {_ms(usual)} and {_ms(without)}", usual < 1_200 and without < 100
 
 

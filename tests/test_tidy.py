@@ -465,6 +465,20 @@ def test_no_file_uses_a_private_member_of_another() -> None:
     assert not found
 
 
+def packs_assignments(node: ast.AST) -> bool:
+    """Return True for ``a, b = x, y``, unless it is a swap."""
+    match node:
+        case ast.Assign(targets=[ast.Tuple(elts=targets)], value=ast.Tuple(elts=values)):
+            return sorted(map(ast.unparse, targets)) != sorted(map(ast.unparse, values))
+    return False
+
+
+def test_no_statement_packs_assignments() -> None:
+    examples = ast.parse("a, b = x, y; a, b = b, a; a, b = pair").body
+    assert list(map(packs_assignments, examples)) == [True, False, False]
+    assert not [f"{path}:{node.lineno}" for _, path in modules() for node in nodes_of(path) if packs_assignments(node)]
+
+
 def test_the_core_is_pure() -> None:
     for name, path in modules():
         if fits(name, "sidecar.core"):

@@ -298,7 +298,7 @@ async def cluster_commands(agent: Agent) -> None:
 async def wind_up(agent: Agent) -> None:
     """Kill the job, queue as many triggers as that has ended, and delete the job."""
     node = agent.node
-    (queued, _) = agent.node.machine.count_unfinished(*agent.scope)
+    queued, _ = agent.node.machine.count_unfinished(*agent.scope)
     killed = await agent.operate(
         "SetSwitch", "kill job", scope="SWITCH_SCOPE_JOB", job=agent.job, mode="SWITCH_MODE_KILL"
     )

@@ -214,7 +214,7 @@ class Client:
         """Acquire a lease, with or without waiting in the queue. Hold it for a random time, then release it."""
         rng = self._rng
         requester = self._requester
-        (name, subject) = self._lease_name()
+        name, subject = self._lease_name()
         wait_ms = rng.randint(1, self._workload.wait_ms) if rng.random() < 0.5 else 0
         cancel_after_ms = rng.uniform(0, wait_ms) if rng.random() < 0.2 else None
         held, belief = await self._take(intended_us, name, subject, wait_ms, cancel_after_ms)
@@ -222,9 +222,10 @@ class Client:
         if rng.random() < 0.3:
             intended_us = await self._starts.to_end()
             checking = requester.check(name, held.token)
-            to_fields = lambda state: {"state": state}
             with contextlib.suppress(tenure.TenureError):
-                await self._do(intended_us, "check", subject, checking, to_fields, token=held.token)
+                await self._do(
+                    intended_us, "check", subject, checking, lambda state: {"state": state}, token=held.token
+                )
         if isinstance(requester, UnaryRequester) and rng.random() < 0.1:
             # Imitate a client that never releases its lease. It acts as the holder until its session expires.
             requester.abandon_session()

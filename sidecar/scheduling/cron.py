@@ -142,8 +142,8 @@ class Days:
 
     def count(self, day: int, end: int) -> int:
         """Count the matching days from ``day`` up to but excluding ``end``."""
-        (year, _, yday) = split_day(day)
-        (last_year, _, last_yday) = split_day(end)
+        year, _, yday = split_day(day)
+        last_year, _, last_yday = split_day(end)
         whole = sum(len(self.of_year(between)) for between in range(year, last_year))
         return whole + bisect_left(self.of_year(last_year), last_yday) - bisect_left(self.of_year(year), yday)
 

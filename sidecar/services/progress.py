@@ -71,7 +71,7 @@ class Steps(Resource):
 def count_progress(machine: Machine, row: Occurrence) -> job_pb2.Progress | None:
     """Return the numbers of steps and effects, or None if the occurrence has neither."""
     steps = len(machine.steps_of(row))
-    (effects, in_doubt) = machine.effect_counts(row)
+    effects, in_doubt = machine.effect_counts(row)
     if not (steps or effects or in_doubt):
         return None
     return job_pb2.Progress(

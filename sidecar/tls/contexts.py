@@ -98,7 +98,7 @@ def peer_contexts(
     """
     at_another_time = now is not None
     now = now or datetime.datetime.now(datetime.UTC)
-    (own, *chain) = _certificates(certificate)
+    own, *chain = _certificates(certificate)
     trusted = _certificates(authority)
     _check_key(certificate, key)
     _check_time(certificate, own, now)

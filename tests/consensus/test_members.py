@@ -210,7 +210,7 @@ def test_membership_reverts_when_its_entry_is_truncated():
 def test_node_that_missed_changes_can_elect_unknown_leader():
     cluster = Cluster()
     old = cluster.leader()
-    (absent, removed) = cluster.followers()
+    absent, removed = cluster.followers()
     cluster.crash(absent.name)
     new = learner(cluster, "n4")
     ask(cluster, Action.PROMOTE, "n4")
@@ -277,7 +277,7 @@ def test_truncated_membership_change_is_not_restored_from_snapshot():
 def test_empty_node_is_admitted_only_after_membership_change_commits():
     cluster = Cluster(5)
     leader = cluster.leader()
-    (emptied, other, *_) = cluster.followers()
+    emptied, other, *_ = cluster.followers()
     cluster.propose(b"committed")
     cluster.drop = lambda source, target, envelope: target != emptied.name and carries_entries(source, target, envelope)
     assert ask(cluster, Action.MOVE, other.name)[0] is ChangeOutcome.APPENDED
@@ -306,7 +306,7 @@ def test_snapshot_placeholder_entry_is_never_replicated():
     """After a snapshot, a log begins with two entries that have lost their content."""
     cluster = Cluster(5, compact_entries=4)
     old = cluster.leader()
-    (far, near, *_) = cluster.followers()
+    far, near, *_ = cluster.followers()
     cluster.isolate(far.name)
     for _ in range(9):
         cluster.propose(b"early")

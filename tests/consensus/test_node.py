@@ -616,7 +616,7 @@ def test_disconnected_follower_does_not_wake_leader() -> None:
 def test_commit_index_is_piggybacked_unless_agents_wait() -> None:
     cluster = Cluster(3)
     leader = cluster.leader()
-    (waiting, other) = cluster.followers()
+    waiting, other = cluster.followers()
     cluster.run(500)
     waiting.inject(leader.name, Forward(b"unused"), term=1)  # only leaders take them
     leader.inject(waiting.name, Forward(b"on behalf of an agent"), term=leader.raft.term())
@@ -956,7 +956,7 @@ def test_follower_ignores_vote_requests_for_minimum_election_timeout() -> None:
 def test_clock_offsets_leave_out_a_voter_that_is_disconnected() -> None:
     cluster = Cluster()
     leader = cluster.leader()
-    (away, present) = cluster.followers()
+    away, present = cluster.followers()
     cluster.run(300)
     cluster.crash(away.name)
     cluster.run(5)

@@ -50,7 +50,7 @@ def test_idle_mode_is_off_while_follower_lags():
 def test_new_entry_ends_idle_mode_on_both_sides():
     cluster = resting()
     leader = cluster.leader()
-    (one, other) = cluster.followers()
+    one, other = cluster.followers()
     assert leader.node.slack_s(one.name) == one.node.slack_s(leader.name) == 0.15
     assert one.node.slack_s(other.name) == math.inf
     cluster.run_until(lambda: cluster.log)  # right after a heartbeat

@@ -1007,7 +1007,7 @@ def test_a_follower_may_have_two_full_messages_in_flight():
 def test_a_leader_sends_nothing_to_a_disconnected_follower():
     cluster = Cluster()
     leader = cluster.leader()
-    (away, present) = cluster.followers()
+    away, present = cluster.followers()
     cluster.crash(away.name)
     leader.send = Mock(wraps=leader.send)
     cluster.propose(b"x")

@@ -89,7 +89,7 @@ def test_restored_nodes_wait_for_all_peers_even_after_a_restart() -> None:
 def test_node_restored_from_old_backup_does_not_vote_for_stale_peer() -> None:
     cluster = moved_on()
     leader = cluster.leader()
-    (lost, behind) = cluster.followers()
+    lost, behind = cluster.followers()
     cluster.crash(behind.name)
     cluster.propose(b"confirmed")
     cluster.crash(leader.name)
@@ -109,7 +109,7 @@ def test_node_restored_from_old_backup_does_not_vote_for_stale_peer() -> None:
 def test_a_restored_node_does_not_count_for_a_commit() -> None:
     cluster = moved_on()
     leader = cluster.leader()
-    (lost, other) = cluster.followers()
+    lost, other = cluster.followers()
     cluster.crash(other.name)
     restore(cluster, lost.name)
     cluster.propose(b"by two", leader)

@@ -51,8 +51,8 @@ def bits(field: str, least: int, most: int) -> tuple[set[int], bool]:
 
 
 def fires_there(days: str, weekdays: str, day: date) -> bool:
-    (dom, every_day) = bits(days, 1, 31)
-    (dow, every_weekday) = bits(weekdays, 0, 6)
+    dom, every_day = bits(days, 1, 31)
+    dow, every_weekday = bits(weekdays, 0, 6)
     fits = day.day in dom, day.isoweekday() % 7 in dow
     return all(fits) if every_day or every_weekday else any(fits)
 

@@ -746,8 +746,8 @@ def test_snapshot_publishes_missed_events_or_reports_gap() -> None:
 
 
 def test_digests_are_compared_at_same_indexes_after_snapshot_restore() -> None:
-    (one, _, seen, _) = proposer_alone(compare_ms=1_000)
-    (two, _, seen_again, _) = proposer_alone(compare_ms=1_000)
+    one, _, seen, _ = proposer_alone(compare_ms=1_000)
+    two, _, seen_again, _ = proposer_alone(compare_ms=1_000)
     for index, stamp_ms in enumerate((10, 500, 999, 1_000, 1_001, 5_500, 5_600, 7_000), 2):
         batch = encode_batch(Stamp(stamp_ms, 0), [encode_item(Item("n2/1", index, Request(command=open_session())))])
         one.apply(index, batch)

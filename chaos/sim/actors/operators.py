@@ -289,7 +289,7 @@ class Operator(Agent):
         Prefer an occurrence that has a checkpoint or a payload, to test that the retry keeps them.
         """
         world = self._world
-        (tenant, job) = key or self._pick_job()
+        tenant, job = key or self._pick_job()
         found = yield from self._read_state(lambda machine: machine.occurrences(tenant, job, None, 50))
         rows = [row for row in found or () if row.ended_ms]
         if world.chance(800):
@@ -350,7 +350,7 @@ class Operator(Agent):
 
     def _set_switch(self) -> Step:
         world = self._world
-        (tenant, job) = self._pick_job()
+        tenant, job = self._pick_job()
         scope = ("", "") if world.chance(200) else (tenant, "") if world.chance(400) else (tenant, job)
         command = SetSwitch(
             mode=list(SwitchMode)[world.between(0, 2)], actor=self.name, reason="sim", tenant=scope[0], job=scope[1],
@@ -433,7 +433,7 @@ class Operator(Agent):
         asks for approval when it is exhausted.
         """
         world = self._world
-        (tenant, name) = key
+        tenant, name = key
         at = BUDGETS.index(key)
         caps = [Cap(unit, window, amount if tenant else 2 * amount) for unit in Unit for window in Window]
         spec = BudgetSpec(

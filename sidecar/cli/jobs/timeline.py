@@ -26,7 +26,7 @@ def timeline_lines(story: story_pb2.Story, due_ms: int, explanation: str = "", *
     day = display.wall(due_ms)[:DATE_LENGTH]
     for period in story.periods:
         before = day
-        (day, _, time) = display.wall(period.started_wall_ms).partition(" ")
+        day, _, time = display.wall(period.started_wall_ms).partition(" ")
         lines += [f"  {day}"] if day != before else []
         lines.append(f"  {time}  {_describe_period(period, explanation)}")
         lines += [f"    {period.calls_omitted} earlier calls are no longer kept"] if period.calls_omitted else []

@@ -136,7 +136,7 @@ def _budget(machine: Machine, row: Budget, tenants: Collection[str], lost: Itera
 
 def _spender(machine: Machine, row: Budget, spender: Spender) -> budget_pb2.BudgetSpender:
     first = row.spec.caps[0]
-    (tenant, job) = spender.job
+    tenant, job = spender.job
     ended = (each for each in machine.run_costs.unconfirmed_of_job(spender.job) if row.key in each.charge.budgets)
     held = [each.held_by(row.key, first.window) for each in ended if each.revision > row.account(first).opened]
     held += (booked_by(run) for run in machine.runs_of_job(tenant, job) if row.key in run.share.budgets)

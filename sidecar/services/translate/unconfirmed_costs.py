@@ -117,7 +117,7 @@ def unsettled_message(row: RunCost | Run, *, with_budgets: bool = False) -> budg
         budgets = row.share.budgets
         ended_ms = 0
     else:
-        (tenant, job) = row.occurrence[:2]
+        tenant, job = row.occurrence[:2]
         booked = row.booked
         budgets = row.charge.budgets
         ended_ms = row.wall_ms

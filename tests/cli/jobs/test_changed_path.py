@@ -32,7 +32,7 @@ def hold(terminal: Terminal, job: str) -> str:
 
 def test_every_view_shows_old_and_new_effect_call(terminal: Terminal) -> None:
     key = hold(terminal, "shown")
-    (_, entry) = sorted(
+    _, entry = sorted(
         json.loads(terminal.ok("explain shown --json").out)["occurrences"][0]["progress"]["entries"],
         key=lambda each: "commands" in each,
     )

@@ -329,8 +329,8 @@ def local_classes() -> tuple[Any, Any]:
 
 
 def test_local_class_decodes_to_type_hint_or_latest_definition() -> None:
-    (draft, line) = local_classes()
-    (latest, latest_line) = local_classes()
+    draft, line = local_classes()
+    latest, latest_line = local_classes()
     value = [draft(lines=[line("a")])]
     assert again(value, list[draft] | None) == value
     assert again(value) == [latest(lines=[latest_line("a")])]

@@ -113,8 +113,8 @@ def test_alias_table_is_sorted_and_maps_old_paths_to_current() -> None:
     assert list(ALIASES) == sorted(ALIASES, key=lambda old: old.split(":"))
     released = {module for release in releases.RELEASES for module in read_names(release).modules}
     for old, new in ALIASES.items():
-        (old_module, _, old_name) = old.partition(":")
-        (new_module, _, new_name) = new.partition(":")
+        old_module, _, old_name = old.partition(":")
+        new_module, _, new_name = new.partition(":")
         assert old_module in released, old
         current = import_module(f"tenure.{new_module}")
         assert "__file__" in vars(current), f"{new} is an alias itself"

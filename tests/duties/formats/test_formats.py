@@ -171,6 +171,6 @@ def test_resolution_is_repeated_with_an_end_after_its_start():
     firing = render([told("alertmanager")], SENDER)
     assert json.loads(firing.body)[0]["startsAt"] == "2027-01-15T08:00:00.000Z" and not firing.follow_up
     ending = render([told("alertmanager", what=kinds.RECOVERED), told("alertmanager", job="other")], SENDER)
-    (first, _) = json.loads(ending.body)
+    first, _ = json.loads(ending.body)
     (second,) = json.loads(ending.follow_up)
     assert first["startsAt"] < second["endsAt"] == "2027-01-15T07:45:00.000Z" < first["endsAt"]
