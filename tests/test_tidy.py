@@ -44,7 +44,7 @@ ALLOWED: list[tuple[str, tuple[str, ...]]] = [
     ("sidecar.consensus", ("sidecar.consensus", "sidecar.lock_files")),
     ("sidecar.config", ("sidecar.config", "sidecar.core", "sidecar.text.decoding", "sidecar.text.packages")),
     ("sidecar.tls", ("sidecar.tls",)),
-    ("sidecar.observability", ("sidecar.observability", "tenure._escaping")),
+    ("sidecar.observability", ("sidecar.observability", "tenure._base.escaping")),
     ("sidecar.proposer", ("sidecar.core", "sidecar.consensus", "sidecar.proposer")),
     ("sidecar.stream_quotas", ("sidecar.core",)),
     ("sidecar.watch", ("sidecar.core", "sidecar.proposer", "sidecar.stream_quotas")),
@@ -132,7 +132,7 @@ ALLOWED: list[tuple[str, tuple[str, ...]]] = [
     (
         "sidecar.server",
         (
-            "tenure._socket_id",
+            "tenure._base.socket_id",
             "tenure.v1",
             "sidecar.clock",
             "sidecar.config",
@@ -155,7 +155,7 @@ ALLOWED: list[tuple[str, tuple[str, ...]]] = [
     (
         "sidecar.relay",  # no state machine and no log
         (
-            "tenure._connection.addresses",
+            "tenure._session.connection.addresses",
             "tenure.v1",
             "sidecar.config",
             "sidecar.observability.logs",
@@ -170,7 +170,7 @@ ALLOWED: list[tuple[str, tuple[str, ...]]] = [
             "sidecar.web.health",
         ),
     ),
-    ("sidecar.text", ("sidecar.text", "sidecar.core.jobs.reasons", "tenure._escaping")),
+    ("sidecar.text", ("sidecar.text", "sidecar.core.jobs.reasons", "tenure._base.escaping")),
     (
         "sidecar.story",
         ("tenure.v1", "sidecar.core.jobs.reasons", "sidecar.core.kernel.field_bounds", "sidecar.story", "sidecar.text"),
@@ -330,7 +330,7 @@ def test_modules_have_no_import_cycles() -> None:
     assert not circles({name: used_modules(path, known) for name, path in modules()})
 
 
-@pytest.mark.parametrize("package", ["tenure._connection", "tenure._runtime", "tenure._codec"])
+@pytest.mark.parametrize("package", ["tenure._session.connection", "tenure._base.runtime", "tenure._base.codec"])
 def test_a_private_client_package_is_in_no_import_cycle(package: str) -> None:
     """With the package treated as one module, nothing that it imports may import it back."""
     paths = {name: path for name, path in modules() if fits(name, "tenure")}

@@ -12,12 +12,12 @@ from concurrent.futures import Future
 from contextlib import closing, suppress
 from typing import Any, cast
 
-from tenure._connection import causes
-from tenure._connection.connection import Connection
-from tenure._effects.drivers import run_blocking
-from tenure._marks import Suspension
-from tenure._runtime.spawned import SpawnTracker
-from tenure._worker.reports import Reports
+from tenure._base.marks import Suspension
+from tenure._base.runtime.spawned import SpawnTracker
+from tenure._replay.drivers import run_blocking
+from tenure._runs.reports import Reports
+from tenure._session.connection import causes
+from tenure._session.connection.connection import Connection
 from tenure.run import Run, SyncRun, enter, state_of
 from tenure.testing._explore.connection import MemoryConnection
 from tenure.testing._explore.loop import SimulationLoop

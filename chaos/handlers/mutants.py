@@ -7,12 +7,12 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 from unittest import mock
 
-from tenure._effects import approvals
-from tenure._effects.changes.call_changes import CallChanges
-from tenure._effects.path import Path
-from tenure._effects.replay.order import Order
-from tenure._effects.turns import Turn
-from tenure._loops.numbering import Place
+from tenure._extensions.loops.numbering import Place
+from tenure._replay import approvals
+from tenure._replay.order import Order
+from tenure._replay.path import Path
+from tenure._replay.restoring.call_changes import CallChanges
+from tenure._replay.turns import Turn
 
 
 def forget_caught_errors() -> AbstractContextManager[object]:

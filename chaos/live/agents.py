@@ -23,7 +23,7 @@ import grpc.aio
 import msgspec
 import tenure
 from msgspec.structs import replace
-from tenure._connection import addresses
+from tenure._session.connection import addresses
 
 from chaos.history import ELECTED, Belief, Line, identity, read_lines
 from chaos.history import Process as Lifetime

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import grpc.aio
 import msgspec
-from tenure._connection import addresses
+from tenure._session.connection import addresses
 from tenure.v1 import cluster_pb2, cluster_pb2_grpc
 
 from chaos import report

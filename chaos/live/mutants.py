@@ -197,7 +197,7 @@ def _old_copies_are_welcome() -> None:
 @mutant("no-news-is-good-news", of="agent")
 def _no_news_is_good_news() -> None:
     """Make the client treat its leases as valid until the sidecar reports otherwise."""
-    from tenure._connection.session import Session
+    from tenure._session.connection.session import Session
 
     tick = Session.tick
 

@@ -14,7 +14,7 @@ import grpc
 import grpc.aio
 import msgspec
 import tenure
-from tenure._connection import addresses
+from tenure._session.connection import addresses
 
 ACTOR = "chaos"
 REASON = "part of a test load"

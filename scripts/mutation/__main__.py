@@ -31,11 +31,11 @@ TARGETS = {
     "sidecar/core/coordination/leases.py": ("tests/core/test_golden", "tests/core/coordination/test_{stem}"),
     "sidecar/core/jobs/runs/[setw]*.py": ("tests/core/test_golden", "tests/core/jobs/test_runs"),
     "sidecar/core/coordination/sessions.py": ("tests/core/test_golden", "tests/core/coordination/test_{stem}"),
-    "clients/python/src/tenure/_connection/session.py": ("tests/client/connection/",),
+    "clients/python/src/tenure/_session/connection/session.py": ("tests/client/session/connection/",),
 }
 TESTS = [
     *("tests/consensus", "tests/core", "tests/proposer", "tests/services/sessions", "tests/services/test_members.py"),
-    *("tests/client", "--ignore=tests/client/testing", "--ignore=tests/client/codec"),
+    *("tests/client", "--ignore=tests/client/testing", "--ignore=tests/client/base/codec"),
     # This needs a listener beyond loopback.
     "--deselect=tests/consensus/test_transport.py::test_ipv6_wildcard_accepts_ipv4_connections",
     *("-m", "not (process or slow or sim)"),

@@ -65,7 +65,7 @@ def main() -> None:
         from sidecar.cli.app import run
 
     if command in PROGRAM_RUNNERS:
-        from tenure._commands.child import GuardedChild
+        from tenure._extensions.commands.child import GuardedChild
 
         from sidecar.cli.terminal.outlet import replace_standard_error
 

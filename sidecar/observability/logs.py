@@ -15,7 +15,7 @@ from collections.abc import Callable, MutableMapping
 from datetime import UTC, datetime
 from typing import Any, TextIO
 
-from tenure._escaping import escape_lines, one_line
+from tenure._base.escaping import escape_lines, one_line
 
 WINDOW_S = 10.0
 BURST = 5

@@ -22,7 +22,7 @@ from typing import Any
 
 import grpc
 from grpc_health.v1.health_pb2 import HealthCheckResponse
-from tenure._connection.addresses import CHANNEL_OPTIONS
+from tenure._session.connection.addresses import CHANNEL_OPTIONS
 from tenure.v1.cluster_pb2 import GetStatusResponse
 
 from sidecar.config.values import is_loopback

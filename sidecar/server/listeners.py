@@ -22,7 +22,7 @@ from typing import Any
 from urllib.parse import quote
 
 import grpc
-from tenure._socket_id import read_socket_id
+from tenure._base.socket_id import read_socket_id
 
 from sidecar.config.settings import Settings
 from sidecar.config.values import group_id, split_address

@@ -87,12 +87,12 @@ def content(data: bytes) -> str:
 
 
 def one_line(text: str) -> str:
-    from tenure._escaping import one_line  # Imported late so that `tenure version` does not load the client.
+    from tenure._base.escaping import one_line  # Imported late so that `tenure version` does not load the client.
 
     return one_line(text)
 
 
 def foreign(text: str, indent: int = 2) -> str:
-    from tenure._escaping import escape_lines
+    from tenure._base.escaping import escape_lines
 
     return escape_lines(text, indent)

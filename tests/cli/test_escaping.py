@@ -11,7 +11,7 @@ import tenure
 import yaml
 from hypothesis import given
 from hypothesis import strategies as st
-from tenure._runtime import loop
+from tenure._base.runtime import loop
 from tenure.v1 import job_pb2, watch_pb2
 
 from sidecar.cli.cluster import status

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 import tenure
-from tenure._connection.connection import Connection
-from tenure._runtime import forks
+from tenure._base.runtime import forks
+from tenure._session.connection.connection import Connection
 from tenure.v1 import session_pb2
 
 from tests.client.double import Double, double

@@ -414,7 +414,7 @@ def fork_uvloop(*arguments: str) -> None:
 
     async def forks() -> None:
         async with tenure.connect(arguments[0]):
-            assert isinstance(tenure._runtime.loop.current().loop, uvloop.Loop) == (sys.platform == "linux")
+            assert isinstance(tenure._base.runtime.loop.current().loop, uvloop.Loop) == (sys.platform == "linux")
             assert await (await asyncio.create_subprocess_exec("true")).wait() == 0
         await fork_async(*arguments)
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from tenure._connection.session import Hooks, Session, Timing
-from tenure._effects.state import RunState
+from tenure._replay.state import RunState
+from tenure._session.connection.session import Hooks, Session, Timing
 from tenure.clock import Validity
 from tenure.v1 import job_pb2, session_pb2
 

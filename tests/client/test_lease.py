@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import grpc
 import pytest
 import tenure
-from tenure._leases.state import LeaseState
+from tenure._session.leases.state import LeaseState
 from tenure.client import state_of
 
 from tests.client.double import refusal

@@ -13,7 +13,7 @@ import grpc.aio
 import pytest
 import tenure
 from tenure import clock
-from tenure._connection import addresses, connection
+from tenure._session.connection import addresses, connection
 
 from tests.client.double import Double
 from tests.client.timed import connected, settle, working

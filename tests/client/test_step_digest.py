@@ -1,7 +1,7 @@
 """The shortcuts in serializing a step's arguments do not change its stored key."""
 
 import pytest
-from tenure._effects.arguments import digest, digest_step, serialize
+from tenure._replay.identity.arguments import digest, digest_step, serialize
 from tenure.fingerprint import fingerprint
 
 

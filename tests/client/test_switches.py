@@ -8,7 +8,7 @@ from contextlib import suppress
 import grpc
 import pytest
 import tenure
-from tenure._connection.switch_cache import Switches
+from tenure._session.connection.switch_cache import Switches
 from tenure.switches import SwitchState, switch_info
 from tenure.v1 import session_pb2, switch_pb2
 

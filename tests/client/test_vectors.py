@@ -12,15 +12,15 @@ from typing import Any
 import pytest
 import tenure
 import tenure.testing
-from tenure._codec import codec
-from tenure._compat.effects import once_effect
-from tenure._effects.arguments import step_identity
-from tenure._effects.calls import current_call
-from tenure._effects.idempotency import effect_options
-from tenure._effects.serialization import JsonSerializer
-from tenure._effects.state import RunState
-from tenure._effects.unawaited import Unawaited
-from tenure._providers.error_outcomes import NOT_DONE, outcome_of_status
+from tenure._api.older_forms import once_effect
+from tenure._base.codec import codec
+from tenure._base.serialization import JsonSerializer
+from tenure._replay.calls import current_call
+from tenure._replay.idempotency import effect_options
+from tenure._replay.identity.arguments import step_identity
+from tenure._replay.outcomes.error_outcomes import NOT_DONE, outcome_of_status
+from tenure._replay.state import RunState
+from tenure._replay.unawaited import Unawaited
 from tenure.fingerprint import fingerprint
 from tenure.run import encode_value
 from tenure.v1 import job_pb2

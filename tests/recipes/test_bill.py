@@ -24,7 +24,8 @@ import pytest
 import tenure
 import tenure.metering
 from tenure import testing
-from tenure._metering import background, notices
+from tenure._base import notices
+from tenure._extensions.metering import background
 from tenure.v1 import budget_pb2, budget_pb2_grpc
 
 from tests.docs.page import block

@@ -16,9 +16,9 @@ from typing import Any
 import pytest
 import tenure
 from tenure import testing
-from tenure._providers.error_outcomes import outcome_of, outcome_of_response
+from tenure._replay.outcomes.error_outcomes import outcome_of, outcome_of_response
 
-from tests.client.effects.test_once_and_steps import triggered
+from tests.client.extensions.providers.test_error_outcomes import post
 from tests.client.failing_servers import (
     PATIENCE,
     TIMEOUT,
@@ -32,7 +32,7 @@ from tests.client.failing_servers import (
     serving,
     timeout_for,
 )
-from tests.client.providers.test_error_outcomes import post
+from tests.client.replay.test_once_and_steps import triggered
 
 
 def package(name: str) -> Any:

@@ -18,7 +18,8 @@ from typing import Any
 import pytest
 import tenure
 from tenure import metering, testing
-from tenure._metering import notices, prices
+from tenure._base import notices
+from tenure._extensions.metering import prices
 from tenure.run import state_of
 from tenure.usage import Cost
 

@@ -16,8 +16,8 @@ from typing import Any
 
 import pytest
 from tenure import providers
-from tenure._codec.exceptions import decode_error, encode_error
-from tenure._providers.errors import classify
+from tenure._base.codec.exceptions import decode_error, encode_error
+from tenure._extensions.providers.errors import classify
 
 QUESTION: Any = [{"role": "user", "content": "hi"}]
 FAILS = None

@@ -8,7 +8,7 @@ import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
-from tenure._metering import notices
+from tenure._base import notices
 from tenure.errors import UnsupportedType
 from tenure.usage import Price, read_usage
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import grpc
-from tenure._socket_id import read_socket_id
+from tenure._base.socket_id import read_socket_id
 from tenure.v1 import (
     cluster_pb2_grpc,
     dedup_pb2_grpc,

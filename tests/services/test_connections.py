@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 
 import grpc
 import pytest
-from tenure._connection import addresses
+from tenure._session.connection import addresses
 from tenure.v1 import lease_pb2, lease_pb2_grpc
 
 from sidecar.services.registration import SERVER_OPTIONS

@@ -3,11 +3,11 @@
 import pytest
 
 from chaos.sim import releases
-from tests.client.compat.released_names import extract_names, read_names
+from tests.client.base.released_names import extract_names, read_names
 
 pytestmark = pytest.mark.process
 
 
 @pytest.mark.parametrize("release", releases.RELEASES)
 def test_stored_names_match_the_release(release: str) -> None:
-    assert read_names(release) == extract_names(release), "run 'python -m tests.client.compat.released_names'"
+    assert read_names(release) == extract_names(release), "run 'python -m tests.client.base.released_names'"

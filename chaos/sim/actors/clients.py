@@ -10,7 +10,7 @@ from typing import Any, cast
 
 import tenure
 from tenure import lease
-from tenure._leases.state import HELD
+from tenure._session.leases.state import HELD
 
 from chaos.sim.actors.programs import Program
 from chaos.sim.checkers.jobs import PARTS, STALENESS_US, JobChecker, RunBelief

@@ -18,16 +18,17 @@ from typing import Any, cast
 from unittest import mock
 
 from tenure import clock
-from tenure._connection import addresses, connection, jitter
-from tenure._connection.session import Session
-from tenure._effects import records, steps
-from tenure._effects import state as run_state
-from tenure._leases import leases
-from tenure._leases import state as lease_state
-from tenure._runtime import forks, stalls
-from tenure._runtime import loop as io_loop
-from tenure._runtime.mailbox import CallbackThread, Mailbox
-from tenure._worker import worker
+from tenure._base.runtime import forks, stalls
+from tenure._base.runtime import loop as io_loop
+from tenure._base.runtime.mailbox import CallbackThread, Mailbox
+from tenure._replay import state as run_state
+from tenure._replay import steps
+from tenure._runs import worker
+from tenure._session.connection import addresses, connection, jitter
+from tenure._session.connection.session import Session
+from tenure._session.leases import leases
+from tenure._session.leases import state as lease_state
+from tenure._session.records import records
 
 from chaos.sim.checkers.leases import HistoryChecker
 from chaos.sim.world.forwarders import Forwarder

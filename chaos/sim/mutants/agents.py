@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from tenure import clock
-from tenure._connection.connection import Connection
-from tenure._connection.switch_cache import Switches
-from tenure._leases.state import LeaseState
-from tenure._worker.leftovers import Leftovers
-from tenure._worker.worker import Worker as Client
+from tenure._runs.leftovers import Leftovers
+from tenure._runs.worker import Worker as Client
+from tenure._session.connection.connection import Connection
+from tenure._session.connection.switch_cache import Switches
+from tenure._session.leases.state import LeaseState
 from tenure.clock import Validity
 
 from chaos.sim.mutants.registry import Patches, register_mutant

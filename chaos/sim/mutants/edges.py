@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from tenure._leases.state import HELD, LeaseState
-from tenure._worker import deadlines
+from tenure._runs import deadlines
+from tenure._session.leases.state import HELD, LeaseState
 from tenure.v1.session_pb2 import ConnectResponse, KeepAliveAck
 
 from chaos.sim.mutants.registry import Patches, register_mutant

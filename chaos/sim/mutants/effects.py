@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from msgspec.structs import replace
-from tenure._effects.attempts import AttemptState
-from tenure._effects.drivers import Driver
-from tenure._effects.effects import Effect
-from tenure._effects.state import RunState
+from tenure._replay.drivers import Driver
+from tenure._replay.effects import Effect
+from tenure._replay.state import RunState
+from tenure._session.records.attempts import AttemptState
 
 from chaos.sim.mutants.registry import Patches, register_mutant
 from sidecar.core.coordination.commands import BeginRecord

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 async def wait_for_cluster(target: Target, connect: Callable[[], Awaitable[tenure.Client]]) -> tenure.Client:
     """Call ``connect`` until it succeeds, and print one notice meanwhile. Raise the errors that waiting cannot cure."""
-    from tenure._connection import addresses
+    from tenure._session.connection import addresses
     from tenure.errors import ConnectError
 
     connecting = connect()  # This checks the options and does not connect yet.

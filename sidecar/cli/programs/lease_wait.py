@@ -64,7 +64,7 @@ class LeaseWait:
                 return
 
     def _find_switch(self, client: tenure.Client) -> tenure.SwitchInfo | None:
-        from tenure._names import normalize_name
+        from tenure._base.names import normalize_name
         from tenure.client import state_of
 
         # Client.guard would reject the names that only a lease can have, such as a/b.

@@ -18,7 +18,7 @@ from collections.abc import Awaitable
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Annotated, NoReturn
 
-from tenure._commands.child import GuardedChild, NotStarted
+from tenure._extensions.commands.child import GuardedChild, NotStarted
 
 from sidecar.cli.programs.lease_wait import LeaseWait
 from sidecar.cli.terminal.calls import calling

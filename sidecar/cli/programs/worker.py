@@ -13,9 +13,9 @@ import logging
 import re
 from typing import TYPE_CHECKING, Annotated
 
-from tenure._commands.child import NotStarted
-from tenure._commands.guard import MARGIN_S
-from tenure._commands.run_deadline import OWN_GRACE_S, RunDeadline
+from tenure._extensions.commands.child import NotStarted
+from tenure._extensions.commands.guard import MARGIN_S
+from tenure._extensions.commands.run_deadline import OWN_GRACE_S, RunDeadline
 
 from sidecar.cli.programs.cluster_wait import wait_for_cluster
 from sidecar.cli.programs.cost_follower import CostFollower
@@ -108,7 +108,7 @@ async def worker(
     labels = dict(pair_of(each) for each in label or [])
     with Signals(STOP_SIGNALS) as signals:
         import tenure
-        from tenure._worker.undefined_jobs import unknown
+        from tenure._runs.undefined_jobs import unknown
         from tenure.client import state_of
         from tenure.errors import TenureError
 
@@ -199,7 +199,7 @@ class CommandWorker:
 
         If this task is cancelled, stop the command but keep waiting, because its exit status decides the outcome.
         """
-        from tenure._runtime.scopes import wait_uninterrupted
+        from tenure._base.runtime.scopes import wait_uninterrupted
 
         ending = asyncio.ensure_future(process.wait(run.remaining))
         cancelled = await wait_uninterrupted(ending, lambda: process.stop(self._grace_s(deadline)))
@@ -219,7 +219,7 @@ class CommandWorker:
         There are two such cases. In the first, the worker stalled for so long that the guard killed the command. In the
         second, a system-wide shutdown sent SIGTERM to both the worker and the command.
         """
-        from tenure._connection import causes
+        from tenure._session.connection import causes
 
         if ended.overdue and run.remaining() <= MARGIN_S and not run.cancelled:
             # The guard has enforced the run's timeout. Wait for the interrupt, so that it is reported as a timeout.

@@ -33,7 +33,7 @@ from sidecar.text import display
 if TYPE_CHECKING:
     import grpc
     import grpc.aio
-    from tenure._connection.addresses import Address as SidecarAddress
+    from tenure._session.connection.addresses import Address as SidecarAddress
 
 NOTICE_AFTER_S = 1.0  # wait this long before printing a "waiting" notice
 READY_TIMEOUT_S = 1.0  # timeout of the readiness check when there are several addresses
@@ -118,7 +118,7 @@ class Target:
         With several addresses, use the first sidecar that is ready, or the first that listens if none is ready. Pass
         ``ready=False`` to skip the readiness check, for commands that inspect one particular sidecar.
         """
-        from tenure._connection import addresses
+        from tenure._session.connection import addresses
         from tenure.errors import ConnectError
 
         credentials = self.credentials()
@@ -150,7 +150,7 @@ class Target:
     async def _is_ready(self, address: SidecarAddress, credentials: grpc.ChannelCredentials | None) -> bool:
         """Return whether the sidecar at ``address`` is ready. If it is not, tell the user that it is skipped."""
         import grpc
-        from tenure._connection import addresses
+        from tenure._session.connection import addresses
 
         try:
             async with asyncio.timeout(READY_TIMEOUT_S), addresses.open_channel(address, credentials) as opened:
@@ -178,7 +178,7 @@ class Target:
 
     async def warn_if_unreachable(self) -> None:
         """Print a notice if no address accepts connections. Use this in commands that wait for a sidecar forever."""
-        from tenure._connection import addresses
+        from tenure._session.connection import addresses
 
         candidates = addresses.parse_addresses(self.address)
         found = await asyncio.gather(*(addresses.probe(candidate, NOTICE_AFTER_S) for candidate in candidates))

@@ -3,7 +3,7 @@
 import { h, pluralize } from './dom.js'
 
 const SHOWN_MAX = 50_000, INDENT_MAX = 200
-// The clients' format for values that JSON cannot express (clients/python/src/tenure/_codec/codec.py).
+// The clients' format for values that JSON cannot express (clients/python/src/tenure/_base/codec/codec.py).
 const TAGGED = 'tenure-value:1:'
 const SCALAR = /"[^"\\]*(?:\\.[^"\\]*)*"|[^\s"[\]{},:]+/g
 

@@ -7,7 +7,7 @@ import tenure
 
 from sidecar.cli.terminal import prompts
 from tests.cli.jobs.test_explain import printed, requests_of
-from tests.client.effects.support import triggered
+from tests.client.replay.support import triggered
 
 pytestmark = pytest.mark.process
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import tenure
 from tenure import testing
-from tenure._effects.doubts import list_records
+from tenure._session.records.doubts import list_records
 from tenure.v1 import dedup_pb2
 
 from tests.client.sidecar_helpers import until_served, working

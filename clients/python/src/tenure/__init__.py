@@ -26,7 +26,7 @@ import sys
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from tenure._compat.forwarding import AliasFinder
+from tenure._base.forwarding import AliasFinder
 
 # Import the function `fingerprint` eagerly. Otherwise, a later import of the module `tenure.fingerprint` would bind
 # that name to the module instead of the function.
@@ -36,7 +36,7 @@ from tenure.version import __version__ as __version__
 sys.meta_path.append(AliasFinder())
 
 if TYPE_CHECKING:  # Hide __getattr__ from type checkers, or they would accept any name.
-    from tenure._exports import *  # noqa: F403
+    from tenure._api.exports import *  # noqa: F403
 else:
 
     def __getattr__(name: str) -> object:
@@ -48,7 +48,7 @@ else:
         except ModuleNotFoundError as error:
             if error.name != f"tenure.{name}":
                 raise
-        exports = import_module("tenure._exports")
+        exports = import_module("tenure._api.exports")
         for each in ("__all__", *exports.__all__):
             # Use `setdefault`, so that a name that a test has patched is not overwritten.
             globals().setdefault(each, getattr(exports, each))
@@ -58,4 +58,4 @@ else:
 
 
 def __dir__() -> list[str]:
-    return sorted({*globals(), *import_module("tenure._exports").__all__})
+    return sorted({*globals(), *import_module("tenure._api.exports").__all__})

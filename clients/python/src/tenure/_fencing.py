@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Coroutine
 from typing import Any, TypeVar, cast
 
 from tenure import errors
-from tenure._connection import causes
+from tenure._session.connection import causes
 from tenure.lease import Lease, state_of
 from tenure.run import Run
 from tenure.sync import SyncLease, unwrap_lease

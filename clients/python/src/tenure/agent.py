@@ -5,7 +5,7 @@
 * `Agent.work` and `Agent.lifespan` start even without a sidecar. Jobs, leaders and leases with a ``wait`` then wait
   for one, and the log explains why.
 * Idle clients are closed before the process forks, so that parent and child each reconnect. A client that serves jobs
-  or holds a lease stays open. The child then cannot use gRPC, and gets an error if it tries (_runtime/forks.py).
+  or holds a lease stays open. The child then cannot use gRPC, and gets an error if it tries (_base/runtime/forks.py).
 """
 
 from __future__ import annotations
@@ -24,19 +24,19 @@ from types import TracebackType
 from typing import Any, ParamSpec, TypedDict, TypeVar, Unpack, cast
 
 from tenure import durations, errors
-from tenure._compat.forwarding import forward_old_names
-from tenure._connection import addresses
-from tenure._connection.connection import REACHABLE_POLL_S, Connection, Options
-from tenure._effects.idempotency import Idempotency, decorate, decorate_sync
-from tenure._jobs.calls import FINISH_TIMEOUT, JobDecorator, handler_spec
-from tenure._jobs.messages import ShortTraceback
-from tenure._leases.state import LeaseState
-from tenure._runtime import forks
-from tenure._runtime.async_with import NeedsAsyncWith
-from tenure._runtime.scopes import wait_uninterrupted
-from tenure._worker.handler_specs import remember_spec
-from tenure._worker.handlers import Handler, Handlers, job_name, returns_awaitable
-from tenure._worker.leaders import Leader, check_function, leader_name
+from tenure._api.jobs.calls import FINISH_TIMEOUT, JobDecorator, handler_spec
+from tenure._api.jobs.messages import ShortTraceback
+from tenure._base.forwarding import forward_old_names
+from tenure._base.runtime import forks
+from tenure._base.runtime.async_with import NeedsAsyncWith
+from tenure._base.runtime.scopes import wait_uninterrupted
+from tenure._replay.idempotency import Idempotency, decorate, decorate_sync
+from tenure._runs.handler_specs import remember_spec
+from tenure._runs.handlers import Handler, Handlers, job_name, returns_awaitable
+from tenure._runs.leaders import Leader, check_function, leader_name
+from tenure._session.connection import addresses
+from tenure._session.connection.connection import REACHABLE_POLL_S, Connection, Options
+from tenure._session.leases.state import LeaseState
 from tenure.client import Client, ConnectOptions, read_options, state_of
 from tenure.dedup import (
     BeginResult,

@@ -13,11 +13,11 @@ from contextvars import copy_context
 from types import TracebackType
 
 from tenure import errors
-from tenure._compat.forwarding import forward_old_names
-from tenure._effects.drivers import Driver
-from tenure._effects.state import RunState
-from tenure._metering.account import Account
-from tenure._metering.request_log import RequestLog, cause_of
+from tenure._base.forwarding import forward_old_names
+from tenure._extensions.metering.account import Account
+from tenure._extensions.metering.request_log import RequestLog, cause_of
+from tenure._replay.drivers import Driver
+from tenure._replay.state import RunState
 from tenure.durations import Seconds, seconds
 from tenure.usage import Dollars, Price, highest_cost, micros, read_tokens, read_usage, validate_tokens
 

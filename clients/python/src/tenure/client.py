@@ -16,24 +16,24 @@ import grpc
 import grpc.aio
 
 from tenure import durations, errors
-from tenure._client_state import ClientState
-from tenure._codec import codec
-from tenure._compat.forwarding import forward_old_names
-from tenure._connection import addresses
-from tenure._connection.connection import CALL_MAX, Connection, Options
-from tenure._connection.session import CHECK, GET_LEASE, GET_RECORD, Kind, Timing
-from tenure._connection.unary import iterate_pages
-from tenure._effects.attempts import current_owner
-from tenure._effects.doubts import EffectInDoubt, list_doubts
-from tenure._effects.idempotency import Idempotency, decorate
-from tenure._effects.records import begin_record
-from tenure._jobs.approvals import ApprovalRequest, list_approvals
-from tenure._jobs.calls import JobCalls, resolve_actor
-from tenure._names import normalize_name
-from tenure._runtime import forks, loop
-from tenure._runtime.async_with import NeedsAsyncWith
-from tenure._runtime.mailbox import for_callback
-from tenure._worker.handlers import job_name
+from tenure._api.client_state import ClientState
+from tenure._api.jobs.approvals import ApprovalRequest, list_approvals
+from tenure._api.jobs.calls import JobCalls, resolve_actor
+from tenure._base.codec import codec
+from tenure._base.forwarding import forward_old_names
+from tenure._base.names import normalize_name
+from tenure._base.runtime import forks, loop
+from tenure._base.runtime.async_with import NeedsAsyncWith
+from tenure._base.runtime.mailbox import for_callback
+from tenure._replay.idempotency import Idempotency, decorate
+from tenure._runs.handlers import job_name
+from tenure._session.connection import addresses
+from tenure._session.connection.connection import CALL_MAX, Connection, Options
+from tenure._session.connection.session import CHECK, GET_LEASE, GET_RECORD, Kind, Timing
+from tenure._session.connection.unary import iterate_pages
+from tenure._session.records.attempts import current_owner
+from tenure._session.records.doubts import EffectInDoubt, list_doubts
+from tenure._session.records.records import begin_record
 from tenure.dedup import (
     BeginResult,
     Classify,

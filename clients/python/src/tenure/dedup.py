@@ -1,4 +1,4 @@
-"""Idempotency keys: an attempt at a key, and the states of a key. _effects/ has the protocol behind them."""
+"""Idempotency keys: an attempt at a key, and the states of a key. _replay/ has the protocol behind them."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal
 
-from tenure._compat.forwarding import forward_old_names
-from tenure._effects.attempts import AttemptState
-from tenure._effects.serialization import JsonSerializer, Serializer
+from tenure._base.forwarding import forward_old_names
+from tenure._base.serialization import JsonSerializer, Serializer
+from tenure._session.records.attempts import AttemptState
 from tenure.durations import Seconds
 
 __all__ = [
@@ -16,7 +16,7 @@ __all__ = [
     "BeginResult",
     "Completed",
     "Failed",
-    "Idempotency",  # noqa: F822  a released name; see _compat/aliases.py
+    "Idempotency",  # noqa: F822  a released name; see _base/aliases.py
     "InProgress",
     "JsonSerializer",
     "OwnerLoss",

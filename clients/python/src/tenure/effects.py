@@ -1,4 +1,4 @@
-"""The decorators that make a handler safe to run again: `step` and `effect`. _effects/ has their engine."""
+"""The decorators that make a handler safe to run again: `step` and `effect`. _replay/ has their engine."""
 
 from __future__ import annotations
 
@@ -9,25 +9,25 @@ from contextlib import suppress
 from typing import Any, Literal, TypeVar, overload
 
 from tenure import errors
-from tenure._compat.effects import once_effect
-from tenure._compat.forwarding import forward_old_names
-from tenure._compat.messages import choose_effect, choose_step
-from tenure._compat.sidecars import Feature, effects_not_enabled, scope_not_enabled
-from tenure._effects.approvals import Approval
-from tenure._effects.arguments import captured_by, digest_step
-from tenure._effects.calls import Call, call_id, current_call
-from tenure._effects.definitions import Caller, Definition, Identity, Key
-from tenure._effects.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
-from tenure._effects.effects import FINGERPRINT_DIGITS, Effect, bind
-from tenure._effects.graphs.message_ids import MessageIds
-from tenure._effects.idempotency import InDoubt, effect_options
-from tenure._effects.replay.sites import Site, find_site
-from tenure._effects.replay.trails import find_trail
-from tenure._effects.state import RunState, has_active_runs
-from tenure._effects.steps import Step
-from tenure._effects.turns import Turn
-from tenure._effects.unawaited import as_coroutine_function
-from tenure._metering.notices import warn_once
+from tenure._api.older_forms import once_effect
+from tenure._api.older_messages import choose_effect, choose_step
+from tenure._base.forwarding import forward_old_names
+from tenure._base.notices import warn_once
+from tenure._replay.approvals import Approval
+from tenure._replay.calls import Call, call_id, current_call
+from tenure._replay.definitions import Caller, Definition, Identity, Key
+from tenure._replay.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
+from tenure._replay.effects import FINGERPRINT_DIGITS, Effect, bind
+from tenure._replay.idempotency import InDoubt, effect_options
+from tenure._replay.identity.arguments import captured_by, digest_step
+from tenure._replay.identity.message_ids import MessageIds
+from tenure._replay.journal.sites import Site, find_site
+from tenure._replay.journal.trails import find_trail
+from tenure._replay.state import RunState, has_active_runs
+from tenure._replay.steps import Step
+from tenure._replay.turns import Turn
+from tenure._replay.unawaited import as_coroutine_function
+from tenure._session.older_sidecars import Feature, effects_not_enabled, scope_not_enabled
 from tenure.dedup import Classify, ErrorOutcome
 from tenure.run import current, state_of
 

@@ -14,9 +14,9 @@ from typing import Protocol
 import grpc
 from google.protobuf.message import DecodeError, Message
 
-from tenure._compat.forwarding import forward_old_names
-from tenure._escaping import escape_lines
-from tenure._marks import Suspension
+from tenure._base.escaping import escape_lines
+from tenure._base.forwarding import forward_old_names
+from tenure._base.marks import Suspension
 from tenure.v1 import error_pb2
 
 __all__ = [

@@ -53,7 +53,7 @@ def hash_text(text: str) -> bytes:
 def incomparable(function: Callable[..., Any]) -> list[str]:
     """Return the required parameters whose annotated type cannot be fingerprinted, each as "ctx (Context)"."""
     # Imported here, because `import tenure` loads this module, and must not load gRPC.
-    from tenure._effects.serialization import type_hints
+    from tenure._base.serialization import type_hints
 
     hints = type_hints(function)
     found = []

@@ -11,8 +11,8 @@ from typing import Any, Literal, TypedDict, cast, get_type_hints
 from zoneinfo import ZoneInfo
 
 from tenure import errors
-from tenure._jobs.messages import format_value, option_of
-from tenure._jobs.zones import describe_unknown_zone, is_known_zone
+from tenure._api.jobs.messages import format_value, option_of
+from tenure._api.jobs.zones import describe_unknown_zone, is_known_zone
 from tenure.durations import LONGEST, Seconds, milliseconds
 from tenure.run import encode_value
 from tenure.switches import enum_name

@@ -1,6 +1,6 @@
 """Lease handles, and the context manager that cancels its block before the lease can be lost.
 
-_leases/state.py has the rules.
+_session/leases/state.py has the rules.
 """
 
 from __future__ import annotations
@@ -11,16 +11,16 @@ from types import TracebackType
 from typing import Any
 
 from tenure import errors
-from tenure._compat.forwarding import forward_old_names
-from tenure._compat.sidecars import metadata_not_changed
-from tenure._connection import causes
-from tenure._connection.session import ACQUIRE, CHECK, GET_LEASE, RELEASE, LeaseEvent
-from tenure._leases.local_queue import LocalQueue
-from tenure._leases.state import LeaseState
-from tenure._runtime.async_with import NeedsAsyncWith
-from tenure._runtime.loop import on_io_thread
-from tenure._runtime.scopes import BlockScope
-from tenure._runtime.spawned import SpawnTracker
+from tenure._base.forwarding import forward_old_names
+from tenure._base.runtime.async_with import NeedsAsyncWith
+from tenure._base.runtime.loop import on_io_thread
+from tenure._base.runtime.scopes import BlockScope
+from tenure._base.runtime.spawned import SpawnTracker
+from tenure._session.connection import causes
+from tenure._session.connection.session import ACQUIRE, CHECK, GET_LEASE, RELEASE, LeaseEvent
+from tenure._session.leases.local_queue import LocalQueue
+from tenure._session.leases.state import LeaseState
+from tenure._session.older_sidecars import metadata_not_changed
 from tenure.durations import Seconds, resolve_timeout
 from tenure.v1 import lease_pb2
 from tenure.values import TokenCheck, token_check

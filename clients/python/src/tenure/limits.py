@@ -14,15 +14,15 @@ from types import TracebackType
 from typing import Any
 
 from tenure import errors
-from tenure._compat.forwarding import forward_old_names
-from tenure._connection.connection import Connection
-from tenure._connection.unary import call_unary
-from tenure._effects.arguments import shorten
-from tenure._effects.call_log import Entry
-from tenure._providers.deferrals import belongs_to_block
-from tenure._providers.errors import mark_left_limit
-from tenure._runtime.async_with import NeedsAsyncWith
-from tenure._runtime.loop import IOThread
+from tenure._base.forwarding import forward_old_names
+from tenure._base.runtime.async_with import NeedsAsyncWith
+from tenure._base.runtime.loop import IOThread
+from tenure._extensions.providers.deferrals import belongs_to_block
+from tenure._extensions.providers.errors import mark_left_limit
+from tenure._replay.call_log import Entry
+from tenure._replay.identity.arguments import shorten
+from tenure._session.connection.connection import Connection
+from tenure._session.connection.unary import call_unary
 from tenure.durations import Seconds, milliseconds, seconds
 from tenure.providers import not_now
 from tenure.run import Retry, current, state_of

@@ -19,11 +19,11 @@ from types import EllipsisType, TracebackType
 from typing import Any, TypeVar, overload
 
 from tenure import errors
-from tenure._compat.forwarding import forward_old_names
-from tenure._marks import Mark
-from tenure._metering.rejections import rejection_in
-from tenure._providers.errors import classify, has_left_limit, is_unanswered, retry_after
-from tenure._worker.handlers import is_async
+from tenure._base.forwarding import forward_old_names
+from tenure._base.marks import Mark
+from tenure._extensions.metering.rejections import rejection_in
+from tenure._extensions.providers.errors import classify, has_left_limit, is_unanswered, retry_after
+from tenure._runs.handlers import is_async
 from tenure.run import NotNow, Permanent, Retry, check_limit, current, state_of, verdict_of
 
 __all__ = ["not_now", "patient", "retry_after"]

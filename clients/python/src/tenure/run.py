@@ -1,6 +1,6 @@
 """The object that a job handler receives: one attempt at one occurrence of a job.
 
-* A handler may act only while ``valid`` is true. ``valid`` becomes false at the run's deadline (_worker/deadlines.py
+* A handler may act only while ``valid`` is true. ``valid`` becomes false at the run's deadline (_runs/deadlines.py
   has the rules) or at the session's ``safe_until``. It also becomes false when the cluster interrupts, kills or ends
   the run, or when the switch state is unknown. It never becomes true again. The handler is then cancelled once, and has
   ``remaining()`` seconds to clean up.
@@ -20,26 +20,26 @@ from types import EllipsisType
 from typing import Any, TypeVar, overload
 
 from tenure import durations, errors
-from tenure._commands.command import Command, StrPath
-from tenure._compat.effects import bind_arguments, once_effect, run_step
-from tenure._compat.forwarding import forward_old_names
-from tenure._connection.connection import Connection
-from tenure._connection.session import CHECKPOINT, Session
-from tenure._effects.arguments import captured_by
-from tenure._effects.calls import Call
-from tenure._effects.definitions import Caller
-from tenure._effects.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
-from tenure._effects.effects import Effect
-from tenure._effects.idempotency import InDoubt, effect_options
-from tenure._effects.serialization import JsonSerializer
-from tenure._effects.state import RunState
-from tenure._effects.unawaited import CHECKPOINT_CALL, as_coroutine_function
-from tenure._marks import HandedOver
-from tenure._metering.notices import warn_once
-from tenure._providers.errors import Verdict, find_delay, has_left_limit, mark_left_limit
-from tenure._providers.retry_after import Answer
-from tenure._runtime.host_process import pass_to_thread_pools
-from tenure._runtime.spawned import SpawnTracker
+from tenure._api.older_forms import bind_arguments, once_effect, run_step
+from tenure._base.forwarding import forward_old_names
+from tenure._base.marks import HandedOver
+from tenure._base.notices import warn_once
+from tenure._base.retry_after import Answer
+from tenure._base.runtime.host_process import pass_to_thread_pools
+from tenure._base.runtime.spawned import SpawnTracker
+from tenure._base.serialization import JsonSerializer
+from tenure._extensions.commands.command import Command, StrPath
+from tenure._extensions.providers.errors import Verdict, find_delay, has_left_limit, mark_left_limit
+from tenure._replay.calls import Call
+from tenure._replay.definitions import Caller
+from tenure._replay.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
+from tenure._replay.effects import Effect
+from tenure._replay.idempotency import InDoubt, effect_options
+from tenure._replay.identity.arguments import captured_by
+from tenure._replay.state import RunState
+from tenure._replay.unawaited import CHECKPOINT_CALL, as_coroutine_function
+from tenure._session.connection.connection import Connection
+from tenure._session.connection.session import CHECKPOINT, Session
 from tenure.budgets import Reservation, amounts, warn_unreadable
 from tenure.dedup import Classify, ErrorOutcome
 from tenure.durations import Seconds

@@ -9,11 +9,11 @@ from types import TracebackType
 from typing import Any, Literal, NoReturn, Protocol
 
 from tenure import errors
-from tenure._compat.forwarding import forward_old_names
-from tenure._names import normalize_name
-from tenure._runtime.async_with import NeedsAsyncWith
-from tenure._runtime.loop import IOThread
-from tenure._runtime.scopes import BlockScope
+from tenure._base.forwarding import forward_old_names
+from tenure._base.names import normalize_name
+from tenure._base.runtime.async_with import NeedsAsyncWith
+from tenure._base.runtime.loop import IOThread
+from tenure._base.runtime.scopes import BlockScope
 from tenure.v1 import switch_pb2
 from tenure.values import from_message
 

@@ -20,8 +20,8 @@ from typing import Any, Unpack
 from urllib.parse import quote
 
 from tenure import errors
-from tenure._connection import causes
 from tenure._fencing import effect_key
+from tenure._session.connection import causes
 from tenure.agent import Agent, LeaseOptions
 from tenure.client import Client
 from tenure.lease import Lease

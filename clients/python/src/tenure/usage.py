@@ -9,10 +9,10 @@ from decimal import Decimal
 from typing import NamedTuple
 
 from tenure import errors
-from tenure._compat.forwarding import forward_old_names
-from tenure._metering import prices
-from tenure._metering.formats import Call, UnreadableUsage, read_calls
-from tenure._metering.notices import warn_once
+from tenure._base.forwarding import forward_old_names
+from tenure._base.notices import warn_once
+from tenure._extensions.metering import prices
+from tenure._extensions.metering.formats import Call, UnreadableUsage, read_calls
 
 __all__ = [
     "AMOUNT_MAX",

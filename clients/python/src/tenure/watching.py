@@ -10,11 +10,11 @@ import grpc
 import grpc.aio
 
 from tenure import errors
-from tenure._connection.connection import Connection, is_task_cancelled
-from tenure._connection.jitter import negative_jitter
-from tenure._connection.quota_log import log_if_exhausted
-from tenure._runtime import forks
-from tenure._runtime.loop import on_io_thread
+from tenure._base.runtime import forks
+from tenure._base.runtime.loop import on_io_thread
+from tenure._session.connection.connection import Connection, is_task_cancelled
+from tenure._session.connection.jitter import negative_jitter
+from tenure._session.connection.quota_log import log_if_exhausted
 from tenure.v1 import lease_pb2, lease_pb2_grpc, watch_pb2, watch_pb2_grpc
 from tenure.values import Event, LeaseInfo, event, lease_info
 

@@ -14,13 +14,13 @@ from collections.abc import Callable
 from typing import Annotated, Any
 from uuid import uuid4
 
-from tenure._compat.forwarding import forward_old_names
-from tenure._effects.drivers import IN_LOOP, IN_THREAD, Driver, bind_work, call_either, run_blocking
-from tenure._effects.graphs.arguments import list_configured, stabilize
-from tenure._effects.state import RunState
-from tenure._loops.loop import Framework, Loop
-from tenure._loops.shared_data import identify_data
-from tenure._loops.tools import Kind, Told
+from tenure._base.forwarding import forward_old_names
+from tenure._extensions.loops.loop import Framework, Loop
+from tenure._extensions.loops.shared_data import identify_data
+from tenure._extensions.loops.tools import Kind, Told
+from tenure._replay.drivers import IN_LOOP, IN_THREAD, Driver, bind_work, call_either, run_blocking
+from tenure._replay.identity.graph_arguments import list_configured, stabilize
+from tenure._replay.state import RunState
 from tenure.effects import find_run
 
 try:

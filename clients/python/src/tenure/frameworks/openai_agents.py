@@ -18,10 +18,10 @@ from contextlib import aclosing, contextmanager, suppress
 from typing import Any
 
 from tenure import errors
-from tenure._effects.drivers import IN_LOOP, IN_THREAD, call_either, run_blocking
-from tenure._loops.identity import plain_values
-from tenure._loops.loop import Framework, Loop
-from tenure._loops.tools import Kind, Told, kind_of, reraise
+from tenure._extensions.loops.identity import plain_values
+from tenure._extensions.loops.loop import Framework, Loop
+from tenure._extensions.loops.tools import Kind, Told, kind_of, reraise
+from tenure._replay.drivers import IN_LOOP, IN_THREAD, call_either, run_blocking
 
 try:
     import agents

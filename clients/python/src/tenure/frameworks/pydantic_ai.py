@@ -20,12 +20,12 @@ from types import SimpleNamespace
 from typing import Any
 
 from tenure import errors
-from tenure._effects.call_log import current_entry
-from tenure._effects.drivers import IN_LOOP
-from tenure._loops.identity import plain_values
-from tenure._loops.loop import Framework, Loop
-from tenure._loops.prompts import Prompt
-from tenure._loops.tools import Kind, Told, find_stop, kind_of, reraise
+from tenure._extensions.loops.identity import plain_values
+from tenure._extensions.loops.loop import Framework, Loop
+from tenure._extensions.loops.prompts import Prompt
+from tenure._extensions.loops.tools import Kind, Told, find_stop, kind_of, reraise
+from tenure._replay.call_log import current_entry
+from tenure._replay.drivers import IN_LOOP
 from tenure.effects import find_run
 
 try:

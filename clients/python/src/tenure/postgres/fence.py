@@ -9,9 +9,8 @@ from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 
 from tenure import errors
-from tenure._compat.formats import warn_of_old_schema
-from tenure._compat.forwarding import forward_old_names
-from tenure._effects.serialization import serializer_for
+from tenure._base.forwarding import forward_old_names
+from tenure._base.serialization import serializer_for
 from tenure._fencing import (
     Right,
     await_if_needed,
@@ -21,6 +20,7 @@ from tenure._fencing import (
     run_without_loop,
     stale_token_error,
 )
+from tenure._session.records.older_formats import warn_of_old_schema
 from tenure.clock import now
 from tenure.postgres.drivers import Database, sqlstate_of
 from tenure.run import Run

@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import TypeVar
 
 from tenure import clock, durations
-from tenure._client_state import ClientState
-from tenure._compat.forwarding import forward_old_names
-from tenure._connection import addresses
-from tenure._runtime import forks, loop
+from tenure._api.client_state import ClientState
+from tenure._base.forwarding import forward_old_names
+from tenure._base.runtime import forks, loop
+from tenure._session.connection import addresses
 from tenure.durations import Seconds
 from tenure.testing._fake.checks import Rejected
 from tenure.testing.pretend import PretendSidecar, until

@@ -12,7 +12,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from tenure._compat.forwarding import forward_old_names
+from tenure._base.forwarding import forward_old_names
 from tenure.testing._fake.checks import Code, Rejected, check_lease_name, refusal
 from tenure.testing._fake.jobs import FakeJobs
 from tenure.testing._fake.leases import Held

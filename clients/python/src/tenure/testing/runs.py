@@ -15,10 +15,10 @@ from datetime import datetime
 from typing import Any, Literal, TypedDict, TypeVar, Unpack, overload
 
 from tenure import errors
-from tenure._jobs.calls import FINISH_TIMEOUT
-from tenure._providers.outages import forget_models
-from tenure._worker.handler_specs import specs_of
-from tenure._worker.handlers import check_handler, is_async, returns_awaitable
+from tenure._api.jobs.calls import FINISH_TIMEOUT
+from tenure._extensions.providers.outages import forget_models
+from tenure._runs.handler_specs import specs_of
+from tenure._runs.handlers import check_handler, is_async, returns_awaitable
 from tenure.client import Client, connect, state_of
 from tenure.durations import Seconds, seconds
 from tenure.jobs import job_spec, wall_ms

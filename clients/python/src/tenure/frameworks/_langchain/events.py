@@ -19,12 +19,12 @@ from langgraph.errors import GraphBubbleUp, GraphInterrupt, ParentCommand
 from langgraph.pregel import Pregel
 
 from tenure import errors
-from tenure._effects.calls import current_call
-from tenure._effects.drivers import IN_THREAD, call_either, run_blocking
-from tenure._loops.loop import Loop
-from tenure._loops.tools import find_stop, may_repeat
-from tenure._metering.rejections import add_base
-from tenure._providers.error_outcomes import IN_DOUBT, outcome_of
+from tenure._extensions.loops.loop import Loop
+from tenure._extensions.loops.tools import find_stop, may_repeat
+from tenure._extensions.metering.rejections import add_base
+from tenure._replay.calls import current_call
+from tenure._replay.drivers import IN_THREAD, call_either, run_blocking
+from tenure._replay.outcomes.error_outcomes import IN_DOUBT, outcome_of
 from tenure.effects import find_run
 
 __all__ = ["Answer", "Chain", "Watch", "find_graph", "is_delegated", "let_stop_pass"]

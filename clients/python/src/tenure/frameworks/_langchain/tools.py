@@ -7,10 +7,10 @@ from typing import Any
 
 from langchain_core.tools import BaseTool
 
-from tenure._codec.loaded_classes import find_loaded
-from tenure._effects.arguments import captured_by
-from tenure._effects.drivers import IN_LOOP, Driver
-from tenure._loops.tools import Kind, kind_of
+from tenure._base.codec.loaded_classes import find_loaded
+from tenure._extensions.loops.tools import Kind, kind_of
+from tenure._replay.drivers import IN_LOOP, Driver
+from tenure._replay.identity.arguments import captured_by
 
 __all__ = ["find_kind", "is_delegation"]
 

@@ -13,9 +13,9 @@ from types import SimpleNamespace
 from typing import Any, TypeVar
 
 from tenure import clock
-from tenure._connection.session import Kind
-from tenure._effects.calls import current_call
-from tenure._runtime import forks
+from tenure._base.runtime import forks
+from tenure._replay.calls import current_call
+from tenure._session.connection.session import Kind
 from tenure.testing._explore.scenario import CallId, Crash, Finding, Scenario, shorten
 from tenure.testing._fake.checks import Rejected
 from tenure.testing._fake.lifecycle import Report

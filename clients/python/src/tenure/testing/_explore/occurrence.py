@@ -18,13 +18,13 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, cast
 
 from tenure import errors
-from tenure._connection import causes
-from tenure._effects.changes.sharing import note_older_objects
-from tenure._effects.definitions import Caller
-from tenure._effects.state import RunState
-from tenure._runtime.spawned import SpawnTracker
-from tenure._worker.handlers import is_async
-from tenure._worker.reports import Reports
+from tenure._base.runtime.spawned import SpawnTracker
+from tenure._extensions.loops.sharing import note_older_objects
+from tenure._replay.definitions import Caller
+from tenure._replay.state import RunState
+from tenure._runs.handlers import is_async
+from tenure._runs.reports import Reports
+from tenure._session.connection import causes
 from tenure.run import Run, SyncRun, current, enter, make_asynchronous, state_of
 from tenure.testing._explore import wall_clock
 from tenure.testing._explore.connection import MemoryConnection

@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
-from tenure._connection.connection import Connection
-from tenure._worker.handlers import check_handler
+from tenure._runs.handlers import check_handler
+from tenure._session.connection.connection import Connection
 from tenure.jobs import wall_ms
 from tenure.testing._explore import wall_clock
 from tenure.testing._explore.checker import Checker, Keys, format_story

@@ -7,7 +7,7 @@ from typing import Any
 import grpc
 
 from tenure import errors
-from tenure._compat.sidecars import Feature
+from tenure._session.older_sidecars import Feature
 from tenure.v1 import error_pb2
 
 Code = grpc.StatusCode

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from tenure._connection import causes
+from tenure._session.connection import causes
 from tenure.testing._fake.checks import (
     Code,
     check_lease_name,

@@ -9,9 +9,9 @@ import zoneinfo
 from datetime import UTC, tzinfo
 from itertools import pairwise
 
-from tenure._jobs.checks import find_problems
-from tenure._jobs.cron import minutes_of_day
-from tenure._jobs.zones import zone_names
+from tenure._api.jobs.checks import find_problems
+from tenure._api.jobs.cron import minutes_of_day
+from tenure._api.jobs.zones import zone_names
 from tenure.testing._fake.checks import Code, Rejected, invalid_error, refusal, unsupported_error
 from tenure.v1 import job_pb2
 

@@ -1,0 +1,119 @@
+"""The parts that make up one client, and their shutdown. `Client`, `SyncClient` and `Agent` share this state."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import logging
+import threading
+from collections.abc import Callable
+from datetime import timedelta
+
+from tenure import durations, errors
+from tenure._base.names import normalize_name
+from tenure._base.runtime import forks
+from tenure._runs.every_replica import EveryReplica
+from tenure._runs.worker import Worker
+from tenure._session.connection.connection import CALL_MAX, Connection
+from tenure._session.leases.leases import Leases
+from tenure._session.leases.state import LeaseState
+from tenure._session.records.attempts import Owner
+from tenure.durations import Seconds
+from tenure.v1 import lease_pb2
+
+__all__ = ["ClientState"]
+
+log = logging.getLogger("tenure")
+
+LOCK_DELAY_MAX_MS = 3_600_000
+# Seconds that `close` waits for open attempts, and for threads that still run under a lease or an idempotency key.
+# WORK_TIMEOUT_AFTER_WORK applies right after `work` has shut down. It is shorter because `work` has already waited, and
+# the process supervisor may be about to kill the process.
+WORK_TIMEOUT = 20.0
+WORK_TIMEOUT_AFTER_WORK = 2.0
+# Seconds between the checks that `close` makes for open attempts.
+ATTEMPTS_POLL_S = 0.02
+
+
+class ClientState:
+    def __init__(self, connection: Connection, with_session: bool) -> None:
+        self.connection = connection
+        self.with_session = with_session
+        self.leases = Leases(connection)
+        self.worker = Worker(connection, self.leases)
+        self.every_replica = EveryReplica(connection)
+        connection.feed(self.worker)
+        self.closed: asyncio.Task[None] | None = None  # exists once closing has started
+        connection.io_thread.open[self] = functools.partial(self.close, threading.main_thread())
+        connection.on_orphaned = self.begin_close
+
+    def timeout(self, timeout: Seconds | None) -> float:
+        return min(durations.resolve_timeout(timeout, self.connection.options.timeout), CALL_MAX)
+
+    def need_session(self) -> None:
+        if self.connection.orphaned:
+            raise errors.ClientClosed(
+                "the event loop in which this client was opened has ended, and the client with it: open one in each "
+                "event loop, or use a tenure.Agent",
+                reason="CLIENT_CLOSED",
+            )
+        self.connection.check_usable()
+        if not self.with_session:
+            raise errors.InvalidArgument(
+                "this client was opened with session=False, but this call needs a session",
+                reason="NO_SESSION",
+                facts={"field": "session"},
+            )
+
+    async def acquire(
+        self,
+        name: str,
+        wait: Seconds | None,
+        priority: int,
+        capacity: int,
+        lock_delay_ms: int | timedelta,
+        metadata: str,
+        timeout: Seconds | None,
+        stop_block: Callable[[], None] | None = None,
+    ) -> LeaseState:
+        """Acquire a lease. For a ``with`` block, ``stop_block`` is the function that stops the block."""
+        self.need_session()
+        response_timeout = self.timeout(timeout)
+        name = normalize_name(name)
+        wait_s = durations.seconds(wait, "wait")
+        request = lease_pb2.AcquireLeaseRequest(name=name, capacity=capacity, priority=priority, metadata=metadata)
+        if lock_delay_ms:
+            request.lock_delay_ms = durations.parse_milliseconds(lock_delay_ms, "lock_delay_ms", LOCK_DELAY_MAX_MS)
+        return await self.leases.acquire(request, wait_s, response_timeout, stop_block)
+
+    def begin_close(self, closer: Owner | None = None) -> asyncio.Future[None]:
+        """Start closing, on the I/O thread. Closing continues even if the caller stops waiting."""
+        if self.closed is None:
+            self.closed = asyncio.get_running_loop().create_task(self._close(closer))
+            forks.keep_from_child(task=self.closed)
+        return self.closed
+
+    async def close(self, closer: Owner | None = None) -> None:
+        """Start closing, and wait until that has finished. Runs on the I/O thread."""
+        await asyncio.shield(self.begin_close(closer))
+
+    async def _close(self, closer: Owner | None) -> None:
+        self.connection.limit_work(WORK_TIMEOUT_AFTER_WORK if self.worker.recently_cancelled else WORK_TIMEOUT)
+        self.leases.waits.close()
+        await self.worker.close()
+        await self.leases.stop_blocks()
+        await self._wait_for_attempts(closer)
+        await self.connection.flush_late_reports()
+        await self.connection.close()
+        self.connection.io_thread.open.pop(self, None)
+
+    async def _wait_for_attempts(self, closer: Owner | None) -> None:
+        """Wait until tasks and threads other than ``closer`` have ended their attempts, or until time runs out."""
+        self.connection.closing = True
+        while running := [
+            each for each in list(self.connection.attempts) if each.at_work and not each.begun_by(closer)
+        ]:
+            if self.connection.too_late():
+                log.error("closed while these attempts were still running: %s", ", ".join(map(repr, running)))
+                return
+            await asyncio.sleep(ATTEMPTS_POLL_S)

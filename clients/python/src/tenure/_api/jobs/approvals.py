@@ -1,0 +1,70 @@
+"""Lists and decides approval requests. See `Client.list_approvals`."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime
+
+from tenure import errors
+from tenure._session.connection.connection import Connection
+from tenure._session.connection.unary import iterate_pages
+from tenure.switches import enum_name
+from tenure.v1 import approval_pb2, approval_pb2_grpc
+
+__all__ = ["ApprovalRequest", "list_approvals"]
+
+log = logging.getLogger("tenure")
+
+
+@dataclass(frozen=True, slots=True)
+class ApprovalRequest:
+    """A request that waits for a decision.
+
+    ``cause`` is "action", "run", "change" or "budget". For an action, ``function`` is the effect's name, and
+    ``arguments`` has its exact arguments as JSON. ``warnings`` are for the approver, such as that a change weakens
+    the approval policy.
+    """
+
+    id: str
+    job: str
+    due: datetime
+    cause: str
+    explanation: str
+    function: str
+    arguments: str
+    deadline: datetime
+    warnings: tuple[str, ...] = ()
+
+
+async def list_approvals(connection: Connection, tenant: str, job: str, timeout: float) -> list[ApprovalRequest]:
+    async def fetch(**which: str) -> list[approval_pb2.Approval]:
+        request = approval_pb2.ListApprovalsRequest(tenant=tenant, **which)  # type: ignore[arg-type]
+        stub = approval_pb2_grpc.ApprovalServiceStub
+        pages = [page async for page in iterate_pages(connection, stub, request, timeout)]
+        if len(pages) == 1 and (more := pages[0].total - len(pages[0].approvals)) > 0:
+            log.warning("%d more approvals are pending, which this sidecar is too old to list; upgrade it", more)
+        return [each for page in pages for each in page.approvals]
+
+    found = []
+    for each in await fetch(job=job):
+        with suppress(errors.NotFound):  # It was decided in the meantime.
+            found += await fetch(approval_id=each.approval_id) if each.shortened else [each]
+    return list(map(_convert, found))
+
+
+def _convert(each: approval_pb2.Approval) -> ApprovalRequest:
+    due, deadline = (datetime.fromtimestamp(ms / 1000, UTC) for ms in (each.due_wall_ms, each.deadline_wall_ms))
+    cause = enum_name(approval_pb2.ApprovalCause, each.cause, "APPROVAL_CAUSE_")
+    return ApprovalRequest(
+        each.approval_id,
+        each.job,
+        due,
+        cause,
+        each.explanation,
+        each.function,
+        each.arguments,
+        deadline,
+        tuple(each.warnings),
+    )

@@ -1,0 +1,575 @@
+"""The methods of `Client` for jobs and switches."""
+
+from __future__ import annotations
+
+import asyncio
+import getpass
+import logging
+import uuid
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from typing import Any, TypeVar, Unpack
+
+from google.protobuf.message import Message
+
+from tenure import errors
+from tenure._api.client_state import ClientState
+from tenure._api.jobs.checks import reword_rejection
+from tenure._api.jobs.listing import (
+    PAGE_SIZE_MAX,
+    OccurrenceFilter,
+    find_occurrence_to_retry,
+    iterate_jobs,
+    iterate_occurrences,
+    parse_since,
+    parse_states,
+)
+from tenure._api.jobs.messages import MISSING_JOB, ShortTraceback, log_warning_once
+from tenure._api.jobs.results import check_key, read_result, select_occurrence, wait_for_outcome
+from tenure._runs.begun_effects import DefaultTimeout
+from tenure._runs.handler_specs import remember_spec
+from tenure._runs.handlers import job_name
+from tenure._runs.tracing import current_traceparent
+from tenure._runs.worker import Worker
+from tenure._session.connection.connection import Connection
+from tenure._session.connection.session import APPLY_JOBS, GET_JOB, TRIGGER
+from tenure._session.connection.unary import Stub, call_unary
+from tenure._session.older_sidecars import retry_if_supported
+from tenure.durations import LONGEST, Seconds, milliseconds, seconds
+from tenure.jobs import (
+    HandlerOptions,
+    JobInfo,
+    JobOptions,
+    OccurrenceInfo,
+    given_options,
+    job_info,
+    job_spec,
+    occurrence_info,
+    wall_ms,
+)
+from tenure.run import encode_value
+from tenure.switches import Guard, SwitchInfo, SwitchMode, SwitchState, switch_info
+from tenure.v1 import job_pb2, job_pb2_grpc, switch_pb2, switch_pb2_grpc
+
+__all__ = ["JobCalls", "JobDecorator", "handler_spec", "resolve_actor"]
+
+log = logging.getLogger("tenure")
+
+F = TypeVar("F", bound=Callable[..., Any])
+T = TypeVar("T")
+
+# Seconds that running handlers get at shutdown. This leaves time to clean up and report before a process supervisor
+# kills the process, typically after 30 seconds.
+FINISH_TIMEOUT = DefaultTimeout(20)
+TRIGGER_REASON = "triggered by a program"
+RETRY_REASON = "retried by a program"
+DELETE_REASON = "deleted by a program"
+SWITCH_EXPIRY_MAX_MS = 31 * 86_400_000
+# The states of a triggered occurrence that will not run.
+NOT_RUN_STATES = ("skipped", "missed")
+
+
+class JobDecorator:
+    """The decorator that ``client.job(...)`` returns. It registers a function and returns it unchanged."""
+
+    def __init__(self, register: Callable[[Callable[..., Any]], None]) -> None:
+        self._register = register
+
+    def __call__(self, function: F) -> F:
+        self._register(function)
+        return function
+
+
+def handler_spec(name: str, options: JobOptions) -> job_pb2.JobSpec:
+    """Build the JobSpec from the options of a job decorator.
+
+    Value ranges and required options are not checked here, so that a web application with one invalid job still starts.
+    The sidecar checks them when `work` defines the job.
+    """
+    if name.endswith("*"):
+        raise ValueError(f"{name!r} matches many jobs, so it cannot define one. Create each job with apply_job")
+    if options.get("after") is not None:
+        raise ValueError("after counts from when a job is applied, so only apply_job accepts it")
+    if options.get("protected"):
+        raise ValueError("code cannot protect its own job. An operator sets protected in a job file, or with apply_job")
+    return job_spec(options)
+
+
+class JobCalls:
+    _connection: Connection
+    _state: ClientState
+    _worker: Worker
+
+    # ---- serving jobs --------------------------------------------------------------------------------------------
+
+    def job(self, name: str, *, replace: bool = False, **define: Unpack[HandlerOptions]) -> JobDecorator:
+        """Decorate a function as the handler of a job, which ``await client.work()`` then serves.
+
+        ``name`` is NAME, TENANT/NAME, or a prefix followed by ``*``. The handler receives a `Run`. A plain function
+        runs in a thread and receives a `SyncRun`. The return value becomes the run's result: None, bytes, text or a
+        JSON-serializable value of at most 900,000 bytes. Raise `Retry`, `NotNow` or `Permanent` to control retries. Any
+        other exception fails the attempt, and the job's retry policy applies.
+
+        With ``owner=...`` and other `JobOptions`, `work` also defines the job. The newest definition among the
+        connected agents applies, so a new schedule is deployed and rolled back with the code. If someone has changed
+        the job outside the code, those changes are kept and logged. Pass ``replace=True`` to overwrite them.
+        """
+        own = job_name(name, self._connection.options.tenant)
+        if not define:
+            return JobDecorator(lambda function: self._worker.register(own, function, None))
+        with ShortTraceback():
+            spec = handler_spec(own, define)
+
+        is_defined = False
+
+        async def apply() -> None:
+            nonlocal is_defined
+            try:
+                await self._define(own, spec, replace, define)
+            except errors.InvalidArgument as error:
+                if not is_defined:
+                    raise
+                log.error("job %r keeps its old definition, because the new sidecar rejects this one: %s", own, error)
+            is_defined = True
+
+        def register(function: Callable[..., Any]) -> None:
+            self._worker.register(own, function, apply)
+            remember_spec(function, own, spec)
+
+        return JobDecorator(register)
+
+    def on_every_replica(self, name: str, *, replace: bool = False, **define: Unpack[HandlerOptions]) -> JobDecorator:
+        """Decorate a function that every open client calls at each due time of a job, for example to reload a cache.
+
+        The function receives the due time as a datetime. `work` serves the job, and the start of each run notifies all
+        clients. The client that gets the run calls the function even if its watch is down, so an occurrence that
+        succeeded has reached at least one replica. The function is not part of that run, so it has no fencing token, no
+        result and no retry. A client that was briefly disconnected calls the function as soon as it reconnects.
+        """
+
+        def register(function: Callable[[datetime], Any]) -> None:
+            decorator = self.job(name, replace=replace, **define)
+            self._state.every_replica.add(job_name(name, self._connection.options.tenant), function)
+            decorator(self._state.every_replica.handle)
+
+        return JobDecorator(register)
+
+    async def work(
+        self, *, slots: int = 1, stop: asyncio.Event | None = None, finish_timeout: Seconds | None = FINISH_TIMEOUT
+    ) -> None:
+        """Serve the jobs that have handlers, with up to ``slots`` concurrent runs.
+
+        Cancelling this call, setting ``stop`` or calling `stop_work` starts a graceful shutdown. No new runs are
+        accepted, and running handlers get ``finish_timeout`` seconds (default 20) before they are cancelled. A second
+        cancellation cancels them immediately. Unless you pass ``finish_timeout``, a begun effect may take longer.
+        After SIGTERM or Ctrl-C, runs with effects or agent loops continue on another replica from their next call.
+
+        Raises ValueError if there is no handler, and InvalidArgument if the sidecar rejects a job definition.
+        """
+        self._state.need_session()
+        with ShortTraceback(only_rejections=True):
+            await self._worker.serve(slots, stop, finish_timeout)
+
+    def stop_work(self) -> None:
+        """Shut `work` down gracefully. This does nothing if `work` is not running."""
+        with suppress(errors.ClientClosed):  # the process is exiting
+            self._connection.io_thread.post(self._worker.stop)
+
+    # ---- switches ----------------------------------------------------------------------------------------------
+
+    def switch_state(self, job: str | None = None) -> SwitchState:
+        """Return the last known switch state of a job or, without ``job``, of the whole tenant.
+
+        Each confirmed keepalive refreshes the state. If the last one is more than ``switch_staleness`` seconds old, the
+        state is UNKNOWN. The client keeps the state fresh while `work` or a `guard` block is running.
+        """
+        self._state.need_session()
+        name = None if job is None else job_name(job, self._connection.options.tenant)
+        return self._connection.switches.state(name)
+
+    @property
+    def went_on_unknown(self) -> int:
+        """The number of minutes in which guarded work continued although the switch state was unknown.
+
+        It grows only with ``fail_open``. Export it as a counter.
+        """
+        return self._connection.switches.went_on_unknown
+
+    def guard(self, job: str | None = None) -> Guard:
+        """Run a block only while no switch forbids it: ``async with client.guard(job):``.
+
+        Entering raises SwitchedOff if the job (or, without ``job``, the tenant) is paused, draining or killed. A kill
+        also cancels a running block, which then raises SwitchedOff. If the switch state stays unknown for too long,
+        SwitchStateUnknown is raised in the same way.
+        """
+        self._state.need_session()
+        name = None if job is None else job_name(job, self._connection.options.tenant)
+        return Guard(self._connection.io_thread, self._connection.switches, name, self._worker)
+
+    async def set_switch(
+        self,
+        mode: SwitchMode,
+        reason: str,
+        *,
+        job: str | None = None,
+        fleet: bool = False,
+        actor: str | None = None,
+        expires_after: Seconds | None = None,
+        timeout: Seconds | None = None,
+    ) -> SwitchInfo:
+        """Set a switch, and return it. ``mode`` is "pause", "drain" or "kill"; any other mode raises ValueError.
+
+        The switch applies to this tenant, unless you pass ``job`` or ``fleet=True``. It expires after ``expires_after``
+        seconds. With None or infinity, it lasts until it is cleared.
+        """
+        if mode not in ("pause", "drain", "kill"):
+            raise ValueError(f"mode must be pause, drain or kill, not {mode!r}")
+        scope = switch_pb2.SWITCH_SCOPE_JOB if job is not None else switch_pb2.SWITCH_SCOPE_TENANT
+        tenant = self._connection.options.tenant
+        expires_ms = None
+        if expires_after is not None and seconds(expires_after, "expires_after") < LONGEST:
+            expires_ms = milliseconds(expires_after, "expires_after", 0)
+        request = switch_pb2.SetSwitchRequest(
+            scope=switch_pb2.SWITCH_SCOPE_FLEET if fleet else scope,
+            tenant="" if fleet else tenant,
+            job="" if job is None else job_name(job, tenant),
+            mode=switch_pb2.SwitchMode.Value(f"SWITCH_MODE_{mode.upper()}"),
+            actor=resolve_actor(actor),
+            reason=reason,
+            expires_after_ms=expires_ms,
+            request_id=uuid.uuid4().hex,
+        )
+        response = await self._ask(switch_pb2_grpc.SwitchServiceStub, request, timeout, read_only=False)
+        return switch_info(response.switch)
+
+    async def clear_switch(
+        self,
+        switch_id: str,
+        reason: str,
+        *,
+        fleet: bool = False,
+        actor: str | None = None,
+        timeout: Seconds | None = None,
+    ) -> SwitchInfo:
+        """Clear a switch of this tenant or its jobs, and return it. For a fleet switch, pass ``fleet=True``.
+
+        Triggered occurrences and one-shot jobs stay queued during a pause or a drain, and can now start. Occurrences
+        that were skipped do not run.
+        """
+        request = switch_pb2.ClearSwitchRequest(
+            switch_id=switch_id,
+            tenant="" if fleet else self._connection.options.tenant,
+            actor=resolve_actor(actor),
+            reason=reason,
+            request_id=uuid.uuid4().hex,
+        )
+        response = await self._ask(switch_pb2_grpc.SwitchServiceStub, request, timeout, read_only=False)
+        return switch_info(response.switch)
+
+    # ---- jobs --------------------------------------------------------------------------------------------------
+
+    async def apply_job(
+        self,
+        name: str,
+        *,
+        expected_revision: int | None = None,
+        actor: str | None = None,
+        timeout: Seconds | None = None,
+        **define: Unpack[JobOptions],
+    ) -> int:
+        """Create or update a job, and return its revision. `JobOptions` describes the options.
+
+        With ``expected_revision``, raises JobConflict unless the job has that revision. Pass 0 to require that the job
+        does not exist yet.
+
+        A job runs only once if it has an option such as ``after=90``, or a datetime as its schedule. If that datetime
+        has just passed, the job is due immediately. Such a job is removed automatically after it has finished and its
+        history has expired.
+        """
+        own = job_name(name, self._connection.options.tenant)
+        define = given_options(define)
+        if "after" in define or isinstance(define.get("schedule"), datetime):
+            define.setdefault("remove_when_over", True)
+        with ShortTraceback():
+            spec = job_spec(define)
+        with ShortTraceback(only_rejections=True):
+            response = await self._apply(own, spec, define, expected_revision, actor=actor, timeout=timeout)
+        revision: int = response.jobs[0].revision
+        return revision
+
+    async def _define(self, name: str, spec: job_pb2.JobSpec, replace: bool, options: JobOptions) -> None:
+        """Define a job from code. Conflicts, limits and missing permissions are only logged, not raised."""
+        try:
+            # Older sidecars ignore `from_code`. The expected revision 0 keeps them from overwriting an existing job.
+            response = await self._apply(name, spec, options, None if replace else 0, from_code=True)
+        except errors.JobConflict:
+            log.warning("job %r has another specification in the cluster, which applies; see `tenure job show`", name)
+            return
+        except (errors.LimitReached, errors.PermissionDenied) as error:
+            if error.reason == "JOB_DELETED":
+                log.warning("job %r is not created: %s", name, error)
+                return
+            log.error("job %r is served, but its definition was rejected: %s", name, error)
+            return
+        for difference in response.jobs[0].differences:
+            why = "a newer program or an operator has changed it"
+            log.warning("job %r is not as this program defines it, since %s: %s", name, why, difference)
+
+    async def _apply(
+        self,
+        name: str,
+        spec: job_pb2.JobSpec,
+        options: JobOptions,
+        expected_revision: int | None,
+        *,
+        from_code: bool = False,
+        actor: str | None = None,
+        timeout: Seconds | None = None,
+    ) -> Any:
+        self._state.need_session()
+        definition = job_pb2.JobDefinition(
+            tenant=self._connection.options.tenant, name=name, spec=spec, expected_revision=expected_revision
+        )
+        request = job_pb2.ApplyJobsRequest(jobs=[definition], actor=resolve_actor(actor), from_code=from_code)
+        try:
+            response = await self._connection.call(APPLY_JOBS, lambda: request, timeout=self._state.timeout(timeout))
+        except errors.InvalidArgument as error:
+            raise reword_rejection(error, name, spec, options) from None
+        for warning in response.jobs[0].warnings:
+            missing = MISSING_JOB.search(warning)
+            if not (from_code and missing and self._worker.defines(missing[1])):  # that one is defined later
+                log_warning_once(self._connection.options.tenant, name, warning)
+        return response
+
+    async def get_job(self, name: str, *, timeout: Seconds | None = None) -> JobInfo:
+        """Return the current state of a job, with a linearizable read. Raises NotFound if there is no such job."""
+        self._state.need_session()
+        request = job_pb2.GetJobRequest(name=job_name(name, self._connection.options.tenant))
+        response = await self._connection.call(GET_JOB, lambda: request, timeout=self._state.timeout(timeout))
+        return job_info(response.job)
+
+    async def list_jobs(
+        self, pattern: str = "*", *, page_size: int = 100, timeout: Seconds | None = None
+    ) -> AsyncIterator[JobInfo]:
+        """Yield the jobs that match a shell-style pattern such as ``"digest-*"``, sorted by name.
+
+        ``timeout`` applies to each page.
+        """
+        own = job_name(pattern or "*", self._connection.options.tenant)
+        async for job in iterate_jobs(self._connection, own, page_size, self._state.timeout(timeout)):
+            yield job_info(job)
+
+    async def trigger_job(
+        self,
+        name: str,
+        *,
+        payload: object = None,
+        key: str | None = None,
+        must_run: bool = False,
+        despite_pause: bool = False,
+        reason: str = TRIGGER_REASON,
+        actor: str | None = None,
+        timeout: Seconds | None = None,
+    ) -> OccurrenceInfo:
+        """Trigger a job now, and return the new occurrence without waiting for it to finish.
+
+        With a ``payload`` (bytes, text or a JSON-serializable value), the occurrence queues behind running ones.
+        Without a payload, the job's overlap policy applies. A skipped occurrence logs a warning, or raises Skipped if
+        ``must_run`` is true. ``despite_pause`` allows one attempt even if the job is paused.
+
+        With a ``key``, such as the ID of an order, the occurrence is always queued, and the call needs no session. A
+        repeat starts nothing: it returns the first occurrence with ``repeated`` set, or raises RecordMismatch if the
+        payload differs. A job's keys are kept for 30 days, or one day if records use a quarter of their capacity.
+
+        The new occurrence has new idempotency keys, so it repeats any effects that a failed occurrence had already
+        completed. To avoid that, use `retry_job`.
+        """
+        own = None if payload is None else encode_value(payload, "payload")
+        tenant = self._connection.options.tenant
+        fields: dict[str, Any] = {
+            "name": job_name(name, tenant),
+            "actor": resolve_actor(actor),
+            "reason": reason,
+            "payload": own,
+            "despite_pause": despite_pause,
+            "traceparent": current_traceparent(),
+        }
+        if key is None:
+            self._state.need_session()
+            request = job_pb2.TriggerJobRequest(**fields)
+            response = await self._connection.call(TRIGGER, lambda: request, timeout=self._state.timeout(timeout))
+        else:
+            once = job_pb2.TriggerJobOnceRequest(
+                **fields, tenant=tenant, key=check_key(key), request_id=uuid.uuid4().hex
+            )
+            response = await self._ask(job_pb2_grpc.JobServiceStub, once, timeout, read_only=False)
+        found = occurrence_info(response.occurrence, repeated=key is not None and response.repeated)
+        if found.state in NOT_RUN_STATES:
+            message = f"job {found.job!r} was triggered, but will not run: {found.state} ({found.reason})"
+            if must_run:
+                raise errors.Skipped(message, reason="SKIPPED", facts={"state": found.state, "why": found.reason})
+            log.warning("%s", message)
+        return found
+
+    async def wait_for_result(
+        self, occurrence: OccurrenceInfo | str, *, key: str | None = None, timeout: Seconds | None = 60.0
+    ) -> Any:
+        """Wait for an occurrence to succeed, and return what its handler returned. This needs no session.
+
+        Pass the occurrence, its ``ref``, or the name of a job with the ``key`` of a trigger. The wait continues through
+        retries, deferrals, approvals and restarts of sidecars. After ``timeout`` seconds (None means no limit), it
+        raises ResultTimeout, which does not affect the occurrence.
+
+        Other outcomes raise OccurrenceFailed, OccurrenceCancelled, Skipped or OccurrenceUnknown. Raises ResultNotKept
+        if the result was not stored or the occurrence has left the history, and NotFound if the key is unknown.
+        """
+        request = select_occurrence(occurrence, key, self._connection.options.tenant)
+        return read_result(await wait_for_outcome(self._connection, request, seconds(timeout, "timeout")))
+
+    async def retry_job(
+        self,
+        job: str | OccurrenceInfo,
+        due: datetime | None = None,
+        *,
+        dry_run: bool = False,
+        repeat_at_most_once: bool = False,
+        nothing_since_backup: bool = False,
+        reason: str = RETRY_REASON,
+        actor: str | None = None,
+        timeout: Seconds | None = None,
+    ) -> OccurrenceInfo:
+        """Continue one occurrence that ended without success, and return it without waiting for it to finish.
+
+        The occurrence gets new attempts. It keeps its idempotency key, payload, checkpoint, steps and effects, so
+        finished work is not repeated. ``job`` is an occurrence or a job name. With a name, this retries the job's
+        occurrence at ``due``, or by default its latest unsuccessful occurrence. ``dry_run`` makes all checks and
+        changes nothing.
+
+        Agents may retry failed and missed occurrences. Retrying any other outcome requires the operator role. These two
+        options require it too:
+
+        * ``repeat_at_most_once`` lets an at-most-once occurrence start again.
+        * ``nothing_since_backup`` applies after the cluster was restored from a backup. It confirms that the occurrence
+          did nothing after the backup was taken. Effects without a record are then not in doubt.
+
+        Raises NotFound or PermissionDenied. Raises SwitchedOff if a kill switch applies, and AttemptStale if the given
+        occurrence has run again since it was read. If the occurrence cannot continue for another reason, raises
+        Definite with that reason in ``facts["cause"]``.
+        """
+        tenant = self._connection.options.tenant
+        if not isinstance(job, OccurrenceInfo):
+            job = await find_occurrence_to_retry(
+                self._connection, job_name(job, tenant), due, self._state.timeout(timeout)
+            )
+        elif due is not None:
+            raise ValueError("an occurrence has its own due time: pass due only with the name of a job")
+        request = job_pb2.RetryOccurrenceRequest(
+            tenant=tenant,
+            job=job.job,
+            due_wall_ms=job.due_wall_ms,
+            sequence=job.sequence,
+            attempt=job.attempt,
+            actor=resolve_actor(actor),
+            reason=reason,
+            request_id=uuid.uuid4().hex,
+            dry_run=dry_run,
+            repeat_at_most_once=repeat_at_most_once,
+            nothing_since_backup=nothing_since_backup,
+        )
+        time = self._state.timeout(timeout)
+        response = await self._connection.unary(
+            lambda channel: retry_if_supported(channel, request, time), timeout=time, read_only=dry_run
+        )
+        return occurrence_info(response.occurrence)
+
+    async def delete_job(
+        self,
+        name: str,
+        *,
+        reason: str = DELETE_REASON,
+        actor: str | None = None,
+        timeout: Seconds | None = None,
+    ) -> None:
+        """Delete a job. Raises NotFound if there is no such job.
+
+        Pending occurrences are cancelled and runs are interrupted. The history is kept until it expires.
+        """
+        tenant = self._connection.options.tenant
+        request = job_pb2.DeleteJobRequest(
+            tenant=tenant,
+            name=job_name(name, tenant),
+            actor=resolve_actor(actor),
+            reason=reason,
+            request_id=uuid.uuid4().hex,
+        )
+        await self._ask(job_pb2_grpc.JobServiceStub, request, timeout, read_only=False)
+
+    async def preview_job(
+        self, name: str, *, count: int = 10, after: datetime | None = None, timeout: Seconds | None = None
+    ) -> list[datetime]:
+        """Return the next ``count`` due times of a job in UTC, starting now or at ``after``."""
+        request = job_pb2.PreviewJobRequest(
+            tenant=self._connection.options.tenant,
+            name=job_name(name, self._connection.options.tenant),
+            count=count,
+            from_wall_ms=0 if after is None else wall_ms("after", after),
+        )
+        response = await self._ask(job_pb2_grpc.JobServiceStub, request, timeout)
+        epoch = datetime(1970, 1, 1, tzinfo=UTC)
+        return [epoch + timedelta(milliseconds=due.due_wall_ms) for due in response.due]
+
+    async def occurrences(
+        self,
+        job: str,
+        *,
+        limit: int | None = None,
+        held_only: bool = False,
+        state: str | Collection[str] | None = None,
+        since: datetime | Seconds | None = None,
+        timeout: Seconds | None = None,
+    ) -> list[OccurrenceInfo]:
+        """Return all occurrences of a job, or the first ``limit``, newest first and without their results.
+
+        A ``job`` that contains ``*`` is a shell-style pattern, and the result is then ordered by job name first.
+        ``state`` selects one or several states, such as "failed". ``since`` selects the occurrences that ended since a
+        time, or within a duration such as "2h". ``held_only`` selects those that are held for review.
+        """
+        own = job_name(job, self._connection.options.tenant)
+        wanted = OccurrenceFilter(own, parse_states(state), parse_since(since), held_only)
+        found: list[OccurrenceInfo] = []
+        page_size = PAGE_SIZE_MAX if limit is None or "*" in own else limit
+        async for occurrence in iterate_occurrences(self._connection, wanted, page_size, self._state.timeout(timeout)):
+            found.append(occurrence)
+            if limit is not None and len(found) >= limit:
+                break
+        return found[:limit]
+
+    async def explain(
+        self, job: str, due: datetime | None = None, *, timeout: Seconds | None = None
+    ) -> tuple[Sequence[OccurrenceInfo], str]:
+        """Return the occurrences at a due time (default: the last one), and an explanation.
+
+        The explanation describes why nothing ran, or what the occurrence is waiting for.
+        """
+        request = job_pb2.ExplainOccurrenceRequest(
+            tenant=self._connection.options.tenant,
+            job=job_name(job, self._connection.options.tenant),
+            due_wall_ms=0 if due is None else wall_ms("due", due),
+        )
+        response = await self._ask(job_pb2_grpc.JobServiceStub, request, timeout)
+        return tuple(map(occurrence_info, response.occurrences)), response.explanation
+
+    # ---- helpers -------------------------------------------------------------------------------------------------
+
+    async def _ask(self, stub: Stub, request: Message, timeout: Seconds | None, *, read_only: bool = True) -> Any:
+        return await call_unary(self._connection, stub, request, self._state.timeout(timeout), read_only=read_only)
+
+
+def resolve_actor(actor: str | None) -> str:
+    if actor is not None:
+        return actor
+    try:
+        return getpass.getuser()
+    except (KeyError, OSError):  # in a container, the user ID may have no name
+        return "unknown"

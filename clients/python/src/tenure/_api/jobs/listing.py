@@ -1,0 +1,148 @@
+"""Paged listing of jobs and occurrences, selected by name pattern, state and time.
+
+The sidecar filters by the pattern's literal prefix. The client applies all filters again, because older sidecars ignore
+some of them.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import AsyncIterator, Collection
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from fnmatch import fnmatchcase
+
+from tenure import errors
+from tenure._session.connection.connection import Connection
+from tenure._session.connection.unary import call_unary, iterate_pages
+from tenure.durations import Seconds, seconds
+from tenure.jobs import OccurrenceInfo, occurrence_info, wall_ms
+from tenure.v1 import job_pb2, job_pb2_grpc
+
+__all__ = [
+    "PAGE_SIZE_MAX",
+    "OccurrenceFilter",
+    "fetch_jobs",
+    "find_occurrence_to_retry",
+    "iterate_jobs",
+    "iterate_occurrences",
+    "parse_since",
+    "parse_states",
+]
+
+PAGE_SIZE_MAX = 1_000
+_STATES = {
+    name.removeprefix("OCCURRENCE_STATE_").lower(): number for name, number in job_pb2.OccurrenceState.items() if number
+}
+_UNSUCCESSFUL = ("failed", "skipped", "missed", "cancelled", "unknown")
+
+
+@dataclass(frozen=True, slots=True)
+class OccurrenceFilter:
+    job: str  # a name, or a pattern if it contains "*"
+    states: tuple[str, ...] = ()
+    since_ms: int = 0
+    held_only: bool = False
+
+    def accepts(self, occurrence: OccurrenceInfo) -> bool:
+        return (
+            _matches(occurrence.job, self.job)
+            and (not self.states or occurrence.state in self.states)
+            and occurrence.ended_wall_ms >= self.since_ms
+        )
+
+
+def parse_states(state: str | Collection[str] | None) -> tuple[str, ...]:
+    states = (state,) if isinstance(state, str) else tuple(state or ())
+    for each in states:
+        if each not in _STATES:
+            message = f"state must be one of {', '.join(_STATES)}, not {each!r}"
+            raise errors.InvalidArgument(message, facts={"field": "state"})
+    return states
+
+
+def parse_since(since: datetime | Seconds | None) -> int:
+    """Convert a time, or a duration before now, to milliseconds since 1970. None becomes 0."""
+    if since is None:
+        return 0
+    if not isinstance(since, datetime):
+        since = datetime.now(UTC) - timedelta(seconds=seconds(since, "since"))
+    return max(wall_ms("since", since), 0)
+
+
+def _matches(name: str, pattern: str) -> bool:
+    return name == pattern or fnmatchcase(name, pattern)
+
+
+def _literal_prefix(pattern: str) -> str:
+    return re.split(r"[*?\[]", pattern, maxsplit=1)[0]
+
+
+async def fetch_jobs(
+    connection: Connection, prefix: str, page_size: int, page_token: str, timeout: float
+) -> job_pb2.ListJobsResponse:
+    """Return one page of the jobs whose names start with ``prefix``."""
+    request = job_pb2.ListJobsRequest(
+        tenant=connection.options.tenant, prefix=prefix, page_size=page_size, page_token=page_token
+    )
+    page: job_pb2.ListJobsResponse = await call_unary(connection, job_pb2_grpc.JobServiceStub, request, timeout)
+    return page
+
+
+async def iterate_jobs(
+    connection: Connection, pattern: str, page_size: int, timeout: float
+) -> AsyncIterator[job_pb2.Job]:
+    tenant = connection.options.tenant
+    prefix = _literal_prefix(pattern)
+    request = job_pb2.ListJobsRequest(tenant=tenant, prefix=prefix, page_size=page_size)
+    async for page in iterate_pages(connection, job_pb2_grpc.JobServiceStub, request, timeout):
+        for job in page.jobs:
+            if _matches(job.name, pattern):
+                yield job
+
+
+async def iterate_occurrences(
+    connection: Connection, wanted: OccurrenceFilter, page_size: int, timeout: float
+) -> AsyncIterator[OccurrenceInfo]:
+    """Yield the occurrences that ``wanted`` accepts, ordered by job name and then newest first."""
+    request = job_pb2.ListOccurrencesRequest(
+        tenant=connection.options.tenant,
+        page_size=min(page_size, PAGE_SIZE_MAX),
+        held_only=wanted.held_only,
+        ended_since_wall_ms=wanted.since_ms,
+    )
+    if "*" in wanted.job:
+        request.job_prefix = _literal_prefix(wanted.job)
+    else:
+        request.job = wanted.job
+    if len(wanted.states) == 1:
+        request.state = _STATES[wanted.states[0]]
+    async for page in iterate_pages(connection, job_pb2_grpc.JobServiceStub, request, timeout):
+        for occurrence in filter(wanted.accepts, map(occurrence_info, page.occurrences)):
+            yield occurrence
+
+
+async def find_occurrence_to_retry(
+    connection: Connection, job: str, due: datetime | None, timeout: float
+) -> OccurrenceInfo:
+    """Return the job's latest unsuccessful occurrence, at ``due`` if that is given. Raises NotFound.
+
+    If ``due`` has occurrences but none is unsuccessful, return one of them anyway. The sidecar then rejects the retry
+    and explains why.
+    """
+    if job.endswith("*"):
+        message = f"retry_job continues one occurrence. List those of {job!r} with occurrences(), and retry each one"
+        raise errors.InvalidArgument(message, facts={"field": "job"})
+    due_ms = None if due is None else wall_ms("due", due)
+    at_due: OccurrenceInfo | None = None
+    async for occurrence in iterate_occurrences(connection, OccurrenceFilter(job), 100, timeout):
+        if occurrence.job != job or due_ms not in (None, occurrence.due_wall_ms):
+            continue
+        if occurrence.state in _UNSUCCESSFUL:
+            return occurrence
+        if due is not None:
+            at_due = occurrence
+    if at_due is not None:
+        return at_due
+    which = "that ended without success" if due is None else f"that was due at {due.isoformat()}"
+    raise errors.NotFound(f"job {job!r} has no occurrence {which}", reason="OCCURRENCE_NOT_FOUND")

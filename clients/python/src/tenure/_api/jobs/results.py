@@ -1,0 +1,101 @@
+"""Waits for the outcome of an occurrence, and turns it into the handler's result or an error."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import time
+from contextlib import suppress
+from typing import Any
+
+import grpc.aio
+
+from tenure import errors
+from tenure._runs.handlers import job_name
+from tenure._session.connection.connection import Connection
+from tenure.jobs import OccurrenceInfo, occurrence_info
+from tenure.v1 import job_pb2, job_pb2_grpc
+
+__all__ = ["check_key", "read_result", "select_occurrence", "wait_for_outcome"]
+
+# One call waits at most POLL_S, so that the client leaves a sidecar that is partitioned or frozen.
+POLL_S = 20.0
+RESPONSE_S = 1.0
+PAUSE_S = 0.1
+_UNFINISHED = (job_pb2.OCCURRENCE_STATE_PENDING, job_pb2.OCCURRENCE_STATE_RUNNING, job_pb2.OCCURRENCE_STATE_RETRYING)
+_ERRORS: dict[str, type[errors.TenureError]] = {
+    "failed": errors.OccurrenceFailed,
+    "cancelled": errors.OccurrenceCancelled,
+    "skipped": errors.Skipped,
+    "missed": errors.Skipped,
+    "forgotten": errors.ResultNotKept,
+}
+
+
+def check_key(key: object) -> str:
+    if not isinstance(key, str):
+        raise errors.UnsupportedType(f"key must be text, not {type(key).__name__}: use str()", facts={"field": "key"})
+    return key
+
+
+def select_occurrence(occurrence: OccurrenceInfo | str, key: str | None, tenant: str) -> job_pb2.GetOccurrenceRequest:
+    if isinstance(occurrence, OccurrenceInfo):
+        occurrence = occurrence.ref
+        key = None
+    if key is not None:
+        return job_pb2.GetOccurrenceRequest(tenant=tenant, job=job_name(occurrence, tenant), key=check_key(key))
+    if not (ref := re.fullmatch(r"(.+)@(\d{1,18})\.(\d{1,18})", str(occurrence))):
+        message = f"{occurrence!r} is not the ref of an occurrence. With the name of a job, also pass key"
+        raise errors.InvalidArgument(message, facts={"field": "occurrence"})
+    return job_pb2.GetOccurrenceRequest(tenant=tenant, job=ref[1], due_wall_ms=int(ref[2]), sequence=int(ref[3]))
+
+
+async def wait_for_outcome(
+    connection: Connection, request: job_pb2.GetOccurrenceRequest, timeout: float
+) -> job_pb2.GetOccurrenceResponse:
+    deadline = time.monotonic() + timeout
+
+    def wait_s() -> float:
+        return min(max(deadline - time.monotonic(), 0), POLL_S)
+
+    async def poll(channel: grpc.aio.Channel) -> job_pb2.GetOccurrenceResponse:
+        request.wait_ms = round(wait_s() * 1000)
+        return await job_pb2_grpc.JobServiceStub(channel).GetOccurrence(request, timeout=wait_s() + RESPONSE_S)
+
+    while True:
+        try:
+            response = await connection.unary(poll, timeout=wait_s())
+            if response.occurrence.state not in _UNFINISHED:
+                return response
+            why = response.explanation
+        except errors.TenureError as error:
+            # An error without a reason comes from gRPC, for example when a sidecar stops during the call.
+            if error.reason and not isinstance(error, (errors.Unavailable, errors.Overloaded)):
+                raise
+            why = f"its state could not be read: {error.message}"
+            connection.io_thread.post(connection.next_channel)
+        if time.monotonic() >= deadline:
+            message = f"job {request.job!r} has no result after {timeout:g} s, and may still get one: {why}"
+            raise errors.ResultTimeout(message, reason="RESULT_TIMEOUT")
+        await asyncio.sleep(min(PAUSE_S, wait_s()))
+
+
+def read_result(response: job_pb2.GetOccurrenceResponse) -> Any:
+    found = occurrence_info(response.occurrence)
+    kind = response.occurrence.result_type
+    facts = {"ref": found.ref, "state": found.state, "why": found.reason, "error": found.error}
+    if kind == job_pb2.RESULT_TYPE_NOT_KEPT:
+        message = f"occurrence {found.ref} has succeeded, but its result was not kept"
+        raise errors.ResultNotKept(message, reason="RESULT_NOT_KEPT", facts=facts)
+    if found.state != "succeeded":
+        message = f"occurrence {found.ref}: {response.explanation}"
+        reason = "HELD" if found.held else found.state
+        raise _ERRORS.get(found.state, errors.OccurrenceUnknown)(message, reason=reason.upper(), facts=facts)
+    value: Any = found.result
+    with suppress(ValueError):  # keeps the last form that was valid
+        if kind != job_pb2.RESULT_TYPE_BYTES:
+            value = value.decode()
+        if kind == job_pb2.RESULT_TYPE_UNSPECIFIED:
+            value = json.loads(value) if value else None
+    return value

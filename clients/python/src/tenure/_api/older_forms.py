@@ -1,0 +1,117 @@
+"""The identities and defaults of ``run.step``, ``run.once`` and ``tenure.once``, which predate the decorators.
+
+* A name and the arguments identify a call. If a ``key`` is given, it is used instead of the arguments.
+* Identical calls of a step are one step.
+* An exception that no rule covers counts as not done, unless ``other_errors`` changes that.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable, Mapping
+from typing import Any, cast
+
+from tenure import errors
+from tenure._base.notices import warn_once
+from tenure._replay.calls import Call
+from tenure._replay.definitions import Caller
+from tenure._replay.drivers import Driver
+from tenure._replay.effects import FINGERPRINT_DIGITS, Effect, bind
+from tenure._replay.idempotency import Idempotency, InDoubt
+from tenure._replay.identity.arguments import captured_by, step_identity, summarize
+from tenure._replay.state import RunState
+from tenure._replay.steps import Step
+from tenure.fingerprint import fingerprint
+
+__all__ = ["bind_arguments", "once_effect", "run_step"]
+
+
+async def run_step(
+    run: RunState, driver: Driver, name: str, function: Callable[..., Any], args: Any, kwargs: Any, key: object
+) -> Any:
+    require_function(function, "run.step(name, function, *arguments)")
+    if not isinstance(name, str) or not name:
+        raise errors.InvalidArgument(f"a step's name must be non-empty text, not {name!r}", facts={"field": "name"})
+    # If `function` is itself a partial, this merges in its arguments, so that they help to identify the step.
+    bound = functools.partial(function, *args, **kwargs)
+    args = bound.args
+    kwargs = bound.keywords
+    run.unawaited.reject([args, kwargs])
+    shown = [*args, kwargs] if args and kwargs else kwargs or (args[0] if len(args) == 1 else args)
+    call = Call(run.key(f"step-{step_identity(name, [args, kwargs], key)}"), name, summarize(shown, key))
+
+    def check() -> None:
+        # An example is ``run.step("draft", lambda: ask(customer))`` in a loop. All would get the first result.
+        first = run.callers.get(call.key)
+        if first is not None and first.difference(Caller(None, captured_by(function))):
+            message = (
+                f"step {name!r} was called again with a function that uses other values, and it would return "
+                "the first result. Pass those values as arguments, run.step(name, function, value), or pass key=..."
+            )
+            raise errors.InvalidArgument(message, facts={"field": "key"})
+        if call.key in run.saved_steps:
+            warn_once("run.step returns the first result of %r again. With @tenure.step, every call counts", name)
+
+    value = await Step(run, call, bound).run(driver, check)
+    if key is None and not args and not kwargs and call.key in run.saved_steps:
+        run.callers.setdefault(call.key, Caller(None, captured_by(function)))
+    return value
+
+
+def once_effect(
+    run: RunState,
+    name: str,
+    arguments: object,
+    function: Callable[[], Any],
+    caller: Caller,
+    key: str | None,
+    in_doubt: InDoubt,
+    options: Idempotency,
+) -> Effect:
+    run.unawaited.reject(arguments)
+    try:
+        which = fingerprint(arguments).hex()[:FINGERPRINT_DIGITS] if key is None else key
+    except TypeError as error:
+        message = f"the arguments of effect {name!r} cannot identify it ({error}). Pass key=... to identify it"
+        raise errors.UnsupportedType(message, facts={"field": "key"}) from None
+    call = Call(run.key(f"{name}/{which}"), str(name), summarize(arguments, key))
+
+    def look_up() -> Any:
+        return bind_arguments(cast(Callable[..., Any], in_doubt), arguments)()
+
+    effect = Effect(run, call, caller, options.of(function), function, look_up if callable(in_doubt) else None)
+    effect.arguments = arguments
+    return effect
+
+
+def require_function(function: object, usage: str) -> None:
+    """Raise an error if the user passed the result of a call, such as ``send()``, instead of the function ``send``."""
+    if callable(function):
+        return
+    if inspect.iscoroutine(function):
+        function.close()
+    kind = type(function).__name__
+    raise errors.UnsupportedType(f"expected a function, not a {kind}. Pass it without calling it: {usage}")
+
+
+def bind_arguments(function: Callable[..., Any], arguments: object) -> Callable[[], Any]:
+    """Bind ``arguments`` to ``function``, and return a callable without parameters.
+
+    A mapping becomes keyword arguments, and a list or tuple becomes positional arguments. If the signature does not
+    accept those, the function receives the value as its only argument, or else no argument.
+    """
+    require_function(function, "run.once(name, arguments, function)")
+    ways: list[tuple[tuple[Any, ...], dict[str, Any]]] = [((arguments,), {}), ((), {})]
+    if isinstance(arguments, Mapping):
+        ways.insert(0, ((), dict(arguments)))
+    elif isinstance(arguments, (list, tuple)):
+        ways.insert(0, (tuple(arguments), {}))
+    signature = inspect.signature(function)
+    for args, kwargs in ways:
+        try:
+            signature.bind(*args, **kwargs)
+        except TypeError:
+            continue
+        return bind(function, args, kwargs)
+    raise errors.UnsupportedType(f"{function!r} does not take {arguments!r}")

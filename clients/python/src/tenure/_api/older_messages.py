@@ -1,0 +1,77 @@
+"""Finds the records of release 0.4.0, for which the generated IDs of LangChain's messages counted.
+
+Those IDs recur if a checkpointer or a stored result has supplied the messages.
+"""
+
+from __future__ import annotations
+
+import functools
+from typing import Any
+
+from tenure import errors
+from tenure._replay.calls import Call, call_id, current_call
+from tenure._replay.definitions import Definition, Identity
+from tenure._replay.drivers import Driver
+from tenure._replay.effects import FINGERPRINT_DIGITS
+from tenure._replay.identity.arguments import digest_step
+from tenure._replay.identity.graph_arguments import stabilize
+from tenure._replay.identity.older_approvals import released_action_key
+from tenure._replay.state import RunState
+from tenure._replay.steps import Step
+
+__all__ = ["choose_effect", "choose_step"]
+
+Arguments = tuple[tuple[Any, ...], dict[str, Any]]
+
+
+async def choose_step(run: RunState, driver: Driver, present: Definition, arguments: Arguments) -> Definition:
+    """Return the definition under which a call of a step is recorded."""
+    identity = _identify(present, arguments) if run.message.may_have_steps else None
+    if identity is None or identity.digest == present.identify(*arguments).digest:
+        return present
+    parent = current_call.get()
+    inside = "" if parent is None else call_id(parent.key)
+    which = digest_step(present.name, "key" if present.has_key else "arguments", identity.serialized, inside, 0)
+    step = Step(run, Call(run.key(f"step-{which[:32]}"), present.name), functools.partial(present.function))
+    try:
+        await step.load(driver)
+    except errors.TenureError as error:
+        raise run.reject(error) from None
+    return present.with_generated_ids() if step.saved_ms else present
+
+
+async def choose_effect(run: RunState, driver: Driver, present: Definition, arguments: Arguments) -> Definition:
+    """Return the definition under which a call of an effect has a record or a decision."""
+    identity = _identify(present, arguments) if run.message.has_effects or run.decisions else None
+    if identity is None:
+        return present
+    released = present.with_generated_ids()
+    is_readable = present.has_key and type(identity.which) in (str, int)
+    key = run.key(f"{present.name}/{identity.which if is_readable else identity.digest[:FINGERPRINT_DIGITS]}")
+    if _is_decided(run, key, released, arguments):
+        return released
+    if identity.digest == present.identify(*arguments).digest:
+        return present
+    try:
+        is_new = await run.path.is_new(driver, Call(key))
+    except errors.TenureError as error:
+        raise run.reject(error) from None
+    return present if is_new and run.path.find_record(key) is None else released
+
+
+def _identify(present: Definition, arguments: Arguments) -> Identity | None:
+    """Return a call's identity in that release, or None if it has no generated IDs or was rejected."""
+    if stabilize(arguments) is arguments:
+        return None
+    try:
+        return present.with_generated_ids().identify(*arguments)
+    except errors.InvalidArgument:
+        return None
+
+
+def _is_decided(run: RunState, key: str, released: Definition, arguments: Arguments) -> bool:
+    try:
+        decision = run.decisions.get(released_action_key(key, *released.list_arguments(*arguments)))
+    except (TypeError, ValueError, RecursionError):
+        return False
+    return decision is not None and not decision.effect

@@ -1,0 +1,149 @@
+"""Builds a value from the JSON tree that the encoder produced. codec.py describes the format."""
+
+from __future__ import annotations
+
+import logging
+from enum import Enum, Flag
+from typing import Any
+
+from tenure._base.codec import object_state
+from tenure._base.codec.error_state import create_error
+from tenure._base.codec.library_objects import find_result_form
+from tenure._base.codec.loaded_classes import ClassFinder, Reference, as_reference, find_loaded
+from tenure._base.codec.stand_in import StandIn, Stored
+from tenure._base.codec.standard_types import BY_TAG
+
+log = logging.getLogger("tenure")
+
+_MODEL_INTERNALS = ("__pydantic_extra__", "__pydantic_private__")
+
+
+class Decoder:
+    """Decodes one value. The stored data can name classes and attribute values, but never a function to call."""
+
+    def __init__(self, classes: list[Any], hint: Any) -> None:
+        self._references = [as_reference(each) for each in classes]
+        self._finder = ClassFinder(hint)
+        self._layouts: dict[type, object_state.Layout | None] = {}
+        self._reported: set[Reference] = set()
+        self._builders = {
+            "instance": self._instance,
+            "enum": self._enum,
+            "stripe": self._stripe,
+            "protobuf": self._protobuf,
+            "numpy": self._numpy,
+            "url": self._url,
+        }
+
+    def decode(self, node: Any) -> Any:
+        if type(node) is dict:
+            return {key: self.decode(each) for key, each in node.items()}
+        if type(node) is not list:
+            return node
+        tag, *parts = [self.decode(each) for each in node]
+        if tag in BY_TAG:
+            return BY_TAG[tag].build(BY_TAG[tag].cls, *parts)
+        return self._builders[tag](Stored(tag, self._references[parts[0]], parts[1:]))
+
+    def _instance(self, stored: Stored) -> Any:
+        tag, parts, state, *names = stored.parts
+        base = BY_TAG[tag]
+        cls = self._finder.find(stored.reference)
+        if cls is not None and cls is find_loaded("pydantic_core", "ValidationError"):
+            return create_error(cls, parts)
+        if cls is not None and (form := find_result_form(cls)):
+            return form.build(cls, state)
+        if cls is not None and cls not in self._layouts:
+            self._layouts[cls] = None if object_state.obstacle(cls) else object_state.Layout(cls)
+        layout = self._layouts.get(cls)
+        if layout is not None and layout.base is base and _same_kind(cls, state):
+            items = _in_field_order(cls, names, parts) if names else parts
+            if items is not None:
+                value = base.build(cls, *items)
+                object_state.add_defaults(cls, state)
+                layout.write(value, state)
+                return value
+        fields = {**dict(zip(names, parts, strict=False)), **state}
+        for name in _MODEL_INTERNALS:
+            fields.update(fields.pop(name, None) or {})
+        content = fields.get("root") if set(state) == {"root", "__pydantic_fields_set__"} else None
+        if base.cls is not object:
+            content = base.build(base.cls, *parts)
+        stand_in = self._stand_in(stored, fields, content if isinstance(content, list | tuple | dict | set) else None)
+        # If the missing class derived from a string, number, date or exception, return a value of that base type.
+        return stand_in if base.cls is object or isinstance(content, list | tuple | dict | set) else content
+
+    def _enum(self, stored: Stored) -> Any:
+        name, value = stored.parts
+        cls = self._finder.find(stored.reference)
+        if cls is not None and issubclass(cls, Enum):
+            if name in cls.__members__:
+                return cls.__members__[name]
+            if issubclass(cls, Flag):
+                return cls(value)
+            for member in cls.__members__.values():
+                if value is not None and member.value == value:
+                    return member
+        return self._stand_in(stored, {"name": name, "value": value}, value)
+
+    def _stripe(self, stored: Stored) -> Any:
+        data, account, version, filters = stored.parts
+        base = find_loaded("stripe._stripe_object", "StripeObject")
+        cls = self._finder.find(stored.reference)
+        if base is None or cls is None or not issubclass(cls, base):
+            return self._stand_in(stored, {}, data)
+        value = base.__new__(cls)
+        base.__init__(value, stripe_account=account, stripe_version=version)
+        vars(value)["_retrieve_params"] = filters
+        dict.update(value if isinstance(value, dict) else vars(value)["_data"], data)
+        return value
+
+    def _protobuf(self, stored: Stored) -> Any:
+        (data,) = stored.parts
+        base = find_loaded("google.protobuf.message", "Message")
+        cls = self._finder.find(stored.reference)
+        if base is None or cls is None or not issubclass(cls, base):
+            return self._stand_in(stored, {"serialized": data})
+        return cls.FromString(data)
+
+    def _numpy(self, stored: Stored) -> Any:
+        dtype, shape, data = stored.parts
+        from_buffer = find_loaded("numpy", "frombuffer")
+        if from_buffer is None:
+            return self._stand_in(stored, {"dtype": dtype, "shape": shape, "data": data})
+        array = from_buffer(data, dtype)
+        return array[0] if shape is None else array.reshape(shape).copy()
+
+    def _url(self, stored: Stored) -> Any:
+        (text,) = stored.parts
+        cls = find_loaded("pydantic_core", "Url" if stored.reference[1] == "Url" else "MultiHostUrl")
+        return text if cls is None else cls(text)
+
+    def _stand_in(self, stored: Stored, fields: dict[str, Any], content: Any = None) -> StandIn:
+        if stored.reference not in self._reported:
+            self._reported.add(stored.reference)
+            log.warning(
+                "The class %s.%s of a stored result is not loaded or has changed. The result has a stand-in with the "
+                "same data. Import or define the class before the step to get the original type.",
+                *stored.reference[:2],
+            )
+        return StandIn(stored, fields, content)
+
+
+def _same_kind(cls: type, state: dict[str, Any]) -> bool:
+    """Return whether the stored state still fits the class.
+
+    It does not fit if the class has become a pydantic model since the state was stored, or is no longer one.
+    """
+    if issubclass(cls, Enum):
+        return False
+    if object_state.has(cls, "__pydantic_fields_set__"):
+        return "__pydantic_fields_set__" in state
+    return "__pydantic_fields_set__" not in state and object_state.is_model(cls) == ("__fields_set__" in state)
+
+
+def _in_field_order(cls: Any, names: list[str], items: list[Any]) -> list[Any] | None:
+    """Return a named tuple's items in the order of its current fields, or None if a field has no value."""
+    known = {**getattr(cls, "_field_defaults", {}), **dict(zip(names, items, strict=False))}
+    fields = getattr(cls, "_fields", names)
+    return [known[name] for name in fields] if known.keys() >= set(fields) else None

@@ -1,0 +1,235 @@
+"""Converts a value into a JSON tree. codec.py describes the format."""
+
+from __future__ import annotations
+
+import logging
+import math
+import re
+from contextlib import suppress
+from enum import Enum
+from typing import Any
+
+from tenure._base.codec import object_state
+from tenure._base.codec.credentials import is_credential
+from tenure._base.codec.error_state import read_parts
+from tenure._base.codec.library_objects import find_result_form
+from tenure._base.codec.loaded_classes import Reference, derives, find_loaded, reference_to
+from tenure._base.codec.stand_in import StandIn, Stored, stored_form_of
+from tenure._base.codec.standard_types import BY_CLASS, base_of
+
+log = logging.getLogger("tenure")
+
+DEPTH_MAX = 150
+# The maximum number of values in one encoded tree, which is far more than fits into a step result. An object is encoded
+# again for each reference to it, so without a limit the tree could grow exponentially.
+VALUES_MAX = 1_000_000
+# Larger integers are not stored as decimal numbers, because Python may reject such long numbers when it parses them
+# (see its int_max_str_digits setting).
+_INT_BITS_MAX = 2000
+_CREDENTIAL = re.compile(
+    r"_(\w*_)?(client|requestor|api_key|secret|secret_key|password|credentials?|access_token|auth)"
+)
+
+
+class Unsupported(TypeError):
+    """A part of the value has no stored form."""
+
+
+class Unbounded(ValueError):
+    """The value is circular, too deep or too large."""
+
+
+class _Omitted(Exception):
+    """Raised to leave out one attribute while the rest of its object is stored."""
+
+
+class _Private(dict[str, Any]):
+    """The private attributes of a pydantic model."""
+
+
+class Encoder:
+    """Encodes one value. Afterwards, ``plain`` is true if JSON alone would return the value unchanged."""
+
+    def __init__(self) -> None:
+        self.plain = True
+        self.classes: dict[Reference, int] = {}
+        self._layouts: dict[type, object_state.Layout] = {}
+        self._reported: set[str] = set()
+        self._open: set[int] = set()
+        self._path: list[tuple[str, object]] = []
+        self._count = 0
+
+    def encode_root(self, value: object) -> Any:
+        try:
+            return self._encode(value, "result", None)
+        except Unsupported as error:
+            raise TypeError(f"{self._location()} cannot be stored: {error}.") from None
+        except Unbounded as error:
+            raise ValueError(f"{self._location()} cannot be stored: {error}.") from None
+        except RecursionError:
+            raise ValueError(f"{self._location()} cannot be stored: it is nested too deeply.") from None
+        except Exception as error:  # the value's own code failed, or another thread changed the value
+            raise TypeError(f"{self._location()} cannot be stored: reading it raised {error!r}.") from error
+
+    def _location(self) -> str:
+        steps = [form.format(key) for form, key in self._path]
+        return "".join(steps if len(steps) <= 12 else [*steps[:8], "...", *steps[-3:]])
+
+    def _encode(self, value: Any, form: str, key: object) -> Any:
+        """Encode one part of the value. ``form.format(key)`` names the part in error messages."""
+        self._count += 1
+        if self._count > VALUES_MAX:
+            del self._path[1:]
+            raise Unbounded(f"it contains more than {VALUES_MAX:,} values")
+        cls = type(value)
+        if value is None or cls is str or cls is bool:
+            return value
+        if (cls is int and value.bit_length() <= _INT_BITS_MAX) or (cls is float and math.isfinite(value)):
+            return value
+        self._path.append((form, key))
+        if id(value) in self._open:
+            raise Unbounded("it refers back to an object that contains it. Remove the cycle")
+        if len(self._path) > DEPTH_MAX:
+            raise Unbounded(f"it is nested more than {DEPTH_MAX} levels deep")
+        self._open.add(id(value))
+        try:
+            node = self._compound(value, cls)
+        finally:
+            self._open.remove(id(value))
+        self._path.pop()
+        return node
+
+    def _compound(self, value: Any, cls: type) -> Any:
+        if cls is dict and all(type(key) is str for key in value):
+            return {key: self._encode(each, "[{!r}]", key) for key, each in value.items()}
+        self.plain = self.plain and cls is list
+        if cls is dict:
+            return ["dict", *[self._encode(each, "[{!r}]", pair[0]) for pair in value.items() for each in pair]]
+        if cls in BY_CLASS:
+            standard = BY_CLASS[cls]
+            form = "[{}]" if cls in (list, tuple) else ""
+            return [standard.tag, *[self._encode(each, form, at) for at, each in enumerate(standard.split(value))]]
+        if cls is _Private:
+            return {name: self._private(name, each, optional=True) for name, each in value.items()}
+        if issubclass(cls, Enum):
+            content = None
+            # Omit an enum member's value if it cannot be stored. The decoder can find the member by its name.
+            with suppress(_Omitted):
+                content = self._optional("value", value._value_)
+            return ["enum", self._index(reference_to(cls)), value._name_, content]
+        stored = stored_form_of(value) if cls is StandIn else _split_special(value, cls)
+        if stored is None:
+            return self._instance_or_plain_value(value, cls)
+        return [stored.tag, self._index(stored.reference), *[self._encode(each, "", None) for each in stored.parts]]
+
+    def _index(self, reference: Reference) -> int:
+        return self.classes.setdefault(reference, len(self.classes))
+
+    def _instance_or_plain_value(self, value: Any, cls: type) -> Any:
+        """Encode an instance. If that fails for a subclass of a plain value, such as a text, encode only that value."""
+        depth = len(self._path)
+        try:
+            return self._instance(value, cls)
+        except (Unsupported, Unbounded):
+            base = base_of(cls)
+            is_plain = base.cls in object_state.PLAIN_BASES and not object_state.declares_fields(cls)
+            # A container's failure may lie in its items. Trying them again at each level would take exponential time.
+            is_in_items = self._path[depth : depth + 1] == [("", None)]
+            if not is_plain or is_in_items or object_state.holds_access(value) or self._count > VALUES_MAX:
+                raise
+        del self._path[depth:]
+        node = self._encode(base.build(base.cls, *base.split(value)), "", None)
+        if _name(cls) not in self._reported:
+            self._reported.add(_name(cls))
+            log.warning("Later attempts get %s as a plain %s, because the rest cannot be stored.", _name(cls), base.tag)
+        return node
+
+    def _instance(self, value: Any, cls: type) -> list[Any]:
+        if cls not in self._layouts:
+            if reason := object_state.obstacle(cls):
+                raise Unsupported(f"{_name(cls)} {reason}")
+            self._layouts[cls] = object_state.Layout(cls)
+        layout = self._layouts[cls]
+        state = layout.read(value)
+        if object_state.may_hold_credentials(cls, state):
+            raise Unsupported(f"{_name(cls)} is a client or a request, which can hold credentials. Leave it out")
+        if private := state.get("__pydantic_private__"):
+            # A paginated result from a provider's SDK holds the SDK's client and the request's options and headers.
+            # These can contain credentials, so they are stored as None.
+            paged = "_client" in private and "_options" in private
+            state["__pydantic_private__"] = (
+                dict.fromkeys(private) if paged else _Private(_without_default_code(cls, private))
+            )
+        attributes = {}
+        for name, each in state.items():
+            if name in layout.cached:
+                with suppress(_Omitted):
+                    attributes[name] = self._optional(name, each)
+            elif name.startswith("_") and not name.startswith("__"):
+                attributes[name] = self._private(name, each, optional=layout.is_model)
+            else:
+                attributes[name] = self._encode(each, ".{}", name)
+        base = layout.base
+        parts = self._encode(list(base.split(value)), "", None)
+        names = getattr(cls, "_fields", ()) if base.cls is tuple else ()
+        return ["instance", self._index(reference_to(cls)), base.tag, parts, attributes, *map(str, names)]
+
+    def _private(self, name: str, value: object, *, optional: bool) -> Any:
+        """Encode a private attribute, or return None to omit its value.
+
+        The value is omitted if the name suggests a credential. With ``optional``, a value that cannot be encoded is
+        omitted too.
+        """
+        try:
+            if value is not None and _CREDENTIAL.fullmatch(name):
+                raise _Omitted("its name suggests a client or a credential")
+            return self._optional(name, value) if optional else self._encode(value, ".{}", name)
+        except _Omitted as error:
+            if name not in self._reported:
+                self._reported.add(name)
+                log.warning("The private attribute %s of a result is stored as None: %s.", name, error)
+            return None
+
+    def _optional(self, name: str, value: object) -> Any:
+        depth = len(self._path)
+        try:
+            return self._encode(value, ".{}", name)
+        except (Unsupported, Unbounded) as error:
+            if self._count > VALUES_MAX:
+                raise
+            del self._path[depth:]
+            raise _Omitted(error) from None
+
+
+def _without_default_code(model: Any, private: dict[str, Any]) -> dict[str, Any]:
+    """Omit the private classes and functions that the decoder restores as defaults, as in a prompt template."""
+    defaults = {name: each.default for name, each in model.__private_attributes__.items()}
+    return {name: each for name, each in private.items() if not (callable(each) and each is defaults.get(name))}
+
+
+def _split_special(value: Any, cls: type) -> Stored | None:
+    """Return the stored form of a library's object that needs its own, or None for any other value."""
+    if derives(cls, "stripe._stripe_object", "StripeObject"):
+        data = dict(dict.items(value)) if isinstance(value, dict) else vars(value)["_data"]
+        # A Stripe list object needs its request filters to fetch the next page.
+        filters = {key: each for key, each in value._retrieve_params.items() if key not in ("api_key", "headers")}
+        return Stored("stripe", reference_to(cls), [data, value.stripe_account, value.stripe_version, filters])
+    if derives(cls, "google.protobuf.message", "Message"):
+        return Stored("protobuf", reference_to(cls), [value.SerializePartialToString()])
+    if (cls is find_loaded("numpy", "ndarray") or derives(cls, "numpy", "generic")) and value.dtype.kind in "biufcmMSU":
+        shape = list(value.shape) if cls.__name__ == "ndarray" else None
+        array = value.__array__()
+        return Stored("numpy", ("numpy", "ndarray"), [array.dtype.str, shape, array.tobytes()])
+    if cls is find_loaded("pydantic_core", "Url") or cls is find_loaded("pydantic_core", "MultiHostUrl"):
+        return Stored("url", ("pydantic_core", cls.__name__), [str(value)])
+    if cls is find_loaded("pydantic_core", "ValidationError"):  # LangChain returns one beside the raw answer.
+        return Stored("instance", reference_to(cls), ["BaseException", read_parts(value), {}])
+    if form := find_result_form(cls):
+        (fields,) = form.split(value)
+        fields["headers"] = {name: each for name, each in (fields["headers"] or {}).items() if not is_credential(name)}
+        return Stored("instance", reference_to(cls), ["object", [], fields])
+    return None
+
+
+def _name(cls: type) -> str:
+    return f"the {cls.__module__}.{cls.__qualname__} object".replace(" builtins.", " ")

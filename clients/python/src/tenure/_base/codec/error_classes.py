@@ -1,0 +1,87 @@
+"""Finds the class of a stored error, so that the handler's ``except`` clause matches it again."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from contextlib import suppress
+from typing import Any
+
+from tenure._base.codec.loaded_classes import Reference, find_loaded, reference_to
+from tenure._base.runtime.host_process import find_in_callers, list_instances
+
+__all__ = ["find_error_class", "import_library", "is_library", "reference_to_error"]
+
+# Stored data can cause an import only of these packages. A replay skips the call that would have loaded them.
+_LIBRARIES = {
+    "aiohttp", "anthropic", "anyio", "botocore", "email", "grpc", "http", "httpcore", "httpcore2", "httpx", "httpx2",
+    "litellm", "mcp", "mcp_types", "multidict", "openai", "psycopg", "pydantic_core", "requests", "resend", "slack_sdk",
+    "smtplib", "sqlite3", "stripe", "tenacity", "tenure", "urllib", "urllib3", "yarl",
+}  # fmt: skip
+_COMBINED = "_tenure_combined"
+
+
+def is_library(module: str) -> bool:
+    return module.partition(".")[0] in _LIBRARIES
+
+
+def import_library(module: str) -> None:
+    if module not in sys.modules and is_library(module) and "__" not in module:
+        with suppress(ImportError):
+            importlib.import_module(module)
+
+
+def reference_to_error(cls: type) -> Reference:
+    """Name a class. One that has taken the name of a base class, as those of pydantic-ai do, also lists its bases."""
+    reference = reference_to(cls)
+    if reference not in map(reference_to, cls.__mro__[1:]) or reference == vars(cls).get(_COMBINED):
+        return reference
+    return (*reference, *map(reference_to_error, cls.__bases__))
+
+
+def find_error_class(reference: Reference) -> Any:
+    """Return the class of an error. Raises LookupError if this process does not have it."""
+    module, name, *bases = reference
+    import_library(module)
+    if bases:
+        definitions = _list_definitions(reference)
+        return definitions[0] if definitions else _combine(reference, list(map(find_error_class, bases)))
+    named = find_loaded(module, name)
+    if isinstance(named, type) and issubclass(named, BaseException):
+        return named
+    if module == "botocore.errorfactory":
+        return _find_aws_class(reference)
+    definitions = _list_definitions(reference)
+    if not definitions:
+        raise LookupError(f"the class {module}.{name} is not loaded")
+    if len(definitions) == 1:
+        return definitions[0]
+    # A class inside a handler is defined again by each run.
+    return find_in_callers(definitions) or _combine(reference, definitions)
+
+
+def _find_aws_class(reference: Reference) -> type:
+    # botocore creates the classes of each session and service when a client first needs one.
+    for client in list_instances(find_loaded("botocore.client", "BaseClient")):
+        getattr(client, "exceptions", None)
+    definitions = _list_definitions(reference)
+    if len(definitions) == 1:
+        return definitions[0]
+    return _combine(reference, definitions or [find_loaded("botocore.exceptions", "ClientError")])
+
+
+def _list_definitions(reference: Reference) -> list[type]:
+    """Return the exception classes of this name, latest first."""
+    classes: list[type] = [BaseException]
+    for cls in classes:
+        subclasses: list[type] = type.__subclasses__(cls)
+        classes += [each for each in subclasses if each.__base__ is cls or each not in classes]
+    named = (each for each in dict.fromkeys(reversed(classes)) if each.__qualname__ == reference[1])
+    return [each for each in named if reference_to_error(each) == reference and _COMBINED not in vars(each)]
+
+
+def _combine(reference: Reference, bases: list[type]) -> type:
+    """Return a class that an ``except`` clause for any of the bases catches."""
+    module, name = reference[:2]
+    members = {"__module__": module, "__qualname__": name, _COMBINED: reference}
+    return type(name.rpartition(".")[2], tuple(bases), members)

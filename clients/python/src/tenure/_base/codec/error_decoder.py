@@ -1,0 +1,107 @@
+"""Builds an error from its JSON records. exceptions.py describes the format."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from types import EllipsisType
+from typing import Any, NoReturn
+
+from tenure._base.codec import object_state
+from tenure._base.codec.decoder import Decoder
+from tenure._base.codec.error_classes import find_error_class, import_library, is_library
+from tenure._base.codec.error_state import create_error, write_state
+from tenure._base.codec.library_objects import find_form
+from tenure._base.codec.loaded_classes import Reference
+from tenure._base.codec.stand_in import Stored
+from tenure._extensions.providers.errors import restore_origin
+from tenure._replay.outcomes.error_outcomes import restore_outcomes
+
+__all__ = ["ErrorDecoder", "Omitted"]
+
+
+class Omitted:
+    """Stands for an object that an error's message shows, such as a connection."""
+
+    def __init__(self, text: str) -> None:
+        self._text = text
+
+    def __repr__(self) -> str:
+        return self._text
+
+
+class ErrorDecoder(Decoder):
+    """Decodes one error. The classes in ``known`` need no search."""
+
+    def __init__(
+        self, classes: list[Any], records: list[dict[str, Any]], known: Mapping[Reference, type] | None = None
+    ) -> None:
+        super().__init__(classes, EllipsisType)  # `NotNow` has this type, whose name no module defines.
+        self._records = records
+        self._known = dict(known or {})
+        self._built: dict[int, BaseException] = {}
+        for module, *_ in self._references:
+            import_library(module)
+
+    def build(self, number: int) -> BaseException:
+        if number not in self._built:
+            record = self._records[number]
+            error = create_error(self._find_error_class(record["class"]), self.decode(record["parts"]))
+            self._built[number] = error  # Its data may refer back to it.
+            try:
+                self._fill(error, record)
+            except Exception:
+                del self._built[number]
+                raise
+        return self._built[number]
+
+    def _find_error_class(self, index: int) -> type:
+        reference = self._references[index]
+        if reference not in self._known:
+            self._known[reference] = find_error_class(reference)
+        cls = self._known[reference]
+        if object_state.has(cls, "__del__") and not is_library(cls.__module__):
+            raise TypeError("stored data must not cause a finalizer to run")
+        return cls
+
+    def _fill(self, error: BaseException, record: dict[str, Any]) -> None:
+        # The descriptors also work for a frozen dataclass.
+        fields = vars(BaseException)
+        fields["args"].__set__(error, self.decode(record["args"]))
+        for link in record.keys() & {"__cause__", "__context__"}:
+            with suppress(Exception):  # A handler cannot test for a cause whose class it has not loaded.
+                fields[link].__set__(error, self.build(record[link]))
+        state = self.decode(record["state"])
+        object_state.add_defaults(type(error), state)
+        write_state(error, state)
+        if "origin" in record:
+            restore_origin(error, record["origin"])
+        if "outcomes" in record:
+            restore_outcomes(error, record["outcomes"])
+
+    def decode(self, node: Any) -> Any:
+        match node:
+            case ["error", number]:
+                return self.build(number)
+            case ["class", index]:
+                return self._find_loaded(index)
+            case ["latin-1", text]:
+                return text.encode("latin-1")
+            case ["omitted", text]:
+                return Omitted(text)
+            case ["library", index, parts]:
+                found = find_form(self._find_loaded(index))
+                if found is None:
+                    raise LookupError(self._references[index])
+                cls, form = found
+                return form.build(cls, *self.decode(parts))
+        return super().decode(node)
+
+    def _find_loaded(self, index: int) -> type:
+        cls: type | None = self._finder.find(self._references[index])
+        if cls is None:
+            raise LookupError(self._references[index])
+        return cls
+
+    def _stand_in(self, stored: Stored, fields: dict[str, Any], content: Any = None) -> NoReturn:
+        raise LookupError(stored.reference)

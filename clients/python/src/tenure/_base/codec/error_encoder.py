@@ -1,0 +1,209 @@
+"""Converts an error into JSON records, without credentials. exceptions.py describes the format."""
+
+from __future__ import annotations
+
+import json
+import re
+from contextlib import suppress
+from enum import Enum, auto
+from types import SimpleNamespace
+from typing import Any
+
+from tenure._base.codec import object_state
+from tenure._base.codec.credentials import MASK, is_credential, mask_text, name_of_pair
+from tenure._base.codec.encoder import Encoder, Unbounded, Unsupported
+from tenure._base.codec.error_classes import is_library, reference_to_error
+from tenure._base.codec.error_decoder import Omitted
+from tenure._base.codec.error_state import read_parts, read_state
+from tenure._base.codec.library_objects import find_form
+from tenure._base.codec.loaded_classes import Reference, reference_to
+from tenure._base.codec.standard_types import base_of
+from tenure._extensions.providers.errors import framework_origin
+from tenure._replay.outcomes.error_outcomes import list_outcomes
+from tenure._stored_response import summarize_response
+
+__all__ = ["ErrorEncoder"]
+
+CAUSES_MAX = 20
+# A shorter credential is masked only where it is a whole value, because it may also be part of a word.
+QUOTED_SECRET_MIN = 6
+# A credential that spans the place of a cut is masked first.
+CUT_MARGIN = 4_096
+ITEM_LENGTH = 100
+_CLIENT = re.compile(r"(\w*_)?(client|session|conn|connection|pgconn|pool|requestor)")
+_SECRET_HEADER = re.compile(r"(.*[-_])?(cookie|authorization|auth|api.?key)|.*-token", re.IGNORECASE)
+_BODY_NAMES = ("body", "errors")
+
+
+class _Content(Enum):
+    OWN = auto()
+    # A service's answer, in which a field named "password" usually says what is wrong with the password.
+    ANSWER = auto()
+    SECRET = auto()
+
+
+class ErrorEncoder(Encoder):
+    """Encodes one error. It masks the texts in ``secrets``, and adds the credentials that it finds."""
+
+    def __init__(self, text_limit: int, secrets: set[str]) -> None:
+        super().__init__()
+        self.has_cut = False
+        self.error_classes: dict[Reference, type] = {}
+        self._limit = text_limit
+        self._secrets = secrets
+        self._errors: list[BaseException] = []
+        self._numbers: dict[int, int] = {}
+        self._content = _Content.OWN
+        self._may_omit = False
+        self._message = ""
+
+    def encode_error(self, first: BaseException) -> list[dict[str, Any]]:
+        self._number(first)
+        # The list grows while it is read, by the errors among the data, such as the members of a group.
+        records = [self._record(each, is_cause=False) for each in self._errors]
+        required = len(records)
+        for number, error in enumerate(self._errors):
+            if number >= required:
+                records.append({})
+                with suppress(Exception):
+                    records[number] = self._record(error, is_cause=True)
+            for link in ("__cause__", "__context__"):
+                other = getattr(error, link)
+                if other is not None and len(self._errors) < required + CAUSES_MAX:
+                    records[number][link] = self._number(other)
+        return records
+
+    def _number(self, error: BaseException) -> int:
+        if id(error) not in self._numbers:
+            self._numbers[id(error)] = len(self._errors)
+            self._errors.append(error)
+        return self._numbers[id(error)]
+
+    def _record(self, error: BaseException, *, is_cause: bool) -> dict[str, Any]:
+        reference = reference_to_error(type(error))
+        self.error_classes[reference] = type(error)
+        self._message = str(error)
+        self._may_omit = is_cause or is_library(reference[0])
+        self._content = _Content.ANSWER if is_library(reference[0]) else _Content.OWN
+        record = {
+            "class": self._index(reference),
+            "parts": self._encode(read_parts(error), "", None),
+            "state": self._encode(read_state(error), "", None),
+            "args": self._encode(vars(BaseException)["args"].__get__(error), "", None),
+        }
+        # These follow from the traceback, which is not stored.
+        if not is_cause:
+            record["outcomes"] = list_outcomes(error)
+        if origin := framework_origin(error):
+            record["origin"] = origin
+        return record
+
+    def _encode(self, value: Any, form: str, key: object) -> Any:
+        name = key if isinstance(key, str) and key is not value else ""
+        if _is_client(name, value):
+            return self._omit(value)
+        content = self._content
+        may_omit = self._may_omit
+        depth = len(self._path)
+        self._content = self._content_of(name)
+        self._may_omit |= self._content is _Content.SECRET
+        try:
+            return super()._encode(self._clean(value), form, key)
+        except (Unsupported, Unbounded):
+            del self._path[depth:]
+            if name == "response" and hasattr(value, "status_code"):  # An SDK's own response may hold a stream.
+                head = SimpleNamespace(status_code=value.status_code, headers=getattr(value, "headers", {}))
+                return self._encode(head, "", None)
+            if not (self._may_omit or object_state.holds_access(value)):
+                raise
+            return self._omit(value)
+        finally:
+            self._content = content
+            self._may_omit = may_omit
+
+    def _private(self, name: str, value: object, *, optional: bool) -> Any:
+        return self._encode(value, ".{}", name)
+
+    def _compound(self, value: Any, cls: type) -> Any:
+        if isinstance(value, BaseException):
+            return ["error", self._number(value)]
+        if isinstance(value, type):
+            return ["class", self._index(reference_to(value))]
+        if cls is Omitted:
+            return self._omit(value)
+        if cls is bytes:  # As text, a body is smaller, and its stored form is not masked or cut a second time.
+            return ["latin-1", value.decode("latin-1")]
+        if found := find_form(cls):
+            base, form = found
+            if form.is_request:
+                self._find_secrets(value.headers or {})
+            self._content = _Content.ANSWER
+            return ["library", self._index(reference_to(base)), self._encode(form.split(value), "", None)]
+        if response := summarize_response(value):
+            return self._encode(response, "", None)
+        if cls in (list, tuple) and (name := name_of_pair(value)) and self._content_of(name) is _Content.SECRET:
+            return [cls.__name__, self._encode(value[0], "", None), self._encode(value[1], "", name)]
+        if isinstance(value, tuple):
+            self._find_secrets(dict(zip(getattr(cls, "_fields", ()), value, strict=False)))
+        return super()._compound(value, cls)
+
+    def _omit(self, value: object) -> Any:
+        """Keep of an object only what the error's message shows."""
+        with suppress(Exception):
+            for text in (repr(value), str(value)):
+                if text and text in self._message:
+                    return ["omitted", self._mask(text)]
+        return None
+
+    # ---- credentials and size --------------------------------------------------------------------------------------
+
+    def _content_of(self, name: str) -> _Content:
+        if self._content is _Content.ANSWER:
+            return _Content.SECRET if _SECRET_HEADER.fullmatch(name) else _Content.ANSWER
+        if self._content is _Content.SECRET or is_credential(name):
+            return _Content.SECRET
+        return _Content.ANSWER if name in _BODY_NAMES else _Content.OWN
+
+    def _find_secrets(self, fields: Any) -> None:
+        for name, value in fields.items():
+            if isinstance(value, str) and is_credential(str(name)):
+                self._secrets.update(value.split()[-1:])  # without a scheme such as "Bearer"
+
+    def _clean(self, value: Any) -> Any:
+        if type(value) is bytes:
+            return self._clean(value.decode(errors="surrogateescape")).encode(errors="surrogateescape")
+        if type(value) is not str or not value:
+            return value
+        if self._content is _Content.SECRET:
+            self._secrets.add(value)
+        if len(value) <= self._limit or value in self._secrets:
+            return self._mask(value)
+        self.has_cut = True
+        with suppress(ValueError):  # A JSON body must stay readable.
+            return self._mask(json.dumps(self._cut_json(json.loads(value))))
+        return self._cut_text(value)
+
+    def _cut_json(self, value: object) -> object:
+        count = self._limit // ITEM_LENGTH
+        if isinstance(value, dict):
+            return {name: self._cut_json(each) for name, each in value.items()}
+        if isinstance(value, list):
+            return [self._cut_json(each) for each in value[:count]]
+        return self._cut_text(value) if isinstance(value, str) else value
+
+    def _cut_text(self, text: str) -> str:
+        return self._mask(text[: self._limit + CUT_MARGIN])[: self._limit]
+
+    def _mask(self, text: str) -> str:
+        for secret in sorted(self._secrets, key=len, reverse=True):
+            if len(secret) >= QUOTED_SECRET_MIN or secret == text:
+                text = text.replace(secret, MASK)
+        return mask_text(text)
+
+
+def _is_client(name: str, value: object) -> bool:
+    """Return whether an object is a client by its name. A customer is also called a client, but holds no credential."""
+    cls = type(value)
+    if value is None or base_of(cls).cls is not object or not _CLIENT.fullmatch(name):
+        return False
+    return is_library(cls.__module__) or any(map(is_credential, getattr(value, "__dict__", ())))

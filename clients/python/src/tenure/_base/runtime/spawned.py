@@ -1,0 +1,172 @@
+"""Tracks the tasks and executor calls that a piece of user code has started.
+
+Rules:
+
+* Each handler, lease block and idempotent function has a `SpawnTracker`. Tasks and executor calls that start inside
+  that code belong to its tracker and to all enclosing trackers.
+* A cancelled ``await asyncio.to_thread(f)`` returns at once while ``f`` continues, so a coroutine can finish before its
+  work does. Agent frameworks run synchronous tools and nodes this way.
+* Tasks and anyio calls are found by the context that they inherit. Executor calls inherit no context, so they are
+  recorded when they are submitted (host_process.py).
+* Plain threads and child processes are not tracked. Libraries start some that never finish, and those look the same as
+  unfinished work.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import logging
+import math
+import time
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future
+from contextvars import Context, ContextVar
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from tenure._base.runtime.host_process import anyio_calls, task_context, waits_for_tasks, watch_executors
+
+__all__ = ["SpawnTracker", "count_running_calls", "has_runnable_task", "runs_alone"]
+
+log = logging.getLogger("tenure")
+
+POLL_S = 0.02
+POLL_MAX_S = 0.5
+
+_current: ContextVar[SpawnTracker | None] = ContextVar("tenure_inside", default=None)
+# The latest task scan of each event loop: its start time, and the task names keyed by the id of their tracker.
+_last_scans: WeakKeyDictionary[asyncio.AbstractEventLoop, tuple[float, dict[int, list[str]]]] = WeakKeyDictionary()
+
+
+class SpawnTracker:
+    """Tracks the tasks and executor calls that one handler, lease block or idempotent function has started."""
+
+    def __init__(self, parent: SpawnTracker | None = None) -> None:
+        watch_executors(_track_call)
+        self._parent = parent if parent is not None else _current.get()
+        self._calls: dict[Future[Any], str] = {}
+        self._loop: asyncio.AbstractEventLoop | None = None
+
+    def enter(self, context: Context | None = None) -> Callable[[], None]:
+        """Start tracking in ``context``, or by default in the current context.
+
+        Return a function that restores the current context to its previous state.
+        """
+        if context is not None:
+            context.run(_current.set, self)
+            return lambda: None
+        before = _current.get()
+        _current.set(self)
+
+        def leave() -> None:
+            _current.set(before)
+
+        return leave
+
+    def set_loop(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Set the event loop in which to search for tasks."""
+        self._loop = loop
+
+    def calls(self) -> list[str]:
+        """Return the names of the tracked calls that are still running in other threads or processes."""
+        anyio_names = [name for name, context in anyio_calls() if self in _owners(context)]
+        return [*list(self._calls.values()), *anyio_names]
+
+    def list_unfinished(self, since: float) -> list[str]:
+        """Return the names of all unfinished calls and tasks.
+
+        Finding the tasks requires a scan of the event loop. If a scan has started after ``since`` (a ``perf_counter``
+        time), its result is reused. Runs that finish together thus share one scan. One scan per run would take
+        quadratic time.
+        """
+        return [*self.calls(), *self._task_names(since)]
+
+    def _task_names(self, since: float) -> list[str]:
+        if self._loop is None or self._loop.is_closed():
+            return []
+        scanned_at, names = _last_scans.get(self._loop, (-math.inf, {}))
+        if scanned_at <= since:
+            scanned_at = time.perf_counter()
+            names = {}
+            for task in asyncio.all_tasks(self._loop):
+                for owner in _owners(task_context(task)):
+                    names.setdefault(id(owner), []).append(task.get_name())
+            _last_scans[self._loop] = scanned_at, names
+        return names.get(id(self), [])
+
+    def tasks(self) -> list[asyncio.Task[Any]]:
+        if self._loop is None or self._loop.is_closed():
+            return []
+        return [task for task in asyncio.all_tasks(self._loop) if self in _owners(task_context(task))]
+
+    async def wait_for_calls(self, too_late: Callable[[], bool]) -> None:
+        """Wait until all tracked calls have finished. If ``too_late()`` becomes true first, log them and return."""
+        delay = POLL_S
+        while calls := self.calls():
+            if too_late():
+                log.error("stopped waiting for calls that are still running in threads: %s", ", ".join(calls))
+                return
+            await asyncio.sleep(delay)
+            delay = min(delay * 1.5, POLL_MAX_S)
+
+    def add_call(self, call: Future[Any], name: str) -> None:
+        for each in self._with_parents():
+            each._calls[call] = name
+            call.add_done_callback(each._forget_call)
+
+    def _forget_call(self, call: Future[Any]) -> None:
+        self._calls.pop(call, None)
+
+    def _with_parents(self) -> Iterator[SpawnTracker]:
+        each: SpawnTracker | None = self
+        while each is not None:
+            yield each
+            each = each._parent
+
+
+def runs_alone() -> bool:
+    """Return whether the calling task or thread is known to be all that its handler has running."""
+    if (tracker := _current.get()) is None:
+        return False
+    *_, handler = tracker._with_parents()
+    own = [asyncio.current_task()] if asyncio._get_running_loop() is not None else []
+    return not handler.calls() and handler.tasks() == own
+
+
+def has_runnable_task() -> bool:
+    """Return whether another task of the calling handler can continue by itself."""
+    if (tracker := _current.get()) is None:
+        return False
+    *_, handler = tracker._with_parents()
+    running = asyncio._get_running_loop()
+    loop = running or handler._loop
+    if loop is None or loop.is_closed():
+        return False
+    others = asyncio.all_tasks(loop) - {asyncio.current_task() if running else None}
+    return any(handler in _owners(task_context(task)) and not waits_for_tasks(task) for task in others)
+
+
+def count_running_calls() -> int:
+    """Count the calling handler's functions that a pool has started and not finished."""
+    if (tracker := _current.get()) is None:
+        return 0
+    *_, handler = tracker._with_parents()
+    return sum(call.running() for call in list(handler._calls))
+
+
+def _owners(context: Context | None) -> Iterable[SpawnTracker]:
+    tracker = None if context is None else context.get(_current)
+    return () if tracker is None else tracker._with_parents()
+
+
+def _track_call(call: Future[Any], function: Callable[..., Any]) -> None:
+    if (tracker := _current.get()) is not None:
+        tracker.add_call(call, _name(function))
+
+
+def _name(function: Callable[..., Any]) -> str:
+    """Return a function's name, unwrapping partials such as the one that ``asyncio.to_thread`` creates."""
+    while isinstance(function, functools.partial):
+        function = function.args[0] if function.args and callable(function.args[0]) else function.func
+    return getattr(function, "__qualname__", None) or repr(function)

@@ -1,0 +1,152 @@
+"""Serializers for function results. Results are stored as JSON and restored to the annotated return type."""
+
+from __future__ import annotations
+
+import inspect
+import json
+import types
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
+from typing import Annotated, Any, Literal, Protocol, Union, get_args, get_origin, get_type_hints, is_typeddict
+
+from tenure import errors
+from tenure._base.codec import codec
+from tenure._stored_response import summarize_response
+
+__all__ = ["JsonSerializer", "ResultSerializer", "Serializer", "serializer_for", "type_hints", "yields"]
+
+# Types that are stored as plain JSON, without pydantic. `Any` is listed because it is a class since Python 3.11.
+_PLAIN = (str, int, float, bool, dict, list, tuple, type(None), object, Any)
+
+
+class Serializer(Protocol):
+    """The interface for storing results. ``loads`` must not execute code, because others may have written the data."""
+
+    def dumps(self, value: Any, /) -> bytes: ...
+    def loads(self, data: bytes, /) -> Any: ...
+
+
+class JsonSerializer:
+    """The default serializer. It raises TypeError for a value that is not JSON-serializable."""
+
+    def __init__(self, hint: Any = Any) -> None:
+        self._hint = hint
+
+    def dumps(self, value: Any, /) -> bytes:
+        return json.dumps(value, allow_nan=False, separators=(",", ":")).encode()
+
+    def loads(self, data: bytes, /) -> Any:
+        return _restore_shape(json.loads(data), self._hint) if data else None
+
+
+class TypedSerializer:
+    """A serializer that uses pydantic, for return types such as pydantic models, dataclasses and datetimes."""
+
+    def __init__(self, hint: Any) -> None:
+        self._hint = hint
+        self._adapter: Any = None
+
+    def _pydantic(self) -> Any:
+        if self._adapter is None:
+            try:
+                from pydantic import TypeAdapter
+            except ImportError:
+                message = f"{self._hint} is not JSON-serializable, and pydantic is not installed"
+                raise errors.UnsupportedType(message) from None
+            self._adapter = TypeAdapter(self._hint)
+        return self._adapter
+
+    def dumps(self, value: Any, /) -> bytes:
+        data: bytes = self._pydantic().dump_json(value, warnings="error")
+        return data
+
+    def loads(self, data: bytes, /) -> Any:
+        # The data is empty if an operator marked the effect as done without giving a result.
+        return self._pydantic().validate_json(data) if data else None
+
+
+class ResultSerializer:
+    """The default serializer of effects. It stores every result that a step can store.
+
+    It prefers the formats that older clients can read, although they lose some types. With ``exact``, it does not.
+    """
+
+    def __init__(self, function: Callable[..., Any], *, exact: bool) -> None:
+        self._released = serializer_for(function)
+        self._hint = return_hint(function)
+        self._exact = exact
+
+    def dumps(self, value: Any, /) -> bytes:
+        if not self._exact:
+            with suppress(Exception):  # pydantic raises many kinds
+                self._released.loads(data := self._released.dumps(value))
+                return data
+        return codec.encode(summarize_response(value) or value)
+
+    def loads(self, data: bytes, /) -> Any:
+        try:
+            return codec.decode(data, self._hint) if codec.is_tagged(data) else self._released.loads(data)
+        except (ValueError, TypeError):
+            return codec.decode(data)  # The result does not fit the function's annotation.
+
+
+def serializer_for(function: Callable[..., Any]) -> Serializer:
+    """Choose a serializer by the function's return annotation. The default is plain JSON."""
+    hint = return_hint(function)
+    return JsonSerializer(hint) if _is_plain(hint) else TypedSerializer(hint)
+
+
+def return_hint(function: Callable[..., Any]) -> Any:
+    """Return the annotated type of a function's result, after awaiting it; Any if there is none."""
+    hint = type_hints(function).get("return", Any)
+    return get_args(hint)[-1] if get_origin(hint) in (Awaitable, Coroutine) else hint
+
+
+def _restore_shape(value: Any, hint: Any) -> Any:
+    """Restore the tuples and numeric keys that ``hint`` calls for, which JSON has turned into lists and strings."""
+    origin = get_origin(hint) or hint
+    inside = get_args(hint)
+    if origin in (Union, types.UnionType):
+        fitting = [each for each in inside if _fits(value, get_origin(each) or each)]
+        return _restore_shape(value, fitting[0]) if len(fitting) == 1 else value
+    if origin in (list, tuple) and isinstance(value, list):
+        kinds = inside if origin is tuple and Ellipsis not in inside and len(inside) == len(value) else ()
+        kinds = kinds or (inside or (Any,))[:1] * len(value)
+        return origin(map(_restore_shape, value, kinds))
+    if origin is dict and isinstance(value, dict) and inside:
+        return {_key(name, inside[0]): _restore_shape(each, inside[1]) for name, each in value.items()}
+    return value
+
+
+def _key(name: str, kind: Any) -> object:
+    try:
+        return kind(name) if kind in (int, float) else name
+    except ValueError:  # The key is not a number, despite the annotation, so keep it as text.
+        return name
+
+
+def _fits(value: Any, kind: Any) -> bool:
+    return kind in (list, tuple) if isinstance(value, list) else isinstance(value, dict) and kind is dict
+
+
+def yields(function: Callable[..., Any]) -> bool:
+    """Return whether ``function`` is a generator function, whose body does not run when it is called."""
+    return inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
+
+
+def type_hints(function: Callable[..., Any]) -> dict[str, Any]:
+    """Return a function's type hints, or {} if they cannot be evaluated, as with imports under TYPE_CHECKING."""
+    try:
+        return get_type_hints(inspect.unwrap(function))
+    except Exception:  # noqa: BLE001  evaluating an annotation can raise anything
+        return {}
+
+
+def _is_plain(hint: Any) -> bool:
+    """Return whether to use plain JSON, because JSON can restore this type or the hint is too vague for pydantic."""
+    origin = get_origin(hint)
+    if origin in (Union, types.UnionType, list, dict, tuple):
+        return all(_is_plain(each) for each in get_args(hint))
+    if origin is Annotated:
+        return _is_plain(get_args(hint)[0])
+    return origin is Literal or not isinstance(hint, type) or hint in _PLAIN or is_typeddict(hint)

@@ -1,1 +1,0 @@
-"""Everything that only programs, records and sidecars of older releases need."""

@@ -1,0 +1,193 @@
+"""`Run.command`: a command that stops with its run.
+
+Rules:
+
+* Each command has its own thread and event loop. It is therefore stopped in time even if the handler blocks its event
+  loop or ignores the cancellation, and starting it never delays the renewal of the session.
+* The worker waits for a command as it does for an executor call (_runs/leftovers.py), and then stops it.
+* A call ends only when the command and all its descendants have exited. It never returns a command that was stopped.
+* An error proves that an effect was not done only if that effect has started no command.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import locale
+import math
+import os
+import subprocess
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Executor, Future
+from dataclasses import dataclass, field
+from typing import Any
+
+from tenure import errors
+from tenure._base.marks import Mark
+from tenure._base.runtime.loop import wait
+from tenure._base.runtime.scopes import wait_uninterrupted
+from tenure._base.runtime.spawned import SpawnTracker
+from tenure._extensions.commands.run_deadline import RunDeadline
+from tenure._replay.calls import Call, current_call
+from tenure._replay.state import RunState
+
+__all__ = ["Command", "StrPath", "stop_commands"]
+
+StrPath = str | os.PathLike[str]
+Completed = subprocess.CompletedProcess[Any]
+
+POLL_S = 0.05
+# SIGKILL follows after this share of the time to stop. The worker may send its report after half of that time.
+SIGTERM_SHARE = 0.4
+
+
+async def stop_commands(run: RunState) -> None:
+    """Stop the commands that a finished handler has left running, and wait until they are gone."""
+    run.reporting = True
+    while run.running_commands:  # noqa: ASYNC110  Other threads change the set.
+        await asyncio.sleep(POLL_S)
+
+
+class _DaemonThreads(Executor):
+    """Runs each call in a new thread. A pool would queue long commands, and delay the exit of the process."""
+
+    def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        future: Future[Any] = Future()
+
+        def work() -> None:
+            try:
+                future.set_result(function(*args, **kwargs))
+            except BaseException as error:  # noqa: BLE001  re-raised in the caller
+                future.set_exception(error)
+
+        future.set_running_or_notify_cancel()
+        threading.Thread(target=work, name="tenure-command", daemon=True).start()
+        return future
+
+
+@dataclass
+class Command:
+    """One call of `Run.command`. ``tracker`` is the handler's, which a plain thread does not find by its context."""
+
+    run: RunState
+    tracker: SpawnTracker | None
+    args: Sequence[StrPath]
+    cwd: StrPath | None
+    env: Mapping[str, str] | None
+    input: str | bytes | None
+    capture_output: bool
+    text: bool
+    check: bool
+    _abandoned: threading.Event = field(default_factory=threading.Event)
+    _gone: Future[None] = field(default_factory=Future)
+    _started: bool = False
+
+    async def run_in_loop(self) -> Completed:
+        with self._tracked():
+            work = asyncio.get_running_loop().run_in_executor(_DaemonThreads(), self._work)
+            if cancelled := await wait_uninterrupted(work, self._abandoned.set):
+                work.exception()  # Retrieve it, or asyncio would log it.
+                raise cancelled
+            return work.result()
+
+    def run_in_thread(self) -> Completed:
+        with self._tracked():
+            work: Future[Completed] = _DaemonThreads().submit(self._work)
+            try:
+                return wait(work)
+            finally:
+                self._abandoned.set()
+                work.exception()  # After a KeyboardInterrupt, wait until the command is gone.
+
+    @contextlib.contextmanager
+    def _tracked(self) -> Iterator[None]:
+        """Tell the worker and the enclosing step or effect about the command. Runs in the caller's context."""
+        self._validate()
+        siblings = (current_call.get() or Call("")).commands
+        siblings.add(self._gone)
+        self.run.running_commands.add(self._gone)
+        self._gone.add_done_callback(self.run.running_commands.discard)
+        for tracker in (SpawnTracker(), SpawnTracker(self.tracker)):
+            tracker.add_call(self._gone, f"the command {self.args[0]}")
+        try:
+            yield
+        except BaseException as error:
+            if not self._started:
+                siblings.remove(self._gone)
+                Mark.STOPPED_A_REQUEST.put_on(error)
+            if (isinstance(error, errors.RunEnded) or self.run.cancelled) and not self.run.reporting:
+                self.run.reject(self._stopped())
+            raise
+        finally:
+            self._abandoned.set()
+            self._gone.cancel()
+
+    def _validate(self) -> None:
+        self.run.connection.owner.check()
+        if os.name != "posix":
+            raise errors.InvalidArgument("run.command needs process groups, which Windows lacks. Use WSL or Linux")
+        if not isinstance(self.args, list | tuple) or not self.args:
+            message = 'run.command uses no shell. Pass a list, such as ["git", "pull"] or ["sh", "-c", script]'
+            raise errors.UnsupportedType(message, facts={"field": "args"})
+        if self.input is not None and not isinstance(self.input, str if self.text else bytes | bytearray | memoryview):
+            message = f"input must be text with text=True, and bytes otherwise, not {type(self.input).__name__}"
+            raise errors.UnsupportedType(message, facts={"field": "input"})
+        if isinstance(self.input, str):
+            self.input.encode(locale.getpreferredencoding(False))  # Fail before the command starts.
+
+    def _stopped(self) -> errors.RunEnded:
+        try:
+            self.run.raise_if_cancelled()
+        except errors.RunEnded as error:
+            return error
+        why = "its handler has ended" if self.run.reporting else "the run might have been lost"
+        message = f"run {self.run.run_id} of {self.run.job} stopped its command, because {why}"
+        return errors.RunEnded(message, reason="RUN_INTERRUPTED")
+
+    def _work(self) -> Completed:
+        try:
+            with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
+                completed = runner.run(self._supervise())
+        finally:
+            self._gone.cancel()  # The caller may never resume, because its event loop is blocked or closed.
+        if self.check:
+            completed.check_returncode()
+        return completed
+
+    async def _supervise(self) -> Completed:
+        # Imported here, because the guard needs POSIX signals and a C library.
+        from tenure._extensions.commands.child import GuardedChild, NotStarted
+        from tenure._extensions.commands.guard import MARGIN_S
+
+        run = self.run
+        output = subprocess.PIPE if self.capture_output else None
+        stdin = subprocess.DEVNULL if self.input is None else subprocess.PIPE
+        if not run.valid or run.reporting:
+            raise self._stopped()
+        try:
+            async with RunDeadline(run) as deadline, GuardedChild(
+                [os.fspath(each) for each in self.args], {}, deadline.kill_at, cwd=self.cwd, text=self.text,
+                inherited=os.environ if self.env is None else self.env, stdin=stdin, stdout=output, stderr=output,
+            ) as child:  # fmt: skip
+                self._started = True
+                streams = asyncio.wrap_future(_DaemonThreads().submit(child.communicate, self.input))
+                while not (streams.done() or run.cancelled or run.reporting or run.ended or self._abandoned.is_set()):
+                    await asyncio.wait({streams}, timeout=POLL_S)
+                if streams.cancel():
+                    left_s = min(deadline.time_to_stop(), run.remaining() if run.reporting else math.inf)
+                    child.stop(left_s * SIGTERM_SHARE)
+                await child.wait_until_gone()
+                if child.errno:
+                    raise NotStarted from OSError(child.errno, os.strerror(child.errno), os.fspath(self.args[0]))
+                status = await child.wait()
+                if not (streams.cancelled() or child.overdue):
+                    return subprocess.CompletedProcess(self.args, status, *streams.result())
+        except NotStarted as error:
+            self._started = False
+            if error.__cause__ is not None:
+                raise error.__cause__ from None
+        # The guard acts slightly before the deadline. Let the deadline pass, so that the attempt counts as a timeout.
+        if not run.cancelled and run.remaining() <= MARGIN_S:
+            await asyncio.sleep(MARGIN_S)
+        raise self._stopped()

@@ -1,0 +1,404 @@
+"""One run of an agent, as steps and effects. An adapter passes each model call and each tool call through a `Loop`.
+
+Rules
+  * A model call is a step, identified by its loop (identity.py) and its turn. A turn that is asked again starts a new
+    branch, so the later turns of the old one are not replayed.
+  * If a turn is missing although effects have followed it, the occurrence is held.
+  * A tool call is identified by its turn, its index, its name and its arguments. tools.py records it.
+  * What a tool changes in the loop's state is part of its result (_replay/changes).
+  * An error of the model or of a tool is journaled like a step's, so a replay comes to the same fallback.
+  * A kill, a deferral, a doubt or any other error of Tenure *stops* the loop: every later call raises it too.
+  * A tool's exception waits for the other running tools, because a framework would cancel them and leave them in doubt.
+
+With `IN_LOOP`, the functions that an adapter passes are async. With `IN_THREAD` they are plain, and the adapter wraps
+each method in `run_blocking`.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from concurrent.futures import Future
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from typing import Any
+
+from tenure import errors
+from tenure._base.marks import Suspension
+from tenure._extensions.loops.identity import digest_texts
+from tenure._extensions.loops.numbering import Numbering, Place
+from tenure._extensions.loops.prompts import Prompt
+from tenure._extensions.loops.shared_data import identify_data
+from tenure._extensions.loops.sharing import predates
+from tenure._extensions.loops.tools import Kind, ToolCall, find_stop, tool_key
+from tenure._replay.calls import Call, LoopScope, call_id, current_call
+from tenure._replay.changes.tracker import Root, Watch
+from tenure._replay.drivers import Driver, bind_work, call_either
+from tenure._replay.effects import FINGERPRINT_DIGITS
+from tenure._replay.identity.arguments import digest
+from tenure._replay.state import RunState
+from tenure._replay.steps import MISSING, Step
+from tenure._replay.tracebacks import identify_error
+from tenure._replay.turns import Turn
+from tenure._session.records.records import begin_record
+from tenure.effects import find_run
+from tenure.v1 import job_pb2
+
+__all__ = ["Framework", "Loop"]
+
+POLL_S = 0.2
+
+
+@dataclass(frozen=True, slots=True)
+class Framework:
+    # The exceptions with which a tool answers the model. They cause no doubt.
+    answers: tuple[type[Exception], ...] = ()
+    # The classes of the context that the framework passes to tools. In a decorated function, one stands for its loop.
+    contexts: tuple[type, ...] = ()
+
+
+class Loop:
+    @classmethod
+    def start(
+        cls,
+        framework: Framework,
+        agent: str,
+        messages: Iterable[object],
+        data: object = None,
+        key: object = None,
+        *,
+        state: Mapping[str, object] | None = None,
+        counters: Mapping[str, object] | None = None,
+    ) -> Loop | None:
+        """Return a loop, or None outside a run. Call this in the context from which the agent was started.
+
+        ``messages`` has the user's and the model's messages so far, as plain data without times or generated IDs.
+        ``data`` is what the application passes to the tools. ``key`` stands for both.
+
+        ``state`` has the live objects whose changes are part of a tool's result, by stable names. So has ``counters``,
+        whose numbers a replay adds up, and which never cause a hold.
+        """
+        if (run := find_run()) is None:
+            return None
+        try:
+            subject = digest([digest_texts(messages), identify_data(run, data)] if key is None else ["key", key])
+        except (TypeError, ValueError, RecursionError) as error:
+            message = f"the loop of agent {agent!r} cannot be identified ({error}). Pass a key= that returns plain data"
+            raise run.reject(errors.UnsupportedType(message, facts={"field": "key"})) from None
+        run.stopping.has_loop = True
+        if key is not None:
+            with suppress(Exception):  # A sub-agent without a key goes by the present values.
+                identify_data(run, data)
+        loop = cls(run, framework, agent or "agent", subject, key)
+        loop._roots = loop._with_roots(state)
+        loop._roots = loop._with_roots(counters, is_counter=True)
+        return loop
+
+    def __init__(self, run: RunState, framework: Framework, agent: str, subject: str, key: object) -> None:
+        self._run = run
+        self._framework = framework
+        self._agent = agent
+        self._key = key
+        self._call = Call("", agent)
+        self._call.is_open = False
+        parent = self._call.parent
+        self._identity = digest([agent, subject, "" if parent is None else call_id(parent.key)])[:32]
+        self._numbering: Numbering = (parent or run.root).loops.setdefault(
+            self._identity, Numbering(self._identity, agent)
+        )
+        self._place: Place | None = None
+        self._turn = 0
+        self._branch = 0
+        self._has_asked = False
+        self._roots = self._call.loop.roots
+        self._started_at = run.session.clock()
+        self._pending: Call | None = None  # the first turn of a response that is not final yet
+        self._tools: set[Future[None]] = set()
+        self._stop: BaseException | None = None
+        self._entering: dict[None, Future[None]] = {}
+        # An adapter sets this if its framework has restored the conversation from a checkpoint. It gets a stored
+        # response, and returns None if the conversation lacks it. Otherwise it returns the index, the name and the
+        # arguments of each tool call that the framework may not make again.
+        self.restored: Callable[[Any], Iterable[tuple[int, str, object]] | None] | None = None
+
+    def predates(self, value: object) -> bool:
+        """Return whether an object is known to have existed before this attempt."""
+        return predates(self._run, value)
+
+    def _with_roots(self, state: Mapping[str, object] | None, *, is_counter: bool = False) -> tuple[Root, ...]:
+        """Return the loop's roots and further ones. Their names have the number of enclosing tools."""
+        depth = sum(each.is_tool for each in self._call.with_parents())
+        roots = list(self._roots)
+        for name, value in (state or {}).items():
+            if all(each.value is not value for each in roots):
+                roots.append(Root(f"{depth}:{name}", value, self._run.changes.identity, is_counter=is_counter))
+        return tuple(each for each in roots if each.first)
+
+    def check(self) -> None:
+        """Raise the error that has stopped the loop. An adapter calls this before the framework returns a result."""
+        if self._stop is not None:
+            raise self._stop
+
+    async def finish(self, driver: Driver) -> None:
+        """Record that the loop is over. An adapter calls this before the handler gets the loop's result."""
+        self.check()
+        if self._place is not None:
+            with self._inside(self._call.parent):
+                await self._numbering.finish(self._run, driver, self._place)
+
+    def fail(self, error: BaseException) -> None:
+        """Note an error of the loop. An adapter calls this if the framework itself raises."""
+        # A framework may cancel one call, for example after a timeout, and continue.
+        if isinstance(stop := find_stop(error), Exception | Suspension):
+            self._stop = self._stop or stop
+            with self._run.replay.lock:  # The handler gets the stop in place of the error that the journal has.
+                raised = self._run.replay.raised
+                raised.setdefault(identify_error(stop), list(raised.get(identify_error(error), ())))
+        if self._place is not None:
+            self._place.is_taken = False
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        """Enclose code of the framework. Raise the error that stops the loop, whatever that code has made of it."""
+        self.check()
+        try:
+            yield
+        except BaseException as error:
+            self.fail(error)
+            if isinstance(error, Exception):
+                self.check()
+            raise
+        self.check()
+
+    # ---- model calls -------------------------------------------------------------------------------------------------
+
+    async def turn(
+        self,
+        driver: Driver,
+        ask: Callable[[], Any],
+        prompt: str = "",
+        tokens: Callable[[Any], int] = lambda _: 0,
+        *,
+        built: str = "",
+        is_agent_new: bool = False,
+        is_pending: Callable[[Any], bool] = lambda _: False,
+    ) -> Any:
+        """Return the next turn's stored response, or call ``ask`` and store its result. ``prompt`` is the system's.
+
+        ``tokens`` reads the model tokens of a response. They are shown if no meter has counted the turn.
+        ``is_pending`` is True for a background response that later turns poll. `Prompt` describes the other options.
+        """
+        run = self._run
+
+        async def decide() -> list[Any]:
+            if call.key in run.unstored_turns:
+                return run.unstored_turns[call.key]
+            await self._hold_if_lost(driver, call, step.lost_ms)
+            response = await call_either(ask)
+            entry = run.calls.current()
+            with suppress(Exception):  # A model need not state its usage.
+                entry.charge(0, 0 if entry.message.cost.tokens else max(tokens(response), 0))
+            return [run.token, response]
+
+        await self._enter(driver, Prompt(prompt, built, is_agent_new))
+        self._numbering.has_turns = True
+        with self._inside(self._call):
+            assert self._place is not None
+            self._place.is_taken = True
+            while True:
+                call = self._next_turn()
+                step = await self._make_step(driver, call, decide)
+                self._branch, response = recorded = await step.run(driver)
+                self._pending = (self._pending or call) if is_pending(response) else None
+                if self._pending is not call or not await self._was_discarded(driver, call):
+                    break
+                self._pending = None
+                self._branch = int(call_id(call.key), 16)  # Any number that no run has as its token will do.
+        if step.is_dropped:  # The handler may try the loop again in this attempt.
+            run.unstored_turns[call.key] = recorded
+        self._turn += 1
+        return response
+
+    async def _make_step(self, driver: Driver, call: Call, decide: Callable[[], Any]) -> Step:
+        call.is_model = True
+        self._call.ended_tools = {}
+        step = Step(self._run, call, bind_work(driver, decide))
+        step.kind = job_pb2.CALL_KIND_MODEL
+        step.arguments = None
+        step.turn = await Turn(self._run, call.key).enter(driver)
+        step.turn.records_errors = True
+        step.turn.timed_since = self._started_at
+        return step
+
+    async def discard_pending(self, driver: Driver) -> None:
+        """Record that the pending response has failed, so that the next try of the loop asks for a new one."""
+        if self._pending is not None:
+            await self._discard_step(self._pending).run(driver)
+
+    async def _was_discarded(self, driver: Driver, turn: Call) -> bool:
+        failed_turn = await self._discard_step(turn).load(driver)
+        if failed_turn is MISSING:
+            return False
+        with self._run.replay.lock:  # If an effect rests on the failure, the replay has to come to it again.
+            return not any(each.has_failed for each in self._run.replay.journal.list_unclaimed(failed_turn))
+
+    def _discard_step(self, turn: Call) -> Step:
+        """Return the step that says which later turn has found that a pending response has failed."""
+        call = Call(f"{turn.key}-failed", turn.name, turn.detail)
+        step = Step(self._run, call, functools.partial(call_id, self._next_turn().key))
+        step.kind = None
+        return step
+
+    def _next_turn(self) -> Call:
+        which = digest([self._call.key, self._turn, self._branch])[:32]
+        return Call(self._run.key(f"turn-{which}"), self._agent, f"turn {self._turn + 1}")
+
+    async def _hold_if_lost(self, driver: Driver, call: Call, lost_ms: int) -> None:
+        run = self._run
+        # The hold has its own key. Otherwise its record, once settled, would be loaded as the turn's response.
+        call = Call(f"{call.key}-lost", call.name, call.detail)
+        if not self._has_asked and (admission := await run.path.find_lost_turn(driver, call, self._call, lost_ms)):
+            await driver.io(
+                run.connection.io_thread,
+                lambda: begin_record(run.connection, call.key, name=call.name, detail=call.detail, admission=admission),
+            )
+            raise errors.RecordUnknown(admission.hold, reason="RECORD_UNKNOWN")
+        self._has_asked = True
+
+    # ---- tool calls --------------------------------------------------------------------------------------------------
+
+    async def tool(
+        self,
+        driver: Driver,
+        index: int | str,
+        name: str,
+        arguments: object,
+        kind: Kind,
+        invoke: Callable[[], Any],
+        tell: Callable[[Exception], Any],
+        *,
+        state: Mapping[str, object] | None = None,
+    ) -> Any:
+        """Return the result of a tool call of the last turn, or a `Told`.
+
+        ``arguments`` are the model's, as JSON data. ``invoke`` runs the tool, and raises the tool's own exceptions. It
+        can also return a `Told`. ``tell`` gets an exception, and returns what the framework tells the model. It raises
+        if the framework would. Both return values that a step can store. ``state`` adds to the loop's, for this call.
+        """
+        self._tools.add(done := Future[None]())
+        try:
+            await self._enter(driver, Prompt())
+            with self._inside(self._call):
+                which = digest([self._call.key, self._turn, index, name, arguments])
+                call = ToolCall(self._run, which, name, arguments, invoke, tell, self._with_roots(state))
+                return await call.run(driver, kind, self.fail, self._started_at)
+        except (Exception, Suspension):
+            self._tools.discard(done)
+            while (other := next(iter(list(self._tools)), None)) is not None and self._run.valid:
+                await driver.wait(other, POLL_S)
+            raise
+        finally:
+            self._tools.discard(done)
+            done.set_result(None)
+
+    @contextmanager
+    def counting(self) -> Iterator[None]:
+        """Enclose code in which the framework counts a tool's end. That is no change of the tools that still run."""
+        tracker = self._run.changes
+        parent = next((each.watch for each in self._call.with_parents() if each.watch is not None), None)
+        counters = [each for each in self._roots if each.is_counter]
+        watch = Watch(self._call.key, counters, parent, is_wrapper=False, ended_tools={}, stored_as=self._call.key)
+        with tracker.lock:
+            tracker.open(watch)
+            watch.in_slice = True
+        try:
+            yield
+        finally:
+            with tracker.lock:
+                tracker.collect(watch)
+                tracker.close(watch)
+
+    # ---- both --------------------------------------------------------------------------------------------------------
+
+    async def enter(self, driver: Driver, prompt: Prompt) -> None:
+        """Identify the loop by its first turn's prompt. An adapter calls this if another call precedes that turn."""
+        # Release 0.4.0 has recorded such a loop without a prompt.
+        is_older = await self.is_recorded_without_input(driver, Prompt())
+        await self._enter(driver, Prompt() if is_older else prompt)
+
+    async def _enter(self, driver: Driver, prompt: Prompt) -> None:
+        self.check()
+        # Parallel tools can come first, if the loop continues a conversation. Only one of them may take a place.
+        while self._place is None:
+            if (first := self._entering.setdefault(None, mine := Future[None]())) is not mine:
+                await driver.wait(first, POLL_S)
+                continue
+            try:
+                with self._inside(self._call.parent):
+                    self._place = self._place or await self._resume(driver) or await self._take(driver, prompt)
+            finally:
+                self._entering.clear()
+                mine.set_result(None)
+
+    async def is_recorded_without_input(self, driver: Driver, prompt: Prompt) -> bool:
+        """Return whether a loop with this prompt is left to continue, and none of its identity has recorded input."""
+        with self._inside(self._call.parent):
+            free = await self._numbering.list_free(self._run, driver)
+        return not any(each.token for each in free) and any(each.prompt == prompt.digest_for_key() for each in free)
+
+    async def _take(self, driver: Driver, prompt: Prompt) -> Place:
+        run = self._run
+        has_key = self._key is not None
+        siblings = list((self._call.parent or run.root).loops.values())
+        is_alone = not any(each.has_turns for each in siblings if each is not self._numbering)
+        place = await self._numbering.take(run, driver, None if has_key else prompt, is_alone=is_alone)
+        self._name(place)
+        if not has_key and place.has_changed(prompt):
+            run.calls.notice(job_pb2.CALL_NOTICE_OTHER_PROMPT, self._agent, "", self._call.key)
+        return place
+
+    async def _resume(self, driver: Driver) -> Place | None:
+        """Return the recorded loop whose first turns the conversation already has, and skip those turns."""
+        if self.restored is None:
+            return None
+        run = self._run
+        self._turn = 0
+        self._branch = 0
+        for place in await self._numbering.list_free(run, driver):
+            self._name(place)
+            while (recorded := await Step(run, self._next_turn(), functools.partial(str)).load(driver)) is not MISSING:
+                if (calls := self.restored(recorded[1])) is None:
+                    break
+                self._branch = recorded[0]
+                self._turn = self._turn + 1
+                for index, name, arguments in calls:
+                    self._skip_tool(name, tool_key(run, digest([self._call.key, self._turn, index, name, arguments])))
+            if self._turn:
+                place.is_taken = True
+                return place
+        return None
+
+    def _skip_tool(self, name: str, key: str) -> None:
+        """Pass a call that a checkpoint has. That lacks whatever the call has changed in the loop's own state."""
+        run = self._run
+        run.path.note_replay(key)
+        if any(not each.is_counter for each in self._roots):
+            with run.calls.recording(job_pb2.CALL_KIND_STEP, name, "", key, None) as entry:
+                entry.mark_reused()
+                run.calls.notice(job_pb2.CALL_NOTICE_STATE_NOT_RESTORED, name, "", key)
+
+    def _name(self, place: Place) -> None:
+        self._call.key = self._numbering.key_of(place)
+        shown = {"loop": self._call.key[:FINGERPRINT_DIGITS], "key": self._key}
+        self._call.loop = LoopScope(self._framework.answers, self._framework.contexts, shown, self._roots)
+
+    @contextmanager
+    def _inside(self, call: Call | None) -> Iterator[None]:
+        token = current_call.set(call)
+        try:
+            yield
+        except BaseException as error:
+            self.fail(error)
+            raise
+        finally:
+            current_call.reset(token)

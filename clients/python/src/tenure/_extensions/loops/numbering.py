@@ -1,0 +1,222 @@
+"""Decides which recorded loop of its identity (identity.py) a loop continues. None may get another customer's turns.
+
+Rules
+  * Loops with one identity are numbered. A loop that fails frees its number, so trying it again replays it.
+  * A loop continues a recorded one whose prompt has the same input (prompts.py). Times are no input.
+  * A loop with other input continues only the sole loop of its caller, and only while that is unfinished.
+  * Any other loop is new, and *replaces* a recorded one. path.py keeps it from repeating that loop's effects. If a
+    person settles such a hold as the same work, the replacement is withdrawn, and the recorded loop continues.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import threading
+from concurrent.futures import Future
+
+from tenure import errors
+from tenure._extensions.loops.prompts import Prompt, PromptDigests
+from tenure._replay.calls import Call, call_id
+from tenure._replay.drivers import Driver
+from tenure._replay.identity.arguments import digest
+from tenure._replay.state import RunState
+from tenure._replay.steps import MISSING, Step
+
+__all__ = ["Numbering", "Place"]
+
+
+@dataclasses.dataclass
+class Place:
+    """One number among the loops of an identity. Steps store its prompt, its input and its end."""
+
+    number: int
+    prompt: str  # as in the loop's key
+    digests: PromptDigests = dataclasses.field(default_factory=PromptDigests)
+    token: int = 0  # the run that stored the digests, if any has
+    replaces: int | None = None
+    is_taken: bool = False
+    is_finished: bool = False
+    is_withdrawn: bool = False
+
+    def has_same_input(self, prompt: Prompt) -> bool:
+        present = prompt.digest_parts()
+        if present.whole and present.whole == self.digests.whole:
+            return True
+        return not prompt.is_agent_new and present.built == self.digests.built
+
+    def has_changed(self, prompt: Prompt) -> bool:
+        """Return whether a loop that continues here has another date or other input than was recorded."""
+        if self.token and prompt.digest_parts().dates != self.digests.dates:
+            return True
+        return prompt.digest_for_key() != self.prompt and not self.has_same_input(prompt)
+
+
+class Numbering:
+    """The loops of one identity in one attempt."""
+
+    def __init__(self, identity: str, agent: str) -> None:
+        self._identity = identity
+        self._agent = agent
+        self._lock = threading.Lock()
+        self._places: list[Place] = []
+        self._loaded: Future[None] | None = None
+        # For each prompt of this attempt, the recorded prompt that it stands for.
+        self._prompts: dict[str, str] = {}
+        self._waiting: set[str] = set()  # the prompts that have waited for a better claim
+        self.has_turns = False
+
+    def key_of(self, place: Place) -> str:
+        return digest([self._identity, place.number, place.prompt])[:32]
+
+    async def take(self, run: RunState, driver: Driver, prompt: Prompt | None, *, is_alone: bool) -> Place:
+        """Take a place. A loop with a key has no ``prompt``. ``is_alone`` is False after loops of other identities."""
+        await self._load(run, driver)
+        own = "" if prompt is None else prompt.digest_for_key()
+        prompt = prompt or Prompt()
+        if own not in self._prompts:
+            await self._match(run, driver, own, prompt, is_alone)
+        digests = prompt.digest_parts()
+        with self._lock:
+            free = [each for each in self._list_free() if each.prompt == self._prompts[own]]
+            recorded = min(free, key=lambda each: each.digests.dates != digests.dates, default=None)
+            place = recorded or self._add(self._prompts[own])
+            place.is_taken = True
+        try:
+            if recorded is None:
+                await self._save(run, driver, place, prompt)
+        except BaseException:
+            place.is_taken = False
+            raise
+        if place.replaces is not None:
+            run.path.replaced_loops[place.token] = self._agent
+        return place
+
+    async def finish(self, run: RunState, driver: Driver, place: Place) -> None:
+        """Record that the handler gets the loop's result. Only a first loop can be the sole one."""
+        if place.number == 0 and place.token and not place.is_finished:
+            await self._fact(run, place, "end", True).run(driver)
+        place.is_finished = True
+
+    async def list_free(self, run: RunState, driver: Driver) -> list[Place]:
+        await self._load(run, driver)
+        return self._list_free()
+
+    def _list_free(self) -> list[Place]:
+        return [each for each in list(self._places) if not (each.is_taken or each.is_withdrawn)]
+
+    def _add(self, prompt: str) -> Place:
+        replaced = {each.replaces for each in self._places if each.is_taken}
+        left = (each.number for each in self._list_unclaimed() if each.number not in replaced)
+        place = Place(len(self._places), prompt, replaces=next(left, None))
+        self._places.append(place)
+        return place
+
+    # ---- changed prompts -----------------------------------------------------------------------------------------
+
+    async def _match(self, run: RunState, driver: Driver, own: str, prompt: Prompt, is_alone: bool) -> None:
+        """Decide which recorded prompt a prompt of this attempt stands for."""
+        if own in self._prompts.values():
+            message = f"two loops of agent {self._agent!r} differ only in their system prompts, so one may have the"
+            raise run.reject(errors.InvalidArgument(f"{message} other's turns. Pass key= to the adapter"))
+        if self._find_continued(own, prompt, is_alone):
+            # A concurrent loop that starts a little later may have exactly the recorded prompt.
+            self._waiting.add(own)
+            await driver.wait(Future(), run.connection.replay_quiet_s[0])
+        with self._lock:
+            continued = self._find_continued(own, prompt, is_alone)
+            self._prompts.setdefault(own, own if continued is None else continued.prompt)
+
+    def _list_unclaimed(self) -> list[Place]:
+        claimed = set(self._prompts.values())
+        return [each for each in self._list_free() if each.prompt not in claimed]
+
+    def _find_continued(self, own: str, prompt: Prompt, is_alone: bool) -> Place | None:
+        """Return the recorded loop that a loop continues although its prompt differs."""
+        unclaimed = self._list_unclaimed()
+        if not unclaimed or any(each.prompt == own for each in unclaimed):
+            return None
+        is_only_prompt = {own, *self._prompts, *self._waiting} == {own}
+        alike = [each for each in unclaimed if each.has_same_input(prompt)]
+        whole = prompt.digest_parts().whole
+        at_other_time = [each for each in alike if whole and each.digests.whole == whole]
+        if at_other_time:
+            return at_other_time[0]
+        # Only the constant part has changed. If it alone tells two agents apart, neither can be recognized.
+        if len({each.prompt for each in alike}) == 1 and (is_only_prompt or prompt.built):
+            return alike[0]
+        withdrawn = sorted((each for each in self._places if each.is_withdrawn), key=lambda each: each.prompt != own)
+        confirmed = [place for each in withdrawn for place in unclaimed if place.number == each.replaces]
+        if confirmed:
+            return confirmed[0]
+        is_only_loop = is_alone and is_only_prompt and len(self._places) == 1
+        return unclaimed[0] if is_only_loop and not unclaimed[0].is_finished else None
+
+    # ---- storage -------------------------------------------------------------------------------------------------
+
+    async def _save(self, run: RunState, driver: Driver, place: Place, prompt: Prompt) -> None:
+        """Store a new place. A constant prompt needs no digests, which saves most loops two commits."""
+        digests = prompt.digest_parts()
+        if prompt.has_input or digests.dates or place.replaces is not None:
+            place.digests = digests
+            place.token = run.token
+            await self._fact(run, place, "input", [place.token, place.replaces, *digests]).run(driver)
+        await self._step(run, self._start_key(run, place.number), place.prompt).run(driver)
+
+    async def _load(self, run: RunState, driver: Driver) -> None:
+        """Load the recorded places once. Concurrent loops continue in the order in which they have started."""
+        while True:
+            mine = Future[None]()
+            with self._lock:
+                other = self._loaded
+                self._loaded = other or mine
+            if other is None:
+                break
+            if other.done():
+                return
+            await driver.wait(other, 1.0)
+        try:
+            await run.replay.load(driver)
+            while (place := await self._load_place(run, driver, len(self._places))) is not None:
+                self._places.append(place)
+        except BaseException:
+            self._loaded = None
+            raise
+        finally:
+            mine.set_result(None)
+
+    async def _load_place(self, run: RunState, driver: Driver, number: int) -> Place | None:
+        start = self._step(run, self._start_key(run, number))
+        prompt = await start.load(driver)
+        if prompt is MISSING:
+            return None
+        place = Place(number, prompt)
+        if not prompt:  # The loop has a key.
+            return place
+        stored = await self._fact(run, place, "input").load(driver)
+        if stored is not MISSING:
+            place.token, place.replaces, *digests = stored
+            place.digests = PromptDigests(*digests)
+            place.is_withdrawn = place.replaces is not None and run.path.is_same_work_confirmed(place.token)
+        if number == 0:  # Only a sole loop can continue with other input.
+            place.is_finished = await self._has_finished(run, driver, place, start.saved_ms)
+        return place
+
+    async def _has_finished(self, run: RunState, driver: Driver, place: Place, started_ms: int) -> bool:
+        if run.path.has_effect_outside(call_id(self.key_of(place)), started_ms):
+            return True  # The handler has moved on, even if the loop has failed or has no record of its end.
+        end = self._fact(run, place, "end")
+        await end.load(driver)
+        return end.saved_ms > 0
+
+    def _start_key(self, run: RunState, number: int) -> str:
+        return run.key(f"loop-{self._identity}-{number}")
+
+    def _fact(self, run: RunState, place: Place, name: str, value: object = None) -> Step:
+        # A crash can leave a fact without its place, whose number then goes to another prompt.
+        return self._step(run, f"{self._start_key(run, place.number)}-{name}-{place.prompt[:8]}", value)
+
+    def _step(self, run: RunState, key: str, value: object = None) -> Step:
+        step = Step(run, Call(key, self._agent, "start"), functools.partial(lambda: value))
+        step.kind = None
+        return step

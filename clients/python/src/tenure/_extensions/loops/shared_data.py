@@ -1,0 +1,43 @@
+"""Keeps the identity of a sub-agent's loop free from what other tools do to the state that it shares with them."""
+
+from __future__ import annotations
+
+from tenure._extensions.loops.identity import plain_values
+from tenure._replay.calls import Call, current_call
+from tenure._replay.changes.tracker import Root
+from tenure._replay.state import RunState
+
+__all__ = ["identify_data"]
+
+
+def identify_data(run: RunState, data: object) -> object:
+    """Return the plain values by which a new loop's data identifies it.
+
+    A sub-agent may get the state of its enclosing loop, which parallel tools change in another order in a replay. That
+    state counts as it was at first, except for the fields that the sub-agent's own callers have assigned.
+    """
+    values = plain_values(data)
+    parent = current_call.get()
+    roots = () if parent is None else parent.loop.roots
+    root = next((each for each in roots if each.value is data), None)
+    if parent is None or root is None:
+        run.changes.first_values[id(data)] = (data, values)
+        return values
+    _, first = run.changes.first_values.get(id(data), (data, values))
+    assigned = _list_assigned(run, parent, root)
+    if not (isinstance(first, dict | None) and isinstance(values, dict | None)):
+        return values if assigned else first
+    kept = {name: each for name, each in (first or {}).items() if name not in assigned}
+    own = {name: each for name, each in (values or {}).items() if name in assigned}
+    return (kept | own) or None
+
+
+def _list_assigned(run: RunState, call: Call, root: Root) -> set[str]:
+    """Return the fields that a call or one around it has changed, other than by adding items."""
+    watches = [each.watch for each in call.with_parents() if each.watch is not None]
+    with run.changes.lock:
+        for watch in watches:
+            run.changes.collect(watch)
+        changes = [change for watch in watches for change, is_own in watch.changes.items() if is_own]
+    edits = (edit for change in changes for edit in change.edits.get(root, ()))
+    return {str(edit.place[0]) if edit.place else "" for edit in edits if edit.operation not in ("append", "add")}

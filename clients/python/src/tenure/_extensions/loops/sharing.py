@@ -1,0 +1,87 @@
+"""Finds the objects that existed before an attempt. Other runs may use them, so a replay must not overwrite them."""
+
+from __future__ import annotations
+
+import contextvars
+import sys
+from collections import deque
+from collections.abc import Iterable
+from types import CodeType, FrameType, FunctionType, ModuleType
+from typing import Any
+
+from tenure._base.runtime import host_process
+from tenure._replay.changes.objects import SCALARS
+from tenure._replay.state import RunState
+
+__all__ = ["note_older_objects", "predates"]
+
+OBJECTS_MAX = 20_000
+PARTS_MAX = 2_000  # of one object
+# Their objects lead to the whole process.
+_HUBS = {"tenure", "asyncio", "_asyncio", "logging", "threading", "typing", "pydantic_core", "_pytest"}
+
+
+def predates(run: RunState, value: object) -> bool:
+    """Return whether an object is known to have existed before the attempt. Only a replay knows any."""
+    return id(value) in run.changes.older
+
+
+def note_older_objects(run: RunState, handler: object) -> None:
+    """Note what a handler can reach before it starts, nearest first. A process without an adapter is spared this."""
+    is_replay = run.message.may_have_steps or run.message.has_effects
+    if not is_replay or "tenure._extensions.loops.loop" not in sys.modules:
+        return
+    older = run.changes.older
+    pending = deque([[handler, *contextvars.copy_context().values()]])
+    texts = {}  # They show whether a prompt is new, and do not count against the limit.
+    while pending and len(older) < OBJECTS_MAX:
+        for value in pending.popleft():
+            if type(value) is str:
+                texts[id(value)] = value
+            elif type(value) not in SCALARS and id(value) not in older:
+                older[id(value)] = value
+                pending.append(_list_reachable(value)[:PARTS_MAX])
+    older.update(texts)
+
+
+def _list_reachable(value: Any) -> list[Any]:
+    cls = type(value)
+    if cls is FunctionType:
+        return _list_used(value)
+    if issubclass(cls, type):
+        members = [each for name, each in list(vars(value).items()) if name[:2] != "__" or type(each) is FunctionType]
+        return [] if _is_library(value.__module__) else [*members, *value.__bases__]
+    if issubclass(cls, ModuleType | FrameType | CodeType):
+        return []
+    if str(cls.__module__).partition(".")[0] in _HUBS and not callable(value):
+        return []
+    return host_process.list_referents(value)
+
+
+def _list_used(function: FunctionType) -> list[Any]:
+    """Return a function's closure, its defaults, and the globals that it names, also in other modules."""
+    used: list[Any] = [function.__closure__, function.__defaults__, function.__kwdefaults__]
+    if str(function.__globals__.get("__name__")).partition(".")[0] in _HUBS:
+        return used
+    names = list(_list_names(function.__code__))
+    modules = [sys.modules[name] for name in names if name in sys.modules]  # It may import them itself.
+    found = [*map(function.__globals__.get, names), *modules]
+    searched: set[int] = set()
+    for each in found:
+        if type(each) is ModuleType and id(each) not in searched and each.__name__ not in sys.stdlib_module_names:
+            searched.add(id(each))
+            found += [vars(each)[name] for name in names if name in vars(each)]
+    return used + found
+
+
+def _list_names(code: CodeType) -> Iterable[str]:
+    yield from code.co_names
+    for each in code.co_consts:
+        if isinstance(each, CodeType):
+            yield from _list_names(each)
+
+
+def _is_library(module: object) -> bool:
+    package = str(module).partition(".")[0]
+    file = getattr(sys.modules.get(package), "__file__", None) or ""
+    return package in sys.stdlib_module_names or package in _HUBS or "site-packages" in file

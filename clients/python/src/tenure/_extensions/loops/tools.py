@@ -1,0 +1,216 @@
+"""One tool call of an agent loop.
+
+Rules
+  * A tool is an effect, unless it only reads or has a decorator of its own.
+  * An error that the model is told is stored as a step, so a replay tells the same without running the tool.
+  * The model is never told of an effect in doubt, even if the tool has caught the error. It would try the same work in
+    other words. For the same reason, an effect that was settled as done never gives the model an empty result.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+from typing import Any
+
+from tenure import errors
+from tenure._base.marks import Suspension
+from tenure._replay.calls import Call, current_call
+from tenure._replay.changes.tracker import Root
+from tenure._replay.definitions import Caller
+from tenure._replay.drivers import Driver, bind_work, call_either
+from tenure._replay.effects import FINGERPRINT_DIGITS, Effect
+from tenure._replay.idempotency import TOOL_OPTIONS
+from tenure._replay.identity.arguments import summarize
+from tenure._replay.state import RunState
+from tenure._replay.steps import Step
+from tenure._replay.turns import Turn
+from tenure._runs.handler_errors import unwrap
+from tenure._session.older_sidecars import Feature, effects_not_enabled
+from tenure.run import Permanent, Retry
+from tenure.v1 import job_pb2
+
+__all__ = ["Kind", "Told", "ToolCall", "find_stop", "kind_of", "may_repeat", "reraise", "tool_key"]
+
+# The key under which a `Told` is stored. A plain result is stored as it is, so that an operator can supply one.
+TOLD = "$told"
+SETTLED = "This call succeeded, but its result is not available. Do not repeat it."
+
+
+class Kind(Enum):
+    EFFECT = auto()
+    STEP = auto()  # a tool that only reads, a handoff, or an agent
+    HOOK = auto()  # a step that is stored only if it has changed the loop's state
+    REPEATABLE = auto()  # an effect on the process's own memory, which is tried again if it is in doubt
+    DECORATED = auto()  # Its own decorator stores its result.
+
+
+@dataclass(frozen=True, slots=True)
+class Told:
+    """What the model is told in place of a tool's result: the adapter's own value, or the text of a rejection."""
+
+    value: Any
+
+
+def kind_of(function: object, *, read_only: bool = False) -> Kind:
+    """Return how to record the calls of a tool. ``function`` is the user's own function, or None if it is unknown."""
+    while isinstance(function, functools.partial):
+        function = function.func
+    if getattr(function, "__tenure__", None) is True:
+        return Kind.DECORATED
+    return Kind.STEP if read_only else Kind.EFFECT
+
+
+def find_stop(error: BaseException) -> BaseException | None:
+    """Return the part of ``error`` that must end the loop, and that the model must not see."""
+    found = (unwrap(each) for each in errors.flatten_group(error) if not _is_refusal(each))
+    ours = (errors.TenureError, Retry, Permanent)
+    return next((each for each in found if isinstance(each, ours) or not isinstance(each, Exception)), None)
+
+
+def may_repeat(error: BaseException) -> bool:
+    """Return whether a framework may run the present effect's tool again, because ``error`` shows it has not acted."""
+    return TOOL_OPTIONS.failure(error, None, current_call.get()).retryable
+
+
+def reraise(error: Exception) -> None:
+    """The ``tell`` of a call whose errors no model is told."""
+    raise error
+
+
+def tool_key(run: RunState, which: str) -> str:
+    return run.key(f"tool-{which[:FINGERPRINT_DIGITS]}")
+
+
+class ToolCall:
+    """`Loop.tool` describes the arguments."""
+
+    def __init__(
+        self,
+        run: RunState,
+        which: str,
+        name: str,
+        arguments: object,
+        invoke: Callable[[], Any],
+        tell: Callable[[Exception], Any],
+        roots: tuple[Root, ...],
+    ) -> None:
+        self._state = run
+        self._which = which[:FINGERPRINT_DIGITS]
+        self._invoke = invoke
+        self._tell = tell
+        self._call = Call(tool_key(run, which), name, summarize(arguments))
+        self._call.is_tool = True
+        self._arguments = arguments
+        self._call.loop = self._call.loop._replace(roots=roots)
+        self._has_only_read = False
+
+    async def run(self, driver: Driver, kind: Kind, on_stop: Callable[[BaseException], None], since: float) -> Any:
+        """Make the call. ``since`` is when its loop has started."""
+        if kind is Kind.STEP and await self._was_effect(driver):
+            kind = Kind.EFFECT
+        is_effect = kind in (Kind.EFFECT, Kind.REPEATABLE)
+        is_wrapper = kind not in (Kind.STEP, Kind.HOOK)
+
+        def keeps(value: object) -> bool:
+            if kind is Kind.HOOK:
+                return step.turn is not None and step.turn.changes.has_changes
+            return kind is Kind.STEP or _is_told(value)
+
+        async def answer() -> Any:
+            self._state.calls.current().is_wrapper = is_wrapper
+            try:
+                value = await self._run_effect(driver, kind) if is_effect else _pack(await call_either(self._invoke))
+            except Exception as error:  # noqa: BLE001  `_explain` raises all that the model must not see
+                value = await self._explain(error)
+            finally:  # A framework may cancel a tool after a timeout, and continue.
+                if (stop := self._find_stop()) is not None:
+                    on_stop(stop)
+            if stop is not None:
+                raise stop
+            return SETTLED if is_wrapper and self._call.has_settled_effect and _is_empty(value) else value
+
+        step = Step(self._state, self._call, bind_work(driver, answer), keeps)
+        step.kind = job_pb2.CALL_KIND_EFFECT if is_effect else job_pb2.CALL_KIND_STEP
+        step.arguments = self._arguments
+        self._call.is_wrapper = is_wrapper
+        step.turn = await Turn(self._state, self._call.key).enter(driver)
+        step.turn.records_errors = kind is not Kind.DECORATED
+        step.turn.timed_since = since
+        value = await step.run(driver)
+        return Told(value[TOLD]) if _is_told(value) else value
+
+    async def _was_effect(self, driver: Driver) -> bool:
+        """Return whether an earlier attempt, whose release did not know the tool as a step, has begun its effect."""
+        run = self._state
+        if not run.message.has_effects:
+            return False
+        effect = Call(run.key(f"{self._call.name}/{self._which}"))
+        return not await run.path.is_new(driver, effect) or run.path.find_record(effect.key) is not None
+
+    async def _run_effect(self, driver: Driver, kind: Kind) -> Any:
+        run = self._state
+        name = self._call.name
+        if not Feature.PATHS.is_in(run.message):
+            raise run.reject(effects_not_enabled(name))
+        effect = Call(run.key(f"{name}/{self._which}"), name, self._call.detail, decorated=True)
+
+        async def act() -> Any:
+            try:
+                return _pack(await call_either(self._invoke))
+            except Exception as error:
+                self._has_only_read = effect.requests.has_only_reads
+                # An answer cannot vouch for a request whose outcome is unknown.
+                is_unknown = effect.requests.has_unconfirmed_write
+                if is_unknown or not (isinstance(error, effect.loop.answers) or _is_refusal(error)):
+                    raise
+                return await self._explain(error)
+
+        options = replace(TOOL_OPTIONS, owner_loss="retry") if kind is Kind.REPEATABLE else TOOL_OPTIONS
+        return await Effect(run, effect, Caller(None), options, bind_work(driver, act), None).run(driver)
+
+    async def _explain(self, error: Exception) -> Any:
+        self._state.calls.current().fail(error)
+        if stop := self._find_stop() or find_stop(error):
+            raise stop
+        # After a timeout, the tool's thread may still run. Its effects must not happen next to the model's next try.
+        self._call.is_abandoned = True
+        if running := self._state.path.find_open_effect(self._call, current_call.get()):
+            message = f"the tool {self._call} has failed while {running.name} still runs, so its loop stops"
+            raise self._state.reject(errors.RecordUnknown(message, reason="RECORD_UNKNOWN")) from error
+        refusal = error.message if isinstance(error, errors.TenureError) else None
+        return {TOLD: refusal or await call_either(functools.partial(self._tell, error))}
+
+    def _find_stop(self) -> BaseException | None:
+        """Return the error for a call inside this one that Tenure has rejected, or whose outcome is unknown."""
+        if (error := self._call.rejection) is None:
+            return None
+        if isinstance(stop := find_stop(error), Exception | Suspension):
+            return stop
+        message = f"the tool {self._call} may have acted, so its loop stops: {errors.format_error(error)}"
+        if self._has_only_read:
+            message += ". If this tool only reads, mark it with @tenure.step"
+        stop = errors.RecordUnknown(message, reason="RECORD_UNKNOWN")
+        stop.__cause__ = error
+        return stop
+
+
+def _is_refusal(error: BaseException) -> bool:
+    """Return whether ``error`` is an effect's final answer: a person has rejected it, or it has failed for good."""
+    failed = isinstance(error, errors.RecordFailed) and not isinstance(error, errors.ResultNotKept)
+    return failed or isinstance(error, errors.ApprovalRejected)
+
+
+def _is_empty(value: object) -> bool:
+    """Return whether a result is None, which the framework may already have turned into text."""
+    return value is None or (isinstance(value, str) and value in ("", "null"))
+
+
+def _pack(value: Any) -> Any:
+    return {TOLD: value.value} if isinstance(value, Told) else value
+
+
+def _is_told(value: object) -> bool:
+    return isinstance(value, dict) and value.keys() == {TOLD}

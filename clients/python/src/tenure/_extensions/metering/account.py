@@ -1,0 +1,449 @@
+"""A run's allowance and spending, and their reports to the cluster.
+
+* A run starts with an allowance from its budgets (a `Share` in the API). This process grants reservations within the
+  allowance without calling the cluster.
+* If a reservation exceeds the allowance, the client asks the cluster to raise the allowance to twice the needed total.
+  Only one such request is sent at a time. If the cluster does not respond, nothing is reserved.
+* A changed total is reported in the background after a second, with or without a budget. A total that exceeds the
+  allowance is reported at once. A run sends at most one such report per second, and none while its total is unchanged.
+* If the run's budgets change, the cluster sends another allowance with a higher version. It applies at once, even if it
+  is smaller. Open reservations may finish. The next report confirms the version, and states the amount in use.
+* The client reports totals, so a repeated message counts nothing twice.
+* An *unconfirmed* amount counts as spent, but may not have been billed. Every report states it, with its causes.
+* A budget can limit dollars, model tokens or both. If the handler never reports one of the limited units, the run's
+  whole allowance of that unit counts as spent, and is unconfirmed. So is a reservation that outlives its run.
+* A run that has only replayed reports a cost of zero, unless it succeeds. A job that never reports a cost must still be
+  charged for its success, and only the cluster knows whether an earlier attempt has reported one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import threading
+import uuid
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from tenure import errors
+from tenure._extensions.metering.fees import warn_unpriced
+from tenure._extensions.providers.outages import RunRequests
+from tenure._session.connection.connection import Connection
+from tenure._session.connection.session import EXTEND_SHARE, Session
+from tenure._session.connection.unary import call_unary
+from tenure._session.older_sidecars import Feature, drop_new_fields
+from tenure.usage import AMOUNT_MAX, Cost
+from tenure.v1 import budget_pb2, budget_pb2_grpc, job_pb2
+
+log = logging.getLogger("tenure")
+
+BACKOFF_FIRST_S = 0.05
+BACKOFF_MAX_S = 1.0
+# Seconds to wait before each try to report the real cost of a lost run. Several tries are needed, because the cluster
+# may notice the loss later than this process does.
+SETTLE_AFTER_S = (0, 5, 30)
+REPORT_INTERVAL_S = 1.0
+# The pause after the cluster has rejected a report. A cluster without budgets rejects all of them.
+REJECTED_PAUSE_S = 60.0
+CAUSES_MAX = 64
+
+
+class Account:
+    """A run's allowance, spending and open reservations. Thread-safe. Money is in millionths of a dollar."""
+
+    def __init__(self, connection: Connection, session: Session, run: job_pb2.Run) -> None:
+        self.connection = connection
+        self._session = session
+        self._run = run
+        self._lock = threading.Lock()
+        self._asking = asyncio.Lock()
+        self._allowance = _bounds(run.share)
+        self._granted = run.share
+        self._confirmed_version = 0  # the last version of the allowance that a report has confirmed
+        self._usd = 0
+        self._tokens = 0
+        self._open_usd = 0
+        self._open_tokens = 0
+        self._usd_named = False
+        self._tokens_named = False
+        self._closed = False
+        self._reporting = False
+        self._urgent = False
+        self._in_doubt = self._reported = Cost()  # `_reported` is the last total that the cluster has confirmed
+        self._causes = Counter[str]()
+        self._wake = asyncio.Event()  # ends the delay before the first report
+        self._sends_doubt = Feature.DETAILED_REPORTS.is_in(run)
+        self._rejection: budget_pb2.ExtendShareResponse | None = None  # set if the last report found a budget exhausted
+        self._rejected_total = Cost()  # the total in that report, including open reservations
+        self._answered = Cost()  # the total without failed calls, which the next attempt need not repeat
+        self._saved = Cost()  # the part of that which it need not repeat either: see `checkpointed` and `saving`
+        self._failed_tries: dict[str, Cost] = {}  # by the key of their step or effect
+        self.has_metered = False  # whether a metered client has charged this run
+        self.requests = RunRequests()
+        self.has_replayed = False  # whether a step or an effect has returned its stored result
+        self.has_performed = False  # whether the function of one has been called
+        self._closing: set[Callable[[Account], None]] | None = set()  # None once `close` has called them
+        if run.share.version:
+            self._schedule_report()
+
+    @property
+    def spent(self) -> Cost:
+        return Cost(self._usd, self._tokens)
+
+    @property
+    def caps_dollars(self) -> bool:
+        """True if a budget or the job's own cap limits dollars, and the job is not declared free."""
+        return self._allowance[0] < math.inf and not self._granted.free
+
+    @property
+    def has_paid_for_failure(self) -> bool:
+        return self.spent != self._answered
+
+    def checkpointed(self) -> None:
+        """Note that the next attempt need not spend again what has been spent so far."""
+        self._saved = self._answered
+        self._failed_tries.clear()
+
+    def warn_unpriced(self, names: Iterable[str]) -> None:
+        """Warn about fees that are not counted, if the run has a cap that they escape."""
+        for name in names:
+            if self.caps_dollars:
+                warn_unpriced(name)
+
+    def before_close(self, callback: Callable[[Account], None]) -> None:
+        """Call ``callback`` once before the final cost is read, or at once if that has happened."""
+        with self._lock:
+            if self._closing is not None:
+                self._closing.add(callback)
+                return
+        callback(self)
+
+    @contextmanager
+    def saving(self, key: str) -> Iterator[None]:
+        """Enclose a step or an effect. The next attempt repeats only its last try, and only if that try failed."""
+        self._save(self._failed_tries.pop(key, Cost()))
+        before = self._answered
+        try:
+            yield
+        except BaseException:
+            self._failed_tries[key] = self._answered_since(before)
+            raise
+        self._save(self._answered_since(before))
+
+    def _answered_since(self, before: Cost) -> Cost:
+        return Cost(*(now - then for now, then in zip(self._answered, before, strict=True)))
+
+    def _save(self, cost: Cost) -> None:
+        # Concurrent blocks see each other's costs, so the sum is limited to the total.
+        amounts = zip(self._saved, cost, self._answered, strict=True)
+        self._saved = Cost(*(min(saved + more, total) for saved, more, total in amounts))
+
+    def take(self, usd: int | None, tokens: int | None) -> bool:
+        """Reserve the amount if it fits into the allowance, and return whether it did."""
+        with self._lock:
+            if self._closed:
+                raise errors.RunEnded(f"run {self._run.run_id} of {self._run.job} has ended", reason="RUN_NOT_FOUND")
+            if usd is not None:
+                self._usd_named = True
+            if tokens is not None:
+                self._tokens_named = True
+            usd = self._open_usd + (usd or 0)
+            tokens = self._open_tokens + (tokens or 0)
+            if self._usd + usd > self._allowance[0] or self._tokens + tokens > self._allowance[1]:
+                return False
+            self._open_usd = usd
+            self._open_tokens = tokens
+            return True
+
+    def charge(
+        self,
+        usd: int | None,
+        tokens: int | None,
+        freed_usd: int = 0,
+        freed_tokens: int = 0,
+        *,
+        in_doubt: bool = False,
+        failed: bool = False,
+    ) -> None:
+        """Record a cost, free its reservation, and report the new total in the background.
+
+        ``failed`` means that the call got no usable response.
+        """
+        with self._lock:
+            if usd is not None:
+                self._usd = self._usd + usd
+                self._usd_named = True
+            if tokens is not None:
+                self._tokens = self._tokens + tokens
+                self._tokens_named = True
+            self._open_usd -= freed_usd
+            self._open_tokens -= freed_tokens
+            if in_doubt:
+                self._in_doubt = Cost(self._in_doubt.usd_micros + (usd or 0), self._in_doubt.tokens + (tokens or 0))
+            if not failed:
+                self._answered = Cost(self._answered.usd_micros + (usd or 0), self._answered.tokens + (tokens or 0))
+        if usd or tokens:
+            self._schedule_report()
+
+    def count_cause(self, code: str) -> None:
+        """Record why the cost of a call is unconfirmed, as a code of `CostCause`. Call this before `charge`."""
+        with self._lock:
+            self._causes[code] += 1
+
+    def spend(self, usd: int | None, tokens: int | None) -> None:
+        """Record a cost that had no reservation. Then raise OverBudget if a budget is known to be exhausted."""
+        rejection = self._rejection
+        self.charge(usd, tokens)
+        total = self._total()
+        rejected = self._rejected_total
+        # A reservation that has since ended below its amount may have left enough of the budget.
+        if rejection is not None and total.usd_micros >= rejected.usd_micros and total.tokens >= rejected.tokens:
+            raise self._over_budget(rejection, total)
+
+    def apply_share(self, share: job_pb2.Share) -> None:
+        """Adopt an allowance from the cluster, unless a newer one has already arrived (requirement 16)."""
+        with self._lock:
+            if share.version < self._granted.version:
+                return
+            changed = share.version > self._granted.version
+            self._allowance = _bounds(share)
+            self._granted = share
+        if changed:
+            self._rejection = None  # the budget that was exhausted may be gone
+            self._schedule_report()
+
+    def _unconfirmed(self) -> bool:
+        return self._confirmed_version < self._granted.version and not self._closed
+
+    def _confirm_allowance(self, request: budget_pb2.ExtendShareRequest) -> None:
+        """State the allowance's version and the amount in use. A unit that was never reported keeps its estimate."""
+        if self._granted.version:
+            kept = self._granted.reserved
+            usd = self._usd + self._open_usd if self._usd_named else kept.usd_micros
+            tokens = self._tokens + self._open_tokens if self._tokens_named else kept.tokens
+            request.share_version = self._granted.version
+            request.in_use.CopyFrom(_message(usd, tokens))
+
+    def _schedule_report(self) -> None:
+        """Start the reporting task if the cluster needs a report. Call this without holding the lock."""
+        with self._lock:
+            urgent = self._overdrawn() or self._unconfirmed()
+            start = not self._reporting and self._needs_report()
+            wake = urgent and not self._urgent
+            self._reporting = self._reporting or start
+            self._urgent = self._urgent or urgent
+        # A cost that was already paid must be recorded without an error, even while the process exits.
+        with suppress(errors.ClientClosed):
+            if wake:
+                self.connection.io_thread.post(self._wake.set)
+            if start:
+                self.connection.io_thread.post(self._start_reporting)
+
+    def _needs_report(self) -> bool:
+        return self._overdrawn() or self._unconfirmed() or (self.spent != self._reported and not self._closed)
+
+    def _overdrawn(self) -> bool:
+        usd, tokens = self._allowance
+        return (self._usd + self._open_usd > usd or self._tokens + self._open_tokens > tokens) and not self._closed
+
+    def _total(self, usd: int = 0, tokens: int = 0) -> Cost:
+        with self._lock:
+            return Cost(self._usd + self._open_usd + usd, self._tokens + self._open_tokens + tokens)
+
+    def _over_budget(self, answer: budget_pb2.ExtendShareResponse, needed: Cost) -> errors.OverBudget:
+        amounts = zip(needed, self.spent, self._answered, self._saved, strict=True)
+        # A call may have ended since the request, below its reservation.
+        usd, tokens = (max(total - spent, 0) + answered - saved for total, spent, answered, saved in amounts)
+        facts = {
+            "budget": answer.refused_by,
+            "new_window_wall_ms": str(answer.new_window_wall_ms),
+            "needed_usd_micros": str(min(usd, AMOUNT_MAX)),
+            "needed_tokens": str(min(tokens, AMOUNT_MAX)),
+        }
+        return errors.OverBudget(answer.explanation, facts=facts)
+
+    # ---- on the I/O thread ---------------------------------------------------------------------------------------
+
+    def _start_reporting(self) -> None:
+        if not self.connection.closed:
+            self.connection.spawn(self._report())
+
+    async def take_more(self, usd: int | None, tokens: int | None, wait: float) -> None:
+        """Ask the cluster for a larger allowance, and then reserve the amount.
+
+        If the cluster rejects the request, raise OverBudget. If other reservations are open and may still free part of
+        the budget, first retry for up to ``wait`` seconds.
+        """
+        until = self._session.clock() + wait
+        pause = BACKOFF_FIRST_S
+        async with self._asking:
+            while not self.take(usd, tokens):
+                own = self._open_usd or self._open_tokens
+                needed = self._total(usd or 0, tokens or 0)
+                answer = await self._ask(needed, extend=True)
+                if answer.refused_by:
+                    if not (own or answer.held_by_others) or self._session.clock() + pause > until:
+                        raise self._over_budget(answer, needed)
+                    await asyncio.sleep(pause)
+                    pause = min(2 * pause, BACKOFF_MAX_S)
+
+    async def _ask(self, needed: Cost, *, extend: bool) -> budget_pb2.ExtendShareResponse:
+        """Report the total, and state the ``needed`` allowance. With ``extend``, also ask for a spare amount."""
+        request = budget_pb2.ExtendShareRequest(
+            run_id=self._run.run_id,
+            token=self._run.token,
+            needed=_message(*needed),
+            wanted=_message(2 * needed.usd_micros, 2 * needed.tokens) if extend else None,
+        )
+        with self._lock:
+            spent = self.spent
+            self._write(request, spent, self._in_doubt)
+            self._confirm_allowance(request)
+        answer: budget_pb2.ExtendShareResponse
+        while True:
+            try:
+                answer = await self.connection.call(
+                    EXTEND_SHARE, lambda: request, timeout=self.connection.options.timeout, session=self._session
+                )
+                break
+            except errors.TenureError as error:
+                if not self.fall_back(request, error):
+                    raise
+        with self._lock:
+            self._reported = spent
+            self._confirmed_version = request.share_version
+        self.apply_share(answer.share)
+        if extend and not answer.refused_by:
+            self._rejection = None
+        return answer
+
+    async def _report(self) -> None:
+        """Report the run's total once a second, for as long as it changes or exceeds the allowance."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(REPORT_INTERVAL_S):
+                await self._wake.wait()
+        warned = False
+        while True:
+            with self._lock:
+                if not self._needs_report():
+                    self._reporting = False
+                    self._urgent = False
+                    self._wake.clear()
+                    return
+            pause = REPORT_INTERVAL_S
+            # After a failure, the next iteration or the run's final report sends the total again.
+            try:
+                await self._report_once()
+            except (errors.RunEnded, errors.SessionLost, errors.ClientClosed):
+                return  # `_reporting` stays set, because the cluster would reject every further report
+            except (errors.Unavailable, errors.Indefinite, errors.Overloaded) as error:
+                if self._overdrawn() and not warned:
+                    warned = True
+                    text = (
+                        "run %s of %s has spent more than its allowance, and cannot report that: %s. It may exceed a "
+                        "budget, and the cost counts in the window in which the report arrives. Use run.reserve"
+                    )
+                    log.warning(text, self._run.run_id, self._run.job, error)
+            except errors.TenureError as error:
+                log.info("the cost report of run %s of %s was rejected: %s", self._run.run_id, self._run.job, error)
+                pause = REJECTED_PAUSE_S
+            await asyncio.sleep(pause)
+
+    async def _report_once(self) -> None:
+        """Send one report.
+
+        A run that has exceeded its allowance asks for 1 more in each unit in which it has a cost. A rejection then
+        shows that the budget is exhausted. Any other run states only its open reservations, which a later budget must
+        set aside.
+        """
+        async with self._asking:
+            if not self._needs_report():
+                return
+            overdrawn = self._overdrawn()
+            total = self._total()
+            needed = Cost(*(amount + 1 if amount and overdrawn else amount for amount in total))
+            answer = await self._ask(needed, extend=overdrawn)
+        if answer.refused_by:
+            self._rejected_total = total
+            self._rejection = None if answer.held_by_others else answer
+
+    def _write(self, request: Any, spent: Cost, in_doubt: Cost) -> None:
+        request.spent.CopyFrom(_message(*spent))
+        request.ClearField("in_doubt")
+        if any(in_doubt) and self._sends_doubt:
+            request.in_doubt.CopyFrom(_message(*in_doubt))
+            for code, count in self._causes.most_common(CAUSES_MAX) if Feature.COST_CAUSES.is_in(self._run) else ():
+                request.in_doubt.causes.add(code=code, count=count)
+
+    def fall_back(self, request: Any, error: errors.TenureError) -> bool:
+        """Simplify a report if the session has moved to an older sidecar. Return True to send the report again."""
+        if dropped := drop_new_fields(request, error):
+            self._sends_doubt = False
+        return dropped
+
+    def close(self, request: Any) -> bool:
+        """Close the account, and write the final cost into ``request``. Return False if the cost is unknown."""
+        with self._lock:
+            callbacks = self._closing
+            self._closing = None
+        for callback in callbacks or ():
+            callback(self)
+        with self._lock:
+            first = not self._closed
+            self._closed = True
+            total = [self._usd + self._open_usd, self._tokens + self._open_tokens]
+            in_doubt = [self._in_doubt.usd_micros + self._open_usd, self._in_doubt.tokens + self._open_tokens]
+            if self._open_usd or self._open_tokens:
+                self._causes["unsettled"] += first
+            named = (self._usd_named, self._tokens_named)
+            share = self._allowance
+            # The amounts that may stand in for a unit that the handler has not reported.
+            guesses = (self._granted.reserved, self._granted.fallback, self._run.share.fallback)
+        guess = (max(each.usd_micros for each in guesses), max(each.tokens for each in guesses))
+        for unit, (what, remedy) in enumerate((("money", "usd= or price="), ("tokens", "tokens= or the usage"))):
+            if any(total) and not named[unit] and 0 < (assumed := max(share[unit], guess[unit])) < math.inf:
+                total[unit] = in_doubt[unit] = int(assumed)
+                if first:
+                    self.count_cause("unreported")
+                    text = "job %s has a budget of %s and reports none, so its estimate counts as spent. Give %s"
+                    log.warning(text, self._run.job, what, remedy)
+        only_replayed = self.has_replayed and not self.has_performed
+        is_known = any(named) or (only_replayed and not isinstance(request, job_pb2.CompleteRunRequest))
+        if is_known:
+            with self._lock:
+                self._write(request, Cost(*total), Cost(*in_doubt))
+        return is_known
+
+    def settle_lost(self) -> None:
+        """Report the real cost of a lost run in the background. Otherwise its whole allowance counts as spent."""
+        run = self._run
+        if self.has_replayed and not (self._usd_named or self._tokens_named):
+            self.charge(0, 0)  # Like a hand-over, the loss only splits the work, and must not add another estimate.
+        request = budget_pb2.SettleRunRequest(tenant=run.tenant, run_id=run.run_id, session_id=self._session.id)
+        if self.close(request) and (run.HasField("share") or self._granted.ListFields()):
+            self.connection.spawn(self._settle(request))
+
+    async def _settle(self, request: budget_pb2.SettleRunRequest) -> None:
+        run = self._run
+        time = self.connection.options.timeout
+        for pause in SETTLE_AFTER_S:
+            await asyncio.sleep(pause)
+            request.request_id = uuid.uuid4().hex
+            try:
+                await call_unary(self.connection, budget_pb2_grpc.BudgetServiceStub, request, time, read_only=False)
+                return
+            except errors.TenureError as error:
+                self.fall_back(request, error)
+                log.info("the cost of the lost run %s of %s is not settled: %s", run.run_id, run.job, error)
+
+
+def _bounds(share: job_pb2.Share) -> tuple[float, float]:
+    usd = share.usd_micros if share.HasField("usd_micros") else math.inf
+    return usd, share.tokens if share.HasField("tokens") else math.inf
+
+
+def _message(usd: int, tokens: int) -> job_pb2.Cost:
+    return job_pb2.Cost(usd_micros=min(usd, AMOUNT_MAX), tokens=min(tokens, AMOUNT_MAX))

@@ -1,0 +1,105 @@
+"""Withholds metered requests while their model backs off (_extensions/providers/outages.py), together with the other replicas.
+
+Replicas share a pause as a hold on a shared limit that is named after the model. Only a replica that has itself seen a
+failure asks for that limit, so a healthy model costs no call to the cluster.
+
+A withheld request gets a 503 and no error of Tenure, so that a fallback to another model still works.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from contextlib import suppress
+from typing import Any
+
+from tenure import errors
+from tenure._extensions.providers.errors import LEFT_LIMIT, RETRY_WITHHELD, WITHHELD
+from tenure._extensions.providers.outages import model_of
+from tenure._replay.drivers import Driver
+from tenure._replay.state import RunState
+from tenure._session.connection import causes
+from tenure.limits import limit_of, try_hold
+
+__all__ = ["Try"]
+
+REASON = "requests to this model time out or get gateway errors"
+
+
+class Try:
+    """One try of a metered request. Only its first outcome counts."""
+
+    def __init__(self, run: RunState, url: str, model: str, content: bytes) -> None:
+        self._run = run
+        self._requests = run.account.requests
+        self._limit = limit_of(run.connection, limit_name(url, model))
+        self._model = model_of(run.connection, self._limit.name)
+        self._request = hash((run.message.idempotency_key, url, content))
+        self._model_answers = self._model.answers
+        self._run_answers = self._requests.answers
+        self._probed = self._model.admit(self._request, run.session.clock())
+
+    async def is_admitted(self, driver: Driver) -> bool:
+        if self._probed is None or not self._model.follows_replicas(self._request):
+            return self._probed is not None
+        try:
+            await driver.io(self._run.connection.io_thread, lambda: self._limit.take(wait=0))
+        except errors.TenureError as error:
+            # Without an answer from the cluster, this replica's own backoff still applies.
+            if error.reason == "LIMIT_REACHED":
+                self.skip()
+                self._model.join_backoff(self._request, self._run.session.clock())
+                return False
+        self._run.raise_if_cancelled()
+        return True
+
+    def withheld_response(self, library: Any) -> Any:
+        code = RETRY_WITHHELD if self._requests.failed else WITHHELD
+        message = f"Tenure has not sent this request, because {REASON}. It tries again after a pause ({code})"
+        return library.Response(
+            503,
+            headers={"retry-after": "1", "x-should-retry": "false", "x-tenure-backoff": code},
+            json={"error": {"message": message}},
+            extensions={LEFT_LIMIT: True},
+        )
+
+    def skip(self) -> None:
+        """End a try that has cost nothing, so that the next request can probe in its place."""
+        for backoff in self._probed or ():
+            backoff.until = 0.0
+        self._probed = None
+
+    def succeed(self) -> None:
+        if self._probed is not None:
+            self._probed = None
+            self._requests.answers += 1
+            self._requests.failed.pop(self._request, None)
+            self._model.note_answer(self._request)
+
+    def cancel(self) -> None:
+        """Take a cancellation for a timeout, unless the run was stopped or has got its answer from another request."""
+        if self._run.interrupt_cause in (None, causes.TIMEOUT) and self._requests.answers == self._run_answers:
+            self.fail(is_free=False)
+        self.skip()
+
+    def fail(self, *, is_free: bool) -> None:
+        if self._probed is None:
+            return
+        self._requests.failed[self._request] = self._model.note_failure(self._request, self._run.run_id)
+        if is_free:
+            self.skip()
+            return
+        self._probed = None
+        if pause := self._model.note_unconfirmed(self._request, self._model_answers, self._run.session.clock()):
+            with suppress(errors.ClientClosed):
+                self._run.connection.io_thread.post(self._share, pause)
+
+    def _share(self, pause: float) -> None:
+        if not self._run.connection.closed:
+            self._run.connection.spawn(try_hold(self._limit, pause, REASON))
+
+
+def limit_name(url: str, model: str) -> str:
+    """Return the name that both clients give to the limit of a model at an endpoint."""
+    digest = hashlib.sha256(f"{url.rstrip('/')} {model}".encode(errors="replace")).hexdigest()
+    return f"outage-{re.sub(r'[^A-Za-z0-9.]+', '-', model)[:40]}-{digest[:8]}"

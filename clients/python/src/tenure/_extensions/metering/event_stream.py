@@ -1,0 +1,55 @@
+"""Splits the binary event stream of AWS, in which Bedrock streams its responses, into JSON events."""
+
+from __future__ import annotations
+
+import base64
+import struct
+from collections.abc import Iterator
+from typing import Any
+
+from tenure._extensions.metering.requests import as_object, parse_json
+
+__all__ = ["EventStream"]
+
+# A frame starts with its size, the size of its headers and a checksum. It ends with another checksum.
+PRELUDE = struct.Struct(">III")
+CHECKSUM_BYTES = 4
+# Larger frames hold content and no usage, so they are skipped.
+FRAME_BYTES_MAX = 1 << 20
+
+
+class EventStream:
+    """Reads frames from chunks of any size, in bounded memory. The caller's SDK verifies the checksums."""
+
+    def __init__(self) -> None:
+        self._buffer = bytearray()
+        self._skip = 0
+        self._broken = False
+
+    def feed(self, chunk: bytes) -> Iterator[dict[str, Any]]:
+        """Yield the events that ``chunk`` completes."""
+        if self._broken:
+            return
+        self._buffer += chunk
+        while True:
+            skipped = min(self._skip, len(self._buffer))
+            del self._buffer[:skipped]
+            self._skip -= skipped
+            if len(self._buffer) < PRELUDE.size:
+                return
+            size, headers, _ = PRELUDE.unpack_from(self._buffer)
+            self._broken = size < PRELUDE.size + headers + CHECKSUM_BYTES
+            if self._broken or len(self._buffer) < size <= FRAME_BYTES_MAX:
+                return
+            self._skip = size
+            if size <= FRAME_BYTES_MAX:
+                yield _parse(self._buffer[PRELUDE.size + headers : size - CHECKSUM_BYTES])
+
+
+def _parse(payload: bytearray) -> dict[str, Any]:
+    event = as_object(parse_json(payload))
+    try:
+        # InvokeModel wraps the model's own event.
+        return as_object(parse_json(base64.b64decode(inner))) if isinstance(inner := event.get("bytes"), str) else event
+    except ValueError:
+        return {}

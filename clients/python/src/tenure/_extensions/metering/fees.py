@@ -1,0 +1,135 @@
+"""Names the tools, request options and usage counters that may cost money, but that Tenure cannot price.
+
+The lists here hold what is known to be free or priced. Everything else is named, so a new tool gives a warning.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from functools import lru_cache
+from typing import Any
+
+from tenure._base.notices import warn_once
+
+__all__ = ["VARIANT", "unpriced_counters", "unpriced_in_request", "unpriced_item", "warn_unpriced"]
+
+# Tools that the caller runs, and hosted tools that cost only their model tokens.
+FREE_TOOLS = re.compile(
+    r"function(_declarations)?|custom|namespace|local_shell|apply_patch|computer(_use|_use_preview|_toolset)?|bash"
+    r"|text_editor|memory|browser_toolset|wait|clock|mcp(_servers?|_toolset|_toolset_reference)?|web_fetch|url_context"
+    r"|tool_search(_tool_\w+)?|tool|invalid_tool"
+)
+# Hosted tools whose use a response reports. Chat completions do not report it. The fee of
+# web_search_preview can be higher than the listed one.
+PRICED_TOOLS = re.compile(r"web_search|file_search|image_generation|advisor|google_search(_retrieval)?")
+PAID_OPTIONS = ("web_search_options", "search_parameters", "enable_search")
+VERSION = re.compile(r"_\d{4}_?\d\d_?\d\d$")
+# A router's model with options, as in openai/gpt-4o-mini:online.
+VARIANT = re.compile(r"([^:]+/[^:]+)(:[a-z][a-z:-]*)")
+
+_TOKEN_WORDS = (
+    "prompt|completion|input|output|total|cached?|read|write|creation|hit|miss|reasoning|thoughts?|thinking"
+    "|candidates|response|generation|content|tool|use|text|audio|image|video|num|billable"
+)
+# The fields of a usage that are priced, that divide a priced count, or that measure speed.
+KNOWN_COUNTERS = re.compile(
+    rf"(({_TOKEN_WORDS})_)+tokens?(_count|_by_modality)?|\w*(tokens?|cache|cost)_details|cache_creation|details"
+    r"|cost|cost_in_usd_ticks|iterations|requests|request_count|request_usage_entries|grounding_tool_count"
+    r"|web_(search|fetch)_requests|tool_search_requests|image_gen|web_search"
+    r"|\w*(latency|per_sec|ttft)\w*|(queue|prompt|completion|total)_time|time_\w+"
+)
+NAME_LENGTH_MAX = 80
+DEPTH_MAX = 3
+
+
+def warn_unpriced(name: str) -> None:
+    warn_once(
+        "%s may cost money that Tenure cannot count, so the cap in dollars does not cover it. "
+        "Record what is missing with run.spend(usd=...)",
+        name[:NAME_LENGTH_MAX],
+    )
+
+
+def unpriced_in_request(path: str, body: dict[str, Any]) -> Iterator[str]:
+    for option in PAID_OPTIONS:
+        if body.get(option) not in (None, False):
+            yield f"the option {option}"
+    for plugin in _objects(body.get("plugins")):
+        if plugin.get("enabled") is not False:
+            yield f"the plugin {plugin.get('id')}"
+    if (variant := VARIANT.fullmatch(str(body.get("model")))) and variant[2] not in (":free", ":latest"):
+        yield f"the model variant {variant[2]}"
+    if path.endswith("/completions") and "web_search_options" not in body and "-search" in str(body.get("model")):
+        yield f"the search of model {body['model']}"
+    for name in _tool_names(body):
+        if not (FREE_TOOLS.fullmatch(name) or (PRICED_TOOLS.fullmatch(name) and not path.endswith("/completions"))):
+            yield f"the tool {name}"
+
+
+def _tool_names(body: dict[str, Any]) -> Iterator[str]:
+    for tool in _objects(body.get("tools")):
+        if isinstance(kind := tool.get("type"), str):
+            names = [] if kind == "shell" and _is_local(tool.get("environment")) else [kind]
+        else:  # Anthropic's functions have only a name, and Gemini has a key for each tool
+            names = [] if "name" in tool else [_snake(key) for key, value in tool.items() if value is not None]
+        # Gemini runs code for the price of its tokens. Anthropic's tool has a version in its name, and a fee.
+        yield from (VERSION.sub("", name) for name in names if name != "code_execution")
+    for config in _objects([body.get("toolConfig")]):  # Bedrock
+        for tool in _objects([each.get("systemTool") for each in _objects(config.get("tools"))]):
+            yield str(tool.get("name"))
+
+
+def unpriced_item(kind: object, name: object, environment: object) -> str | None:
+    """Return the unpriced tool that an item of a response's output has called, if any."""
+    if kind == "server_tool_use" and isinstance(name, str):
+        tool = "code_execution" if name.endswith("code_execution") else name
+    elif isinstance(kind, str) and kind.endswith("_call") and kind != "server_tool_call":
+        tool = kind.removesuffix("_call")
+    else:
+        return None
+    is_known = (
+        FREE_TOOLS.fullmatch(tool) or PRICED_TOOLS.fullmatch(tool) or (tool == "shell" and _is_local(environment))
+    )
+    return None if is_known else f"the tool {tool}"
+
+
+def unpriced_counters(counters: object, path: str) -> Iterator[str]:
+    """Yield the fields of a provider's usage that are not known, and that hold a number above zero."""
+    for name, value in _items(counters):
+        if name == "server_tool_use" and path == "usage":
+            yield from unpriced_counters(value, f"{path}.{name}")
+        elif value and not _is_known_counter(name) and _counts(value, DEPTH_MAX):
+            yield f"the counter {path}.{name}"
+
+
+def _counts(value: object, depth: int) -> bool:
+    if isinstance(value, (int, float)):
+        return value > 0 and value is not True
+    inner = value if isinstance(value, list) else (each for _, each in _items(value))
+    return depth > 0 and any(_counts(each, depth - 1) for each in inner)
+
+
+def _items(value: object) -> Iterable[tuple[object, object]]:
+    """Return the fields of JSON or of an SDK's model. The frameworks' own classes hold only what they know."""
+    if hasattr(value, "__pydantic_extra__"):
+        return {**vars(value), **(value.__pydantic_extra__ or {})}.items()
+    return value.items() if isinstance(value, Mapping) else ()
+
+
+@lru_cache(maxsize=1024)
+def _is_known_counter(name: object) -> bool:
+    return KNOWN_COUNTERS.fullmatch(_snake(str(name))) is not None
+
+
+def _is_local(environment: object) -> bool:
+    kind = environment.get("type") if isinstance(environment, dict) else getattr(environment, "type", None)
+    return kind in (None, "local")
+
+
+def _snake(name: str) -> str:
+    return re.sub(r"(?<=[a-z])[A-Z]", r"_\g<0>", name).lower()
+
+
+def _objects(values: object) -> list[dict[str, Any]]:
+    return [each for each in values if isinstance(each, dict)] if isinstance(values, list) else []

@@ -1,0 +1,579 @@
+"""Reads the usage of model calls from the formats of providers and frameworks, without importing their packages.
+
+Providers use the same field names for different things: cached tokens may be inside the input count or beside it, and
+reasoning tokens inside the output count or beside it. `_reconcile` therefore checks each reading against the reported
+total. Tokens that only the total contains are still counted.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
+from decimal import Decimal
+from functools import lru_cache
+from typing import Any
+
+from tenure._base.notices import warn_once
+from tenure._extensions.metering.fees import unpriced_counters, unpriced_item
+
+COUNT_MAX = 10**15
+DEPTH_MAX = 6
+MODALITIES = ("audio", "image", "video")
+# xAI reports its charge in ticks, ten billion to the dollar.
+TICKS_PER_MICRO = 10_000
+# The fields of a provider's usage that LangChain's own format leaves out.
+LANGCHAIN_DROPS = (
+    "iterations",
+    "server_tool_use",
+    "speed",
+    "inference_geo",
+    "cost",
+    "cost_details",
+    "cost_in_usd_ticks",
+)
+
+Fields = Callable[[str], Any]
+
+
+class UnreadableUsage(Exception):
+    """The value has no usage in a known format, or its counts are not numbers."""
+
+
+@dataclass(slots=True)
+class Call:
+    """The usage of one request. ``input`` includes all cached tokens, and ``output`` includes reasoning."""
+
+    input: int = 0
+    output: int = 0
+    cache_read: int = 0
+    cache_write: int = 0
+    long_write: int = 0  # the part of ``cache_write`` that is kept for an hour or more
+    reasoning: int = 0
+    unexplained: int = 0  # tokens that only the reported total contains
+    # Searches, and the tokens of each modality, under the usage keys of genai-prices.
+    units: dict[str, int] = field(default_factory=dict)
+    is_grounded: bool = False  # the web searches are the queries of Gemini's grounding
+    model: str | None = None
+    provider: str | None = None
+    tier: str | None = None
+    speed: str | None = None
+    advisor: str | None = None  # the model that did this work for the requested one, or "" if it is not named
+    image_model: str | None = None  # the model of the image tool that used these tokens, or "" if it is not named
+    region: str | None = None  # Anthropic's inference_geo, unless it is the default
+    is_part: bool = False  # this belongs to the same response as the previous call, whose `reported` covers it
+    reported: float | None = None  # millionths of a dollar that the provider charges for the whole response
+    billed: float | None = None  # millionths of a dollar, from a framework that has priced each request of a sum
+    estimated: float | None = None  # millionths of a dollar, by the price list of a framework
+    unpriced: tuple[str, ...] = ()  # the tools and counters that may have a fee that is not counted
+
+    @property
+    def tokens(self) -> int:
+        return self.input + self.output + self.unexplained
+
+
+def read_calls(value: object, depth: int = 0) -> list[Call]:
+    """Return the requests that a usage object, response, final stream event or framework result accounts for."""
+    if value is None or depth > DEPTH_MAX:
+        raise UnreadableUsage("has no usage")
+    get = _fields(value)
+    for name, read in _FORMATS:
+        if get(name) is not None:
+            calls = read(get)
+            calls[0].unpriced += tuple(unpriced_counters(value, "usage"))
+            return calls
+    if callable(get("new_messages")):
+        return _pydantic_ai_result(get, depth)
+    if (inner := _inner(get)) is not None:
+        calls = read_calls(inner, depth + 1)
+        if type(value).__name__ == "ModelResponse" and isinstance(hidden := getattr(value, "_hidden_params", 0), dict):
+            _describe(calls, provider=hidden.get("custom_llm_provider"))  # LiteLLM strips it from the model's name
+        return _add_response(calls, get, depth)
+    if (total := get("total_tokens")) is not None and get("output_tokens") is None:
+        return [_reconcile(Call(reported=_reported(get)), total)]
+    if reported := _reported(get):
+        return [Call(reported=reported)]
+    raise UnreadableUsage("has no usage")
+
+
+# ---- responses and events ----------------------------------------------------------------------------------------
+
+
+def _inner(get: Fields) -> object:
+    """Return the part of a response, event or result that holds the usage."""
+    for name in ("usage", "usage_metadata", "usageMetadata", "amazon-bedrock-invocationMetrics", "context_wrapper"):
+        if (inner := get(name)) is not None:
+            return inner
+    kind = get("type")
+    if isinstance(kind, str) and kind.startswith("response."):
+        return get("response")
+    if kind == "message_stop":
+        return get("message")
+    if isinstance(payload := _fields(get("chunk"))("bytes"), bytes):  # Bedrock's InvokeModelWithResponseStream
+        return json.loads(payload)
+    if (converse := _fields(get("metadata")))("usage") is not None:  # the last event of Bedrock's ConverseStream
+        return {"usage": converse("usage"), "serviceTier": converse("serviceTier")}
+    # boto3 returns the body of InvokeModel as a stream that only its caller may read. The headers have the counts.
+    header = _fields(_fields(get("ResponseMetadata"))("HTTPHeaders"))
+    if header("x-amzn-bedrock-input-token-count") is None:
+        return None
+    return {
+        "inputTokens": header("x-amzn-bedrock-input-token-count"),
+        "outputTokens": header("x-amzn-bedrock-output-token-count"),
+        "cacheReadInputTokens": header("x-amzn-bedrock-cache-read-input-token-count"),
+        "cacheWriteInputTokens": header("x-amzn-bedrock-cache-write-input-token-count"),
+    }
+
+
+def _add_response(calls: list[Call], get: Fields, depth: int) -> list[Call]:
+    """Add what a response reports outside of its usage: the model, the provider, the service tier and hosted tools."""
+    metadata = _fields(get("response_metadata") or get("provider_details"))  # LangChain, pydantic-ai
+    original = metadata("usage") or metadata("token_usage")
+    if original and any(map(_fields(original), LANGCHAIN_DROPS)):
+        detailed = read_calls(original, depth + 1) if _has_input(original) else []
+        if detailed and sum(call.tokens for call in detailed) >= sum(call.tokens for call in calls):
+            calls = detailed
+    model = get("model") or get("model_name") or get("modelVersion") or get("model_version")
+    tier = get("service_tier") or metadata("service_tier") or get("serviceTier") or metadata("serviceTier")
+    _describe(
+        calls,
+        model=model or metadata("model_name") or metadata("model") or metadata("model_id"),
+        provider=get("pricing_provider") or get("provider_name") or metadata("model_provider"),
+        tier=_tier(tier),
+        speed=metadata("speed"),
+    )
+    if not any(call.units.get("web_searches") for call in calls):
+        _add_searches(calls[0], get, metadata)
+    is_delta = get("type") == "message_delta" or (get("type") == "AIMessageChunk" and calls[0].provider == "anthropic")
+    # LangChain reads only the last event of an Anthropic stream, in which some servers omit the input.
+    if metadata("model_provider") == "anthropic" and calls[0].output and not calls[0].input:
+        raise UnreadableUsage("has the output of a stream without its input")
+    if is_delta and calls[0].cache_write and not calls[0].long_write:
+        warn_once("the end of an Anthropic stream omits one-hour cache writes, so they count as five-minute ones")
+    if (
+        get("provider_name") == "openai"
+        and "grok" in (calls[0].model or "")
+        and ".x.ai" not in str(get("provider_url"))
+    ):
+        _add_grok_reasoning(calls[0], _fields(get("usage")))
+    if calls[0].reported is None:
+        calls[0].reported = _reported(metadata)
+    for response in (get, *_entries(get("raw_responses"))):
+        calls += _hosted_tools(calls[0], response)
+    return calls
+
+
+def _hosted_tools(call: Call, get: Fields) -> list[Call]:
+    """Return the usage of the image tool, which runs another model. Note the tools that cannot be priced."""
+    items = list(_entries(get("output") or get("content")))
+    call.unpriced += tuple(filter(None, (unpriced_item(it("type"), it("name"), it("environment")) for it in items)))
+    call.unpriced += tuple(unpriced_counters(get("tool_usage"), "tool_usage"))
+    if any(item("svg_usage") for item in items):
+        call.unpriced += ("the counter svg_usage",)
+    usage = _fields(_fields(get("tool_usage"))("image_gen"))
+    image = Call(_count(usage("input_tokens")), _count(usage("output_tokens")), is_part=True)
+    if not image.tokens:
+        if any(item("type") == "image_generation_call" for item in items):
+            call.unpriced += ("the tool image_generation",)
+        return []
+    models = (tool("model") for tool in _entries(get("tools")) if tool("type") == "image_generation")
+    image.image_model = next((model for model in models if isinstance(model, str)), "")
+    image.cache_read = _count(usage("cached_tokens"))
+    _add_modalities(image, "input_{}_tokens", _fields(usage("input_tokens_details")))
+    _add_unit(image, "cache_image_read_tokens", _fields(usage("cached_tokens_details"))("cached_image_tokens"))
+    _add_unit(
+        image, "output_image_tokens", image.output - _count(_fields(usage("output_tokens_details"))("text_tokens"))
+    )
+    return [_reconcile(image, usage("total_tokens"))]
+
+
+def _add_grok_reasoning(call: Call, usage: Fields) -> None:
+    """Add reasoning to the output. Behind a proxy, pydantic-ai reads xAI by OpenAI's rules and drops the total."""
+    if call.reasoning and call.output == usage("output_tokens"):
+        call.output += call.reasoning
+        warn_once("pydantic-ai does not show whether the output of %s includes reasoning, so both count", call.model)
+
+
+def _has_input(usage: object) -> bool:
+    get = _fields(usage)
+    return get("input_tokens") is not None or get("prompt_tokens") is not None
+
+
+def _describe(calls: list[Call], **facts: object) -> None:
+    for name, value in facts.items():
+        if value and isinstance(value, str):
+            for call in calls:
+                if getattr(call, name) is None:
+                    setattr(call, name, value)
+
+
+def _add_searches(call: Call, get: Fields, metadata: Fields) -> None:
+    web = 0
+    files = 0
+    # OpenAI's responses list their searches, also in a LangChain message and in a result of the Agents SDK.
+    responses = (get, *_entries(get("raw_responses")))
+    for item in (item for response in responses for item in _entries(response("output") or response("content"))):
+        if (kind := item("type")) == "web_search_call":
+            web += _fields(item("action"))("type") in (None, "search")  # opening a page is free
+        files += kind == "file_search_call"
+    for candidate in (*_entries(get("candidates")), metadata):
+        grounding = _fields(candidate("groundingMetadata") or candidate("grounding_metadata"))
+        queries = len(grounding("webSearchQueries") or grounding("web_search_queries") or ())
+        web = web + queries
+        call.is_grounded = call.is_grounded or queries > 0
+    web = max(web, _count(_fields(_fields(get("tool_usage"))("web_search"))("num_requests")))
+    _add_unit(call, "web_searches", web)
+    _add_unit(call, "storage_searches", files)
+
+
+def _pydantic_ai_result(get: Fields, depth: int) -> list[Call]:
+    """Read each response of an agent's run, because the model and the price tier can differ between them."""
+    usage = get("usage")
+    usage = usage() if callable(usage) else usage
+    whole = read_calls(usage, depth + 1)[0]
+    calls = []
+    for message in get("new_messages")():
+        if _count(_fields(_fields(message)("usage"))("total_tokens")):
+            calls += read_calls(message, depth + 1)
+    own = [call for call in calls if call.advisor is None and call.image_model is None]
+    # The rest was used by agents that tools have called, and by attempts that a fallback model replaced.
+    names = ("input", "output", "cache_read", "cache_write", "long_write")
+    rest = Call()
+    for name in names:
+        setattr(rest, name, max(0, getattr(whole, name) - sum(getattr(call, name) for call in own)))
+    if rest.tokens:
+        if whole.estimated and (cost := whole.estimated - sum(call.estimated or 0 for call in own)) > 0:
+            rest.billed = cost
+        elif own:
+            rest.model = own[-1].model
+            rest.provider = own[-1].provider
+        calls.append(_reconcile(rest, None))
+    return calls or [whole]
+
+
+# ---- usage objects -----------------------------------------------------------------------------------------------
+
+
+def _chat(get: Fields) -> list[Call]:
+    """Read OpenAI's chat completions and embeddings, and their imitations: xAI, vLLM, LiteLLM and others."""
+    call = Call(_count(get("prompt_tokens")), _count(get("completion_tokens")))
+    _add_details(call, get, get("prompt_tokens_details"), get("completion_tokens_details"))
+    _reconcile(call, get("total_tokens"))
+    # LiteLLM's counts already include all of Anthropic's iterations.
+    return _split(call, list(map(_iteration, _entries(iterations)))) if (iterations := get("iterations")) else [call]
+
+
+def _messages(get: Fields) -> list[Call]:
+    """Read the formats that have ``input_tokens``: OpenAI's responses, Anthropic and the frameworks."""
+    if get("cache_read_tokens") is not None:
+        return _pydantic_ai(get)
+    call = Call(_count(get("input_tokens")), _count(get("output_tokens")))
+    inputs = get("input_tokens_details") or get("input_token_details")
+    _add_details(call, get, inputs, get("output_tokens_details") or get("output_token_details"))
+    _reconcile(call, get("total_tokens"))
+    if iterations := get("iterations"):
+        inside = list[Call]()
+        beside = list[Call]()
+        for entry in _entries(iterations):
+            is_inside = entry("type") in ("message", "fallback_message")
+            (inside if is_inside else beside).append(_iteration(entry))
+        _describe(beside, tier=call.tier, speed=call.speed, region=call.region)
+        return _split(call, inside) + beside
+    if get("requests") and not call.tokens:  # the OpenAI Agents SDK fills in zeros
+        raise UnreadableUsage("has requests without usage")
+    if requests := get("request_usage_entries"):
+        return _split(call, [each for entry in _entries(requests) for each in _messages(entry)])
+    return [call]
+
+
+def _iteration(get: Fields) -> Call:
+    call = Call(_count(get("input_tokens")), _count(get("output_tokens")), is_part=True)
+    _add_details(call, get, None, None)
+    model = name if isinstance(name := get("model"), str) else None
+    call.model, call.advisor = (None, model or "") if get("type") == "advisor_message" else (model, None)
+    return _reconcile(call, None)
+
+
+def _split(whole: Call, parts: list[Call]) -> list[Call]:
+    """Return the parts of a sum if they cover it, because long prompts are priced by the size of each request."""
+    tokens = sum(part.tokens for part in parts)
+    if len(parts) < 2 or tokens < whole.tokens:
+        return [whole]
+    missing = whole.long_write - sum(part.long_write for part in parts)
+    for part in parts:
+        moved = max(0, min(missing, part.cache_write - part.long_write))
+        part.long_write = part.long_write + moved
+        missing = missing - moved
+    _add_unit(parts[0], "web_searches", whole.units.get("web_searches"))
+    _describe(parts, tier=whole.tier, speed=whole.speed, region=whole.region)
+    parts[0].is_part = False
+    parts[0].reported = whole.reported
+    return parts
+
+
+def _add_details(call: Call, get: Fields, input_details: object, output_details: object) -> None:
+    read = _count(get("cache_read_input_tokens"))
+    written = _count(get("cache_creation_input_tokens"))
+    retention = get("cache_creation")
+    searches = _fields(get("server_tool_use"))("web_search_requests")
+    call.tier = _tier(get("service_tier"))
+    prefix = ""
+    if input_details is None:
+        call.input += read + written  # Anthropic's input count leaves the cache out
+        read = read or _first(get, "cached_tokens", "prompt_cache_hit_tokens", "cached_prompt_text_tokens")
+    else:
+        inputs = _fields(input_details)
+        for tier in ("priority", "flex"):  # LangChain puts the service tier into the names
+            if inputs(tier) is not None:
+                call.tier = tier
+                prefix = f"{tier}_"
+        read = _first(inputs, "cached_tokens", f"{prefix}cache_read") or read
+        written = _first(inputs, "cache_write_tokens", "cache_creation_tokens", f"{prefix}cache_creation") or written
+        retention = retention or inputs("cache_write_tokens_details") or inputs("cache_creation_token_details")
+        if not retention and _first(inputs, "ephemeral_5m_input_tokens", "ephemeral_1h_input_tokens"):
+            retention = input_details  # LangChain
+            written = written or _sum(inputs, "ephemeral_5m_input_tokens", "ephemeral_1h_input_tokens")
+        searches = searches or inputs("web_search_requests")
+        _add_modalities(call, "input_{}_tokens", inputs)
+        _add_modalities(call, "cache_{}_read_tokens", _fields(inputs("cached_tokens_details")))
+    call.cache_read = read
+    call.cache_write = written
+    if retention:
+        long = _sum(_fields(retention), "ephemeral_1h_input_tokens", "ephemeral_12h_input_tokens", "ttl_12h_tokens")
+        call.long_write = min(long, written)
+    if output_details is not None:
+        outputs = _fields(output_details)
+        call.reasoning = _first(outputs, "reasoning_tokens", "thinking_tokens", f"{prefix}reasoning")
+        _add_modalities(call, "output_{}_tokens", outputs)
+    call.reasoning = call.reasoning or _count(get("reasoning_tokens"))
+    _add_unit(call, "web_searches", searches)
+    call.speed = speed if isinstance(speed := get("speed"), str) else None
+    call.region = None if (region := _name(get("inference_geo"))) in ("", "global", "not_available") else region
+    call.reported = _reported(get)
+
+
+def _reported(get: Fields) -> float | None:
+    """Return the cost that xAI, Perplexity, OpenRouter or another gateway reports in a usage."""
+    cost = get("cost")
+    money = _money(get("cost_in_usd_ticks"), 1 / TICKS_PER_MICRO) or _money(cost, 1e6)
+    money = money or _money(_fields(cost)("total_cost"), 1e6)
+    # With the caller's own key, OpenRouter's cost is only its fee. Otherwise it includes the upstream cost.
+    upstream = _fields(get("cost_details"))("upstream_inference_cost") or get("upstream_inference_cost")
+    if get("is_byok") is False:
+        return 0.0 if cost == 0 else money
+    if (paid_upstream := _money(upstream, 1e6)) is None:
+        return money
+    return (money or 0) + paid_upstream if get("is_byok") or paid_upstream > (money or 0) else money
+
+
+def _add_modalities(call: Call, key: str, details: Fields) -> None:
+    for modality in MODALITIES:
+        if count := details(f"{modality}_tokens") or details(modality):
+            _add_unit(call, key.format(modality), count)
+
+
+def _pydantic_ai(get: Fields) -> list[Call]:
+    names = ("input", "output", "cache_read", "cache_write", "cache_write_1h", "output_reasoning")
+    given, made, read, written, long, reasoning = (_count(get(f"{name}_tokens")) for name in names)
+    call = Call(given, made, read, written, min(long, written), reasoning)
+    details = _fields(get("details"))
+    if get("unmeasured_requests"):
+        if not call.tokens:
+            raise UnreadableUsage("has requests without usage")
+        warn_once("some responses of a pydantic-ai run had no usage, so their cost is not counted")
+    for modality in MODALITIES:
+        for key in (f"input_{modality}_tokens", f"cache_{modality}_read_tokens", f"output_{modality}_tokens"):
+            _add_unit(call, key, get(key))
+    _add_unit(call, "web_searches", get("web_searches") or details("web_search_requests"))
+    _add_unit(call, "storage_searches", get("storage_searches"))
+    call.estimated = _money(get("cost"), 1e6)
+    if _count(get("requests")) > 1:
+        call.billed = call.estimated  # pydantic-ai has priced each request by its own model and size
+    calls = [_reconcile(call, None)]
+    if details("advisor_iterations"):
+        calls.append(_iteration(lambda name: "advisor_message" if name == "type" else details(f"advisor_{name}")))
+    return calls
+
+
+def _gemini(fields: Fields) -> list[Call]:
+    """Read Gemini's usage, which the API spells in camel case and the SDK in snake case."""
+
+    def get(name: str) -> Any:
+        first, *others = name.split("_")
+        return fields(name) or fields(first + "".join(map(str.title, others)))
+
+    call = Call(
+        input=_sum(get, "prompt_token_count", "tool_use_prompt_token_count"),
+        # The last name is that of Llama on Bedrock, which has the same name for the prompt.
+        output=_sum(get, "candidates_token_count", "response_token_count", "generation_token_count"),
+        cache_read=_count(get("cached_content_token_count")),
+        reasoning=_count(get("thoughts_token_count")),
+        tier=_tier(get("service_tier") or get("traffic_type")),
+    )
+    call.output += call.reasoning
+    for name, key in (
+        ("prompt_tokens_details", "input_{}_tokens"),
+        ("tool_use_prompt_tokens_details", "input_{}_tokens"),
+        ("cache_tokens_details", "cache_{}_read_tokens"),
+        ("candidates_tokens_details", "output_{}_tokens"),
+        ("response_tokens_details", "output_{}_tokens"),
+    ):
+        _add_modality_list(call, key, get(name))
+    total = _count(get("total_token_count"))
+    if call.reasoning and total == call.tokens - call.reasoning:  # some models include thoughts in the candidates
+        call.output -= call.reasoning
+    return [_reconcile(call, total)]
+
+
+def _gemini_interaction(get: Fields) -> list[Call]:
+    call = Call(
+        input=_sum(get, "total_input_tokens", "total_tool_use_tokens"),
+        output=_sum(get, "total_output_tokens", "total_thought_tokens"),
+        cache_read=_count(get("total_cached_tokens")),
+        reasoning=_count(get("total_thought_tokens")),
+    )
+    _add_modality_list(call, "input_{}_tokens", get("input_tokens_by_modality"))
+    _add_modality_list(call, "cache_{}_read_tokens", get("cached_tokens_by_modality"))
+    _add_modality_list(call, "output_{}_tokens", get("output_tokens_by_modality"))
+    for tool in _entries(get("grounding_tool_count")):
+        if tool("type") == "google_search":
+            _add_unit(call, "web_searches", tool("count"))
+        elif tool("count"):
+            call.unpriced += (f"the tool {tool('type')}",)
+    return [_reconcile(call, get("total_tokens"))]
+
+
+def _add_modality_list(call: Call, key: str, details: object) -> None:
+    for entry in _entries(details):
+        modality = (_name(entry("modality")) or "").replace("document", "image")
+        if modality in MODALITIES:
+            _add_unit(call, key.format(modality), _first(entry, "tokenCount", "token_count", "tokens"))
+
+
+def _bedrock(get: Fields) -> list[Call]:
+    """Read Bedrock's Converse, the metrics of InvokeModel, and the bodies of Amazon's own models."""
+    read = _first(get, "cacheReadInputTokens", "cacheReadInputTokenCount")
+    written = _first(get, "cacheWriteInputTokens", "cacheWriteInputTokenCount")
+    given = _first(get, "inputTokens", "inputTokenCount", "inputTextTokenCount")
+    made = _first(get, "outputTokens", "outputTokenCount", "totalOutputTextTokenCount")
+    made += sum(_count(result("tokenCount")) for result in _entries(get("results")))
+    long = sum(_count(entry("inputTokens")) for entry in _entries(get("cacheDetails")) if entry("ttl") == "1h")
+    call = Call(given + read + written, made, read, written, min(long, written), provider="aws")
+    return [_reconcile(call, get("totalTokens"))]
+
+
+# Each format is recognized by one field.
+_FORMATS: tuple[tuple[str, Callable[[Fields], list[Call]]], ...] = (
+    ("prompt_tokens", _chat),
+    ("input_tokens", _messages),
+    ("promptTokenCount", _gemini),
+    ("prompt_token_count", _gemini),
+    ("totalTokenCount", _gemini),
+    ("total_token_count", _gemini),
+    ("total_input_tokens", _gemini_interaction),
+    ("inputTokens", _bedrock),
+    ("inputTokenCount", _bedrock),
+    ("inputTextTokenCount", _bedrock),
+)
+
+
+def _reconcile(call: Call, reported_total: object) -> Call:
+    """Add the tokens that turn out to be beside the input and output counts, so that none is left out."""
+    total = _count(reported_total)
+    cached = call.cache_read + call.cache_write
+    missing = total - call.tokens
+    if call.reasoning > call.output or call.reasoning == missing or (call.reasoning < missing != cached):
+        call.output += call.reasoning
+    missing = total - call.tokens
+    if missing > 0 and missing in (cached, call.cache_write) and cached <= call.input + missing:
+        call.input += missing
+    elif cached > call.input:
+        call.input += cached
+        warn_once("a usage has more cached tokens than input tokens, so both are counted")
+    if total > call.tokens:
+        call.unexplained = total - call.tokens
+        warn_once("the total of a usage exceeds its input and output. The difference counts at the highest price")
+    return call
+
+
+# ---- fields ------------------------------------------------------------------------------------------------------
+
+_NO_FIELDS: dict[str, Any] = {}
+
+
+def _fields(value: Any) -> Fields:
+    """Return a function that gets a field of a mapping or an object, or None."""
+    if value is None:
+        return _NO_FIELDS.get
+    if type(value) is dict:
+        return value.get
+    if _is_plain_model(type(value)):  # type: ignore[arg-type]
+        # Asking a pydantic model for a missing attribute takes ten times as long as this.
+        fields: dict[str, Any] = {**vars(value), **extra} if (extra := value.__pydantic_extra__) else vars(value)
+        return fields.get
+    return value.get if isinstance(value, Mapping) else lambda name: getattr(value, name, None)
+
+
+@lru_cache(maxsize=256)
+def _is_plain_model(kind: type) -> bool:
+    computed = any(hasattr(kind, name) for name in ("usage", "prompt_tokens", "input_tokens"))
+    return hasattr(kind, "__pydantic_fields__") and hasattr(kind, "model_dump") and not computed
+
+
+def _entries(values: object) -> Iterator[Fields]:
+    return map(_fields, values if isinstance(values, (list, tuple)) else ())
+
+
+def _count(value: object) -> int:
+    if value is None:
+        return 0
+    if type(value) is not int:
+        # Headers and protobuf's JSON have digits as text, and some gateways send 12.0.
+        is_text = isinstance(value, str) and value.isdecimal() and len(value) < 20
+        if is_text or (isinstance(value, float) and value.is_integer()):
+            value = int(value)  # type: ignore[call-overload]
+    if not isinstance(value, int) or not 0 <= value <= COUNT_MAX:
+        raise UnreadableUsage(f"has a count that is not a whole number from 0 to 10^15: {value!r:.40}")
+    return value
+
+
+def _first(get: Fields, *names: str) -> int:
+    for name in names:
+        if value := get(name):
+            return _count(value)
+    return 0
+
+
+def _sum(get: Fields, *names: str) -> int:
+    return sum(_count(get(name)) for name in names)
+
+
+def _add_unit(call: Call, key: str, count: object) -> None:
+    if count:
+        call.units[key] = call.units.get(key, 0) + _count(count)
+
+
+def _money(value: object, micros_per_unit: float) -> float | None:
+    """Convert a reported cost to millionths of a dollar. Ignore zero, which gateways report for unknown models."""
+    if isinstance(value, str) and re.fullmatch(r"\d{1,20}(\.\d+)?([eE]-\d+)?", value):
+        value = float(value)
+    if not isinstance(value, (int, float, Decimal)):
+        return None
+    amount = float(value) * micros_per_unit
+    return round(amount, 4) if math.isfinite(amount) and 0 < amount <= COUNT_MAX else None
+
+
+def _name(value: object) -> str | None:
+    value = getattr(value, "value", value)
+    return value.lower() if isinstance(value, str) else None
+
+
+def _tier(value: object) -> str | None:
+    """Return the name of a service tier, or None for the standard one."""
+    if value is None:
+        return None
+    name = _name(value.get("type") if isinstance(value, dict) else value) or ""
+    name = name.removeprefix("on_demand").removeprefix("service_tier").lstrip("_")
+    return None if name in ("", "default", "standard", "auto") or name.endswith("unspecified") else name

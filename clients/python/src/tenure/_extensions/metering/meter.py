@@ -1,0 +1,313 @@
+"""The accounting of metered HTTP requests: a reservation and a shared limit before each one, and its cost after it."""
+
+from __future__ import annotations
+
+import logging
+import re
+import threading
+import time
+from collections import OrderedDict
+from collections.abc import Mapping
+from contextlib import suppress
+from decimal import Decimal
+from typing import Any
+
+from tenure import errors
+from tenure._extensions.metering import prices
+from tenure._extensions.metering.account import Account
+from tenure._extensions.metering.request_log import cause_of, current_logs
+from tenure._extensions.metering.requests import Assumptions, ModelRequest, as_object, read_request
+from tenure._extensions.metering.responses import stored_sizes
+from tenure._extensions.providers.errors import classify_response
+from tenure._replay.drivers import Driver
+from tenure._replay.identity.arguments import NAME_BYTES_MAX, shorten
+from tenure._replay.state import RunState
+from tenure.budgets import ANSWERED, Reservation, leave_unconfirmed, open_for_request
+from tenure.durations import Seconds, seconds
+from tenure.limits import Limit, limit_of, take_for_run, try_hold
+from tenure.run import current, state_of
+from tenure.usage import AMOUNT_MAX, Price, max_cost, read_usage
+from tenure.v1 import job_pb2
+
+__all__ = ["Call", "LimitUse", "Meter", "notice_websocket"]
+
+log = logging.getLogger("tenure")
+
+SIZES_MAX = 10_000
+NOTES_MAX = 100
+# A fee that raises reservations expires. Otherwise one costly call could keep all later ones from fitting a budget.
+FEES_MAX = 1_000
+FEE_AGE_S = 3_600
+MODEL_SOCKETS = re.compile(r"/(responses|realtime|live)(/|$)|BidiGenerate")
+
+# A shared limit's name, the longest wait for it, and the priority in its queue.
+LimitUse = tuple[str, Seconds, int | None]
+
+
+class Meter:
+    """The settings and the memory of one metered client. Thread-safe, and shared by all runs that use the client."""
+
+    def __init__(
+        self,
+        limit: LimitUse | None,
+        price: Price | None,
+        provider: str | None,
+        models: Mapping[str, str],
+        assumed: Assumptions,
+        wait: float,
+        strict: bool,
+    ) -> None:
+        self.limit = limit
+        self.price = price
+        self._provider = provider
+        self._assumed = assumed
+        self._strict = strict
+        self.wait = wait
+        self._models = models
+        self._lock = threading.Lock()
+        # For each kind of request, the most that one has recently cost beyond its tokens' bound, and when.
+        self._fees: OrderedDict[int, tuple[int, float]] = OrderedDict()
+        # The model tokens of recent responses and their items, to which a later request can refer by ID.
+        self._sizes: OrderedDict[str, int] = OrderedDict()
+        self._warned: set[str] = set()
+        # The API URLs that reject `stream_options`.
+        self.without_stream_options: set[str] = set()
+
+    def prepare(self, url: str, path: str, content: bytes) -> Call | None:
+        """Return the call to account for, or None if the request is allowed to go uncounted."""
+        run = current.get(None)
+        if run is not None:
+            if any(each.is_open for each in current_logs.get()):
+                raise errors.InvalidArgument(
+                    f"a metered client was asked to call {path} inside a run.reserve block. Both would count the cost, "
+                    "so the request was not sent. Remove the reservation, or move this call out of its block"
+                )
+            request = read_request(path, content, self._assumed, self._sizes.get, self._models)
+            return Call(self, state_of(run), request, url)
+        if self._strict:
+            raise errors.InvalidArgument(
+                f"a metered client was asked to call {path} outside a run, so no budget could be charged and the "
+                "request was not sent. In a handler's own thread, make the call through contextvars.copy_context().run."
+                " To send such requests uncounted, create the client with outside_run='allow'"
+            )
+        self.warn_once("a model request was made outside a run. Such requests count toward no budget and no limit")
+        return None
+
+    def warn_once(self, text: str) -> None:
+        with self._lock:
+            if text in self._warned or len(self._warned) >= NOTES_MAX:
+                return
+            self._warned.add(text)
+        log.warning("%s", text)
+
+    def remember(self, answer: dict[str, Any], tokens: int) -> None:
+        with self._lock:
+            for name, size in stored_sizes(answer, tokens):
+                self._sizes[name] = size
+                if len(self._sizes) > SIZES_MAX:
+                    self._sizes.popitem(last=False)
+
+    def fee_of(self, kind: int) -> int:
+        """Return the amount to reserve for this kind of request in addition to its tokens."""
+        fee, seen = self._fees.get(kind, (0, 0.0))
+        return fee if time.monotonic() - seen < FEE_AGE_S else 0
+
+    def learn_fee(self, kind: int, fee: int) -> None:
+        with self._lock:
+            if fee > 0 and fee >= self.fee_of(kind):
+                self._fees[kind] = fee, time.monotonic()
+                if len(self._fees) > FEES_MAX:
+                    self._fees.popitem(last=False)
+
+    def provider_of(self, url: str, mapped: str | None) -> str | None:
+        """Return the provider whose prices apply. A mapping may use the maker's name for a resold model."""
+        provider = self._provider or url
+        return None if mapped and prices.find(None, mapped, provider, None) is None else provider
+
+    def read(
+        self, answer: dict[str, Any], url: str, account: Account, request: ModelRequest | None = None
+    ) -> tuple[int | None, int]:
+        """Return the dollars and the model tokens of a response. Warn about the fees that they leave out."""
+        model = answer.get("model")
+        unpriced = list[str]()
+        if request is None:
+            model = mapped = self._models.get(str(model))
+        else:
+            mapped = request.alias and (request.model if model == request.alias else None)
+            model = request.model
+            unpriced = list(request.unpriced)
+            tools = answer.get("tools")
+            answer = {**answer, "tools": [*(tools if isinstance(tools, list) else ()), *request.hosted]}
+            if request.tier and self.price is None and not _names_tier(answer):
+                unpriced.append(f"the service tier {request.tier}")
+        try:
+            usd, tokens = read_usage(
+                {**answer, "model": mapped} if mapped else answer,
+                self.price,
+                model=model,
+                provider=self.provider_of(url, model if request is None or request.alias else None),
+                unpriced=lambda more: account.warn_unpriced([*unpriced, *more]),
+            )
+        except Exception as error:  # noqa: BLE001  the call is paid, so the caller must get its response
+            self.warn_once(f"could not read the usage of a response, so its reservation counts: {error}")
+            return None, 0
+        return None if usd is None else min(usd, AMOUNT_MAX), min(tokens, AMOUNT_MAX)
+
+    def may_be_background(self, answer: dict[str, Any]) -> bool:
+        """Return whether a fetched response may have run in the background. Gemini does not say so."""
+        return bool(answer.get("background", answer.get("object") != "response")) and (
+            str(answer.get("id")) not in self._sizes
+        )
+
+    def charge(self, run: RunState, answer: dict[str, Any], url: str) -> None:
+        """Charge a response that has no reservation."""
+        usd, tokens = self.read(answer, url, run.account)
+        self.remember(answer, tokens)
+        run.account.has_metered = True
+        run.account.charge(usd, tokens)
+        run.calls.current().charge(usd, tokens)
+
+    def stop_asking_for_usage(self, url: str) -> None:
+        if len(self.without_stream_options) < NOTES_MAX:
+            self.without_stream_options.add(url)
+
+
+class Call:
+    """One paid request of one run. The first of `free` and `finish` ends it, and later calls do nothing."""
+
+    def __init__(self, meter: Meter, run: RunState, request: ModelRequest, url: str) -> None:
+        self.request = request
+        self.run = run
+        self.io_thread = run.connection.io_thread
+        self._meter = meter
+        self._url = url
+        provider = meter.provider_of(url, request.alias and request.model)
+        self._bound = max_cost(request.model, request.input, request.output, meter.price, provider=provider)
+        self._kind = hash((url, request.alias, request.model, repr(request.hosted), request.unpriced))
+        self._usd = None if self._bound is None else min(self._bound + meter.fee_of(self._kind), AMOUNT_MAX)
+        self._tokens = min(request.input + request.output, AMOUNT_MAX)
+        # A request directly inside a loop's turn is shown as that turn.
+        self._entry = run.calls.current()
+        model = shorten(request.alias or request.model or "model", NAME_BYTES_MAX)
+        self._is_turn = self._entry.message.kind == job_pb2.CALL_KIND_MODEL
+        if self._is_turn:
+            self._entry.message.detail = f"{self._entry.message.detail.partition(',')[0]}, {model}"
+        else:
+            self._entry = run.calls.start(job_pb2.CALL_KIND_MODEL, model)
+        with self._entry.entered():
+            self._reservation = Reservation(run, _dollars(self._usd), self._tokens, None, meter.wait)
+        run.account.has_metered = True
+        self._ended = threading.Lock()
+        self.cause = "no_usage"  # why the cost is unconfirmed, if it ends that way
+        self._limit: Limit | None = None
+        if meter.limit is not None:
+            name, wait, priority = meter.limit
+            # The wait must end before the run times out, because a timeout would use up an attempt.
+            wait = min(seconds(wait, "wait"), run.remaining() / 2)
+            self._limit = limit_of(run.connection, name, request.typical, wait, priority)
+
+    @property
+    def is_open(self) -> bool:
+        return not self._ended.locked()
+
+    # ---- before the request --------------------------------------------------------------------------------------
+
+    async def admit(self, driver: Driver) -> None:
+        """Reserve the request's highest cost, and wait for the shared limit."""
+        try:
+            await self._admit(driver)
+        except BaseException as error:
+            self.report(error)
+            raise
+
+    async def _admit(self, driver: Driver) -> None:
+        await open_for_request(self._reservation, driver)
+        self._require_price()
+        if (limit := self._limit) is not None:
+            try:
+                await driver.io(self.io_thread, lambda: self._take_from(limit))
+            except BaseException:
+                self.free()
+                raise
+
+    def _require_price(self) -> None:
+        """Reject a request that a cap in dollars could not bound. Only an admitted run knows which units are capped."""
+        if self._usd is None and self.run.account.caps_dollars:
+            self.free()
+            raise errors.InvalidArgument(
+                f"job {self.run.job} has a cap in dollars, but the price of model {self.request.model!r} is unknown, "
+                "so the request was not sent. If that names a deployment or a router, create the metered client with "
+                f"models={{{self.request.model!r}: 'gpt-5'}}, naming the model behind it. Otherwise install or upgrade "
+                "genai-prices, or pass price=tenure.Price(input=..., output=...). For a model that costs nothing, both "
+                "prices are 0"
+            )
+
+    async def _take_from(self, limit: Limit) -> None:
+        await take_for_run(limit, self._entry)
+        self.run.raise_if_cancelled()
+
+    # ---- after the request ---------------------------------------------------------------------------------------
+
+    def report(self, error: BaseException | str | None = None) -> None:
+        """Show that the request has ended. A turn has its own outcome, because its SDK may try again."""
+        if error is not None:
+            self.cause = cause_of(error)
+        if not self._is_turn:
+            if error is not None:
+                self._entry.fail(error)
+            self._entry.end()
+
+    async def hold_limit(self, status: int, headers: Mapping[str, str], body: dict[str, Any] | None) -> None:
+        """Hold the shared limit on all replicas, if the provider's error response asks for a pause."""
+        verdict = classify_response(status, headers, body, self._url)
+        if self._limit is not None and verdict.defer and verdict.after:
+            await try_hold(self._limit, verdict.after, verdict.reason)
+
+    def free(self) -> None:
+        """Free the reservation, because the provider is known not to have processed the request."""
+        if self._ended.acquire(blocking=False):
+            self._reservation.free()
+
+    def finish(self, answer: dict[str, Any] | None = None, *, complete: bool = False) -> None:
+        """Charge the usage in ``answer``. Unless it is ``complete``, at least the reservation counts, unconfirmed."""
+        if not self._ended.acquire(blocking=False):
+            return
+        self.report()
+        if answer is None:
+            self.run.account.warn_unpriced(self.request.unpriced)
+        usd, tokens = (
+            (None, 0) if answer is None else self._meter.read(answer, self._url, self.run.account, self.request)
+        )
+        if usd is not None and self._bound is not None:
+            self._meter.learn_fee(self._kind, usd - self._bound)
+        if complete and answer is not None and (tokens or usd):
+            self._meter.remember(answer, tokens)
+            self._reservation.settle(usd=_dollars(usd), tokens=tokens or None)
+            return
+        leave_unconfirmed(self._reservation, self.cause)
+        more_usd = None if usd is None else max(usd - (self._usd or 0), 0)
+        if more_usd or tokens > self._tokens:
+            more_tokens = max(tokens - self._tokens, 0)
+            self.run.account.charge(more_usd, more_tokens, in_doubt=True, failed=self.cause not in ANSWERED)
+            self._entry.charge(more_usd, more_tokens)
+
+    def abandon(self, answer: dict[str, Any] | None, *, complete: bool) -> None:
+        """Finish the call on the I/O thread. A finalizer can run while its own thread holds the account's lock."""
+        if self.is_open:
+            with suppress(RuntimeError):  # the process is exiting
+                self.io_thread.loop.call_soon_threadsafe(lambda: self.finish(answer, complete=complete))
+
+
+def notice_websocket(path: str) -> None:
+    """Warn about a WebSocket to a model. The SDKs open those without their HTTP client, so nothing can meter them."""
+    if (run := current.get(None)) is not None and (found := MODEL_SOCKETS.search(path.partition("?")[0])):
+        state_of(run).account.warn_unpriced([f"the WebSocket to {found[0].rstrip('/')}"])
+
+
+def _names_tier(answer: dict[str, Any]) -> bool:
+    holders = (answer, as_object(answer.get("usage")), as_object(answer.get("usageMetadata")))
+    return any(each.get(key) for each in holders for key in ("service_tier", "serviceTier", "trafficType"))
+
+
+def _dollars(micros: int | None) -> Decimal | None:
+    return None if micros is None else Decimal(micros).scaleb(-6)

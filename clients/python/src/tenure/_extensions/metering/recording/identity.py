@@ -1,0 +1,82 @@
+"""Identifies a model request by what the model gets to see, apart from generated IDs and the system prompt's times."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+from tenure._extensions.loops.prompts import Prompt
+from tenure._extensions.metering.requests import as_object, count_choices, parse_json
+
+__all__ = ["Identity", "identify"]
+
+# Frameworks put the IDs of their traces and sessions here.
+LABELS = ("metadata", "prompt_cache_key")
+SYSTEM_KEYS = ("system", "instructions", "systemInstruction", "system_instruction")
+CONVERSATION_KEYS = ("messages", "input", "contents")
+# These lead to the parts of a message, and never into a tool's arguments or result, where an ID is data.
+PART_KEYS = ("content", "parts", "tool_calls", "functionCall", "functionResponse", "toolUse", "toolResult")
+ID_KEYS = ("id", "call_id", "tool_call_id", "tool_use_id", "toolUseId")
+# The ID of a part without any of these refers to content that the provider stores.
+CONTENT_KEYS = ("content", "name", "function", "output")
+
+
+class Identity(NamedTuple):
+    digest: str
+    dates: str  # a digest of the system prompt's dates, or ""
+    is_stream: bool
+    is_background: bool = False
+    choices: int = 1
+
+
+def identify(url: str, content: bytes) -> Identity:
+    body = as_object(parse_json(content))
+    is_stream = body.get("stream") is True or "stream" in url.rpartition("/")[2].rpartition(":")[2]
+    if not body:
+        return Identity(_digest([url, content.hex()]), "", is_stream)
+    for key in LABELS:
+        body.pop(key, None)
+    messages = [each for key in CONVERSATION_KEYS for each in _objects(body.get(key))]
+    _number_ids(messages, {})
+    dates: list[str] = []
+    prompts = [(body, key) for key in SYSTEM_KEYS if key in body]
+    prompts += [(each, "content") for each in messages if each.get("role") in ("system", "developer")]
+    for holder, key in prompts:
+        holder[key] = _without_times(holder.get(key), dates)
+    return Identity(
+        _digest([url, body]),
+        _digest(dates) if any(dates) else "",
+        is_stream,
+        body.get("background") is True,
+        count_choices(body),
+    )
+
+
+def _objects(value: object) -> Iterator[dict[str, Any]]:
+    return (each for each in (value if isinstance(value, list) else [value]) if isinstance(each, dict))
+
+
+def _number_ids(parts: list[dict[str, Any]], numbers: dict[str, int]) -> None:
+    """Replace each ID by its rank, which still shows which result belongs to which tool call."""
+    for part in parts:
+        has_content = part.get("type") != "reasoning" and any(key in part for key in CONTENT_KEYS)
+        for key in ID_KEYS:
+            if has_content and isinstance(part.get(key), str):
+                part[key] = numbers.setdefault(part[key], len(numbers))
+        _number_ids([each for key in PART_KEYS for each in _objects(part.get(key))], numbers)
+
+
+def _without_times(value: object, dates: list[str]) -> object:
+    if isinstance(value, str):
+        digests = Prompt(value).digest_parts()
+        dates.append(digests.dates)
+        return digests.whole
+    if isinstance(value, dict):
+        return {key: _without_times(value[key], dates) for key in sorted(value)}
+    return [_without_times(each, dates) for each in value] if isinstance(value, list) else value
+
+
+def _digest(value: object) -> str:
+    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:32]

@@ -1,0 +1,214 @@
+"""Takes one model request through the step store and the journal.
+
+Rules
+  * Identical requests are numbered like identical steps. One that fails frees its number, and is never replayed.
+  * The step of a stream or of a background response returns when that begins, and its result is saved later.
+  * The end of a stream has an entry of its own in the journal, so concurrent streams end in their recorded order.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import json
+import logging
+import threading
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+from tenure import errors
+from tenure._extensions.metering.account import Account
+from tenure._extensions.metering.recording.identity import Identity
+from tenure._extensions.metering.recording.tape import Stored
+from tenure._replay.calls import Call, call_id
+from tenure._replay.drivers import Driver, bind_work
+from tenure._replay.journal.journal import Outcome
+from tenure._replay.state import RunState, persist
+from tenure._replay.steps import MISSING, Step
+from tenure._replay.turns import Turn
+from tenure._session.connection.session import GET_STEP
+from tenure.v1 import job_pb2
+
+__all__ = ["RequestStep", "memory_of"]
+
+log = logging.getLogger("tenure")
+
+NAME = "model"
+
+
+class Memory:
+    """What the recorded requests of one attempt share, whichever clients make them."""
+
+    def __init__(self) -> None:
+        self.count = itertools.count(1)
+        self.first_dates: dict[str, str] = {}  # by `Identity.digest`
+        # The background responses by their URLs: the result, or the step that still waits for it.
+        self.background: dict[str, Stored | RequestStep] = {}
+        self.has_warned = False
+
+
+_lock = threading.Lock()
+_memories: dict[Account, Memory] = {}
+
+
+def memory_of(run: RunState) -> Memory:
+    with _lock:
+        memory = _memories.setdefault(run.account, Memory())
+    run.account.before_close(_forget)
+    return memory
+
+
+def _forget(account: Account) -> None:
+    _memories.pop(account, None)
+
+
+class RequestStep:
+    def __init__(self, run: RunState, identity: Identity) -> None:
+        self.run = run
+        self.identity = identity
+        self.memory = memory_of(run)
+        self._detail = f"request {next(self.memory.count)}"
+        self._tickets = 0
+        self._is_reached = False
+
+    async def begin(self, driver: Driver, send: Callable[[], Coroutine[Any, Any, Stored | None]]) -> Stored | None:
+        """Return the stored response, or what ``send`` returns. That is None if `save` or `fail` will follow."""
+        run = self.run
+        self._group = await self._choose_group(driver)
+        self._turn = await Turn(run, self._group, is_decorated=True).enter(driver)
+        entry = self._turn.entry
+        entry.request = True
+        self.key = f"{self._group}-{self._turn.take_number(run.root.numbers, self._group)}"
+        was_sent = False
+
+        async def perform() -> Stored | None:
+            nonlocal was_sent
+            # A framework may have caught a tool's hold, and would pay the model to look for a way around it.
+            if isinstance(stop := run.root.rejection, errors.RecordUnknown):
+                raise stop
+            await run.replay.save(driver)  # After a crash, only the journal shows that a request has changed.
+            was_sent = True
+            result = await send()
+            entry.answered = True
+            return result
+
+        step = Step(run, Call(self.key, NAME, self._detail), bind_work(driver, perform), bool)
+        step.kind = job_pb2.CALL_KIND_MODEL
+        step.turn = self._turn
+        # A stream outlasts its step, so the step only borrows the entry that people see.
+        self.shown = run.calls.start(step.kind, NAME, self._detail)
+        self.shown.is_wrapper = True
+        try:
+            with self.shown.entered():
+                stored: Stored | None = await step.run(driver)
+        except BaseException:
+            self._free_number()
+            self.shown.end()
+            raise
+        with run.replay.lock:
+            entry.answered = True
+            run.replay.journal.amend(entry)
+        if stored is not None and not was_sent:
+            self._note_replay(stored)
+        elif not self._is_reached:
+            self._notice_changed_request()
+        return stored
+
+    def reach(self) -> None:
+        """Note that the caller gets the same answer as in the earlier attempt."""
+        self._is_reached = True
+        self.run.path.note_request_reached(self.key)
+
+    def _note_replay(self, stored: Stored) -> None:
+        self.reach()
+        self.run.account.charge(0, 0)  # A run that reports no cost would be charged its allowance.
+        if stored["dates"] != self.identity.dates:
+            self.run.calls.notice(job_pb2.CALL_NOTICE_OTHER_PROMPT, NAME, "", f"{NAME}-{stored['dates']}")
+
+    def _notice_changed_request(self) -> None:
+        run = self.run
+        missed = run.path.unreached_requests.of_last_attempt - {call_id(self.key)}
+        if not missed or run.message.checkpoint_revision or self.memory.has_warned:
+            return
+        self.memory.has_warned = True
+        why = (
+            f"model {self._detail} differs from the recorded one, so the model was asked again. If it contains a time, "
+            "a random value or a tool's result that changes, get that from a @tenure.step"
+        )
+        log.warning("run %s of %s: %s", run.run_id, run.job, why)
+        run.replay.note_unreplayable(why)
+
+    # ---- dates -----------------------------------------------------------------------------------------------------
+
+    async def _choose_group(self, driver: Driver) -> str:
+        """Return the start of the key. A date counts only where it tells two requests of the handler apart."""
+        digest = self.identity.digest
+        dates = self.identity.dates
+        undated = self.run.key(f"request-{digest}")
+        dated = f"{undated}-{dates}"
+        is_first = self.memory.first_dates.setdefault(digest, dates) == dates
+        if dates and self.run.message.may_have_steps:
+            if (await self._peek(driver, dated)).saved_ms:
+                return dated
+            if not is_first and (result := (await self._peek(driver, undated)).result):
+                is_first = json.loads(result)["dates"] == dates
+        return undated if is_first else dated
+
+    async def _peek(self, driver: Driver, group: str) -> Any:
+        run = self.run
+        ask = functools.partial(run.ask, GET_STEP, job_pb2.GetStepRequest(run_id=run.run_id, key=f"{group}-0"))
+        with run.replay.order.loading():
+            return await driver.io(run.connection.io_thread, lambda: persist(run.message, run.remaining, ask))
+
+    # ---- responses that end later ------------------------------------------------------------------------------------
+
+    async def save(self, driver: Driver, stored: Stored) -> None:
+        await self._fact(self.key, self._detail, stored).run(driver)
+
+    async def end_stream(self, driver: Driver, stored: Stored | None) -> None:
+        """Save a stream unless it is a replay, and wait until the caller may see its end."""
+
+        async def save() -> None:
+            if stored is not None:
+                await self.save(driver, stored)
+
+        call = Call(f"{self.key}-end")
+        turn = await Turn(self.run, call.key).enter(driver)
+        with self.run.calling(call, None, None):
+            await turn.run(driver, call, save)
+
+    def fail(self, error: BaseException | str) -> None:
+        """Let the caller's next try take the place of a response that has failed after it began."""
+        with self.run.replay.lock:
+            self._turn.entry.outcome = Outcome.ERROR
+            self.run.replay.journal.amend(self._turn.entry)
+        self._free_number()
+        self.shown.fail(error)
+        self.shown.end()
+
+    def abandon(self) -> None:
+        self.run.replay.note_unreplayable(f"the stream of model {self._detail} was closed before its end")
+
+    def _free_number(self) -> None:
+        if self._turn.has_number:
+            self._turn.has_number = False
+            self.run.root.numbers.release(self._group, self._turn.entry.number)
+
+    async def load_ticket(self, driver: Driver) -> str:
+        """Return the ID of the last background response that this request has started, or ""."""
+        last = ""
+        while (ticket := await self._ticket().load(driver)) is not MISSING:
+            last = ticket
+            self._tickets += 1
+        return last
+
+    async def save_ticket(self, driver: Driver, response_id: str) -> None:
+        await self._ticket(response_id).run(driver)
+
+    def _ticket(self, response_id: str = "") -> Step:
+        return self._fact(f"{self.key}-background-{self._tickets}", "start", response_id)
+
+    def _fact(self, key: str, detail: str, value: object) -> Step:
+        step = Step(self.run, Call(key, NAME, detail), functools.partial(lambda: value))
+        step.kind = None
+        return step

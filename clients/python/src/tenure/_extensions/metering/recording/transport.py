@@ -1,0 +1,179 @@
+"""Metered transports that also record. A replay never comes to the meter, so it needs no budget and no shared limit."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+from tenure._extensions.metering.recording.identity import identify
+from tenure._extensions.metering.recording.steps import RequestStep, memory_of
+from tenure._extensions.metering.recording.streams import (
+    AsyncStream,
+    LiveStream,
+    StoredStream,
+    SyncStream,
+    close_response,
+)
+from tenure._extensions.metering.recording.tape import Stored, Tape, split_body
+from tenure._extensions.metering.requests import kind_of
+from tenure._extensions.metering.transport import METERED, AsyncTransport, Transport, bind, guard_for
+from tenure._fencing import await_if_needed
+from tenure._replay.calls import current_call
+from tenure._replay.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
+from tenure._replay.state import RunState
+from tenure.effects import find_run
+
+__all__ = ["AsyncRecordingTransport", "RecordingTransport"]
+
+BODY_HEADERS = (b"content-length", b"content-type", b"transfer-encoding")
+EXPIRED = (404, 410)
+
+
+class RequestFailed(Exception):
+    """Ends the step of a request whose caller gets an error response."""
+
+
+class Recording:
+    """One request. ``send`` is the metered transport, and blocks if the driver does."""
+
+    def __init__(self, library: Any, driver: Driver, request: Any, send: Callable[[Any], Any]) -> None:
+        self._library = library
+        self._driver = driver
+        self._request = request
+        self._send = send
+        # The query is left out, because it can contain an API key.
+        self._url = f"{request.url.netloc.decode()}{request.url.path.rstrip('/')}"
+        self._response: Any = None
+
+    async def handle(self) -> Any:
+        request = self._request
+        run = find_run()
+        if run is not None and not request.extensions.get(METERED):
+            with guard_for(request):
+                # An enclosing step, effect or turn of an adapter stores its own result.
+                if kind_of(request.method, request.url.path) == "model" and current_call.get() is None:
+                    return await self._record(run)
+                is_fetch = request.method == "GET" and request.url.params.get("stream") != "true"
+                if is_fetch and (known := memory_of(run).background.get(self._url)):
+                    return await self._poll(known) if isinstance(known, RequestStep) else self._rebuild(known)
+        return await await_if_needed(self._send(request))
+
+    async def _record(self, run: RunState) -> Any:
+        step = RequestStep(run, identify(self._url, await self._read(self._request)))
+        try:
+            stored = await step.begin(self._driver, functools.partial(self._ask, step))
+        except RequestFailed:
+            return self._response
+        except BaseException:
+            if self._response is not None:
+                await close_response(self._driver, self._response)
+            raise
+        if stored is None and step.identity.is_stream:
+            return self._with_body(self._stream(LiveStream(self._driver, step, self._response)))
+        step.shown.end()
+        if stored is None or self._response is not None:
+            return self._response
+        if stored["background"]:
+            step.memory.background[f"{self._url}/{stored['background']}"] = stored
+        if step.identity.is_stream:
+            return self._rebuild(stored, self._stream(StoredStream(self._driver, step, stored)))
+        return self._rebuild(stored)
+
+    async def _ask(self, step: RequestStep) -> Stored | None:
+        if step.identity.is_stream:
+            await self._open(self._request)
+            return None
+        resumed = await self._resume(step) if step.identity.is_background else None
+        tape = resumed or await self._fetch(self._request)
+        response_id = (step.identity.is_background and tape.reader.id) or ""
+        if tape.is_success:
+            return tape.pack(step.identity.dates, response_id)
+        if not (tape.is_pending and response_id):
+            raise RequestFailed("the response is an error" if tape.has_failed else "the response is incomplete")
+        if resumed is None:
+            await step.save_ticket(self._driver, response_id)
+        step.memory.background[f"{self._url}/{response_id}"] = step
+        return None
+
+    # ---- background responses ----------------------------------------------------------------------------------------
+
+    async def _resume(self, step: RequestStep) -> Tape | None:
+        """Fetch the response that an earlier try has started. Return None if the model must be asked."""
+        if not (response_id := await step.load_ticket(self._driver)):
+            return None
+        request = self._request
+        url = request.url.copy_with(path=f"{request.url.path.rstrip('/')}/{response_id}")
+        headers = [(name, value) for name, value in request.headers.raw if name.lower() not in BODY_HEADERS]
+        try:
+            tape = await self._fetch(self._library.Request("GET", url, headers=headers, extensions=request.extensions))
+        except RequestFailed:
+            if self._response.status_code not in EXPIRED:
+                raise
+            await close_response(self._driver, self._response)
+            return None
+        if tape.has_failed:
+            return None
+        step.reach()
+        return tape
+
+    async def _poll(self, step: RequestStep) -> Any:
+        background = step.memory.background
+        try:
+            with step.run.account.saving(step.key):
+                tape = await self._fetch(self._request)
+        except RequestFailed as error:
+            if self._response.status_code in EXPIRED and background.pop(self._url, False):
+                step.fail(str(error))
+            return self._response
+        if tape.is_success:
+            stored = tape.pack(step.identity.dates, self._url.rpartition("/")[2])
+            await step.save(self._driver, stored)
+            background[self._url] = stored
+        elif tape.has_failed and background.pop(self._url, False):
+            step.fail("the background response has failed")
+        return self._response
+
+    # ---- the HTTP library --------------------------------------------------------------------------------------------
+
+    async def _open(self, request: Any) -> None:
+        self._response = await await_if_needed(self._send(request))
+        if not self._response.is_success:
+            raise RequestFailed(f"HTTP {self._response.status_code} {self._response.reason_phrase}")
+
+    async def _fetch(self, request: Any) -> Tape:
+        await self._open(request)
+        try:
+            body = await self._read(self._response)
+        finally:
+            await close_response(self._driver, self._response)
+        # The client measures `elapsed` only for a response that it reads itself.
+        self._response = self._with_body(self._library.ByteStream(body))
+        return Tape.of(self._response.headers, body)
+
+    async def _read(self, message: Any) -> bytes:
+        content: bytes = message.read() if self._driver is IN_THREAD else await message.aread()
+        return content
+
+    def _stream(self, source: LiveStream | StoredStream) -> Any:
+        if self._driver is IN_THREAD:
+            return bind(SyncStream, self._library.SyncByteStream)(source)
+        return bind(AsyncStream, self._library.AsyncByteStream)(source)
+
+    def _with_body(self, stream: Any) -> Any:
+        live = self._response
+        return self._library.Response(live.status_code, headers=live.headers, stream=stream, extensions=live.extensions)
+
+    def _rebuild(self, stored: Stored, stream: Any = None) -> Any:
+        stream = stream or self._library.ByteStream(b"".join(split_body(stored)))
+        return self._library.Response(200, headers=stored["headers"], stream=stream)
+
+
+class RecordingTransport(Transport):
+    def handle_request(self, request: Any) -> Any:
+        return run_blocking(Recording(self._library, IN_THREAD, request, super().handle_request).handle())
+
+
+class AsyncRecordingTransport(AsyncTransport):
+    async def handle_async_request(self, request: Any) -> Any:
+        return await Recording(self._library, IN_LOOP, request, super().handle_async_request).handle()

@@ -1,0 +1,279 @@
+"""Reads an HTTP request to a model provider: whether it costs money, and the most model tokens that it can use.
+
+No tokenizer makes more than one token of a byte, so the size of the text bounds the input. Content that the request
+only refers to has no size here, and counts as a configured assumption.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, Literal
+
+from tenure._extensions.metering.fees import unpriced_in_request
+
+__all__ = [
+    "Assumptions",
+    "ModelRequest",
+    "as_object",
+    "count_choices",
+    "fetched_id",
+    "kind_of",
+    "parse_json",
+    "read_request",
+]
+
+# Model tokens that a provider adds: its chat template, and its instructions for calling tools.
+TEMPLATE_TOKENS = 100
+TOOLS_TOKENS = 1_000
+# Providers scale an image down to a fixed number of tiles. gpt-4o-mini bills 33 times as many tokens for a tile.
+IMAGE_TOKENS = 12_000
+MINI_IMAGE_TOKENS = 50_000
+# Rate limits count typical sizes, as the providers do. An upper bound would waste three quarters of a limit.
+TYPICAL_BYTES_PER_TOKEN = 4
+TYPICAL_IMAGE_TOKENS = 1_000
+# Larger numbers in a request are cut to this, so that their product is still a valid amount.
+NUMBER_MAX = 10**7
+
+FREE_PATHS = re.compile(
+    r"(/count[_-]tokens(:rawPredict)?|:countTokens|:computeTokens|/input_tokens|/(de)?tokenize|/moderations"
+    r"|[/:]cancel|/token|/threads/[^/]+/messages|/chat/completions/[^/]+)$"
+)
+STORAGE_PATHS = re.compile(r"/(files|uploads|conversations|vector_stores)(/|$)")
+EMBEDDING_PATHS = re.compile(r"(/embeddings|:embedContent|:batchEmbedContents)$")
+GENERATION_PATHS = re.compile(
+    r"(/completions|/responses|/responses/compact|/messages|/interactions|/invoke|/invoke-with-response-stream"
+    r"|/converse|/converse-stream|:generateContent|:streamGenerateContent|:rawPredict|:streamRawPredict)$"
+)
+STORED_RESPONSE = re.compile(r"/(?:responses|interactions)/([^/:]+)([/:]cancel)?/?$")
+MODEL_IN_PATH = re.compile(r"/models/([^/:]+):|/model/(.+)/[^/]+$|/deployments/([^/]+)/")
+
+IMAGE_TYPES = ("image", "image_url", "input_image", "computer_screenshot")
+FILE_TYPES = ("file", "input_file", "document", "input_audio", "audio", "audio_url", "video", "video_url")
+BEDROCK_MEDIA_KEYS = ("image", "document", "video", "audio")
+MEDIA_KEYS = ("inlineData", "inline_data", "fileData", "file_data")
+# Fields that make the provider add input that it stores or fetches.
+CONTEXT_KEYS = ("conversation", "cachedContent", "cached_content", "web_search_options", "mcp_servers", "container")
+# Tools that the caller runs. The provider runs all others itself, and adds their results to the input.
+CALLER_TOOLS = re.compile(r"function|custom|namespace|local_shell|apply_patch|computer|bash|text_editor|memory")
+CONFIG_KEYS = ("generationConfig", "generation_config", "inferenceConfig")
+PLAIN_TIERS = re.compile(r"none|auto|default|standard|on_demand|flex|unspecified")
+FUNCTION_KEYS = {"functionDeclarations", "function_declarations"}
+# The values of these keys are the caller's own JSON, in which "type": "image" does not mean an image.
+SCHEMA_KEYS = ("tools", "toolConfig", "toolUse", "functions", "response_format", "args", "response")
+
+Kind = Literal["free", "model", "unknown"]
+
+
+@dataclass(frozen=True, slots=True)
+class Assumptions:
+    """The model tokens to assume for input that the request does not contain, and for output without a maximum."""
+
+    input: int
+    output: int
+
+
+@dataclass(frozen=True, slots=True)
+class ModelRequest:
+    """The facts about one paid request. ``input`` and ``output`` are upper bounds in model tokens."""
+
+    model: str
+    input: int
+    output: int
+    # The model tokens to take from a rate limit.
+    typical: int
+    # The number of alternative answers.
+    choices: int
+    # The body to send instead, if the stream would otherwise not report its usage.
+    body_with_usage: bytes | None
+    # The name in the request, if the client maps it to ``model``.
+    alias: str | None = None
+    # The tools that the provider runs, with only their type and model.
+    hosted: tuple[dict[str, str], ...] = ()
+    # The tools and options whose fees are counted only if the response reports its cost.
+    unpriced: tuple[str, ...] = ()
+    # The requested service tier, if it may cost more than the standard one.
+    tier: str | None = None
+    background: bool = False
+
+
+def kind_of(method: str, path: str) -> Kind:
+    """Return whether a request is free, calls a model, or has a cost that cannot be read from it."""
+    path = path.rstrip("/")
+    if method != "POST" or FREE_PATHS.search(path):
+        return "free"
+    if GENERATION_PATHS.search(path) or EMBEDDING_PATHS.search(path):
+        return "model"
+    return "free" if STORAGE_PATHS.search(path) else "unknown"
+
+
+def fetched_id(method: str, path: str) -> str | None:
+    """Return the ID of the stored response that a request retrieves or cancels, or None."""
+    found = STORED_RESPONSE.search(path)
+    return found[1] if found and method == ("POST" if found[2] else "GET") else None
+
+
+def read_request(
+    path: str,
+    content: bytes,
+    assumed: Assumptions,
+    size_of: Callable[[str], int | None],
+    models: Mapping[str, str] | None = None,
+) -> ModelRequest:
+    """Bound a model request. ``size_of`` returns the model tokens that an ID stands for, if they are known."""
+    path = path.rstrip("/")
+    body = as_object(parse_json(content))
+    in_path = MODEL_IN_PATH.search(path)
+    names = (body.get("model"), in_path and in_path[in_path.lastindex or 0])
+    named = [name.removeprefix("models/") for name in names if isinstance(name, str)]
+    models = models or {}
+    # Azure ignores the body's model if the URL names a deployment.
+    alias = next((name for name in reversed(named) if name in models), None)
+    model = next(iter(named), "") if alias is None else models[alias]
+
+    size = len(content)
+    images = 0
+    stored = 0
+    unseen = assumed.input * _has_unseen_context(body)
+    for kind, part in _attachments(body):
+        if kind == "item":  # the output of an earlier response
+            known = size_of(str(part.get("id")))
+            stored = stored + (known or 0)
+            unseen = unseen + (0 if known else assumed.output)
+            continue
+        size -= sum(len(each) for each in _strings(part))
+        images += kind == "image"
+        unseen += assumed.input * (kind == "file")
+    if isinstance(previous := body.get("previous_response_id") or body.get("previous_interaction_id"), str):
+        known = size_of(previous)
+        stored = stored + (known or 0)
+        unseen = unseen + (0 if known else assumed.input)
+    size = max(size, 0)
+    most = size + stored + unseen
+    most += images * (MINI_IMAGE_TOKENS if "gpt-4o-mini" in model else IMAGE_TOKENS)
+    typical = size // TYPICAL_BYTES_PER_TOKEN + stored + images * TYPICAL_IMAGE_TOKENS
+    if EMBEDDING_PATHS.search(path):
+        return ModelRequest(model, most, 0, typical, 0, None, alias)
+
+    most += TEMPLATE_TOKENS + (TOOLS_TOKENS if any(map(body.get, ("tools", "functions", "toolConfig"))) else 0)
+    config = _object(body, *CONFIG_KEYS)
+    choices = count_choices(body)
+    generated = min(max(choices, _number(body, "best_of") * _prompts(body)), NUMBER_MAX)
+    stated = _number(body, "max_completion_tokens", "max_output_tokens", "max_tokens")
+    stated = stated or _number(config, "maxOutputTokens", "max_output_tokens", "maxTokens")
+    # Gemini can think beyond the maximum output. Rejected tokens of a predicted output are billed as output.
+    extra = _number(_object(config, "thinkingConfig", "thinking_config"), "thinkingBudget", "thinking_budget")
+    extra += sum(len(each.encode(errors="replace")) for each in _strings(body.get("prediction")))
+    output = generated * ((stated or assumed.output) + extra)
+    tier = str(body.get("service_tier") or body.get("serviceTier")).lower()
+    return ModelRequest(
+        model,
+        most,
+        output,
+        typical + generated * stated,
+        choices,
+        _ask_for_usage(path, body),
+        alias,
+        hosted=tuple({key: str(tool[key]) for key in ("type", "model") if tool.get(key)} for tool in _hosted(body)),
+        unpriced=tuple(unpriced_in_request(path, body)),
+        tier=None if PLAIN_TIERS.search(tier) else tier,
+        background=body.get("background") is True,
+    )
+
+
+def count_choices(body: dict[str, Any]) -> int:
+    candidates = _number(_object(body, *CONFIG_KEYS), "candidateCount", "candidate_count")
+    return (_number(body, "n") or candidates or 1) * _prompts(body)
+
+
+def parse_json(content: bytes | bytearray) -> Any:
+    """Return the value of a JSON document, or None if it is malformed."""
+    try:
+        return json.loads(content)
+    except (ValueError, RecursionError):
+        return None
+
+
+def as_object(value: object) -> dict[str, Any]:
+    return value if isinstance(value, dict) else {}
+
+
+def _object(holder: dict[str, Any], *names: str) -> dict[str, Any]:
+    return next((holder[name] for name in names if isinstance(holder.get(name), dict)), {})
+
+
+def _number(holder: dict[str, Any], *names: str) -> int:
+    """Return the largest positive number among the fields, or 0."""
+    values = [value for name in names if isinstance(value := holder.get(name), (int, float)) and value > 0]
+    return int(min(max(values, default=0), NUMBER_MAX))
+
+
+def _prompts(body: dict[str, Any]) -> int:
+    """Return the number of prompts of a text completion. A list of numbers is one prompt, given as tokens."""
+    prompt = body.get("prompt")
+    return len(prompt) if isinstance(prompt, list) and prompt and not isinstance(prompt[0], int) else 1
+
+
+def _has_unseen_context(body: dict[str, Any]) -> bool:
+    stored_prompt = isinstance(body.get("prompt"), dict)
+    hosted = bool(_hosted(body))
+    # A compaction is a further model call, whose summary is billed as output and then as input.
+    compacts = any(each.startswith("compact") for each in _strings(body.get("context_management")))
+    return stored_prompt or hosted or compacts or any(body.get(key) is not None for key in CONTEXT_KEYS)
+
+
+def _hosted(body: dict[str, Any]) -> list[dict[str, Any]]:
+    tools = body.get("tools")
+    return [tool for tool in tools if isinstance(tool, dict) and _is_hosted(tool)] if isinstance(tools, list) else []
+
+
+def _is_hosted(tool: dict[str, Any]) -> bool:
+    if isinstance(kind := tool.get("type"), str):
+        return not CALLER_TOOLS.match(kind)
+    return "name" not in tool and not tool.keys() <= FUNCTION_KEYS
+
+
+def _attachments(body: dict[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yield each "image", "file" and stored "item" of the request, with the part of the body that describes it."""
+    pending: list[Any] = [body]
+    while pending:
+        value = pending.pop()
+        if isinstance(value, list):
+            pending += value
+        elif isinstance(value, dict):
+            kind = value.get("type")
+            media = _object(value, *MEDIA_KEYS)
+            is_text = _object(value, "source").get("type") in ("text", "content")
+            if media:
+                mime = str(media.get("mimeType") or media.get("mime_type"))
+                if not (mime.startswith("text/") and "data" in media):
+                    yield ("image" if mime.startswith("image/") else "file"), media
+            elif "source" in (block := _object(value, *BEDROCK_MEDIA_KEYS)):
+                yield ("image" if "image" in value else "file"), block
+            elif kind == "item_reference" or (kind == "reasoning" and not value.get("encrypted_content")):
+                yield "item", value
+            elif kind in IMAGE_TYPES:
+                yield "image", value
+            elif kind in FILE_TYPES and not is_text:
+                yield "file", value
+            elif kind != "tool_use":
+                pending += [each for key, each in value.items() if key not in SCHEMA_KEYS]
+
+
+def _strings(value: object) -> Iterator[str]:
+    pending = [value]
+    while pending:
+        value = pending.pop()
+        if isinstance(value, str):
+            yield value
+        elif isinstance(value, (dict, list)):
+            pending += value.values() if isinstance(value, dict) else value
+
+
+def _ask_for_usage(path: str, body: dict[str, Any]) -> bytes | None:
+    options = _object(body, "stream_options")
+    if not path.endswith("/completions") or body.get("stream") is not True or options.get("include_usage"):
+        return None
+    return json.dumps({**body, "stream_options": {**options, "include_usage": True}}, separators=(",", ":")).encode()

@@ -1,0 +1,311 @@
+"""Finds the usage in a provider's response while its body passes by, as JSON, server-sent events or AWS frames.
+
+Memory is bounded for a body of any size, and the body may be split into chunks anywhere.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from typing import Any
+
+from tenure._extensions.metering.event_stream import EventStream
+from tenure._extensions.metering.requests import as_object
+
+__all__ = ["ResponseReader", "stored_sizes"]
+
+# A document up to this size is parsed whole. A larger one loses its long strings and arrays first.
+DOCUMENT_BYTES_MAX = 1 << 20
+ARRAY_BYTES_MAX = 1 << 17
+STRING_BYTES_MAX = 1 << 10
+# An event that only reports usage is smaller than this, so a larger one is never withheld from the caller.
+WITHHELD_BYTES_MAX = 1 << 14
+
+STRUCTURE = re.compile(rb'["\[\]]')
+IN_STRING = re.compile(rb'["\\]')
+LINE = re.compile(rb"[^\r\n]*(?:\r\n|\r|\n)|[^\r\n]+")
+USAGE_KEYS = ("usage", "usageMetadata")
+UNFINISHED = ("queued", "in_progress")
+BEDROCK_METRICS = "amazon-bedrock-invocationMetrics"
+DATA = b"data:"
+# White space and a byte order mark, which can precede both JSON and events.
+PADDING = b" \t\r\n\xef\xbb\xbf"
+ID_LENGTH_MAX = 256
+COST_HEADER = "x-litellm-response-cost"
+
+
+class Document:
+    """Collects one JSON document in bounded memory."""
+
+    def __init__(self) -> None:
+        self._text = bytearray()
+        self._pruning = False
+        self._broken = False
+        self._escaped = False
+        # The offsets of the open string and of the outermost open array, and whether each has grown too long.
+        self._string: int | None = None
+        self._array = 0
+        self._depth = 0
+        self._long_string = False
+        self._long_array = False
+
+    def add(self, data: bytes) -> None:
+        if not self._pruning:
+            if len(self._text) + len(data) <= DOCUMENT_BYTES_MAX:
+                self._text += data
+                return
+            earlier = bytes(self._text)
+            self._text = bytearray()
+            self._pruning = True
+            self._prune(earlier)
+        self._prune(data)
+
+    def parse(self) -> Any:
+        """Return the document's value, the text "[DONE]" that ends some streams, or None if it is malformed."""
+        if self._broken:
+            return None
+        try:
+            return json.loads(self._text.decode("utf-8", "replace"))
+        except (ValueError, RecursionError):
+            return "[DONE]" if self._text.strip() == b"[DONE]" else None
+
+    def _prune(self, data: bytes) -> None:
+        at = 0
+        while at < len(data) and not self._broken:
+            if self._escaped:
+                self._keep(data[at : at + 1])
+                self._escaped = False
+                at = at + 1
+                continue
+            found = (STRUCTURE if self._string is None else IN_STRING).search(data, at)
+            end = len(data) if found is None else found.end()
+            self._keep(data[at : min(end, at + DOCUMENT_BYTES_MAX + 1)])
+            at = end
+            if found is not None:
+                self._mark(found[0])
+
+    def _keep(self, data: bytes) -> None:
+        size = len(self._text) + len(data)
+        if self._long_string or self._long_array:
+            return
+        if self._string is not None and size - self._string > STRING_BYTES_MAX:
+            self._long_string = True
+        elif self._depth and size - self._array > ARRAY_BYTES_MAX:
+            self._long_array = True
+        elif size > DOCUMENT_BYTES_MAX:
+            self._broken = True
+        else:
+            self._text += data
+
+    def _mark(self, sign: bytes) -> None:
+        if sign == b"\\":
+            self._escaped = True
+        elif sign == b"[":
+            self._array = self._array if self._depth else len(self._text)
+            self._depth += 1
+        elif sign == b"]":
+            self._depth = max(self._depth - 1, 0)
+            if self._long_array and not self._depth:
+                self._text[self._array :] = b"]"
+                self._long_array = False
+        elif self._string is None:
+            self._string = len(self._text)
+        else:
+            if self._long_string:
+                self._text[self._string :] = b'"'
+                self._long_string = False
+            self._string = None
+
+
+class ResponseReader:
+    """Reads the usage of one successful response.
+
+    ``choices`` is the number of answers that were requested. With ``hide_usage``, `feed` removes the event that only
+    reports usage, because a caller that did not ask for it may expect a choice in each event. ``cost`` is the value of
+    the response's `COST_HEADER`.
+    """
+
+    def __init__(self, *, choices: int = 1, hide_usage: bool = False, cost: str | None = None) -> None:
+        # The latest object with a usage, in the format of a response that is not streamed.
+        self.answer: dict[str, Any] | None = None
+        # True if `answer` covers all the output, and if no later event can change it.
+        self.complete = False
+        self.final = False
+        # Whether the body has held an error, and whether it has reached its end, with or without a usage.
+        self.failed = False
+        self.ended = False
+        self.closed = False  # True after the event that closes a stream
+        self.status: object = None  # the last one that the response has stated
+        # The ID under which the provider stores the response, and whether it has said that it works in the background.
+        self.id: str | None = None
+        self.background = False
+        self._unfinished = choices
+        self._hide_usage = hide_usage
+        self._cost = cost
+        # The first byte shows whether the body has events, because not every server sends the right content type.
+        self._events: bool | None = None
+        self._frames: EventStream | None = None
+        self._document = Document()
+        self._field = b""  # the first bytes of the current line
+        self._after_cr = False
+        self._hidden = False
+        self._passing = False
+        self._withheld = bytearray()
+
+    def feed(self, chunk: bytes) -> bytes:
+        """Read a chunk of the body. Return the bytes for the caller, which include every event that has ended."""
+        if self._events is None and chunk.startswith(b"\0"):  # the size of a frame
+            self._events = True
+            self._frames = EventStream()
+        if self._frames is not None:
+            for event in self._frames.feed(chunk):
+                self._read_frame(event)
+            return chunk
+        if self._events is None:
+            if not (rest := chunk.lstrip(PADDING)):
+                return chunk
+            self._events = not rest.startswith((b"{", b"["))
+            return chunk[: -len(rest)] + self.feed(rest)
+        if not self._events:
+            self._document.add(chunk)
+            return chunk
+        passed = bytearray()
+        for line in LINE.findall(chunk):
+            # A chunk can end between the two bytes of a line break.
+            rest_of_break = self._after_cr and line == b"\n"
+            self._after_cr = line.endswith(b"\r")
+            ended = not rest_of_break and self._read_line(line)
+            if not self._hide_usage:
+                continue
+            self._withheld += line
+            between_events = ended or (rest_of_break and len(self._withheld) == 1 and not self._passing)
+            if between_events or self._passing or len(self._withheld) > WITHHELD_BYTES_MAX:
+                if self._passing or not (between_events and self._hidden):
+                    passed += self._withheld
+                self._withheld.clear()
+                self._passing = not between_events
+        return bytes(passed) if self._hide_usage else chunk
+
+    def end(self) -> bytes:
+        """Note that the body has ended without an error. Return the remaining bytes for the caller.
+
+        A stream also ends cleanly if a proxy cuts it, so its end alone does not complete the usage.
+        """
+        self._hidden = False
+        if self._events:
+            self._read_event(self._document.parse())
+        elif isinstance(value := self._document.parse(), list):  # Gemini's stream without `alt=sse`
+            for event in value:
+                self._read_event(event)
+        elif isinstance(value, dict):
+            self._identify(value, UNFINISHED)
+            self._note_failed_choice(value.get("choices"))
+            self.failed = bool(value.get("error"))
+            self.ended = True
+            self.complete = self._take(value) and value.get("status") not in UNFINISHED
+        self._document = Document()
+        return b"" if self._hidden else bytes(self._withheld)
+
+    def _read_line(self, line: bytes) -> bool:
+        """Read a line or a part of one. Return whether it ends an event."""
+        text = line.rstrip(b"\r\n")
+        missing = len(DATA) - len(self._field)
+        self._field += text[:missing]
+        if self._field == DATA:
+            self._document.add(line[missing:])
+        if len(text) == len(line):
+            return False
+        is_blank = not self._field
+        self._field = b""
+        if is_blank:
+            document = self._document
+            self._document = Document()
+            self._read_event(document.parse())
+        return is_blank
+
+    def _read_frame(self, event: dict[str, Any]) -> None:
+        """Read an event of Bedrock. The last one has the usage."""
+        if "metrics" in event and self._take(event):  # Converse
+            self.complete = True
+            self.final = True
+            return
+        self._read_event(event)
+        # The model's own usage is preferred, because only that shows the retention of cache writes.
+        if not self.complete and self._take({"usage": event.get(BEDROCK_METRICS)}):
+            self.complete = True
+            self.final = True
+
+    def _read_event(self, event: Any) -> None:
+        self._hidden = False
+        if event == "[DONE]":
+            self.ended = True
+            self.closed = True
+            self.complete = self.final = self.answer is not None and (self.complete or not self.failed)
+        if not isinstance(event, dict):
+            return
+        kind = event.get("type")
+        self.failed = self.failed or bool(event.get("error")) or kind in ("error", "response.failed")
+        if kind in ("message_stop", "response.completed", "response.incomplete"):
+            self.ended = True
+            self.closed = True
+        if kind == "message_start" and isinstance(event.get("message"), dict):  # Anthropic
+            self._take(event["message"])
+        elif kind == "message_delta" and isinstance(event.get("usage"), dict):
+            answer = self.answer or {}
+            counts = {name: value for name, value in event["usage"].items() if value is not None}
+            usage = {**as_object(answer.get("usage")), **counts}
+            self.complete = self._take({**answer, "usage": usage}) and "input_tokens" in usage
+        elif kind == "message_stop":
+            self.final = self.complete
+        elif isinstance(inner := event.get("response") or event.get("interaction"), dict):  # OpenAI's responses
+            self._identify(inner, ("queued",))
+            if inner.get("status") not in UNFINISHED and self._take(inner):
+                self.complete = True
+                self.final = True
+        else:
+            self._read_chunk(event)
+
+    def _read_chunk(self, event: dict[str, Any]) -> None:
+        """Read a chunk of OpenAI's chat or of Gemini. Some servers report a running total in each one."""
+        choices = event.get("choices") or event.get("candidates")
+        self._note_failed_choice(choices)
+        for choice in choices if isinstance(choices, list) else ():
+            if isinstance(choice, dict) and (choice.get("finish_reason") or choice.get("finishReason")):
+                self._unfinished -= 1
+        if isinstance(feedback := event.get("promptFeedback"), dict) and feedback.get("blockReason"):
+            self._unfinished = 0
+        self.ended = self.ended or self._unfinished <= 0
+        if self._take(event):
+            self._hidden = "usage" in event and not choices and not event.get("error")
+            self.complete = self._unfinished <= 0 or (self._hidden and "choices" in event)
+
+    def _note_failed_choice(self, choices: object) -> None:
+        if isinstance(choices, list) and any(as_object(each).get("finish_reason") == "error" for each in choices):
+            self.status = "failed"
+
+    def _identify(self, response: dict[str, Any], waiting: tuple[str, ...]) -> None:
+        if isinstance(name := response.get("id"), str) and len(name) <= ID_LENGTH_MAX:
+            self.id = name
+        self.status = response.get("status")
+        self.background = self.background or response.get("background") is True or response.get("status") in waiting
+
+    def _take(self, answer: dict[str, Any]) -> bool:
+        if not any(isinstance(answer.get(key), dict) and answer[key] for key in USAGE_KEYS):
+            return False
+        if self._cost and isinstance(usage := answer.get("usage"), dict) and not usage.get("cost"):
+            answer = {**answer, "usage": {**usage, "cost": self._cost}}
+        self.answer = answer
+        return True
+
+
+def stored_sizes(answer: dict[str, Any], tokens: int) -> Iterator[tuple[str, int]]:
+    """Yield the IDs of a response and of its output items, each with the most model tokens that it stands for."""
+    output = as_object(answer.get("usage")).get("output_tokens")
+    items = answer.get("output")
+    sizes = [(answer, tokens)]
+    if isinstance(items, list):
+        sizes += [(as_object(item), output if isinstance(output, int) and output > 0 else tokens) for item in items]
+    for holder, size in sizes:
+        if isinstance(name := holder.get("id"), str) and len(name) <= ID_LENGTH_MAX:
+            yield name, size

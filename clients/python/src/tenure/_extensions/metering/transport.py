@@ -1,0 +1,393 @@
+"""Transports for httpx and httpx2 that meter the requests of another transport.
+
+The two libraries have the same interface but reject each other's objects, and either may be missing. `bind` therefore
+adds the library's base class to the classes here.
+"""
+
+from __future__ import annotations
+
+import functools
+import re
+import sys
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AbstractContextManager
+from typing import Any, Self
+
+from tenure._extensions.metering import background
+from tenure._extensions.metering.backoff import Try
+from tenure._extensions.metering.meter import Call, Meter
+from tenure._extensions.metering.rejections import carried
+from tenure._extensions.metering.requests import fetched_id, kind_of, parse_json
+from tenure._extensions.metering.responses import COST_HEADER, ResponseReader
+from tenure._extensions.providers.errors import LEFT_LIMIT, is_own_error
+from tenure._fencing import await_if_needed
+from tenure._replay.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
+from tenure._replay.outcomes.error_outcomes import NOT_DONE, RETRY_HEADER, Outcome, outcome_of, outcome_of_status
+from tenure.run import current, state_of
+
+__all__ = ["METERED", "AsyncTransport", "Transport", "bind", "guard_for"]
+
+# The request extension that keeps a second metered transport from counting the same request.
+METERED = "tenure_metered"
+ERROR_BYTES_MAX = 1 << 16
+# The caller receives the decoded body, which these headers no longer describe.
+ENCODING_HEADERS = (b"content-encoding", b"content-length")
+REJECTS_USAGE = re.compile(rb"stream_options|include_usage")
+IDENTIFIER = re.compile(r"/[^/]*\d[^/]{7,}")
+
+
+@functools.cache
+def bind(ours: type, base: type) -> Any:
+    """Return a subclass of ``ours`` that the library of ``base`` accepts."""
+    return type(ours.__name__, (ours, base), {"__module__": ours.__module__})
+
+
+class Exchange:
+    """One metered request and its response. This holds the steps that synchronous and asynchronous code share."""
+
+    _try: Try  # set by `admit`
+
+    def __init__(self, library: Any, meter: Meter, request: Any) -> None:
+        self._library = library
+        self._meter = meter
+        self._request = request
+        # The query is left out, because it can contain an API key.
+        self._url = f"{request.url.scheme}://{request.url.netloc.decode()}{request.url.path}"
+        self._handled = sys.exception()
+        self._asked_for_usage = False
+        self._reader: ResponseReader | None = None
+        self._call: Call | None = None
+        self._run = None if (run := current.get(None)) is None else state_of(run)
+        self._stored: background.Key | None = None  # set if the response's cost may arrive with another request
+
+    def prepare(self, content: bytes) -> Call | None:
+        self._call = self._meter.prepare(self._url, self._request.url.path, content)
+        return self._call
+
+    async def admit(self, call: Call, driver: Driver) -> Any:
+        """Wait for the budget and the limit. Return the caller's response if the request is withheld, or else None."""
+        await call.admit(driver)
+        model = call.request.alias or call.request.model or ""
+        self._try = Try(call.run, self._url, model, self._request.content)
+        try:
+            if await self._try.is_admitted(driver):
+                return None
+        except BaseException as error:
+            self._try.skip()
+            call.report(error)
+            call.free()
+            raise
+        call.report("not sent, because the model has not answered recent requests")
+        call.free()
+        return self._try.withheld_response(self._library)
+
+    def outgoing(self, call: Call) -> Any:
+        """Return the request to send."""
+        request = self._request
+        body = call.request.body_with_usage
+        headers = request.headers.copy()
+        extensions = {**request.extensions, METERED: True}
+        is_signed = headers.get("authorization", "").startswith("AWS4-")
+        if body is None or is_signed or self._url in self._meter.without_stream_options:
+            stream = request.stream
+        else:
+            self._asked_for_usage = True
+            stream = self._library.ByteStream(body)
+            headers.pop("transfer-encoding", None)
+            headers["content-length"] = str(len(body))
+        return self._library.Request(request.method, request.url, headers=headers, stream=stream, extensions=extensions)
+
+    def fail(self, call: Call, error: BaseException) -> None:
+        """End the call after the transport has raised ``error``."""
+        call.report(error)
+        outcome = outcome_of(error, handled=self._handled)
+        _end(call, outcome)
+        self._note_error(error, is_free=outcome == NOT_DONE)
+
+    def _note_error(self, error: BaseException, *, is_free: bool = False) -> None:
+        if isinstance(error, Exception):
+            self._try.fail(is_free=is_free)
+        else:
+            self._try.cancel()
+
+    def receive(self, call: Call, response: Any) -> bool:
+        """Read the response's status and headers. Return whether it is an error whose body must be examined."""
+        status = response.status_code
+        if response.is_success:
+            cost = response.headers.get(COST_HEADER)
+            self._reader = ResponseReader(choices=call.request.choices, hide_usage=self._asked_for_usage, cost=cost)
+            return False
+        call.report(f"HTTP {status} {response.reason_phrase}")
+        is_own = is_own_error(status, response.headers)
+        outcome = NOT_DONE if is_own else outcome_of_status(status)
+        _end(call, outcome)
+        if is_own or outcome != NOT_DONE:
+            self._try.fail(is_free=is_own)
+        else:
+            self._try.skip()
+        return (self._asked_for_usage and status in (400, 422)) or (self._meter.limit is not None and status >= 429)
+
+    def watch(self, stored_id: str) -> None:
+        """Read a stored response that the caller has fetched, in case it has finished in the background."""
+        self._reader = ResponseReader()
+        self._stored = (self._request.url.netloc.decode(), stored_id)
+
+    def must_resend(self, status: int, body: bytes) -> bool:
+        """Return whether the server has rejected only the field that was added to the caller's request."""
+        if not (self._asked_for_usage and status in (400, 422) and REJECTS_USAGE.search(body)):
+            return False
+        self._meter.stop_asking_for_usage(self._url)
+        return self._url in self._meter.without_stream_options
+
+    def wrap(self, response: Any, body: Body) -> Any:
+        headers = [(name, value) for name, value in response.headers.raw if name.lower() not in ENCODING_HEADERS]
+        extensions = dict(response.extensions)
+        if self._meter.limit is not None and not response.is_success:
+            extensions[LEFT_LIMIT] = True
+        return self._library.Response(response.status_code, headers=headers, stream=body, extensions=extensions)
+
+    def feed(self, chunk: bytes) -> bytes:
+        if self._reader is None:
+            return chunk
+        chunk = self._reader.feed(chunk)
+        self._notice_background()
+        # Settle before the caller sees the last event, because it may stop reading there and never close the stream.
+        if self._reader.final:
+            self.finish()
+        return chunk
+
+    def end(self) -> bytes:
+        if (reader := self._reader) is None:
+            return b""
+        rest = reader.end()
+        self._notice_background()
+        if reader.answer is None and self._stored is None:
+            self._meter.warn_once(f"a response of {self._url} reported no usage, so its cost is unconfirmed")
+        is_cut = not (reader.complete or reader.ended or reader.failed)
+        self.finish(ConnectionResetError("the response was cut off") if is_cut else None)
+        return rest
+
+    def _notice_background(self) -> None:
+        call = self._call
+        reader = self._reader
+        if call and reader and reader.id and not self._stored and (call.request.background or reader.background):
+            self._stored = (self._request.url.netloc.decode(), reader.id)
+            background.expect(self._stored, call)
+
+    def finish(self, error: BaseException | None = None) -> None:
+        call = self._call
+        reader = self._reader
+        if reader is None:
+            return
+        if call is not None:
+            self._note_end(reader, error)
+        if call is not None and (error is not None or reader.failed or self._stored is not None):
+            call.report("the response is an error" if error is None and reader.failed else error)
+        if self._stored is not None:
+            if call is None and self._run is not None and reader.background:
+                self._run.account.charge(0, 0)  # a run that only polls has reported its cost, so no estimate counts
+            if reader.complete and reader.answer is not None:
+                background.count(self._stored, reader.answer, self._meter, self._run, self._url)
+        elif call is not None:
+            call.finish(reader.answer, complete=reader.complete)
+
+    def _note_end(self, reader: ResponseReader, error: BaseException | None) -> None:
+        if reader.failed:
+            self._try.fail(is_free=False)
+        elif error is not None:
+            self._note_error(error)
+        else:
+            self._try.succeed()
+
+    def __del__(self) -> None:
+        if self._reader is not None and self._call is not None and self._stored is None:
+            self._call.abandon(self._reader.answer, complete=self._reader.complete)
+
+
+def _end(call: Call, outcome: Outcome | None) -> None:
+    """End a call that has no usage. Only a clear rejection frees its reservation."""
+    (call.free if outcome == NOT_DONE else call.finish)()
+
+
+def guard_for(request: Any) -> AbstractContextManager[None]:
+    """Return a block whose errors of Tenure pass through the SDK that has made the request."""
+    is_retry = request.headers.get(RETRY_HEADER, "0") != "0"
+    return carried(through_anthropic=_is_from_anthropic(request), is_retry=is_retry)
+
+
+def _is_from_anthropic(request: Any) -> bool:
+    # The SDK's clients for Bedrock and Vertex send no version header.
+    return "anthropic-version" in request.headers or "Anthropic" in request.headers.get("user-agent", "")
+
+
+def _parse_error(body: bytes) -> dict[str, Any] | None:
+    value = parse_json(body)
+    value = value[0] if isinstance(value, list) and value else value  # Gemini wraps the error of a stream in a list
+    return value if isinstance(value, dict) else None
+
+
+class Body:
+    """The decoded body of a response. It is its own iterator, because SDKs drain a stream with a second loop."""
+
+    def __init__(self, exchange: Exchange, response: Any) -> None:
+        self._exchange = exchange
+        self._response = response
+        self._ended = False
+        # The start of an error response that was read ahead, and the exception that ended that reading.
+        self._ahead = b""
+        self._failure = list[Exception]()
+
+    def _take_ahead(self) -> bytes:
+        ahead = self._ahead
+        self._ahead = b""
+        if not ahead and self._failure:
+            raise self._failure.pop()
+        return ahead
+
+    def _pass(self, chunk: bytes | None) -> bytes:
+        self._ended = chunk is None
+        return self._exchange.end() if chunk is None else self._exchange.feed(chunk)
+
+
+class SyncBody(Body):
+    def __init__(self, exchange: Exchange, response: Any) -> None:
+        super().__init__(exchange, response)
+        self._chunks: Iterator[bytes] = response.iter_bytes()
+
+    def read_ahead(self) -> bytes:
+        try:
+            while len(self._ahead) < ERROR_BYTES_MAX and (chunk := next(self._chunks, None)) is not None:
+                self._ahead += chunk
+        except Exception as error:  # noqa: BLE001  raised when the caller reads this far
+            self._failure.append(error)
+        return self._ahead
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> bytes:
+        try:
+            chunk = self._take_ahead()
+            while not chunk and not self._ended:
+                chunk = self._pass(next(self._chunks, None))
+        except BaseException as error:
+            self._ended = True
+            self._exchange.finish(error)
+            raise
+        if not chunk:
+            raise StopIteration
+        return chunk
+
+    def close(self) -> None:
+        self._ended = True
+        self._exchange.finish()
+        self._response.close()
+
+
+class AsyncBody(Body):
+    def __init__(self, exchange: Exchange, response: Any) -> None:
+        super().__init__(exchange, response)
+        self._chunks: AsyncIterator[bytes] = response.aiter_bytes()
+
+    async def read_ahead(self) -> bytes:
+        try:
+            while len(self._ahead) < ERROR_BYTES_MAX and (chunk := await anext(self._chunks, None)) is not None:
+                self._ahead += chunk
+        except Exception as error:  # noqa: BLE001  raised when the caller reads this far
+            self._failure.append(error)
+        return self._ahead
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> bytes:
+        try:
+            chunk = self._take_ahead()
+            while not chunk and not self._ended:
+                chunk = self._pass(await anext(self._chunks, None))
+        except BaseException as error:
+            self._ended = True
+            self._exchange.finish(error)
+            raise
+        if not chunk:
+            raise StopAsyncIteration
+        return chunk
+
+    async def aclose(self) -> None:
+        self._ended = True
+        self._exchange.finish()
+        await self._response.aclose()
+
+
+class BaseTransport:
+    def __init__(self, library: Any, meter: Meter, inner: Any) -> None:
+        self._library = library
+        self._meter = meter
+        self._inner = inner
+
+    def _exchange(self, request: Any) -> Exchange | None:
+        """Return the exchange for a request that must be metered, or None."""
+        kind = "free" if request.extensions.get(METERED) else kind_of(request.method, request.url.path)
+        if kind == "unknown":
+            path = IDENTIFIER.sub("/ID", request.url.path)
+            self._meter.warn_once(f"POST {path} is not metered. If it costs money, record that with run.spend(usd=...)")
+        return Exchange(self._library, self._meter, request) if kind == "model" else None
+
+    def _watch(self, request: Any, response: Any, make_body: Any) -> Any:
+        """Return the response to a free request. If it is a stored response, read its usage on the way."""
+        if (stored_id := fetched_id(request.method, request.url.path)) is None or not response.is_success:
+            return response
+        exchange = Exchange(self._library, self._meter, request)
+        exchange.watch(stored_id)
+        return exchange.wrap(response, make_body(exchange, response))
+
+    async def _handle(
+        self, request: Any, driver: Driver, read: Callable[[], Any], send: Callable[[Any], Any], make_body: Any
+    ) -> Any:
+        """Meter and send a request. With a blocking ``driver``, ``read`` and ``send`` block too."""
+        exchange = self._exchange(request)
+        call = None
+        if exchange is not None:
+            with guard_for(request):
+                call = exchange.prepare(await await_if_needed(read()))
+                if call is not None and (withheld := await exchange.admit(call, driver)) is not None:
+                    return withheld
+        if exchange is None or call is None:
+            return self._watch(request, await await_if_needed(send(request)), make_body)
+        try:
+            response = await await_if_needed(send(exchange.outgoing(call)))
+        except BaseException as error:
+            exchange.fail(call, error)
+            raise
+        body = make_body(exchange, response)
+        status = response.status_code
+        if exchange.receive(call, response):
+            close = body.close if driver is IN_THREAD else body.aclose
+            try:
+                text = await await_if_needed(body.read_ahead())
+                if exchange.must_resend(status, text):
+                    await await_if_needed(close())
+                    return await self._handle(request, driver, read, send, make_body)
+                await driver.io(call.io_thread, lambda: call.hold_limit(status, response.headers, _parse_error(text)))
+            except BaseException:
+                await await_if_needed(close())
+                raise
+        return exchange.wrap(response, body)
+
+
+class Transport(BaseTransport):
+    def handle_request(self, request: Any) -> Any:
+        body = bind(SyncBody, self._library.SyncByteStream)
+        return run_blocking(self._handle(request, IN_THREAD, request.read, self._inner.handle_request, body))
+
+    def close(self) -> None:
+        self._inner.close()
+
+
+class AsyncTransport(BaseTransport):
+    async def handle_async_request(self, request: Any) -> Any:
+        body = bind(AsyncBody, self._library.AsyncByteStream)
+        return await self._handle(request, IN_LOOP, request.aread, self._inner.handle_async_request, body)
+
+    async def aclose(self) -> None:
+        await self._inner.aclose()

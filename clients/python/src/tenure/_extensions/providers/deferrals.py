@@ -1,0 +1,63 @@
+"""Traces a deferral to its origin, which decides how the cluster backs off and which shared limit is held.
+
+The first rule that applies selects the limit:
+
+1. The handler has named a limit, or None, with ``limit=``.
+2. The error has left a block of ``agent.limit(name)``. The innermost such block holds its own limit, and no other.
+   A metered client with a limit counts as such a block for error responses.
+3. The error is a provider's, and exactly one of the job's limits is named after that provider (_extensions/providers/names.py).
+
+Otherwise no limit is held.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from tenure._extensions.providers.errors import Verdict, classify, has_left_limit
+from tenure.run import Retry, verdict_of
+from tenure.v1 import job_pb2
+
+__all__ = ["belongs_to_block", "delay_source", "find_hold"]
+
+# A reset time that the handler has read a moment earlier gives a slightly longer delay.
+CLOCK_TOLERANCE_S = 1.0
+
+
+def belongs_to_block(deferral: Retry) -> bool:
+    """Return whether the deferral, or the error behind it, has left the block of a shared limit."""
+    handled = _handled_error(deferral)
+    return has_left_limit(deferral) or (handled is not None and has_left_limit(handled))
+
+
+def delay_source(deferral: Retry) -> job_pb2.DelaySource.ValueType:
+    """Return whether the handler or a provider chose the delay, or whether it was guessed."""
+    verdict = _verdict(deferral)
+    if verdict is None:
+        return job_pb2.DELAY_SOURCE_HANDLER
+    guessed = verdict.guessed and deferral.after <= (verdict.after or 0) + CLOCK_TOLERANCE_S
+    return job_pb2.DELAY_SOURCE_GUESS if guessed else job_pb2.DELAY_SOURCE_PROVIDER
+
+
+def find_hold(deferral: Retry, limits: Sequence[str]) -> tuple[str, float] | None:
+    """Return the limit to hold and the seconds to hold it for, or None. ``limits`` are those of the run."""
+    if not deferral.after or deferral.limit is None:
+        return None
+    if isinstance(deferral.limit, str):
+        return deferral.limit, deferral.after
+    verdict = None if belongs_to_block(deferral) else _verdict(deferral)
+    if verdict is None or (name := verdict.provider.find_limit(limits)) is None:
+        return None
+    # A handler may choose to wait longer than the provider asks. That does not apply to other jobs.
+    return name, min(deferral.after, verdict.after or deferral.after)
+
+
+def _handled_error(deferral: Retry) -> BaseException | None:
+    """Return the error that the handler was handling, unless it has passed a provider's answer as ``after``."""
+    return deferral.__cause__ or deferral.__context__ if verdict_of(deferral) is None else None
+
+
+def _verdict(deferral: Retry) -> Verdict | None:
+    handled = _handled_error(deferral)
+    verdict = verdict_of(deferral) if handled is None else classify(handled)
+    return verdict if verdict is not None and verdict.defer else None

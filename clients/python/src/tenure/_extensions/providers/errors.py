@@ -1,0 +1,386 @@
+"""Decides whether waiting helps after a provider's error, without importing the provider's client.
+
+Rules:
+
+* A billing error, a request that can never fit, and a response with ``x-should-retry: false`` are failures, whatever
+  their HTTP status.
+* Overload and throttling are deferrals. They are recognized by the error's type or code, or else by its HTTP status.
+  An error inside a stream has only the type or code.
+* A model provider's own 500 is a deferral too. The request may have caused it, so that wait is bounded (providers.py).
+* All causes of an exception count, because frameworks wrap a provider's error and often drop its code and headers.
+* A message is matched only where a provider sends no distinct code. Many messages of ordinary rate limits mention
+  billing, so the phrases are specific.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from traceback import walk_tb
+from typing import Any
+from urllib.parse import urlsplit
+
+from tenure import errors
+from tenure._base.retry_after import OVERLOAD_STATUSES, Answer, Delay, attribute, headers_of, read_delay, status_of
+from tenure._extensions.providers.names import Provider, identify_provider, is_model_request
+
+__all__ = [
+    "LEFT_LIMIT",
+    "RETRY_WITHHELD",
+    "WITHHELD",
+    "Verdict",
+    "classify",
+    "classify_response",
+    "find_delay",
+    "framework_origin",
+    "has_left_limit",
+    "is_own_error",
+    "is_unanswered",
+    "mark_left_limit",
+    "restore_origin",
+    "retry_after",
+]
+
+PERMANENT_CODES = frozenset(
+    {"insufficient_quota", "billing_hard_limit_reached", "budget_exceeded", "context_length_exceeded"}
+)
+# Codes, types and class names are compared in lowercase and without separators. This pattern matches whole families,
+# such as OpenAI's project_spend_limit_exceeded and Anthropic's enforced_spend_limit_reached.
+_PERMANENT_CODE = re.compile(
+    "|".join(code.replace("_", "") for code in PERMANENT_CODES)
+    + r"|insufficient(credits|balance|funds)|billing|spend(ing)?limit|usagelimitexceeded|creditbalance"
+    + r"|requesttoolarge|requestoverdeploymenttpm"
+)
+_PERMANENT_MESSAGE = re.compile(
+    r"request too large"  # OpenAI and Groq: one request exceeds the tokens per minute
+    r"|used all available credits|credits are depleted|credit balance is too low"
+    r"|(reached|exceeded) its (monthly )?spend(ing)? (limit|cap)"
+    r"|budget has been exceeded"  # LiteLLM's proxy
+    r"|quota exceeded for metric: \S+ limit: 0\b"  # Gemini: the plan does not include the model
+    r"|message larger than max",  # gRPC uses RESOURCE_EXHAUSTED for this, too
+    re.IGNORECASE,
+)
+_PERMANENT_STATUSES = (402, 413)
+# Maps a code to the HTTP status that the same error has outside a stream.
+_OVERLOAD_CODES = {
+    **dict.fromkeys(("ratelimiterror", "ratelimitexceeded", "toomanyrequests", "resourceexhausted"), 429),
+    **dict.fromkeys(("throttling", "throttlingexception", "toomanyrequestsexception", "modelnotreadyexception"), 429),
+    **dict.fromkeys(("overloadederror", "serverisoverloaded", "slowdown", "capacityexceeded"), 503),
+    **dict.fromkeys(("serviceunavailable", "serviceunavailableerror", "serviceunavailableexception"), 503),
+    **{str(status): status for status in OVERLOAD_STATUSES},
+}
+# The codes of a 500 inside a stream.
+_SERVER_CODES = frozenset({"500", "servererror", "apierror", "internalservererror", "internalserverexception"})
+_UNANSWERED_CLASS = re.compile(r"Timeout|^(Connection|Network|RemoteProtocol)Error$")
+# The codes of the response to a request that a metered client has withheld, before and after a failure in the same run.
+WITHHELD = "tenure_request_withheld"
+RETRY_WITHHELD = "tenure_retry_withheld"
+_CODE_FIELDS = ("type", "code", "status", "error_code", "Code", "__type")
+_NESTED_FIELDS = ("error", "Error", "details", "response")
+# A code in an error that a framework has turned into text: "code='x'", '"type": "x"', "x: message" or "(x) when".
+_CODE_IN_TEXT = re.compile(r"""(?:code|type|status)\\?["']?\s*[=:]\s*\\?["']?(\w+)|^([a-z_]+):|\((\w+)\) when""")
+_FRAMEWORK = re.compile(r"(litellm|pydantic_ai|agents|langchain_(?!core)\w+)(\.|$)")
+_BEDROCK_OPERATIONS = ("Converse", "ConverseStream", "InvokeModel", "InvokeModelWithResponseStream")
+# The attribute of an error, or the extension of an httpx response, that a shared limit has already handled.
+LEFT_LIMIT = "_tenure_left_limit"
+# The attribute of a replayed error that stands for its traceback.
+_ORIGIN = "_tenure_origin"
+ERRORS_MAX = 20
+NESTING_MAX = 4
+TEXT_MAX = 16_384
+MESSAGE_MAX = 300
+
+
+@dataclass(frozen=True)
+class Verdict:
+    """The meaning of a provider's error. ``after`` is the delay in seconds, if the error is a deferral and has one."""
+
+    defer: bool
+    after: float | None
+    reason: str
+    # True if ``after`` was derived from a rate limit's reset time, and not requested by the provider.
+    guessed: bool = False
+    # True if the error itself shows that waiting cannot help.
+    permanent: bool = False
+    provider: Provider = field(default_factory=Provider)
+    # True if the error is a model provider's own 500.
+    failed: bool = False
+    withheld: str = ""  # WITHHELD or RETRY_WITHHELD
+
+
+@dataclass(frozen=True)
+class _Facts:
+    """The facts of one response, or of one exception in a chain of causes."""
+
+    status: int | None
+    headers: Mapping[str, str]
+    codes: frozenset[str]
+    text: str
+    url: str = ""
+    module: str = ""
+
+    @property
+    def is_permanent(self) -> bool:
+        if self.status in _PERMANENT_STATUSES or self.headers.get("x-should-retry") == "false":
+            return True
+        return any(map(_PERMANENT_CODE.search, self.codes)) or bool(_PERMANENT_MESSAGE.search(self.text))
+
+    @property
+    def overload_status(self) -> int | None:
+        """429, 503 or 529 if the error reports throttling or overload, and otherwise None."""
+        if self.status in OVERLOAD_STATUSES:
+            return self.status
+        return min((_OVERLOAD_CODES[code] for code in self.codes if code in _OVERLOAD_CODES), default=None)
+
+    @property
+    def is_model_failure(self) -> bool:
+        in_stream = self.status in (None, 200) and bool(self.codes & _SERVER_CODES)
+        return (in_stream or is_own_error(self.status, self.headers)) and is_model_request(self.url, self.module)
+
+
+def is_own_error(status: int | None, headers: Mapping[str, str]) -> bool:
+    """Return whether a model's response is the provider's own 500, which is not billed. A web page is a gateway's."""
+    return status == 500 and "html" not in headers.get("content-type", "").lower()
+
+
+def is_unanswered(error: BaseException) -> bool:
+    """Return whether an error comes from a timeout, a failed connection or a gateway."""
+    for each in reversed(list(_causes_of(error))):
+        if (status := status_of(each) or 0) >= 400:
+            return status >= 500 or status in (408, 499)
+        if _is_network_error(each):
+            return True
+    return False
+
+
+def classify_response(
+    status: int, headers: Mapping[str, str], body: Mapping[str, Any] | None, url: str = ""
+) -> Verdict:
+    """Classify an error response. For an error inside a stream, ``status`` is 200 and ``body`` is the event."""
+    return _decide([_Facts(status, headers_of(headers) or {}, _normalize(_codes_in(body)), _format_body(body), url)])
+
+
+def classify(error: BaseException) -> Verdict | None:
+    """Classify an exception and its causes. Return None if none of them is the answer of a provider.
+
+    A group is a deferral only if all its errors are, and then has the longest delay.
+    """
+    try:
+        return _classify(error, NESTING_MAX)
+    except Exception:  # noqa: BLE001 - a malformed error must not replace the original one
+        return None
+
+
+def _classify(error: BaseException, depth: int) -> Verdict | None:
+    chain = list(_causes_of(error))
+    if chain and isinstance(group := chain[-1], BaseExceptionGroup):
+        verdicts = [_classify(each, depth - 1) if depth else None for each in errors.flatten_group(group)]
+        deferrals = [each for each in verdicts if each is not None and each.defer]
+        # pydantic-ai raises this group for alternative models. One of them is enough for the next attempt.
+        if deferrals and type(group).__name__ == "FallbackExceptionGroup":
+            return min(deferrals, key=lambda each: each.after or 0)
+        if len(deferrals) == len(verdicts):
+            return max(deferrals, key=lambda each: each.after or 0)
+        return next((each for each in verdicts if each is not None and not each.defer), None)
+    facts = [each for each in map(_read_error, chain) if each.status is not None or each.codes]
+    if not facts:
+        return None
+    # LiteLLM makes up status 500 for a lost connection, after which the request may have been billed.
+    return _decide(facts, has_response=not any(map(_is_network_error, chain)))
+
+
+def _is_network_error(error: BaseException) -> bool:
+    return any(_UNANSWERED_CLASS.search(kind.__name__) for kind in type(error).__mro__)
+
+
+def _decide(chain: Sequence[_Facts], *, has_response: bool = True) -> Verdict:
+    """Decide from the facts of a chain of causes, outermost first. The innermost are closest to the provider."""
+    inner_first = chain[::-1]
+    url = next((each.url for each in inner_first if each.url), "")
+    provider = identify_provider(url, [each.module for each in chain], [name for e in chain for name in e.headers])
+    permanent = next((each for each in chain if each.is_permanent), None)
+    overload = next((each for each in chain if each.overload_status), None)
+    shown = permanent or overload or chain[0]
+    # Name only the host, because the full URL could contain an API key.
+    answer = f"answers {shown.status}" if (shown.status or 0) >= 400 else "reports an error"
+    reason = f"{provider.host or 'the provider'} {answer}: {shown.text[:MESSAGE_MAX]}"
+    for code in (RETRY_WITHHELD, WITHHELD):
+        if any(code in each.text or code in each.headers.values() for each in chain):
+            return Verdict(True, None, "the model has not answered recent requests, so this one waits", withheld=code)
+    failed = has_response and not overload and inner_first[0].is_model_failure
+    if permanent or not (overload or failed):
+        return Verdict(False, None, reason, permanent=permanent is not None, provider=provider)
+    verdict = Verdict(True, None, reason, provider=provider, failed=failed)
+    delay = _best_delay(chain)
+    return verdict if delay is None else replace(verdict, after=delay.seconds, guessed=delay.guessed)
+
+
+def _best_delay(chain: Sequence[_Facts]) -> Delay | None:
+    # The headers of a stream were sent before its error, so they say nothing about it.
+    in_stream = any(each.status == 200 for each in chain)
+    delays = [read_delay(each.status, {} if in_stream else each.headers, each.text) for each in reversed(chain)]
+    return min(filter(None, delays), key=lambda each: each.guessed, default=None)
+
+
+def find_delay(answer: Answer) -> tuple[Delay | None, Verdict | None]:
+    """Return the delay in an exception, a response or headers, whether or not it is a deferral, and the verdict."""
+    if isinstance(answer, BaseException):
+        chain = [_read_error(each) for each in _causes_of(answer)]
+        verdict = classify(answer)
+    elif headers_of(answer) is not None:
+        facts = _read(answer, answer)
+        # Headers alone have no status. Callers pass them after a 429.
+        chain = [replace(facts, status=facts.status or 429)]
+        verdict = _decide(chain)
+    else:
+        message = f"expected a provider's exception, response or headers, not {answer!r}"
+        raise errors.UnsupportedType(message)
+    if verdict is not None and verdict.after is not None:
+        return Delay(verdict.after, verdict.guessed), verdict
+    # A successful response can ask its caller to poll again later.
+    return _best_delay([replace(each, status=0) if each.status == 200 else each for each in chain]), verdict
+
+
+def retry_after(answer: Answer) -> float | None:
+    """Return the number of seconds that the provider asks callers to wait, or None if it names no delay.
+
+    This reads the headers ``retry-after-ms`` and ``retry-after``, and a delay in the error's body. Otherwise, for an
+    HTTP 429, it returns the time until the exhausted rate limit resets, but at most 60 seconds. Raises UnsupportedType
+    if ``answer`` is not an exception, a response or headers.
+    """
+    delay, _ = find_delay(answer)
+    return None if delay is None else delay.seconds
+
+
+def mark_left_limit(error: BaseException) -> None:
+    """Record that ``error`` has left the block of a shared limit, so that it holds no other limit."""
+    for each in errors.flatten_group(error):
+        vars(each)[LEFT_LIMIT] = True
+
+
+def has_left_limit(error: BaseException) -> bool:
+    """Return whether ``error`` or one of its causes has left a limit's block, or a metered client with a limit."""
+    chain = [each for cause in (error, *_causes_of(error)) for each in errors.flatten_group(cause)]
+    extensions = [attribute(attribute(each, "response"), "extensions") for each in chain]
+    return any(isinstance(marks, dict) and LEFT_LIMIT in marks for marks in (*map(vars, chain), *extensions))
+
+
+def _causes_of(error: BaseException) -> Iterator[BaseException]:
+    """Yield an exception and its causes, up to a group or one of Tenure's own exceptions.
+
+    ``__context__`` counts only if a framework caught it. If the application caught it, the later error is unrelated.
+    """
+    for _ in range(ERRORS_MAX):
+        if any(each.__module__ in ("tenure", "tenure.errors", "tenure.run") for each in type(error).__mro__):
+            return
+        yield error
+        cause = error.__cause__ or attribute(error, "original_exception")
+        if cause is None and error.__context__ and _FRAMEWORK.match(_frame_modules(error.__context__)[0]):
+            cause = error.__context__
+        if isinstance(error, BaseExceptionGroup) or not isinstance(cause, BaseException):
+            return
+        error = cause
+
+
+def _read_error(error: BaseException) -> _Facts:
+    facts = _read(error, attribute(error, "response"))
+    codes = set(facts.codes)
+    text = str(error)[:TEXT_MAX]
+    raiser = _frame_modules(error)[-1]
+    if facts.text not in text:
+        text = f"{facts.text} {text}"
+    module = raiser if _FRAMEWORK.match(raiser) else type(error).__module__
+    if facts.status is not None or _FRAMEWORK.match(module):
+        found = _normalize("".join(groups) for groups in _CODE_IN_TEXT.findall(text))
+        # The message of a rejected request may quote that request, so it cannot turn the rejection into a deferral.
+        rejected = 400 <= (facts.status or 0) < 500
+        passing = () if rejected else (*_OVERLOAD_CODES, *_SERVER_CODES)
+        codes |= {code for code in found if _PERMANENT_CODE.search(code) or code in passing}
+    if module.startswith("litellm") and _PERMANENT_CODE.search(name := type(error).__name__.lower()):
+        codes.add(name)
+    # LiteLLM keeps only the message of an error inside an Anthropic stream.
+    if type(error).__name__ == "AnthropicError" and facts.status == 500 and text.startswith("Overloaded"):
+        codes.add("overloadederror")
+    if module.startswith("grpc") and callable(code := attribute(error, "code")):
+        codes |= _normalize([attribute(code(), "name")])
+    if attribute(error, "operation_name") in _BEDROCK_OPERATIONS:
+        module = "bedrock"
+    return replace(facts, codes=frozenset(codes), text=text.strip(), module=module)
+
+
+def _read(answer: object, response: object) -> _Facts:
+    """Read an exception with its response, or a response by itself."""
+    # Both httpx and requests keep a body that they have read in ``_content``. The public attributes could block.
+    candidates = (attribute(answer, "body"), attribute(answer, "details"), attribute(response, "_content"), response)
+    body = next(filter(None, map(_parse_body, candidates)), None)
+    status = status_of(answer)
+    codes = list(_codes_in(body))
+    if status is not None:
+        codes += [attribute(answer, "code"), attribute(answer, "type")]
+    requests = (attribute(response, "request"), attribute(answer, "request_info"), attribute(answer, "request"), answer)
+    url = next(filter(None, (attribute(each, "url") for each in requests)), "")
+    # LiteLLM makes up the request of its exceptions.
+    known = "" if type(answer).__module__.startswith("litellm") else _format_url(url)
+    return _Facts(status, headers_of(answer) or {}, _normalize(codes), _format_body(body), known)
+
+
+def _format_url(url: object) -> str:
+    """Return the host and the path of a URL."""
+    if host := attribute(url, "host"):
+        return f"{host}{attribute(url, 'path') or ''}"
+    try:
+        parts = urlsplit(str(url))
+    except ValueError:
+        return ""
+    return f"{parts.hostname or ''}{parts.path}"
+
+
+def _parse_body(body: object) -> object:
+    if not isinstance(body, (str, bytes)):
+        return body if isinstance(body, (dict, list)) else None
+    try:
+        return json.loads(body[:TEXT_MAX])
+    except (ValueError, RecursionError):
+        return body[:TEXT_MAX] if isinstance(body, str) else body[:TEXT_MAX].decode(errors="replace")
+
+
+def _format_body(body: object) -> str:
+    """Return the text of the error in a body, without the request or the output that a failed response repeats."""
+    for name in ("response", "error", "Error"):
+        if isinstance(body, Mapping) and isinstance(body.get(name), Mapping):
+            body = body[name]
+    return "" if body is None else str(body)[:TEXT_MAX]
+
+
+def _codes_in(body: object, depth: int = NESTING_MAX) -> Iterator[object]:
+    if isinstance(body, list) and depth:
+        for each in body[:ERRORS_MAX]:
+            yield from _codes_in(each, depth - 1)
+    elif isinstance(body, Mapping) and depth:
+        yield from (body.get(name) for name in _CODE_FIELDS)
+        for name in _NESTED_FIELDS:
+            yield from _codes_in(body.get(name), depth - 1)
+
+
+def _normalize(codes: Iterable[object]) -> frozenset[str]:
+    return frozenset(re.sub(r"[\W_]", "", str(code)).lower() for code in codes if code and isinstance(code, (str, int)))
+
+
+def framework_origin(error: BaseException) -> list[str]:
+    """Return the modules that caught and raised ``error`` if they can decide its verdict, and otherwise nothing."""
+    modules = _frame_modules(error)
+    ends = [modules[0], modules[-1]]
+    return ends if any(map(_FRAMEWORK.match, ends)) else []
+
+
+def restore_origin(error: BaseException, origin: list[str]) -> None:
+    vars(error)[_ORIGIN] = origin
+
+
+def _frame_modules(error: BaseException) -> list[str]:
+    """Return the modules from the one that caught ``error`` to the one that raised it."""
+    if _ORIGIN in vars(error):
+        return list(vars(error)[_ORIGIN])
+    return [str(frame.f_globals.get("__name__")) for frame, _ in walk_tb(error.__traceback__)] or [""]

@@ -1,0 +1,162 @@
+"""The approval of one call of an effect.
+
+Rules (requirement 18 of docs/reference/protocol.md)
+  * A decision is about one effect with exactly the arguments that the approver saw. Every later attempt gets it.
+    The public plain data of ``self`` counts as an argument.
+  * Once a person has decided about an effect, other arguments always ask, even below the effect's threshold.
+  * A call without a decision makes its run *wait*: no new effect starts, and the run's report files all requests,
+    whatever the handler returns or raises.
+  * A waiting call raises only once the run's other calls have finished, because the exception may cancel them.
+    After that, no step starts and no checkpoint is saved, because it might rest on the missing result.
+  * An effect that encloses a waiting call runs again from its start, so it must not have acted yet.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
+
+from tenure import errors
+from tenure._base.notices import warn_once
+from tenure._replay.calls import Call
+from tenure._replay.drivers import Driver
+from tenure._replay.identity.arguments import digest, exactly
+from tenure._replay.identity.instances import plain_data, public_attributes
+from tenure._replay.identity.older_approvals import released_action_key
+from tenure._replay.state import RunState
+from tenure._session.older_sidecars import Feature
+from tenure.v1 import job_pb2
+
+__all__ = ["Approval"]
+
+# The limits of one report. A later attempt files the requests beyond them.
+REQUESTS_MAX = 1_000
+REQUEST_BYTES_MAX = 800_000
+# An attribute that differs in every attempt would ask forever. The call fails after this many decisions.
+CHANGES_OF_SELF_MAX = 3
+# A method's key has two parts of this length. Only the second depends on the values of ``self``.
+KEY_PART_DIGITS = 32
+
+
+class _Action(NamedTuple):
+    key: str
+    arguments: Mapping[str, object]
+    decision: job_pb2.ActionDecision | None
+
+
+class Approval:
+    """The approval of one call. ``is_needed`` and ``arguments`` are bound to the call."""
+
+    def __init__(
+        self,
+        run: RunState,
+        call: Call,
+        is_needed: Callable[[], object] | bool,
+        arguments: Callable[[], tuple[Mapping[str, object], object]],
+    ) -> None:
+        self._state = run
+        self._call = call
+        self._is_needed = is_needed
+        self._arguments = arguments
+
+    async def check(self, driver: Driver) -> None:
+        """Return if the call may start with its present arguments. Raises ApprovalRejected or AwaitingApproval."""
+        run = self._state
+        is_needed = await self._apply_option(driver) or any(each.effect == self._call.key for each in self._answers())
+        if not is_needed:
+            self.check_not_rejected()
+            return
+        try:
+            action = self._find_action()
+            shown = json.dumps(exactly(action.arguments), ensure_ascii=False)
+        except (TypeError, ValueError, RecursionError) as error:
+            message = f"the arguments of {self._call.name} cannot be shown to an approver ({error})"
+            raise run.reject(errors.UnsupportedType(f"{message}. Pass only plain data")) from None
+        if action.decision is None:
+            self._check_self_is_stable(action.key)
+            self._request(action.key, shown.encode(errors="backslashreplace").decode())
+        elif not action.decision.approved:
+            raise _rejection(self._call, action.decision)
+
+    def check_not_rejected(self) -> None:
+        """Raise ApprovalRejected if exactly this call was rejected, even if other arguments were approved later."""
+        if all(each.approved for each in self._state.decisions.values()):
+            return
+        try:
+            decision = self._find_action().decision
+        except (TypeError, ValueError, RecursionError):
+            return  # Nobody can have seen these arguments.
+        if decision is not None and not decision.approved:
+            raise _rejection(self._call, decision)
+
+    async def _apply_option(self, driver: Driver) -> bool:
+        if not callable(self._is_needed):
+            return self._is_needed
+        answer, error, cancelled = await driver.call(self._is_needed)
+        if failure := cancelled or error:
+            raise failure
+        if answer is None:
+            message = "the approval function of %s has returned None, so nobody is asked. Return True or False"
+            warn_once(message, self._call.name)
+        return bool(answer)
+
+    def _answers(self) -> list[job_pb2.ActionDecision]:
+        """Return the decisions that a person has made, as opposed to expiries."""
+        return [each for each in self._state.decisions.values() if each.approved or each.actor]
+
+    def _find_action(self) -> _Action:
+        effect = self._call.key
+        decisions = self._state.decisions
+        named, instance = self._arguments()
+        data = plain_data(public_attributes(instance))
+        key = digest([effect, named])
+        if data:
+            key = digest([key, sorted(data)])[:KEY_PART_DIGITS] + digest(data)[:KEY_PART_DIGITS]
+        decision = decisions.get(key)
+        if decision is None and instance is not None:
+            released = decisions.get(released_action_key(effect, named, instance))
+            decision = None if released is None or released.effect else released
+        return _Action(key, {"self": data, **named} if data else named, decision)
+
+    def _check_self_is_stable(self, key: str) -> None:
+        count = sum(each.key.startswith(key[:KEY_PART_DIGITS]) for each in self._answers())
+        if count >= CHANGES_OF_SELF_MAX:
+            message = (
+                f"{self._call.name} was decided {count} times, but the public attributes of its object differ again. "
+                "Start the name of a counter or a time with an underscore. Compute any other changing value in a "
+                "step, and pass it as an argument"
+            )
+            raise self._state.reject(errors.InvalidArgument(message))
+
+    def _request(self, key: str, arguments: str) -> None:
+        run = self._state
+        call = self._call
+        if acted := next((each for each in call.with_parents() if each.has_written), None):
+            message = f"{call.name} needs an approval, but {acted.name} has already acted, and would repeat that"
+            raise run.reject(
+                errors.InvalidArgument(f"{message}. Put its request or command into an effect or a step of its own")
+            )
+        request = job_pb2.ActionRequest(key=key, function=call.name, arguments=arguments)
+        if Feature.JOB_SCOPE.is_in(run.message):
+            request.effect = call.key
+            request.job_scope = call.has_job_scope
+        if request.ByteSize() > REQUEST_BYTES_MAX:
+            message = f"the arguments of {call.name} have {request.ByteSize():,} bytes, and an approver can be shown"
+            raise run.reject(errors.TooLarge(f"{message} {REQUEST_BYTES_MAX:,}. Pass a reference to the data"))
+        if len(run.requests) < REQUESTS_MAX:
+            size = sum(each.ByteSize() for each in list(run.requests.values()))
+            if size + request.ByteSize() <= REQUEST_BYTES_MAX:
+                run.requests[key] = request
+        raise run.reject(errors.AwaitingApproval(f"{call.name} waits for an approval"))
+
+
+def _rejection(call: Call, decision: job_pb2.ActionDecision) -> errors.ApprovalRejected:
+    facts = {"actor": decision.actor, "explanation": decision.reason}
+    if not decision.actor:
+        message = f"{call.name} was not performed, because nobody approved it in time"
+        return errors.ApprovalRejected(message, reason="APPROVAL_EXPIRED", facts=facts)
+    message = f"{call.name} was not performed, because {decision.actor} rejected it"
+    return errors.ApprovalRejected(
+        f"{message}: {decision.reason}" if decision.reason else message, reason="APPROVAL_REJECTED", facts=facts
+    )

@@ -1,0 +1,228 @@
+"""Describes how one object has changed, and makes the same change to another."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Container, Iterable, Iterator
+from contextlib import suppress
+from typing import Any, Literal, NamedTuple
+
+from tenure._replay.changes.objects import Path, delete_part, is_client, is_same, is_secret, read_parts, write_part
+
+__all__ = ["Edit", "Footprint", "Operation", "apply", "compare", "count", "is_present"]
+
+# These names are the stored format.
+Operation = Literal[
+    "set",  # replaces a part
+    "put",  # adds a key or an attribute
+    "delete",
+    "move",  # makes a key the last one
+    "grow",  # replaces a part with a longer copy. The value is the old length and the addition.
+    "count",  # adds to a number
+    "append",  # The key is the old length.
+    "splice",  # The key is the start, the end and the old length.
+    "add",
+    "discard",
+    "omit",  # stands for a credential or a client that was left out of other data
+    "lost",  # stands for a change that cannot be stored. The key says why.
+]
+ON_ONE_PART = ("set", "put", "delete", "move", "grow")
+# A shorter text may start with its predecessor by chance.
+GROWING_TEXT_MIN = 200
+
+Found = tuple[Operation, Any, Any]  # with its key and its value
+
+
+class Edit(NamedTuple):
+    path: Path
+    operation: Operation
+    key: Any
+
+    @property
+    def place(self) -> Path:
+        return (*self.path, self.key) if self.operation in ON_ONE_PART else self.path
+
+
+class Footprint:
+    """The places that some edits have changed or used."""
+
+    def __init__(self) -> None:
+        self._operations: dict[Path, set[str]] = {}
+        self._above: set[Path] = set()
+
+    def add(self, edits: Iterable[Edit], links: Iterable[Path] = ()) -> None:
+        uses = [*((each.place, each.operation) for each in edits), *((each, "link") for each in links)]
+        for place, operation in uses:
+            if operation not in ("count", "omit"):
+                self._operations.setdefault(place, set()).add(operation)
+                self._above.update(place[:end] for end in range(len(place)))
+
+    def meets(self, edit: Edit) -> bool:
+        """Return whether the outcome depends on whether ``edit`` came first, apart from the order of added items."""
+        place = edit.place
+        if edit.operation in ("count", "omit"):
+            return False
+        harmless = {"link", edit.operation} if edit.operation in ("append", "add") else set()
+        if place in self._above or self._operations.get(place, set()) - harmless:
+            return True
+        return any(self._operations.get(place[:end], set()) - {"append", "link"} for end in range(len(place)))
+
+
+# ---- finding edits ---------------------------------------------------------------------------------------------------
+
+
+def compare(target: object, before: Any, now: Any, changed: Container[int], *, is_root: bool) -> Iterator[Found]:
+    """Compare two results of `read_parts`. ``changed`` has the ids of all objects that have changed meanwhile."""
+    if type(before) is not type(now) or type(now) is int:
+        yield "lost", f"a change inside this {type(target).__name__} cannot be stored", None
+    elif type(now) is set:
+        if before - now:
+            yield "discard", None, list(before - now)
+        if now - before:
+            yield "add", None, list(now - before)
+    elif type(now) is list:
+        yield from _compare_lists(before, now)
+    else:
+        yield from _compare_fields(before, now, changed, has_named_fields=is_root or not isinstance(target, dict))
+        if isinstance(target, dict):
+            yield from _compare_orders(before, now)
+
+
+def count(before: Any, now: Any) -> Iterator[Found]:
+    """Compare the parts of a counter."""
+    if type(now) is list and len(now) > len(before):
+        yield "append", len(before), now[len(before) :]
+    for key, value in now.items() if type(now) is dict else ():
+        old = before.get(key)
+        if is_same(old, value):
+            continue
+        try:
+            yield "count", key, value - (old or 0)
+        except TypeError:
+            yield "put", key, value
+
+
+def _count_same(before: Iterable[object], now: Iterable[object]) -> int:
+    return sum(itertools.takewhile(bool, map(is_same, before, now)))
+
+
+def _compare_lists(before: list[Any], now: list[Any]) -> Iterator[Found]:
+    start = _count_same(before, now)
+    if start < len(before):
+        tail = _count_same(reversed(before[start:]), reversed(now[start:]))
+        yield "splice", (start, len(before) - tail, len(before)), now[start : len(now) - tail]
+    elif not all(map(is_client, now[start:])):
+        yield "append", start, now[start:]
+
+
+def _compare_fields(
+    before: dict[Any, Any], now: dict[Any, Any], changed: Container[int], *, has_named_fields: bool
+) -> Iterator[Found]:
+    for key, old in before.items():
+        if key not in now and not is_client(old):
+            yield "delete", key, None
+    for key, value in now.items():
+        old = before.get(key)
+        if (key in before and is_same(old, value)) or is_client(old if value is None else value):
+            continue
+        if is_secret(key, value):
+            if not (has_named_fields and isinstance(value, str | bytes)):  # It may be data with an unlucky name.
+                yield "omit", None, None
+        elif id(old) not in changed and (addition := _find_addition(old, value)):
+            yield "grow", key, [len(before[key]), addition]
+        else:
+            yield "set" if key in before else "put", key, value
+
+
+def _find_addition(old: Any, new: Any) -> Any:
+    """Return what a longer copy adds, as after ``items = [*items, item]``. Storing each copy would be quadratic."""
+    if type(old) is not type(new) or type(old) not in (str, list, tuple, dict) or not old:
+        return None
+    if type(old) is str:
+        return new[len(old) :] if len(old) >= GROWING_TEXT_MIN and new.startswith(old) else None
+    if _count_same(list(old), list(new)) < len(old):
+        return None
+    if type(old) is dict:
+        return {key: each for key, each in list(new.items()) if key not in old or not is_same(old[key], each)}
+    return new[len(old) :]
+
+
+def _compare_orders(before: dict[Any, Any], now: dict[Any, Any]) -> Iterator[Found]:
+    unmoved = iter(before | now)
+    for key in itertools.dropwhile(lambda each: each in unmoved, now):
+        yield "move", key, None
+
+
+# ---- repeating edits -------------------------------------------------------------------------------------------------
+
+
+def apply(target: Any, edit: Edit, value: Any) -> None:
+    """Repeat an edit. Raise if the object is not as the edit has found it."""
+    key = edit.key
+    parts = target if isinstance(target, dict) else read_parts(target)
+    match edit.operation:
+        case "set" | "put":
+            if not isinstance(parts, dict) or (edit.operation == "set" and key not in parts):
+                raise LookupError(f"{key!r} is missing")
+            _assign(target, key, value)
+        case "delete":
+            delete_part(target, key)
+        case "move" if key in parts:
+            moved = parts[key]
+            delete_part(target, key)
+            write_part(target, key, moved)
+        case "grow" if not is_present(target, edit, value):
+            length, addition = value
+            _check_length(parts[key], length)
+            _assign(target, key, parts[key] | addition if type(addition) is dict else parts[key] + addition)
+        case "count":
+            write_part(target, key, (parts.get(key) or 0) + value)
+        case "append":
+            target.extend(value)
+        case "splice" if not is_present(target, edit, value):
+            start, end, length = key
+            _check_length(parts, length)
+            target.clear()
+            target.extend([*parts[:start], *value, *parts[end:]])
+        case "add":
+            target.update(value)
+        case "discard":
+            target.difference_update(value)
+
+
+def _assign(target: Any, key: Any, value: object) -> None:
+    write_part(target, key, value)
+    with suppress(AttributeError):  # pydantic's ``exclude_unset`` goes by this set.
+        object.__getattribute__(target, "__pydantic_fields_set__").add(key)
+
+
+def _check_length(items: Any, length: int) -> None:
+    if len(items) != length:
+        raise ValueError(f"its length is {len(items)}, and was {length}")
+
+
+def is_present(target: object, edit: Edit, value: Any) -> bool:
+    """Return whether an object already looks as the edit would leave it."""
+    key = edit.key
+    parts = read_parts(target)
+    with suppress(Exception):  # The user's objects may raise anything when they are compared.
+        match edit.operation:
+            case "set" | "put":
+                return bool(parts[key] == value)
+            case "delete":
+                return key not in parts
+            case "grow":
+                length, addition = value
+                is_dict = type(addition) is dict
+                return bool(addition.items() <= parts[key].items() if is_dict else parts[key][length:] == addition)
+            case "append":
+                return bool(parts[key : key + len(value)] == value)
+            case "splice":
+                start, end, length = key
+                has_new_length = len(parts) == length - (end - start) + len(value)
+                return bool(has_new_length and parts[start : start + len(value)] == value)
+            case "add":
+                return bool(parts.issuperset(value))
+            case "discard":
+                return bool(parts.isdisjoint(value))
+    return edit.operation in ("move", "count")

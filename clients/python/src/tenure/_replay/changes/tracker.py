@@ -1,0 +1,354 @@
+"""Watches the state of one run's loops while their calls are open, and decides which call has made each change.
+
+Rules
+  * A change belongs to the calls whose code can have run since the state was last compared (slices.py). Calls in
+    parallel threads own it together. A change that no call can have made is plain code's, which a replay runs again.
+  * A call also lists the earlier changes of the calls that are open beside it. They may end later, and a replay must
+    still repeat all changes in their order.
+  * So it does for the tools of its turn that have ended. They may run again, or come later in a replay.
+  * The changes of a call pass to the enclosing call, whose replay skips it.
+"""
+
+from __future__ import annotations
+
+import itertools
+import re
+import threading
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+from weakref import ref
+
+from tenure import errors
+from tenure._base.notices import warn_once
+from tenure._replay.changes.edits import Edit, Operation, compare, count
+from tenure._replay.changes.objects import SCALARS, Path, has_same_parts, list_parts, read_parts, walk
+from tenure._replay.changes.values import ValueEncoder
+
+__all__ = ["Change", "Root", "Tracker", "Watch"]
+
+OBJECTS_MAX = 5_000  # under one root
+# Comparing an object takes about as long as comparing this many of its parts.
+PARTS_PER_OBJECT = 30
+TOO_LARGE = (
+    f"a loop's %s has more than {OBJECTS_MAX:,} objects, so a replay may miss changes inside its largest collections. "
+    "Keep data that tools only read in an attribute that starts with an underscore"
+)
+
+_roots: set[ref[Root]] = set()  # of all runs
+_tick = itertools.count(1).__next__
+
+
+class Root:
+    """An object that an adapter has named as state, such as the dependencies."""
+
+    def __init__(self, name: str, value: object, run: object, *, is_counter: bool) -> None:
+        self.name = name
+        self.value = value
+        self.run = run
+        self.is_counter = is_counter
+        self.created_at = _tick()
+        self.first, self.is_complete = walk(value, OBJECTS_MAX)
+        self.first_digest = hash(tuple((path, _sample(parts)) for _, path, parts in self.first.values()))
+        # The remaining fields are set only while a call is open.
+        self.paths: dict[int, Path] = {}
+        self.watches: dict[Watch, None] = {}
+        self.cost = 0
+        _roots.add(ref(self, _roots.discard))
+
+
+def _sample(parts: Any) -> object:
+    if type(parts) in (set, int):
+        return frozenset(parts) if type(parts) is set else parts
+    # Immutable objects such as a Decimal count by their identity, which needs none of their code.
+    return tuple((key, each if type(each) in SCALARS else _identify(each)) for key, each in list_parts(parts))
+
+
+def _identify(value: object) -> int:
+    return 0 if issubclass(type(value), list | dict | set | tuple) else id(value)
+
+
+@dataclass(eq=False)
+class Change:
+    """The edits that one comparison has found in objects with the same roots."""
+
+    label: str  # stays the same when a replay repeats the change
+    number: int  # orders the changes of one attempt
+    owners: Sequence[Watch]  # empty if it was restored with a result, which no later attempt takes back
+    edits: dict[Root, list[Edit]]
+    links: dict[Root, list[Path]]
+    values: str
+    is_restored: bool = False
+    keeper: Watch | None = None  # the first call that has stored the values
+
+
+@dataclass(eq=False)
+class Watch:
+    """One open call."""
+
+    key: str
+    roots: Sequence[Root]
+    parent: Watch | None
+    is_wrapper: bool  # True for a tool whose work is an inner step or effect
+    ended_tools: dict[str, list[Change]]  # of its turn, by their keys
+    stored_as: str  # differs from the key if a step runs again
+    changes: dict[Change, bool] = field(default_factory=dict)  # True for its own, False for those beside it
+    open_children: int = 0
+    has_loop: bool = False
+    has_failed: bool = False  # True also if its result or its changes could not be stored
+    is_stored: bool = False
+    has_overlapped: bool = False
+    # Where its code can be running.
+    in_slice: bool = False
+    in_tasks: bool = False
+    in_threads: bool = False
+
+    def with_parents(self) -> Iterator[Watch]:
+        each: Watch | None = self
+        while each is not None:
+            yield each
+            each = each.parent
+
+    def encloses(self, other: Watch) -> bool:
+        """Return whether a call is this one or inside it, in this try or in an earlier one."""
+        return any(each.key == self.key for each in other.with_parents())
+
+    def is_beside(self, other: Watch) -> bool:
+        return other not in self.with_parents() and self not in other.with_parents()
+
+    def list_ended_changes(self) -> list[Change]:
+        return [change for each in self.with_parents() for changes in each.ended_tools.values() for change in changes]
+
+    def find_root(self, change: Change) -> Root | None:
+        return next((each for each in self.roots if each in change.edits), None)
+
+
+@dataclass(eq=False, slots=True)
+class _Node:
+    value: Any
+    parts: Any
+    roots: set[Root]
+
+
+class Mark(NamedTuple):
+    """States that some objects have a change."""
+
+    at: int
+    first_digests: list[int]
+    roots: list[object]
+    targets: list[object]
+
+
+class Tracker:
+    """Callers hold ``lock``."""
+
+    def __init__(self, token: int) -> None:
+        self.token = token
+        self.lock = threading.RLock()
+        self.identity = object()
+        # Each loop's data with its plain values at the start, by its id (_extensions/loops/shared_data.py).
+        self.first_values: dict[int, tuple[object, object]] = {}
+        self.older: dict[int, object] = {}  # see sharing.py
+        self.loaded: dict[str, Any] = {}  # the stored changes of other calls, by their keys (overlaps.py)
+        self._nodes: dict[int, _Node] = {}
+        self._marks: dict[str, list[Mark]] = {}
+
+    def end(self) -> None:
+        self.older = {}
+        self.first_values = {}
+        self.loaded = {}
+        self._marks = {}
+
+    def is_watching(self, value: object) -> bool:
+        return id(value) in self._nodes
+
+    def is_shared(self, values: Iterable[object]) -> bool:
+        """Return whether another run may use one of these objects."""
+        ids = set(map(id, values))
+        others = (root.first.keys() for each in _roots.copy() if (root := each()) and root.run is not self.identity)
+        return not self.older.keys().isdisjoint(ids) or any(not each.isdisjoint(ids) for each in others)
+
+    def mark(self, label: str, roots: Sequence[Root], targets: list[object]) -> None:
+        mark = Mark(_tick(), [each.first_digest for each in roots], [each.value for each in roots], targets)
+        self._marks.setdefault(label, []).append(mark)
+
+    def list_marks(self, label: str, root: Root) -> list[Mark]:
+        """Return where a change was made. A handler that runs a loop again may have reset its state since."""
+        marks = self._marks.get(label, ())
+        return [each for each in marks if each.at > root.created_at or root.first_digest not in each.first_digests]
+
+    # ---- calls ---------------------------------------------------------------------------------------------------
+
+    def open(self, watch: Watch) -> None:
+        for root in watch.roots:
+            if not root.watches:
+                self._walk(root)
+        self.collect(watch)
+        for root in watch.roots:
+            for other in filter(watch.is_beside, root.watches):
+                other.has_overlapped = True
+                watch.has_overlapped = True
+            root.watches[watch] = None
+        if watch.parent is not None:
+            watch.parent.open_children += 1
+        watch.changes.update(dict.fromkeys(filter(watch.find_root, watch.ended_tools.pop(watch.key, ())), True))
+
+    def note_ended_tool(self, watch: Watch) -> None:
+        own = [change for change, is_own in watch.changes.items() if is_own]
+        watch.ended_tools[watch.key] = own
+        others = {other for change in own for root in change.edits for other in root.watches if watch.has_failed}
+        for other in filter(watch.is_beside, others):
+            if other.ended_tools is not watch.ended_tools:  # Another loop may use the same state.
+                other.ended_tools[watch.key] = own
+
+    def close(self, watch: Watch) -> None:
+        if (parent := watch.parent) is not None:
+            parent.open_children -= 1
+            for change, is_own in watch.changes.items():
+                if parent.find_root(change):
+                    parent.changes[change] = is_own or parent.changes.get(change, False)
+        watch.changes = {}
+        watch.is_stored = not watch.has_failed
+        watch.ended_tools = {}  # Its changes refer to it.
+        for root in watch.roots:
+            del root.watches[watch]
+            if not root.watches:
+                self._set_paths(root, {})
+
+    def _read(self, value: object) -> Any:
+        node = self._nodes.get(id(value))
+        return read_parts(value) if node is None else node.parts
+
+    def _walk(self, root: Root) -> None:
+        found, is_complete = walk(root.value, OBJECTS_MAX, self._read)
+        root.is_complete &= is_complete
+        if not is_complete:
+            warn_once(TOO_LARGE, root.name.partition(":")[2])
+        root.cost = sum(1 if type(parts) is int else 1 + len(parts) // PARTS_PER_OBJECT for *_, parts in found.values())
+        for which, (value, _, parts) in found.items():
+            self._nodes.setdefault(which, _Node(value, parts, set())).roots.add(root)
+        self._set_paths(root, {which: path for which, (_, path, _) in found.items()})
+
+    def _set_paths(self, root: Root, paths: dict[int, Path]) -> None:
+        for which in root.paths.keys() - paths.keys():
+            self._nodes[which].roots.remove(root)
+            if not self._nodes[which].roots:
+                del self._nodes[which]
+        root.paths = paths
+
+    # ---- changes -------------------------------------------------------------------------------------------------
+
+    def collect(self, watch: Watch) -> None:
+        """Give the changes in a call's state to their owners."""
+        self._collect(watch, itertools.chain.from_iterable(each.paths for each in watch.roots), "")
+
+    def note_restored(self, watch: Watch, label: str, root: Root, targets: list[object]) -> None:
+        """Give a replayed call the change that it has just repeated in these objects."""
+        self.mark(label, [root], targets)
+        self._collect(watch, (id(each) for each in targets if self.is_watching(each)), label)
+
+    def _collect(self, watch: Watch, ids: Iterable[int], restored: str) -> None:
+        before: dict[int, Any] = {}
+        groups: dict[frozenset[Root], list[_Node]] = {}
+        for which in dict.fromkeys(ids):
+            node = self._nodes[which]
+            parts = read_parts(node.value)
+            if parts is not None and not has_same_parts(node.parts, parts):
+                before[which] = node.parts
+                node.parts = parts
+                groups.setdefault(frozenset(node.roots), []).append(node)
+        old_paths = {root: root.paths for roots in groups for root in roots}
+        for root in old_paths:
+            self._walk(root)
+        # Inner objects come first, because an edit further out may move them.
+        for roots in sorted(groups, key=len, reverse=True):
+            watches = list({each: None for root in roots for each in root.watches})
+            owners = [] if restored else _find_owners(watches, is_counter=all(each.is_counter for each in roots))
+            if not (owners or restored):
+                continue
+            change = self._describe(groups[roots], before, {root: old_paths[root] for root in roots}, owners)
+            if change is None:
+                continue
+            if restored:
+                change.label = restored
+                change.is_restored = True
+                change.owners = [watch] if watch.has_failed else []
+            self.mark(change.label, list(roots), [each.value for each in groups[roots]])
+            for owner in (each for each in owners or [watch] if each.find_root(change)):
+                _note_changes_beside(owner, watches)
+                owner.changes[change] = True
+
+    def _describe(
+        self, nodes: list[_Node], before: dict[int, Any], paths: dict[Root, dict[int, Path]], owners: list[Watch]
+    ) -> Change | None:
+        found = [each for node in nodes for each in _list_edits(node, before, list(paths))]
+        if not found:
+            return None
+        encoder = ValueEncoder(self._read, lambda value: all(id(value) in each for each in paths.values()))
+        try:
+            values = encoder.encode([each.value for each in found])
+        except Exception as error:  # noqa: BLE001  an undisturbed run must not fail for this
+            why = _explain_unstored(found, error)
+            found = [_Found(target, "lost", why, None) for target in dict.fromkeys(each.target for each in found)]
+            values = "[]"
+        if encoder.has_omitted:
+            found.append(_Found(found[0].target, "omit", None, None))
+        edits = {
+            root: [Edit(at[each.target], each.operation, each.key) for each in found] for root, at in paths.items()
+        }
+        links = {root: [at[id(each)] for each in encoder.links] for root, at in paths.items()}
+        number = _tick()
+        return Change(f"{self.token}.{number}", number, owners, edits, links, values)
+
+
+class _Found(NamedTuple):
+    target: int  # the id of the object
+    operation: Operation
+    key: Any
+    value: Any
+
+
+def _explain_unstored(found: list[_Found], error: Exception) -> str:
+    """Name the value to blame. The codec only knows it as an item of a result."""
+    if not (match := re.match(r"result\[(\d+)\].* cannot be stored: (.*?)\.(?: |$)", str(error))):
+        return errors.format_error(error)
+    edit = found[int(match[1])]
+    return f"in the {type(edit.value).__name__} {edit.key!r}, {match[2]}" if type(edit.key) is str else match[2]
+
+
+def _list_edits(node: _Node, before: dict[int, Any], roots: list[Root]) -> Iterator[_Found]:
+    which = id(node.value)
+    if all(each.is_counter for each in roots):
+        found = count(before[which], node.parts)
+    else:
+        is_root = any(each.value is node.value for each in roots)
+        found = compare(node.value, before[which], node.parts, before, is_root=is_root)
+    return (_Found(which, *each) for each in found)
+
+
+def _find_owners(watches: list[Watch], *, is_counter: bool) -> list[Watch]:
+    # No task can run during a slice of another.
+    can_tasks_run = not any(each.in_slice for each in watches)
+    running = [each for each in watches if each.in_slice or each.in_threads or (each.in_tasks and can_tasks_run)]
+    if is_counter:  # A framework counts the end of one tool while the others still run.
+        running = [
+            each for each in running if each.has_loop or each.in_slice or each.in_tasks or not each.has_overlapped
+        ]
+    # A call that only waits for an inner one comes second.
+    best = min(((each.is_wrapper, each.open_children > 0) for each in running), default=None)
+    likely = [each for each in running if (each.is_wrapper, each.open_children > 0) == best]
+    enclosing = {outer for each in likely for outer in each.with_parents() if outer is not each}
+    return [each for each in likely if each not in enclosing]
+
+
+def _note_changes_beside(owner: Watch, watches: list[Watch]) -> None:
+    enclosing = list(owner.with_parents())
+    beside = [each for other in filter(owner.is_beside, watches) for each, is_own in other.changes.items() if is_own]
+    listed_outside = [each.changes for each in enclosing]
+    for change in dict.fromkeys(beside + owner.list_ended_changes()):
+        # An earlier call of a sub-agent has put a stored change in order. Listing it in each would be quadratic.
+        if all(each.is_stored for each in change.owners) and any(each.get(change) is False for each in listed_outside):
+            continue
+        root = owner.find_root(change)
+        if root and not root.is_counter and not any(each.is_wrapper for each in change.owners):
+            owner.changes.setdefault(change, False)

@@ -1,0 +1,305 @@
+"""A function that has `tenure.step` or `tenure.effect`: its name, and what identifies each of its calls."""
+
+from __future__ import annotations
+
+import copy
+import dis
+import functools
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from decimal import Decimal
+from enum import Enum
+from types import CodeType
+from typing import Any
+from uuid import UUID
+
+from tenure import errors
+from tenure._base.serialization import yields
+from tenure._replay.calls import current_call
+from tenure._replay.identity.arguments import (
+    NAME_BYTES_MAX,
+    captured_by,
+    comparable_fields,
+    digest,
+    fields_of,
+    serialize,
+    summarize,
+)
+from tenure._replay.identity.graph_arguments import describe_objects, list_threads, stabilize
+from tenure._replay.identity.instances import plain_data, public_attributes
+from tenure.fingerprint import hash_text
+
+__all__ = ["Caller", "Definition", "Key", "is_current"]
+
+Key = str | Sequence[str] | Callable[..., object] | None
+
+DIGESTS_MAX = 8
+DIGEST_DIGITS = 12
+COMPARED_DEPTH_MAX = 3
+
+# The latest effects with a key, by name and then by their place in the source.
+_keyed: dict[str, dict[tuple[str, str], Definition]] = {}
+
+
+def is_current(name: str, key_definition: str) -> bool:
+    """Return whether this process has an effect of this name that derives its key as a record's did."""
+    recorded = key_definition.partition(".")[0]
+    return any(each.key_source == recorded for each in list(_keyed.get(name, {}).values()))
+
+
+@dataclass(frozen=True, slots=True)
+class Caller:
+    """The facts that can distinguish two calls of one attempt that have the same identity."""
+
+    function: object
+    captured: Sequence[object] = ()
+    instance: object = None
+    arguments: object = None
+
+    def difference(self, other: Caller, *, is_step: bool = False) -> str:
+        """Return why the two must not share a record, and the remedy. Return "" if they may."""
+        if not _is_same(self.function, other.function):
+            return "two functions would share one record. Give each of them its own name="
+        # Calls of a step are numbered, so its function may depend on variables that change between them.
+        if not (is_step and self.function is other.function) and not _all_same(self.captured, other.captured):
+            return "its function uses other variables than before, but the call is the same. Pass them as arguments"
+        if not _is_same(self.instance, other.instance):
+            return "two objects would share one record. Pass key=lambda self, ...: with what distinguishes them"
+        if self.arguments != other.arguments:
+            return "its record was used with other arguments or attributes. Pass a key= that distinguishes the calls"
+        return ""
+
+
+@dataclass(frozen=True, slots=True)
+class Identity:
+    which: object  # the key's value, or else the comparable arguments
+    serialized: str
+    digest: str
+    detail: str
+    caller: Caller
+
+
+class Definition:
+    def __init__(self, function: Callable[..., Any], kind: str, name: str | None, key: Key) -> None:
+        if not callable(function) or isinstance(function, type):
+            raise errors.UnsupportedType(
+                f"tenure.{kind} decorates a function, not {function!r}. For a name, pass name="
+            )
+        self._inner = inner = inspect.unwrap(function)
+        qualified = getattr(function, "__qualname__", "")
+        self.name = qualified.rpartition("<locals>.")[2] if name is None else name
+        if not isinstance(self.name, str) or not 0 < len(self.name.encode()) <= NAME_BYTES_MAX:
+            message = f"{function!r} needs a name of 1 to {NAME_BYTES_MAX} bytes. Pass name= to tenure.{kind}"
+            raise errors.InvalidArgument(message, facts={"field": "name"})
+        if yields(function) or yields(inner):
+            message = f"{self.name} yields, so calling it does no work that could be recorded. Return a list instead"
+            raise errors.UnsupportedType(message)
+        self.function = function
+        self._kind = kind
+        self._class = qualified.split(".")[-2:-1]
+        self._signature = inspect.signature(function)
+        self._stabilize: Callable[[Any], Any] = stabilize
+        self._key = [key] if isinstance(key, str) else key
+        if not (self._key is None or callable(self._key)):
+            self._check_names(self._key)
+        if kind == "effect" and key is not None:
+            _keyed.setdefault(self.name, {})[getattr(function, "__module__", ""), qualified] = self
+
+    def _check_names(self, names: Sequence[str]) -> None:
+        known = list(self._signature.parameters)
+        if not isinstance(names, list | tuple) or not names or any(each not in known for each in names):
+            message = f"key must be a function, or name parameters of {self.name} ({', '.join(known)}), not {names!r}"
+            raise errors.InvalidArgument(message, facts={"field": "key"})
+
+    @property
+    def has_key(self) -> bool:
+        return self._key is not None
+
+    def with_generated_ids(self) -> Definition:
+        """Return a definition for which the generated IDs of messages count."""
+        other = copy.copy(self)
+        other._stabilize = lambda value: value
+        return other
+
+    @functools.cached_property
+    def key_source(self) -> str:
+        """A hash of the key's parameter names, or of its function's code."""
+        return digest(_describe_code(self._key, set()) if callable(self._key) else self._key)[:16]
+
+    def key_definition(self, value: object) -> str:
+        """Identify how a key was derived. A field that a deploy adds to the key's value changes the definition too."""
+        parts = value if isinstance(value, list | tuple) else [value]
+        shape = [sorted(map(str, each)) for part in parts if (each := _named_parts(part)) is not None]
+        return f"{self.key_source}.{digest(shape)[:8]}" if shape else self.key_source
+
+    def _bind(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> tuple[inspect.BoundArguments, dict[str, Any], Any]:
+        """Return all arguments, those other than ``self``, and ``self``."""
+        try:
+            bound = self._signature.bind(*args, **kwargs)
+        except TypeError:
+            # Another decorator may supply arguments. Parameter names then no longer match the positions.
+            if self._inner is self.function or not (self._key is None or callable(self._key)):
+                raise
+            bound = inspect.signature(self.function, follow_wrapped=False).bind(*args, **kwargs)
+        bound.apply_defaults()
+        if (parent := current_call.get()) is not None:
+            for name, value in bound.arguments.items():
+                bound.arguments[name] = parent.loop.stand_in if isinstance(value, parent.loop.contexts) else value
+        bound.arguments.update(
+            self._stabilize({name: each for name, each in bound.arguments.items() if name != "self"})
+        )
+        named = dict(bound.arguments)
+        instance = named.pop("self") if next(iter(named), "") == "self" else getattr(self.function, "__self__", None)
+        return bound, named, instance
+
+    def list_arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[dict[str, object], object]:
+        """Return a call's arguments by name, and its ``self`` or None."""
+        _, named, instance = self._bind(args, kwargs)
+        return named, instance
+
+    def digest_arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+        """Return `Placement.arguments`: a digest of each of the first arguments, and one of ``self`` and the rest."""
+        bound, named, instance = self._bind(args, kwargs)
+        hashes = [_digest_loosely(each, COMPARED_DEPTH_MAX) for each in _list_values(bound.signature, named)]
+        rest = digest([hashes[DIGESTS_MAX:], comparable_fields(instance) or _naming_attributes(instance)])
+        return ".".join(each[:DIGEST_DIGITS] for each in (*hashes[:DIGESTS_MAX], rest))
+
+    def identify(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Identity:
+        """Identify a call. Raises TypeError if the function does not take the arguments."""
+        bound, named, instance = self._bind(args, kwargs)
+        values = _list_values(bound.signature, named)
+        if self._key is None:
+            fields = self._stabilize(comparable_fields(instance))
+            subclass = instance is not None and [type(instance).__name__] != self._class
+            own = [type(instance).__name__] * (subclass and not inspect.ismodule(instance)) + [fields] * bool(fields)
+            which: object = [*own, *(describe_objects(values) if self._kind == "step" else values)]
+            detail = summarize(fields | named)
+            arguments = [type(each).__name__ for each in values if fields_of(each) or isinstance(each, Enum)]
+            if not values and not fields:  # Only the object's attributes can distinguish such calls.
+                arguments = _loosely(list(getattr(instance, "__dict__", {}).values()))
+            if self._kind == "effect":  # Two threads must not share an effect, even if their IDs do not count.
+                arguments += list_threads([*args, *kwargs.values()])
+        else:
+            if callable(self._key):
+                which = self._stabilize(self._key(*args, **kwargs))
+            else:
+                chosen = [bound.arguments[name] for name in self._key]
+                which = chosen[0] if len(chosen) == 1 else chosen
+            if which is None:
+                message = f"the key of {self._kind} {self.name!r} is None in this call. Pass a key= that has a value"
+                raise errors.InvalidArgument(message, facts={"field": "key"})
+            detail = summarize(None, which) if isinstance(which, str) else summarize(which)
+            arguments = _loosely(values)
+        try:
+            hashed = hash_text(text := serialize(which)).hex()
+        except (TypeError, ValueError, RecursionError) as error:
+            source, remedy = ("key", "Return plain data") if self.has_key else ("arguments", "Pass key=")
+            message = f"the {source} of {self._kind} {self.name!r} cannot identify it ({error}). {remedy} that does"
+            raise errors.UnsupportedType(message, facts={"field": "key"}) from None
+        if self.has_key and self._kind == "step":
+            return Identity(which, text, hashed, detail, Caller(self._inner))
+        return Identity(which, text, hashed, detail, Caller(self._inner, self._captured(), instance, arguments))
+
+    def _captured(self) -> list[object]:
+        return captured_by(self._inner, self._assigned)
+
+    @functools.cached_property
+    def _assigned(self) -> frozenset[str]:
+        """The variables of enclosing functions that the function assigns itself, such as a counter of its calls."""
+        code = getattr(self._inner, "__code__", None)
+        steps = dis.get_instructions(code) if code is not None and code.co_freevars else ()
+        return frozenset(each.argval for each in steps if each.opname == "STORE_DEREF")
+
+
+def _list_values(signature: inspect.Signature, named: Mapping[str, Any]) -> list[object]:
+    """Return the arguments in order, without trailing defaults, so that a new optional parameter is harmless."""
+    values: list[object] = []
+    length = 0
+    for name, value in named.items():
+        parameter = signature.parameters[name]
+        variable = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+        values += value if parameter.kind is parameter.VAR_POSITIONAL else [value]
+        if value if variable else not _is_default(value, parameter.default):
+            length = len(values)
+    return values[:length]
+
+
+def _naming_attributes(instance: object) -> dict[str, object]:
+    """Return the names, numbers and IDs of an object that declares no fields. Its clocks and collections change."""
+    attributes = public_attributes(instance).items()
+    return plain_data({name: each for name, each in attributes if isinstance(each, str | int | Decimal | UUID | Enum)})
+
+
+def _is_default(value: object, default: object) -> bool:
+    return value is default or (type(value) is type(default) and _is_same(value, default))
+
+
+def _named_parts(value: object) -> Mapping[Any, object] | None:
+    return value if isinstance(value, Mapping) else fields_of(value)
+
+
+def _loosely(values: list[object]) -> list[str]:
+    """Hash the arguments of a call with a key. One that cannot be compared, such as a client, counts by its class."""
+    hashes = [type(value).__name__ for value in values]
+    for at, value in enumerate(values):
+        with suppress(TypeError, ValueError, RecursionError):
+            hashes[at] = digest(value)
+    return hashes
+
+
+def _digest_loosely(value: object, depth: int) -> str:
+    """Hash the parts of a value that can be compared. A client or a lock among them counts by its class."""
+    with suppress(TypeError, ValueError, RecursionError):
+        return digest(value)
+    if not depth:
+        return digest(type(value).__name__)
+    parts = dict(enumerate(value)) if isinstance(value, list | tuple) else _named_parts(value)
+    if parts is None:
+        parts = {name: each for name, each in getattr(value, "__dict__", {}).items() if not name.startswith("_")}
+        depth = 1
+    return digest([type(value).__name__, [_digest_loosely(each, depth - 1) for each in list(parts.values())]])
+
+
+def _describe_code(value: object, seen: set[CodeType], scope: Mapping[str, object] | None = None) -> object:
+    """Describe a function by its code, and by the global functions and constants that it uses, but not by its lines."""
+    if inspect.isfunction(value):
+        return [_describe_code(value.__code__, seen, value.__globals__), _describe_code(value.__defaults__, seen)]
+    if isinstance(value, CodeType) and value not in seen and scope is not None:
+        seen.add(value)
+        # A function of another module is left out, so that upgrading a library changes nothing.
+        used = [scope.get(name) for name in value.co_names]
+        used = [each for each in used if getattr(each, "__globals__", scope) is scope]
+        return [
+            value.co_code,
+            value.co_names,
+            [_describe_code(each, seen, scope) for each in (*value.co_consts, *used)],
+        ]
+    if isinstance(value, tuple):
+        return [_describe_code(each, seen, scope) for each in value]
+    if isinstance(value, functools.partial):
+        return _describe_code((value.func, value.args, tuple(value.keywords.items())), seen)
+    if type(value).__module__ == "operator":
+        return repr(value)
+    return value if isinstance(value, str | int) else getattr(value, "__qualname__", None)
+
+
+def _all_same(before: Sequence[object], now: Sequence[object]) -> bool:
+    return len(before) == len(now) and all(map(_is_same, before, now))
+
+
+def _is_same(before: Any, now: Any) -> bool:
+    """Return whether two objects are interchangeable: the same one, equal, or of one class with equal attributes."""
+    if before is now:
+        return True
+    if isinstance(before, functools.partial) and isinstance(now, functools.partial):
+        return _is_same(before.func, now.func)
+    if inspect.isroutine(before):
+        return bool(getattr(before, "__code__", before) == getattr(now, "__code__", now))
+    try:
+        return bool(before == now) or (type(before) is type(now) and vars(before) == vars(now))
+    except Exception:  # noqa: BLE001  an object may lack attributes, and its comparison may raise anything
+        return False

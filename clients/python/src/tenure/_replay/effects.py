@@ -1,0 +1,392 @@
+"""The protocol of an effect: an action that happens once across all attempts at an occurrence.
+
+Rules
+  * An effect starts only if path.py admits it, and only if the run is still valid at the last moment.
+  * A completed effect is recorded with its result, which every later call receives.
+  * An effect that is known not to have happened can be tried again. `Idempotency.failure` decides what proves that.
+  * Any other effect is in doubt. By default it is not repeated until someone records its real outcome.
+  * An undisturbed run never gets the doubt of an earlier attempt. A handler that catches it may turn to a fallback, so
+    no further effect starts in that attempt.
+  * A lookup is called before each try that may not be the first, which includes every try after a restore.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import shlex
+from collections.abc import Callable, Sized
+from contextlib import nullcontext
+from dataclasses import replace
+from typing import Any, cast
+
+from tenure import errors
+from tenure._base.notices import warn_once
+from tenure._replay.approvals import Approval
+from tenure._replay.calls import Call, call_id, current_call
+from tenure._replay.changes.stored import detach
+from tenure._replay.definitions import Caller
+from tenure._replay.drivers import Driver
+from tenure._replay.hand_overs import check_may_start, wait_for_cancellation
+from tenure._replay.idempotency import Idempotency, keep, perform
+from tenure._replay.identity.arguments import NAME_BYTES_MAX, shorten
+from tenure._replay.path import Admission
+from tenure._replay.restoring.call_arguments import CallArguments
+from tenure._replay.state import RunState
+from tenure._replay.turns import Turn
+from tenure._session.older_sidecars import Feature
+from tenure._session.records import records
+from tenure._session.records.attempts import AttemptState, current_owner
+from tenure._session.records.late_outcomes import report_never_started
+from tenure.dedup import Attempt, BeginResult, Completed, Failed, Known, state_of
+from tenure.v1 import dedup_pb2, job_pb2
+
+__all__ = ["FINGERPRINT_DIGITS", "Effect", "bind"]
+
+# The number of hex digits of the fingerprint in an effect's key. It only has to be unique within one occurrence.
+FINGERPRINT_DIGITS = 24
+
+
+class Effect:
+    """One call of an effect. ``function`` and ``lookup`` are bound to its arguments."""
+
+    def __init__(
+        self,
+        run: RunState,
+        call: Call,
+        caller: Caller,
+        idempotency: Idempotency,
+        function: Callable[[], Any],
+        lookup: Callable[[], Any] | None,
+        approval: Approval | None = None,
+    ) -> None:
+        self._state = run
+        self._call = call
+        self._caller = caller
+        self._idempotency = idempotency
+        self._function = function
+        self._lookup = lookup
+        self._approval = approval
+        self._recorded_arguments = ""  # With job scope, they can be those of another occurrence.
+        self._was_settled = False
+        self.arguments: object = None  # for the report of a failure
+
+    async def run(self, driver: Driver, check: Callable[[], None] = lambda: None) -> Any:
+        """Return the stored result, or perform the effect and record its outcome. ``check`` can stop its start."""
+        state = self._state
+        call = self._call
+        if call.parent is not None and any(each.key == call.key for each in call.parent.with_parents()):
+            message = f"effect {call} calls itself, and would wait forever. Decorate it once, or use other keys"
+            raise state.reject(errors.InvalidArgument(message))
+        try:
+            with state.calling(call, job_pb2.CALL_KIND_EFFECT, self.arguments):
+                self._turn = await Turn(state, call.key, is_decorated=bool(call.arguments)).enter(driver)
+                try:
+                    return await self._turn.run(driver, call, lambda: self._finish(driver, check))
+                except errors.AwaitingApproval:
+                    self._turn.bind_earlier_errors()
+                    await state.path.wind_down(driver, call, state.time_left)
+                    state.has_raised_wait = True
+                    raise
+        finally:
+            await wait_for_cancellation(state, driver, call)
+
+    async def _finish(self, driver: Driver, check: Callable[[], None]) -> Any:
+        """Get the effect's outcome, and note what it means for the attempt's other calls."""
+        state = self._state
+        call = self._call
+        try:
+            value = await self._replay_or_perform(driver, check)
+        except errors.ApprovalRejected as error:
+            # A fallback may rest on it, even if a replay comes with other arguments. A stopped attempt starts none.
+            if error.actor and not state.why_no_effects:
+                call.own_error = error
+            raise
+        finally:
+            if call.is_in_doubt:
+                state.doubts[call.key] = call
+        state.finished_effects.add(call.key)
+        state.replay.has_new_effect |= call.has_begun
+        self._turn.bind_earlier_errors()
+        return value
+
+    async def _replay_or_perform(self, driver: Driver, check: Callable[[], None]) -> Any:
+        state = self._state
+        call = self._call
+        if self._approval is not None:
+            self._approval.check_not_rejected()
+        await self._compare_arguments(driver)
+        if call.has_job_scope and (elsewhere := await self._find_in_job(driver)) is not None:
+            return self._replay(await self._load_changes(driver, elsewhere), Admission(call.key))
+        self._check_not_stopped()
+        await self._check_may_start(driver)
+        # Ask before the record is begun, so that a crash cannot leave in doubt what was never approved.
+        if (self._approval is not None or state.requests) and await state.path.is_new(driver, call):
+            await self._check_approval(driver, is_late=True)
+        is_late = bool(state.requests)  # An effect that has come this far before the first request may continue.
+        admission = await state.admit(driver, call)
+        earlier = state.path.find_record(admission.key)
+        is_stored = earlier is not None and earlier.state == dedup_pb2.RECORD_STATE_COMPLETED
+        if earlier is None or earlier.state == dedup_pb2.RECORD_STATE_RETRYABLE:
+            await self._turn.wait_for_state(driver, call)
+            await self._check_may_start(driver)  # The replica may have begun to stop during those waits.
+        with state.replay.order.loading() if is_stored else nullcontext():
+            begun = await driver.io(state.connection.io_thread, lambda: self._begin(admission), records.give_up)
+        if earlier is not None and is_stored:
+            self._turn.note_stored(earlier.ended_ms, earlier.ended_revision)
+        if not isinstance(begun, Attempt):
+            return self._replay(await self._load_changes(driver, begun), admission)
+        attempt = state_of(begun)
+        attempt.owner = current_owner()
+        state.callers[call.key] = self._caller
+        state.account.has_performed = True
+        try:
+            with state.stopping.performing(call, attempt.owner, is_repeatable=self._idempotency.owner_loss == "retry"):
+                return await self._perform(driver, attempt, check, is_late)
+        finally:
+            if attempt.why_not_kept:
+                state.replay.note_unreplayable(f"the result of {call} is not kept ({attempt.why_not_kept})")
+
+    async def _perform(self, driver: Driver, attempt: AttemptState, check: Callable[[], None], is_late: bool) -> Any:
+        state = self._state
+        call = self._call
+        changes = self._turn.changes
+        options = replace(self._idempotency, attach_changes=changes.attach_to) if call.watch else self._idempotency
+        if (found := await self._look_up(driver, attempt)) is not None:
+            if not changes.has_changes:
+                changes.note_unknown()
+            state.path.note_replay(call.key)
+            state.replay.has_new_effect = True
+            return await keep(driver, options, attempt, found)
+        try:
+            await self._check_approval(driver, is_late)
+            check()
+            if tool := next((each for each in call.with_parents() if each.is_abandoned), None):
+                raise errors.InvalidArgument(f"{call.name} has not started, because the tool {tool} has already failed")
+            state.raise_if_cancelled()  # The process may have been frozen, or the job killed, in the meantime.
+        except BaseException:
+            state.connection.io_thread.post(attempt.give_up)
+            raise
+        if state.message.attempt > 1 and attempt.number == 1 and not state.path.applies:
+            warn_once(
+                "a later attempt has started a new effect with run.once or tenure.once. They do not notice if it "
+                "is an earlier effect with changed arguments, and would repeat it. @tenure.effect checks that"
+            )
+        call.has_begun = True
+        given = CallArguments(state, call, self.arguments) if isinstance(self.arguments, functools.partial) else None
+        value = await perform(driver, options, attempt, changes.watch(self._function), call)
+        if given is not None:
+            given.warn_if_changed()
+        return value
+
+    async def _load_changes(self, driver: Driver, begun: Known) -> Known:
+        """Prepare to restore what the effect has changed in its loop's state. Return the outcome without that."""
+        if not isinstance(begun, Completed):
+            return begun
+        result, stored = detach(begun.result)
+        if stored is None and self._was_settled:
+            self._turn.changes.note_unknown()
+        await self._turn.changes.load_or_hold(driver, stored)
+        return replace(begun, result=result)
+
+    async def _compare_arguments(self, driver: Driver) -> None:
+        state = self._state
+        call = self._call
+        if not state.path.has_other_arguments(call):
+            return
+        if cause := state.path.why_arguments_matter(call):
+            why = f"{cause}, and the effect {call} is now called with other arguments than when it happened"
+            raise await records.hold_path(state, driver, call, why)
+        state.path.with_other_arguments.add(call_id(call.key))
+        state.calls.notice(job_pb2.CALL_NOTICE_OTHER_ARGUMENTS, call.name, call.detail, call.key)
+
+    async def _find_in_job(self, driver: Driver) -> Known | None:
+        """Return the outcome that another occurrence has, before this one would ask a person or be held for it."""
+        state = self._state
+        may_need_a_person = self._approval is not None or state.message.has_effects
+        if not may_need_a_person or not await state.path.is_new(driver, self._call):
+            return None
+        admission = Admission(self._call.key, state.path.place(self._call))
+        try:
+            found = await driver.io(state.connection.io_thread, lambda: self._begin(admission, peek=True))
+        except errors.TenureError as error:
+            if error.reason != "RECORD_NOT_FOUND":
+                raise
+            return None
+        assert not isinstance(found, Attempt)
+        return found
+
+    def _has_outcome(self) -> bool:
+        state = self._state
+        key = self._call.key
+        earlier = state.path.find_record(key)
+        is_recorded = earlier is not None and earlier.state != dedup_pb2.RECORD_STATE_RETRYABLE
+        return is_recorded or key in state.doubts or key in state.finished_effects
+
+    async def _check_may_start(self, driver: Driver) -> None:
+        if not self._has_outcome():
+            await check_may_start(self._state, driver, self._call, self._turn)
+
+    def _check_not_stopped(self) -> None:
+        """Keep a new effect from starting if the handler may have taken a doubt for a failure."""
+        state = self._state
+        call = self._call
+        if self._has_outcome():
+            return
+        has_no_key = bool(call.arguments) and not call.key_definition
+        if has_no_key and any(map(self._may_retry, list(state.doubts.values()))):
+            state.stop_effects(f"a call of {call.name} is in doubt, and without key= the next may be the same work")
+        state.check_not_stopped(call)
+
+    def _may_retry(self, doubt: Call) -> bool:
+        """Return whether this call may be a retry loop's next try of a doubt, as opposed to a batch's next item."""
+        own = self._call.arguments.split(".")[:-1]  # The last digest is that of ``self``.
+        shares_argument = not set(own).isdisjoint(doubt.arguments.split("."))
+        return doubt.name == self._call.name and (shares_argument or self._state.has_repeated_step_since_doubt)
+
+    async def _check_approval(self, driver: Driver, is_late: bool) -> None:
+        if self._approval is not None:
+            await self._approval.check(driver)
+        if is_late:
+            self._state.check_not_waiting(self._call)
+
+    async def _begin(self, admission: Admission, *, peek: bool = False) -> BeginResult:
+        """Begin the effect's record. If an earlier attempt is still running the effect, wait for its outcome."""
+        state = self._state
+        described = Feature.EFFECT_NAMES.is_in(self._state.message)
+        reports_late = Feature.LATE_OUTCOMES.is_in(state.message)
+        # A hold and an effect after a restore are in doubt although they have not started.
+        would_start = not (peek or admission.hold or state.message.restored)
+        beginning = records.begin_record(
+            state.connection,
+            admission.key,
+            on_owner_loss=self._idempotency.owner_loss,
+            wait=state.remaining(),
+            name=shorten(self._call.name, NAME_BYTES_MAX) if described else "",
+            detail=self._call.detail if described else "",
+            admission=admission,
+            peek=peek,
+            on_record=self._note_record,
+            session=state.session,
+            on_unanswered=functools.partial(report_never_started, state) if reports_late and would_start else None,
+            reports_late=reports_late,
+        )
+        try:
+            begun = await beginning
+        except errors.SessionLost:
+            state.raise_if_cancelled()
+            raise
+        except errors.TenureError as error:
+            if error.reason == "EFFECT_CLAIMED":  # This is the call's answer, so the handler may skip the item.
+                self._call.own_error = error
+                state.path.note_not_begun(self._call)
+            raise
+        if isinstance(begun, Attempt):
+            attempt = state_of(begun)
+            attempt.persistent = True
+            state.last_tries[attempt.key] = attempt.number
+            attempt.may_repeat |= state.message.restored and self._idempotency.owner_loss == "retry"
+            unreported = state.connection.attempts
+            state.open_effects.difference_update([each for each in list(state.open_effects) if each not in unreported])
+            state.open_effects.add(attempt)
+        return begun
+
+    def _note_record(self, record: dedup_pb2.Record) -> None:
+        self._recorded_arguments = record.placement.arguments
+        self._was_settled = record.resolved
+
+    async def _look_up(self, driver: Driver, attempt: AttemptState) -> Any:
+        """Return the result of an earlier try, or None if the effect has not happened."""
+        if self._lookup is None or not attempt.may_repeat:
+            return None
+        # Each lookup encloses its own steps. Otherwise it would replay the answer from before the last try.
+        token = current_call.set(Call(f"{self._call.key}/lookup/{attempt.number}"))
+        found, self._call.own_error, cancelled = await driver.call(self._turn.changes.watch(self._lookup))
+        current_call.reset(token)
+        if failure := cancelled or self._call.own_error:
+            text = "nobody could find out whether it has happened"
+            await driver.finish(self._state.connection.io_thread, lambda: attempt.fail(text, retryable=True))
+            raise failure
+        is_no_answer = self._call.decorated and _is_no_answer(found)
+        if is_no_answer and self._was_settled_as_not_done(attempt):
+            found = None
+        elif is_no_answer:
+            why = (
+                f"the lookup of {self._call} has returned {found!r}, which does not say whether the effect has "
+                "happened. Return its result, or None if it has not happened"
+            )
+            await driver.finish(self._state.connection.io_thread, lambda: attempt.hold(why))
+            self._state.stop_effects(why)
+            raise errors.RecordUnknown(why, reason="RECORD_UNKNOWN")
+        attempt.may_repeat = False
+        return found
+
+    def _was_settled_as_not_done(self, attempt: AttemptState) -> bool:
+        """Return whether a person has answered for the last try, so that asking again would never end."""
+        record = self._state.path.find_record(self._call.key)
+        return record is not None and record.resolved and record.attempt == attempt.number - 1
+
+    def _replay(self, begun: Known, admission: Admission) -> Any:
+        state = self._state
+        call = self._call
+        state.path.note_replay(call.key)
+        finished = isinstance(begun, Completed) or (isinstance(begun, Failed) and begun.took_effect)
+        is_repeat = call.key in state.callers
+        if finished and (difference := state.callers.setdefault(call.key, self._caller).difference(self._caller)):
+            if call.decorated:
+                message = f"effect {call} was not called, because {difference}"
+                raise state.reject(errors.InvalidArgument(message, facts={"field": "key"}))
+            warn_once(
+                "different calls of the effect %r share one record, so only the first one was made. @tenure.effect "
+                "distinguishes them, or raises an error",
+                call.name,
+            )
+        if finished and call.has_job_scope and self._recorded_arguments not in ("", call.arguments):
+            state.calls.notice(job_pb2.CALL_NOTICE_OTHER_ARGUMENTS, call.name, call.detail, call.key)
+        if finished and call.arguments and is_repeat:
+            state.calls.notice(job_pb2.CALL_NOTICE_MERGED, call.name, call.detail, call.key)
+        if finished and self._was_settled and call.parent is not None:
+            call.parent.has_settled_effect = True
+        state.account.has_replayed = True
+        try:
+            state.calls.current().mark_reused()
+            return self._idempotency.replay(begun)
+        except errors.RecordUnknown as error:
+            # After a restore, each new effect is put in doubt anyway, and a person can settle them together.
+            if call.decorated and call.key not in state.doubts and not state.message.restored:
+                state.stop_effects(f"the effect {call} is in doubt")
+            raise self._doubt(error, admission) from None
+
+    def _doubt(self, error: errors.RecordUnknown, admission: Admission) -> errors.RecordUnknown:
+        if admission.hold:
+            job = shlex.quote(f"{self._state.message.tenant}/{self._state.message.job}")
+            message = f"{admission.hold}. `tenure explain {job}` shows how to settle that"
+            return errors.RecordUnknown(message, reason="RECORD_UNKNOWN", facts=error.facts)
+        resolve = (
+            f"tenure dedup resolve {shlex.quote(admission.key)} --attempt {error.facts.get('attempt', '1')} "
+            f"--tenant {shlex.quote(self._state.message.tenant)} --reason checked --as"
+        )
+        which = f" ({self._call.detail})" if self._call.detail else ""
+        message = (
+            f"{self._call.name} is in doubt{which}: an earlier try failed without a clear rejection, was interrupted "
+            "or was lost in a restore, so it may have happened. It is not repeated until an operator or a program has "
+            f"checked that and settled the doubt. If it happened, run `{resolve} completed --result ''` with its "
+            f"result as JSON, or the handler receives None. If not, run `{resolve} retry`"
+        )
+        return errors.RecordUnknown(message, reason="RECORD_UNKNOWN", facts=error.facts)
+
+
+def _is_no_answer(found: object) -> bool:
+    """Return whether a lookup's value may mean either "not found" or the effect's result."""
+    is_collection = isinstance(found, Sized) and not isinstance(found, str | bytes)
+    return found is False or (is_collection and len(cast(Sized, found)) == 0)
+
+
+def bind(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[], Any]:
+    """Return a function without parameters that has the name and the annotations of ``function``."""
+
+    async def call_async() -> Any:
+        return await function(*args, **kwargs)
+
+    call = call_async if inspect.iscoroutinefunction(function) else lambda: function(*args, **kwargs)
+    return functools.wraps(function)(call)

@@ -1,0 +1,110 @@
+"""Stops a run between two calls, so that neither a shutdown nor a lost session leaves an effect in doubt.
+
+Rules
+  * A run on a stopping replica is *handed over* before its next new step or effect. Replays continue, and so do the
+    calls inside a begun effect.
+  * That needs a handler that is written for replays, which a decorated effect or an agent loop shows, and an attempt
+    that a replay can follow. Any other run continues until it ends or is cancelled.
+  * A call raises only once the run's other calls have finished, because the exception may cancel them. After that, no
+    call starts and no checkpoint is saved.
+  * The journal keeps the call until an attempt reaches it (_runs/endings.py), and binds the errors that led to it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+from concurrent.futures import Future
+
+from tenure._base.codec.exceptions import decode_error
+from tenure._base.marks import HandedOver
+from tenure._replay.calls import Call
+from tenure._replay.drivers import IN_THREAD, Driver
+from tenure._replay.journal.journal import Outcome, StoppedCall
+from tenure._replay.path import POLL_S
+from tenure._replay.state import RunState
+from tenure._replay.turns import Turn
+from tenure._session.older_sidecars import Feature
+from tenure._session.records.attempts import current_owner
+
+__all__ = ["check_may_start", "wait_for_cancellation"]
+
+
+async def check_may_start(run: RunState, driver: Driver, call: Call, turn: Turn) -> None:
+    """Return if new work may start. Raises HandedOver or RunEnded."""
+    stopping = run.stopping
+    if not (stopping.wants_hand_over or stopping.is_overdue) or stopping.is_inside_effect(call):
+        return
+    if stopping.stopped_before or (stopping.wants_hand_over and _can_continue_elsewhere(run, call)):
+        await _hand_over(run, driver, call, turn)
+    while stopping.is_overdue and not (stopping.effects and _blocks_event_loop(driver)):
+        run.raise_if_cancelled()
+        await driver.wait(Future(), POLL_S)
+
+
+async def wait_for_cancellation(run: RunState, driver: Driver, call: Call) -> None:
+    """Withhold a call's outcome while the worker delays a cancellation. An error could cancel the begun effects."""
+    stopping = run.stopping
+    if not (stopping.effects or run.cancelled) or stopping.is_inside_effect(call) or _blocks_event_loop(driver):
+        return
+    while stopping.spares_effects and run.path.applies and not run.valid and not run.ended:
+        await driver.wait(Future(), POLL_S)
+
+
+def _blocks_event_loop(driver: Driver) -> bool:
+    return driver is IN_THREAD and asyncio._get_running_loop() is not None
+
+
+async def _hand_over(run: RunState, driver: Driver, call: Call, turn: Turn) -> None:
+    """Raise HandedOver, unless it turns out that the run has to finish here."""
+    stopping = run.stopping
+    replay = run.replay
+    # A task that may have got the exception takes branches that the next attempt does not.
+    is_on_path = not stopping.stopped_before or not turn.may_follow(stopping.stopped_tasks)
+
+    def stop() -> HandedOver:
+        stopping.stopped_before = stopping.stopped_before or call.name
+        stopping.stopped_tasks.update(turn.lineage)
+        if is_on_path:
+            turn.bind_earlier_errors()
+        return run.reject(HandedOver(f"{call.name} has not started, because another replica continues the run"))
+
+    if is_on_path:
+        with replay.lock:
+            replay.journal.note_stop(turn.entry.group, StoppedCall(run.token, str(call)))
+    try:
+        is_busy = functools.partial(stopping.is_another_busy, current_owner())
+        await run.path.wind_down(driver, call, run.time_left, is_busy)
+        if not stopping.stopped_before:
+            await replay.save(driver)  # A full store shows only now.
+    except BaseException:
+        stop()  # The handler's own timeout must not lead to a fallback that only this wait has caused.
+        raise
+    is_at_rest = not stopping.effects and not stopping.streams
+    if stopping.stopped_before or (is_at_rest and _can_continue_elsewhere(run, call)):
+        raise stop()
+    with replay.lock:
+        replay.journal.note_reached(turn.entry.group)
+
+
+def _can_continue_elsewhere(run: RunState, call: Call) -> bool:
+    if not Feature.HAND_OVERS.is_in(run.message) or run.message.at_most_once:
+        return False
+    if not (call.decorated or run.path.applies or run.stopping.has_loop):
+        return False
+    if run.replay.why_unreplayable or run.doubts or run.why_no_effects or run.requests:
+        return False
+    owner = current_owner()
+    is_under_a_key = any(each.begun_by(owner) for each in list(run.connection.attempts) if each not in run.open_effects)
+    return not is_under_a_key and not _has_unrepeatable_error(run)
+
+
+def _has_unrepeatable_error(run: RunState) -> bool:
+    """Return whether the handler has got an error that a replay would not raise again."""
+    replay = run.replay
+    with replay.lock:
+        if any(each.outcome == Outcome.OPEN and not each.inside for each in replay.lineages):
+            return True
+        failed = [each for each in replay.journal.list_own() if each.outcome == Outcome.ERROR]
+        overcome = replay.journal.find_overcome() if failed else {}
+    return any(each not in overcome if each.request else decode_error(each.error) is None for each in failed)

@@ -1,0 +1,470 @@
+"""The journal of an occurrence: what its handler has seen, beyond the results of its steps and effects.
+
+Stored results alone do not bring a handler to the same place again. It also depends on the errors that it caught, on
+the order in which concurrent calls ended, and on which task got which of several identical steps. This module holds
+those facts and the decisions that follow from them. It has no lock, clock or I/O.
+
+Rules
+  * An error is *bound* once an effect that may have happened, or a request for approval, has followed it. Only a bound
+    error is raised again. Nothing outside depends on any other error, so its call is tried again.
+  * To *release* a bound error lets its call be tried again. The handler may then take another branch, so the calls that
+    followed the error are *owed*: the attempt has to come back to them.
+  * Each attempt records its own order. The entries that it has not reached yet stay behind those that it has.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections import Counter
+from collections.abc import Container, Iterable, Iterator
+from dataclasses import dataclass, field
+from enum import IntEnum, StrEnum
+
+from tenure._replay.journal.sites import function_of
+from tenure._replay.journal.trails import Trail
+
+__all__ = ["Entry", "Journal", "Outcome", "Owed", "Page", "StoppedCall"]
+
+# How many of its task's earlier calls are searched for the predecessor of a call.
+LOOK_BACK_MAX = 1_000
+
+
+class Outcome(StrEnum):
+    OPEN = "open"
+    RESULT = "result"
+    ERROR = "error"
+    CANCELLED = "cancelled"  # by the handler, for example after its own timeout
+    RETRY = "retry"  # an error that is not raised again
+
+
+class Owed(IntEnum):
+    NO = 0
+    # The call ran beside an uncaught error, in another task. The retried task does not wait for it.
+    BESIDE = 1
+    # The call followed a caught error. No new effect waits for it, but a success does.
+    CALL = 2
+    # Also, its arguments were those of its record just before the release.
+    ARGUMENTS = 3
+
+
+@dataclass(eq=False, slots=True)
+class Entry:
+    """One call. The names of the fields are the stored format."""
+
+    label: str  # unique in the occurrence, and kept by the calls that replay this one
+    group: str  # equal for identical calls
+    call: str = ""  # the `call_id` of its key
+    number: int = 0  # among the identical calls of a step
+    inside: str = ""  # as in `Placement`
+    after: str = ""  # the `Trail.place` at which it was called
+    task: str = ""  # the `Trail.task`
+    site: str = ""  # the `Site` of a step
+    handling: bool = False  # True if it was called in an `except` block
+    timed_out: bool = False  # True if its task had stopped waiting for the tasks that it started
+    bare: bool = False  # True for a step without arguments
+    request: bool = False  # True for a model request that a metered client records
+    answered: bool = False  # True once the handler has got the start of that request's response
+    # The last run that reached the call, and that run's count of events when the call started and ended.
+    token: int = 0
+    started: int = 0
+    ended: int = 0
+    outcome: Outcome = Outcome.OPEN
+    error: str = ""
+    changes: str = ""  # what a call that failed has changed in its loop's state
+    failed_token: int = 0  # the run in which it failed
+    duration_ms: int = 0  # until it was cancelled
+    doubt: bool = False  # True if the failure left the effect in doubt
+    bound: bool = False
+    owed: Owed = Owed.NO
+
+    @property
+    def has_failed(self) -> bool:
+        return self.outcome in (Outcome.ERROR, Outcome.CANCELLED)
+
+    @property
+    def predecessor(self) -> str:
+        """The label of the call before this one."""
+        return self.after.partition("/")[0]
+
+    @property
+    def holds_number(self) -> bool:
+        """True if a result may be stored under the entry's number. A call that fails frees its number."""
+        return self.outcome in (Outcome.OPEN, Outcome.RESULT)
+
+
+@dataclass(frozen=True, slots=True)
+class StoppedCall:
+    """A call before which the run with this token was handed over."""
+
+    token: int
+    call: str  # as people see it
+
+
+@dataclass(slots=True)
+class Page:
+    """Changes to the journal. An entry replaces an earlier one with its label."""
+
+    token: int = 0  # the run that wrote the page
+    concurrent: bool = False
+    uncounted: bool = False  # True if that run asked for another attempt at no cost
+    # For each effect that the run came to after an error: the run's count of events at that time.
+    effects: dict[str, int] = field(default_factory=dict)
+    entries: list[Entry] = field(default_factory=list)
+    # The ids of the requests for approval that the run has withheld (_runs/rehearsals.py).
+    withheld: list[str] = field(default_factory=list)
+    # By `Entry.group`: all such calls that no later attempt has reached. Only the last page counts.
+    stopped_before: dict[str, StoppedCall] = field(default_factory=dict)
+
+
+class Journal:
+    def __init__(self, token: int) -> None:
+        self.token = token
+        self.entries: dict[str, Entry] = {}
+        # Where the calls of earlier attempts have ended and started, in one order.
+        self.positions: dict[Entry, int] = {}
+        self.start_positions: dict[Entry, int] = {}
+        # The owed calls inside a call that has since succeeded without them. Replaying it does not reach them.
+        self.left_out: set[Entry] = set()
+        self.last_page = Page()
+        self.is_concurrent = False
+        self.is_uncounted = False
+        self.withheld: list[str] = []
+        self.stopped_before: dict[str, StoppedCall] = {}
+        # True if a replay would need one of the unsaved changes. Most sequential handlers never write a page.
+        self.needs_saving = False
+        self._count_event = itertools.count(1).__next__
+        self._unclaimed: dict[str, dict[Entry, None]] = {}  # by group
+        self._functions: set[str] = set()  # those that have called a step in this attempt
+        self._recorded_sites: set[str] = set()
+        self._by_place: dict[tuple[str, str], list[Entry]] = {}
+        self._children: dict[str, list[Entry]] = {}  # by the id of each enclosing call
+        self._reserved: Counter[tuple[str, int]] = Counter()
+        self._shared: set[str] = set()  # the groups of steps whose arguments do not say which item they are for
+        self._unbound: list[Entry] = []
+        self._unsaved: dict[Entry, None] = {}
+        self._unsaved_effects: dict[str, int] = {}
+
+    # ---- earlier attempts ----------------------------------------------------------------------------------------
+
+    def restore(self, pages: list[Page], happened: dict[str, int]) -> None:
+        """Read the pages. ``happened`` has the last run's token for each effect that may have happened, by its id."""
+        if not pages:
+            return
+        self.last_page = pages[-1]
+        self.is_concurrent = self.last_page.concurrent
+        # A worker that keeps no journal may have performed the call since.
+        self.stopped_before = {
+            group: each for group, each in self.last_page.stopped_before.items() if group not in happened
+        }
+        self.needs_saving = True
+        latest = {entry.label: entry for page in pages for entry in page.entries}
+        in_order = sorted(latest.values(), key=lambda entry: (-entry.token, entry.ended))
+        self.entries = {entry.label: entry for entry in in_order}
+        self._bind_recorded(pages, happened)
+        self._keep_replaced_doubts(happened)
+        self._drop_unbound_tries()
+        self._number_events()
+        for entry in self.entries.values():
+            if entry.has_failed and not entry.bound:
+                _mark_for_retry(entry)
+            self._unsaved[entry] = None
+        for entry in sorted(self.entries.values(), key=lambda entry: (-entry.token, entry.started)):
+            self._index(entry)
+        for parent in (each for each in self.entries.values() if each.outcome == Outcome.RESULT):
+            children = self._children.get(parent.call, ())
+            self.left_out.update(each for each in children if each.owed >= Owed.CALL and each.token < parent.token)
+        # A replay that was cut short has moved only some entries, so ties go by the order of the first calls.
+        for tied in self._by_place.values():
+            tied.sort(key=lambda entry: [int(part) for part in entry.label.split(".")])
+
+    def _number_events(self) -> None:
+        starts = [(each.started, each, self.start_positions) for each in self.entries.values()]
+        ends = [(each.ended, each, self.positions) for each in self.entries.values()]
+        events = sorted(starts + ends, key=lambda event: (-event[1].token, event[0]))
+        for position, (_, entry, positions) in enumerate(events):
+            positions[entry] = position
+
+    def _bind_recorded(self, pages: list[Page], happened: dict[str, int]) -> None:
+        writer = self.last_page.token
+        reached = {call: at for page in pages if page.token == writer for call, at in page.effects.items()}
+        # Two are enough, because an error is compared with all effects but one.
+        latest = sorted((at, call) for call, at in reached.items() if call in happened)[-2:]
+        for entry in self.entries.values():
+            if not entry.has_failed:
+                continue
+            if entry.request and entry.outcome == Outcome.ERROR:
+                entry.bound = False  # An error response is not stored.
+            elif happened.get(entry.call, 0) > writer and not entry.doubt:
+                entry.bound = False  # A worker that keeps no journal has tried it again.
+            elif entry.token == writer:
+                others = [at for at, call in latest if not (entry.doubt and call == entry.call)]
+                entry.bound |= any(at > entry.ended for at in others)
+
+    def _keep_replaced_doubts(self, happened: dict[str, int]) -> None:
+        """Treat a doubt that did not happen like a rejection, if its `except` block has made an effect in its place."""
+        for fallback, failed in self.find_fallbacks(self.entries.values()).items():
+            if fallback.call in happened and failed.call not in happened:
+                failed.doubt = False
+
+    def find_fallbacks(self, in_order: Iterable[Entry]) -> dict[Entry, Entry]:
+        """Return the calls that were made in an `except` block, each with the last call that had failed before it."""
+        fallbacks: dict[Entry, Entry] = {}
+        for entry in in_order:
+            before = self.entries.get(entry.predecessor)
+            if before is not None and entry.handling:
+                fallbacks[entry] = before if before.has_failed else fallbacks.get(before, before)
+        return fallbacks
+
+    def _drop_unbound_tries(self) -> None:
+        """Give the first try of a retry loop the stored result, if nothing depends on the tries that failed."""
+        for entry, success in self.find_overcome().items():
+            if not entry.bound:
+                success.after = entry.after
+                del self.entries[entry.label]
+
+    def _index(self, entry: Entry) -> None:
+        self._recorded_sites.add(entry.site)
+        self._unclaimed.setdefault(entry.group, {})[entry] = None
+        self._by_place.setdefault((entry.group, entry.after), []).append(entry)
+        self._reserved[entry.group, entry.number] += entry.holds_number
+        if entry.bare or entry.number > 0:
+            self._shared.add(entry.group)
+        for parent in filter(None, entry.inside.split("/")):
+            self._children.setdefault(parent, []).append(entry)
+
+    def list_expected(self) -> Iterator[Entry]:
+        """Yield, in order, the recorded outcomes that an unchanged handler reaches without any new outcome."""
+        behind_new_work: set[str] = set()
+        for entry in self.positions:
+            is_new_work = entry.outcome in (Outcome.OPEN, Outcome.RETRY)
+            if is_new_work or entry.predecessor in behind_new_work:
+                behind_new_work.add(entry.label)
+            elif entry.outcome != Outcome.CANCELLED:
+                yield entry
+
+    def list_expected_positions(self) -> list[int]:
+        """Return the positions of those outcomes, and of the starts that follow them.
+
+        A start counts, because a handler may stop waiting for a slow call and start a fallback before that call ends.
+        """
+        outcomes = list(self.list_expected())
+        unexpected = self.entries.keys() - {each.label for each in outcomes}
+        starts = [at for each, at in self.start_positions.items() if each.predecessor not in unexpected]
+        return sorted(starts + [self.positions[each] for each in outcomes])
+
+    # ---- finding the entry of a call -----------------------------------------------------------------------------
+
+    def note_site(self, site: str) -> None:
+        self._functions.add(function_of(site))
+
+    def find(self, group: str, place: str, site: str) -> Entry | None:
+        """Return the first unclaimed entry that was called at exactly this place."""
+        entries = self._by_place.get((group, place), ())
+        return next((each for each in entries if not self._is_owed_to_another_line(each, site)), None)
+
+    def _is_owed_to_another_line(self, entry: Entry, site: str) -> bool:
+        """Return whether an entry has followed an error, such as the next item's step, and the call its success."""
+        if entry.owed < Owed.CALL or entry.group not in self._shared:
+            return False
+        is_code_unchanged = function_of(entry.site) in self._functions or site in self._recorded_sites
+        return is_code_unchanged and entry.site != site
+
+    def guess(self, group: str, trail: Trail, site: str) -> Entry | None:
+        """Return the most likely entry for a call whose place has changed, with the code or with the work list."""
+        unclaimed = self._unclaimed.get(group)
+        if not unclaimed:
+            return None
+        for earlier in itertools.islice(trail.walk_back(), LOOK_BACK_MAX):
+            if earlier.task != trail.task:
+                break
+            entry = self.find(group, earlier.place, site)
+            if entry is not None:
+                return entry
+        is_shared = group in self._shared
+        free = [each for each in unclaimed if not (is_shared and self._is_for_a_later_call(each, trail))]
+        free = [each for each in free if not self._is_owed_to_another_line(each, site)]
+        predecessor = trail.place.partition("/")[0]
+        return min(free, key=lambda each: (each.task != trail.task, each.predecessor != predecessor), default=None)
+
+    def _is_for_a_later_call(self, entry: Entry, trail: Trail) -> bool:
+        """Return whether a call is new work after a released error, which must not take the result of a later item."""
+        if entry.owed < (Owed.BESIDE if trail.is_retry else Owed.CALL):
+            return False
+        before = self._find_before_fallback(entry)
+        has_followed_fallback = before is not None and before.label != entry.predecessor
+        if before is not None and has_followed_fallback and entry.task == trail.task:
+            return before.token != self.token
+        if before is not None and before.token == self.token and not trail.is_retry:
+            return False  # Another worker has taken the next item, while the first one tries its call again.
+        return trail.is_retry or entry.predecessor != trail.place.partition("/")[0]
+
+    def _find_before_fallback(self, entry: Entry) -> Entry | None:
+        """Return the call before an entry, apart from those of `except` blocks that have ended in between."""
+        before = self.entries.get(entry.predecessor)
+        for _ in range(LOOK_BACK_MAX):
+            if before is None or not before.handling or entry.handling:
+                break
+            before = self.entries.get(before.predecessor)
+        return before
+
+    def follows_other_step(self, entry: Entry, trail: Trail) -> bool:
+        """Return whether a call now follows another one of several identical steps than it did."""
+        recorded = self.entries.get(entry.predecessor)
+        present = self.entries.get(trail.place.partition("/")[0])
+        if recorded is None or present is None:
+            return False
+        return recorded.group == present.group and recorded.number != present.number
+
+    def claim(self, entry: Entry) -> None:
+        del self._unclaimed[entry.group][entry]
+        self._by_place[entry.group, entry.after].remove(entry)
+        self._reserved[entry.group, entry.number] -= entry.holds_number
+
+    def is_reserved(self, group: str, number: int) -> bool:
+        """Return whether a step's number belongs to a recorded call that has not come yet."""
+        return self._reserved[group, number] > 0
+
+    def list_unclaimed(self, group: str) -> list[Entry]:
+        return list(self._unclaimed.get(group, ()))
+
+    def find_first_start_inside(self, call: str) -> int | None:
+        return min((self.start_positions[each] for each in self._children.get(call, ())), default=None)
+
+    def pass_children(self, call: str, parent: Entry) -> list[Entry]:
+        """Claim and return the entries inside a call that is replayed, because its function does not run."""
+        children = [each for each in self._children.get(call, ()) if each in self._unclaimed[each.group]]
+        children = [each for each in children if each not in self.left_out]
+        if parent.has_failed:  # The later ones belong to its next try.
+            children = [each for each in children if self.positions[each] < self.positions[parent]]
+        for entry in children:
+            self.claim(entry)
+        return sorted(children, key=self.positions.__getitem__)
+
+    # ---- this attempt --------------------------------------------------------------------------------------------
+
+    def add(self, group: str) -> Entry:
+        entry = Entry(f"{self.token}.{self._count_event()}", group)
+        self.entries[entry.label] = entry
+        return entry
+
+    def start(self, entry: Entry, trail: Trail) -> int:
+        """Record where a call starts, and return the count of events. A recorded outcome keeps its rank for now."""
+        entry.after = trail.place
+        entry.task = trail.task
+        started = self._count_event()
+        if entry.outcome in (Outcome.OPEN, Outcome.RETRY):
+            entry.outcome = Outcome.OPEN
+            self.end(entry, started)
+        return started
+
+    def end(self, entry: Entry, started: int = 0) -> None:
+        """Record that the handler gets the entry's outcome now."""
+        entry.token = self.token
+        entry.ended = self._count_event()
+        entry.started = started or entry.ended
+        entry.owed = Owed.NO
+        self._unsaved[entry] = None
+        if entry.has_failed and not entry.bound:
+            self._unbound.append(entry)
+        self.needs_saving |= self.is_concurrent or entry.number > 0
+
+    def amend(self, entry: Entry) -> None:
+        """Have a changed entry saved before the next effect."""
+        self._unsaved[entry] = None
+        self.needs_saving = True
+
+    def end_child(self, child: Entry, parent: Entry) -> None:
+        """Move a call along with the replayed one that encloses it."""
+        owed = child.owed
+        self.end(child)
+        self.note_effect(child.call)
+        if parent.has_failed:  # Its function may still run again.
+            child.owed = owed
+
+    def note_effect(self, call: str) -> None:
+        """Record that the attempt has come to an effect."""
+        if self._unbound:
+            self._unsaved_effects[call] = self._count_event()
+            self.needs_saving = True
+
+    def note_stop(self, group: str, call: StoppedCall) -> None:
+        self.stopped_before[group] = call
+        self.needs_saving = True
+
+    def note_reached(self, group: str, before: float = math.inf) -> None:
+        """Forget that a run with a token below ``before`` was handed over at this call."""
+        if group in self.stopped_before and self.stopped_before[group].token < before:
+            del self.stopped_before[group]
+            self.needs_saving = True
+
+    def bind(self, before: int) -> None:
+        """Bind the errors that the handler got before this count of events."""
+        for entry in self._unbound:
+            if entry.ended < before:
+                entry.bound = True
+                self._unsaved[entry] = None
+                self.needs_saving = True
+        self._unbound = [each for each in self._unbound if not each.bound]
+
+    def list_own(self) -> list[Entry]:
+        """Return the entries that this attempt has reached, in order."""
+        return sorted((each for each in self.entries.values() if each.token == self.token), key=lambda e: e.ended)
+
+    def find_overcome(self) -> dict[Entry, Entry]:
+        """Return the failed tries that the handler itself has repeated until they succeeded, each with that success."""
+        overcome: dict[Entry, Entry] = {}
+        next_tries: dict[tuple[str, str], Entry] = {}
+        for entry in sorted(self.entries.values(), key=lambda each: (each.token, -each.ended)):
+            later = next_tries.get((entry.group, entry.task))
+            next_tries[entry.group, entry.task] = entry
+            if later is None or not entry.has_failed or entry.doubt or not self._is_next_try(entry, later):
+                continue
+            if later.outcome == Outcome.RESULT or later in overcome:
+                overcome[entry] = overcome.get(later, later)
+        return overcome
+
+    def _is_next_try(self, entry: Entry, later: Entry) -> bool:
+        if later.token == entry.token and later.started < entry.ended:
+            return False
+        if not entry.bare or self._find_before_fallback(later) is entry:
+            return True
+        # Without arguments, only the call before a step shows whether it is for the same item.
+        before_first = self.entries.get(entry.predecessor)
+        before_later = self.entries.get(later.predecessor)
+        return before_first is not None and before_later is not None and before_first.group == before_later.group
+
+    def release(self, errors: Iterable[Entry], owed: Owed, with_other_arguments: Container[str] = ()) -> None:
+        """Let the next attempt try these calls again, and make it owe the calls that have followed them."""
+        released = set(errors)
+        for entry in itertools.dropwhile(lambda each: each not in released, self.list_own()):
+            if entry in released:
+                _mark_for_retry(entry)
+                entry.owed = max(entry.owed, Owed.BESIDE)
+            elif entry.call in with_other_arguments:
+                entry.owed = max(entry.owed, min(owed, Owed.CALL))
+            else:
+                entry.owed = max(entry.owed, owed)
+            self._unsaved[entry] = None
+
+    def discard_error(self, entry: Entry) -> None:
+        _mark_for_retry(entry)
+        self._unsaved[entry] = None
+
+    def take_page(self) -> Page:
+        """Return the unsaved changes. An attempt's first page has the whole journal."""
+        page = Page(self.token, self.is_concurrent, self.is_uncounted, self._unsaved_effects, list(self._unsaved))
+        page.withheld = self.withheld
+        page.stopped_before = dict(self.stopped_before)
+        self._unsaved = {}
+        self._unsaved_effects = {}
+        self.needs_saving = False
+        return page
+
+
+def _mark_for_retry(entry: Entry) -> None:
+    entry.outcome = Outcome.RETRY
+    entry.error = ""
+    entry.changes = ""
+    entry.bound = False
+    entry.doubt = False

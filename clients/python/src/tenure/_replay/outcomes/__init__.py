@@ -1,0 +1,1 @@
+"""Decides whether an effect that has raised an error may have happened."""

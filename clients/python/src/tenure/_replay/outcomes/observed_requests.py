@@ -1,0 +1,145 @@
+"""The HTTP requests that one effect has made, and what they show about its outcome.
+
+Rules
+  * The writes decide. Without a write, the reads do, because some services act on a GET.
+  * A login and an export of telemetry are no writes. They are recognized narrowly, because they may be repeated.
+  * A write with an unknown outcome is a doubt, unless a repeat of that same request has succeeded.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from enum import Enum, auto
+
+from tenure._base.retry_after import status_of
+from tenure._base.runtime.host_process import OnRequestEnd
+from tenure._base.runtime.sent_requests import SentRequest
+from tenure._replay.outcomes.error_outcomes import NOT_DONE, outcome_of, outcome_of_response
+
+__all__ = ["ObservedRequests"]
+
+# A function that returns after one of these statuses has usually found that its work was done already.
+ALREADY_DONE = (404, 409, 410)
+GONE = (404, 410)
+READING_METHODS = ("GET", "HEAD", "OPTIONS")
+IDEMPOTENT_METHODS = ("PUT", "DELETE")
+
+_AROUND_PATH = re.compile(r"^[^/]*//[^/]*|\?.*")
+_TELEMETRY_PATH = re.compile(r"(/(v1|v0\.\d)/traces|/api/v2/spans|/api/\d+/envelope/?)$")
+_LOGIN_PATH = re.compile(
+    r"(/(oauth2?|connect|openid-connect)(/v[\d.]+)?/(access_?)?token"
+    r"|^(/(api|auth|latest|v[\d.]+))*/(token|login|sign_?in|authenticate))/?$",
+    re.IGNORECASE,
+)
+# The form of an OAuth grant, or of a request for temporary AWS credentials.
+_LOGIN_FORM = re.compile(
+    rb"(\w+=[^&\s]*&)*grant_type=(client_credentials|refresh_token|password|urn)|Action=AssumeRole"
+)
+
+
+class _Purpose(Enum):
+    WRITE = auto()
+    READ = auto()
+    LOGIN = auto()
+    TELEMETRY = auto()
+
+
+def _purpose_of(sent: SentRequest) -> _Purpose:
+    path = _AROUND_PATH.sub("", sent.url)
+    if sent.method in READING_METHODS:
+        return _Purpose.READ
+    if _TELEMETRY_PATH.search(path) or sent.headers.get("user-agent", "").startswith("OTel-OTLP"):
+        return _Purpose.TELEMETRY
+    if sent.method != "DELETE" and (_LOGIN_PATH.search(path) or _LOGIN_FORM.match(sent.body or b"")):
+        return _Purpose.LOGIN
+    return _Purpose.WRITE
+
+
+def _identify(sent: SentRequest) -> object:
+    """Return a value that is equal for a request and its repeat."""
+    if sent.url and sent.method in IDEMPOTENT_METHODS:
+        return sent.method, sent.url
+    if sent.body is None:
+        return object()
+    return sent.method, sent.url, hashlib.sha256(sent.body).digest()
+
+
+class _Request:
+    def __init__(self, sent: SentRequest) -> None:
+        self.purpose = _purpose_of(sent)
+        self.identity = _identify(sent)
+        self.is_idempotent = sent.method in IDEMPOTENT_METHODS or any("idempotency" in each for each in sent.headers)
+        self.is_rejected = False
+        self._method = sent.method
+        self._status = 0  # 0 without a response
+
+    def end(self, result: object) -> None:
+        if isinstance(result, BaseException):
+            self.is_rejected = outcome_of(result, retries_known=True, strict=True) == NOT_DONE
+        else:
+            self.is_rejected = outcome_of_response(result, strict=True) == NOT_DONE
+            self._status = status_of(result) or 0
+
+    @property
+    def has_succeeded(self) -> bool:
+        is_deleted = self._method == "DELETE" and self._status in GONE
+        return is_deleted or (0 < self._status < 400 and not self.is_rejected)
+
+    @property
+    def has_failed(self) -> bool:
+        return not self.has_succeeded and self._status not in ALREADY_DONE
+
+
+class ObservedRequests:
+    def __init__(self) -> None:
+        self._all: list[_Request] = []
+
+    def add(self, sent: SentRequest) -> OnRequestEnd:
+        request = _Request(sent)
+        self._all.append(request)
+        return request.end
+
+    @property
+    def shows_tries(self) -> bool:
+        """True if the library that does the work is observed, so that its earlier tries are known."""
+        return bool(self._list_deciding())
+
+    @property
+    def may_have_acted(self) -> bool:
+        return not all(each.is_rejected for each in self._list_deciding())
+
+    @property
+    def has_written(self) -> bool:
+        return not all(each.is_rejected for each in self._list(_Purpose.WRITE))
+
+    @property
+    def has_only_reads(self) -> bool:
+        return bool(self._list(_Purpose.READ)) and not self._list(_Purpose.WRITE)
+
+    @property
+    def has_only_failures(self) -> bool:
+        requests = self._list_deciding() or self._list(_Purpose.LOGIN)
+        return bool(requests) and all(each.has_failed for each in requests)
+
+    @property
+    def has_unconfirmed_write(self) -> bool:
+        unconfirmed: set[object] = set()
+        for write in self._list(_Purpose.WRITE):
+            if write.has_succeeded:
+                unconfirmed.discard(write.identity)
+            elif not write.is_rejected:
+                unconfirmed.add(write.identity)
+        return bool(unconfirmed)
+
+    @property
+    def may_have_written_twice(self) -> bool:
+        """True if only a repeat has confirmed a write, and the receiver cannot tell that the two are the same."""
+        unknown = (each for each in self._list(_Purpose.WRITE) if not each.has_succeeded and not each.is_rejected)
+        return any(not each.is_idempotent for each in unknown) and not self.has_unconfirmed_write
+
+    def _list_deciding(self) -> list[_Request]:
+        return self._list(_Purpose.WRITE) or self._list(_Purpose.READ)
+
+    def _list(self, purpose: _Purpose) -> list[_Request]:
+        return [each for each in self._all if each.purpose is purpose]

@@ -1,0 +1,77 @@
+"""Notices when a call changes its arguments, or a step its ``self``. A replay lacks that change."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Iterator
+from typing import Any
+
+from tenure._base.codec.object_state import declares_fields, has
+from tenure._replay.calls import Call
+from tenure._replay.changes.edits import compare
+from tenure._replay.changes.objects import SCALARS, Path, has_same_parts, is_client, layout_of, read_parts, walk
+from tenure._replay.identity.graph_arguments import is_injected
+from tenure._replay.state import RunState
+from tenure.v1 import job_pb2
+
+__all__ = ["CallArguments"]
+
+# Every call pays for this check, so it covers only the outer parts of large arguments.
+OBJECTS_MAX = 100
+
+
+class CallArguments:
+    def __init__(self, run: RunState, call: Call, function: functools.partial[Any]) -> None:
+        self._run = run
+        self._call = call
+        given = [getattr(function.func, "__self__", None), *function.args, *function.keywords.values()]
+        if call.has_begun:  # An effect's object is usually a client, which may count what it has sent.
+            given = [each for each in given[1:] if not _has_method(each, function)]
+        given = [each for each in given if type(each) not in SCALARS and not is_injected(each)]
+        given += [state for each in given for state in _list_exposed(each)]
+        self._before = walk(given, OBJECTS_MAX, self._read).found if given else {}
+        for instance in (each for each in given[:1] if id(each) not in self._before and _has_method(each, function)):
+            self._before |= walk(instance, OBJECTS_MAX, self._read).found  # An API key makes it look like a client.
+
+    def _read(self, value: object) -> Any:
+        is_restored = issubclass(type(value), self._call.loop.contexts) or self._run.changes.is_watching(value)
+        return None if is_restored else read_parts(value)
+
+    def warn_if_changed(self) -> None:
+        call = self._call
+        if place := next(filter(None, (_find_change(*each) for each in self._before.values())), ""):
+            what = f"has changed {place} in its arguments or self"
+            text = f"{what}, which a replay does not restore. Return that data, and assign it outside the call"
+            self._run.calls.notice(job_pb2.CALL_NOTICE_STATE_NOT_RESTORED, call.name, "", call.key, text)
+            self._run.replay.note_unreplayable(f"{call.name} {what}")
+
+
+def _has_method(value: object, function: functools.partial[Any]) -> bool:
+    return has(type(value), getattr(function.func, "__name__", "")) and not inspect.ismethod(function.func)
+
+
+def _find_change(value: object, path: Path, before: Any) -> str:
+    """Return the name of a changed part, or ""."""
+    now = read_parts(value)
+    for _, key, _ in () if has_same_parts(before, now) else compare(value, before, now, (), is_root=False):
+        place = (*path, key) if type(now) is dict else path
+        return ".".join(each for each in place if type(each) is str) or f"a {type(value).__name__}"
+    return ""
+
+
+def _list_exposed(value: object) -> Iterator[object]:
+    """Yield the private data that a property of the same name makes public, such as the ``state`` of a flow."""
+    cls: type = type(value)
+    if cls in (list, dict, tuple) or type(read_parts(value)) is not dict:
+        return
+    attributes = layout_of(cls).read(value)
+    attributes.update(attributes.get("__pydantic_private__") or {})
+    for name, each in attributes.items():
+        if name[:1] != "_" or not any(type(vars(base).get(name[1:])) is property for base in cls.__mro__):
+            continue
+        kind: type = type(each)
+        if issubclass(kind, list | dict | set) or declares_fields(kind):
+            yield each
+        elif has(kind, "__setitem__") and not is_client(value):  # a mapping around private dicts
+            yield from (inner for inner in layout_of(kind).read(each).values() if type(inner) is dict)

@@ -1,0 +1,293 @@
+"""The changes of one call inside an agent loop, as a part of its outcome.
+
+Rules
+  * Changes are committed with the result, and restored when the caller gets that. No object gets a change twice.
+  * An object that other runs may use is never overwritten. If it lacks a change, the call gets a notice.
+  * Changes that cannot be restored are *lost*. The first attempt continues. A replay runs a step again, and holds the
+    occurrence for an effect. It also holds if a change does not fit the state. An accepted path continues without them.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+from collections.abc import Callable
+from typing import Any
+
+from tenure import errors
+from tenure._replay.calls import Call
+from tenure._replay.changes.edits import Edit, Footprint, apply, is_present
+from tenure._replay.changes.objects import SCALARS, Path, follow
+from tenure._replay.changes.slices import watch_function
+from tenure._replay.changes.stored import Stored, StoredChange, attach, list_changes
+from tenure._replay.changes.tracker import Root, Watch
+from tenure._replay.changes.values import decode_values
+from tenure._replay.drivers import Driver
+from tenure._replay.restoring.overlaps import Overlaps, describe_place
+from tenure._replay.state import RunState
+from tenure._session.records.attempts import RESULT_BYTES_MAX
+from tenure._session.records.records import hold_path
+from tenure.v1 import job_pb2
+
+__all__ = ["CallChanges"]
+
+log = logging.getLogger("tenure")
+
+ERROR_CHANGES_BYTES_MAX = 100_000
+LOST_PLACES_MAX = 100
+
+
+class CallChanges:
+    """Outside a loop with state, every method does nothing."""
+
+    def __init__(self, run: RunState, call: Call) -> None:
+        self._run = run
+        self._call = call
+        self._tracker = run.changes
+        self._roots: dict[str, Root] = {each.name: each for each in call.loop.roots}
+        self._watch: Watch | None = None
+        self._restorable: list[StoredChange] = []
+        self._token = 0  # of the run that has stored them
+        self._is_unknown = False
+        self.is_lost = False  # True if this call's new changes cannot be stored
+
+    def open(self) -> None:
+        call = self._call
+        if not self._roots:
+            return
+        parent = next((each.watch for each in call.with_parents() if each.watch is not None), None)
+        if call.is_model and parent is None:
+            return
+        # A model call has no changes. It only shows that the enclosing call waits.
+        roots = () if call.is_model else call.loop.roots
+        self._watch = Watch(call.key, roots, parent, call.is_wrapper, call.ended_tools, call.key)
+        call.watch = self._watch
+        with self._tracker.lock:
+            if parent is not None and call.is_model:
+                self._tracker.collect(parent)
+                parent.has_loop = True
+            self._tracker.open(self._watch)
+
+    def close(self) -> None:
+        if self._watch is not None:
+            with self._tracker.lock:
+                if self._call.is_tool:
+                    self._tracker.note_ended_tool(self._watch)
+                self._tracker.close(self._watch)
+            self._call.watch = None
+
+    def note_failure(self) -> None:
+        if self._watch is not None:
+            self._watch.has_failed = True
+
+    def store_as(self, key: str) -> None:
+        if self._watch is not None:
+            self._watch.stored_as = key
+
+    @property
+    def has_state(self) -> bool:
+        return self._watch is not None and any(not each.is_counter for each in self._watch.roots)
+
+    @property
+    def has_changes(self) -> bool:
+        return self._watch is not None and bool(self._watch.changes)
+
+    @property
+    def depends_on_order(self) -> bool:
+        return self.has_changes and self._watch is not None and self._watch.has_overlapped
+
+    def _notice(self, text: str = "") -> None:
+        call = self._call
+        self._run.calls.notice(job_pb2.CALL_NOTICE_STATE_NOT_RESTORED, call.name, call.detail, call.key, text)
+
+    def note_unknown(self) -> None:
+        """Name a call whose result is from a person, a lookup or another occurrence, and so has no changes."""
+        if self.has_state:
+            self._is_unknown = True
+            self._notice("has its result from elsewhere, so a replay does not restore what it may have changed")
+
+    # ---- recording -----------------------------------------------------------------------------------------------
+
+    def watch(self, function: Callable[[], Any]) -> Callable[[], Any]:
+        """Return the function to call in place of the call's own."""
+        self._restorable = []
+        if self._watch is None or not self._watch.roots:
+            return function
+        return watch_function(self._tracker, self._watch, function)
+
+    def attach_to(self, result: bytes) -> bytes:
+        if not (self.has_changes or self._is_unknown):
+            return result
+        with self._tracker.lock:
+            self._tracker.mark(self._call.key, list(self._roots.values()), [])
+        return attach(result, self._encode(RESULT_BYTES_MAX - len(attach(result, ""))))
+
+    def encode_for_error(self) -> str:
+        return self._encode(ERROR_CHANGES_BYTES_MAX) if self.has_changes else ""
+
+    def _encode(self, limit: int) -> str:
+        assert self._watch is not None
+        with self._tracker.lock:
+            changes = list_changes(self._watch)
+        if self._is_unknown:
+            root = next(name for name, each in self._roots.items() if not each.is_counter)
+            changes.append(StoredChange(self._call.key, 0, root, [Edit((), "omit", None)]))
+        stored = Stored(self._run.message.idempotency_key, self._run.token, changes)
+        try:
+            text = stored.encode()
+            size = max(len(text), sum(len(each.values or "") for each in changes))
+            why = f"it has {size:,} bytes, and {max(limit, 0):,} are left" if size > limit else ""
+        except (TypeError, ValueError):
+            why = "one of its keys is no plain data"
+        if why:
+            stored.changes = _as_lost(changes, why)
+            text = stored.encode()
+        self._warn_if_lost(stored)
+        return text
+
+    def _warn_if_lost(self, stored: Stored) -> None:
+        for change in (each for each in stored.changes if each.is_needed and not self._roots[each.root].is_counter):
+            if edit := next((each for each in change.edits if each.operation == "lost"), None):
+                why = f"what {self._call} has changed in {describe_place(change, edit)} is not stored ({edit.key})"
+                outcome = "is held" if self._call.has_begun else "runs the step again"
+                log.warning("%s, so a replay %s. Keep plain data or a reference there", why, outcome)
+                self._run.replay.note_unreplayable(why)
+                self.is_lost = True
+                self.note_failure()
+                if self._call.has_begun:
+                    self._notice("has changed data that a replay does not restore, because it cannot be stored")
+                return
+
+    # ---- replaying -----------------------------------------------------------------------------------------------
+
+    async def load(self, driver: Driver, stored: Stored | None) -> str:
+        """Prepare to restore a stored outcome's changes. If they are lost, return where and why."""
+        self._restorable = []
+        if self.has_state and not all(each.is_complete for each in self._roots.values()):
+            self._notice("may have changed data that a replay does not restore, because the state is too large")
+        if stored is None or self._call.loop.stand_in is None:
+            return ""
+        if stored.occurrence != self._run.message.idempotency_key:
+            self.note_unknown()
+            return ""
+        overlaps = Overlaps(self._run, stored, self._matters)
+        await overlaps.load(driver)
+        self._token = stored.token
+        self._restorable = overlaps.list_restorable()
+        return overlaps.why_lost
+
+    async def load_or_hold(self, driver: Driver, stored: Stored | None) -> None:
+        if why := await self.load(driver, stored):
+            await self.hold(driver, why)
+
+    async def hold(self, driver: Driver, why: str) -> None:
+        """Hold the occurrence for changes that are not restored. Return if the run may continue without them."""
+        run = self._run
+        self._notice()
+        if self._token == run.token or run.path.is_cleared(self._token):
+            return
+        self._restorable = []
+        why = f"{self._call} is not run again, and a replay cannot restore what it has changed in {why}"
+        if not run.replay.is_on:
+            raise run.reject(errors.ResultNotKept(why, reason="RESULT_NOT_KEPT"))
+        raise await hold_path(run, driver, self._call, f"{why}. Accept the new path to continue without that")
+
+    def _matters(self, change: StoredChange, edit: Edit) -> bool:
+        root = self._roots.get(change.root)
+        if root is None:
+            return True
+        if root.is_counter or self._has_been_made(self._call.key, root):
+            return False
+        if is_shared := self._tracker.is_shared(follow(root.value, edit.path)):
+            self._notice()
+        return not is_shared
+
+    def _has_been_made(self, label: str, root: Root) -> bool:
+        return any(each is root.value for mark in self._tracker.list_marks(label, root) for each in mark.roots)
+
+    def restore(self) -> str:
+        """Repeat the loaded changes. If one does not fit, return where and why."""
+        changes = self._restorable
+        self._restorable = []
+        if any(each.root not in self._roots for each in changes):
+            self._notice()
+        if not changes or self._watch is None:
+            return ""
+        with self._tracker.lock:
+            self._tracker.collect(self._watch)
+            rooted = [(each, self._roots[each.root]) for each in changes if each.root in self._roots]
+            due = [(each, root) for each, root in rooted if not self._is_done(each, root)]
+            misfits = [self._restore(self._watch, change, root) for change, root in due]
+        return next(filter(None, misfits), "")
+
+    def _is_done(self, change: StoredChange, root: Root) -> bool:
+        return self._has_been_made(change.label, root) or self._has_been_made(self._call.key, root)
+
+    def _restore(self, watch: Watch, change: StoredChange, root: Root) -> str:
+        # All paths refer to the state before the change.
+        trails = [follow(root.value, each.path) for each in change.edits]
+        done = {id(each) for mark in self._tracker.list_marks(change.label, root) for each in mark.targets}
+        beside = _find_footprint_beside(watch, root)
+        edit = change.edits[0]
+        try:
+            values = decode_values(change.values or "[]", [_find(root, each) for each in change.links])
+            for edit, trail, value in itertools.zip_longest(change.edits, trails, values):
+                if id(trail[-1]) not in done:
+                    self._repeat(root, edit, trail, value, beside)
+        except Exception as error:  # noqa: BLE001  the code or the state may have changed in any way
+            if any(self._matters(change, each) for each in change.edits):
+                return f"{describe_place(change, edit)} ({error})"
+        finally:
+            self._tracker.note_restored(watch, change.label, root, [each[-1] for each in trails])
+        return ""
+
+    def _repeat(self, root: Root, edit: Edit, trail: list[Any], value: Any, beside: Footprint) -> None:
+        target = trail[-1]
+        exists = len(trail) > len(edit.path)
+        if edit.operation in ("omit", "lost") or self._tracker.is_shared(trail):
+            if not (root.is_counter or (exists and is_present(target, edit, value))):
+                self._notice()
+        elif not exists:
+            raise LookupError("it is missing")
+        elif beside.meets(edit) and not root.is_counter:
+            raise ValueError("a parallel call has changed it first")
+        elif not _was_there_at_first(root, target, edit, value):
+            apply(target, edit, value)
+
+
+def _find(root: Root, path: Path) -> object:
+    trail = follow(root.value, path)
+    if len(trail) <= len(path):
+        raise LookupError(f"{path[len(trail) - 1]!r} is missing")
+    return trail[-1]
+
+
+def _find_footprint_beside(watch: Watch, root: Root) -> Footprint:
+    """Return what the calls that have run beside a replayed one have already changed."""
+    footprint = Footprint()
+    running = [change for other in filter(watch.is_beside, root.watches) for change in other.changes]
+    for change in running + watch.list_ended_changes():
+        if not (change.is_restored or any(each.is_wrapper for each in change.owners)):
+            footprint.add(change.edits.get(root, ()))
+    return footprint
+
+
+def _was_there_at_first(root: Root, target: object, edit: Edit, value: Any) -> bool:
+    """Return whether appended items came with the state, as when it is loaded from where an effect has saved it."""
+    if edit.operation != "append" or id(target) not in root.first:
+        return False
+    *_, first_items = root.first[id(target)]
+    return len(first_items) > edit.key and is_present(target, edit, value)
+
+
+def _as_lost(changes: list[StoredChange], why: str) -> list[StoredChange]:
+    """Keep only the places of some changes. A replay needs them to tell whether they are in shared objects."""
+    places = {
+        (change.root, tuple(itertools.takewhile(lambda key: type(key) in SCALARS, edit.path))): change.label
+        for change in changes
+        for edit in change.edits
+        if change.is_needed
+    }
+    if len(places) > LOST_PLACES_MAX:
+        places = {(root, ()): label for (root, _), label in places.items()}
+    return [StoredChange(label, 0, root, [Edit(path, "lost", why)]) for (root, path), label in places.items()]

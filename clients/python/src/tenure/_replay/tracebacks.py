@@ -1,0 +1,51 @@
+"""Describes a user's exception for a call report. No function here raises, whatever the exception's methods do."""
+
+from __future__ import annotations
+
+import concurrent.futures
+import traceback
+from contextlib import suppress
+from pathlib import Path
+
+from tenure import errors
+from tenure._replay.identity.arguments import shorten
+
+__all__ = ["describe_error", "format_traceback", "identify_error", "list_causes"]
+
+ERROR_BYTES_MAX = 1_024
+TRACEBACK_BYTES_MAX = 8_192
+CAUSES_MAX = 100
+_INTERNAL = [
+    f'File "{each / "_"}'[:-1] for each in (Path(__file__).parents[1], Path(concurrent.futures.__file__).parent)
+]
+
+
+def describe_error(error: BaseException | str) -> str:
+    with suppress(Exception):
+        return shorten(error if isinstance(error, str) else errors.format_error(error), ERROR_BYTES_MAX)
+    return shorten(type(error).__name__, ERROR_BYTES_MAX)
+
+
+def format_traceback(error: BaseException) -> str:
+    """Return the end of a traceback, without Tenure's own frames."""
+    with suppress(Exception):
+        parts = [each for each in traceback.format_exception(error) if not any(map(each.__contains__, _INTERNAL))]
+        text = "".join(each if len(each) < ERROR_BYTES_MAX else f"{each[:ERROR_BYTES_MAX]}...\n" for each in parts)
+        return text.encode(errors="replace")[-TRACEBACK_BYTES_MAX:].decode(errors="ignore")
+    return ""
+
+
+def identify_error(error: BaseException) -> object:
+    """Return a key for an exception. A later one may get the same address, so the key includes where it was raised."""
+    places = [(frame.f_code, line) for frame, line in traceback.walk_tb(error.__traceback__)]
+    return id(error), type(error), *places[-1:]
+
+
+def list_causes(error: BaseException) -> list[BaseException]:
+    """Return an exception, the members of its groups, and their causes and contexts, outermost first."""
+    found = [error]
+    for each in found:
+        members = each.exceptions if isinstance(each, BaseExceptionGroup) else ()
+        linked = [other for other in (*members, each.__cause__ or each.__context__) if other is not None]
+        found += linked[: CAUSES_MAX - len(found)]
+    return found

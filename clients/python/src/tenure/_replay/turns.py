@@ -1,0 +1,370 @@
+"""Takes one call of a step or an effect through the journal: finds its entry, and replays or records its outcome."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import sys
+import threading
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
+from typing import Any
+
+from tenure import errors
+from tenure._base.codec.exceptions import decode_error, encode_error
+from tenure._base.marks import Suspension
+from tenure._replay.calls import Call, Numbers, call_id, current_call
+from tenure._replay.changes.stored import Stored
+from tenure._replay.drivers import IN_THREAD, Driver
+from tenure._replay.journal.journal import Entry, Outcome, Owed
+from tenure._replay.journal.trails import current_trail, find_trail
+from tenure._replay.order import Position, Rank
+from tenure._replay.restoring.call_changes import CallChanges
+from tenure._replay.state import RunState
+from tenure._replay.tracebacks import identify_error, list_causes
+from tenure._session.records.records import hold_path
+
+__all__ = ["Turn"]
+
+# A call that the handler had cancelled waits to be cancelled again: for twice as long as then, plus this many seconds.
+CANCEL_MARGIN_S = 1.0
+# A call that starts this long after the last outcome was caused by something else, such as a timeout.
+REACTION_S = 0.05
+
+
+class Turn:
+    """``identity`` is equal for identical calls. The older forms have no errors recorded."""
+
+    def __init__(self, run: RunState, identity: str, *, is_decorated: bool = False, site: str = "") -> None:
+        self._site = site
+        self._run = run
+        self._replay = run.replay
+        self._journal = run.replay.journal
+        self._group = call_id(identity)
+        self._is_decorated = is_decorated
+        parent = current_call.get()
+        self._is_in_loop = parent is not None and parent.loop.stand_in is not None
+        self._is_in_effect = parent is not None and any(each.has_begun for each in parent.with_parents())
+        self._trail = find_trail()
+        self._position: Position = (Rank.NEW,)
+        self._children: list[Entry] = []
+        self._is_retry = False
+        self._replays_error = False
+        self._stored_error = ""
+        self._misfit = ""
+        self.has_number = False
+        # A loop sets these for its own calls. A handler's timeout covers the whole loop, whose start replays quickly.
+        self.records_errors = is_decorated
+        self.timed_since: float | None = None
+
+    # ---- before the call -----------------------------------------------------------------------------------------
+
+    async def enter(self, driver: Driver) -> Turn:
+        """Find the call's entry, or add one."""
+        try:
+            await self._replay.load(driver)
+        except errors.TenureError as error:
+            raise self._run.reject(error) from None
+        if driver is IN_THREAD and asyncio._get_running_loop() is None:
+            self._replay.order.threads.update(self._trail.submitters, [threading.get_ident()])
+        # The key of any other call is its own, so no task can have a better claim.
+        has_rivals = self._is_decorated and self._journal.is_concurrent and not self._is_in_loop
+        if not self._claim(may_guess=not has_rivals):
+            with self._run.path.blocked(current_call.get()):
+                guess = functools.partial(self._claim, may_guess=True)
+                await self._replay.order.take_turn(driver, (Rank.GUESS,), guess, self._patience)
+        return self
+
+    def _claim(self, *, may_guess: bool) -> bool:
+        journal = self._journal
+        with self._replay.lock:
+            journal.note_site(self._site)
+            journal.note_reached(self._group, before=journal.token)
+            entry = journal.find(self._group, self._trail.place, self._site)
+            if entry is None:
+                entry = journal.guess(self._group, self._trail, self._site)
+                if entry is not None and not may_guess:
+                    return False
+            if entry is None:
+                entry = journal.add(self._group)
+            else:
+                journal.claim(entry)
+                self._run.path.has_swapped_steps |= journal.follows_other_step(entry, self._trail)
+            self.entry = entry
+            entry.site = self._site
+            self._is_retry = entry.outcome == Outcome.RETRY
+            self._is_recorded = entry.outcome not in (Outcome.OPEN, Outcome.RETRY)
+            self._owns_number = entry in journal.positions and entry.holds_number
+            self._started = journal.start(entry, self._trail)
+        self._replay.order.forget(journal.start_positions.get(entry))
+        if self._is_recorded:
+            self._position = (Rank.JOURNAL, journal.positions[entry])
+        return True
+
+    def take_number(self, numbers: Numbers, step: str) -> int:
+        """Number the call among the identical calls of its step. It gets its recorded number if that is free."""
+        entry = self.entry
+
+        def is_reserved(number: int) -> bool:
+            is_own = number == entry.number and (self._owns_number or entry.has_failed)
+            return not is_own and self._journal.is_reserved(self._group, number)
+
+        with self._replay.lock:
+            if entry.outcome != Outcome.ERROR or self._must_try_again():
+                entry.number = numbers.take(step, entry.number, is_reserved)
+                self.has_number = True
+            self._journal.needs_saving |= entry.number > 0
+            self._run.has_repeated_step_since_doubt |= entry.number > 0 and bool(self._run.doubts)
+        return entry.number
+
+    @property
+    def may_be_confused(self) -> bool:
+        """True if other tasks are likely to make an identical call, so only the journal tells whose result it is."""
+        return self._journal.is_concurrent and (self.entry.bare or self.entry.number > 0)
+
+    @property
+    def lineage(self) -> tuple[object, ...]:
+        return self._trail.lineage
+
+    def may_follow(self, tasks: set[object]) -> bool:
+        """Return whether one of these tasks makes the call, or a new task that one of them may have started."""
+        return self.lineage[-1] in tasks or "/" in self._trail.place
+
+    def _is_outdated(self) -> bool:
+        """Return whether an operator has settled the recorded error since, or has retried the success that had it."""
+        was_retried = self.entry.failed_token <= self._run.message.succeeded_token
+        return self.entry.doubt or (was_retried and self.entry not in self._replay.overcome)
+
+    def _must_try_again(self) -> bool:
+        """Return whether the recorded error cannot be raised, and an operator has allowed another try."""
+        # An attempt that raises an outdated error is stopped, which would leave an enclosing effect in doubt.
+        if self._is_outdated() and self._is_in_effect:
+            return True
+        is_allowed = self._is_outdated() or self._run.path.is_cleared(self.entry.failed_token)
+        if not self._is_decorated:  # A framework has tried the call again, or has told the model of the error.
+            is_allowed |= any(each.outcome == Outcome.RESULT for each in self._journal.list_unclaimed(self._group))
+        return is_allowed and self.entry.outcome == Outcome.ERROR and decode_error(self.entry.error) is None
+
+    # ---- the call ------------------------------------------------------------------------------------------------
+
+    async def run(self, driver: Driver, call: Call, work: Callable[[], Awaitable[Any]]) -> Any:
+        """Return or raise the call's outcome, when its turn has come. ``work`` loads its result or performs it."""
+        self.changes = CallChanges(self._run, call)
+        self.changes.open()
+        self._open(call)
+        current_trail.set(self._trail.advance(f">{self.entry.label}", is_retry=self._is_retry))
+        try:
+            try:
+                if self.entry.has_failed:
+                    await self._fail_again(driver, call)
+                value = await work()
+            except Exception as error:
+                await self._deliver(driver, call, error)
+                raise
+            await self._deliver(driver, call, None)
+        except asyncio.CancelledError as error:
+            self._record(call, error)
+            raise
+        except Suspension:
+            self.changes.note_failure()
+            raise
+        finally:
+            self.changes.close()
+            self._replay.order.forget(self._journal.positions.get(self.entry))
+            current_trail.set(self._trail.advance(self.entry.label, is_retry=self._is_retry))
+            with self._replay.lock:
+                self._replay.open_turns -= 1
+                self._replay.open_below.subtract(self._trail.lineage[:-1])
+        return value
+
+    def _open(self, call: Call) -> None:
+        replay = self._replay
+        call.is_retry = self._is_retry or self._trail.is_retry
+        call.has_turn = True
+        if replay.order.in_use == self._trail.place:
+            replay.order.in_use = ""
+        self._turns_before = replay.order.turns
+        self._opened_at = self._run.session.clock()
+        with replay.lock:
+            self.entry.call = call_id(call.key)
+            self.entry.handling = sys.exception() is not None
+            is_unprompted = self._opened_at - replay.last_outcome_at > REACTION_S
+            self.entry.timed_out |= is_unprompted and replay.open_below[self._trail.lineage[-1]] > 0
+            replay.open_below.update(self._trail.lineage[:-1])
+            self.entry.inside = call.inside
+            replay.has_retried |= self._is_retry
+            replay.open_turns += 1
+            overlaps = replay.open_turns > sum(each.has_turn for each in call.with_parents())
+            if self._is_in_loop:  # Frameworks also start tasks for work that is sequential.
+                self._journal.is_concurrent |= overlaps
+            elif self._is_decorated:
+                self._journal.is_concurrent |= overlaps or bool(self._trail.task)
+            self._journal.needs_saving |= self._journal.is_concurrent
+            if not overlaps and "/" in self._trail.place:
+                replay.last_fresh_start = self._started
+            replay.last_starts[self._trail.lineage[-1]] = self._started
+
+    async def wait_for_state(self, driver: Driver, call: Call) -> None:
+        """Let the calls that ended before this one restore their changes, which would overwrite its own."""
+        order = self._replay.order
+        if not self.changes.has_state or call.is_wrapper or order.is_idle or not self._run.message.may_have_steps:
+            return
+        inner = self._journal.find_first_start_inside(self.entry.call)  # Later outcomes wait for that call.
+        position = min(self._position, (Rank.GUESS,) if inner is None else (Rank.JOURNAL, inner))
+        with self._run.path.blocked(call):
+            await order.take_turn(driver, position, lambda: None, self._patience)
+
+    def note_stored(self, saved_ms: int, sequence: int) -> None:
+        """Record that the call has a stored result from that time, so that its function does not run."""
+        if not self._is_recorded:
+            self._position = (Rank.STORED, saved_ms, sequence)
+        self._pass_children()
+
+    def bind_earlier_errors(self) -> None:
+        """Record that the call has happened or has asked a person, so the errors that led to it must stay."""
+        with self._replay.lock:
+            self._journal.bind(self._started)
+
+    def _pass_children(self) -> None:
+        with self._replay.lock:
+            self._children += self._journal.pass_children(self.entry.call, self.entry)
+        for child in self._children:
+            self._replay.order.forget(self._journal.start_positions[child])
+            self._replay.order.forget(self._journal.positions[child])
+
+    async def _fail_again(self, driver: Driver, call: Call) -> None:
+        """Raise the recorded error. Return if the call has to be made after all."""
+        run = self._run
+        entry = self.entry
+        if entry.doubt and run.path.is_in_doubt(call):
+            return None  # The cluster must learn that this run has skipped the effect.
+        if self._must_try_again():
+            return self._try_again()
+        if entry.outcome == Outcome.CANCELLED:
+            return await self._await_cancellation(driver, call)
+        error = decode_error(entry.error)
+        if error is None:
+            why = (
+                f"an earlier attempt caught an error of {call} and continued, and that error cannot be rebuilt. "
+                "Its class must be imported before the call, and its data must be storable"
+            )
+            raise await hold_path(run, driver, call, why)
+        if isinstance(error, errors.ApprovalRejected) and entry.owed >= Owed.CALL:
+            return self._try_again()  # A retry may have changed the arguments. If not, the decision still rejects it.
+        await self._load_changes(driver)
+        self._pass_children()
+        self._note_replayed(call)
+        call.own_error = error
+        raise error
+
+    async def _load_changes(self, driver: Driver) -> None:
+        if self.entry.changes:
+            await self.changes.load_or_hold(driver, Stored.decode(self.entry.changes))
+
+    async def _await_cancellation(self, driver: Driver, call: Call) -> None:
+        await self._load_changes(driver)
+        self._pass_children()
+        try:
+            await driver.wait(Future(), min(self.entry.duration_ms / 500 + CANCEL_MARGIN_S, self._patience()))
+        except asyncio.CancelledError:
+            self._note_replayed(call)
+            raise
+        self._try_again()
+
+    def _note_replayed(self, call: Call) -> None:
+        self._replays_error = True
+        self._run.path.note_failure(call, {each.call for each in self._children})
+        self._replay.replayed[self.entry] = call.name
+        if self._is_outdated():
+            self._replay.outdated.append(self.entry)
+
+    def _try_again(self) -> None:
+        self._replay.order.forget(self._journal.positions[self.entry])
+        self._position = (Rank.NEW,)
+        self._is_recorded = False
+        self.entry.outcome = Outcome.OPEN
+
+    # ---- after the call ------------------------------------------------------------------------------------------
+
+    async def _deliver(self, driver: Driver, call: Call, error: Exception | None) -> None:
+        order = self._replay.order
+        is_new_error = error is not None and error is call.own_error and not self._replays_error
+        if error is not None and is_new_error and self.records_errors and self._replay.is_on:
+            self._stored_error = encode_error(error)
+        record = functools.partial(self._record, call, error)
+        if order.is_idle and not self._journal.is_concurrent:
+            record()
+        else:
+            with self._run.path.blocked(call):
+                await order.take_turn(
+                    driver, self._position, record, self._patience, self._trail.submitters, self._turns_before
+                )
+        if self._misfit:
+            await self.changes.hold(driver, self._misfit)
+
+    def _patience(self) -> float:
+        return self._run.remaining() if self._run.valid else 0.0
+
+    def _record(self, call: Call, error: BaseException | None) -> None:
+        entry = self.entry
+        if error is not None:
+            self.changes.note_failure()
+        self._replay.order.forget(self._journal.positions.get(entry))
+        self._replay.order.in_use = entry.label
+        self._replay.last_outcome_at = self._run.session.clock()
+        outcome = entry.outcome if self._replays_error else self._classify(call, error)
+        was_cut_short = not self._replays_error and outcome in (Outcome.OPEN, Outcome.CANCELLED)
+        if self._is_recorded and was_cut_short:
+            return
+        self._misfit = self.changes.restore()
+        with self._replay.lock:
+            if not self._replays_error:
+                self._describe(call, outcome, error)
+            for child in self._children:
+                self._journal.end_child(child, entry)
+            owed = entry.owed
+            self._journal.end(entry, self._started)
+            if self._run.why_no_effects:  # A stopped attempt takes branches that the next one does not.
+                entry.owed = owed
+            if error is not None:
+                self._replay.raised.setdefault(identify_error(error), []).append(entry)
+                self._replay.lineages[entry] = self._trail.lineage
+        if self._replays_error and self._is_outdated():
+            # This attempt only finds out which calls follow the error. The next one gets the call's real outcome.
+            self._run.stop_effects(f"the next attempt continues after {call}")
+            self._run.reject(errors.RecordUnknown(self._run.why_no_effects, reason="RECORD_UNKNOWN"))
+
+    def _classify(self, call: Call, error: BaseException | None) -> Outcome:
+        is_stored_answer = isinstance(error, errors.RecordFailed | errors.ApprovalRejected)
+        if error is None or (is_stored_answer and error is not call.own_error):
+            return Outcome.RESULT
+        if not self.records_errors or call.rejection is not None or not self._run.valid:
+            return Outcome.OPEN
+        if not self._is_decorated and isinstance(error, (errors.RecordUnknown, *call.loop.answers)):
+            return Outcome.OPEN  # A hold is settled by a person, and an answer is the framework's own control flow.
+        if isinstance(error, asyncio.CancelledError):
+            return Outcome.OPEN if self._run.stopping.stopped_before else Outcome.CANCELLED
+        return Outcome.ERROR if error is call.own_error else Outcome.OPEN
+
+    def _describe(self, call: Call, outcome: Outcome, error: BaseException | None) -> None:
+        entry = self.entry
+        entry.outcome = outcome
+        entry.bound = False
+        entry.doubt = entry.has_failed and call.is_in_doubt
+        entry.failed_token = self._run.token if entry.has_failed else 0
+        entry.error = ""
+        entry.changes = self.changes.encode_for_error() if entry.has_failed else ""
+        if outcome == Outcome.ERROR and error is not None:
+            entry.error = self._stored_error
+            self._absorb_inner_errors(error)
+        if outcome == Outcome.CANCELLED:
+            entry.duration_ms = round((self._run.session.clock() - (self.timed_since or self._opened_at)) * 1000)
+
+    def _absorb_inner_errors(self, error: BaseException) -> None:
+        """Let this call's error stand for those that have ended its function, so that they are tried again with it."""
+        last_call = self._journal.entries.get(find_trail().place)
+        for cause in list_causes(error):
+            for inner in self._replay.raised.get(identify_error(cause), ()):
+                was_followed = last_call is not None and last_call.started > inner.ended
+                if inner.has_failed and inner.started > self._started and not was_followed:
+                    self._journal.discard_error(inner)

@@ -1,0 +1,70 @@
+"""Delays the cancellation of a handler until its begun effects have ended, which would otherwise be in doubt.
+
+Rules
+  * At the default deadline of a shutdown, such a run stays valid, so that the calls inside its effects can finish.
+  * A run that loses its session is invalid at once. Its effects report their outcomes in the next session.
+  * An effect that another attempt may try without a person is not spared then, because the two tries would overlap.
+  * A kill, an interrupt, the run's timeout, a second signal and an explicit ``finish_timeout`` spare nothing.
+  * Handlers that have only the older forms of effects are cancelled at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+
+from tenure import errors
+from tenure._replay.state import RunState
+from tenure._session.connection import causes
+
+__all__ = ["DefaultTimeout", "cancel_when_overdue", "is_spared", "wait_for_effects"]
+
+log = logging.getLogger("tenure")
+
+POLL_S = 0.02
+# After its last effect, an overdue handler has this many seconds to return, or to come to its next call.
+AFTER_EFFECTS_S = 2.0
+SPARING_CAUSES = (None, causes.STOPPED, causes.SESSION_IN_DANGER, causes.EXPIRED, causes.SESSION_ENDED)
+
+
+class DefaultTimeout(float):
+    """A ``finish_timeout`` that the user has not chosen."""
+
+
+def is_spared(run: RunState) -> bool:
+    stopping = run.stopping
+    if not (stopping.spares_effects and stopping.effects and run.path.applies):
+        return False
+    if run.cancelled and stopping.effects.issubset(stopping.repeatable.copy()):
+        return False
+    # A lost run gets no interrupt, but the next session knows the switches.
+    is_killed = isinstance(run.connection.switches.forbids_continuing(run.job), errors.SwitchedOff)
+    return run.interrupt_cause in SPARING_CAUSES and run.remaining() > 0 and not is_killed
+
+
+async def wait_for_effects(run: RunState) -> None:
+    """Wait until the handler of a run that is no longer valid may be cancelled."""
+    for task in set(run.stopping.repeatable.copy().values()) if is_spared(run) else ():
+        with suppress(RuntimeError):  # Its event loop is closed.
+            task.get_loop().call_soon_threadsafe(task.cancel)
+    await _wait_while_spared(run)
+
+
+async def cancel_when_overdue(run: RunState, over: asyncio.Event) -> None:
+    """Cancel a run at the default deadline of a shutdown. ``over`` is set when its handler has ended."""
+    run.stopping.is_overdue = True
+    if is_spared(run):
+        names = ", ".join(sorted({each.name for each in run.stopping.effects.copy()}))
+        log.warning("the shutdown waits for %s in run %s of %s; a second signal cancels it", names, run.run_id, run.job)
+    while is_spared(run):
+        await _wait_while_spared(run)
+        with suppress(TimeoutError):
+            await asyncio.wait_for(over.wait(), AFTER_EFFECTS_S)
+    run.cancel(causes.STOPPED)
+    await _wait_while_spared(run)  # Another thread may have begun an effect at the last moment.
+
+
+async def _wait_while_spared(run: RunState) -> None:
+    while is_spared(run):  # noqa: ASYNC110  its conditions change in other threads, and with time
+        await asyncio.sleep(POLL_S)

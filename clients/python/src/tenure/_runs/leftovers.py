@@ -1,0 +1,106 @@
+"""Waits for leftovers before a run is reported. Leftovers are tasks and executor calls that a handler leaves running.
+
+Rules:
+
+* The handler alone decides the outcome. Leftovers can delay the report, but never turn a success into a failure.
+* The worker does not wait for plain threads and child processes, because libraries start some that never finish.
+* The worker waits up to ``TASKS_WAIT_S`` for tasks. It cancels them only if the run is cancelled.
+* If another attempt may follow, unfinished executor calls delay the report for as long as they run.
+* After a success, the worker stops waiting in time to send the report before the run's deadline, or before the grace
+  period of an interrupt ends. If this process cancels the run, the worker stops waiting at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable
+from contextlib import suppress
+
+from tenure import errors
+from tenure._replay.state import RunState
+from tenure._runs.handlers import HandlerCall
+from tenure.run import Permanent
+
+__all__ = ["Leftovers"]
+
+log = logging.getLogger("tenure")
+
+TASKS_WAIT_S = 10.0
+# Seconds to reserve for sending the report. The worker never reserves more than half of the run's remaining time.
+REPORT_S = 2.0
+POLL_S = 0.02
+POLL_MAX_S = 0.5
+
+
+class Leftovers:
+    """The tasks and executor calls that one handler leaves running. Used on the I/O thread only."""
+
+    def __init__(self, run: RunState, call: HandlerCall) -> None:
+        self._run = run
+        self._call = call
+        self._changed = asyncio.Event()
+        self._shutting_down = False
+
+    def wake(self, *, shutting_down: bool = False) -> None:
+        """Make `wait` check again now, because the run may have less time than before."""
+        self._shutting_down |= shutting_down
+        self._changed.set()
+
+    async def wait(self, is_lost: Callable[[], bool]) -> list[str]:
+        """Wait until the finished handler's run may be reported. Return the names of what is still running."""
+        run = self._run
+        call = self._call
+        clock = asyncio.get_running_loop().time
+        tasks_until = clock() + TASKS_WAIT_S
+        delay = POLL_S
+        since = call.ended_at
+        reserved = REPORT_S
+        cancelled = False
+        reserved_in_grace: bool | None = None
+        while left := call.tracker.list_unfinished(since):
+            since = time.perf_counter()
+            if run.cancelled and not cancelled and not run.stopping.spares_effects:
+                cancelled = True
+                call.cancel()
+            if reserved_in_grace != run.interrupted_by_sidecar:
+                reserved_in_grace = run.interrupted_by_sidecar
+                reserved = min(REPORT_S, run.remaining() / 2)
+            spare = run.remaining() - reserved
+            if not self._keeps_waiting(lost=is_lost(), has_time=spare > 0, tasks_have_time=clock() < tasks_until):
+                log.warning("run %s of %s has ended and left running: %s", run.run_id, run.job, ", ".join(left))
+                return left
+            self._changed.clear()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(max(min(delay, spare), POLL_S) if spare > 0 else delay):
+                    await self._changed.wait()
+            delay = min(delay * 1.5, POLL_MAX_S)
+        return []
+
+    def _keeps_waiting(self, *, lost: bool, has_time: bool, tasks_have_time: bool) -> bool:
+        run = self._run
+        has_calls = bool(self._call.tracker.calls())
+        # If no further attempt follows, stop waiting early enough to send the report in time. This does not apply to a
+        # lost run, which sends no report and keeps its slot until its calls have finished.
+        if not lost and self._is_last_attempt():
+            if not has_time or (run.cancelled and not run.interrupted_by_sidecar):
+                return False
+            return tasks_have_time or (has_calls and not self._shutting_down)
+        # After an interrupt, keep waiting while calls are running. A report would tell the cluster that the work has
+        # stopped.
+        if run.interrupted_by_sidecar:
+            return has_calls or not run.grace_over
+        return has_calls or (tasks_have_time and (has_time or run.cancelled))
+
+    def _is_last_attempt(self) -> bool:
+        """Return whether the outcome is final, so that no further attempt will follow."""
+        outcome = self._call.outcome
+        if outcome.cancelled():
+            return False
+        error = outcome.exception()
+        if error is None:
+            return True
+        return not self._run.interrupted_by_sidecar and any(
+            isinstance(e, Permanent) for e in errors.flatten_group(error)
+        )

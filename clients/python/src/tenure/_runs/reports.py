@@ -1,0 +1,337 @@
+"""Reports the outcome of each run to the cluster.
+
+Rules:
+
+* A handler that returns is reported as successful, even after an interrupt, because its work is done. If its result
+  cannot be stored, the run still succeeds and the report gives the reason.
+* If Tenure rejected one of the handler's steps or effects, the work is not done. The handler is then reported as if it
+  had not caught that error.
+* An error that every attempt would repeat, such as an exceeded size limit or an invalid argument, fails the run
+  permanently.
+* A handler that the sidecar interrupted, and that did not return, is reported as stopped. A handler that was cancelled
+  for any other reason is reported as failed and may be retried.
+* A run does not count as an attempt if this process cancelled it, either to shut down or because it lost contact with
+  the cluster. A run also does not count if the handler failed only because the run had already ended, or because a call
+  to Tenure got no response.
+* A run whose handler never started is reported as having done nothing. It does not count as an attempt, and even an
+  at-most-once occurrence starts again. Only a kill or another deliberate interrupt cancels it.
+* A deferral (`NotNow`) is not a failure and does not count as an attempt. If the handler raises an exception group with
+  both a deferral and a real failure, the run is retried as an ordinary failure.
+* A deferral holds a shared limit before it is reported (deferrals.py), so that no other run takes its slot first.
+* An exhausted budget or a full shared limit also defers the run, even if an SDK has wrapped the error.
+* A run that has requested approvals waits for them, whatever its handler has returned or raised.
+* Otherwise, the same holds for a run that was handed over before one of its calls.
+* A run is reported after its effects have finished, so that the cluster already knows which of them are in doubt.
+* A handler that returns without awaiting a step or an effect has failed, because that work never ran.
+* Every report includes what the run has spent, and how much of that is unconfirmed.
+* A report is retried until the cluster answers or the session ends.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from typing import Any
+
+from tenure import errors
+from tenure._base.marks import HandedOver, Mark
+from tenure._base.notices import warn_once
+from tenure._extensions.providers.deferrals import delay_source, find_hold
+from tenure._replay.identity.arguments import shorten
+from tenure._replay.state import RunState
+from tenure._replay.unawaited import CHECKPOINT_CALL
+from tenure._runs.endings import check_success, close_journal
+from tenure._runs.handler_errors import is_deferral, unwrap
+from tenure._runs.rehearsals import choose_requests, explain_withheld
+from tenure._session.connection import causes
+from tenure._session.connection.connection import Connection
+from tenure._session.connection.session import ACKNOWLEDGE, COMPLETE_RUN, FAIL_RUN, Kind
+from tenure._session.older_sidecars import Feature
+from tenure.limits import limit_of, try_hold
+from tenure.run import Permanent, Retry, encode_value
+from tenure.v1 import job_pb2
+
+__all__ = ["Reports"]
+
+log = logging.getLogger("tenure")
+
+RESULT_BYTES_MAX = 900_000
+NOT_KEPT_BYTES_MAX = 256
+ERROR_BYTES_MAX = 4_096
+RETRY_AFTER_MAX_S = 86_400
+REPORT_RETRY_S = 0.2
+# How often to poll for a run's unfinished effects, and how long before the run's deadline to stop waiting.
+EFFECTS_POLL_S = 0.01
+EFFECTS_MARGIN_S = 0.5
+OUTCOME_TEXTS = {
+    "complete_run": "has succeeded",
+    "fail_run": "has failed",
+    "acknowledge_interrupt": "has stopped as requested",
+}
+# Cancellation causes that are not the handler's fault.
+EXTERNAL_CAUSES = (causes.STOPPED, causes.CLIENT_CLOSED, causes.SESSION_IN_DANGER, causes.SWITCH_STATE_UNKNOWN)
+ONLY_REPLAYED = (
+    "an attempt at job %s only replayed stored steps, and was deferred again. If it polls with a step, it will get the "
+    "same result forever: poll with a plain function"
+)
+NEEDED_FACTS = ("needed_usd_micros", "needed_tokens")
+NOT_ANSWERED = (errors.Unavailable, errors.Indefinite, errors.SessionLost, errors.SwitchStateUnknown)
+
+
+class Reports:
+    """Sends the outcomes of runs to the cluster. The module docstring lists the rules."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+
+    async def report_outcome(self, run: RunState, outcome: asyncio.Future[Any], left: Sequence[str] = ()) -> None:
+        """Report a finished handler. ``left`` names the tasks and calls that it has left running."""
+        suffix = f"; still at work: {', '.join(left)}" if left else ""
+        await self._wait_for_effects(run)
+        if not outcome.cancelled():
+            run.calls.blame(outcome.exception() or run.root.rejection)
+        if run.requests and not run.interrupted_by_sidecar:
+            await self._report_requests(run)
+            return
+        if run.stopping.stopped_before and not run.interrupted_by_sidecar:
+            await close_journal(run, HandedOver())
+            await self._report_handed_over(run)
+            return
+        if outcome.cancelled():
+            await close_journal(run, asyncio.CancelledError())
+            cause = run.interrupt_cause or "by its own code"
+            await self._report_stopped(run, f"stopped{suffix}", f"cancelled: {cause}{suffix}")
+            return
+        error = outcome.exception() or run.root.rejection
+        # A call that was never awaited fails the run, because its work did not happen. `run.checkpoint` is exempt,
+        # because it only saves progress.
+        skipped = [call for call in run.unawaited.list().values() if call != CHECKPOINT_CALL]
+        if error is None and skipped:
+            error = Permanent(f"{skipped[0]} was never awaited, so it did not run. Write `await` before it")
+            log.error("the handler of run %s of %s failed: %s", run.run_id, run.job, error)
+            run.calls.blame(error)
+        error = error or await check_success(run)
+        if await close_journal(run, error):
+            await self._report_replayed(run, "replayed the errors that an earlier attempt had caught")
+            return
+        if error is None:
+            await self._report_success(run, outcome.result())
+            return
+        found = [unwrap(each) for each in errors.flatten_group(error)]
+        retries = [each for each in found if isinstance(each, Retry)]
+        # RunEnded means that the handler noticed the end of its run and stopped correctly, so it is not logged.
+        stopped_itself = all(isinstance(each, errors.RunEnded) for each in found)
+        blameless = all(isinstance(each, (errors.RunEnded, *NOT_ANSWERED)) for each in found)
+        unprompted = run.interrupt_cause is None and blameless and run.remaining() > 0
+        disturbed = unprompted or run.interrupt_cause in EXTERNAL_CAUSES
+        if run.interrupted_by_sidecar:
+            await self._acknowledge(run, errors.format_error(error) + suffix)
+        elif any(isinstance(each, Permanent | errors.ApprovalRejected) for each in found):
+            await self.report_failure(
+                run, _format_message(error, "the handler failed for good") + suffix, retryable=False
+            )
+        elif any(isinstance(each, errors.InvalidArgument) for each in found) and not retries:
+            log.error("the handler of run %s of %s failed", run.run_id, run.job, exc_info=error)
+            await self.report_failure(run, errors.format_error(error) + suffix, retryable=False)
+        elif retries or all(map(is_deferral, found)):
+            not_now = all(map(is_deferral, found))
+            shown = error if isinstance(error, BaseExceptionGroup) else found[0]
+            text = _format_message(shown, "not now" if not_now else "the handler asked for another attempt") + suffix
+            after = max((each.after for each in retries), default=0)
+            needed = _compute_needed(found) if not_now else None
+            nothing_done = all(isinstance(each, Retry) and each.nothing_done for each in found)
+            source = job_pb2.DELAY_SOURCE_UNSPECIFIED
+            provider_failed = not_now and needed is None and any(map(Mark.PROVIDER_FAILED.is_on, retries))
+            if not_now and retries:
+                source = delay_source(max(retries, key=lambda each: each.after))
+                await self._hold_limits(run, retries)
+                if run.replayed_step and not (run.account.has_performed or provider_failed):
+                    warn_once(ONLY_REPLAYED, run.job)
+            await self.report_failure(
+                run,
+                text,
+                after=after,
+                disturbed=disturbed,
+                not_now=not_now,
+                needed=needed,
+                nothing_done=nothing_done,
+                source=source,
+                provider_failed=provider_failed,
+            )
+        else:
+            if not stopped_itself:
+                log.error("the handler of run %s of %s failed", run.run_id, run.job, exc_info=error)
+            await self.report_failure(run, errors.format_error(error) + suffix, disturbed=disturbed)
+
+    async def _report_requests(self, run: RunState) -> None:
+        requests = choose_requests(run)
+        is_rehearsed_next = await close_journal(run, errors.AwaitingApproval())
+        if requests:
+            await self._report_waiting(run, requests)
+        elif is_rehearsed_next:
+            await self._report_replayed(run, f"replays before it asks, because {run.replay.why_unreplayable}")
+        else:
+            log.error("run %s of %s: %s", run.run_id, run.job, explain_withheld(run))
+            await self.report_failure(run, explain_withheld(run))
+
+    async def _report_waiting(self, run: RunState, actions: list[job_pb2.ActionRequest]) -> None:
+        text = f"waits for the approval of {', '.join(dict.fromkeys(each.function for each in actions))}"
+        request = job_pb2.FailRunRequest(run_id=run.run_id, token=run.token, retryable=True, actions=actions)
+        request.error = shorten(text, ERROR_BYTES_MAX)
+        await self._send(run, FAIL_RUN, request)
+
+    async def _report_handed_over(self, run: RunState) -> None:
+        request = job_pb2.FailRunRequest(run_id=run.run_id, token=run.token, retryable=True, worker_stopped=True)
+        request.handed_over = True
+        request.error = shorten(f"before {run.stopping.stopped_before}", ERROR_BYTES_MAX)
+        await self._send(run, FAIL_RUN, request)
+
+    async def _report_replayed(self, run: RunState, text: str) -> None:
+        text = shorten(text, ERROR_BYTES_MAX)
+        request = job_pb2.FailRunRequest(run_id=run.run_id, token=run.token, error=text, retryable=True)
+        request.replayed_errors = True
+        await self._send(run, FAIL_RUN, request)
+
+    async def _hold_limits(self, run: RunState, deferrals: Sequence[Retry]) -> None:
+        found = [(*hold, str(each)) for each in deferrals if (hold := find_hold(each, run.message.limits))]
+        longest = {name: (after, reason) for name, after, reason in sorted(found)}
+        for name, (after, reason) in longest.items():
+            await try_hold(limit_of(self._connection, name), after, reason)
+
+    async def _wait_for_effects(self, run: RunState) -> None:
+        while any(effect in self._connection.attempts and effect.at_work for effect in list(run.open_effects)):
+            if run.remaining() < EFFECTS_MARGIN_S or run.session.ended is not None:
+                return
+            await asyncio.sleep(EFFECTS_POLL_S)
+
+    async def report_not_started(self, run: RunState) -> None:
+        """Report a run that was interrupted, or became invalid, before its handler started."""
+        if run.interrupted_by_sidecar and run.interrupt_cause != causes.TIMEOUT:
+            await self._acknowledge(run, "not started")
+        else:
+            text = f"not started: {run.interrupt_cause or 'the run was no longer valid'}"
+            await self.report_failure(run, text, disturbed=True, nothing_done=True)
+
+    async def report_failure(
+        self,
+        run: RunState,
+        text: str,
+        *,
+        after: float = 0.0,
+        retryable: bool = True,
+        disturbed: bool = False,
+        not_now: bool = False,
+        needed: job_pb2.Cost | None = None,
+        nothing_done: bool = False,
+        source: job_pb2.DelaySource.ValueType = job_pb2.DELAY_SOURCE_UNSPECIFIED,
+        provider_failed: bool = False,
+    ) -> None:
+        request = job_pb2.FailRunRequest(
+            run_id=run.run_id,
+            token=run.token,
+            error=shorten(text, ERROR_BYTES_MAX),
+            retryable=retryable,
+            retry_after_ms=round(min(after, RETRY_AFTER_MAX_S) * 1000),
+            worker_stopped=disturbed,
+            not_now=not_now,
+            needed=needed,
+        )
+        if provider_failed and Feature.OUTAGES.is_in(run.message):
+            request.provider_failed = True
+        if Feature.DETAILED_REPORTS.is_in(run.message):
+            request.nothing_done = nothing_done
+            request.delay_source = source
+        await self._send(run, FAIL_RUN, request)
+
+    async def _report_stopped(self, run: RunState, acknowledgement: str, failure: str) -> None:
+        if run.interrupted_by_sidecar:
+            await self._acknowledge(run, acknowledgement)
+        else:
+            await self.report_failure(run, failure, disturbed=run.interrupt_cause in EXTERNAL_CAUSES)
+
+    async def _report_success(self, run: RunState, value: object) -> None:
+        result = b""
+        problem = ""
+        try:
+            result = encode_value(value, "result")
+        except TypeError as error:
+            problem = str(error)
+        if len(result) > RESULT_BYTES_MAX:
+            problem = f"it has {len(result)} bytes, at most {RESULT_BYTES_MAX} are kept"
+        request = job_pb2.CompleteRunRequest(run_id=run.run_id, token=run.token, result=result)
+        if isinstance(value, (str, bytes, bytearray, memoryview)) and Feature.RESULT_TYPES.is_in(run.message):
+            request.result_type = job_pb2.RESULT_TYPE_TEXT if isinstance(value, str) else job_pb2.RESULT_TYPE_BYTES
+        if not problem:
+            try:
+                await self._send(run, COMPLETE_RUN, request)
+                return
+            # A cluster on an older release has a lower size limit for results. Report the success without the result.
+            except errors.TooLarge as error:
+                problem = error.message
+        log.error("run %s of %s is done, but its result is not stored: %s", run.run_id, run.job, problem)
+        request.result = b""
+        request.not_kept = shorten(problem, NOT_KEPT_BYTES_MAX)
+        await self._send(run, COMPLETE_RUN, request)
+
+    async def _acknowledge(self, run: RunState, detail: str) -> None:
+        request = job_pb2.AcknowledgeInterruptRequest(
+            run_id=run.run_id, token=run.token, detail=shorten(detail, ERROR_BYTES_MAX)
+        )
+        await self._send(run, ACKNOWLEDGE, request)
+
+    async def _send(self, run: RunState, kind: Kind[Any, Any], request: Any) -> None:
+        run.account.close(request)
+        uncertain = False
+
+        def build() -> Any:
+            run.calls.send_last()  # The cluster accepts calls only until the run ends, so they go first in each try.
+            return request
+
+        while True:
+            try:
+                await self._connection.call(kind, build, timeout=self._connection.options.timeout, session=run.session)
+                took = run.session.clock() - run.received_at
+                how = "is deferred" if getattr(request, "not_now", False) else OUTCOME_TEXTS[kind.field]
+                if getattr(request, "actions", ()) or getattr(request, "replayed_errors", False):
+                    how = request.error
+                elif getattr(request, "handed_over", False):
+                    how = f"is handed over {request.error}"
+                log.info("run %s of %s %s after %.1f s", run.run_id, run.job, how, took)
+                return
+            except (errors.SessionLost, errors.ClientClosed) as error:
+                log.warning("run %s of %s has ended (%s), and so has the session", run.run_id, run.job, kind.field)
+                if isinstance(error, errors.SessionLost):
+                    run.account.settle_lost()
+                return
+            except errors.RunEnded as error:
+                if not uncertain:
+                    log.warning("run %s of %s had ended before it was reported: %s", run.run_id, run.job, error)
+                run.account.settle_lost()
+                return
+            except errors.Indefinite:
+                uncertain = True
+            except errors.TooLarge:
+                raise
+            except (errors.Unavailable, errors.Overloaded) as error:
+                log.warning("could not report run %s of %s, retrying: %s", run.run_id, run.job, error)
+            except errors.TenureError as error:
+                if run.account.fall_back(request, error):
+                    continue
+                log.error("the report of run %s of %s was rejected: %s", run.run_id, run.job, error)
+                return
+            await asyncio.sleep(REPORT_RETRY_S)
+
+
+def _compute_needed(found: Sequence[BaseException]) -> job_pb2.Cost | None:
+    """Return the budget amount that the next attempt needs, or None if this attempt did not exceed a budget."""
+    rejections = [each for each in found if isinstance(each, errors.OverBudget)]
+    if not rejections:
+        return None
+    usd, tokens = (max(errors.read_number(each, fact) for each in rejections) for fact in NEEDED_FACTS)
+    return job_pb2.Cost(usd_micros=usd, tokens=tokens)
+
+
+def _format_message(error: BaseException, default: str) -> str:
+    """Return the handler's own error message, or ``default`` if the message is empty."""
+    return errors.format_error(error) if isinstance(error, BaseExceptionGroup) else str(error) or default

@@ -1,0 +1,136 @@
+"""Wraps handlers and their calls in OpenTelemetry spans, if the application has already imported OpenTelemetry."""
+
+from __future__ import annotations
+
+import functools
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from tenure import errors
+from tenure._replay.call_log import Entry
+from tenure._runs.handler_errors import is_deferred
+from tenure.run import Retry, Run, state_of
+from tenure.switches import enum_name
+from tenure.v1 import job_pb2
+from tenure.version import __version__
+
+__all__ = ["current_traceparent", "in_span"]
+
+
+def current_traceparent() -> str:
+    """Return the W3C ``traceparent`` of the current span, or "" if there is no span."""
+    trace: Any = sys.modules.get("opentelemetry.trace")
+    context = trace.get_current_span().get_span_context() if trace is not None else None
+    if context is None or not context.is_valid:
+        return ""
+    return f"00-{context.trace_id:032x}-{context.span_id:016x}-{context.trace_flags:02x}"
+
+
+def _parent(trace: Any, run: Run, name: str, attributes: dict[str, Any]) -> Any:
+    """Return the parent context for a run's span.
+
+    If no parent span is exported to the tracing backend, the run's span becomes a root span. A reference to a span that
+    the backend never receives would leave a gap in the trace.
+    """
+    no_parent = trace.set_span_in_context(trace.INVALID_SPAN)
+    if not run.parent_traceparent:
+        return no_parent
+    _, trace_id, span_id, flags = (int(part, 16) for part in run.parent_traceparent.split("-"))
+    # A parent-based sampler would follow the sidecars, and never apply its own ratio. So if no caller has decided, ask
+    # it as for a new trace. Ratio samplers decide by the trace id, so all attempts and all agents agree.
+    sampler = getattr(trace.get_tracer_provider(), "sampler", None)
+    if sampler is not None and state_of(run).message.sidecar_started_trace:
+        result = sampler.should_sample(no_parent, trace_id, name, trace.SpanKind.CONSUMER, attributes)
+        if not result.decision.is_sampled():
+            flags &= ~trace.TraceFlags.SAMPLED
+    remote = trace.SpanContext(trace_id, span_id, is_remote=True, trace_flags=trace.TraceFlags(flags))
+    return trace.set_span_in_context(trace.NonRecordingSpan(remote))
+
+
+def _outcome(run: Run, error: BaseException) -> str:
+    if isinstance(error, SystemExit) and error.code in (None, 0):
+        return "succeeded"
+    if is_deferred(error):
+        return "deferred"
+    if isinstance(error, Retry):
+        return "retry"
+    return "interrupted" if isinstance(error, errors.RunEnded) or run.interrupt_cause else "failed"
+
+
+@contextmanager
+def in_span(run: Run) -> Iterator[None]:
+    """Run the ``with`` block in a span for ``run``.
+
+    The parent is the span that triggered the run, or the span that the sidecars export for it. If there is neither, the
+    span starts a new trace.
+    """
+    trace: Any = sys.modules.get("opentelemetry.trace")
+    # Many libraries import OpenTelemetry without configuring a tracer provider, and spans are then not recorded. In
+    # that case, create a span only if the run has a parent context to pass on.
+    if trace is None or (
+        not run.parent_traceparent and isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
+    ):
+        yield
+        return
+    attributes = {
+        "tenure.tenant": run.tenant,
+        "tenure.job": run.job,
+        "tenure.due": run.due.isoformat(),
+        "tenure.run": run.run_id,
+        "tenure.attempt": run.attempt,
+    }
+    name = f"run {run.job}"
+    with (tracer := trace.get_tracer("tenure", __version__)).start_as_current_span(
+        name,
+        context=_parent(trace, run, name, attributes),
+        kind=trace.SpanKind.CONSUMER,
+        attributes=attributes,
+        record_exception=False,
+        set_status_on_exception=False,
+    ) as span:
+        outcome = "succeeded"
+        if span.is_recording():
+            state_of(run).calls.in_span = functools.partial(_in_call_span, trace, tracer, span)
+        try:
+            yield
+        except BaseException as error:
+            outcome = _outcome(run, error)
+            if outcome == "failed" or (outcome != "deferred" and isinstance(error, Exception)):
+                span.record_exception(error)
+                span.set_status(trace.Status(trace.StatusCode.ERROR, errors.format_error(error)))
+            raise
+        finally:
+            span.set_attribute("tenure.outcome", outcome)
+            if any(run.spent):
+                span.set_attributes({"tenure.cost.usd": run.spent.usd, "tenure.cost.tokens": run.spent.tokens})
+
+
+@contextmanager
+def _in_call_span(trace: Any, tracer: Any, run_span: Any, entry: Entry) -> Iterator[None]:
+    """Run a step, an effect or a turn in a span. Its key and detail are left out, because they contain arguments."""
+    call = entry.message
+    parent = trace.get_current_span()
+    if not parent.get_span_context().is_valid:  # A thread pool passes on Tenure's context, but not OpenTelemetry's.
+        parent = (entry.parent and entry.parent.span) or run_span
+
+    def name() -> str:
+        return f"{enum_name(job_pb2.CallKind, call.kind, 'CALL_KIND_')} {call.name}"
+
+    entry.span = span = tracer.start_span(name(), trace.set_span_in_context(parent))
+    with trace.use_span(span, end_on_exit=True, record_exception=False, set_status_on_exception=False):
+        try:
+            yield
+        finally:
+            span.update_name(name())  # A decorated tool's kind is known only now.
+            span.set_attribute("tenure.outcome", enum_name(job_pb2.CallState, call.state, "CALL_STATE_"))
+            if call.HasField("cost"):
+                span.set_attributes(
+                    {"tenure.cost.usd": call.cost.usd_micros / 1e6, "tenure.cost.tokens": call.cost.tokens}
+                )
+            if call.state == job_pb2.CALL_STATE_FAILED:
+                kind, _, text = call.error.partition(": ")
+                details = {"exception.type": kind, "exception.message": text, "exception.stacktrace": call.traceback}
+                span.add_event("exception", details)
+                span.set_status(trace.Status(trace.StatusCode.ERROR, call.error))

@@ -1,0 +1,717 @@
+"""A client's worker: announces the jobs that it serves, starts assigned runs, and cancels runs that must stop.
+
+Rules:
+
+* A run starts only once in this process, even if it arrives both in a push and in the run list of a newly attached
+  stream. A run that is missing from that list has ended in the cluster, so its handler is cancelled and nothing is
+  reported (requirements 3 and 14 in docs/reference/protocol.md).
+* A handler starts only while its run is valid, even if the process was frozen (deadlines.py).
+* A run is reported after its handler has finished and the wait for its leftover tasks and calls is over (leftovers.py,
+  requirement 8). A failure report lists the work that is still running.
+* A handler that ignores cancellation, such as a thread that never checks ``run.cancelled``, keeps its local slot and is
+  not reported. The cluster ends the run when the grace period expires.
+* The worker announces its jobs and slots whenever they change, and again for each new session. If the cluster rejects
+  the announcement permanently, `work` raises the error.
+* `work` shuts down gracefully. It stops taking new runs, gives running handlers time to finish, and then cancels them.
+  After a signal or a lifespan, it also hands runs over (_replay/hand_overs.py). begun_effects.py delays cancellations.
+* A run's id counts only within its session, because a recreated cluster uses the same ids again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import signal
+import time
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Coroutine
+from dataclasses import dataclass, field
+from typing import Any
+
+from tenure import errors
+from tenure._base.runtime import host_process
+from tenure._base.runtime.loop import wait
+from tenure._base.runtime.scopes import wait_uninterrupted
+from tenure._base.runtime.signals import Interrupted, handle_signals
+from tenure._extensions.commands.command import stop_commands
+from tenure._replay.state import RunState
+from tenure._runs import begun_effects, deadlines
+from tenure._runs.handlers import CallerContext, Handler, HandlerCall, Handlers
+from tenure._runs.leaders import Leaders
+from tenure._runs.leftovers import Leftovers
+from tenure._runs.reports import Reports
+from tenure._runs.slot_warning import Load, SlotWarning
+from tenure._runs.undefined_jobs import log_unknown
+from tenure._session.connection import causes
+from tenure._session.connection.connection import Connection
+from tenure._session.connection.session import SERVE, Feed, Session
+from tenure._session.leases.leases import Leases
+from tenure._session.older_sidecars import Feature
+from tenure.durations import Seconds, seconds
+from tenure.run import Permanent, Retry, Run, state_of
+from tenure.switches import Guard
+from tenure.v1 import job_pb2, session_pb2
+
+__all__ = ["Worker"]
+
+log = logging.getLogger("tenure")
+
+SLOTS_MAX = 1_000
+ANNOUNCE_RETRY_S = 0.2
+# The sidecar normally interrupts a run that times out. The worker cancels it this many seconds later as a fallback.
+DEADLINE_SLACK = 0.5
+# For this many seconds after a run arrives, the worker does not cancel it for an unknown switch state. After an outage,
+# a run can arrive before the keepalive reply that refreshes the switch state.
+JUST_ASSIGNED_S = 1.0
+# Seconds that `work` waits for cancelled handlers at shutdown. The wait is limited, because a thread that never checks
+# ``run.cancelled`` cannot be stopped. `close` waits five times as long, because it cancels handlers without first
+# giving them time to finish.
+CANCEL_TIMEOUT_S = 5.0
+# `recently_cancelled` stays true for this many seconds after the wait for cancelled handlers has timed out.
+RECENTLY_CANCELLED_S = 10.0
+# If a shutdown that a signal started runs out of time, the worker terminates the process after this extra delay.
+FORCE_EXIT_DELAY_S = 0.5
+# At shutdown, the timeout for sending final announcements and reports, and for flushing the log.
+FLUSH_TIMEOUT_S = 2.0
+# The number of keepalives to send per ``switch_staleness`` period, so that the switch state stays fresh.
+KEEPALIVES_PER_STALENESS = 4
+STARTED_REMEMBERED_MAX = 4_096
+
+Define = Callable[[], Awaitable[None]]
+
+
+@dataclass(eq=False)
+class _Running:
+    run: RunState
+    call: HandlerCall
+    leftovers: Leftovers
+    # Waits for the handler and reports its outcome.
+    task: asyncio.Task[None] | None = None
+    sparing: asyncio.Task[None] | None = None  # cancels the handler once its begun effects have ended
+    lost: bool = False  # the run or its session has ended in the cluster
+    stuck_logged: bool = False  # the log already reports that the handler ignores cancellation
+    # Set when the handler has ended and the worker has stopped waiting for the tasks and calls that it left running.
+    over: asyncio.Event = field(default_factory=asyncio.Event)
+    cancelled: asyncio.Event = field(default_factory=asyncio.Event)
+
+    @property
+    def active(self) -> bool:
+        return not self.over.is_set()
+
+
+class Worker(Feed):
+    """Runs the job handlers of one client. The module docstring lists the rules."""
+
+    def __init__(self, connection: Connection, leases: Leases) -> None:
+        self._connection = connection
+        self._switches = connection.switches
+        self.handlers = Handlers()
+        self.leaders = Leaders(connection, leases)
+        self._definitions: dict[str, Define] = {}
+        self._undefined: dict[str, Define] = {}
+        self._defined_in = ""  # the id of the session in which the jobs were last defined
+        self._reports = Reports(connection)
+        self._runs: dict[tuple[Session, str], _Running] = {}
+        self._started: OrderedDict[str, str] = OrderedDict()  # the session's id for each run's id
+        # One task per run. Each lasts until the cluster has answered the run's report.
+        self._tasks: set[asyncio.Task[None]] = set()
+        self.guards: set[Guard] = set()
+        self._serving = False
+        self._caller = CallerContext(None)
+        self._stop_requests = 0  # how many times `work` was asked to stop
+        self._stop_pending = False
+        self._signal: int | None = None  # the first signal that requested a shutdown
+        self._exit_deadline = 0.0  # the monotonic time after which a shutdown by signal is forced
+        self._finish_timeout = 0.0
+        self._has_default_timeout = False
+        self._hands_over = False
+        self._exit_timer: asyncio.TimerHandle | None = None
+        self._cancel_now = asyncio.Event()
+        self._stopping: asyncio.Event | None = None  # exists only while `work` is running
+        self._slots = 0  # 0 once shutdown has started
+        self._taking = False
+        # The last announcement that the cluster accepted: session id, job names, slots and ``_follows_paths``.
+        self._announced: tuple[str, tuple[str, ...], int, bool] | None = None
+        self._follows_paths = False  # True if the cluster can record that this client does
+        self._announcing: asyncio.Task[None] | None = None
+        self._checked_jobs: set[str] = set()  # job names that were already checked for existence
+        self._rejection: BaseException | None = None
+        self._closing = False
+        # The monotonic time until which to wait for cancelled handlers. None until they are cancelled.
+        self._cancel_deadline: float | None = None
+        self._switches.on_change = self._check_guards
+        self.slot_warning = SlotWarning(connection, self._get_load)
+
+    @property
+    def in_owner_process(self) -> bool:
+        """True in the process that created the worker, and False in a forked child."""
+        return self._connection.owner.is_current
+
+    @property
+    def busy(self) -> bool:
+        return self._serving or bool(self._runs) or bool(self.guards)
+
+    def _get_load(self) -> Load:
+        return Load(self._slots, [running.run.job for running in self._runs.values()], self.handlers.names)
+
+    def has_ended(self, run_id: str) -> bool:
+        """Return whether a run was started here and has been reported."""
+        return run_id in self._started and all(each != run_id for _, each in self._runs)
+
+    # ---- serving and shutdown ----------------------------------------------------------------------------------
+
+    def register(self, name: str, handler: Handler, define: Define | None) -> None:
+        self.handlers.add(name, handler)
+        self._connection.io_thread.post(self._on_register, name, define)
+
+    def _on_register(self, name: str, define: Define | None) -> None:
+        if define is not None:
+            self._definitions[name] = define
+        if self._slots:
+            if define is not None:
+                self._undefined[name] = define
+            self._announce()
+
+    async def serve(self, slots: int, stop: asyncio.Event | None, finish_timeout: Seconds | None) -> None:
+        """Serve jobs, running async handlers in the caller's event loop. Cancellation starts a graceful shutdown."""
+        self._begin_serving(slots, finish_timeout, CallerContext(self._connection.io_thread.mailbox()))
+        stopping = None if stop is None else asyncio.ensure_future(self._stop_with(stop))
+        try:
+            with handle_signals(self._request_stop, signal.SIGTERM, signal.SIGINT):
+                ended, _ = self._connection.io_thread.submit(lambda: self.work(slots, self._finish_timeout))
+                cancelled = await wait_uninterrupted(ended, self._request_stop)
+        finally:
+            self._end_serving()
+            if stopping is not None:
+                stopping.cancel()
+        if cancelled is not None:
+            raise cancelled
+        ended.result()
+
+    def serve_in_thread(self, slots: int, finish_timeout: Seconds | None) -> None:
+        """Serve jobs in a blocking call. An interrupt starts a graceful shutdown and is re-raised after it."""
+        self._begin_serving(slots, finish_timeout, CallerContext(None))
+        interrupt: BaseException | None = None
+        pressed = False
+
+        def on_signal(number: int) -> None:
+            """Handle SIGTERM and Ctrl-C, so that no KeyboardInterrupt is raised outside the ``try`` below."""
+            nonlocal pressed
+            pressed |= number == signal.SIGINT
+            self.hand_over()
+            self._request_stop(None if number == signal.SIGINT else number)
+
+        try:
+            with handle_signals(on_signal, signal.SIGTERM, signal.SIGINT):
+                ended = self._connection.io_thread.start(lambda: self.work(slots, self._finish_timeout))
+                while not ended.done():
+                    try:
+                        wait(ended)
+                    except BaseException as error:
+                        if ended.done():
+                            break
+                        interrupt = interrupt or error
+                        if self._stop_requests >= 2:
+                            raise
+                        self._request_stop()
+        finally:
+            self._end_serving()
+        if interrupt is not None:
+            raise Interrupted(0) if type(interrupt) is KeyboardInterrupt else interrupt
+        if pressed:
+            raise Interrupted(0)
+        ended.result()
+
+    def _begin_serving(self, slots: int, finish_timeout: Seconds | None, caller: CallerContext) -> None:
+        timeout = seconds(finish_timeout, "finish_timeout")
+        self._connection.check_usable()
+        if not 1 <= slots <= SLOTS_MAX:
+            raise ValueError(f"slots must be 1 to {SLOTS_MAX}, not {slots}")
+        if not self.handlers.names and not self.leaders.registered:
+            raise ValueError("no handler: decorate a function with client.job(...) or agent.leader(...) first")
+        if self._serving:
+            raise RuntimeError("work() is already running on this client")
+        self._serving = True
+        self._caller = caller
+        self._stop_requests = 0
+        self._stop_pending = False
+        self._signal = None
+        self._finish_timeout = timeout
+        self._has_default_timeout = isinstance(finish_timeout, begun_effects.DefaultTimeout)
+        self._hands_over = False
+        self._cancel_now.clear()
+
+    async def _stop_with(self, stop: asyncio.Event) -> None:
+        await stop.wait()
+        self._connection.io_thread.post(self.stop)
+
+    def _request_stop(self, number: int | None = None) -> None:
+        """Request a graceful shutdown, or an immediate one if called again. Safe to call from any thread.
+
+        ``number`` is the signal that caused the request, if any.
+        """
+        self._stop_requests += 1
+        if number is not None and self._signal is None:
+            self._exit_deadline = time.monotonic() + self._finish_timeout + CANCEL_TIMEOUT_S + FORCE_EXIT_DELAY_S
+            self._signal = number
+            self.hand_over()
+        self._connection.io_thread.post(self.stop if self._stop_requests == 1 else self._stop_now)
+
+    def hand_over(self) -> None:
+        """Let runs stop before their next calls, because the process is about to end. Safe to call from any thread."""
+        self._hands_over = True
+        for running in list(self._runs.values()):
+            running.run.stopping.wants_hand_over = True
+
+    async def work(self, slots: int, finish_timeout: float) -> None:
+        self._stopping = asyncio.Event()
+        self._rejection = None
+        if self._stop_pending:  # `stop` was called before this task started
+            self._stopping.set()
+        else:
+            self.leaders.start(self._caller)
+        self._cancel_deadline = None
+        self._slots = slots
+        self._taking = True
+        self._undefined = dict(self._definitions)
+        self._adjust_keepalives(self._connection.session)
+        self._announce()
+        await self._stopping.wait()
+        if self._runs:
+            message = "stopping: %d runs have %g s to finish or to be handed over; a second signal cancels them"
+            log.info(message, len(self._runs), finish_timeout)
+        self._slots = 0
+        self.slot_warning.cancel()
+        for running in self._runs.values():
+            running.run.stopping.wants_hand_over |= self._hands_over  # It may have started during the signal.
+            running.leftovers.wake(shutting_down=True)
+        await self._finish(finish_timeout)
+        if self._signal is not None and host_process.enabled("exit"):
+            left = max(self._exit_deadline - time.monotonic(), FORCE_EXIT_DELAY_S)
+            if self.leaders.leading:  # Exit before `close` lets another replica lead beside this one.
+                left = FORCE_EXIT_DELAY_S
+            self._exit_timer = asyncio.get_running_loop().call_later(left, self._force_exit)
+        if self._rejection is not None:
+            raise self._rejection
+
+    def _end_serving(self) -> None:
+        """Record that `work` has returned. Cancel the forced exit unless a handler is still running."""
+        self._serving = False
+        if not self.leaders.leading and not any(running.active for running in list(self._runs.values())):
+            self._connection.io_thread.post(self._cancel_exit)
+
+    def _cancel_exit(self) -> None:
+        if self._exit_timer is not None:
+            self._exit_timer.cancel()
+
+    def _force_exit(self) -> None:
+        """Terminate the process, as an unhandled signal would, because the shutdown has run out of time."""
+        assert self._signal is not None
+        active = [running.run.job for running in self._runs.values() if running.active] + self.leaders.leading
+        what = f"the handlers of {', '.join(active)} are still running" if active else "the event loop is blocked"
+        log.error("shutdown after signal %d timed out because %s; exiting now", self._signal, what)
+        self._connection.io_thread.writer.flush(FLUSH_TIMEOUT_S)
+        host_process.exit_now(self._signal)
+
+    def stop(self) -> None:
+        self._stop_pending = True
+        self.leaders.stop()
+        if self._stopping is not None:
+            self._stopping.set()
+
+    def _stop_now(self) -> None:
+        """Stop serving and cancel running handlers without waiting for them to finish."""
+        self.stop()
+        self._cancel_now.set()
+
+    async def _finish(self, timeout: float) -> None:
+        """Stop taking runs and wait for running handlers. Cancel them after ``timeout`` or on a second stop request."""
+        if not self._closing:
+            self._announce()
+            waits = [asyncio.ensure_future(each) for each in (self._drain(timeout), self._cancel_now.wait())]
+            await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+            for each in waits:
+                each.cancel()
+        self._taking = False
+        self._cancel_deadline = self._cancel_deadline or time.monotonic() + CANCEL_TIMEOUT_S
+        # Begun effects may have outlasted the timeout, and that must not shorten the rest of the shutdown.
+        self._exit_deadline = max(self._exit_deadline, time.monotonic() + CANCEL_TIMEOUT_S + FORCE_EXIT_DELAY_S)
+        self._cancel_all(causes.STOPPED)
+        await self._wait_for_final_reports()
+        self._stopping = None
+        self._adjust_keepalives(self._connection.session)
+
+    async def _drain(self, timeout: float) -> None:
+        deadline = asyncio.get_running_loop().time() + timeout
+        await self._wait_for_announcement(deadline)
+        await self._wait_for_runs(deadline)
+        if self._has_default_timeout:
+            self._taking = False
+            await asyncio.gather(
+                *(begun_effects.cancel_when_overdue(each.run, each.over) for each in self._runs.values())
+            )
+        await self.leaders.wait_until_stopped(deadline - asyncio.get_running_loop().time())
+
+    async def _wait_for_announcement(self, deadline: float) -> None:
+        """Wait briefly for the cluster to accept a pending announcement. Skip the wait if there is no session."""
+        if self._connection.session.id and self._announcing is not None and not self._announcing.done():
+            left = deadline - asyncio.get_running_loop().time()
+            await asyncio.wait({self._announcing}, timeout=min(max(left, 0), FLUSH_TIMEOUT_S))
+
+    async def _wait_for_runs(self, deadline: float) -> None:
+        """Wait until every run has been reported, including runs that arrive meanwhile, or until the deadline."""
+        loop = asyncio.get_running_loop()
+        while self._tasks:
+            left = max(deadline - loop.time(), 0)
+            done, _ = await asyncio.wait(self._tasks, timeout=left, return_when=asyncio.FIRST_COMPLETED)
+            if not done:
+                return
+
+    async def _wait_for_final_reports(self) -> None:
+        """Wait for cancelled handlers to finish, and then for their reports to be sent."""
+        loop = asyncio.get_running_loop()
+        waiters = [asyncio.ensure_future(running.over.wait()) for running in self._runs.values() if running.active]
+        if waiters:
+            timeout = max((self._cancel_deadline or 0) - time.monotonic(), 0)
+            _, unfinished = await asyncio.wait(waiters, timeout=timeout)
+            for waiter in unfinished:
+                waiter.cancel()
+        await self.leaders.wait_until_stopped((self._cancel_deadline or 0) - time.monotonic())
+        for running in self._runs.values():
+            self._log_stuck(running)
+        deadline = loop.time() + FLUSH_TIMEOUT_S
+        await self._wait_for_announcement(deadline)
+        stuck = {running.task for running in self._runs.values() if running.active}
+        reports = self._tasks - stuck
+        if reports:
+            await asyncio.wait(reports, timeout=max(deadline - loop.time(), 0))
+
+    @property
+    def recently_cancelled(self) -> bool:
+        """True if the worker has recently cancelled its handlers and waited for them."""
+        return self._cancel_deadline is not None and time.monotonic() < self._cancel_deadline + RECENTLY_CANCELLED_S
+
+    def begin_close(self) -> None:
+        """Stop taking runs, and cancel all handlers and guarded blocks."""
+        self._closing = True
+        self._taking = False
+        self._cancel_deadline = self._cancel_deadline or time.monotonic() + 5 * CANCEL_TIMEOUT_S
+        self.stop()
+        self._cancel_all(causes.CLIENT_CLOSED)
+        for guard in list(self.guards):
+            guard.cut(errors.ClientClosed("the client is being closed", reason="CLIENT_CLOSED"))
+
+    async def close(self) -> None:
+        """Cancel all handlers and guarded blocks. Wait for the handlers to finish and for their reports."""
+        self.begin_close()
+        await self._wait_for_final_reports()
+
+    def runs_user_code(self, task: asyncio.Task[Any] | None) -> bool:
+        """Return whether ``task`` runs a handler, a leader or a guarded block. It must not wait for `close`."""
+        if task is not None and self.leaders.runs_in(task):
+            return True
+        handler_tasks = [running.call.task for running in list(self._runs.values())]
+        return task is not None and (task in handler_tasks or any(guard.task is task for guard in list(self.guards)))
+
+    # ---- announcing jobs ---------------------------------------------------------------------------------------
+
+    def _build_announcement(self, session: Session) -> tuple[str, tuple[str, ...], int, bool]:
+        stuck = sum(each.lost for each in self._runs.values())
+        return session.id, self.handlers.names, max(self._slots - stuck, 0), self._follows_paths
+
+    def _announce(self) -> None:
+        """Start a background task that creates the defined jobs and announces the served jobs to the cluster."""
+        if self.handlers.names and not self._closing and (self._announcing is None or self._announcing.done()):
+            self._announcing = self._connection.spawn(self._announce_until_known())
+            self._announcing.add_done_callback(self._announcing_ended)
+
+    def _announcing_ended(self, task: asyncio.Task[None]) -> None:
+        if not task.cancelled() and task.exception() is not None and self._rejection is None:
+            self._rejection = task.exception()
+            log.error("stopped serving jobs: %s", self._rejection)
+            self.stop()
+
+    def defines(self, job: str) -> bool:
+        return job in self._definitions
+
+    async def _announce_until_known(self) -> None:
+        while not self._closing:
+            session = self._connection.session
+            if session.id != self._defined_in and self._slots:
+                self._defined_in = session.id
+                self._undefined = dict(self._definitions)
+            try:
+                if self._slots and self._undefined:
+                    name, define = next(iter(self._undefined.items()))
+                    await define()
+                    self._undefined.pop(name, None)
+                    continue
+                wanted = self._build_announcement(session)
+                if wanted == self._announced or not session.id:
+                    # Either nothing has changed, or there is no session yet. `on_attach` announces the jobs once there
+                    # is a session.
+                    return
+                # A request without an answer may still take effect, so the previous announcement no longer counts.
+                self._announced = None
+                if self._slots:  # The next attempts should find the outcomes, and not the doubts.
+                    await self._connection.flush_late_reports()
+                await self._serve(session, *wanted[1:])
+                self._announced = wanted
+                self._log_served(wanted[1], wanted[2])
+            except errors.SessionLost:
+                continue
+            except errors.ClientClosed:
+                return
+            except (errors.Unavailable, errors.Overloaded, errors.Indefinite) as error:
+                log.warning("could not announce the served jobs, retrying: %s", error)
+                await asyncio.sleep(ANNOUNCE_RETRY_S)
+
+    def _log_served(self, jobs: tuple[str, ...], slots: int) -> None:
+        if slots:
+            log.info("serving %s: %d at once", ", ".join(jobs), slots)
+        else:
+            log.info("not accepting new runs")
+        new = [job for job in jobs if job not in self._checked_jobs and job not in self._definitions]
+        self._checked_jobs.update(new)
+        if new and slots:
+            self._connection.spawn(log_unknown(self._connection, new))
+
+    async def _serve(self, session: Session, jobs: tuple[str, ...], slots: int, follows_paths: bool) -> None:
+        request = job_pb2.ServeJobsRequest(jobs=jobs, slots=slots, plain_keys=True, follows_paths=follows_paths)
+        await self._connection.call(SERVE, lambda: request, timeout=self._connection.options.timeout, session=session)
+
+    # ---- session events ----------------------------------------------------------------------------------------
+
+    def on_attach(self, session: Session, attached: session_pb2.Attached) -> None:
+        self._switches.update(session, attached.switches if attached.HasField("switches") else None)
+        self._follows_paths = Feature.PATHS.is_in(attached.switches)
+        self._adjust_keepalives(session)
+        listed = {message.run_id for message in attached.runs}
+        for (_, run_id), running in list(self._runs.items()):
+            if run_id not in listed:
+                # The cluster no longer lists this run, so cancel it. Runs of an older session are already marked as
+                # lost, and this call does not change them.
+                self._lose(running, causes.LOST)
+        for message in attached.runs:
+            self._on_assigned(session, message)
+        if self._stopping is not None:
+            self._announce()
+
+    def on_push(self, session: Session, push: session_pb2.Push) -> None:
+        kind = push.WhichOneof("kind")
+        if kind == "run_assigned" and not session.valid:
+            # The session has already expired by the local clock, for example because this process was frozen. Do not
+            # start the run, because another agent may have the job by now.
+            session.end(causes.EXPIRED)
+        elif kind == "run_assigned":
+            self._on_assigned(session, push.run_assigned.run)
+        elif kind == "switches":
+            self._switches.update(session, push.switches)
+            self._follows_paths = Feature.PATHS.is_in(push.switches)
+            if self._slots:
+                self._announce()
+        elif kind == "run_interrupted" and (running := self._runs.get((session, push.run_interrupted.run_id))):
+            deadlines.interrupt(running.run, push.run_interrupted)
+            running.leftovers.wake()
+            session.hooks.rearm()  # schedule a check for the end of the grace period
+        elif kind == "share_changed" and (running := self._runs.get((session, push.share_changed.run_id))):
+            running.run.account.apply_share(push.share_changed.share)
+        elif kind == "run_lost" and (running := self._runs.get((session, push.run_lost.run_id))):
+            self._lose(running, push.run_lost.cause or causes.LOST)
+
+    def tick(self, session: Session, now: float) -> float:
+        """Cancel runs that are out of time, whose session is about to expire, or whose switch state is unknown.
+
+        Return the time of the next check.
+        """
+        mine = [each.run for each in self._runs.values() if each.run.session is session]
+        nearest = float("inf")
+        if mine or self.guards or self.leaders.leading:
+            if self._switches.stops():
+                for run in mine:
+                    # Do not cancel a run that has just arrived for an unknown switch state. The cluster checked the
+                    # switches before it assigned the run.
+                    if now >= run.received_at + JUST_ASSIGNED_S:
+                        run.cancel(causes.SWITCH_STATE_UNKNOWN)
+                self._check_guards()
+            elif not self._switches.fail_open:
+                nearest = self._switches.stops_at()
+        in_danger = now >= session.validity.cancel_at
+        for run in mine:
+            if in_danger:
+                run.cancel(causes.SESSION_IN_DANGER)
+            elif now >= run.latest_deadline + DEADLINE_SLACK:
+                run.cancel(causes.TIMEOUT)
+            elif run.interrupt_cause is None:
+                nearest = min(nearest, run.latest_deadline + DEADLINE_SLACK)
+        for running in self._runs.values():
+            running.call.check_loop_closed()
+            if running.run.grace_over:
+                self._log_stuck(running)
+        return nearest
+
+    def on_session_end(self, session: Session) -> None:
+        for running in list(self._runs.values()):
+            if running.run.session is session:
+                self._lose(running, session.ended or causes.SESSION_ENDED)
+
+    def _check_guards(self) -> None:
+        for guard in list(self.guards):
+            guard.check_switches()
+        self.leaders.check_switches()
+
+    def watch_switches(self) -> None:
+        """Adjust the keepalive rate after a `Client.guard` block starts or ends."""
+        session = self._connection.session
+        self._adjust_keepalives(session)
+        session.hooks.rearm()
+
+    def _adjust_keepalives(self, session: Session) -> None:
+        needed = self._stopping is not None or bool(self._runs) or bool(self.guards)
+        within = self._switches.staleness / KEEPALIVES_PER_STALENESS if needed else float("inf")
+        session.renew_within(within)
+
+    # ---- runs --------------------------------------------------------------------------------------------------
+
+    def _on_assigned(self, session: Session, message: job_pb2.Run) -> None:
+        known = self._runs.get((session, message.run_id))
+        if known is not None and message.share.version:
+            known.run.account.apply_share(message.share)
+        if known is not None and message.interrupted:
+            deadlines.interrupt(known.run, deadlines.interrupt_of(message))
+        if known is not None or self._started.get(message.run_id) == message.session_id:
+            return  # the handler was already started
+        if not message.job or session.ended is not None:
+            return  # An entry without a job name is only a summary, and the full run follows in a push.
+        self._started[message.run_id] = message.session_id
+        self._started.move_to_end(message.run_id)
+        if len(self._started) > STARTED_REMEMBERED_MAX:
+            self._started.popitem(last=False)
+        self._start_run(session, message)
+
+    def _start_run(self, session: Session, message: job_pb2.Run) -> None:
+        view = Run(self._connection, session, message)
+        run = state_of(view)
+        deadlines.set_deadline(run)
+        handler = self.handlers.of(message.job)
+        if message.interrupted or handler is None or not self._taking:
+            # The handler will not run. Report a cost of zero, or the run's whole budget allowance would count as spent.
+            run.account.spend(0, 0)
+        if message.interrupted:
+            deadlines.interrupt(run, deadlines.interrupt_of(message))
+            self._spawn(self._reports.report_not_started(run))
+        elif handler is None or not self._taking:
+            why = "has no handler for the job" if handler is None else "has stopped working"
+            text = f"not started: this agent {why}"
+            self._spawn(self._reports.report_failure(run, text, disturbed=handler is not None, nothing_done=True))
+        else:
+            log.info("run %s of %s starts: attempt %d, due %s", run.run_id, run.job, view.attempt, view.due.isoformat())
+            run.stopping.spares_effects = True
+            run.stopping.wants_hand_over = self._hands_over
+            call = self.handlers.start(handler, view, self._caller)
+            running = self._runs[session, run.run_id] = _Running(run, call, Leftovers(run, call))
+            running.leftovers.wake(shutting_down=not self._slots)
+            run.stop = lambda: self._stop(running)
+            running.task = self._spawn(self._supervise(running))
+            self.slot_warning.schedule_check()
+            session.hooks.rearm()
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = self._connection.spawn(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def _supervise(self, running: _Running) -> None:
+        """Wait for a handler to finish and report its outcome. Only closing the connection cancels this task."""
+        run = running.run
+        call = running.call
+        try:
+            await asyncio.wait({call.outcome})
+            left = await running.leftovers.wait(lambda: running.lost)
+            if running.sparing is not None:
+                await running.sparing
+            await stop_commands(run)
+            running.over.set()
+            not_started = _never_started(run, call.outcome)
+            if not_started:
+                run.account.spend(0, 0)
+            elif _ran_out_of_time(run, call.outcome):
+                # The local deadline is slightly earlier than the cluster's. Wait for the interrupt, so that the attempt
+                # counts as a timeout and not as a failure. `tick` cancels the run if no interrupt arrives.
+                await running.cancelled.wait()
+            if running.lost:
+                done = not call.outcome.cancelled() and call.outcome.exception() is None
+                how = "finished anyway" if done else "was not started" if not_started else "has stopped"
+                log.warning(
+                    "run %s of %s %s; it had already been lost: %s", run.run_id, run.job, how, run.interrupt_cause
+                )
+                run.account.settle_lost()
+            elif not_started:
+                await self._reports.report_not_started(run)
+            else:
+                if run.stopping.stopped_before:  # The cluster must not assign the next attempt to this replica.
+                    await self._wait_for_announcement(float("inf"))
+                await self._reports.report_outcome(run, call.outcome, left)
+        finally:
+            if not call.outcome.done():
+                call.cancel()
+            run.end()
+            del self._runs[run.session, run.run_id]
+            self._adjust_keepalives(self._connection.session)
+            if running.lost and self._slots:
+                self._announce()
+
+    def _stop(self, running: _Running) -> None:
+        running.cancelled.set()
+        if running.active:
+            log.info("run %s of %s must stop: %s", running.run.run_id, running.run.job, running.run.interrupt_cause)
+        if begun_effects.is_spared(running.run):
+            running.sparing = self._connection.spawn(self._cancel_after_effects(running))
+        else:
+            self._cancel_handler(running)
+
+    async def _cancel_after_effects(self, running: _Running) -> None:
+        await begun_effects.wait_for_effects(running.run)
+        self._cancel_handler(running)
+
+    @staticmethod
+    def _cancel_handler(running: _Running) -> None:
+        """Cancel a handler, unless that has been done."""
+        if running.active and running.run.stopping.spares_effects:
+            running.call.cancel()
+            running.leftovers.wake()
+        running.run.stopping.spares_effects = False
+
+    def _lose(self, running: _Running, cause: str) -> None:
+        """Cancel a run that has already ended in the cluster. Its outcome will not be reported."""
+        if not running.lost:
+            running.lost = True
+            running.run.cancel(cause)
+            if self._slots:
+                self._announce()
+
+    def _cancel_all(self, cause: str) -> None:
+        for running in list(self._runs.values()):
+            running.run.cancel(cause)
+            self._cancel_handler(running)
+
+    @staticmethod
+    def _log_stuck(running: _Running) -> None:
+        if running.active and running.run.started and not running.stuck_logged:
+            running.stuck_logged = True
+            log.error(
+                "the handler of run %s of %s has not stopped (%s); it keeps its slot",
+                running.run.run_id, running.run.job, running.run.interrupt_cause,
+            )  # fmt: skip
+
+
+def _never_started(run: RunState, outcome: asyncio.Future[Any]) -> bool:
+    """Return whether the handler was never called, because its run was cancelled or invalid by then."""
+    return not run.started and (outcome.cancelled() or isinstance(outcome.exception(), errors.TenureError))
+
+
+def _ran_out_of_time(run: RunState, outcome: asyncio.Future[Any]) -> bool:
+    """Return whether the handler failed after its deadline, without choosing an outcome itself."""
+    error = None if outcome.cancelled() else outcome.exception() or run.root.rejection
+    return error is not None and not isinstance(error, (Retry, Permanent)) and not run.cancelled and not run.remaining()

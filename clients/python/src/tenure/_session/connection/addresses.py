@@ -1,0 +1,321 @@
+"""Parses, resolves and probes sidecar addresses, opens gRPC channels, and explains connection failures."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import ipaddress
+import logging
+import os
+import socket
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+import grpc
+import grpc.aio
+
+from tenure._base.runtime import forks
+from tenure._base.socket_id import read_socket_id
+from tenure.errors import ConnectError
+
+__all__ = ["DEFAULT_ADDRESS", "Address", "ProbeResult", "advice", "open_channel", "parse_addresses", "probe"]
+
+log = logging.getLogger("tenure")
+
+DEFAULT_ADDRESS = "unix:/run/tenure/tenure.sock"
+ADDRESS_VARIABLE = "TENURE_ADDRESS"
+# The environment variable that holds the client's access token.
+TOKEN_VARIABLE = "TENURE_TOKEN"
+
+# The sidecar accepts at most one ping every 10 s. With these values, a dead peer is detected within 30 s.
+KEEPALIVE_TIME_MS = 20_000
+KEEPALIVE_TIMEOUT_MS = 10_000
+# Durations for DNS lookups, in seconds. LOOKUP_TIMEOUT is the timeout for a name without a cached result, and
+# LOOKUP_KNOWN for a name with one. A lookup that takes longer than LOOKUP_SLOW logs a warning.
+LOOKUP_TIMEOUT = 15.0
+LOOKUP_KNOWN = 0.1
+LOOKUP_SLOW = 1.0
+MESSAGE_BYTES_MAX = 16 * 1024 * 1024
+
+CHANNEL_OPTIONS: Sequence[tuple[str, int | str]] = (
+    ("grpc.keepalive_time_ms", KEEPALIVE_TIME_MS),
+    ("grpc.keepalive_timeout_ms", KEEPALIVE_TIMEOUT_MS),
+    # gRPC's ping timeout defaults to one minute. The keepalive timeout above has no effect unless the ping timeout is
+    # lowered too.
+    ("grpc.http2.ping_timeout_ms", KEEPALIVE_TIMEOUT_MS),
+    ("grpc.keepalive_permit_without_calls", 1),
+    ("grpc.http2.max_pings_without_data", 0),
+    ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
+    # Disable gRPC's retries, because the client retries by itself, with the same request id and within the caller's
+    # timeout.
+    ("grpc.enable_retries", 0),
+    ("grpc.initial_reconnect_backoff_ms", 100),
+    # gRPC also uses this value as its connect timeout, so it must be long enough for a sidecar that is briefly busy.
+    ("grpc.min_reconnect_backoff_ms", 5_000),
+    ("grpc.max_reconnect_backoff_ms", 1_000),
+    # Give each channel its own connection, so that a new stream never reuses a dead one.
+    ("grpc.use_local_subchannel_pool", 1),
+    # The sidecar is nearby, so ignore proxy settings in the environment.
+    ("grpc.enable_http_proxy", 0),
+)
+SOCKET_OPTIONS: Sequence[tuple[str, int | str]] = (
+    ("grpc.default_authority", "localhost"),
+    # Use a fixed flow-control window, which saves the pings that gRPC would send to size it. Older versions of gRPC
+    # then use 64 KiB whatever the second option requests, which is enough for a local socket but not for TCP.
+    ("grpc.http2.bdp_probe", 0),
+    ("grpc.http2.lookahead_bytes", 4 * 1024 * 1024),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Address:
+    """A sidecar address: ``unix:/path`` or ``host:port``."""
+
+    target: str
+    # The IP address that `probe` resolved the host name to, as a gRPC target. It saves gRPC a second DNS lookup.
+    found_at: str = field(default="", compare=False)
+
+    @property
+    def path(self) -> str | None:
+        """The path of the Unix socket, or None for TCP."""
+        return self.target.removeprefix("unix:") if self.target.startswith("unix:") else None
+
+    @property
+    def host(self) -> str:
+        return self.target.rpartition(":")[0].strip("[]")
+
+    @property
+    def port(self) -> int:
+        return int(self.target.rpartition(":")[2])
+
+    @property
+    def named(self) -> bool:
+        """True if the host is a name that needs a DNS lookup."""
+        try:
+            return self.path is None and not ipaddress.ip_address(self.host)
+        except ValueError:
+            return True
+
+    @property
+    def local(self) -> bool:
+        """True if traffic to this address stays on this machine."""
+        if self.path is not None or self.host == "localhost":
+            return True
+        try:
+            return ipaddress.ip_address(self.host).is_loopback
+        except ValueError:
+            return False
+
+    def __str__(self) -> str:
+        return self.target
+
+
+# If set, every client connects to these addresses. The fake cluster sets it (testing/cluster.py).
+override: tuple[Address, ...] | None = None
+
+
+def parse_addresses(address: str | Sequence[str] | None) -> tuple[Address, ...]:
+    """Parse ``address``, or else ``TENURE_ADDRESS``, or else the default. Raise ValueError if it is malformed."""
+    if override is not None:
+        return override
+    if address is None:
+        address = os.environ.get(ADDRESS_VARIABLE) or DEFAULT_ADDRESS
+    parts = address.split(",") if isinstance(address, str) else list(address)
+    found = tuple(_parse(part.strip()) for part in parts if part.strip())
+    if not found:
+        raise ValueError(f"no address in {address!r}; use unix:/path/of/the.sock or host:port")
+    return found
+
+
+def _parse(text: str) -> Address:
+    if text.startswith("unix:"):
+        path = text.removeprefix("unix:").removeprefix("//")
+        if not path.startswith("/"):
+            raise ValueError(
+                f"address {text!r}: the path of a unix socket must be absolute, as in unix:/run/tenure/tenure.sock"
+            )
+        return Address(f"unix:{path}")
+    if text.startswith("/"):
+        return Address(f"unix:{text}")
+    host, colon, port = text.rpartition(":")
+    if not colon or not host or not port.isascii() or not port.isdigit() or not 0 < int(port) < 65536:
+        raise ValueError(f"address {text!r}: use unix:/path/of/the.sock or host:port")
+    return Address(text)
+
+
+def open_channel(address: Address, credentials: grpc.ChannelCredentials | None) -> grpc.aio.Channel:
+    options = list(CHANNEL_OPTIONS)
+    found_at = address.found_at
+    # gRPC parses the target as a URI, so '#', '?' and '%' in the path must be escaped.
+    target = address.target if address.path is None else f"unix:{quote(address.path)}"
+    if address.path is not None:
+        options += SOCKET_OPTIONS
+        credentials = None
+    elif found_at:
+        options.append(("grpc.default_authority", address.target))
+    if token := os.environ.get(TOKEN_VARIABLE, ""):
+        # gRPC refuses to send an access token over an insecure channel. Without TLS, use its credentials for local
+        # connections.
+        kind = grpc.LocalConnectionType.LOCAL_TCP if address.path is None else grpc.LocalConnectionType.UDS
+        call_credentials = grpc.access_token_call_credentials(token)
+        credentials = grpc.composite_channel_credentials(
+            credentials or grpc.local_channel_credentials(kind), call_credentials
+        )
+    if credentials is None:
+        return grpc.aio.insecure_channel(found_at or target, options=options)
+    if found_at and address.path is None:
+        options.append(("grpc.ssl_target_name_override", address.host))
+    return grpc.aio.secure_channel(found_at or target, credentials, options=options)
+
+
+@dataclass(frozen=True, slots=True)
+class ProbeResult:
+    """The result of a connection attempt. If nothing is listening, ``problem`` explains why."""
+
+    listening: bool
+    # True only if the listening process has certainly exited. That process may have been a forwarder.
+    gone: bool
+    problem: str = ""
+    # The resolved address (see `Address.found_at`). Empty unless the host is a name.
+    found_at: str = ""
+    # The value for `Attach.socket_id`. Empty for TCP.
+    socket_id: str = ""
+    # True if the address is a sidecar's own Unix socket. Unlike `socket_id`, this also works with older sidecars.
+    direct: bool = False
+
+
+async def probe(address: Address, timeout: float) -> ProbeResult:
+    """Check whether something is listening at an address. Network errors are returned in the result, never raised.
+
+    ``timeout`` limits only the connection attempt. The DNS lookup has its own timeouts (see `_resolve`).
+    """
+    try:
+        if address.path is not None:
+            return _probe_socket(address.path)
+        candidates = await _resolve(address)
+        async with asyncio.timeout(timeout):
+            found_at = await _connect_first(address, candidates)
+    except TimeoutError:
+        return ProbeResult(False, False, f"{address}: no answer to a connection attempt within {timeout:g} s")
+    except OSError as error:
+        gone = error.errno in (errno.ECONNREFUSED, errno.ENOENT)
+        return ProbeResult(False, gone, advice(address, error))
+    return ProbeResult(True, False, found_at=found_at)
+
+
+def _probe_socket(path: str) -> ProbeResult:
+    """Connect to a Unix socket and disconnect without blocking. A full backlog counts as success."""
+    bound_as = ""
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as sock, suppress(BlockingIOError):
+        sock.setblocking(False)
+        sock.connect(path)
+        bound_as = sock.getpeername()
+        forks.close_in_child(bound_as)
+    # Every release of the sidecar binds its socket as PATH.new and then renames it.
+    return ProbeResult(True, False, socket_id=read_socket_id(path), direct=bound_as.endswith(".new"))
+
+
+# The results of getaddrinfo: family, type, protocol, canonical name and socket address.
+_Candidates = list[tuple[Any, ...]]
+
+
+class _Lookup:
+    """One DNS lookup that several callers share.
+
+    A lookup can be slow, because a resolver tries its second server only after 5 s.
+    """
+
+    def __init__(self, address: Address) -> None:
+        self.loop = asyncio.get_running_loop()
+        self._address = address
+        self._started_at = self.loop.time()
+        self.candidates = asyncio.ensure_future(
+            self.loop.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
+        )
+        self.candidates.add_done_callback(self._on_done)
+
+    def _on_done(self, candidates: asyncio.Future[_Candidates]) -> None:
+        _lookups.pop(self._address, None)
+        took = self.loop.time() - self._started_at
+        if took >= LOOKUP_SLOW:
+            log.warning("%s: the DNS lookup took %.1f s; a name server is not responding", self._address, took)
+        if not candidates.cancelled() and candidates.exception() is None:
+            _cache[self._address] = candidates.result()
+
+
+_cache: dict[Address, _Candidates] = {}
+_lookups: dict[Address, _Lookup] = {}
+
+
+async def _resolve(address: Address) -> _Candidates:
+    """Resolve the host name. If the lookup is slow or fails, return the cached result if there is one."""
+    lookup = _lookups.get(address)
+    if lookup is None or lookup.loop is not asyncio.get_running_loop():
+        lookup = _lookups[address] = _Lookup(address)
+    cached = _cache.get(address)
+    await asyncio.wait({lookup.candidates}, timeout=LOOKUP_TIMEOUT if cached is None else LOOKUP_KNOWN)
+    if lookup.candidates.done() and (cached is None or lookup.candidates.exception() is None):
+        return lookup.candidates.result()
+    if cached is None:
+        raise OSError(errno.ETIMEDOUT, f"no name server has answered for {address.host} within {LOOKUP_TIMEOUT:g} s")
+    return cached
+
+
+async def _connect_first(address: Address, candidates: _Candidates) -> str:
+    """Try the candidate IP addresses in turn, and return the gRPC target of the first that accepts a connection.
+
+    Return "" if ``address`` is already an IP address.
+    """
+    loop = asyncio.get_running_loop()
+    last: OSError | None = None
+    for family, kind, protocol, _, where in candidates:
+        with socket.socket(family, kind, protocol) as sock:
+            sock.setblocking(False)
+            try:
+                await loop.sock_connect(sock, where)
+            except OSError as error:
+                last = error
+                continue
+        forks.close_in_child(where)
+        if where[0] == address.host:
+            return ""
+        return f"ipv6:[{where[0]}]:{where[1]}" if family == socket.AF_INET6 else f"ipv4:{where[0]}:{where[1]}"
+    raise last or OSError(errno.EHOSTUNREACH, f"{address.host} has no address")
+
+
+def advice(address: Address, error: OSError) -> str:
+    """Return a message that explains a connection error and how to fix it."""
+    path = address.path
+    if path is None:
+        if error.errno == errno.ECONNREFUSED:
+            return f"{address}: nothing listens there; is the sidecar running, with TENURE_GRPC_LISTEN set?"
+        return f"{address}: {error.strerror or error}"
+    if error.errno == errno.ENOENT:
+        directory = Path(path).parent
+        hint = "" if directory.is_dir() else f" (there is no directory {directory}: is the volume mounted?)"
+        return (
+            f"{address}: there is no such socket{hint}; start the sidecar (tenure serve), or set its address "
+            f"with {ADDRESS_VARIABLE} or connect(address)"
+        )
+    if error.errno in (errno.EACCES, errno.EPERM):
+        return f"{address}: not allowed to use this socket; join its group (TENURE_SOCKET_GROUP of the sidecar)"
+    if error.errno == errno.ECONNREFUSED:
+        return f"{address}: the socket exists but nothing is listening; the sidecar has stopped, start it again"
+    return f"{address}: {error.strerror or error}"
+
+
+def require_protected(
+    addresses: Sequence[Address], credentials: grpc.ChannelCredentials | None, insecure: bool
+) -> None:
+    """Raise ConnectError if a remote address would be used without TLS, unless ``insecure`` allows that."""
+    for address in addresses:
+        if not address.local and credentials is None and not insecure:
+            raise ConnectError(
+                f"{address} is not on this machine: pass credentials=grpc.ssl_channel_credentials(...), "
+                "or insecure=True to send everything in plain text",
+                reason="PLAINTEXT_REFUSED",
+            )

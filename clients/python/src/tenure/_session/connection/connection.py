@@ -1,0 +1,880 @@
+"""Keeps a session attached to a sidecar for as long as the client is open.
+
+Rules (numbered requirements refer to docs/reference/protocol.md):
+
+* One stream carries the session. When the stream breaks, the session resumes on a new stream, within milliseconds if
+  the sidecar is up. Otherwise the client retries forever with bounded, jittered backoff, trying each address in turn.
+* A stream that stops answering stays open while a second stream is dialed. The second stream takes over once it has
+  attached (requirement 11).
+* When the session ends, a new session is opened for later calls. Nothing that the old session held becomes valid again.
+  If the client's own clock expired the session, the client also closes it in the cluster to release its leases.
+* All of this runs on the I/O thread (_base/runtime/loop.py, requirement 2). Calls may come from any event loop.
+* After the process was paused, the client reads pending messages and renews the session before it checks for expiry.
+* A call is retried only if it cannot take effect twice. It keeps its id while its outcome is unknown (requirement 4),
+  and gets a new id after a rejection that guarantees it had no effect (requirement 5). A retry always waits for the
+  delay that the rejection specifies.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+import uuid
+import weakref
+from collections import deque
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Any, Protocol, TypeVar
+
+import grpc
+import grpc.aio
+
+from tenure import clock, errors
+from tenure._base.runtime import forks
+from tenure._base.runtime import loop as io_loop
+from tenure._session.connection import addresses, causes
+from tenure._session.connection.jitter import negative_jitter, positive_jitter
+from tenure._session.connection.quota_log import log_if_exhausted
+from tenure._session.connection.session import CLOSE, Feed, Hooks, Kind, Operation, Request, Response, Session, Timing
+from tenure._session.connection.stream import Stream
+from tenure._session.connection.switch_cache import Switches
+from tenure.v1 import session_pb2, session_pb2_grpc
+
+__all__ = ["Connection", "Options", "is_task_cancelled", "positive_jitter"]
+
+log = logging.getLogger("tenure")
+
+T = TypeVar("T")
+
+DIAL_TIMEOUT = 5.0
+PROBE_TIMEOUT = 1.0
+BACKOFF_FIRST = 0.02
+# The longest delay between dials, and therefore roughly how long it takes to find a restarted sidecar.
+BACKOFF_MAX = 0.5
+# If a new connection is refused within this many seconds after a stream broke, the client concludes that the sidecar's
+# exit broke the stream. After a longer gap that is not certain: the sidecar may have started the session's disconnect
+# grace period and exited only afterwards. Through a forwarder, a refusal proves nothing about the sidecar.
+DEATH_NOTICED_WITHIN = 0.25
+CLOSE_TIMEOUT = 2.0
+# The longest timeout of a call in seconds, including time spent queued. The stream has no timeout (requirement 7).
+CALL_MAX = 86_460.0
+# A timer that fires this many seconds late shows that the process was paused, throttled or starved of CPU time.
+PAUSE_THRESHOLD = 0.5
+# After the process was paused, the client waits this many seconds for a renewal before it checks whether the session
+# has expired. The leader batches renewals for 0.1 s.
+PAUSE_RECOVERY = 0.3
+# The error reason that a sidecar sends on the old stream when a new stream has attached the same session.
+TAKEN_OVER = "SESSION_TAKEN_OVER"
+RETIRED_MAX = 16
+# How often a call whose wait is over checks that a sidecar can still answer it.
+REACHABLE_POLL_S = 0.1
+
+
+def is_task_cancelled() -> bool:
+    """Return whether the current task was cancelled. Closing a gRPC channel also raises CancelledError in its calls."""
+    task = asyncio.current_task()
+    return task is None or task.cancelling() > 0
+
+
+@dataclass(frozen=True, slots=True)
+class Options:
+    """The settings with which a client was opened."""
+
+    addresses: Sequence[addresses.Address]
+    credentials: grpc.ChannelCredentials | None
+    tenant: str
+    info: session_pb2.AgentInfo
+    timing: Timing
+    grace_ms: int | None
+    timeout: float
+    in_flight_max: int
+    switch_staleness: float | None = None
+    fail_open: bool = False
+    connect_timeout: float = 10.0
+    clock: clock.Clock = clock.now
+
+
+class OpenAttempt(Protocol):
+    """An attempt at an idempotency key. The attempt ends when the session ends."""
+
+    @property
+    def at_work(self) -> bool: ...
+    def begun_by(self, owner: object) -> bool: ...
+
+
+class Connection:
+    """A client's connection to its sidecar. The module docstring lists the rules."""
+
+    # How long a new effect waits for earlier ones to be reached while nothing moves: in a handler that has no other
+    # task or thread, and in any other (_replay/path.py). The test doubles shorten these times.
+    replay_quiet_s = (1.0, 15.0)
+
+    def __init__(self, options: Options, opened_in: asyncio.AbstractEventLoop | None = None) -> None:
+        """Create a connection. If ``opened_in`` is given, the client closes when that user event loop closes."""
+        self.options = options
+        self._opened_in = opened_in
+        self.on_orphaned: Callable[[], object] = lambda: None
+        self.io_thread = io_loop.current()
+        self.switches = Switches(options.switch_staleness, options.fail_open, options.clock)
+        self._feed = Feed()
+        # Attempts at idempotency keys that have not been completed or failed yet.
+        self.attempts: weakref.WeakSet[OpenAttempt] = weakref.WeakSet()
+        self.late_reports: set[asyncio.Task[Any]] = set()  # of outcomes that a lost session could not report
+        self.owner = forks.Owner()
+        forks.clients.add(self)
+        self.on_granted: Callable[[Session, str, int], None] = lambda session, name, token: None
+        self.on_unknown_killed: Callable[[Session, str, int], None] = lambda session, name, token: None
+        self.on_session_lost: Callable[[str], object] = lambda session_id: None
+        self.last_error: errors.TenureError | None = None
+        self.session = self._new_session()
+        # The id of the request that opens the session. Retries reuse the id, so that only one session is opened.
+        self._opening_id = uuid.uuid4().hex
+        self._stream: Stream | None = None
+        self._carried: Session | None = None
+        self._broken: tuple[addresses.Address, float] | None = None
+        self._replacing = False
+        self._attached = asyncio.Event()
+        self._wakeup = asyncio.Event()
+        self._timer: asyncio.TimerHandle | None = None
+        self._tick_requested = False
+        self._tick_due_at = float("inf")  # When `_tick` next checks the deadlines, on the clock of `tenure.now()`.
+        self._recovering = False
+        self._woke_at = float("-inf")
+        self._supervisor: asyncio.Task[None] | None = None
+        self._background: set[asyncio.Task[Any]] = set()
+        self._retired: deque[str] = deque(maxlen=RETIRED_MAX)
+        self._dials = 0
+        self._unary: grpc.aio.Channel | None = None
+        self._unary_dials = 0
+        self._unary_found_at = ""  # the resolved address; see `Address.found_at`
+        # All channels for unary calls, including those to addresses that are no longer in use. Such a channel closes by
+        # itself when its last call finishes.
+        self._unary_channels: weakref.WeakSet[grpc.aio.Channel] = weakref.WeakSet()
+        self._ever_attached = False
+        self._lost_at: float | None = None  # when the loss of the sidecar was logged
+        self._failed = False
+        self.closing = False  # if true, no new work may start
+        self._work_until = float("inf")
+        self._closed = False
+        self._finished = False
+
+    # ---- lifecycle ---------------------------------------------------------------------------------------------
+
+    async def open(self, timeout: float) -> None:
+        """Attach a session. Raise a permanent rejection at once, or ConnectError if no sidecar is reached in time."""
+        self._supervisor = self.spawn(self._keep_attached())
+        self._supervisor.set_name("tenure-supervisor")
+        attached = self.spawn(self._attached.wait())
+        done, _ = await asyncio.wait({self._supervisor, attached}, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+        if self._supervisor in done:
+            # The supervisor task ends this early only if the sidecar rejected the client. Awaiting it raises that
+            # error.
+            await self._supervisor
+        if attached not in done:
+            raise self.not_reached(timeout)
+
+    def not_reached(self, timeout: float) -> errors.ConnectError:
+        reason = self.last_error
+        return errors.ConnectError(
+            f"no sidecar within {timeout:g} s: {reason.message if reason else 'no answer'}",
+            reason=(reason.reason if reason else "") or "NO_SIDECAR",
+        )
+
+    async def close(self) -> None:
+        """Close the session, which releases everything that it holds. Then stop all tasks and close all sockets."""
+        if self._finished or not self.owner.is_current:
+            return
+        if not self._closed and self._carried is self.session and self.session.id:
+            # Ignore a failure to close the session, because the session then expires after its grace period or TTL.
+            with suppress(errors.TenureError):
+                await self.call(CLOSE, session_pb2.CloseSessionRequest, timeout=CLOSE_TIMEOUT, session=self.session)
+        self._closed = True
+        self.session.end(causes.CLIENT_CLOSED)
+        if self._timer is not None:
+            self._timer.cancel()
+        tasks = [task for task in self._background if task is not asyncio.current_task()]
+        for task in tasks:
+            task.cancel()
+        if tasks:
+            await asyncio.wait(tasks)
+        stream = self._stream
+        self._stream = None
+        if stream is not None:
+            await stream.close()
+        for channel in list(self._unary_channels):
+            await channel.close()
+        # Drop the supervisor task, because the traceback of its CancelledError references the stream. That reference
+        # would keep gRPC running, and a forked child could then not use gRPC.
+        self._unary = None
+        self._supervisor = None
+        self._finished = True
+        forks.clients.discard(self)
+
+    def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        """Start a background task that is cancelled when the connection closes."""
+        task = asyncio.get_running_loop().create_task(work)
+        forks.keep_from_child(task=task)
+        self._background.add(task)
+        task.add_done_callback(self._background_done)
+        return task
+
+    def _background_done(self, task: asyncio.Task[Any]) -> None:
+        self._background.discard(task)
+        if task.cancelled() or task.exception() is None or not self.owner.is_current:
+            return
+        if not isinstance(task.exception(), errors.TenureError):
+            if task is self._supervisor:
+                self._failed = True
+                self.session.end(causes.CLIENT_FAILED)
+            context = {"message": "a tenure task failed", "exception": task.exception(), "task": task}
+            task.get_loop().call_exception_handler(context)
+
+    @property
+    def closed(self) -> bool:
+        return self._closed
+
+    @property
+    def is_unreachable(self) -> bool:
+        """True from a broken stream or a failed dial until the next attach."""
+        return self._carried is None and self.last_error is not None
+
+    @property
+    def node_id(self) -> str:
+        return self._stream.node_id if self._stream is not None else ""
+
+    @property
+    def orphaned(self) -> bool:
+        """True if the event loop in which the client was opened has closed. The client then closes too."""
+        return self._opened_in is not None and self._opened_in.is_closed()
+
+    def check_usable(self) -> None:
+        self.owner.check()
+        if self._closed or self._failed:
+            raise errors.ClientClosed(
+                "the client has failed; the cause was passed to the event loop's exception handler"
+                if self._failed
+                else "the client has been closed",
+                reason="CLIENT_CLOSED",
+            )
+
+    async def flush_late_reports(self) -> None:
+        if self.late_reports:
+            await asyncio.wait(self.late_reports, timeout=CLOSE_TIMEOUT)
+
+    def limit_work(self, seconds: float) -> None:
+        """Limit how much longer the client waits for work in other threads, because the client is closing."""
+        self._work_until = min(self._work_until, time.monotonic() + seconds)
+
+    def too_late(self) -> bool:
+        return time.monotonic() >= self._work_until
+
+    # ---- sessions ----------------------------------------------------------------------------------------------
+
+    def feed(self, feed: Feed) -> None:
+        """Set the listener that receives run and switch events, for this session and all later ones."""
+        self._feed = self.session.hooks.feed = feed
+
+    def _new_session(self) -> Session:
+        options = self.options
+        hooks = Hooks(
+            rearm=self._rearm,
+            granted=self._on_granted,
+            unknown_killed=self._on_unknown_killed,
+            draining=lambda stops_in: log.info("sidecar %s stops in at most %g s", self.node_id, stops_in),
+            ended=self._on_session_end,
+            feed=self._feed,
+        )
+        grace_ms = 1_000 if options.grace_ms is None else options.grace_ms
+        return Session(options.timing, options.clock, hooks, grace_ms=grace_ms, in_flight_max=options.in_flight_max)
+
+    def _on_granted(self, session: Session, name: str, token: int) -> None:
+        self.on_granted(session, name, token)
+
+    def _on_unknown_killed(self, session: Session, name: str, token: int) -> None:
+        self.on_unknown_killed(session, name, token)
+
+    def _on_session_end(self, session: Session) -> None:
+        if session is not self.session or self._closed:
+            return
+        if session.id:
+            log.warning("session %s has ended (%s); its leases and runs are lost", session.id, session.ended)
+            self.on_session_lost(session.id)
+            self._retired.append(session.id)
+        self._attached.clear()
+        self.session = self._new_session()
+        self._opening_id = uuid.uuid4().hex
+        self._wakeup.set()
+
+    def _rearm(self) -> None:
+        """Schedule an immediate check of the deadlines (a tick). Requests in the same loop iteration share one tick."""
+        if not self._tick_requested:
+            self._tick_requested = True
+            self._schedule_tick(0)
+
+    @property
+    def woke_at(self) -> float:
+        """The time at which the last pause of this process ended. Any thread may read it."""
+        now = self.options.clock()
+        return now if now - self._tick_due_at > PAUSE_THRESHOLD else self._woke_at
+
+    def _schedule_tick(self, delay: float) -> None:
+        self._woke_at = self.woke_at
+        if self._timer is not None:
+            self._timer.cancel()
+        self._tick_due_at = self.options.clock() + delay
+        self._timer = asyncio.get_running_loop().call_later(delay, self._tick)
+
+    def _tick(self) -> None:
+        self._tick_requested = False
+        if self._closed:
+            return
+        if self.orphaned:
+            self.on_orphaned()
+        self._recovering = self.options.clock() - self._tick_due_at > PAUSE_THRESHOLD and not self._recovering
+        session = self.session
+        if self._recovering:
+            if session.valid:
+                session.renew_now()
+            self._schedule_tick(PAUSE_RECOVERY)
+            return
+        delay = session.tick(attached=self._carried is session)
+        if session.ended is None and session.stalled:
+            self._wakeup.set()
+        # Check the deadlines at least every second. Event loop timers stop while the machine is suspended, but leases
+        # keep expiring, so a long timer could fire far too late.
+        self._schedule_tick(min(delay, 1.0))
+
+    async def _retire(self) -> None:
+        """Close the sessions that have ended locally, so that the cluster releases what they hold."""
+        while self._retired:
+            session_id = self._retired[0]
+            request = session_pb2.CloseSessionRequest(
+                tenant=self.options.tenant, session_id=session_id, request_id=f"retire-{session_id}"
+            )
+
+            async def close(channel: grpc.aio.Channel, request: session_pb2.CloseSessionRequest = request) -> None:
+                await session_pb2_grpc.SessionServiceStub(channel).CloseSession(request, timeout=CLOSE_TIMEOUT)
+
+            try:
+                await self.unary(close, timeout=10.0)
+            except errors.Unavailable:
+                return  # The session stays in `_retired`, so closing it is tried again after the next attach.
+            except errors.TenureError as error:
+                log.debug("session %s was not closed: %s", session_id, error)
+            if self._retired and self._retired[0] == session_id:
+                self._retired.popleft()
+
+    # ---- streams -----------------------------------------------------------------------------------------------
+
+    async def _keep_attached(self) -> None:
+        while True:
+            if self._stream is not None and self._carried is not self.session:
+                await self._drop_stream()
+            if self._stream is None:
+                stream = await self._establish()
+            else:
+                replacement = await self._watch(self._stream)
+                if replacement is None:
+                    await self._drop_stream()
+                    continue
+                stream = replacement
+            await self._adopt(stream)
+
+    async def _adopt(self, stream: Stream) -> None:
+        """Switch to a stream that has attached the current session, and then close the previous stream."""
+        older = self._stream
+        self._stream = stream
+        self._carried = self.session
+        self._broken = None
+        self.last_error = None
+        stream.on_end = lambda: self._on_stream_end(stream)
+        self.session.resend_pending()
+        stream.carry(self.session)
+        if stream.has_grace and stream.first.attached.resumed:
+            self.session.renew_now()  # The sidecar applies the grace period only once the client has used the stream.
+        self.session.hooks.wake()
+        self._attached.set()
+        self._log_attached(stream)
+        self._ever_attached = True
+        if older is not None:
+            await older.close()
+        if self._retired:
+            self.spawn(self._retire())
+
+    def _log_attached(self, stream: Stream) -> None:
+        where = f"{stream.node_id} ({stream.address})"
+        lost_at = self._lost_at
+        self._lost_at = None
+        if lost_at is not None:
+            log.warning("sidecar %s is back after %.1f s", where, self.options.clock() - lost_at)
+        else:
+            log.info("connected to sidecar %s: session %s", where, self.session.id)
+
+    async def _drop_stream(self) -> None:
+        stream = self._stream
+        self._stream = None
+        self._carried = None
+        if stream is not None:
+            await stream.close()
+
+    async def _watch(self, stream: Stream) -> Stream | None:
+        """Wait until the stream or the session ends, and return None. If the stream stalls, return a replacement."""
+        session = self.session
+        alone = len(self.options.addresses) == 1
+        rotated = alone
+        while session.ended is None and not stream.ended.is_set():
+            if session.stalled:
+                if not rotated:
+                    # Dial the next address, which is more likely to answer than the address of the stalled stream.
+                    self._dials = self._dials + 1
+                    rotated = True
+                replacement = await self._attempt_replacement(stream, session, None if alone else self._dial_timeout())
+                if replacement is not None:
+                    return replacement
+            self._wakeup.clear()
+            if session.ended is None and not stream.ended.is_set():
+                await self._wait_for_wakeup(BACKOFF_MAX if session.stalled else None)
+        return None
+
+    async def _attempt_replacement(self, stream: Stream, session: Session, timeout: float | None) -> Stream | None:
+        """Try once to attach a new stream while the old one is still open. Give up if the session ends.
+
+        When the new stream attaches, the sidecar ends the old stream. The client may see the old stream end before it
+        receives the attach response. It therefore waits for one more dial timeout after the old stream has ended.
+        """
+        loop = asyncio.get_running_loop()
+        attempt = self.spawn(self._attempt(session, timeout))
+        self._replacing = True
+        attempt.add_done_callback(self._not_replacing)
+        give_up_at: float | None = None
+        while not attempt.done() and session.ended is None and (give_up_at is None or loop.time() < give_up_at):
+            if stream.ended.is_set() and give_up_at is None:
+                give_up_at = loop.time() + self._dial_timeout()
+            self._wakeup.clear()
+            woken = self.spawn(self._wakeup.wait())
+            left = None if give_up_at is None else give_up_at - loop.time()
+            await asyncio.wait({attempt, woken}, timeout=left, return_when=asyncio.FIRST_COMPLETED)
+            woken.cancel()
+        if not attempt.done():
+            attempt.cancel()
+            await asyncio.wait({attempt})
+        return None if attempt.cancelled() else attempt.result()
+
+    def _not_replacing(self, _: object) -> None:
+        self._replacing = False
+
+    def _on_stream_end(self, stream: Stream) -> None:
+        """Handle the end of a stream at once, because the disconnect grace period may already have started."""
+        session = self._carried
+        if stream is self._stream and session is self.session and session.ended is None:
+            self._carried = None
+            self.last_error = stream.error
+            if isinstance(stream.error, errors.SessionLost):
+                session.end(causes.SESSION_ENDED)
+            elif stream.error is not None and stream.error.reason == TAKEN_OVER:
+                if not self._replacing:  # An abandoned attach has taken the session, and its rule is unknown.
+                    self._mark_disconnected(None, session)
+            elif stream.keeps_ttl:
+                session.on_disconnect(self.options.clock(), shortened=False)
+            else:
+                self._mark_disconnected(stream.address if stream.direct else None, session)
+        self._wakeup.set()
+
+    def _mark_disconnected(self, address: addresses.Address | None, session: Session) -> None:
+        """Start the disconnect grace period. Pass ``address`` only if a refusal there would explain the disconnect."""
+        now = self.options.clock()
+        self._broken = None if address is None else (address, now)
+        session.on_disconnect(now)
+
+    async def _establish(self) -> Stream:
+        """Dial with backoff until a stream has attached the current session."""
+        failures = 0
+        while True:
+            session = self.session
+            stream = await self._attempt(session, self._dial_timeout())
+            if stream is not None:
+                return stream
+            if session.ended is not None:
+                continue
+            failures += 1
+            error = self.last_error
+            if failures == 1 and error is not None:
+                session.enter_jeopardy(error.message)
+                self._log_lost(session, error)
+            if error is not None and self._fatal(error):
+                raise error
+            backoff = negative_jitter(min(BACKOFF_FIRST * 2 ** min(failures, 10), BACKOFF_MAX))
+            retry_delay = error.retry_delay if error is not None else 0.0
+            self._wakeup.clear()
+            await self._wait_for_wakeup(max(backoff, positive_jitter(retry_delay)))
+
+    def _log_lost(self, session: Session, error: errors.TenureError) -> None:
+        if self._ever_attached and self._lost_at is None:
+            self._lost_at = self.options.clock()
+            left = session.validity.describe_remaining(self._lost_at) if session.id else "0 s"
+            log.warning("no sidecar answers; leases and runs stay valid for %s: %s", left, error.message)
+
+    def _fatal(self, error: errors.TenureError) -> bool:
+        """Return whether to stop dialing: the rejection is permanent, and the client has never been attached."""
+        wrong = (errors.InvalidArgument, errors.PermissionDenied, errors.NotFound)
+        return isinstance(error, wrong) and not self._ever_attached
+
+    async def _wait_for_wakeup(self, timeout: float | None) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout):
+                await self._wakeup.wait()
+
+    def _dial_timeout(self) -> float:
+        return min(DIAL_TIMEOUT, max(self.options.timing.ttl_ms / 3000, 1.0))
+
+    async def _attempt(self, session: Session, timeout: float | None) -> Stream | None:
+        """Try once to attach ``session``. On failure, return None and store the reason in ``last_error``."""
+        address = self.options.addresses[self._dials % len(self.options.addresses)]
+        try:
+            stream = await self._dial(address, session, timeout)
+        except errors.TenureError as error:
+            self.last_error = error
+            self._dials += 1
+            self._on_attach_error(session, error)
+            return None
+        if session.ended is not None:
+            await stream.close()
+            return None
+        return stream
+
+    async def _dial(self, address: addresses.Address, session: Session, timeout: float | None) -> Stream:
+        found = await addresses.probe(address, PROBE_TIMEOUT)
+        if not found.listening:
+            self._note_death(address, session, found)
+            raise errors.ConnectError(found.problem, reason="NO_SIDECAR")
+        address = replace(address, found_at=found.found_at)
+        # Number the streams, so that a late attach from an abandoned stream cannot take the session from a newer one
+        # (requirement 12).
+        session.streams += 1
+        attach = session_pb2.Attach(tenant=self.options.tenant, session_id=session.id, generation=session.streams)
+        attach.socket_id = found.socket_id
+        if not session.id:
+            attach.open.CopyFrom(self._open_request())
+        stream, attached = await self._attach(address, session, attach, timeout, direct=found.direct)
+        stream.direct = found.direct or stream.has_grace
+        if session.ended is None:
+            if self._stream is not None:
+                self._stream.supersede()
+            # Count the TTL from this attach request, because every attach renews the session. That holds even if the
+            # session was opened by an earlier request whose response was lost.
+            session.on_attach(attached, stream.attach_sent_at)
+            session.on_message(stream.first)
+        return stream
+
+    async def _attach(
+        self,
+        address: addresses.Address,
+        session: Session,
+        attach: session_pb2.Attach,
+        timeout: float | None,
+        *,
+        direct: bool,
+    ) -> tuple[Stream, session_pb2.Attached]:
+        options = self.options
+        sent = False
+
+        def on_send() -> None:
+            nonlocal sent
+            sent = True
+
+        try:
+            return await Stream.dial(address, options.credentials, attach, timeout, options.clock, on_send)
+        except (errors.ConnectError, asyncio.CancelledError) as error:
+            if sent and session.id and session.ended is None:
+                # The attach request was sent, so the sidecar may have moved the session to this failed stream. The
+                # sidecar would then treat the session as disconnected, so the client must assume that too. If the
+                # client itself gave up, a sidecar that exits afterwards may already have done so.
+                broke = isinstance(error, errors.ConnectError) and error.reason == "DISCONNECTED"
+                self._mark_disconnected(address if direct and broke else None, session)
+            raise
+
+    def _open_request(self) -> session_pb2.OpenSessionRequest:
+        options = self.options
+        return session_pb2.OpenSessionRequest(
+            tenant=options.tenant,
+            request_id=self._opening_id,
+            info=options.info,
+            ttl_ms=options.timing.ttl_ms,
+            disconnect_grace_ms=options.grace_ms,
+        )
+
+    def _note_death(self, address: addresses.Address, session: Session, found: addresses.ProbeResult) -> None:
+        if self._broken is None or not found.gone:
+            return
+        broken_address, at = self._broken
+        if broken_address == address and self.options.clock() - at <= DEATH_NOTICED_WITHIN:
+            session.sidecar_gone(at)
+
+    def _on_attach_error(self, session: Session, error: errors.TenureError) -> None:
+        if not isinstance(error, errors.SessionLost):
+            return
+        if session.id:
+            session.end(causes.SESSION_ENDED)
+        else:
+            # An earlier, unanswered request opened a session that has since ended. Open a new session.
+            self._opening_id = uuid.uuid4().hex
+
+    # ---- calls -------------------------------------------------------------------------------------------------
+
+    async def call(
+        self,
+        kind: Kind[Request, Response],
+        request: Callable[[], Request],
+        *,
+        timeout: float,
+        session: Session | None = None,
+        accept: Callable[[Session, Response], Any] | None = None,
+        undo: Callable[[Any | None], None] | None = None,
+        wait: float = math.inf,
+    ) -> Any:
+        """Send one operation on the stream. Retry for up to ``timeout`` seconds if it cannot take effect twice.
+
+        The caller may be in any event loop. The three functions are called on the I/O thread:
+
+        * ``request`` builds the request for each try.
+        * ``accept`` converts the response into the return value, as soon as the response arrives.
+        * ``undo`` is called once if the call raises. It receives the value if the operation took effect anyway, or
+          None.
+
+        ``session`` pins the call to one session. Without it, a retry may use a new session. After ``wait`` seconds,
+        the call continues only while a sidecar is reachable.
+        """
+        timeout = min(timeout, CALL_MAX)
+        expires_at = time.monotonic() + timeout
+        rejections = 0
+        attempt: _Try[Response] | None = None
+        try:
+            while True:
+                self.check_usable()
+                attempt = _Try(self, kind, request, session, accept, undo, expires_at, timeout, wait)
+                try:
+                    return await attempt.outcome()
+                except (errors.Unavailable, errors.Overloaded, errors.SessionLost) as error:
+                    if isinstance(error, errors.SessionLost) and (
+                        session is not None or attempt.target is self.session
+                    ):
+                        raise
+                    rejections += 1
+                    delay = self._delay(error, rejections)
+                    if attempt.given_up or time.monotonic() + delay >= expires_at:
+                        raise
+                    await asyncio.sleep(delay)
+        except BaseException:
+            # Call `undo` here only if no try was abandoned. An abandoned try calls `undo` itself, once its outcome is
+            # known.
+            if undo is not None and (attempt is None or not attempt.given_up):
+                self.io_thread.post(undo, None)
+            raise
+
+    @staticmethod
+    def _delay(error: errors.TenureError, rejections: int) -> float:
+        if isinstance(error, errors.SessionLost):
+            return 0.0
+        if error.retry_delay > 0:
+            return positive_jitter(error.retry_delay)
+        return negative_jitter(min(0.05 * 2 ** min(rejections, 5), 1.0))
+
+    def timed_out(self, kind: Kind[Any, Any], sent: bool, timeout: float) -> errors.TenureError:
+        why = f": {self.last_error.message}" if self.last_error is not None and self._carried is None else ""
+        if kind.mutating and sent:
+            return errors.OperationTimeout(
+                f"no answer to {kind.field} within {timeout:g} s; it may have happened{why}", reason="CLIENT_TIMEOUT"
+            )
+        return errors.Unavailable(f"no answer to {kind.field} within {timeout:g} s{why}", reason="CLIENT_TIMEOUT")
+
+    async def unary(
+        self, call: Callable[[grpc.aio.Channel], Awaitable[T]], *, timeout: float, read_only: bool = True
+    ) -> T:
+        """Run `_unary_call` on the I/O thread."""
+        self.check_usable()
+        return await self.io_thread.run_async(lambda: self._unary_call(call, timeout, read_only))
+
+    async def _unary_call(self, call: Callable[[grpc.aio.Channel], Awaitable[T]], timeout: float, read_only: bool) -> T:
+        """Make an idempotent unary call. Retry for up to ``timeout`` seconds while no sidecar can answer.
+
+        A call that is not ``read_only`` must carry a request id, because it is also retried when its outcome is
+        unknown.
+        """
+        self.check_usable()
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout
+        rejections = 0
+        doubt: errors.Indefinite | None = None
+        while True:
+            try:
+                self.check_usable()
+                return await self._try_unary(call, read_only)
+            except errors.ClientClosed:
+                if doubt is not None:
+                    raise doubt from None
+                raise
+            except (errors.Unavailable, errors.Overloaded) as failure:
+                error: errors.TenureError = failure
+            except errors.Indefinite as failure:
+                if read_only:
+                    raise
+                error = doubt = failure
+            rejections += 1
+            delay = self._delay(error, rejections)
+            if loop.time() + delay >= deadline:
+                # An earlier try ended with an unknown outcome. Report the call's outcome as unknown, even if the last
+                # try was rejected.
+                if doubt is not None:
+                    message = f"no answer within {timeout:g} s; it may have happened: {doubt.message}"
+                    raise errors.OperationTimeout(message, reason="CLIENT_TIMEOUT", facts=doubt.facts)
+                raise await self._explain(error)
+            self.next_channel()
+            await asyncio.sleep(delay)
+
+    async def _try_unary(self, call: Callable[[grpc.aio.Channel], Awaitable[T]], read_only: bool) -> T:
+        if not read_only or (self._unary is None and self._unary_address.named):
+            # Probe the address before gRPC connects, for two reasons. First, only the text of a gRPC error shows
+            # whether the connection failed to open or broke later. Second, gRPC would resolve the host name again for
+            # each connection.
+            found = await addresses.probe(self._unary_address, PROBE_TIMEOUT)
+            if not found.listening:
+                raise errors.ConnectError(found.problem, reason="NO_SIDECAR")
+            self._unary_found_at = found.found_at
+        channel = self.channel()
+        try:
+            return await call(channel)
+        except grpc.aio.AioRpcError as failure:
+            error = errors.from_rpc_error(failure, failure.trailing_metadata(), read_only=read_only)
+            log_if_exhausted(error)
+            raise error from None
+        except asyncio.CancelledError:
+            if is_task_cancelled():
+                raise
+            outcome = errors.ClientClosed if read_only else errors.Indefinite
+            message = "the client was closed during the call" + ("" if read_only else "; it may have happened")
+            raise outcome(message, reason="CLIENT_CLOSED") from None
+
+    async def _explain(self, error: errors.TenureError) -> errors.TenureError:
+        """Return a ConnectError with advice if no sidecar is listening. Otherwise return ``error``."""
+        if error.reason:
+            return error
+        found = await addresses.probe(self._unary_address, PROBE_TIMEOUT)
+        return error if found.listening else errors.ConnectError(found.problem, reason="NO_SIDECAR")
+
+    @property
+    def _unary_address(self) -> addresses.Address:
+        return self.options.addresses[self._unary_dials % len(self.options.addresses)]
+
+    def channel(self) -> grpc.aio.Channel:
+        """Return the channel for unary calls and server streams. The session's stream has a separate channel.
+
+        Keep a reference for the duration of the call, because the channel closes when its last reference is dropped.
+        """
+        self.check_usable()
+        if self._unary is None:
+            where = replace(self._unary_address, found_at=self._unary_found_at)
+            self._unary = addresses.open_channel(where, self.options.credentials)
+            forks.keep_from_child(wire_object=self._unary)
+            self._unary_channels.add(self._unary)
+        return self._unary
+
+    def next_channel(self) -> None:
+        """Move to the next address, or resolve the name again, after a failure. Running calls keep their channel."""
+        if self._unary is not None and (len(self.options.addresses) > 1 or self._unary_found_at):
+            self._unary = None
+            self._unary_found_at = ""
+            self._unary_dials += 1
+
+
+class _Try(Operation[Response]):
+    """One try of a call. The caller awaits it in its own event loop, and the I/O thread executes it."""
+
+    def __init__(
+        self,
+        connection: Connection,
+        kind: Kind[Any, Response],
+        request: Callable[[], Any],
+        session: Session | None,
+        accept: Callable[[Session, Response], Any] | None,
+        undo: Callable[[Any | None], None] | None,
+        expires_at: float,
+        timeout: float,
+        wait: float = math.inf,
+    ) -> None:
+        super().__init__(kind, expires_at)
+        self._wait = wait
+        self.target = session or connection.session
+        self.undo = undo
+        self.given_up = False
+        self._connection = connection
+        self._build_request = request
+        self._accept = accept
+        self._timeout = timeout
+        self._mailbox = connection.io_thread.mailbox()
+        self._outcome: asyncio.Future[Any] = self._mailbox.loop.create_future()
+
+    async def outcome(self) -> Any:
+        io_thread = self._connection.io_thread
+        io_thread.post(self._submit)
+        try:
+            return await self._outcome
+        except asyncio.CancelledError:
+            self.given_up = True
+            io_thread.post(self.target.abandon, self)
+            io_thread.post(io_thread.deadlines.discard, self)  # A lease's deadline can be a day away.
+            raise
+
+    def _submit(self) -> None:
+        try:
+            self.target.submit(self, self._build_request())
+        except Exception as error:  # noqa: BLE001  re-raised in the caller
+            self.settle(None, error)
+        else:
+            self._check_at(self.expires_at - self._timeout + self._wait)
+
+    def refresh(self) -> None:
+        if self._wait < math.inf:  # The request states how much of the wait is left.
+            self.request = self._build_request()
+
+    def _check_at(self, at: float) -> None:
+        check = self._on_wait_over if at < self.expires_at else self._on_timeout
+        self._connection.io_thread.deadlines.add(self, min(at, self.expires_at), check)
+
+    def _on_wait_over(self) -> None:
+        connection = self._connection
+        if not connection.is_unreachable:
+            self._check_at(time.monotonic() + REACHABLE_POLL_S)
+            return
+        waited = round(self._wait, 1)
+        self._give_up(connection.timed_out(self.kind, True, waited) if self.sent else connection.not_reached(waited))
+
+    def accept(self, response: Response) -> Any:
+        return response if self._accept is None else self._accept(self.target, response)
+
+    def deliver(self, value: Any, error: Exception | None) -> None:
+        io_thread = self._connection.io_thread
+        io_thread.deadlines.discard(self)
+        if self._mailbox.loop is io_thread.loop:
+            self._complete(value, error)
+        else:
+            self._mailbox.post(self._complete, value, error)
+
+    def _on_timeout(self) -> None:
+        self._give_up(self._connection.timed_out(self.kind, self.sent > 0, self._timeout))
+
+    def _give_up(self, error: errors.TenureError) -> None:
+        self.given_up = True
+        self.target.abandon(self)
+        self.deliver(None, error)
+
+    def _complete(self, value: Any, error: Exception | None) -> None:
+        """Complete the caller's future in its event loop, unless the caller was cancelled."""
+        if self._outcome.done():
+            return
+        if error is None:
+            self._outcome.set_result(value)
+        else:
+            self._outcome.set_exception(error)

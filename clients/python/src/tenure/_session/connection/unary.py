@@ -1,0 +1,35 @@
+"""Unary calls to a sidecar, and listings that take one call for each page."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable
+from typing import Any
+
+import grpc.aio
+from google.protobuf.message import Message
+
+from tenure._session.connection.connection import Connection
+
+__all__ = ["call_unary", "iterate_pages"]
+
+Stub = Callable[[grpc.aio.Channel], object]
+
+
+async def call_unary(
+    connection: Connection, stub: Stub, request: Message, timeout: float, *, read_only: bool = True
+) -> Any:
+    """Call the method that ``request`` is named after, such as GetLease for a GetLeaseRequest."""
+    method = type(request).__name__.removesuffix("Request")
+    return await connection.unary(
+        lambda channel: getattr(stub(channel), method)(request, timeout=timeout), timeout=timeout, read_only=read_only
+    )
+
+
+async def iterate_pages(connection: Connection, stub: Stub, request: Any, timeout: float) -> AsyncIterator[Any]:
+    """Yield the pages of a listing, from the first to the last. ``timeout`` applies to each page."""
+    request.page_token = ""
+    while True:
+        yield (page := await call_unary(connection, stub, request, timeout))
+        if not page.next_page_token:
+            return
+        request.page_token = page.next_page_token

@@ -1,0 +1,152 @@
+"""Acquires the leases of one client, and accepts those that are transferred to it."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import logging
+import math
+import time
+from collections.abc import Callable
+from typing import Any
+
+from tenure import errors
+from tenure._session.connection.connection import Connection
+from tenure._session.connection.session import ACQUIRE, Session
+from tenure._session.leases.local_queue import LocalQueue
+from tenure._session.leases.state import LeaseState
+from tenure._session.leases.unclaimed import UnclaimedLeases
+from tenure._session.leases.waits import Waits
+from tenure._session.records.records import WAIT_MAX
+from tenure.durations import LONGEST
+from tenure.v1 import lease_pb2
+
+__all__ = ["Leases"]
+
+log = logging.getLogger("tenure")
+
+
+class Leases:
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self._queue = LocalQueue()
+        # The tasks that are inside a ``with`` block of a lease, and the leases of such blocks.
+        self.block_tasks: set[asyncio.Task[Any]] = set()
+        self._under: set[LeaseState] = set()
+        self.waits = Waits()
+        self.on_granted: Callable[[LeaseState], object] | None = None
+        self._unclaimed = UnclaimedLeases(connection, self._queue)
+        connection.on_granted = self._accept_transfer
+        connection.on_unknown_killed = self._unclaimed.add
+
+    def interrupt(self) -> None:
+        """End all waits, and ask the ``with`` blocks of all leases to stop."""
+        self.waits.end()
+        for lease in list(self._under):
+            lease.interrupt()
+
+    async def stop_blocks(self) -> None:
+        """Stop the ``with`` blocks of all leases, and wait until they have ended."""
+        self.interrupt()
+        for lease in list(self._under):
+            if lease.block_done is not None:
+                await lease.block_done.wait()
+
+    async def acquire(
+        self, wanted: lease_pb2.AcquireLeaseRequest, wait: float, timeout: float, stop_block: Callable[[], None] | None
+    ) -> LeaseState:
+        """Wait up to ``wait`` seconds for a lease. For a ``with`` block, ``stop_block`` stops the block."""
+        if not wait:
+            return await self._acquire(wanted, wait, timeout, stop_block)
+        async with self.waits.until_shutdown():
+            return await self._acquire(wanted, math.inf if wait >= LONGEST else wait, timeout, stop_block)
+
+    async def _acquire(
+        self, wanted: lease_pb2.AcquireLeaseRequest, wait: float, timeout: float, stop_block: Callable[[], None] | None
+    ) -> LeaseState:
+        name = wanted.name
+        wait_until = time.monotonic() + wait
+
+        def wait_left() -> float:
+            return max(wait_until - time.monotonic(), 0.0)
+
+        def request() -> lease_pb2.AcquireLeaseRequest:
+            each = lease_pb2.AcquireLeaseRequest(wait_ms=round(min(wait_left(), WAIT_MAX) * 1000))
+            each.MergeFrom(wanted)
+            return each
+
+        def accept(session: Session, response: lease_pb2.AcquireLeaseResponse) -> LeaseState:
+            return self._new_lease(session, name, response.token, response.already_held, stop_block)
+
+        def undo(leave: Callable[[], None], lease: LeaseState | None) -> None:
+            if lease is None:
+                leave()
+            else:
+                lease.give_up()
+
+        while True:
+            if not await self._queue.enter(name, wait_left()):
+                raise self._locally_held_error(name)
+            # One request can wait at most WAIT_MAX in the cluster. If the caller wants to wait longer, the request is
+            # repeated.
+            again = wait_left() > WAIT_MAX
+            time_left = min(wait_left(), WAIT_MAX) + timeout
+            leave = self._queue.leave_once(name)
+            try:
+                lease: LeaseState = await self._connection.call(
+                    ACQUIRE,
+                    request,
+                    timeout=time_left,
+                    accept=accept,
+                    undo=functools.partial(undo, leave),
+                    wait=wait_left() if wait else math.inf,
+                )
+                return lease
+            except errors.Definite as error:
+                # `undo` runs later, on the I/O thread. Leave now, or the caller's next acquire could find its own turn.
+                leave()
+                if not (again and isinstance(error, errors.LeaseHeld | errors.Unavailable | errors.Overloaded)):
+                    raise
+            except errors.Indefinite:
+                if not again:
+                    raise
+
+    def _new_lease(
+        self, session: Session, name: str, token: int, already_held: bool, stop_block: Callable[[], None] | None = None
+    ) -> LeaseState:
+        self._unclaimed.claim(name, token)
+        lease = LeaseState(self._connection, session, name, token, already_held, self._forget_lease, stop_block)
+        # A lease that was lost on arrival stays here too, until its block has ended.
+        if stop_block is not None:
+            self._under.add(lease)
+        return lease
+
+    def _forget_lease(self, lease: LeaseState) -> None:
+        self._under.discard(lease)
+        self._queue.leave(lease.name)
+
+    def _locally_held_error(self, name: str) -> errors.LeaseHeld:
+        session = self._connection.session
+        token = next((held for held_name, held in list(session.leases) if held_name == name), 0)
+        return errors.LeaseHeld(
+            f"{name!r} is held, or being acquired, by another task of this client",
+            reason="LEASE_HELD",
+            facts={"holder": session.id, "token": str(token), "local": "true"},
+        )
+
+    def _accept_transfer(self, session: Session, name: str, token: int) -> None:
+        if (name, token) in session.leases:
+            return
+        if not self._queue.try_enter(name):
+            self._unclaimed.add(session, name, token)  # A pending acquire of this name usually receives the grant.
+            return
+        lease = self._new_lease(session, name, token, already_held=True)
+        # Without a callback, no code would ever release the lease, so release it now (requirement 9 of
+        # docs/reference/protocol.md).
+        if self.on_granted is None:
+            log.warning(
+                "lease %r (token %d) was transferred here and is released: no on_granted callback is set", name, token
+            )
+            lease.start_release()
+        else:
+            self.on_granted(lease)

@@ -1,0 +1,1 @@
+"""Idempotency records: beginning an attempt at a key, and ending it with an outcome."""

@@ -1,0 +1,192 @@
+"""Begins an attempt at an idempotency key, or learns the outcome that its record already has."""
+
+from __future__ import annotations
+
+import functools
+import shlex
+import threading
+import time
+from collections.abc import Callable, Coroutine, Iterable
+from datetime import timedelta
+from typing import Any
+
+from tenure import errors
+from tenure._base.names import normalize_name
+from tenure._base.runtime.loop import IOThread
+from tenure._replay.calls import Call
+from tenure._replay.drivers import IN_LOOP, Driver
+from tenure._replay.path import Admission
+from tenure._replay.state import RunState, owner_of
+from tenure._session.connection.connection import Connection
+from tenure._session.connection.session import BEGIN, Session
+from tenure._session.records.attempts import AttemptState, Owner, current_owner
+from tenure.dedup import (
+    Attempt,
+    BeginResult,
+    Completed,
+    Failed,
+    InProgress,
+    OwnerLoss,
+    SyncAttempt,
+    SyncBeginResult,
+    UnknownOutcome,
+    state_of,
+)
+from tenure.durations import Seconds, parse_milliseconds, resolve_timeout, seconds
+from tenure.fingerprint import fingerprint as fingerprint_of
+from tenure.lease import Lease
+from tenure.v1 import dedup_pb2
+
+__all__ = ["WAIT_MAX", "begin_in_thread", "begin_record", "give_up", "hold_path"]
+
+OWNER_LOSS = {"retry": dedup_pb2.OWNER_LOSS_POLICY_RETRY, "unknown": dedup_pb2.OWNER_LOSS_POLICY_UNKNOWN}
+# The longest wait, in seconds, that the cluster accepts in one request.
+WAIT_MAX = 86_400.0
+RETENTION_MAX_MS = 90 * 86_400_000
+
+
+def begin_result(
+    connection: Connection, session: Session, key: str, owner: Owner, response: dedup_pb2.BeginRecordResponse
+) -> BeginResult:
+    record = response.record
+    match response.outcome:
+        case dedup_pb2.BEGIN_OUTCOME_NEW:
+            attempt = AttemptState(connection, session, key, record.attempt, owner)
+            connection.attempts.add(attempt)
+            return Attempt(attempt)
+        case dedup_pb2.BEGIN_OUTCOME_IN_PROGRESS:
+            return InProgress(key, record.attempt, record.owner_session_id)
+        case dedup_pb2.BEGIN_OUTCOME_COMPLETED:
+            return Completed(key, record.attempt, record.result, record.expires_ms)
+        case dedup_pb2.BEGIN_OUTCOME_FAILED:
+            took_effect = record.state == dedup_pb2.RECORD_STATE_COMPLETED
+            return Failed(key, record.attempt, record.error, record.expires_ms, took_effect)
+    # Report an outcome value that this client does not know as unknown too, so that the caller never takes it as
+    # permission to do the work.
+    return UnknownOutcome(key, record.attempt, record.error)
+
+
+async def begin_record(
+    connection: Connection,
+    key: str,
+    payload: object = None,
+    *,
+    fingerprint: bytes | None = None,
+    exclude: Iterable[str] = (),
+    retention_ms: int | timedelta | None = None,
+    on_owner_loss: OwnerLoss = "retry",
+    wait: Seconds | None = 0.0,
+    fence: Lease | None = None,
+    timeout: Seconds | None = None,
+    name: str = "",
+    detail: str = "",
+    admission: Admission | None = None,
+    peek: bool = False,
+    on_record: Callable[[dedup_pb2.Record], None] = lambda _: None,
+    session: Session | None = None,
+    on_unanswered: Callable[[str], None] | None = None,
+    reports_late: bool = False,
+) -> BeginResult:
+    """Implement `Client.begin`. ``name`` and ``detail`` describe an effect of a run to operators.
+
+    A key that belongs to a run is an effect of that run. It needs the ``admission`` of the run's path, and gets it here
+    if the caller has none. ``on_unanswered`` gets the key if ``session`` is lost before the response arrives.
+    """
+    if connection.closing:
+        raise errors.ClientClosed("the client is being closed", reason="CLIENT_CLOSED")
+    if on_owner_loss not in OWNER_LOSS:
+        raise errors.InvalidArgument("on_owner_loss must be 'retry' or 'unknown'", facts={"field": "on_owner_loss"})
+    if fingerprint is None:
+        fingerprint = fingerprint_of(payload, exclude) if payload is not None else b""
+    response_timeout = resolve_timeout(timeout, connection.options.timeout)
+    key = normalize_name(key, "key")
+    # Treat a negative wait as 0. A caller that passes its remaining time may be slightly past its deadline.
+    wait_s = seconds(max(wait, 0.0) if isinstance(wait, (int, float)) else wait, "wait")
+    wait_until = time.monotonic() + wait_s
+    kept_ms = None
+    if retention_ms is not None:
+        kept_ms = parse_milliseconds(retention_ms, "retention_ms", RETENTION_MAX_MS)
+
+    if admission is None and (run := owner_of(connection, key)) is not None:
+        admission = await run.admit(IN_LOOP, Call(key))
+    admitted = admission or Admission(key)
+    key = normalize_name(admitted.key, "key")
+
+    def wait_left() -> float:
+        return max(wait_until - time.monotonic(), 0.0)
+
+    def request() -> dedup_pb2.BeginRecordRequest:
+        return dedup_pb2.BeginRecordRequest(
+            key=key,
+            fingerprint=fingerprint,
+            owner_loss=OWNER_LOSS["unknown" if admitted.hold else on_owner_loss],
+            retention_ms=kept_ms,
+            wait_ms=round(min(wait_left(), WAIT_MAX) * 1000),
+            fence=dedup_pb2.Fence(lease_name=fence.name, token=fence.token) if fence is not None else None,
+            name=name,
+            detail=detail,
+            placement=admitted.placement,
+            peek=peek,
+        )
+
+    def accept(session: Session, response: dedup_pb2.BeginRecordResponse) -> BeginResult:
+        on_record(response.record)
+        result = begin_result(connection, session, key, owner, response)
+        if reports_late and isinstance(result, Attempt):
+            state_of(result).persistent = True
+            state_of(result).reports_late = True
+        return result
+
+    def undo(result: BeginResult | None) -> None:
+        # A hold must not become retryable, because later attempts would take that for an operator's permission.
+        if admitted.hold and isinstance(result, Attempt):
+            connection.spawn(state_of(result).hold(admitted.hold))
+        elif result is None and on_unanswered and session and session.ended and not connection.closed:
+            on_unanswered(key)
+        else:
+            give_up(result)
+
+    owner = current_owner()
+    while True:
+        time_left = min(wait_left(), WAIT_MAX) + response_timeout
+        result: BeginResult = await connection.call(
+            BEGIN, request, timeout=time_left, session=session, accept=accept, undo=undo
+        )
+        if not isinstance(result, InProgress) or wait_left() <= 0.01:
+            break
+    if isinstance(result, Attempt):
+        attempt = state_of(result)
+        attempt.on_path = admitted.placement is not None
+        attempt.may_repeat = on_owner_loss == "retry" and attempt.number > 1
+        if admitted.hold:
+            await attempt.hold(admitted.hold)
+            return UnknownOutcome(key, attempt.number, admitted.hold)
+    return result
+
+
+async def hold_path(run: RunState, driver: Driver, about: Call, why: str) -> errors.RecordUnknown:
+    """Hold the occurrence until a person lets it leave its recorded path. Return the error for the handler."""
+    is_first = run.path.claim_hold(why)
+    run.stop_effects(why)
+    if is_first:
+        key = run.key(f"path-{run.token}")
+        admission = Admission(key, dedup_pb2.Placement(decorated=True, stands_for=about.key, whole_path=True), why)
+        begin = functools.partial(begin_record, run.connection, key, name=about.name, detail=about.detail)
+        await driver.io(run.connection.io_thread, lambda: begin(admission=admission))
+    job = shlex.quote(f"{run.message.tenant}/{run.job}")
+    message = f"{why}. `tenure explain {job}` shows how to settle that"
+    return run.reject(errors.RecordUnknown(message, reason="RECORD_UNKNOWN"))
+
+
+def give_up(result: BeginResult | None) -> None:
+    if isinstance(result, Attempt):
+        state_of(result).give_up()
+
+
+def begin_in_thread(io_thread: IOThread, begin: Callable[[], Coroutine[Any, Any, BeginResult]]) -> SyncBeginResult:
+    """Run ``begin`` on the I/O thread, and make the calling thread the owner of a new attempt."""
+    result = io_thread.run(begin, undo=give_up)
+    if not isinstance(result, Attempt):
+        return result
+    state_of(result).owner = threading.current_thread()
+    return SyncAttempt(result)

@@ -1,0 +1,180 @@
+"""Every import path of every release still works. ``tenure/_base/aliases.py`` lists the paths that have moved."""
+
+from __future__ import annotations
+
+import ast
+import pickle
+import subprocess
+import sys
+from importlib import import_module
+from importlib.util import find_spec
+from pathlib import Path
+from unittest import mock
+
+import pytest
+import tenure
+from tenure import testing
+from tenure._base.aliases import ALIASES
+
+from chaos.sim import releases
+from tests.client.base.released_names import list_public_names, read_names
+
+PACKAGE = Path(tenure.__file__).parent
+
+# Released names that have no equivalent today, with the reason.
+REMOVED = {
+    "environment:too_late": "importing the package no longer sets gRPC's fork support, so it cannot be too late",
+    "run:LOOP_SLACK": "a synchronous run no longer waits for the event loop with a timeout of its own",
+    "started:THREADS_KEPT": "threads are no longer collected in a list that needs pruning",
+    "testing.runs:TIMEOUT_S": "a test run takes its default timeout from the job's specification",
+}
+# Older versions of grpcio-tools wrote these into each stub, for a version check that the stubs no longer make.
+REMOVED_FROM_STUBS = {"GRPC_GENERATED_VERSION", "GRPC_VERSION"}
+# Modules that cannot be imported without an optional package. Their source is read instead.
+OPTIONAL = {
+    "frameworks.langchain": "langchain",
+    "frameworks.openai_agents": "agents",
+    "frameworks.pydantic_ai": "pydantic_ai",
+    "temporal": "temporalio",
+}
+
+
+def is_importable(module: str) -> bool:
+    return module not in OPTIONAL or find_spec(OPTIONAL[module]) is not None
+
+
+def read_source(module: str) -> str:
+    return (PACKAGE / f"{module.replace('.', '/')}.py").read_text()
+
+
+def is_forwarded(module: str, name: str) -> bool:
+    target = ALIASES.get(f"{module}:{name}")
+    forwards = read_source(module).endswith("\nforward_old_names(__name__)\n")
+    return forwards and target is not None and has_name(*target.split(":"))
+
+
+def has_name(module: str, name: str) -> bool:
+    if not is_importable(module):
+        return name in list_public_names(ast.parse(read_source(module))) or is_forwarded(module, name)
+    return hasattr(import_module(f"tenure.{module}".rstrip(".")), name)
+
+
+def run_python(program: str) -> None:
+    subprocess.run([sys.executable, "-W", "error", "-c", program], check=True, timeout=60)
+
+
+@pytest.mark.parametrize("release", releases.RELEASES)
+def test_released_modules_and_names_can_be_imported(release: str) -> None:
+    missing = []
+    for module, released in read_names(release).modules.items():
+        if module == "__main__":
+            assert find_spec("tenure.__main__")
+            continue
+        if is_importable(module):
+            import_module(f"tenure.{module}".rstrip("."))
+        names = set(released) - (REMOVED_FROM_STUBS if module.startswith("v1.") else set())
+        missing += [f"{module}:{name}" for name in sorted(names) if not has_name(module, name)]
+    missing = [each for each in missing if each not in REMOVED]
+    assert not missing, f"add rows to tenure/_base/aliases.py (see its docstring) for {missing}"
+
+
+@pytest.mark.parametrize("release", releases.RELEASES)
+def test_exported_classes_keep_their_public_methods(release: str) -> None:
+    classes = read_names(release).classes
+    assert "client:Client" in classes
+    missing = []
+    for path, methods in classes.items():
+        module, _, name = path.partition(":")
+        current = getattr(import_module(f"tenure.{module}"), name)
+        missing += [f"{path}.{method}" for method in methods if not hasattr(current, method)]
+    assert not missing
+
+
+def test_released_attributes_of_a_run_can_be_assigned() -> None:
+    values = {
+        "interrupt_cause": "timeout",
+        "interrupt_reason": "r",
+        "interrupted_by_sidecar": True,
+        "switch_id": "k1",
+    }
+    seen = {}
+
+    def handler(run: tenure.SyncRun) -> None:
+        for name, value in values.items():
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(run, name, value)
+                seen[name] = getattr(run, name)
+
+    testing.run(handler)
+    assert seen == values
+
+
+def test_alias_table_is_sorted_and_maps_old_paths_to_current() -> None:
+    assert list(ALIASES) == sorted(ALIASES, key=lambda old: old.split(":"))
+    released = {module for release in releases.RELEASES for module in read_names(release).modules}
+    for old, new in ALIASES.items():
+        old_module, _, old_name = old.partition(":")
+        new_module, _, new_name = new.partition(":")
+        assert old_module in released, old
+        current = import_module(f"tenure.{new_module}")
+        assert "__file__" in vars(current), f"{new} is an alias itself"
+        if not is_importable(old_module):
+            assert is_forwarded(old_module, old_name), old
+        elif old_name:
+            assert getattr(import_module(f"tenure.{old_module}"), old_name) is vars(current)[new_name], old
+        else:
+            assert "__file__" not in vars(import_module(f"tenure.{old_module}")), f"{old} still exists"
+
+
+def test_the_removed_names_are_really_gone() -> None:
+    assert not [each for each in REMOVED if has_name(*each.split(":"))]
+
+
+@pytest.mark.process
+@pytest.mark.parametrize(
+    "program",
+    [
+        "import tenure.connection; tenure.connection.Connection",
+        "from tenure.session import Session",
+        "from tenure import work; work.LEFT_S",
+        "import tenure; tenure.home.current",
+        "from tenure.work import *; LEFT_S",
+        "from tenure.environment import FORK_SUPPORT",
+        "from tenure import *; Agent; assert 'work' not in dir()",
+    ],
+)
+def test_old_paths_work_as_the_first_import_of_a_process(program: str) -> None:
+    run_python(program)
+
+
+@pytest.mark.process
+def test_importing_package_does_not_load_alias_table() -> None:
+    run_python("import sys, tenure; assert 'tenure._base.aliases' not in sys.modules")
+
+
+@pytest.mark.parametrize("old", ["home:EXIT_TIMEOUT_S", "work:LEFT_S", "sync:EXIT_TIMEOUT"])
+def test_patching_an_old_path_changes_the_current_module(old: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    old_module, _, old_name = old.partition(":")
+    module, _, name = ALIASES.get(old, f"{ALIASES.get(old_module)}:{old_name}").partition(":")
+    current = vars(import_module(f"tenure.{module}"))
+    before = current[name]
+    with mock.patch(f"tenure.{old_module}.{old_name}", 123):
+        assert current[name] == 123
+    assert current[name] == before
+    monkeypatch.setattr(f"tenure.{old_module}.{old_name}", 456)
+    assert current[name] == 456
+    monkeypatch.undo()
+    assert current[name] == before
+
+
+def test_a_pickle_can_name_an_old_module() -> None:
+    from tenure._session.connection.session import Session
+
+    assert pickle.loads(b"ctenure.session\nSession\n.") is Session  # noqa: S301
+
+
+def test_unknown_modules_and_names_still_fail() -> None:
+    with pytest.raises(ModuleNotFoundError):
+        import_module("tenure.no_such_module")
+    for module in ("tenure", "tenure.work", "tenure.sync"):
+        assert not hasattr(import_module(module), "no_such_name")

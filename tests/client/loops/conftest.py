@@ -1,1 +1,0 @@
-from tests.client.effects.conftest import mail, start, style  # noqa: F401

@@ -1,0 +1,157 @@
+"""Runs whose replica stops between their calls. worker/test_begun_effects.py has the real signals."""
+
+import asyncio
+import contextlib
+
+import pytest
+import tenure
+from tenure._replay.journal.journal_pages import JournalPages
+from tenure.run import state_of
+
+from tests.client.replay.support import triggered
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.process
+
+
+def stop_replica(run):
+    state_of(run).stopping.wants_hand_over = run.attempt == 1
+
+
+@pytest.fixture
+def acts():
+    return []
+
+
+@pytest.fixture
+def act(style, acts):
+    @style.effect(key="what")
+    def act(what):
+        acts.append((tenure.effects.current.get().attempt, what))
+
+    return act
+
+
+async def test_swallowed_hand_over_starts_and_saves_nothing(start, style, act, acts):
+    async def handler(run):
+        assert run.last_checkpoint is None
+        await act("a")
+        stop_replica(run)
+        try:
+            await act("b")
+        except BaseException:  # noqa: BLE001
+            with contextlib.suppress(BaseException):
+                await act("fallback")
+            with contextlib.suppress(BaseException):
+                await style.done(run.checkpoint("done"))
+
+    async with start(handler, attempts_max=1) as job:
+        await job.reaches("SUCCEEDED")
+    assert acts == [(1, "a"), (2, "b")]
+
+
+@pytest.mark.parametrize("fails_between", [False, True])
+async def test_dropped_half_done_item_is_held(start, act, acts, fails_between):
+    async def handler(run):
+        for item in [each for each in "ab" if all(what != f"mark {each}" for _, what in acts)]:
+            await act(f"mark {item}")
+            stop_replica(run)
+            await act(f"mail {item}")
+        if fails_between and run.attempt == 2:
+            raise ValueError("a later failure")
+
+    async with start(handler) as job:
+        error = (await job.doubt()).error
+        assert "handed over before" in error and "mail a" in error and "mark a" in error
+        await job.accept_new_path()
+        await job.reaches("SUCCEEDED")
+    assert acts == [(1, "mark a"), (2, "mark b"), (2, "mail b")]
+
+
+async def test_finished_item_may_leave_the_list(start, act, acts):
+    async def handler(run):
+        for item in [each for each in "ab" if all(what != each for _, what in acts)]:
+            await act(item)
+            stop_replica(run)
+        if run.attempt == 2:
+            raise ValueError("a later failure")
+
+    async with start(handler) as job:
+        await job.reaches("SUCCEEDED")
+    assert acts == [(1, "a"), (2, "b")]
+
+
+@pytest.mark.parametrize("why", ["unstored", "older error", "full store", "level 4", "inside an effect"])
+async def test_run_that_cannot_move_finishes(start, style, act, acts, why, monkeypatch):
+    @style.effect
+    async def outer():
+        stop_replica(tenure.effects.current.get())
+        await act("a")
+
+    async def reject(_):
+        raise tenure.LimitReached("the store is full")
+
+    async def handler(run):
+        if why == "inside an effect":
+            return await outer()
+        if why == "unstored":
+            await style.step(lambda: lambda: 1, name="connect")()
+        elif why == "older error":
+            with contextlib.suppress(ValueError):
+                await style.done(run.step("parse", int, "x"))
+        elif why == "full store":
+            monkeypatch.setattr(JournalPages, "send", reject)
+        else:
+            state_of(run).message.feature_level = 4
+        stop_replica(run)
+        return await act("a")
+
+    async with start(handler) as job:
+        await job.reaches("SUCCEEDED")
+    assert acts == [(1, "a")]
+
+
+async def test_handler_without_decorated_effects_finishes(start, style):
+    async def handler(run):
+        stop_replica(run)
+        await style.step(lambda: 1, name="ask")()
+        await style.done(run.once("send", {}, lambda: None))
+
+    async with start(handler) as job:
+        assert (await job.reaches("SUCCEEDED")).attempt == 1
+
+
+async def test_own_stop_work_finishes_the_run(address, style, act, acts):
+    async def handler(run):
+        await act("a")
+        job.client.stop_work()
+        await act("b")
+        await act("c")
+
+    async with triggered(address, None) as job:
+        job.client.job(job.name)(style.handler(handler))
+        await job.client.work()
+    assert acts == [(1, "a"), (1, "b"), (1, "c")]
+
+
+async def test_task_group_cancels_no_begun_effect(address, acts):
+    begun = asyncio.Event()
+
+    @tenure.effect
+    async def send(to):
+        run = tenure.effects.current.get()
+        if to == "ann":
+            stop_replica(run)
+            begun.set()
+            await eventually(lambda: state_of(run).replay.journal.stopped_before)
+        acts.append((run.attempt, to))
+
+    async def handler(run):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(send("ann"))
+            await begun.wait()
+            group.create_task(send("bob"))
+
+    async with triggered(address, handler) as job:
+        await job.reaches("SUCCEEDED")
+    assert acts == [(1, "ann"), (2, "bob")]

@@ -1,0 +1,125 @@
+"""Reconnection, backoff and retries, with a manual clock and no socket."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from tenure import errors
+from tenure._session.connection.connection import BACKOFF_MAX, DEATH_NOTICED_WITHIN, TAKEN_OVER
+from tenure._session.connection.jitter import positive_jitter
+from tenure._session.connection.stream import Stream
+
+from tests.client.timed import connected
+from tests.support.waiting import eventually
+
+
+def test_jitter_only_lengthens_delay() -> None:
+    """B07."""
+    delays = [positive_jitter(60.0) for _ in range(300)]
+    assert all(60 <= delay <= 72 for delay in delays)
+    assert max(delays) - min(delays) > 6
+
+
+async def waits_after(connection, failures):
+    connection._dial = AsyncMock(side_effect=[*failures, Mock()])
+    connection._wait_for_wakeup = AsyncMock()
+    await connection._establish()
+    return [call.args[0] for call in connection._wait_for_wakeup.call_args_list]
+
+
+async def test_addresses_are_tried_in_turn_with_jittered_backoff(connection):
+    waits = await waits_after(connection, [errors.ConnectError("away")] * 19)
+    assert [call.args[0] for call in connection._dial.call_args_list] == [*connection.options.addresses] * 10
+    assert waits[0] < waits[-1] and max(waits) <= BACKOFF_MAX
+    assert len(set(waits[10:])) > 1
+
+
+async def test_retries_do_not_touch_global_random_state(connection):
+    before = random.getstate()
+    await waits_after(connection, [errors.ConnectError("away"), errors.Overloaded("full", retry_delay=7)])
+    connection._delay(errors.Unavailable("no leader"), 1)
+    assert random.getstate() == before
+
+
+async def test_rejected_attach_waits_for_retry_delay(connection):
+    (wait,) = await waits_after(connection, [errors.Overloaded("full", retry_delay=7)])
+    assert wait >= 7
+
+
+async def test_a_silent_stream_stays_open_until_another_has_attached(connection):
+    silent = Mock(ended=asyncio.Event(), close=AsyncMock())
+    other = Mock()
+    connection.session = Mock(ended=None, stalled=True)
+    connection._attempt = AsyncMock(side_effect=[None, other])
+    connection._wait_for_wakeup = AsyncMock()
+    assert await connection._watch(silent) is other
+    assert not silent.close.called
+
+
+@pytest.mark.parametrize(("after", "which", "cut"), [(0, 0, False), (2 * DEATH_NOTICED_WITHIN, 0, True), (0, 1, True)])
+def test_full_ttl_is_restored_only_if_sidecar_death_caused_disconnect(connection, clock, after, which, cut):
+    session = connection.session
+    known = connection.options.addresses
+    connection._mark_disconnected(known[0], session)
+    clock.now += after
+    connection._note_death(known[which], session, Mock(gone=True))
+    assert session.validity.cut == cut
+
+
+@pytest.mark.parametrize(
+    ("direct", "reason", "cut"),
+    [(True, "DISCONNECTED", False), (False, "DISCONNECTED", True), (True, "NO_ANSWER", True)],
+)
+async def test_refused_connection_restores_ttl_only_if_sidecar_ended_attach(
+    connection, monkeypatch, direct, reason, cut
+):
+    async def dial(*arguments):
+        arguments[-1]()  # The attach request has been sent.
+        raise errors.ConnectError("failed", reason=reason)
+
+    monkeypatch.setattr(Stream, "dial", dial)
+    session = connection.session
+    address = connection.options.addresses[0]
+    with pytest.raises(errors.ConnectError):
+        await connection._attach(address, session, Mock(), None, direct=direct)
+    connection._note_death(address, session, Mock(gone=True))
+    assert session.validity.cut == cut
+
+
+@pytest.mark.parametrize(("reason", "cut"), [("DISCONNECTED", False), (TAKEN_OVER, True)])
+def test_stream_loses_ttl_guarantee_when_session_is_taken_over(connection, reason, cut):
+    stream = connection._stream = Mock(keeps_ttl=True, error=errors.ConnectError("ended", reason=reason))
+    connection._carried = connection.session
+    connection._on_stream_end(stream)
+    assert connection.session.validity.cut == cut
+
+
+def test_resumed_process_renews_before_checking_expiry(connection, clock):
+    session = connection.session
+    connection._schedule_tick = Mock()
+    connection._tick_due_at = clock.now
+    session.tick = Mock(return_value=1)
+    clock.now += 14
+    connection._tick()
+    assert not session.tick.called
+    assert session.outgoing(0).HasField("keep_alive")
+    connection._tick()
+    assert session.tick.called
+
+
+async def test_locally_ended_session_is_closed_and_not_reopened(server, clock):
+    async with connected(server, clock) as client:
+        await client.acquire("report")
+        client._connection.io_thread.post(client._connection.session.end, "expired")
+        await eventually(lambda: server.closed_sessions == ["s1"] and client.session_id == "s2")
+        assert len({attach.open.request_id for attach in server.attaches} - {""}) == 2
+
+
+async def test_unary_call_stays_indefinite_when_its_retry_is_rejected(connection):
+    answers = [errors.Indefinite("broken"), errors.Unavailable("away", reason="NO_LEADER", retry_delay=601)]
+    connection._try_unary = AsyncMock(side_effect=answers)
+    with pytest.raises(errors.Indefinite):
+        await connection.unary(Mock(), timeout=600, read_only=False)
