@@ -214,7 +214,7 @@ $(TS_PACKAGES) $(TYPEDOC_PACKAGES): %/node_modules/.package-lock.json: %/package
 
 test-typescript-client: $(VENV)/.dev $(TS_PACKAGES)  ## the TypeScript client: stub drift, lint, types and tests; needs Node 20 (TS_TESTS="jobs leases")
 	@cd $(TS) && fresh=$$(mktemp -d) && trap 'rm -rf "$$fresh"' EXIT && npm run --silent generate -- --output "$$fresh" \
-	  && { diff -rq "$$fresh/src/generated" src/generated || { echo "stubs differ from proto/; run 'make proto'" >&2; exit 1; }; }
+	  && { diff -rq "$$fresh/src/base/generated" src/base/generated || { echo "stubs differ from proto/; run 'make proto'" >&2; exit 1; }; }
 	@cd $(TS) && npm run --silent lint && npm run --silent build && $(if $(TS_TESTS),$(some_ts_tests),npm test)
 some_ts_tests = npm run --silent pretest && node --test --test-concurrency=2 --test-timeout=300000 $(TS_TESTS:%=build/test/%.test.js)
 

@@ -4,5 +4,5 @@ inputs:
   - directory: ../../proto
 plugins:
   - local: protoc-gen-es
-    out: src/generated
+    out: src/base/generated
     opt: [target=ts, import_extension=js]

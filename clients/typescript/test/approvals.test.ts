@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { after, before, describe, type TestContext, test } from "node:test";
 import { Agent, ApprovalRejected, effect, InvalidArgument, NotFound, Permanent, type Run, step } from "../src/index.js";
-import { runHandler } from "../src/testing/index.js";
+import { runHandler } from "../src/integrations/testing/index.js";
 import { PATIENT } from "./support/connections.js";
 import { start, startMailServer } from "./support/occurrences.js";
 import { eventually, type Sidecar, startSidecar } from "./support/sidecar.js";

@@ -4,7 +4,7 @@ import { existsSync, mkdtempSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { after, before, describe, type TestContext, test } from "node:test";
 import { Agent, type Handler, InvalidArgument, type Run, RunEnded } from "../src/index.js";
-import { runHandler } from "../src/testing/index.js";
+import { runHandler } from "../src/integrations/testing/index.js";
 import { PATIENT } from "./support/connections.js";
 import { eventually, type Sidecar, startSidecar, tieToThisProcess } from "./support/sidecar.js";
 
@@ -105,7 +105,7 @@ describe("run.command", { concurrency: true }, () => {
 
   test("dies with its agent", async () => {
     const { cwd, grandchild } = workplace();
-    const testing = JSON.stringify(join(__dirname, "../src/testing/index.js"));
+    const testing = JSON.stringify(join(__dirname, "../src/integrations/testing/index.js"));
     const script = `require(${testing}).runHandler((run) => run.command(${JSON.stringify(STUBBORN)}))`;
     const agent = spawn(process.execPath, ["-e", script], { cwd, stdio: "ignore" });
     tieToThisProcess(agent);

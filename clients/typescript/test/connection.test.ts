@@ -6,12 +6,12 @@ import { createInterface } from "node:readline";
 import { after, before, type TestContext, test } from "node:test";
 import { promisify } from "node:util";
 import type { Worker } from "node:worker_threads";
-import { Agent } from "../src/agent.js";
-import type { ConnectionOptions } from "../src/connection/options.js";
-import type { Connection, Session } from "../src/connection/types.js";
-import { BeginOutcome } from "../src/generated/tenure/v1/dedup_pb.js";
-import { JobService } from "../src/generated/tenure/v1/job_pb.js";
-import { LeaseService } from "../src/generated/tenure/v1/lease_pb.js";
+import { Agent } from "../src/api/agent.js";
+import { BeginOutcome } from "../src/base/generated/tenure/v1/dedup_pb.js";
+import { JobService } from "../src/base/generated/tenure/v1/job_pb.js";
+import { LeaseService } from "../src/base/generated/tenure/v1/lease_pb.js";
+import type { ConnectionOptions } from "../src/session/connection/options.js";
+import type { Connection, Session } from "../src/session/connection/types.js";
 import { connect } from "./support/connections.js";
 import { eventually, type Sidecar, startSidecar, tieToThisProcess } from "./support/sidecar.js";
 
@@ -33,7 +33,7 @@ async function holders(connection: Connection, name: string): Promise<string[]> 
 
 /** Returns the arguments for a Node process that runs `body` with an open session. */
 function program(body: string, options: ConnectionOptions): string[] {
-  const path = JSON.stringify(join(__dirname, "../src/connection/connection.js"));
+  const path = JSON.stringify(join(__dirname, "../src/session/connection/connection.js"));
   const all = JSON.stringify({ address: sidecar.address, timeout: "60s", ...options });
   const start = `import { createConnection } from ${path};
     const connection = createConnection("child", ${all}, { info() {}, warn() {}, error() {} });

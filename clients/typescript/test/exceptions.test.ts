@@ -7,9 +7,9 @@ import { Metadata } from "@grpc/grpc-js";
 import { APICallError } from "ai";
 import OpenAI from "openai";
 import { errors as undici } from "undici";
-import { ResponseError } from "../src/effects/verdicts.js";
+import { decodeError, encodeError } from "../src/base/codec/exceptions.js";
 import { NotNow, RecordInProgress } from "../src/index.js";
-import { decodeError, encodeError } from "../src/replay/exceptions.js";
+import { ResponseError } from "../src/session/records/verdicts.js";
 
 const decode = (text: string) => decodeError(text, {}, (part) => new Error(`lost ${part}`));
 const rebuild = async <T>(error: T) => decode(await encodeError(error))?.error as T;
@@ -87,7 +87,7 @@ test("a new process finds a module's private class", async () => {
   }
   class Gone extends Error {}
   const script = `
-    import { decodeError } from ${JSON.stringify(require.resolve("../src/replay/exceptions.js"))};
+    import { decodeError } from ${JSON.stringify(require.resolve("../src/base/codec/exceptions.js"))};
     class Declined extends Error {}
     const [known, gone] = process.argv.slice(1).map((text) => decodeError(text, {})?.error);
     process.stdout.write(String([known instanceof Declined, known.card, gone]));`;

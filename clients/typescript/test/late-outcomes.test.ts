@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { rmSync } from "node:fs";
 import { describe, type TestContext, test } from "node:test";
-import { DedupService, OwnerLossPolicy, RecordState } from "../src/generated/tenure/v1/dedup_pb.js";
+import { DedupService, OwnerLossPolicy, RecordState } from "../src/base/generated/tenure/v1/dedup_pb.js";
 import { connect } from "./support/connections.js";
 import { deploy } from "./support/deployments.js";
 import { settle } from "./support/occurrences.js";

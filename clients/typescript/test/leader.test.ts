@@ -6,11 +6,11 @@ import { EventEmitter, once } from "node:events";
 import { join } from "node:path";
 import { after, before, describe, type TestContext, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { createConnection } from "../src/connection/connection.js";
-import type { Connection } from "../src/connection/types.js";
-import { LeaseService } from "../src/generated/tenure/v1/lease_pb.js";
-import { SwitchMode, SwitchScope, SwitchService } from "../src/generated/tenure/v1/switch_pb.js";
+import { LeaseService } from "../src/base/generated/tenure/v1/lease_pb.js";
+import { SwitchMode, SwitchScope, SwitchService } from "../src/base/generated/tenure/v1/switch_pb.js";
 import { Agent, AgentClosed, type AgentOptions, InvalidArgument, type Lease, LeaseHeld } from "../src/index.js";
+import { createConnection } from "../src/session/connection/connection.js";
+import type { Connection } from "../src/session/connection/types.js";
 import { PATIENT } from "./support/connections.js";
 import { eventually, type Sidecar, startSidecar, tieToThisProcess } from "./support/sidecar.js";
 

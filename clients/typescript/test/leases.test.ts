@@ -2,14 +2,14 @@
 
 import assert from "node:assert/strict";
 import { after, before, type TestContext, test } from "node:test";
-import type { Connection } from "../src/connection/types.js";
-import { LeaseService } from "../src/generated/tenure/v1/lease_pb.js";
-import { SwitchMode, SwitchScope, SwitchService } from "../src/generated/tenure/v1/switch_pb.js";
-import { openGuard } from "../src/guards.js";
+import { applyJob } from "../src/api/jobs/calls.js";
+import { LeaseService } from "../src/base/generated/tenure/v1/lease_pb.js";
+import { SwitchMode, SwitchScope, SwitchService } from "../src/base/generated/tenure/v1/switch_pb.js";
 import { Agent } from "../src/index.js";
-import { applyJob } from "../src/jobs/calls.js";
-import { acquireLease, type Lease } from "../src/leases.js";
-import { acquireLimit } from "../src/limits.js";
+import { acquireLimit } from "../src/runs/limits.js";
+import type { Connection } from "../src/session/connection/types.js";
+import { acquireLease, type Lease } from "../src/session/leases/leases.js";
+import { openGuard } from "../src/session/switches.js";
 import { connect, PATIENT } from "./support/connections.js";
 import { eventually, type Sidecar, startSidecar } from "./support/sidecar.js";
 

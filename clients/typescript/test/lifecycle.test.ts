@@ -18,7 +18,7 @@ import {
   type Run,
   Unavailable,
 } from "../src/index.js";
-import { runHandler } from "../src/testing/index.js";
+import { runHandler } from "../src/integrations/testing/index.js";
 
 interface Row {
   script: string;

@@ -4,9 +4,9 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { createOpenAI } from "@ai-sdk/openai";
 import { generateText, stepCountIs, tool } from "ai";
-import { durable } from "../src/ai/index.js";
-import { runHandler } from "../src/testing/index.js";
-import { currentRun } from "../src/worker/current.js";
+import { durable } from "../src/integrations/ai/index.js";
+import { runHandler } from "../src/integrations/testing/index.js";
+import { currentRun } from "../src/replay/current.js";
 import { Words } from "./support/shop.js";
 
 const RECORDED = [

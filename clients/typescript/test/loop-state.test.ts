@@ -2,10 +2,10 @@ import assert from "node:assert/strict";
 import { EventEmitter, once } from "node:events";
 import { describe, test } from "node:test";
 import { setImmediate as turn } from "node:timers/promises";
-import { attachChanges, readChanges, readResult, storeResult } from "../src/effects/results.js";
+import { attachChanges, readChanges, readResult, storeResult } from "../src/base/codec/results.js";
 import { Agent, effect, NotDone, NotNow, type Run, step } from "../src/index.js";
-import { fakeJobs, runHandler } from "../src/testing/index.js";
-import { currentRun } from "../src/worker/current.js";
+import { fakeJobs, runHandler } from "../src/integrations/testing/index.js";
+import { currentRun } from "../src/replay/current.js";
 import { type Execute, runAgain, runScript, using } from "./support/scripts.js";
 
 class Cart {

@@ -2,16 +2,16 @@
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { roundUp } from "../src/costs/amounts.js";
-import { meteredFetch } from "../src/costs/fetch.js";
-import { Model } from "../src/costs/outages.js";
-import { completePrice, costOf, highestCost } from "../src/costs/prices.js";
-import { deferralOf, patient } from "../src/costs/providers.js";
-import { kindOf, readRequest } from "../src/costs/requests.js";
-import { ResponseReader } from "../src/costs/responses.js";
-import { readUsage } from "../src/costs/usage.js";
-import { InvalidArgument } from "../src/errors.js";
-import { Permanent } from "../src/worker/outcomes.js";
+import { roundUp } from "../src/base/amounts.js";
+import { InvalidArgument } from "../src/base/errors.js";
+import { Permanent } from "../src/base/outcomes.js";
+import { meteredFetch } from "../src/extensions/metering/fetch.js";
+import { completePrice, costOf, highestCost } from "../src/extensions/metering/prices.js";
+import { kindOf, readRequest } from "../src/extensions/metering/requests.js";
+import { ResponseReader } from "../src/extensions/metering/responses.js";
+import { readUsage } from "../src/extensions/metering/usage.js";
+import { deferralOf, patient } from "../src/extensions/providers/deferrals.js";
+import { Model } from "../src/extensions/providers/outages.js";
 
 const OPENAI = { seller: "https://api.openai.com/v1/chat/completions" };
 

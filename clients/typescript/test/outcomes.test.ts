@@ -9,10 +9,10 @@ import { Client, credentials } from "@grpc/grpc-js";
 import { generateText } from "ai";
 import OpenAI from "openai";
 import { request as undiciRequest } from "undici";
-import type { Session } from "../src/connection/types.js";
-import { classifyError } from "../src/effects/outcomes.js";
-import { Attempt, type ErrorRules } from "../src/effects/records.js";
-import { Indefinite, Unavailable } from "../src/errors.js";
+import { Indefinite, Unavailable } from "../src/base/errors.js";
+import type { Session } from "../src/session/connection/types.js";
+import { classifyError } from "../src/session/records/error-outcomes.js";
+import { Attempt, type ErrorRules } from "../src/session/records/records.js";
 
 const tries = new Map<string, number>();
 /** Emits "hung" when it leaves a request unanswered. A path such as /500,429/ names the answer to each try. */

@@ -1,12 +1,12 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { after, before, describe, test } from "node:test";
-import { timedOut } from "../src/connection/failures.js";
-import type { FromThread } from "../src/connection/messages.js";
-import { definitions } from "../src/effects/path.js";
 import { effect, type Handler, NotNow, Permanent, Retry, type Run, step } from "../src/index.js";
-import { runHandler } from "../src/testing/index.js";
-import { currentRun } from "../src/worker/current.js";
+import { runHandler } from "../src/integrations/testing/index.js";
+import { currentRun } from "../src/replay/current.js";
+import { definitions } from "../src/replay/path.js";
+import { timedOut } from "../src/session/connection/failures.js";
+import type { FromThread } from "../src/session/connection/messages.js";
 import { outcome, settle, start, startMailServer } from "./support/occurrences.js";
 import { eventually, type Sidecar, startSidecar } from "./support/sidecar.js";
 

@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { effect, type Run, step } from "../src/index.js";
-import { runHandler } from "../src/testing/index.js";
+import { runHandler } from "../src/integrations/testing/index.js";
 
 const send = effect("send", (text: string) => text, { approval: true });
 const draft = step("draft", (run: Run) => () => `draft ${run.attempt}`);

@@ -8,7 +8,7 @@ import { execFileSync } from "node:child_process";
 import { once } from "node:events";
 import { dirname } from "node:path";
 import { after, before, beforeEach, type TestContext, test } from "node:test";
-import { SessionService } from "../src/generated/tenure/v1/session_pb.js";
+import { SessionService } from "../src/base/generated/tenure/v1/session_pb.js";
 import * as tenure from "../src/index.js";
 import { connect, PATIENT } from "./support/connections.js";
 import { JOB, startMailServer } from "./support/occurrences.js";

@@ -4,8 +4,8 @@ import { mkdtempSync, readFileSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { after, before, test } from "node:test";
-import { JobService } from "../src/generated/tenure/v1/job_pb.js";
-import { SessionService } from "../src/generated/tenure/v1/session_pb.js";
+import { JobService } from "../src/base/generated/tenure/v1/job_pb.js";
+import { SessionService } from "../src/base/generated/tenure/v1/session_pb.js";
 import { connect } from "./support/connections.js";
 import { eventually, freePort, type Sidecar, startSidecar, TENURE } from "./support/sidecar.js";
 

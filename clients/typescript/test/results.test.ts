@@ -2,7 +2,7 @@ import assert from "node:assert/strict";
 import { Socket } from "node:net";
 import { after, before, type TestContext, test } from "node:test";
 import { Agent, effect, type Handler, Permanent, Retry } from "../src/index.js";
-import { fakeJobs } from "../src/testing/index.js";
+import { fakeJobs } from "../src/integrations/testing/index.js";
 import { PATIENT } from "./support/connections.js";
 import { type Sidecar, startSidecar } from "./support/sidecar.js";
 

@@ -3,7 +3,7 @@ import { once } from "node:events";
 import { test } from "node:test";
 import { setImmediate as turn } from "node:timers/promises";
 import { z } from "zod";
-import { JobSpecSchema } from "../src/generated/tenure/v1/job_pb.js";
+import { JobSpecSchema } from "../src/base/generated/tenure/v1/job_pb.js";
 import {
   Agent,
   effect,
@@ -15,8 +15,8 @@ import {
   type Run,
   RunEnded,
 } from "../src/index.js";
-import { fakeJobs, runHandler } from "../src/testing/index.js";
-import { ACCEPTED } from "../src/testing/options.js";
+import { fakeJobs, runHandler } from "../src/integrations/testing/index.js";
+import { ACCEPTED } from "../src/integrations/testing/options.js";
 
 const JOB = { owner: "team-a", runbookUrl: "https://wiki.example/report" };
 
@@ -142,7 +142,11 @@ test("the signal aborts after the timeout, also without an interrupt", async () 
 });
 
 test("every job option is classified", () => {
-  assert.deepEqual(ACCEPTED, new Set(JobSpecSchema.fields.map(({ name }) => name)), "see src/testing/options.ts");
+  assert.deepEqual(
+    ACCEPTED,
+    new Set(JobSpecSchema.fields.map(({ name }) => name)),
+    "see src/integrations/testing/options.ts",
+  );
 });
 
 test("an option is rejected only where it would change the outcome", async (t) => {

@@ -3,7 +3,7 @@ import { test } from "node:test";
 import { SpanStatusCode, trace } from "@opentelemetry/api";
 import { InMemorySpanExporter, NodeTracerProvider, SimpleSpanProcessor } from "@opentelemetry/sdk-trace-node";
 import { effect, NotDone, NotNow, step } from "../src/index.js";
-import { runHandler } from "../src/testing/index.js";
+import { runHandler } from "../src/integrations/testing/index.js";
 
 const exporter = new InMemorySpanExporter();
 new NodeTracerProvider({ spanProcessors: [new SimpleSpanProcessor(exporter)] }).register();

@@ -2,14 +2,14 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { resolve } from "node:path";
 import { test } from "node:test";
-import { describeCall } from "../src/effects/descriptions.js";
-import { effectSuffix, fingerprint, runKey, stepSuffix } from "../src/effects/keys.js";
-import { outcomeOfStatus } from "../src/effects/outcomes.js";
-import { readResult, storeResult } from "../src/effects/results.js";
-import { decodeValue, encodeValue } from "../src/effects/values.js";
+import { effectSuffix, fingerprint, runKey, stepSuffix } from "../src/base/codec/keys.js";
+import { readResult, storeResult } from "../src/base/codec/results.js";
+import { decodeValue, encodeValue } from "../src/base/codec/values.js";
+import { describeCall } from "../src/base/descriptions.js";
 import { effect, InvalidArgument, step } from "../src/index.js";
-import { runHandler } from "../src/testing/index.js";
-import { currentRun } from "../src/worker/current.js";
+import { runHandler } from "../src/integrations/testing/index.js";
+import { currentRun } from "../src/replay/current.js";
+import { outcomeOfStatus } from "../src/session/records/error-outcomes.js";
 
 const NOTATION: Record<string, (of: never) => unknown> = {
   int: BigInt,

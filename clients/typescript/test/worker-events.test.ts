@@ -4,12 +4,12 @@ import assert from "node:assert/strict";
 import { once } from "node:events";
 import { type TestContext, test } from "node:test";
 import { create } from "@bufbuild/protobuf";
-import { now } from "../src/clock.js";
-import type { Connection, Session, SessionEvent } from "../src/connection/types.js";
-import { DelaySource, RunSchema } from "../src/generated/tenure/v1/job_pb.js";
-import { AttachedSchema, SwitchesChangedSchema } from "../src/generated/tenure/v1/session_pb.js";
+import { now } from "../src/base/clock.js";
+import { DelaySource, RunSchema } from "../src/base/generated/tenure/v1/job_pb.js";
+import { AttachedSchema, SwitchesChangedSchema } from "../src/base/generated/tenure/v1/session_pb.js";
 import { type Handler, Indefinite, InvalidArgument, NotNow, patient, RunEnded, Unavailable } from "../src/index.js";
-import { Worker } from "../src/worker/worker.js";
+import { Worker } from "../src/runs/worker.js";
+import type { Connection, Session, SessionEvent } from "../src/session/connection/types.js";
 import { eventually } from "./support/sidecar.js";
 
 const HOUR_MS = 3_600_000n;

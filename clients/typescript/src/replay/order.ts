@@ -8,10 +8,10 @@
  */
 
 import { setTimeout as delay, setImmediate as turn } from "node:timers/promises";
-import { type Path, TOGETHER_MS } from "../effects/path.js";
-import type { RunContext } from "../worker/context.js";
-import { type Entry, isNewWork } from "./entries.js";
-import type { Journal } from "./journal.js";
+import type { RunContext } from "./context.js";
+import { type Entry, isNewWork } from "./journal/entries.js";
+import type { Journal } from "./journal/journal.js";
+import { type Path, TOGETHER_MS } from "./path.js";
 
 const POLL_MS = 5;
 

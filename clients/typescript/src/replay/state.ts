@@ -1,100 +1,239 @@
-/** What the calls of one attempt share in order to follow the journal, and the loading and saving of that journal. */
+/** What one attempt knows about its own steps and effects: how they nest, who has made them, and which were rejected. */
 
-import { supports } from "../compat/sidecars.js";
-import type { Path } from "../effects/path.js";
-import { InvalidArgument, LimitReached } from "../errors.js";
-import type { RunContext } from "../worker/context.js";
-import { type Entry, Owed } from "./entries.js";
-import { Journal } from "./journal.js";
-import { JournalPages } from "./journal-pages.js";
-import { Order } from "./order.js";
+import { AsyncLocalStorage } from "node:async_hooks";
+import { isDeepStrictEqual } from "node:util";
+import { invalid } from "../base/arguments.js";
+import { publicData } from "../base/codec/instances.js";
+import { callId } from "../base/codec/keys.js";
+import { quoted } from "../base/descriptions.js";
+import { ApprovalRejected, InvalidArgument, RecordFailed, RecordUnknown } from "../base/errors.js";
+import type { CallKind } from "../base/generated/tenure/v1/job_pb.js";
+import { warnOnce } from "../base/log.js";
+import type { Account } from "../extensions/account.js";
+import { Approvals } from "./approvals.js";
+import type { LoopState } from "./call-changes.js";
+import { Restorer } from "./changes/restorer.js";
+import type { RunContext } from "./context.js";
+import { HandOver } from "./hand-overs.js";
+import { Notices } from "./notices.js";
+import { type Effect, Path } from "./path.js";
+import { Replay } from "./replay.js";
+import type { Shown } from "./reporting/call-log.js";
+import type { Turn } from "./turns.js";
 
-export class Replay {
-  readonly isOn: boolean;
-  readonly journal: Journal;
-  readonly order: Order;
-  /** When each open call started, oldest first. */
-  readonly open = new Map<Entry, number>();
-  /** What the journal said when it was loaded. */
-  expected: Entry[] = [];
-  overcome = new Map<Entry, Entry>();
-  /** This and the remaining facts decide what the end of the attempt means for its errors (endings.ts). */
-  readonly thrown = new Map<unknown, Entry[]>();
-  /** The errors that were thrown again, and those that were settled or retried since. */
-  readonly replayed = new Set<Entry>();
-  readonly outdated = new Set<Entry>();
-  /** The count of events when the handler threw. Its other tasks continue after that. */
-  handlerEnded = Number.POSITIVE_INFINITY;
-  hasNewStep = false;
-  hasNewEffect = false;
-  hasNewCheckpoint = false;
-  hasRetried = false;
-  whyUnreplayable = "";
-  readonly #pages: JournalPages;
-  #loading: Promise<void> | undefined;
-  #saving = Promise.resolve();
-  #isFull = false;
+const DEPTH_MAX = 60;
+
+/** The user's function, and the object that it is called on. */
+export type Maker = readonly [fn: unknown, self?: unknown];
+
+/** One call of a step or an effect, in any of their forms. */
+export interface Call<T> {
+  readonly name: string;
+  /** The texts that operators see. */
+  readonly description: { name: string; detail: string };
+  /** True for `step()` and `effect()`, and false for `run.step` and `run.once`. */
+  readonly decorated: boolean;
+  /** True if the user has wrapped the function. The calls of an agent loop are only `decorated`. */
+  readonly isWrapped?: boolean;
+  /** How the call is reported, beyond its description. Tenure's own steps lack it, and are not reported. */
+  readonly shown?: Partial<Shown>;
+  /** Chooses the caught errors that are replayed. By default, those are all errors of a wrapped function. */
+  readonly keepsError?: (error: unknown) => boolean;
+  /** True for the step around a tool's own step or effect. It stores only the errors that the model is told. */
+  readonly isWrapper?: boolean;
+  /** The arguments and `this` of a step, which it should not change. */
+  readonly given?: readonly unknown[];
+  readonly maker: Maker;
+  readonly work: () => T | PromiseLike<T>;
+  /** Throws if the call must not start after all. */
+  readonly check?: () => void;
+  /** Called when a step has no stored result. `lostMs` is when a result that is gone was saved, or 0. */
+  readonly onMissing?: (lostMs: bigint) => Promise<void>;
+  /** Chooses the results that a step stores. */
+  readonly keeps?: (value: unknown) => boolean;
+}
+
+/** Runs the user's code. Its errors are the handler's business while the run is valid. */
+export type Own = <R>(code: () => R | PromiseLike<R>) => Promise<R>;
+
+/** The handler, or one invocation of a step's or an effect's function. */
+export interface Scope {
+  readonly state: RunState;
+  /** The innermost enclosing call that has an entry in the journal. */
+  readonly turn?: Turn | undefined;
+  /** Set inside a tool that has a context. */
+  readonly loop?: LoopState | undefined;
+  /** The ids of the enclosing calls, outermost first. */
+  readonly inside: readonly string[];
+  /** For each kind of identical steps, the numbers of those that are running or have returned. */
+  readonly taken: Map<string, Set<number>>;
+}
+
+/** The error of a call, and the ids of the calls that enclose it. */
+interface Failure {
+  readonly error: unknown;
+  readonly inside: readonly string[];
+}
+
+const scopes = new AsyncLocalStorage<Scope>();
+
+export class RunState {
+  readonly path: Path;
+  readonly approvals: Approvals;
+  readonly handOver: HandOver = new HandOver(this);
+  readonly replay: Replay;
+  readonly notices: Notices;
+  readonly restorer: Restorer;
+  /** The effects that this attempt has put in doubt, by their keys. */
+  readonly inDoubt = new Map<string, Effect>();
+  hasRepeatedStepSinceDoubt = false;
+  /** The keys of the effects that have returned. */
+  readonly finished = new Set<string>();
+  /** The ids of the tool calls whose errors the model was told. It may try their work again. */
+  readonly abandoned = new Set<string>();
+  /** The ids of the calls directly around an effect that an operator has settled as done. */
+  readonly aroundSettled = new Set<string>();
+  /** The effects that still run, or have failed and may have happened. A tool that ends around one stops its loop. */
+  readonly doubts = new Map<string, Failure>();
+  /** For each step, the end of its latest call, and who has stored or replayed it. Calls of one step take turns. */
+  readonly steps = new Map<string, { ended: Promise<unknown>; first?: Maker }>();
+  /** For each effect, the fingerprint of the arguments that it was done with. */
+  readonly arguments = new Map<string, string>();
+  /** The identities that effects have given their own arguments by changing them. */
+  readonly mutated = new Set<string>();
+  #whyNoEffects = "";
+  readonly #root: Scope = { state: this, inside: [], taken: new Map() };
+  readonly #makers = new Map<string, Maker>();
+  readonly #rejected = new Map<unknown, Failure>();
 
   constructor(
-    private readonly context: RunContext,
-    private readonly path: Path,
+    readonly context: RunContext,
+    readonly account: Account,
   ) {
-    this.isOn = supports(context.message, "journal");
-    this.journal = new Journal(Number(context.message.token));
-    this.order = new Order(context, path, this.journal);
-    this.#pages = new JournalPages(context);
+    this.path = new Path(context);
+    this.approvals = new Approvals(context, this.path);
+    this.replay = new Replay(context, this.path);
+    this.notices = new Notices(context);
+    this.restorer = new Restorer(Number(context.message.token));
   }
 
-  get hasPages(): boolean {
-    return this.#pages.count > 0;
+  /** True if steps were replayed, and the function of no step or effect was called. */
+  get onlyReplayed(): boolean {
+    return !this.account.hasPerformed && [...this.steps.values()].some((step) => step.first);
   }
 
-  /** Records that another attempt may not come to the same point. `why` names the call. */
-  noteUnreplayable(why: string): void {
-    this.whyUnreplayable ||= why;
+  get scope(): Scope {
+    const scope = scopes.getStore();
+    return scope?.state === this ? scope : this.#root;
   }
 
-  load(): Promise<void> {
-    this.#loading ??= this.#load();
-    return this.#loading;
+  /** Calls a user's function inside the call with this key. */
+  enter<T>(key: string, work: () => T, turn = this.scope.turn): T {
+    this.account.hasPerformed = true;
+    const inside = [...this.scope.inside, callId(key)].slice(0, DEPTH_MAX);
+    return scopes.run({ state: this, turn, loop: this.scope.loop, inside, taken: new Map() }, work);
   }
 
-  /** Commits what a replay would need to come to this point. Returns false if the cluster has no space for it. */
-  async save(): Promise<boolean> {
-    if (this.isOn && (this.journal.needsSaving || this.#pages.unsent.length)) {
-      const save = () => this.#save();
-      this.#saving = this.#saving.then(save, save);
-      await this.#saving;
+  /** Calls `work` in an earlier scope. A framework's callbacks may run in the context of another task. */
+  resume<T>(scope: Scope, work: () => T): T {
+    return scopes.run(scope, work);
+  }
+
+  /** Objects if another function or object has made the same call in this attempt. A key excuses an equal copy. */
+  claim(call: Call<unknown>, identity: string, hasKey = false): void {
+    const [fn, self] = this.#makers.get(identity) ?? call.maker;
+    this.#makers.set(identity, [fn, self]);
+    if (fn !== call.maker[0]) {
+      this.conflict(
+        call,
+        "two functions",
+        "Wrap a function once, outside of loops, and pass what differs as arguments",
+      );
+    } else if (self !== call.maker[1] && !(hasKey && publicData(self) && isDeepStrictEqual(self, call.maker[1]))) {
+      this.conflict(call, "two objects", "Pass what tells them apart as an argument, or return it from { key }");
     }
-    return !this.#isFull;
   }
 
-  async #load(): Promise<void> {
-    const { journal, path } = this;
-    const { mayHaveSteps, hasPath } = this.context.message;
-    const pages = this.isOn && mayHaveSteps ? await this.#pages.load() : [];
-    journal.restore(pages, pages.length || hasPath ? await path.listHappened() : new Map());
-    for (const { call, owed } of journal.recorded.keys()) {
-      if (owed) path.owed.set(call, Math.max(owed, path.owed.get(call) ?? Owed.NO));
-    }
-    for (const { call } of journal.leftOut) path.leftOut.add(call);
-    path.unreachedRequests.expect(journal);
-    this.expected = journal.listExpected();
-    this.overcome = journal.findOvercome();
-    if (journal.isConcurrent) this.order.expect(this.expected);
+  conflict({ name, description, decorated }: Call<unknown>, what: string, remedy: string): void {
+    const problem = `${quoted(name)} (${quoted(description.detail)}) was called with ${what}, which would share one result`;
+    if (decorated) throw invalid("key", `${problem}. ${remedy}`);
+    warnOnce(this.context.log, `shared ${name}`, `${problem}. A function wrapped in effect() throws in that case`);
   }
 
-  async #save(): Promise<void> {
-    if (this.#isFull) return;
-    if (this.journal.needsSaving) this.#pages.add(this.journal.takePage());
+  /** Runs a call, and remembers if it was rejected or aborted, until the same call is made again. */
+  async watch<T>(
+    call: Call<T>,
+    kind: CallKind,
+    key: string,
+    turn: Turn | undefined,
+    work: (own: Own) => Promise<T>,
+  ): Promise<T> {
+    const { decorated, description, shown } = call;
+    const errors = turn?.ownErrors ?? new Set<unknown>();
+    const own: Own = async (code) => {
+      try {
+        return await code();
+      } catch (error) {
+        errors.add(error);
+        throw error;
+      }
+    };
+    const perform = async (): Promise<T> => {
+      this.context.throwIfEnded();
+      return await this.account.saving(key, () => work(own));
+    };
+    const start = () => this.path.during(key, () => (turn ? turn.run(key, perform) : perform()));
+    this.forget(key);
     try {
-      await this.#pages.send();
+      return await (shown ? this.context.callLog.record({ kind, key, ...description, ...shown }, start) : start());
     } catch (error) {
-      if (!(error instanceof LimitReached || error instanceof InvalidArgument)) throw error;
-      this.context.log.warn(`caught errors and the order of calls are not stored, so a replay may be held: ${error}`);
-      this.#isFull = true;
-      this.noteUnreplayable("caught errors and the order of calls are not stored");
-      this.path.stepNotStored = true;
+      // A stored failure is the call's answer, and a handler may catch its own errors with the methods of a run.
+      const isAnswer = error instanceof RecordFailed || error instanceof ApprovalRejected;
+      const answered = errors.has(error) || isAnswer || (!decorated && error instanceof InvalidArgument);
+      try {
+        this.context.throwIfEnded();
+        if (!answered) this.reject(key, error);
+      } catch (ended) {
+        this.reject(key, ended);
+      }
+      throw error;
     }
+  }
+
+  reject(key: unknown, error: unknown): void {
+    this.#rejected.set(key, { error, inside: this.scope.inside });
+  }
+
+  /** Drops what an earlier call with this key has left behind, because the call is made again. */
+  forget(key: string): void {
+    this.#rejected.delete(key);
+    this.doubts.delete(key);
+  }
+
+  /** Returns the first rejection that still stands: of the whole attempt, or of the calls inside the one with `key`. */
+  findRejection(key?: string): Failure | undefined {
+    for (const each of this.#rejected.values()) if (!key || each.inside.includes(callId(key))) return each;
+    return undefined;
+  }
+
+  throwIfRejected(key?: string): void {
+    const rejection = this.findRejection(key);
+    if (rejection) throw rejection.error;
+  }
+
+  /** Lets no further effect start, because the handler gets an error that an undisturbed run would not get. */
+  stopEffects(why: string): void {
+    this.#whyNoEffects ||= why;
+    this.path.claimHold(why); // The handler now leaves its path for a known reason, which needs no second hold.
+  }
+
+  get hasStoppedEffects(): boolean {
+    return Boolean(this.#whyNoEffects);
+  }
+
+  /** Throws after `stopEffects`. An effect that has begun may finish, with the calls inside it. */
+  throwIfStopped(what: string): void {
+    if (!this.#whyNoEffects || this.approvals.hasBegun(this.scope.inside)) return;
+    throw new RecordUnknown(`${what} has not started, because ${this.#whyNoEffects}`, { reason: "RECORD_UNKNOWN" });
   }
 }

@@ -3,8 +3,8 @@
 import { createOpenAI } from "@ai-sdk/openai";
 import { generateText, stepCountIs, tool } from "ai";
 import { z } from "zod";
-import { durable } from "../../src/ai/index.js";
 import { Agent, meteredFetch, patient, type Run } from "../../src/index.js";
+import { durable } from "../../src/integrations/ai/index.js";
 import { options } from "./mailer.js";
 
 const agent = new Agent("support", { slots: 4 });

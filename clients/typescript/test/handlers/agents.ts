@@ -1,10 +1,10 @@
 /** Runs the agents of a tree as a framework and its adapter would, on the real `Loop`. See chaos/handlers/agents.py. */
 
 import assert from "node:assert/strict";
-import { plainValues } from "../../src/loops/identity.js";
-import { Loop } from "../../src/loops/loop.js";
-import { isTold } from "../../src/loops/tools.js";
-import { currentRun } from "../../src/worker/current.js";
+import { plainValues } from "../../src/extensions/loops/identity.js";
+import { Loop } from "../../src/extensions/loops/loop.js";
+import { isTold } from "../../src/extensions/loops/tools.js";
+import { currentRun } from "../../src/replay/current.js";
 import { type Process, readAnswer } from "./services.js";
 import { type Agent, type Effect, functionOf, join, type Step, type Tool, type Turn } from "./trees.js";
 

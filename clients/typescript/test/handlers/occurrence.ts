@@ -1,13 +1,13 @@
 /** An occurrence of a generated handler on the double, with the methods that chaos/handlers/on_call.py needs. */
 
 import { setTimeout as sleep } from "node:timers/promises";
-import type { Session } from "../../src/connection/types.js";
-import { RecordState } from "../../src/generated/tenure/v1/dedup_pb.js";
-import { type ActionRequest, CallNotice, type ReportCallsRequest } from "../../src/generated/tenure/v1/job_pb.js";
-import { History } from "../../src/testing/history.js";
-import { MemoryCluster } from "../../src/testing/memory.js";
-import { Store } from "../../src/testing/store.js";
-import { Worker } from "../../src/worker/worker.js";
+import { RecordState } from "../../src/base/generated/tenure/v1/dedup_pb.js";
+import { type ActionRequest, CallNotice, type ReportCallsRequest } from "../../src/base/generated/tenure/v1/job_pb.js";
+import { History } from "../../src/integrations/testing/history.js";
+import { MemoryCluster } from "../../src/integrations/testing/memory.js";
+import { Store } from "../../src/integrations/testing/store.js";
+import { Worker } from "../../src/runs/worker.js";
+import type { Session } from "../../src/session/connection/types.js";
 import { Interpreter, TICK_MS } from "./interpreter.js";
 import { Process, Services } from "./services.js";
 import type { Case } from "./trees.js";

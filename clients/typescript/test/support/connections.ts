@@ -1,8 +1,8 @@
 /** Connections that close with their test. */
 
 import type { TestContext } from "node:test";
-import { createConnection } from "../../src/connection/connection.js";
-import type { Logger } from "../../src/log.js";
+import type { Logger } from "../../src/base/log.js";
+import { createConnection } from "../../src/session/connection/connection.js";
 
 /** Options with which a slow machine loses neither a call nor a session. */
 export const PATIENT = { timeout: "60s", ttl: "60s" };

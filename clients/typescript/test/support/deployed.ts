@@ -1,7 +1,7 @@
 /** An agent in a process of its own. Its arguments are an address and JSON with a job, a handler's name and a URL. */
 
-import { durable } from "../../src/ai/index.js";
 import { Agent, effect, type Handler, meteredFetch, type Run, step } from "../../src/index.js";
+import { durable } from "../../src/integrations/ai/index.js";
 
 const { job, handler, url, shop, ttl = "60s", finishTimeout } = JSON.parse(String(process.argv[3]));
 

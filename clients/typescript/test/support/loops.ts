@@ -2,8 +2,8 @@
 
 import { generateText, streamText } from "ai";
 import OpenAI from "openai";
-import { durable } from "../../src/ai/index.js";
 import { Agent, effect, step } from "../../src/index.js";
+import { durable } from "../../src/integrations/ai/index.js";
 import { callShop, supportAgent } from "./shop.js";
 
 type Message = OpenAI.ChatCompletionMessageParam;

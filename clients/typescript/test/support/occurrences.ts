@@ -6,7 +6,7 @@ import { createServer } from "node:http";
 import type { AddressInfo } from "node:net";
 import { text } from "node:stream/consumers";
 import type { TestContext } from "node:test";
-import { DedupService, RecordState, Resolution } from "../../src/generated/tenure/v1/dedup_pb.js";
+import { DedupService, RecordState, Resolution } from "../../src/base/generated/tenure/v1/dedup_pb.js";
 import { Agent, type Handler, type JobOptions, type Occurrence, type ServeOptions } from "../../src/index.js";
 import { connect, PATIENT } from "./connections.js";
 import { eventually, type Sidecar } from "./sidecar.js";

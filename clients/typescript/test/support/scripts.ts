@@ -4,9 +4,9 @@ import assert from "node:assert/strict";
 import { createOpenAI } from "@ai-sdk/openai";
 import { generateText, stepCountIs, tool } from "ai";
 import { z } from "zod";
-import { durable } from "../../src/ai/index.js";
 import type { Run } from "../../src/index.js";
-import { runHandler } from "../../src/testing/index.js";
+import { durable } from "../../src/integrations/ai/index.js";
+import { runHandler } from "../../src/integrations/testing/index.js";
 
 export type Execute = (input: object, options: object) => unknown;
 

@@ -10,7 +10,7 @@ import { setTimeout as delay } from "node:timers/promises";
 import { promisify } from "node:util";
 import { fromBinary } from "@bufbuild/protobuf";
 import { Client, credentials } from "@grpc/grpc-js";
-import { GetStatusResponseSchema } from "../../src/generated/tenure/v1/cluster_pb.js";
+import { GetStatusResponseSchema } from "../../src/base/generated/tenure/v1/cluster_pb.js";
 
 const PATIENCE_MS = 60_000;
 const FEATURE_LEVEL = 5;

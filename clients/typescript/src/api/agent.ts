@@ -1,0 +1,300 @@
+/** The entry point of the client. */
+
+import { checkOptions, jobName, type OptionType } from "../base/arguments.js";
+import { type Duration, toMs } from "../base/durations.js";
+import { AgentClosed, InvalidArgument } from "../base/errors.js";
+import { type Logger, neverThrowing, standardError } from "../base/log.js";
+import { currentRun } from "../replay/current.js";
+import { forgetDefinitions } from "../replay/path.js";
+import { toJobSpec } from "../runs/jobs/definitions.js";
+import type { JobOptions } from "../runs/jobs/options.js";
+import { Leader, leaderName, leadingIn } from "../runs/leaders.js";
+import { acquireLimit, type LimitOptions, type LimitSlot } from "../runs/limits.js";
+import { startServing } from "../runs/reloads.js";
+import { checkSchema, type Schema } from "../runs/schema.js";
+import { stopOnSignals } from "../runs/signals.js";
+import { currentTraceparent } from "../runs/tracing.js";
+import { type Job, Worker } from "../runs/worker.js";
+import { createConnection, type SidecarConnection } from "../session/connection/connection.js";
+import { CONNECTION_OPTIONS, type ConnectionOptions } from "../session/connection/options.js";
+import { acquireLease, type Lease, type LeaseOptions, stopLeases } from "../session/leases/leases.js";
+import { type Guard, type GuardOptions, openGuard } from "../session/switches.js";
+import { acceptCalls, finishCalls, type IdempotentOptions, idempotent } from "./idempotent.js";
+import * as approvals from "./jobs/approvals.js";
+import * as calls from "./jobs/calls.js";
+import * as listing from "./jobs/listing.js";
+import { type ResultOptions, waitForResult } from "./jobs/results.js";
+import { registered } from "./registry.js";
+import type { Handler } from "./run.js";
+
+const SLOTS_MAX = 1_000;
+/** `close` aborts handlers without first letting them finish, so they get longer to clean up than in a shutdown. */
+const CLOSE_CLEAN_UP_MS = 25_000;
+const AGENT_OPTIONS: Record<keyof AgentOptions, OptionType> = { slots: "number", logger: "any", ...CONNECTION_OPTIONS };
+
+/** The options of `new Agent`. */
+export interface AgentOptions extends ConnectionOptions {
+  /** The number of runs at once, from 1 to 1,000. Defaults to 1. */
+  slots?: number;
+  /** Defaults to standard error. */
+  logger?: Logger;
+}
+
+/** The options of `agent.run`. */
+export interface ServeOptions {
+  /**
+   * The time that handlers have to finish in a shutdown. Then they are aborted, and have 5 s more. Without this option,
+   * they have 20 s, and a running effect has as long as it needs.
+   */
+  finishTimeout?: Duration;
+  /** Starts the shutdown, as SIGTERM does. */
+  signal?: AbortSignal;
+  /** Whether SIGTERM and SIGINT start the shutdown, and a second signal aborts the handlers. Defaults to true. */
+  handleSignals?: boolean;
+  /** Whether to call `process.exit` if a handler outlasts a shutdown that a signal has started. Defaults to true. */
+  forceExit?: boolean;
+}
+
+/** A job's definition, a schema for its payload, or both. */
+export type HandlerOptions<Payload> = (JobOptions | { [Name in keyof JobOptions]?: never }) & {
+  /** Validates `run.payload`. A payload that does not match fails the occurrence without further attempts. */
+  schema?: Schema<Payload>;
+};
+
+/** One replica of an agent. It connects at its first use. */
+export class Agent implements AsyncDisposable {
+  readonly #connection: SidecarConnection;
+  readonly #log: Logger;
+  readonly #slots: number;
+  readonly #jobs = new Map<string, Job>();
+  readonly #leaders = new Map<string, Leader>();
+  #worker: Worker | undefined;
+  #served: Promise<unknown> | undefined;
+  #running: Promise<void> | undefined;
+  #closed: Promise<void> | undefined;
+
+  constructor(name: string, options: AgentOptions = {}) {
+    checkOptions(options, "Agent", AGENT_OPTIONS);
+    const { slots = 1, logger = standardError, ...connection } = options;
+    if (!Number.isInteger(slots) || slots < 1 || slots > SLOTS_MAX) {
+      throw new InvalidArgument(`slots must be a whole number from 1 to ${SLOTS_MAX}, not ${String(slots)}`);
+    }
+    if ([logger?.info, logger?.warn, logger?.error].some((method) => typeof method !== "function")) {
+      throw new InvalidArgument("logger must have the methods info, warn and error, as console does");
+    }
+    this.#slots = slots;
+    this.#log = neverThrowing(logger);
+    this.#connection = createConnection(name, connection, this.#log);
+  }
+
+  /**
+   * Registers the handler of a job, or of all jobs that match a pattern such as "digest-*". Returns the handler.
+   *
+   * With `owner` and `runbookUrl`, the options define the job, and a new definition is deployed with the code.
+   * Once the agent serves, another call for the same job replaces its handler, as a hot reload needs.
+   */
+  job<H extends Handler>(name: string, handler: H): H;
+  job<Payload = unknown>(name: string, options: HandlerOptions<Payload>, handler: Handler<Payload>): Handler<Payload>;
+  job(given: string, second: HandlerOptions<unknown> | Handler, third?: Handler<never>): Handler<never> {
+    const [options, handler] = typeof second === "function" && !third ? [{}, second] : [second, third];
+    const name = jobName(given, this.#connection.tenant);
+    const label = `job ${JSON.stringify(name)}`;
+    if (typeof options !== "object" || options === null || typeof handler !== "function") {
+      throw new InvalidArgument(`${label} needs a function: write agent.job(name, options, async (run) => { ... })`);
+    }
+    if (handler.constructor.name.includes("Generator")) {
+      throw new InvalidArgument(`the handler of ${label} is a generator, which would never run. Use an async function`);
+    }
+    if (this.#jobs.has(name) && !this.#worker) throw new InvalidArgument(`${label} has a handler already`);
+    const { schema, ...rest } = options as HandlerOptions<unknown>;
+    const definition = Object.keys(rest).length ? (rest as JobOptions) : undefined;
+    checkSchema(schema);
+    if (definition) toJobSpec(name, definition);
+    if (this.#jobs.has(name)) forgetDefinitions();
+    this.#jobs.set(name, { handler, schema, definition });
+    registered.set(handler, { name, handler, schema, definition });
+    this.#worker?.wake();
+    return handler;
+  }
+
+  /**
+   * Registers a function that `run` calls on one replica at a time, with the lease of this name. Returns the function.
+   *
+   * It must stop when `lease.signal` aborts: before the lease can expire, on a kill, and at shutdown. Whenever it has
+   * ended, the replica releases the lease and campaigns again. It uses no slot.
+   * Once the agent serves, another call for the same name stops and replaces the function, as a hot reload needs.
+   */
+  leader<F extends (lease: Lease) => unknown>(name: string, fn: F): F {
+    const key = leaderName(name);
+    const label = `leader ${JSON.stringify(key)}`;
+    if (typeof fn !== "function") {
+      throw new InvalidArgument(`${label} needs a function: write agent.leader(name, async (lease) => { ... })`);
+    }
+    if (fn.constructor.name.includes("Generator")) {
+      throw new InvalidArgument(`${label} is a generator, which would never run. Use an async function`);
+    }
+    const known = this.#leaders.get(key);
+    if (known && !this.#worker) throw new InvalidArgument(`${label} has a function already`);
+    if (known) {
+      known.replace(fn);
+    } else {
+      const leader = new Leader(this.#connection, key, fn, this.#log);
+      this.#leaders.set(key, leader);
+      this.#worker?.addLeader(leader);
+    }
+    return fn;
+  }
+
+  /**
+   * Serves jobs and leaders until SIGTERM, SIGINT, `signal` or `close`. Then it shuts down gracefully, and closes the agent.
+   *
+   * It waits until a sidecar is reachable, and rejects if the sidecar rejects the agent or a definition.
+   * Another call waits for the first, whose options apply. If `NODE_ENV` is "development", the agent replaces an
+   * earlier one of this process that has the same name and a job or leader in common.
+   */
+  async run(options: ServeOptions = {}): Promise<void> {
+    const types = { finishTimeout: "any", signal: "signal", handleSignals: "boolean", forceExit: "boolean" } as const;
+    checkOptions(options, "run", types);
+    const finishMs = options.finishTimeout == null ? undefined : toMs(options.finishTimeout, "finishTimeout");
+    if (this.#closed) throw new AgentClosed("the agent is closed. Create a new one", { reason: "CLIENT_CLOSED" });
+    if (!this.#jobs.size && !this.#leaders.size) {
+      throw new InvalidArgument("the agent has no handler: call agent.job(...) or agent.leader(...) before run()");
+    }
+    this.#running ??= this.#serve(finishMs, options);
+    return this.#running;
+  }
+
+  async #serve(
+    finishMs: number | undefined,
+    { signal, handleSignals = true, forceExit = true }: ServeOptions,
+  ): Promise<void> {
+    const worker = new Worker(this.#connection, this.#jobs, this.#slots, this.#log);
+    this.#worker = worker;
+    const stop = (): void => {
+      worker.handOver();
+      worker.stop();
+    };
+    if (signal?.aborted) stop();
+    signal?.addEventListener("abort", stop);
+    const afterSignals = handleSignals ? stopOnSignals(worker, forceExit, this.#log) : undefined;
+    const { info, tenant, addresses } = this.#connection.settings;
+    const replace = (): void => {
+      worker.replaced = true;
+      worker.stop();
+    };
+    const identity = JSON.stringify([info.agent, tenant, addresses]);
+    const afterServing = startServing({ identity, jobs: this.#jobs, leaders: this.#leaders, replace }, this.#log);
+    try {
+      this.#served = worker.serve(finishMs);
+      for (const leader of this.#leaders.values()) worker.addLeader(leader);
+      await this.#served;
+    } finally {
+      signal?.removeEventListener("abort", stop);
+      afterServing();
+      await (worker.replaced && !this.#closed ? this.#disconnect() : this.#close());
+      afterSignals?.();
+    }
+  }
+
+  /** Aborts the handlers, waits up to 25 s for them and for idempotent calls, and releases everything. Never rejects. */
+  close(): Promise<void> {
+    const closed = this.#close();
+    // A handler or a leader must not wait for its own end.
+    const callers = [currentRun.getStore()?.context.connection, leadingIn.getStore()];
+    return callers.includes(this.#connection) ? Promise.resolve() : closed;
+  }
+
+  /** Calls `close` at the end of an `await using` block. */
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.close();
+  }
+
+  /** Acquires a lease, which at most `capacity` replicas hold at once. Rejects with `LeaseHeld` if it is taken. */
+  lease(name: string, options?: LeaseOptions): Promise<Lease> {
+    return acquireLease(this.#connection, name, options, this.#log);
+  }
+
+  /** Puts work outside a run under the kill switches of a job, or of the tenant. Rejects with `SwitchedOff`. */
+  guard(job?: string, options?: GuardOptions): Promise<Guard> {
+    return openGuard(this.#connection, job, options);
+  }
+
+  /** Waits until a limit that all replicas share allows one request. */
+  limit(name: string, options?: LimitOptions): Promise<LimitSlot> {
+    return acquireLimit(this.#connection, name, options);
+  }
+
+  /** Wraps a function, so that it takes effect once per key on all replicas. Later calls get the stored result. */
+  idempotent<A extends unknown[], T>(
+    fn: (...args: A) => T | Promise<T>,
+    options: IdempotentOptions<A>,
+  ): (...args: A) => Promise<T> {
+    return idempotent(this.#connection, this.#log, fn, options);
+  }
+
+  /** Creates or replaces a job, and returns its revision. */
+  applyJob(name: string, options: calls.ApplyOptions): Promise<number> {
+    return calls.applyJob(this.#connection, name, options, this.#log);
+  }
+
+  /** Makes a job due now. Its run belongs to the trace of the active span. */
+  triggerJob(name: string, options?: calls.TriggerOptions): Promise<listing.Occurrence> {
+    return calls.triggerJob(this.#connection, this.#log, name, options, currentTraceparent());
+  }
+
+  /**
+   * Waits for an occurrence, given as itself, its `ref`, or a job's name with `key`. Returns what its handler returned.
+   *
+   * Other outcomes reject with `OccurrenceFailed`, `OccurrenceCancelled`, `Skipped`, `OccurrenceUnknown` or `ResultNotKept`.
+   */
+  waitForResult<T = unknown>(occurrence: listing.Occurrence | string, options?: ResultOptions): Promise<T> {
+    return waitForResult(this.#connection, occurrence, options) as Promise<T>;
+  }
+
+  /** Continues an unsuccessful occurrence with its payload, checkpoint, steps and effects. A name means the latest. */
+  retryJob(job: string | listing.Occurrence, options?: calls.RetryOptions): Promise<listing.Occurrence> {
+    return calls.retryJob(this.#connection, job, options);
+  }
+
+  /** Deletes a job, cancels its pending occurrences and interrupts its runs. Its history is kept until it expires. */
+  deleteJob(name: string, options?: calls.ChangeOptions): Promise<void> {
+    return calls.deleteJob(this.#connection, name, options);
+  }
+
+  /** Lists the jobs that match a pattern such as "digest-*". Use it with `for await`. */
+  listJobs(pattern?: string, options?: { signal?: AbortSignal }): AsyncGenerator<listing.JobInfo, void> {
+    return listing.listJobs(this.#connection, pattern, options);
+  }
+
+  /** Lists the occurrences of a job or a pattern. Use it with `for await`. */
+  occurrences(job: string, filter?: listing.OccurrenceFilter): AsyncGenerator<listing.Occurrence, void> {
+    return listing.occurrences(this.#connection, job, filter);
+  }
+
+  /** Returns the open approval requests of the tenant or of one job: the 500 with the earliest deadlines. */
+  listApprovals(job?: string, options?: { signal?: AbortSignal }): Promise<approvals.ApprovalRequest[]> {
+    return approvals.listApprovals(this.#connection, this.#log, job, options);
+  }
+
+  /** Decides a request, or the one with this ID. It needs the operator role. Rejects with `NotFound` unless it is open. */
+  decideApproval(request: approvals.ApprovalRequest | string, options: approvals.DecideOptions): Promise<void> {
+    return approvals.decideApproval(this.#connection, request, options);
+  }
+
+  /** Releases everything, but leaves the agent usable: a server can keep older copies of a module for other routes. */
+  async #disconnect(): Promise<void> {
+    await finishCalls(this.#connection, CLOSE_CLEAN_UP_MS);
+    await stopLeases(this.#connection);
+    await this.#connection.disconnect();
+    if (!this.#closed) acceptCalls(this.#connection);
+  }
+
+  #close(): Promise<void> {
+    this.#closed ??= Promise.allSettled([this.#served, finishCalls(this.#connection, CLOSE_CLEAN_UP_MS)])
+      .then(() => stopLeases(this.#connection))
+      // If a leader ignores its signal, the forced exit must come before the lease passes on.
+      .then(() => this.#connection.close({ releases: ![...this.#leaders.values()].some((each) => each.working) }));
+    this.#worker?.abortAll(CLOSE_CLEAN_UP_MS);
+    return this.#closed;
+  }
+}

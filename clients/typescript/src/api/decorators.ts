@@ -1,0 +1,266 @@
+/** `step` and `effect`, which wrap an ordinary function. See docs/reference/steps-and-effects.md. */
+
+import { checkChoice, checkOptions, invalid, wrongValue } from "../base/arguments.js";
+import { checkFunction, checkName } from "../base/checks.js";
+import { digestArguments, isSubject } from "../base/codec/instances.js";
+import { isPlainObject, typeName } from "../base/codec/json.js";
+import { checkIdentity, decoratedEffectSuffix, fingerprint, looseFingerprint } from "../base/codec/keys.js";
+import { findSecretParameters, MASK } from "../base/codec/secrets.js";
+import { describeCall, quoted } from "../base/descriptions.js";
+import { TenureError } from "../base/errors.js";
+import { warnOnce } from "../base/log.js";
+import { activeRuns, currentRun } from "../replay/current.js";
+import { checkInDoubt, performEffect } from "../replay/once.js";
+import { addDefinition } from "../replay/path.js";
+import { captureSite } from "../replay/reporting/stacks.js";
+import type { Call, Maker, RunState } from "../replay/state.js";
+import { performNumberedStep } from "../replay/steps.js";
+import { Run } from "./run.js";
+
+/** Matches the start of a function without default or rest parameters. */
+const FIXED_PARAMETERS = /^[\w\s$]*(\([\w\s$,:{}[\]]*\)|=>)/;
+const RUN = { $name: "Run" };
+
+/** The functions that `step` and `effect` have returned. An adapter does not wrap them again. */
+export const wrappers = new WeakSet<object>();
+/** For each context that a framework has passed to a tool, the key of its loop, which stands for it in a call. */
+export const toolContexts = new WeakMap<object, string>();
+
+type Property<A extends unknown[]> = A[0] extends object | undefined ? keyof NonNullable<A[0]> & string : never;
+
+/** The options of `step`. */
+export interface KeyOptions<A extends unknown[] = never, This = unknown> {
+  /**
+   * Identifies a call in place of its arguments: a function of the arguments, or the names of properties of the first
+   * argument. Use it when an argument may differ in the next attempt, or is not plain data.
+   */
+  key?: ((this: This, ...args: A) => unknown) | Property<A> | readonly Property<A>[];
+}
+
+/** The options of `effect`. */
+export interface EffectOptions<A extends unknown[] = never, T = unknown, This = unknown> extends KeyOptions<A, This> {
+  /**
+   * Decides what happens to an effect in doubt. "throw", the default, holds the occurrence for review. "repeat" tries
+   * again. A function is called before each further try, and returns the result, or nothing if there was no effect.
+   */
+  inDoubt?: "throw" | "repeat" | ((this: This, ...args: A) => T | null | undefined | PromiseLike<T | null | undefined>);
+  /**
+   * Whether a person must approve a call with its exact arguments first. The attempt then ends, and another one follows
+   * the decision. A rejection or an expiry throws `ApprovalRejected`.
+   */
+  approval?: boolean | ((this: This, ...args: A) => boolean | PromiseLike<boolean>);
+  /**
+   * With "job", the effect happens once for each `key` across all occurrences of the job. While another occurrence has
+   * it in doubt or waits for its approval, the call throws `RecordInProgress`. Catch that to skip the item.
+   */
+  scope?: "occurrence" | "job";
+}
+
+/**
+ * Wraps a function that is expensive but safe to repeat, such as a model call. Later attempts get the stored result.
+ *
+ * Every call counts, so the third identical call is a third step. If the handler catches an error and then starts an
+ * effect, later attempts get that error too. Outside a run, it just calls `fn`.
+ */
+export function step<A extends unknown[], T, This = unknown>(
+  name: string,
+  fn: (this: This, ...args: A) => T,
+  options: NoInference<KeyOptions<A, This>> = {},
+): (this: This, ...args: A) => Promise<Awaited<T>> {
+  checkOptions(options, "step", { key: "any" });
+  return wrap("step", name, fn, options, (state, call, { key, values }) =>
+    performNumberedStep(
+      state,
+      call,
+      key === undefined ? ["arguments", values] : ["key", key],
+      key === undefined && values.every((each) => each === RUN),
+    ),
+  );
+}
+
+/**
+ * Wraps a function that must happen once, such as a payment, across all attempts at an occurrence.
+ *
+ * If `fn` throws without proof that it has done nothing, the effect is in doubt. Outside a run, the call rejects.
+ */
+export function effect<A extends unknown[], T, This = unknown>(
+  name: string,
+  fn: (this: This, ...args: A) => T,
+  options: NoInference<EffectOptions<A, Awaited<T>, This>> = {},
+): (this: This, ...args: A) => Promise<Awaited<T>> {
+  checkOptions(options, "effect", { key: "any", inDoubt: "any", approval: "any", scope: "string" });
+  checkChoice(options.scope, "scope", ["occurrence", "job"]);
+  if (options.scope === "job" && options.key === undefined) {
+    throw invalid("key", 'scope: "job" needs a key, which names the work across occurrences, such as key: "invoice"');
+  }
+  const { approval = false } = options;
+  if (typeof approval !== "boolean" && typeof approval !== "function") {
+    throw wrongValue("approval", "true, false or a function of the effect's arguments", approval);
+  }
+  const inDoubt = checkInDoubt(options.inDoubt);
+  const source = typeof options.key === "function" ? String(options.key) : [options.key].flat();
+  const definition = options.key === undefined ? "" : fingerprint(source).toString("hex", 0, 8);
+  const wrapped = wrap("effect", name, fn, options, (state, call, { key, values, shown, self, args }) =>
+    performEffect(state, call, decoratedEffectSuffix(name, values, key), {
+      policy: { decorated: true, repeat: inDoubt !== "throw" },
+      lookup: typeof inDoubt === "function" ? () => inDoubt.apply(self, args) : undefined,
+      // A rejection still counts after a deploy has removed the option.
+      approval:
+        approval || state.context.message.decisions.length
+          ? {
+              isNeeded: () => (typeof approval === "boolean" ? approval : approval.apply(self, args)),
+              values,
+              shown,
+              self,
+            }
+          : undefined,
+      arguments: key === undefined ? "" : looseFingerprint(values),
+      keyDefinition: definition + shapeOf(key),
+      digests: digestArguments(values, self),
+      hasJobScope: options.scope === "job",
+    }),
+  );
+  if (definition) addDefinition(`${definition}/${name}`);
+  return wrapped;
+}
+
+/** Keeps the options from deciding the types of the function. `NoInfer` would need TypeScript 5.4. */
+type NoInference<T> = [T][T extends unknown ? 0 : never];
+
+interface Invocation<A, This> {
+  self: This;
+  args: A;
+  /** The arguments that identify the call, unless it has a key. */
+  values: unknown[];
+  /** The exact arguments, for an approver to read. */
+  shown: unknown;
+  key: unknown;
+}
+
+function wrap<A extends unknown[], T, This>(
+  kind: "step" | "effect",
+  name: string,
+  fn: (this: This, ...args: A) => T,
+  options: KeyOptions<A, This>,
+  perform: (state: RunState, call: Call<Awaited<T>>, invocation: Invocation<A, This>) => Promise<Awaited<T>>,
+): (this: This, ...args: A) => Promise<Awaited<T>> {
+  checkFunction(fn, `${kind}(name, fn)`);
+  checkName(name, `${kind}(name, fn)`);
+  const label = `${kind} ${quoted(name)}`;
+  if (fn.constructor.name.includes("Generator")) {
+    throw invalid("fn", `${label} is a generator, whose work starts after it has returned. Return an array instead`);
+  }
+  const keyOf = keyFunction(label, options.key);
+  // `map` and agent frameworks pass further arguments. Those that the function cannot see do not identify a call.
+  const source = Function.prototype.toString.call(fn);
+  const visible = FIXED_PARAMETERS.test(source) && !/\barguments\b|\[native code]/.test(source) ? fn.length : undefined;
+  const secrets = findSecretParameters(source);
+
+  async function start(state: RunState, self: This, args: A): Promise<Awaited<T>> {
+    const seen = args.slice(0, args.slice(0, visible).findLastIndex((each) => each !== undefined) + 1);
+    const values = seen.map(standIn);
+    const list = (all: unknown[]): unknown => {
+      const listed = all.filter((_, index) => !toolContexts.has(seen[index] as object));
+      return listed.length === 1 ? listed[0] : listed;
+    };
+    const shown = list(values);
+    const masked = list(values.map((each, index) => (secrets.has(index) ? MASK : each)));
+    let key: unknown;
+    try {
+      key = keyOf?.(self, args);
+      if (keyOf) checkIdentity(key, `change the key of ${label}`, "key");
+      else checkIdentity(values, `pass { key } to identify the calls of ${label}`, "arguments");
+    } catch (error) {
+      state.reject(Symbol(), error);
+      throw error;
+    }
+    const description = describeCall(name, masked, key);
+    // `fn` starts later than the call, and sees the live arguments. An effect may also change them itself.
+    const current = () => `${name}/${looseFingerprint(keyOf ? [keyOf(self, args)] : values)}`;
+    const identity = current();
+    const reject = (how: string): never => {
+      const problem = `${label} was not called, because its arguments identify it and ${how}`;
+      const error = invalid("key", `${problem}. Pass a copy, or a key that does not change`);
+      state.reject(Symbol(), error);
+      throw error;
+    };
+    const check = () => void (current() === identity || reject("have changed since the call"));
+    if (state.mutated.has(identity)) reject("an earlier call has changed them to these, so it may be the same call");
+    const work = async (): Promise<Awaited<T>> => {
+      if (kind === "step") check();
+      try {
+        return await fn.apply(self, args);
+      } finally {
+        try {
+          if (kind === "effect" && current() !== identity) state.mutated.add(current());
+        } catch {} // The function has removed its key.
+      }
+    };
+    // Steps are numbered, so with a key it is harmless if several closures or objects make the same call.
+    const maker: Maker = kind === "step" && keyOf ? [source] : [fn, self];
+    const call = {
+      name,
+      description,
+      shown: { input: masked, site: captureSite() },
+      decorated: true,
+      isWrapped: true,
+      given: isSubject(self) ? [self, ...values] : values,
+      maker,
+      work,
+      check,
+    };
+    return perform(state, call, { self, args, values, shown, key });
+  }
+
+  async function outsideRun(self: This, args: A): Promise<Awaited<T>> {
+    const remedy = "Call it from a job's handler. A callback that another task calls needs AsyncResource.bind";
+    if (kind === "effect") {
+      throw new TenureError(`${label} was called outside a run, so nothing would keep it from repeating. ${remedy}`, {
+        reason: "NO_RUN",
+      });
+    }
+    const active = [...activeRuns].find((each) => each.valid);
+    if (active)
+      warnOnce(active.log, label, `${label} was called outside a run, so its result is not stored. ${remedy}`);
+    return await fn.apply(self, args);
+  }
+
+  // This is not an async function, because that would hide whether the caller awaits the call.
+  function wrapped(this: This, ...args: A): Promise<Awaited<T>> {
+    const run = currentRun.getStore();
+    if (!run) return outsideRun(this, args);
+    return run.calls.start(`${kind}(${name})`, () => start(run.state, this, args), kind);
+  }
+  wrappers.add(wrapped);
+  return Object.defineProperties(wrapped, { name: { value: fn.name || name }, length: { value: fn.length } });
+}
+
+/** Returns the value that stands for an argument in the identity of a call. */
+function standIn(argument: unknown): unknown {
+  if (argument instanceof Run || argument instanceof AbortSignal) return RUN;
+  return toolContexts.has(argument as object) ? { $loop: toolContexts.get(argument as object) } : argument;
+}
+
+function keyFunction<A extends unknown[], This>(label: string, key: KeyOptions<A, This>["key"]) {
+  if (key === undefined) return undefined;
+  const names = [key].flat();
+  if (typeof key !== "function" && !(names.length && names.every((each) => typeof each === "string"))) {
+    throw invalid("key", `the key of ${label} must be a function, or the names of properties, not ${typeName(key)}`);
+  }
+  return (self: This, args: A): unknown => {
+    const parts = typeof key === "function" ? [key.apply(self, args)] : names.map((each) => Object(args[0])[each]);
+    if (parts.length === 1 ? parts[0] != null : !parts.includes(undefined))
+      return parts.length === 1 ? parts[0] : parts;
+    const remedy = "Pass a function that returns a value, or name properties that the first argument has";
+    throw invalid("key", `the key of ${label} has no value in this call. ${remedy}`);
+  };
+}
+
+/** Identifies the properties of a key's value, so that a deploy which adds one changes the key's definition. */
+function shapeOf(key: unknown): string {
+  const shape = [key]
+    .flat()
+    .filter(isPlainObject)
+    .map((part) => Object.keys(part).sort());
+  return shape.length ? `.${fingerprint(shape).toString("hex", 0, 4)}` : "";
+}

@@ -1,0 +1,115 @@
+/** Functions that take effect once per key, inside or outside a run. */
+
+import { checkChoice, checkOptions, invalid } from "../base/arguments.js";
+import { checkFunction, ERROR_RULES } from "../base/checks.js";
+import { isPlainObject } from "../base/codec/json.js";
+import { identify } from "../base/codec/keys.js";
+import { type Duration, toMs } from "../base/durations.js";
+import { AgentClosed, SessionLost } from "../base/errors.js";
+import { BeginOutcome, OwnerLossPolicy } from "../base/generated/tenure/v1/dedup_pb.js";
+import type { Logger } from "../base/log.js";
+import { currentRun } from "../replay/current.js";
+import type { Connection } from "../session/connection/types.js";
+import { ANSWER_MS, Attempt, checkPolicy, type ErrorRules, replay } from "../session/records/records.js";
+
+const USAGE = "agent.idempotent(fn, { key: (...args) => string })";
+/** The longest wait that the cluster accepts in one request. */
+const WAIT_MAX_MS = 86_400_000;
+
+/** For each connection, the calls outside runs whose function has started. The worker waits for those in runs. */
+const running = new WeakMap<Connection, Set<Promise<unknown>>>();
+const closing = new WeakSet<Connection>();
+
+export interface IdempotentOptions<A extends unknown[] = never> extends ErrorRules {
+  /** Returns the idempotency key of a call. */
+  key: (...args: A) => string;
+  /** Returns the data that must be equal in all calls with one key. Defaults to the arguments. */
+  payload?: (...args: A) => unknown;
+  /** How long to keep the result, at most 90 days. Defaults to 30 days, or one day if there are very many records. */
+  retention?: Duration;
+  /** With "unknown", a crash or a timeout leaves the effect in doubt. The default, "retry", frees the key. */
+  onOwnerLoss?: "retry" | "unknown";
+  /** The time to wait for a running call with the same key, before `RecordInProgress` is thrown. Defaults to 0. */
+  wait?: Duration;
+  /** Returns true for an error that is stored, so that later calls throw `RecordFailed`. */
+  isFinal?: (error: unknown) => boolean;
+}
+
+export function idempotent<A extends unknown[], T>(
+  connection: Connection,
+  log: Logger,
+  fn: (...args: A) => T | PromiseLike<T>,
+  options: IdempotentOptions<A>,
+): (...args: A) => Promise<T> {
+  checkFunction(fn, USAGE);
+  checkOptions(options ?? {}, "idempotent", {
+    key: "function",
+    payload: "function",
+    retention: "any",
+    onOwnerLoss: "string",
+    wait: "any",
+    isFinal: "function",
+    ...ERROR_RULES,
+  });
+  if (!options?.key) throw invalid("key", `the option key is missing: ${USAGE}`);
+  checkChoice(options.onOwnerLoss, "onOwnerLoss", ["retry", "unknown"]);
+  const policy = { ...options, repeat: options.onOwnerLoss !== "unknown" };
+  checkPolicy(policy, 'Use them with onOwnerLoss: "unknown"');
+  const waitMs = toMs(options.wait ?? 0, "wait");
+  const retentionMs = options.retention === undefined ? undefined : BigInt(toMs(options.retention, "retention"));
+  const ownerLoss = policy.repeat ? OwnerLossPolicy.RETRY : OwnerLossPolicy.UNKNOWN;
+
+  return async function (this: unknown, ...args: A): Promise<T> {
+    const key = options.key(...args);
+    if (typeof key !== "string" || /\p{Surrogate}/u.test(key)) throw invalid("key", "key must return valid text");
+    const payload = options.payload ? options.payload(...args) : defaultPayload(args);
+    const fingerprint = identify(payload, "pass { payload } to select the arguments to compare");
+    const session = await connection.session();
+    const waitUntil = performance.now() + waitMs;
+    for (;;) {
+      const wait = Math.ceil(Math.min(Math.max(waitUntil - performance.now(), 0), WAIT_MAX_MS));
+      const request = { key, fingerprint, ownerLoss, retentionMs, waitMs: BigInt(wait) };
+      const timeoutMs = wait ? wait + ANSWER_MS : undefined;
+      const begun = await session.call("beginRecord", request, { timeoutMs, startsWork: true });
+      if (begun.outcome === BeginOutcome.NEW && begun.record) {
+        const attempt = new Attempt(session, log, { key, attempt: begun.record.attempt });
+        const closed = closing.has(connection) && !currentRun.getStore();
+        const work = () => fn.apply(this, args);
+        if (!closed && session.remainingMs() > 0) return track(connection, attempt.perform(work, policy));
+        await attempt.fail("the caller gave up before it began", "notDone");
+        if (closed) throw new AgentClosed("the agent is being closed", { reason: "CLIENT_CLOSED" });
+        throw new SessionLost("the session ended before the function was called", { reason: "SESSION_LOST" });
+      }
+      const waiting = begun.outcome === BeginOutcome.IN_PROGRESS && waitUntil - performance.now() > 10;
+      if (!waiting) return replay(key, begun) as T;
+    }
+  };
+}
+
+function track<T>(connection: Connection, call: Promise<T>): Promise<T> {
+  const { context: run, state } = currentRun.getStore() ?? {};
+  state?.handOver.unfinished.add(call);
+  void Promise.allSettled([call]).then(() => state?.handOver.unfinished.delete(call));
+  // The caller can also be left over from a run that has ended, or belong to a run of another agent.
+  if (run?.connection === connection && run.remainingMs() > 0) return run.track(call);
+  const calls = running.get(connection) ?? new Set();
+  running.set(connection, calls.add(call));
+  return call.finally(() => calls.delete(call));
+}
+
+/** Rejects new calls, and waits for the running ones. Closing the session under them would give their keys away. */
+export async function finishCalls(connection: Connection, timeoutMs: number): Promise<void> {
+  closing.add(connection);
+  let timer: NodeJS.Timeout | undefined;
+  const timeout = new Promise((done) => (timer = setTimeout(done, timeoutMs)));
+  await Promise.race([Promise.allSettled(running.get(connection) ?? []), timeout]);
+  clearTimeout(timer);
+}
+
+export const acceptCalls = (connection: Connection): boolean => closing.delete(connection);
+
+/** Python compares arguments by name, so `charge({ order, amount })` equals its `charge(order, amount)`. */
+function defaultPayload(args: unknown[]): unknown {
+  if (args.length === 0) return {};
+  return args.length === 1 && isPlainObject(args[0]) ? args[0] : args;
+}

@@ -1,0 +1,77 @@
+/** Listing and deciding approval requests. */
+
+import { checkOptions, flag, jobName, text } from "../../base/arguments.js";
+import { NotFound } from "../../base/errors.js";
+import { type Approval, ApprovalCause, ApprovalService } from "../../base/generated/tenure/v1/approval_pb.js";
+import { Decision } from "../../base/generated/tenure/v1/job_pb.js";
+import type { Logger } from "../../base/log.js";
+import { defaultActor } from "../../runs/jobs/definitions.js";
+import type { Connection } from "../../session/connection/types.js";
+import { CHANGE_OPTIONS, type ChangeOptions } from "./calls.js";
+import { pages } from "./pages.js";
+
+/** A request that waits for a decision. */
+export interface ApprovalRequest {
+  readonly id: string;
+  readonly job: string;
+  readonly due: Date;
+  readonly cause: "action" | "run" | "change" | "budget";
+  readonly explanation: string;
+  /** For an action: the name of the effect, and its exact arguments as JSON. */
+  readonly function: string;
+  readonly arguments: string;
+  readonly deadline: Date;
+  /** Warnings for the approver, such as that a change weakens the approval policy. */
+  readonly warnings: readonly string[];
+}
+
+/** The options of `agent.decideApproval`. */
+export interface DecideOptions extends ChangeOptions {
+  approve: boolean;
+}
+
+export async function listApprovals(
+  connection: Connection,
+  log: Logger,
+  job?: string,
+  options: { signal?: AbortSignal } = {},
+): Promise<ApprovalRequest[]> {
+  checkOptions(options, "listApprovals", { signal: "signal" });
+  const { tenant } = connection;
+  const list = async (which: object): Promise<Approval[]> => {
+    const fetch = (pageToken: string) =>
+      connection.unary(ApprovalService.method.listApprovals, { tenant, ...which, pageToken }, options);
+    const all = [];
+    for await (const page of pages(fetch)) all.push(page);
+    const more = all.length === 1 && all[0] ? Number(all[0].total) - all[0].approvals.length : 0;
+    if (more > 0) log.warn(`${more} more approvals are pending, which this sidecar is too old to list`);
+    return all.flatMap((page) => page.approvals);
+  };
+  const found: Approval[] = [];
+  for (const each of await list({ job: job === undefined ? "" : jobName(job, tenant) })) {
+    try {
+      found.push(...(each.shortened ? await list({ approvalId: each.approvalId }) : [each]));
+    } catch (error) {
+      if (!(error instanceof NotFound)) throw error; // Otherwise it was decided in the meantime.
+    }
+  }
+  return found.map((each) => ({
+    ...{ id: each.approvalId, job: each.job, explanation: each.explanation },
+    ...{ function: each.function, arguments: each.arguments, warnings: each.warnings },
+    cause: String(ApprovalCause[each.cause] ?? each.cause).toLowerCase() as ApprovalRequest["cause"],
+    due: new Date(Number(each.dueWallMs)),
+    deadline: new Date(Number(each.deadlineWallMs)),
+  }));
+}
+
+export async function decideApproval(
+  connection: Connection,
+  request: ApprovalRequest | string,
+  options: DecideOptions,
+): Promise<void> {
+  checkOptions(options, "decideApproval", { approve: "any", ...CHANGE_OPTIONS });
+  const { approve, actor = defaultActor(), reason, signal } = options;
+  const approvalId = text(typeof request === "string" ? request : request?.id, "request.id");
+  const decision = flag(approve, "approve") ? Decision.APPROVE : Decision.REJECT;
+  await connection.unary(ApprovalService.method.decideApproval, { approvalId, decision, actor, reason }, { signal });
+}

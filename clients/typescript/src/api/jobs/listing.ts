@@ -1,0 +1,162 @@
+/** Paged listing of jobs and occurrences. Filters are applied here too, because older sidecars ignore some. */
+
+import { checkOptions, jobName, time, wrongValue } from "../../base/arguments.js";
+import { type Duration, toMs } from "../../base/durations.js";
+import * as pb from "../../base/generated/tenure/v1/job_pb.js";
+import type { Connection } from "../../session/connection/types.js";
+import { pages } from "./pages.js";
+
+/** The state of an occurrence. Only a repeated trigger returns one that is "forgotten": it has left the history. */
+export type OccurrenceState = Lowercase<Exclude<keyof typeof pb.OccurrenceState, "UNSPECIFIED">> | "forgotten";
+
+/** An occurrence of a job and its outcome. */
+export interface Occurrence {
+  readonly job: string;
+  readonly due: Date;
+  /** Distinguishes occurrences with the same due time. */
+  readonly sequence: number;
+  /** Identifies the occurrence for `waitForResult`, in any process and in either client. */
+  readonly ref: string;
+  readonly state: OccurrenceState;
+  readonly reason: string;
+  readonly attempt: number;
+  readonly runId: string;
+  readonly error: string;
+  readonly ended: Date | undefined;
+  /** The number of consecutive missed due times that this entry stands for. */
+  readonly count: number;
+  /** True if the occurrence waits for a review. */
+  readonly held: boolean;
+  readonly cost: { usd: number; tokens: number };
+  readonly approvalId: string;
+  /** True if `retryJob` can continue the occurrence. Otherwise `whyNoRetry` has the reason. */
+  readonly canRetry: boolean;
+  readonly whyNoRetry: string;
+  /** True if the occurrence may have run after the backup from which the cluster was restored. */
+  readonly restored: boolean;
+  readonly retries: number;
+  /** The step results that were evicted or never stored, if any. A retry runs those steps again. */
+  readonly lostSteps: string;
+  /** True if `triggerJob` started nothing, because an earlier call with the same key created this occurrence. */
+  readonly repeated: boolean;
+}
+
+/** The current state of a job. */
+export interface JobInfo {
+  readonly name: string;
+  readonly revision: number;
+  readonly owner: string;
+  readonly runbookUrl: string;
+  readonly scheduleText: string;
+  readonly nextDue: Date | undefined;
+  readonly switchId: string;
+  readonly pending: number;
+  readonly running: number;
+  readonly workers: number;
+  readonly freeSlots: number;
+  readonly warnings: readonly string[];
+  readonly cost: { usd: number; tokens: number };
+}
+
+/** The options of `agent.occurrences`. */
+export interface OccurrenceFilter {
+  state?: OccurrenceState | readonly OccurrenceState[];
+  /** Selects the occurrences that ended since a time, or within a duration such as "2h". */
+  since?: Date | Duration;
+  /** Selects the occurrences that wait for a review. */
+  heldOnly?: boolean;
+  signal?: AbortSignal;
+}
+
+const PAGE_SIZE = 100;
+const STATES = pb.OccurrenceStateSchema.values.map((each) => each.localName.toLowerCase());
+
+const dateOf = (wallMs: bigint): Date | undefined => (wallMs ? new Date(Number(wallMs)) : undefined);
+const costOf = (cost?: pb.Cost) => ({ usd: Number(cost?.usdMicros ?? 0) / 1e6, tokens: Number(cost?.tokens ?? 0) });
+
+export function toOccurrence(message: pb.Occurrence): Occurrence {
+  const { job, reason, attempt, runId, error, held, approvalId, canRetry, whyNoRetry, restored, retries } = message;
+  return {
+    ...{ job, reason, attempt, runId, error, held, approvalId, canRetry, whyNoRetry, restored, retries },
+    lostSteps: message.lostSteps,
+    repeated: false,
+    ref: `${job}@${message.dueWallMs}.${message.sequence}`,
+    due: new Date(Number(message.dueWallMs)),
+    sequence: Number(message.sequence),
+    state: (message.state ? (STATES[message.state] ?? String(message.state)) : "forgotten") as OccurrenceState,
+    ended: dateOf(message.endedWallMs),
+    count: Number(message.count),
+    cost: costOf(message.cost),
+  };
+}
+
+function toJobInfo(message: pb.Job): JobInfo {
+  const { name, scheduleText, switchId, pending, running, workers, freeSlots, warnings } = message;
+  return {
+    ...{ name, scheduleText, switchId, pending, running, workers, freeSlots, warnings },
+    revision: Number(message.revision),
+    owner: message.spec?.owner ?? "",
+    runbookUrl: message.spec?.runbookUrl ?? "",
+    nextDue: dateOf(message.nextDueWallMs),
+    cost: costOf(message.cost?.total),
+  };
+}
+
+/** Returns whether `name` matches `pattern`, in which `*` stands for any text. */
+function matches(name: string, pattern: string): boolean {
+  const [first = "", ...parts] = pattern.split("*");
+  const last = parts.pop();
+  if (last === undefined || !name.startsWith(first)) return name === pattern;
+  let position = first.length;
+  for (const part of parts) {
+    const found = name.indexOf(part, position);
+    if (found < 0) return false;
+    position = found + part.length;
+  }
+  return name.slice(position).endsWith(last);
+}
+
+/** Yields the jobs that match a pattern such as "digest-*", sorted by name. */
+export async function* listJobs(
+  connection: Connection,
+  pattern = "*",
+  options: { signal?: AbortSignal } = {},
+): AsyncGenerator<JobInfo, void> {
+  checkOptions(options, "listJobs", { signal: "signal" });
+  const own = jobName(pattern, connection.tenant);
+  const request = { prefix: own.split("*")[0], pageSize: PAGE_SIZE };
+  const fetch = (pageToken: string) =>
+    connection.unary(pb.JobService.method.listJobs, { ...request, pageToken }, options);
+  for await (const page of pages(fetch)) yield* page.jobs.filter((job) => matches(job.name, own)).map(toJobInfo);
+}
+
+/** Yields the occurrences of a job or a pattern, sorted by job and then newest first. */
+export async function* occurrences(
+  connection: Connection,
+  job: string,
+  filter: OccurrenceFilter = {},
+): AsyncGenerator<Occurrence, void> {
+  checkOptions(filter, "occurrences", { state: "any", since: "any", heldOnly: "boolean", signal: "signal" });
+  const own = jobName(job, connection.tenant);
+  const states = [filter.state ?? []].flat().map((state) => {
+    if (STATES.indexOf(state) < 1) throw wrongValue("state", `one of ${STATES.slice(1).join(", ")}`, state);
+    return STATES.indexOf(state);
+  });
+  const since = filter.since ?? new Date(0);
+  const sinceMs = since instanceof Date ? time(since, "since") : Date.now() - toMs(since, "since");
+  const request = {
+    ...(own.includes("*") ? { jobPrefix: own.split("*")[0] } : { job: own }),
+    state: states.length === 1 ? states[0] : undefined,
+    heldOnly: filter.heldOnly,
+    endedSinceWallMs: BigInt(Math.max(sinceMs, 0)),
+    pageSize: PAGE_SIZE,
+  };
+  const fetch = (pageToken: string) =>
+    connection.unary(pb.JobService.method.listOccurrences, { ...request, pageToken }, { signal: filter.signal });
+  for await (const page of pages(fetch)) {
+    yield* page.occurrences
+      .filter((each) => matches(each.job, own) && each.endedWallMs >= request.endedSinceWallMs)
+      .filter((each) => !states.length || states.includes(each.state))
+      .map(toOccurrence);
+  }
+}

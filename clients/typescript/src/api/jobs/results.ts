@@ -1,0 +1,94 @@
+/** Waits for the outcome of an occurrence, and turns it into the handler's result or an error. */
+
+import { setTimeout as sleep } from "node:timers/promises";
+import { checkOptions, invalid, jobName } from "../../base/arguments.js";
+import { now } from "../../base/clock.js";
+import { decodeResult } from "../../base/codec/values.js";
+import { type Duration, toMs } from "../../base/durations.js";
+import {
+  OccurrenceCancelled,
+  OccurrenceFailed,
+  OccurrenceUnknown,
+  ResultNotKept,
+  ResultTimeout,
+  Skipped,
+  type TenureError,
+  Unavailable,
+} from "../../base/errors.js";
+import { JobService, type Occurrence as OccurrenceMessage, ResultType } from "../../base/generated/tenure/v1/job_pb.js";
+import type { Connection } from "../../session/connection/types.js";
+import { type Occurrence, toOccurrence } from "./listing.js";
+
+export interface ResultOptions {
+  /** The key of a trigger. The first argument is then the name of the job. */
+  key?: string;
+  /** The time after which the call rejects with `ResultTimeout`. It may be `Infinity`, and defaults to 60 s. */
+  timeout?: Duration;
+  signal?: AbortSignal;
+}
+
+/** One call waits at most this long, so that the client leaves a sidecar that is partitioned or frozen. */
+const POLL_MS = 20_000;
+const [RESPONSE_MS, PAUSE_MS] = [1_000, 100];
+const ERRORS: Record<string, typeof TenureError> = {
+  failed: OccurrenceFailed,
+  cancelled: OccurrenceCancelled,
+  skipped: Skipped,
+  missed: Skipped,
+  forgotten: ResultNotKept,
+};
+
+function select(occurrence: Occurrence | string, key: string | undefined, tenant: string) {
+  if (typeof occurrence === "string" && key !== undefined) return { job: jobName(occurrence, tenant), key };
+  const ref = typeof occurrence === "string" ? occurrence : occurrence?.ref;
+  const [, job, due, sequence] = /^(.+)@(\d{1,18})\.(\d{1,18})$/.exec(ref) ?? [];
+  if (job && due && sequence) return { job, dueWallMs: BigInt(due), sequence: BigInt(sequence) };
+  throw invalid(
+    "occurrence",
+    `${JSON.stringify(ref)} is not the ref of an occurrence. With the name of a job, also pass key`,
+  );
+}
+
+export async function waitForResult(
+  connection: Connection,
+  occurrence: Occurrence | string,
+  options: ResultOptions = {},
+): Promise<unknown> {
+  checkOptions(options, "waitForResult", { key: "string", timeout: "any", signal: "signal" });
+  const { key, timeout = "60s", signal } = options;
+  const request = select(occurrence, key, connection.tenant);
+  const timeoutMs = timeout === Number.POSITIVE_INFINITY ? timeout : toMs(timeout, "timeout");
+  for (const deadline = now() + timeoutMs; ; await sleep(PAUSE_MS)) {
+    const waitMs = Math.ceil(Math.min(Math.max(deadline - now(), 0), POLL_MS));
+    const limits = { timeoutMs: waitMs + RESPONSE_MS, signal };
+    const response = await connection
+      .unary(JobService.method.getOccurrence, { ...request, waitMs: BigInt(waitMs) }, limits)
+      .catch((error) => {
+        if (!(error instanceof Unavailable)) throw error;
+        return { occurrence: undefined, explanation: `its state could not be read: ${error.message}` };
+      });
+    if (response.occurrence && !["pending", "running", "retrying"].includes(toOccurrence(response.occurrence).state)) {
+      return readResult(response.occurrence, response.explanation);
+    }
+    if (now() >= deadline) {
+      const message = `job ${JSON.stringify(request.job)} has no result after ${timeoutMs} ms, and may still get one`;
+      throw new ResultTimeout(`${message}: ${response.explanation}`, { reason: "RESULT_TIMEOUT" });
+    }
+  }
+}
+
+function readResult(message: OccurrenceMessage, explanation: string): unknown {
+  const { ref, state, reason: why, error, held } = toOccurrence(message);
+  const facts = { ref, state, why, error };
+  if (message.resultType === ResultType.NOT_KEPT) {
+    throw new ResultNotKept(`occurrence ${ref} has succeeded, but its result was not kept`, {
+      reason: "RESULT_NOT_KEPT",
+      facts,
+    });
+  }
+  if (state !== "succeeded") {
+    const reason = held ? "HELD" : state.toUpperCase();
+    throw new (ERRORS[state] ?? OccurrenceUnknown)(`occurrence ${ref}: ${explanation}`, { reason, facts });
+  }
+  return decodeResult(message);
+}

@@ -1,0 +1,15 @@
+/** The current run, for the user's own log records. Apart from current.ts, whose declarations need Node's types. */
+
+import { currentRun } from "../replay/current.js";
+
+/**
+ * Returns the fields that name the current run in your own log records, or `{}` outside a run.
+ *
+ * The occurrence is its due time in UTC. A sequence number other than 0 follows after `#`.
+ */
+export function logFields(): { tenure_job?: string; tenure_occurrence?: string; tenure_attempt?: number } {
+  const run = currentRun.getStore()?.context.message;
+  if (!run) return {};
+  const occurrence = `${new Date(Number(run.dueWallMs)).toISOString()}${run.sequence ? `#${run.sequence}` : ""}`;
+  return { tenure_job: run.job, tenure_occurrence: occurrence, tenure_attempt: run.attempt };
+}

@@ -1,0 +1,171 @@
+/** The object that a job's handler receives. */
+
+import type { Cost } from "../base/amounts.js";
+import { runKey } from "../base/codec/keys.js";
+import { decodeValue, encodeValue, VALUE_BYTES_MAX } from "../base/codec/values.js";
+import { InvalidArgument, RunEnded, SessionLost } from "../base/errors.js";
+import type { Account, Reservation, ReserveOptions } from "../extensions/account.js";
+import { type CommandOptions, type CommandResult, runCommand } from "../extensions/commands/command.js";
+import { type OnceOptions, runOnce } from "../replay/once.js";
+import type { RunState } from "../replay/state.js";
+import { runStep, type StepOptions } from "../replay/steps.js";
+import type { Calls } from "../replay/unawaited.js";
+import type { Attempt } from "../runs/attempt.js";
+
+/** Does the work of one run. Its result is stored: bytes, text or JSON of at most 900,000 bytes. */
+export type Handler<Payload = unknown> = (run: Run<Payload>) => unknown;
+
+/** One attempt at one occurrence of a job. */
+export class Run<Payload = unknown> {
+  /** The ID of this run. Each attempt has a different one. */
+  readonly id: string;
+  readonly tenant: string;
+  /** The name of the job, without the tenant. */
+  readonly job: string;
+  /** The payload of the job or the trigger. With a `schema`, it is that schema's output. */
+  readonly payload: Payload;
+  /** The due time, which is the same in all attempts. */
+  readonly due: Date;
+  /** The time zone of the job's schedule, such as "Europe/Berlin". */
+  readonly zone: string;
+  /** The attempt number, starting at 1. */
+  readonly attempt: number;
+  /** The fencing token, which is larger than that of every earlier run. */
+  readonly token: bigint;
+  /** True if other runs of the job may be active. A receiver must then not reject older tokens. */
+  readonly mayOverlap: boolean;
+  /** The same in all attempts at this occurrence, and unique otherwise. It is safe in headers and file names. */
+  readonly idempotencyKey: string;
+  /**
+   * Aborts with `RunEnded` after a kill, a timeout, a shutdown or a lost session. Pass it to every slow call.
+   * In the last two cases, it first lets a running effect finish.
+   */
+  readonly signal: AbortSignal;
+  readonly #attempt: Attempt;
+  readonly #account: Account;
+  readonly #calls: Calls;
+  readonly #state: RunState;
+  #checkpoint: Uint8Array;
+
+  /** Only the agent creates runs. In tests, use `runHandler` of "tenure/testing". */
+  constructor(attempt: Attempt, account: Account, calls: Calls, state: RunState, payload: Payload) {
+    const { message } = attempt;
+    this.id = message.runId;
+    this.tenant = message.tenant;
+    this.job = message.job;
+    this.payload = payload;
+    this.due = new Date(Number(message.dueWallMs));
+    this.zone = message.zone || "UTC";
+    this.attempt = message.attempt;
+    this.token = message.token;
+    this.mayOverlap = message.mayOverlap;
+    this.idempotencyKey = message.idempotencyKey;
+    this.signal = attempt.cancellation;
+    this.#attempt = attempt;
+    this.#account = account;
+    this.#calls = calls;
+    this.#state = state;
+    this.#checkpoint = message.checkpoint;
+  }
+
+  /** Returns an idempotency key for one of several effects of this occurrence. */
+  key(suffix: string): string {
+    return runKey(this.#attempt.message, suffix);
+  }
+
+  /** True if the handler may act now. Unlike `signal`, this reads the clock, so it sees a deadline that has just passed. */
+  get valid(): boolean {
+    return this.#attempt.valid;
+  }
+
+  /** Throws `RunEnded` unless the run is `valid`. */
+  throwIfEnded(): void {
+    this.#attempt.throwIfEnded();
+  }
+
+  /** Returns how long the run is certain to belong to this agent. After an interrupt, this is the time to clean up. */
+  remainingMs(): number {
+    return this.#attempt.remainingMs();
+  }
+
+  /**
+   * Calls `fn(input)` and stores its result, which later attempts get without the call.
+   *
+   * The name and the input, or `key`, identify the step, so an identical call gets the first result. Prefer `step`.
+   */
+  step<I, T>(name: string, input: I, fn: (input: I) => T | Promise<T>, options?: StepOptions): Promise<T> {
+    const work = () => runStep(this.#state, name, input, fn, options);
+    return this.#calls.start(`run.step(${String(name)})`, work);
+  }
+
+  /**
+   * Calls `fn(input)` once across all attempts at this occurrence. Later calls get its result.
+   *
+   * After a timeout, a broken connection or a crash, the effect is in doubt, and by default it is not repeated.
+   * Prefer `effect`, which is also safe after an unknown error and a change of the code.
+   */
+  once<I, T>(name: string, input: I, fn: (input: I) => T | Promise<T>, options?: OnceOptions<I, T>): Promise<T> {
+    const work = () => runOnce(this.#state, name, input, fn, options);
+    return this.#calls.start(`run.once(${String(name)})`, work);
+  }
+
+  /** The last state that this or an earlier attempt has stored with `checkpoint`, or undefined. */
+  get lastCheckpoint(): unknown {
+    this.#state.path.checkpointLoaded = true;
+    return this.#checkpoint.length ? decodeValue(this.#checkpoint) : undefined;
+  }
+
+  /** Stores a state for the next attempt: bytes, text or JSON of at most 900,000 bytes. */
+  checkpoint(state: unknown): Promise<void> {
+    const { session, label } = this.#attempt;
+    const save = async (): Promise<void> => {
+      this.#state.throwIfStopped("run.checkpoint");
+      const data = encodeValue(state, "state");
+      if (data.length > VALUE_BYTES_MAX) {
+        const message = `the state has ${data.length} bytes; at most ${VALUE_BYTES_MAX} are stored`;
+        throw new InvalidArgument(message, { reason: "TOO_LARGE", facts: { field: "state" } });
+      }
+      await this.#state.handOver.beforeSaving();
+      try {
+        await session.call("checkpointRun", { runId: this.id, token: this.token, state: data });
+      } catch (cause) {
+        if (!(cause instanceof SessionLost)) throw cause;
+        throw new RunEnded(`${label} must stop: ${cause.message}`, { reason: cause.reason, cause });
+      }
+      this.#state.replay.hasNewCheckpoint = Buffer.compare(data, this.#attempt.message.checkpoint) !== 0;
+      this.#checkpoint = data;
+      this.#account.checkpointed();
+    };
+    return this.#calls.start("run.checkpoint", save, "checkpoint");
+  }
+
+  /**
+   * Runs a command, without a shell, whose process group stops with the run. Other child processes are left alone.
+   *
+   * When `signal` aborts, the group gets SIGTERM, and SIGKILL before the run is reported. The call then rejects.
+   */
+  command(argv: readonly string[], options: CommandOptions = {}): Promise<CommandResult> {
+    const signal = this.#attempt.effects.encloses(this.#state.scope.inside) ? this.signal : this.#attempt.signal;
+    const work = () =>
+      runCommand(this.#attempt, signal, argv, options).catch((error) => {
+        if (error instanceof RunEnded) this.#state.reject(error, error); // The handler may catch it and return.
+        throw error;
+      });
+    return this.#calls.start("run.command", work, "command");
+  }
+
+  /** Reserves the highest cost of one call from the job's budgets. Rejects with `OverBudget` if it does not fit. */
+  reserve(options: ReserveOptions): Promise<Reservation> {
+    return this.#account.reserve(options);
+  }
+
+  /** Counts a cost that is known only after the call. This never waits, so it can exceed a budget. */
+  spend(cost: Cost): void {
+    this.#account.spend(cost);
+  }
+
+  /** The cost of this attempt so far, without open reservations. */
+  get spent(): Required<Cost> {
+    return this.#account.spent;
+  }
+}

@@ -1,0 +1,68 @@
+/** Short texts that describe steps, effects and their errors to operators. */
+
+import { escapeAscii, isPlainObject, typeName } from "./codec/json.js";
+import { isSecretName, MASK, maskPairs, maskText } from "./codec/secrets.js";
+
+/** The most that the cluster accepts for an error, and for the reason why a result is not stored. */
+export const ERROR_BYTES_MAX = 4_096;
+export const NOT_STORED_BYTES_MAX = 256;
+const ARGUMENTS_BYTES_MAX = 4_096;
+const TEXT_SHOWN_MAX = 80;
+const ITEMS_SHOWN_MAX = 12;
+
+/** Truncates a text to at most `size` bytes of UTF-8. Decoding as a stream leaves out a partial character. */
+export function shorten(text: string, size: number): string {
+  return new TextDecoder().decode(Buffer.from(String(text).slice(0, size)).subarray(0, size), { stream: true });
+}
+
+/** Quotes a user's text for a log line, so that it cannot forge another line. */
+export function quoted(text: string): string {
+  return JSON.stringify(text).replace(/[\p{C}\p{Zl}\p{Zp}]/gu, escapeAscii);
+}
+
+export function errorText(error: unknown): string {
+  try {
+    return error instanceof Error && error.cause instanceof Error ? `${error} (${error.cause})` : String(error);
+  } catch {
+    return "an error without a text";
+  }
+}
+
+/** Returns a call's name, and its key or else its shortened input with secrets masked. */
+export function describeCall(name: string, input: unknown, key: unknown): { name: string; detail: string } {
+  const summary = typeof key === "string" ? maskText(key) : summarize(key ?? input ?? "", 3);
+  const text = typeof summary === "string" ? summary : JSON.stringify(summary);
+  return { name: shorten(name, 128), detail: text === "{}" || text === "[]" ? "" : shorten(text, 256) };
+}
+
+/** Returns a call's input as JSON with secrets masked, with as much detail as fits into a call report. */
+export function describeArguments(input: unknown): string {
+  let text = "";
+  try {
+    for (const [at, length] of [3_000, 400, 80, 80, 80].entries()) {
+      text = JSON.stringify(summarize(input, 5 - at, length, "...")) ?? "";
+      if (Buffer.byteLength(text) <= ARGUMENTS_BYTES_MAX) break;
+    }
+  } catch {} // A getter can throw.
+  return shorten(text, ARGUMENTS_BYTES_MAX);
+}
+
+/** `more` marks a collection whose further items are left out. */
+function summarize(value: unknown, depth: number, length = TEXT_SHOWN_MAX, more = ""): unknown {
+  if (value === undefined || value === null || typeof value === "boolean" || typeof value === "number") return value;
+  const inner = (item: unknown): unknown => summarize(item, depth - 1, length, more);
+  const first = <T>(all: T[], rest: T): T[] =>
+    all.slice(0, ITEMS_SHOWN_MAX).concat(more && all.length > ITEMS_SHOWN_MAX ? [rest] : []);
+  if (depth && Array.isArray(value)) return first([...maskPairs(value, isSecretName)], more).map(inner);
+  if (depth && isPlainObject(value)) {
+    const shown = first(Object.entries(value), [more, more]);
+    return Object.fromEntries(shown.map(([key, item]) => [key, isSecretName(key) ? MASK : inner(item)]));
+  }
+  if (value instanceof Date) return value.toJSON();
+  // Show only the type of any other object, because its text may contain credentials.
+  const text =
+    typeof value === "string" || typeof value === "bigint"
+      ? maskText(String(value).slice(0, length + ARGUMENTS_BYTES_MAX))
+      : `<${typeName(value)}>`;
+  return text.length <= length ? text : `${text.slice(0, length)}...`;
+}

@@ -1,0 +1,418 @@
+/**
+ * A run's allowance and spending, and their reports to the cluster (requirement 16).
+ *
+ * Reservations within the allowance need no call. Reports state totals, so a repeated one counts nothing twice.
+ * An unconfirmed amount counts as spent, but may not have been billed.
+ */
+
+import { setTimeout as sleep } from "node:timers/promises";
+import { create } from "@bufbuild/protobuf";
+import { AMOUNT_MAX, type Amount, type Cost, nothingOf, perUnit, toAmount, UNITS } from "../base/amounts.js";
+import { isUnknownField, supports } from "../base/compat/sidecars.js";
+import { type Duration, toMs } from "../base/durations.js";
+import {
+  AgentClosed,
+  Indefinite,
+  InvalidArgument,
+  OverBudget,
+  RunEnded,
+  SessionLost,
+  Unavailable,
+} from "../base/errors.js";
+import { BudgetService, type ExtendShareResponse } from "../base/generated/tenure/v1/budget_pb.js";
+import { type Cost as CostMessage, CostSchema, type Share, ShareSchema } from "../base/generated/tenure/v1/job_pb.js";
+import type { RunContext } from "../replay/context.js";
+import { RunRequests } from "./providers/outages.js";
+
+const CAUSES_MAX = 64;
+const REPORT_INTERVAL_MS = 1_000;
+/** A cluster without budgets rejects every report. */
+const REJECTED_PAUSE_MS = 60_000;
+/** The cluster may notice the loss of a run later than this process does, so settling takes several tries. */
+const SETTLE_AFTER_MS = [0, 5_000, 30_000];
+/** The causes of an unconfirmed cost with which the call has not failed. */
+const ANSWERED = ["no_usage", "background"];
+
+/** The highest cost of one call, for `run.reserve`. */
+export interface ReserveOptions extends Cost {
+  /** The time to wait for a budget that only other reservations fill. Defaults to 30 s. */
+  wait?: Duration;
+  signal?: AbortSignal;
+}
+
+/** The cost fields of a run's report. Both are missing if the handler has stated no cost. */
+export interface CostReport {
+  spent?: CostMessage;
+  inDoubt?: CostMessage;
+}
+
+/** The highest cost of one call. If it is disposed of before it is settled or freed, all of it counts as unconfirmed. */
+export interface Reservation extends AsyncDisposable {
+  /** Counts the real cost, and frees the rest. In a unit that is left out, the reserved amount counts as unconfirmed. */
+  settle(cost: Cost): void;
+  /** Frees the reservation of a call that is known not to have been processed. */
+  free(): void;
+  /** Counts the whole reservation as unconfirmed, unless it has already ended. */
+  doubt(): void;
+}
+
+export class Account {
+  readonly requests = new RunRequests();
+  /** Whether a step or an effect has returned its stored result. */
+  hasReplayed = false;
+  /** Whether the function of one has been called. */
+  hasPerformed = false;
+  readonly #context: RunContext;
+  readonly #finished = new AbortController();
+  readonly #unsubscribe: () => void;
+  readonly #spent = perUnit(() => 0);
+  readonly #open = perUnit(() => 0);
+  readonly #inDoubt = perUnit(() => 0);
+  /** The number of calls with an unconfirmed cost, by the code of their `CostCause`. */
+  readonly #causes = new Map<string, number>();
+  /** The units in which the handler has stated a cost. */
+  readonly #named = new Set<keyof Amount>();
+  /** The total without failed calls, which the next attempt need not repeat. */
+  readonly #answered = perUnit(() => 0);
+  /** The part of that which it need not repeat either: see `checkpointed` and `saving`. */
+  #saved = perUnit(() => 0);
+  /** By the key of their step or effect. */
+  readonly #failedTries = new Map<string, Amount>();
+  #allowance: Share;
+  #confirmed = { spent: perUnit(() => 0), version: 0n };
+  /** Set if the last report found a budget exhausted. */
+  #rejection?: { answer: ExtendShareResponse; total: Amount };
+  #inFlight?: Promise<unknown>;
+  #timer?: NodeJS.Timeout;
+  #reporting = false;
+  #warned = false;
+  #sendsDoubt: boolean;
+  #final?: CostReport;
+
+  constructor(context: RunContext) {
+    const { message, session } = context;
+    this.#context = context;
+    this.#allowance = message.share ?? create(ShareSchema);
+    this.#sendsDoubt = supports(message, "detailedReports");
+    this.#unsubscribe = session.subscribe((event) => {
+      const runs = event.case === "attached" ? event.value.runs : event.case === "shareChanged" ? [event.value] : [];
+      const share = runs.find((run) => run.runId === message.runId)?.share;
+      if (share?.version) this.#adopt(share);
+    });
+    this.#schedule();
+  }
+
+  get spent(): Required<Cost> {
+    return { usd: this.#spent.micros / 1e6, tokens: this.#spent.tokens };
+  }
+
+  /** True if a budget or the job's own cap limits dollars, and the job is not declared free. */
+  get capsDollars(): boolean {
+    return this.#allowance.usdMicros !== undefined && !this.#allowance.free;
+  }
+
+  get hasPaidForFailure(): boolean {
+    return UNITS.some((unit) => this.#spent[unit] > this.#answered[unit]);
+  }
+
+  /** Aborts when the final cost is taken. */
+  get finished(): AbortSignal {
+    return this.#finished.signal;
+  }
+
+  /** Reserves the highest cost of a call. Rejects with `OverBudget` if it does not fit. */
+  async reserve(options: ReserveOptions): Promise<Reservation> {
+    const reserved = toAmount(options, { wait: "any", signal: "signal" });
+    const { callLog } = this.#context;
+    const entry = callLog.current;
+    await callLog.waiting("budget", this.take(reserved, toMs(options.wait ?? "30s", "wait"), options.signal));
+    let open = true;
+    const end = (known: Partial<Amount>, cause?: string): void => {
+      if (!open) throw new InvalidArgument("this reservation has already ended. Add further cost with run.spend()");
+      open = false;
+      this.release(reserved, known, {}, entry, cause);
+    };
+    const doubt = (cause: string): void => (open ? end({}, cause) : undefined);
+    const free = (): void => end(nothingOf(reserved));
+    const settle = (cost: Cost): void => end(toAmount(cost));
+    return { settle, free, doubt: () => doubt("error"), [Symbol.asyncDispose]: async () => doubt("unsettled") };
+  }
+
+  /** Counts a cost that had no reservation. Then throws `OverBudget` if a budget is known to be exhausted. */
+  spend(cost: Cost): void {
+    this.release({}, toAmount(cost));
+    const [rejection, total] = [this.#rejection, this.#total()];
+    // A reservation that has since ended below its amount may have left enough of the budget.
+    if (rejection && UNITS.every((unit) => total[unit] >= rejection.total[unit]))
+      throw this.#over(rejection.answer, total);
+  }
+
+  /** Sets `amount` aside, and first asks for a larger allowance if that is necessary. */
+  async take(amount: Partial<Amount>, waitMs: number, cancel?: AbortSignal): Promise<void> {
+    const context = this.#context;
+    // The wait must end before the run times out, because a timeout would use up an attempt.
+    const until = performance.now() + Math.min(waitMs, context.remainingMs() / 2);
+    const signals = cancel ? [cancel, context.signal] : [context.signal];
+    for (let pauseMs = 50; ; ) {
+      cancel?.throwIfAborted();
+      context.throwIfEnded();
+      this.#finished.signal.throwIfAborted();
+      for (const unit of UNITS) if (amount[unit] !== undefined) this.#named.add(unit);
+      const needed = this.#total(amount);
+      if (this.#fits(needed)) break;
+      if (this.#inFlight) {
+        await unlessAborted(this.#inFlight, signals);
+        continue;
+      }
+      const hasOpenCalls = UNITS.some((unit) => this.#open[unit] > 0);
+      const answer = await unlessAborted(this.#request(needed, true), signals);
+      if (!answer.refusedBy) continue;
+      if (!(hasOpenCalls || answer.heldByOthers) || performance.now() + pauseMs > until) {
+        throw this.#over(answer, needed);
+      }
+      await unlessAborted(sleep(pauseMs), signals);
+      pauseMs = Math.min(2 * pauseMs, 1_000);
+    }
+    for (const unit of UNITS) this.#open[unit] += amount[unit] ?? 0;
+  }
+
+  /** Ends a reservation. A unit that is not `known` counts as unconfirmed, with the reserved amount or `atLeast`. */
+  release(
+    reserved: Partial<Amount>,
+    known: Partial<Amount>,
+    atLeast: Partial<Amount> = {},
+    entry = this.#context.callLog.current,
+    cause = "no_usage",
+  ): void {
+    if (UNITS.some((unit) => known[unit] === undefined && (reserved[unit] || atLeast[unit]))) this.#count(cause);
+    for (const unit of UNITS) {
+      const cost = known[unit] ?? Math.max(reserved[unit] ?? 0, atLeast[unit] ?? 0);
+      this.#open[unit] -= reserved[unit] ?? 0;
+      this.#spent[unit] += cost;
+      if (known[unit] !== undefined || ANSWERED.includes(cause)) this.#answered[unit] += cost;
+      entry.charge(unit, cost);
+      if (known[unit] === undefined) this.#inDoubt[unit] += cost;
+      else this.#named.add(unit);
+    }
+    this.#schedule();
+  }
+
+  /** Notes that the next attempt need not spend again what has been spent so far. */
+  checkpointed(): void {
+    this.#saved = { ...this.#answered };
+    this.#failedTries.clear();
+  }
+
+  /** Runs a step or an effect. The next attempt repeats only its last try, and only if that try failed. */
+  async saving<T>(key: string, work: () => Promise<T>): Promise<T> {
+    const save = (cost?: Amount): void => {
+      // Concurrent steps see each other's costs, so the sum is limited to the total.
+      this.#saved = perUnit((unit) => Math.min(this.#saved[unit] + (cost?.[unit] ?? 0), this.#answered[unit]));
+    };
+    save(this.#failedTries.get(key));
+    this.#failedTries.delete(key);
+    const before = { ...this.#answered };
+    const cost = (): Amount => perUnit((unit) => this.#answered[unit] - before[unit]);
+    try {
+      const result = await work();
+      save(cost());
+      return result;
+    } catch (error) {
+      this.#failedTries.set(key, cost());
+      throw error;
+    }
+  }
+
+  /** Closes the account, and returns the final cost. Open reservations count as unconfirmed. */
+  finish(hasSucceeded = false): CostReport {
+    if (this.#final) return this.#final;
+    const { message, log } = this.#context;
+    this.#finished.abort(new RunEnded(`run ${message.runId} of ${message.job} has ended`, { reason: "RUN_NOT_FOUND" }));
+    this.#unsubscribe();
+    clearTimeout(this.#timer);
+    const [total, inDoubt] = [this.#total(), perUnit((unit) => this.#inDoubt[unit] + this.#open[unit])];
+    if (UNITS.some((unit) => this.#open[unit])) this.#count("unsettled");
+    const guesses = [this.#allowance.reserved, this.#allowance.fallback, message.share?.fallback].map(fromMessage);
+    for (const unit of total.micros || total.tokens ? UNITS : []) {
+      const assumed = Math.max(this.#limit()[unit], ...guesses.map((guess) => guess[unit]));
+      if (this.#named.has(unit) || assumed === 0 || assumed === Infinity) continue;
+      total[unit] = inDoubt[unit] = assumed;
+      this.#count("unreported");
+      const name = unit === "micros" ? "usd" : "tokens";
+      log.warn(`job ${message.job} has a budget in ${name} and reports none, so its estimate counts. Pass ${name}`);
+    }
+    // A job that never reports a cost must still be charged for its success, so the cluster decides that case.
+    const isFreeReplay = this.hasReplayed && !this.hasPerformed && !hasSucceeded;
+    this.#final = this.#named.size || isFreeReplay ? this.#fields(total, inDoubt) : {};
+    return this.#final;
+  }
+
+  /** Reports the cost of a lost run, whose whole allowance would otherwise count as spent. Never rejects. */
+  async settleLost(): Promise<void> {
+    const { connection, session, message, log } = this.#context;
+    const request = { runId: message.runId, sessionId: session.id, ...this.finish() };
+    // Like a hand-over, the loss only splits the work, and must not add another estimate.
+    if (this.hasReplayed) request.spent ??= create(CostSchema);
+    if (!request.spent || !(message.share || this.#allowance.version)) return;
+    for (const pauseMs of SETTLE_AFTER_MS) {
+      if (pauseMs) await sleep(pauseMs, undefined, { ref: false });
+      try {
+        await connection.unary(BudgetService.method.settleRun, { ...request });
+        return;
+      } catch (error) {
+        log.info(`the cost of the lost run ${message.runId} of ${message.job} is not settled: ${error}`);
+        if (error instanceof AgentClosed) return;
+        if (isUnknownField(error)) request.inDoubt = undefined;
+      }
+    }
+  }
+
+  #count(cause: string): void {
+    if (!supports(this.#context.message, "costCauses")) return;
+    this.#causes.set(cause, (this.#causes.get(cause) ?? 0) + 1);
+  }
+
+  #limit(): Amount {
+    return {
+      micros: Number(this.#allowance.usdMicros ?? Infinity),
+      tokens: Number(this.#allowance.tokens ?? Infinity),
+    };
+  }
+
+  #total(more: Partial<Amount> = {}): Amount {
+    return perUnit((unit) => this.#spent[unit] + this.#open[unit] + (more[unit] ?? 0));
+  }
+
+  #fits(total: Amount): boolean {
+    return UNITS.every((unit) => total[unit] <= this.#limit()[unit]);
+  }
+
+  #fields(spent: Amount, inDoubt: Amount): CostReport {
+    const hasDoubt = this.#sendsDoubt && (inDoubt.micros || inDoubt.tokens);
+    const causes = [...this.#causes].slice(0, CAUSES_MAX).map(([code, count]) => ({ code, count: BigInt(count) }));
+    return { spent: toMessage(spent), ...(hasDoubt ? { inDoubt: toMessage(inDoubt, causes) } : {}) };
+  }
+
+  #over(answer: ExtendShareResponse, total: Amount): OverBudget {
+    // A call may have ended since the request, below its reservation.
+    const more = perUnit((unit) => Math.max(total[unit] - this.#spent[unit], 0));
+    const needed = toMessage(perUnit((unit) => more[unit] + this.#answered[unit] - this.#saved[unit]));
+    const facts = {
+      budget: answer.refusedBy,
+      new_window_wall_ms: String(answer.newWindowWallMs),
+      needed_usd_micros: String(needed.usdMicros),
+      needed_tokens: String(needed.tokens),
+    };
+    return new OverBudget(answer.explanation, { reason: "OVER_BUDGET", facts });
+  }
+
+  #adopt(share: Share): void {
+    if (share.version < this.#allowance.version) return;
+    if (share.version > this.#allowance.version) this.#rejection = undefined;
+    this.#allowance = share;
+    this.#schedule();
+  }
+
+  /** Reports the total, and states the `needed` allowance. Callers first wait until `#inFlight` is unset. */
+  #request(needed: Amount, extend: boolean): Promise<ExtendShareResponse> {
+    const answer = this.#send(needed, extend).finally(() => {
+      this.#inFlight = undefined;
+    });
+    this.#inFlight = answer.catch(() => {});
+    return answer;
+  }
+
+  async #send(needed: Amount, extend: boolean): Promise<ExtendShareResponse> {
+    const { message, session } = this.#context;
+    const [spent, total, { version, reserved }] = [{ ...this.#spent }, this.#total(), this.#allowance];
+    const inUse = perUnit((unit) => (this.#named.has(unit) ? total : fromMessage(reserved))[unit]);
+    const request = {
+      runId: message.runId,
+      token: message.token,
+      needed: toMessage(needed),
+      wanted: extend ? toMessage(perUnit((unit) => 2 * needed[unit])) : undefined,
+      ...this.#fields(spent, this.#inDoubt),
+      ...(version ? { shareVersion: version, inUse: toMessage(inUse) } : {}),
+    };
+    try {
+      const answer = await session.call("extendShare", request, { signal: this.#finished.signal });
+      this.#confirmed = { spent, version };
+      this.#adopt(answer.share ?? create(ShareSchema));
+      if (extend && !answer.refusedBy) this.#rejection = undefined;
+      return answer;
+    } catch (error) {
+      if (!(request.inDoubt && isUnknownField(error))) throw error;
+      this.#sendsDoubt = false; // the session has moved to an older sidecar
+      return this.#send(needed, extend);
+    }
+  }
+
+  #isUrgent(): boolean {
+    return !this.#fits(this.#total()) || this.#confirmed.version < this.#allowance.version;
+  }
+
+  #needsReport(): boolean {
+    const changed = UNITS.some((unit) => this.#spent[unit] !== this.#confirmed.spent[unit]);
+    return !this.#finished.signal.aborted && (changed || this.#isUrgent());
+  }
+
+  /** Starts reporting after a second, or at once if the allowance is exceeded or has changed. */
+  #schedule(): void {
+    if (this.#reporting || !this.#needsReport() || (this.#timer && !this.#isUrgent())) return;
+    clearTimeout(this.#timer);
+    this.#timer = setTimeout(() => void this.#report(), this.#isUrgent() ? 0 : REPORT_INTERVAL_MS).unref();
+  }
+
+  /** Reports once a second, for as long as the total changes or exceeds the allowance. */
+  async #report(): Promise<void> {
+    const { message, log } = this.#context;
+    const run = `run ${message.runId} of ${message.job}`;
+    this.#timer = undefined;
+    this.#reporting = true;
+    for (;;) {
+      while (this.#inFlight) await this.#inFlight;
+      if (!this.#needsReport()) break;
+      let pauseMs = REPORT_INTERVAL_MS;
+      const total = this.#total();
+      const overdrawn = !this.#fits(total);
+      // An overdrawn run asks for 1 more, so that a rejection shows that the budget is exhausted.
+      const needed = perUnit((unit) => total[unit] + (overdrawn && total[unit] ? 1 : 0));
+      try {
+        const answer = await this.#request(needed, overdrawn);
+        if (answer.refusedBy) this.#rejection = answer.heldByOthers ? undefined : { answer, total };
+      } catch (error) {
+        // `#reporting` stays set, because the cluster would reject every further report.
+        if ([RunEnded, SessionLost, AgentClosed].some((kind) => error instanceof kind)) return;
+        if (!(error instanceof Unavailable || error instanceof Indefinite)) {
+          log.info(`the cost report of ${run} was rejected: ${error}`);
+          pauseMs = REJECTED_PAUSE_MS;
+        } else if (overdrawn && !this.#warned) {
+          this.#warned = true;
+          log.warn(`${run} has exceeded its allowance and cannot report that, so it may exceed a budget: ${error}`);
+        }
+      }
+      await sleep(pauseMs, undefined, { signal: this.#finished.signal, ref: false }).catch(() => {});
+    }
+    this.#reporting = false;
+  }
+}
+
+/** Rejects with the reason of the first signal that aborts. `work` continues, because other callers may wait for it. */
+function unlessAborted<T>(work: Promise<T>, signals: AbortSignal[]): Promise<T> {
+  const signal = AbortSignal.any(signals);
+  return new Promise((resolve, reject) => {
+    const abort = (): void => reject(signal.reason);
+    if (signal.aborted) abort();
+    signal.addEventListener("abort", abort);
+    void work.then(resolve, reject).finally(() => signal.removeEventListener("abort", abort));
+  });
+}
+
+function toMessage({ micros, tokens }: Amount, causes: { code: string; count: bigint }[] = []): CostMessage {
+  const clamp = (amount: number): bigint => BigInt(Math.min(amount, AMOUNT_MAX));
+  return create(CostSchema, { usdMicros: clamp(micros), tokens: clamp(tokens), causes });
+}
+
+function fromMessage(cost?: CostMessage): Amount {
+  return { micros: Number(cost?.usdMicros ?? 0), tokens: Number(cost?.tokens ?? 0) };
+}

@@ -1,0 +1,111 @@
+/** `run.command`: a command whose process group stops with its run. */
+
+import { spawn } from "node:child_process";
+import { once } from "node:events";
+import { setTimeout as sleep } from "node:timers/promises";
+import { invalid } from "../../base/arguments.js";
+import { now } from "../../base/clock.js";
+import type { Attempt } from "../../runs/attempt.js";
+
+const POLL_MS = 20;
+/** The time to stop a command if the cluster has given no grace period. SIGKILL follows after a share of that time. */
+const OWN_GRACE_MS = 5_000;
+const SIGTERM_SHARE = 0.4;
+/** Zombies stay in their group if nothing reaps them, as in a container without init. So this wait has a limit. */
+const KILLED_MS = 1_000;
+
+export interface CommandOptions {
+  cwd?: string;
+  /** Replaces the agent's environment. */
+  env?: Record<string, string | undefined>;
+  /** The command's standard input, which is empty by default. */
+  input?: string | Uint8Array;
+  /** Returns standard output and error as UTF-8 text. By default, the command shares those of the agent. */
+  captureOutput?: boolean;
+  /** Rejects unless the exit status is 0. The error has the fields of the result. */
+  check?: boolean;
+}
+
+export interface CommandResult {
+  /** The exit status, or null if `signal` ended the command. */
+  status: number | null;
+  signal: string | null;
+  stdout: string;
+  stderr: string;
+}
+
+export async function runCommand(
+  attempt: Attempt,
+  signal: AbortSignal,
+  argv: readonly string[],
+  options: CommandOptions,
+) {
+  if (process.platform === "win32")
+    throw invalid("argv", "run.command needs process groups, which Windows lacks. Use WSL");
+  const [program, ...rest] = Array.isArray(argv) ? argv : [];
+  if (!program) throw invalid("argv", 'run.command uses no shell. Pass an array, such as ["sh", "-c", script]');
+  // The watcher kills the group when its input closes: if this process dies, the kernel closes it.
+  const script = 'read group && { read _; kill -s KILL -- "-$group"; }';
+  const watcher = spawn("/bin/sh", ["-c", script], { detached: true, stdio: ["pipe", "ignore", "ignore"] });
+  await once(watcher, "spawn");
+  try {
+    return await supervise(attempt, signal, [program, ...rest], options, (group) =>
+      watcher.stdin.on("error", () => {}).write(`${group}\n`),
+    );
+  } finally {
+    watcher.kill("SIGKILL");
+  }
+}
+
+async function supervise(
+  attempt: Attempt,
+  signal: AbortSignal,
+  argv: [string, ...string[]],
+  options: CommandOptions,
+  watch: (group: number) => void,
+): Promise<CommandResult> {
+  const [program, ...rest] = argv;
+  const { cwd, env, input, captureOutput, check } = options;
+  const [bytes, output] = [Buffer.from(input ?? ""), captureOutput ? "pipe" : "inherit"] as const;
+  attempt.throwIfEnded();
+  const child = spawn(program, rest, { cwd, env, detached: true, stdio: ["pipe", output, output] });
+  if (child.pid) watch(child.pid);
+  await once(child, "spawn");
+  const chunks = [child.stdout, child.stderr].map((stream) => stream?.toArray().catch(() => []));
+  child.stdin?.on("error", () => {}).end(bytes); // The command need not read its input.
+  const until = async (condition: () => boolean): Promise<boolean> => {
+    while (!condition() && !signal.aborted && attempt.working) await sleep(POLL_MS);
+    return condition();
+  };
+  const exited = await until(() => child.exitCode !== null || child.signalCode !== null);
+  await stopGroup(attempt, Number(child.pid));
+  // A process that has left the group can keep the pipes open.
+  if (!exited || !(await until(() => !child.stdout?.readable && !child.stderr?.readable))) {
+    for (const stream of child.stdio) stream?.destroy();
+    attempt.throwIfEnded();
+  }
+  const [stdout = "", stderr = ""] = (await Promise.all(chunks)).map((each) => Buffer.concat(each ?? []).toString());
+  const result: CommandResult = { status: child.exitCode, signal: child.signalCode, stdout, stderr };
+  if (!check || result.status === 0) return result;
+  throw Object.assign(
+    new Error(`${JSON.stringify(program)} ended with ${result.signal ?? `status ${result.status}`}`),
+    result,
+  );
+}
+
+/** Sends SIGTERM and then SIGKILL to what is left of a process group, and waits until it is gone. */
+async function stopGroup(attempt: Attempt, group: number): Promise<void> {
+  const send = (signal: NodeJS.Signals | 0): boolean => {
+    try {
+      return process.kill(-group, signal);
+    } catch {
+      return false;
+    }
+  };
+  let killAt = Number.POSITIVE_INFINITY;
+  for (let left = send("SIGTERM"); left && now() < killAt + KILLED_MS; left = send(now() < killAt ? 0 : "SIGKILL")) {
+    const ownMs = attempt.lost ? 0 : Math.min(OWN_GRACE_MS, attempt.session.remainingMs());
+    killAt = Math.min(killAt, now() + SIGTERM_SHARE * (attempt.interrupted ? attempt.remainingMs() : ownMs));
+    await sleep(POLL_MS);
+  }
+}

@@ -1,0 +1,158 @@
+/**
+ * One run of an agent, as steps and effects. An adapter passes each model call and each tool call through a `Loop`.
+ *
+ * A model call is a step, identified by its loop and its turn. A turn that is asked again starts a new branch, so the
+ * later turns of the old one are not replayed. A kill, a deferral, a doubt or any other error of Tenure stops the loop:
+ * every later call throws it too, and the run cannot succeed.
+ */
+
+import { toolContexts } from "../../api/decorators.js";
+import { Run } from "../../api/run.js";
+import { digest, identify, runKey } from "../../base/codec/keys.js";
+import { describeCall, quoted } from "../../base/descriptions.js";
+import { CallKind } from "../../base/generated/tenure/v1/job_pb.js";
+import { settleChanges } from "../../replay/call-changes.js";
+import { type CurrentRun, currentRun } from "../../replay/current.js";
+import type { Entry } from "../../replay/journal/entries.js";
+import { performEffect } from "../../replay/once.js";
+import type { Scope } from "../../replay/state.js";
+import { performStep } from "../../replay/steps.js";
+import { Numbering, type Place } from "./numbering.js";
+import { NO_PROMPT, type Prompt } from "./prompts.js";
+import { findStop, keepsError, performTool, type ToolCall } from "./tools.js";
+
+/** The loops directly inside each call, by their identities. */
+const numberings = new WeakMap<Scope, Map<string, Numbering>>();
+const HOLD = { policy: { repeat: false }, arguments: "", keyDefinition: "" };
+
+export class Loop {
+  readonly #scope: Scope;
+  readonly #numbering: Numbering;
+  #taking: Promise<Place> | undefined;
+  #place: Place | undefined;
+  readonly #failedTries: Entry[] = [];
+  #turn = 0;
+  #openTools = 0;
+  #branch = "";
+  #holdsPlace = false;
+  #hasAsked = false;
+  #stop: unknown;
+
+  /** Create this in the context from which the agent was started. `subject` tells its loops apart. */
+  constructor(
+    private readonly run: CurrentRun,
+    private readonly agent: string,
+    subject: unknown,
+    private readonly hasKey: boolean,
+  ) {
+    this.#scope = run.state.scope;
+    run.state.handOver.isExpected = true;
+    const own = identify(subject, `change the key of agent ${quoted(agent)}`, "key");
+    const identity = digest([agent, own, this.#scope.inside.at(-1) ?? ""]);
+    const loops = numberings.get(this.#scope) ?? new Map<string, Numbering>();
+    this.#numbering = loops.get(identity) ?? new Numbering(run.state, identity, agent, () => loops.size === 1);
+    numberings.set(this.#scope, loops.set(identity, this.#numbering));
+  }
+
+  get hasStarted(): boolean {
+    return this.#taking !== undefined;
+  }
+
+  /** Throws the error that has stopped the loop. */
+  check(): void {
+    if (this.#stop) throw this.#stop;
+  }
+
+  /** Records that the loop is over. An adapter calls this before the handler gets the loop's result. */
+  async finish(): Promise<void> {
+    if (this.#holdsPlace && !this.#stop) await this.#enter("step", NO_PROMPT, (place) => this.#numbering.finish(place));
+  }
+
+  /** Frees the loop's number, so that trying it again replays it. With `error`, the run cannot succeed until then. */
+  fail(error?: unknown): void {
+    const { state } = this.run;
+    if (this.#place && this.#holdsPlace) this.#place.isTaken = false;
+    this.#holdsPlace = false;
+    if (error) state.resume(this.#scope, () => state.reject(this.#place?.key ?? Symbol(), this.#stop ?? error));
+  }
+
+  /** Returns the next turn's stored response, or calls `ask` and stores its result. A stream's error is a stop. */
+  turn<T>(systemPrompt: Prompt, ask: () => Promise<T>, isStream = false): Promise<T> {
+    const { state, context } = this.run;
+    return this.#enter("step", systemPrompt, async (place) => {
+      const suffix = `turn-${digest([place.key, this.#turn, this.#branch])}`;
+      const key = runKey(context.message, suffix);
+      const description = describeCall(this.agent, undefined, `turn ${this.#turn + 1}`);
+      const work = async () => (place.unstored.get(key) ?? [String(context.message.token), await ask()]) as [string, T];
+      const call = { name: this.agent, description, decorated: true, maker: [Loop], work } as const;
+      const onMissing = async (lostMs: bigint): Promise<void> => {
+        if (place.unstored.has(key)) return;
+        // The hold has its own key. Otherwise its record, once settled, would be loaded as the turn's response.
+        const hold = { ...description, key: runKey(context.message, `${suffix}-lost`) };
+        const admission = !this.#hasAsked && (await state.path.findLostTurn(hold, place.key, lostMs));
+        if (admission) await performEffect(state, call, `${suffix}-lost`, { ...HOLD, admission });
+        this.#hasAsked = true;
+      };
+      state.forget(place.key);
+      const step = {
+        ...call,
+        onMissing,
+        keepsError: isStream ? undefined : keepsError,
+        shown: { kind: CallKind.MODEL },
+      };
+      const recorded = await this.#tryTurn(performStep(state, step, key));
+      if (!state.steps.get(key)?.first) place.unstored.set(key, recorded);
+      [this.#turn, this.#branch] = [this.#turn + 1, recorded[0]];
+      return recorded[1];
+    });
+  }
+
+  /** Forgets the errors that the framework's own retries overcome, because the handler never sees them. */
+  async #tryTurn<T>(response: Promise<T>): Promise<T> {
+    const { thrown, journal } = this.run.state.replay;
+    try {
+      await response;
+    } catch (error) {
+      this.#failedTries.push(...(thrown.get(error)?.slice(-1) ?? []));
+      throw error;
+    }
+    for (const entry of this.#failedTries.splice(0)) journal.discardError(entry);
+    return response;
+  }
+
+  /** Returns the result of a tool call of the last turn, or a `Told`. */
+  tool(systemPrompt: Prompt, call: ToolCall): Promise<unknown> {
+    const { state } = this.run;
+    return this.#enter("effect", systemPrompt, async ({ key }) => {
+      toolContexts.set(call.context, key);
+      const own = typeof call.state === "object" && call.state && !(call.state instanceof Run) ? [call.state] : [];
+      const roots = [...(this.#scope.loop?.roots ?? []), ...own];
+      const scope = { ...state.scope, loop: roots.length ? { key, roots } : undefined };
+      const which = digest([key, this.#turn, call.index, call.name, call.input]);
+      this.#openTools++;
+      const result = await state.resume(scope, () => performTool(state, which, call));
+      // A tool that has thrown stays open, because its loop has stopped.
+      if (--this.#openTools === 0) await settleChanges(state, (each) => each.loop.key === key);
+      return result;
+    });
+  }
+
+  async #enter<T>(kind: "step" | "effect", systemPrompt: Prompt, work: (place: Place) => Promise<T>): Promise<T> {
+    const { state, calls } = this.run;
+    const inLoop = async (): Promise<T> => {
+      this.#taking ??= this.#numbering.take(this.hasKey ? NO_PROMPT : systemPrompt);
+      const place = await this.#taking;
+      [this.#place, this.#holdsPlace, place.isTaken] = [place, true, true];
+      return state.enter(place.key, () => work(place));
+    };
+    this.check();
+    try {
+      const start = () => calls.start(`the loop of ${this.agent}`, inLoop, kind);
+      return await currentRun.run(this.run, () => state.resume(this.#scope, start));
+    } catch (error) {
+      this.#stop ??= kind === "effect" ? error : findStop(error);
+      this.fail(this.#stop);
+      throw this.#stop ?? error;
+    }
+  }
+}

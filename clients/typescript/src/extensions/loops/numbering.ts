@@ -1,0 +1,185 @@
+/**
+ * Decides which recorded loop of its identity (identity.ts) a loop continues. None may get another customer's turns.
+ *
+ * Rules
+ *   * Loops with one identity are numbered. A loop that fails frees its number, so trying it again replays it.
+ *   * A loop continues a recorded one whose prompt has the same input (prompts.ts). Times are no input.
+ *   * A loop with other input continues only the sole loop of its caller, and only while that is unfinished.
+ *   * Any other loop is new, and *replaces* a recorded one. path.ts keeps it from repeating that loop's effects. If a
+ *     person settles such a hold as the same work, the replacement is withdrawn, and the recorded loop continues.
+ */
+
+import { setTimeout as delay } from "node:timers/promises";
+import { invalid } from "../../base/arguments.js";
+import { callId, digest, runKey } from "../../base/codec/keys.js";
+import { readResult } from "../../base/codec/results.js";
+import { describeCall, quoted } from "../../base/descriptions.js";
+import { CallNotice } from "../../base/generated/tenure/v1/job_pb.js";
+import { TOGETHER_MS } from "../../replay/path.js";
+import type { RunState } from "../../replay/state.js";
+import { loadStep, performStep } from "../../replay/steps.js";
+import { digestForKey, digestForOlderKey, digestParts, type Prompt, type PromptDigests } from "./prompts.js";
+
+interface Input extends PromptDigests {
+  /** The run that has stored it. */
+  readonly token: number;
+  readonly replaces?: number;
+}
+
+/** One number among the loops of an identity. Steps store its prompt, its input and its end. */
+export interface Place {
+  readonly key: string;
+  readonly number: number;
+  /** As in the loop's key. */
+  readonly prompt: string;
+  input?: Input;
+  isTaken?: boolean;
+  isFinished?: boolean;
+  isWithdrawn?: boolean;
+  /** The turns that the cluster could not store. The handler may try the loop again in this attempt. */
+  readonly unstored: Map<string, unknown>;
+}
+
+/** The loops of one identity in one attempt. */
+export class Numbering {
+  readonly #places: Place[] = [];
+  /** For each prompt of this attempt, the recorded prompt that it stands for. */
+  readonly #prompts = new Map<string, string>();
+  /** The prompts that have waited for a better claim. */
+  readonly #waiting = new Set<string>();
+  #loaded: Promise<void> | undefined;
+
+  /** `isAlone` returns false once the caller has loops of other identities. */
+  constructor(
+    private readonly state: RunState,
+    private readonly identity: string,
+    private readonly agent: string,
+    private readonly isAlone: () => boolean,
+  ) {}
+
+  async take(prompt: Prompt): Promise<Place> {
+    this.#loaded ??= this.#load();
+    await this.#loaded;
+    const older = digestForOlderKey(prompt);
+    const own = this.#places.some((each) => !each.input && each.prompt === older) ? older : digestForKey(prompt);
+    const digests = digestParts(prompt);
+    const standsFor = await this.#match(own, digests);
+    const free = this.#listFree().filter((each) => each.prompt === standsFor);
+    const recorded = free.find((each) => each.input?.dates === digests.dates) ?? free[0];
+    const place = recorded ?? this.#add(standsFor);
+    place.isTaken = true;
+    if (!recorded) await this.#saveNew(place, digests);
+    const { key, input } = place;
+    if (input?.replaces !== undefined) this.state.path.replacedLoops.set(input.token, this.agent);
+    if ((input && input.dates !== digests.dates) || (own !== place.prompt && !hasSameInput(place, digests))) {
+      this.state.notices.add(CallNotice.OTHER_PROMPT, { key, name: this.agent, detail: "" });
+    }
+    return place;
+  }
+
+  /** Records that the handler gets the loop's result. Only a first loop can be the sole one. */
+  async finish(place: Place): Promise<void> {
+    if (place.number === 0 && place.input && !place.isFinished) await this.#save(factOf(place, "end"), true);
+    place.isFinished = true;
+  }
+
+  #listFree(): Place[] {
+    return this.#places.filter((each) => !each.isTaken && !each.isWithdrawn);
+  }
+
+  #listUnclaimed(): Place[] {
+    const claimed = new Set(this.#prompts.values());
+    return this.#listFree().filter((each) => !claimed.has(each.prompt));
+  }
+
+  #add(prompt: string): Place {
+    const number = this.#places.length;
+    const place = { key: digest([this.identity, number, prompt]), number, prompt, unstored: new Map() };
+    this.#places.push(place);
+    return place;
+  }
+
+  /** Returns the recorded prompt that a prompt of this attempt stands for. */
+  async #match(own: string, digests: PromptDigests): Promise<string> {
+    const prompts = this.#prompts;
+    if (!prompts.has(own) && [...prompts.values()].includes(own)) {
+      const problem = `two loops of agent ${quoted(this.agent)} differ only in their system prompts`;
+      throw invalid("key", `${problem}, so one may have the other's turns. Pass { key } to the adapter`);
+    }
+    if (!prompts.has(own) && this.#findContinued(own, digests)) {
+      // A concurrent loop that starts a little later may have exactly the recorded prompt.
+      this.#waiting.add(own);
+      await delay(TOGETHER_MS);
+    }
+    const standsFor = prompts.get(own) ?? this.#findContinued(own, digests)?.prompt ?? own;
+    prompts.set(own, standsFor);
+    return standsFor;
+  }
+
+  /** Returns the recorded loop that a loop continues although its prompt differs. */
+  #findContinued(own: string, digests: PromptDigests): Place | undefined {
+    const unclaimed = this.#listUnclaimed();
+    if (!unclaimed.length || unclaimed.some((each) => each.prompt === own)) return undefined;
+    const isOnlyPrompt = [...this.#prompts.keys(), ...this.#waiting].every((each) => each === own);
+    const alike = unclaimed.filter((each) => hasSameInput(each, digests));
+    const atOtherTime = alike.find((each) => digests.whole && each.input?.whole === digests.whole);
+    if (atOtherTime) return atOtherTime;
+    // Only the constant part has changed. If it alone tells two agents apart, neither can be recognized.
+    if (new Set(alike.map((each) => each.prompt)).size === 1 && (isOnlyPrompt || digests.built)) return alike[0];
+    const [confirmed] = this.#places
+      .filter((each) => each.isWithdrawn)
+      .sort((one, other) => Number(one.prompt !== own) - Number(other.prompt !== own))
+      .flatMap(({ input }) => unclaimed.filter((each) => each.number === input?.replaces));
+    const isOnlyLoop = this.isAlone() && isOnlyPrompt && this.#places.length === 1;
+    return confirmed ?? unclaimed.find((each) => isOnlyLoop && !each.isFinished);
+  }
+
+  /** A constant prompt needs no digests, which saves its loop two commits. */
+  async #saveNew(place: Place, digests: PromptDigests): Promise<void> {
+    const replaced = new Set(this.#places.filter((each) => each.isTaken).map((each) => each.input?.replaces));
+    const replaces = this.#listUnclaimed().find((each) => !replaced.has(each.number))?.number;
+    if (digests.built || digests.dates || replaces !== undefined) {
+      place.input = { ...digests, token: Number(this.state.context.message.token), replaces };
+      await this.#save(factOf(place, "input"), place.input);
+    }
+    await this.#save(place.number, place.prompt);
+  }
+
+  async #load(): Promise<void> {
+    const { path, replay } = this.state;
+    await replay.load();
+    for (;;) {
+      const start = await this.#read<string>(this.#places.length);
+      if (!start.value) return;
+      const place = this.#add(start.value);
+      place.input = (await this.#read<Input>(factOf(place, "input"))).value;
+      place.isWithdrawn = place.input?.replaces !== undefined && path.isSameWorkConfirmed(place.input.token);
+      if (place.number > 0) continue;
+      // After another effect, the handler has moved on, even if the loop has failed or has no record of its end.
+      const hasMovedOn = path.hasEffectOutside(callId(place.key), start.savedMs);
+      place.isFinished = hasMovedOn || (await this.#read(factOf(place, "end"))).savedMs > 0n;
+    }
+  }
+
+  async #read<T>(name: string | number): Promise<{ value?: T; savedMs: bigint }> {
+    const { result, savedMs = 0n } = await loadStep(this.state, this.#keyOf(name));
+    return { value: result && (readResult(result) as T), savedMs };
+  }
+
+  #save(name: string | number, value: unknown): Promise<unknown> {
+    const description = describeCall(this.agent, undefined, "start");
+    const call = { name: this.agent, description, decorated: true, maker: [Numbering], work: () => value } as const;
+    return performStep(this.state, call, this.#keyOf(name));
+  }
+
+  #keyOf(name: string | number): string {
+    return runKey(this.state.context.message, `loop-${this.identity}-${name}`);
+  }
+}
+
+/** A crash can leave a fact without its place, whose number then goes to another prompt. */
+const factOf = ({ number, prompt }: Place, name: string): string => `${number}-${name}-${prompt.slice(0, 8)}`;
+
+function hasSameInput({ input }: Place, { whole, built }: PromptDigests): boolean {
+  return (whole !== "" && whole === input?.whole) || built === (input?.built ?? "");
+}

@@ -1,0 +1,132 @@
+/**
+ * One tool call of an agent loop. It is an effect, unless the tool only reads or has a wrapper of its own.
+ *
+ * An error that the model is told is stored as a step, so a replay tells the same without running the tool. The model
+ * is never told of an effect in doubt, even if the tool has caught the error. It would try the same work in other words.
+ */
+
+import { isPlainObject } from "../../base/codec/json.js";
+import { callId, runKey } from "../../base/codec/keys.js";
+import { storeResult } from "../../base/codec/results.js";
+import { describeCall, errorText, quoted } from "../../base/descriptions.js";
+import { ApprovalRejected, RecordFailed, RecordUnknown, ResultNotKept, TenureError } from "../../base/errors.js";
+import { CallKind } from "../../base/generated/tenure/v1/job_pb.js";
+import { NotNow, Permanent, Retry } from "../../base/outcomes.js";
+import { performEffect } from "../../replay/once.js";
+import type { RunState } from "../../replay/state.js";
+import { performStep } from "../../replay/steps.js";
+import { describe, unwrap } from "../../runs/failures.js";
+
+export interface ToolCall {
+  /** The call's position in the model's response. */
+  index: number | string;
+  name: string;
+  /** The arguments as the model has written them. */
+  input: unknown;
+  /** A "wrapped" tool stores its own result. */
+  kind: "effect" | "step" | "wrapped";
+  invoke: () => Promise<unknown>;
+  /** The second argument that the framework passes to the tool. */
+  context: object;
+  /** The application's live data that the tool gets. A replay restores what the tool has changed in it. */
+  state: unknown;
+}
+
+/** The stored form of an error for the model. A result is stored as it is, so that an operator can supply one. */
+export interface Told {
+  $told: { name: string; message: string };
+}
+
+/** The result of a tool that was settled as done without one. A model would take an empty result for a failure. */
+export const SETTLED = "This call succeeded, but its result is not available. Do not repeat it.";
+
+const RULES = { policy: { decorated: true, isTool: true, repeat: false }, arguments: "", keyDefinition: "" };
+
+export function isTold(value: unknown): value is Told {
+  return isPlainObject(value) && isPlainObject(value.$told);
+}
+
+/** Returns the part of `error` that must end the loop, and that the model must not see. */
+export function findStop(error: unknown): unknown {
+  const isOurs = (each: unknown) => [TenureError, Retry, NotNow, Permanent].some((kind) => each instanceof kind);
+  return unwrap(error).find((each) => isOurs(each) && !isRefusal(each));
+}
+
+/** A run cannot succeed after a stop. Its replay would only end in a second try, beside the handler's fallback. */
+export const keepsError = (error: unknown): boolean => !findStop(error);
+
+/** Returns the tool's result or a `Told`. Whatever it throws must end the loop. */
+export function performTool(state: RunState, which: string, { name, input, kind, invoke }: ToolCall): Promise<unknown> {
+  const { callLog } = state.context;
+  const key = runKey(state.context.message, `tool-${which}`);
+  const call = {
+    name,
+    description: describeCall(name, input, undefined),
+    shown: { input },
+    decorated: true,
+    maker: [performTool],
+  } as const;
+
+  /** The tool's own effect is the only one that may still run, and only around the caller. */
+  function throwIfStopped(): void {
+    state.throwIfRejected(key);
+    for (const [other, { error, inside }] of state.doubts) {
+      if (!inside.includes(callId(key)) || state.scope.inside.includes(callId(other))) continue;
+      const message = `the tool ${quoted(name)} may have acted, so its loop stops: ${errorText(error)}`;
+      throw findStop(error) ?? new RecordUnknown(message, { reason: "RECORD_UNKNOWN", cause: error });
+    }
+  }
+
+  function tell(error: unknown): Told {
+    callLog.current.fail(error);
+    throwIfStopped();
+    state.context.throwIfEnded(); // The error may only say that the run's signal has aborted.
+    const stop = findStop(error);
+    if (stop) throw stop;
+    state.abandoned.add(callId(key));
+    return {
+      $told:
+        error instanceof Error
+          ? { name: error.name, message: error.message }
+          : { name: "Error", message: describe(error) },
+    };
+  }
+
+  async function act(): Promise<unknown> {
+    const value = await invoke().catch((error) => (isRefusal(error) ? tell(error) : Promise.reject(error)));
+    throwIfStopped(); // A replay of this result would hide the doubt.
+    return kind === "wrapped" ? value : storable(value);
+  }
+
+  function fillIfSettled(value: unknown): unknown {
+    return kind !== "step" && state.aroundSettled.has(callId(key)) ? (value ?? SETTLED) : value;
+  }
+
+  function work(): Promise<unknown> {
+    callLog.current.isWrapper = kind !== "step";
+    const done =
+      kind === "effect" ? performEffect(state, { ...call, work: act, keepsError }, `${name}/${which}`, RULES) : act();
+    return done.then(fillIfSettled, tell);
+  }
+
+  const shown = { input, kind: kind === "effect" ? CallKind.EFFECT : CallKind.STEP };
+  return performStep(
+    state,
+    { ...call, shown, work, isWrapper: kind !== "step", keeps: (value) => kind === "step" || isTold(value) },
+    key,
+  );
+}
+
+/** Returns whether `error` is an effect's final answer: a person has rejected it, or it has failed for good. */
+function isRefusal(error: unknown): boolean {
+  return error instanceof ApprovalRejected || (error instanceof RecordFailed && !(error instanceof ResultNotKept));
+}
+
+/** Replaces a result that cannot be stored, such as the row of an ORM, with the JSON that the model would get. */
+function storable(value: unknown): unknown {
+  try {
+    return storeResult(value, "effect", true).bytes ? value : JSON.parse(JSON.stringify(value));
+  } catch {
+    return value;
+  }
+}

@@ -1,0 +1,52 @@
+/**
+ * Counts each background response once, when any metered `fetch` of the process first sees its final usage.
+ *
+ * The reservation of the request that started it stays open until then, or until its run ends. After that, the cost goes
+ * to the run that fetches the response.
+ */
+
+import { warnOnce } from "../../base/log.js";
+import type { CurrentRun } from "../../replay/current.js";
+import { fields } from "../providers/json.js";
+import { remember } from "../providers/recent.js";
+import type { ResponseReader } from "./responses.js";
+
+/** Ends a reservation. Without the final response, it counts as unconfirmed. */
+type Settle = (final?: ResponseReader) => void;
+
+/** The open reservations of each running attempt. A key is the provider's host and the ID of a response. */
+const waiting = new Map<CurrentRun["account"], Map<string, Settle>>();
+/** Whether each recent response without an open reservation has been counted. */
+const counted = new Map<string, boolean>();
+
+/** Keeps a reservation open. If the run ends first, the reservation counts as unconfirmed. */
+export function awaitUsage({ account, context }: CurrentRun, key: string, settle: Settle): void {
+  const own = waiting.get(account) ?? new Map<string, Settle>();
+  const giveUp = (): void => {
+    waiting.delete(account);
+    if (!own.size) return;
+    for (const [each, end] of own) {
+      remember(counted, each, false);
+      end();
+    }
+    const text =
+      `a run of job ${context.message.job} did not fetch the final usage of a background response, so the ` +
+      "reservation counts as an unconfirmed cost. The real cost can be higher, and counts when a run retrieves the response";
+    warnOnce(context.log, text, text);
+  };
+  if (!waiting.has(account)) account.finished.addEventListener("abort", giveUp);
+  counted.delete(key);
+  waiting.set(account, own.set(key, settle));
+  if (account.finished.aborted) giveUp();
+}
+
+/** Settles the open reservation of a finished response. Without one, `charge` returns whether it has counted the cost. */
+export function countFinished(key: string, reader: ResponseReader, charge?: (isKnown: boolean) => boolean): void {
+  const usage = fields(reader.answer?.usage);
+  // A cancelled response may get its usage later.
+  if (!reader.complete || !(usage.input_tokens || usage.total_tokens || reader.reported) || counted.get(key)) return;
+  const own = [...waiting.values()].find((each) => each.has(key));
+  own?.get(key)?.(reader);
+  const isBackground = counted.has(key) || reader.backgroundId !== undefined;
+  if (own?.delete(key) || (isBackground && charge?.(counted.has(key)))) remember(counted, key, true);
+}

@@ -1,0 +1,111 @@
+/**
+ * Withholds metered requests while their model backs off (outages.ts), together with the other replicas.
+ *
+ * Replicas share a pause as a hold on a shared limit that is named after the model. Only a replica that has itself seen
+ * a failure asks for that limit, so a healthy model costs no call to the cluster.
+ *
+ * A withheld request gets a 503 and no error of Tenure, so that a fallback to another model still works.
+ */
+
+import { createHash } from "node:crypto";
+import { now } from "../../base/clock.js";
+import { TenureError } from "../../base/errors.js";
+import type { RunContext } from "../../replay/context.js";
+import type { CurrentRun } from "../../replay/current.js";
+import { acquireLimit, holdLimit } from "../../runs/limits.js";
+import { BACKOFF_HEADER, RETRY_WITHHELD, WITHHELD } from "../providers/deferrals.js";
+import { type Backoff, type Model, modelOf, type RunRequests } from "../providers/outages.js";
+
+const REASON = "requests to this model time out or get gateway errors";
+
+/** One try of a metered request. Only its first outcome counts. */
+export class Try {
+  readonly #context: RunContext;
+  readonly #requests: RunRequests;
+  readonly #limit: string;
+  readonly #model: Model;
+  readonly #request: string;
+  readonly #modelAnswers: number;
+  readonly #runAnswers: number;
+  #probed: Backoff[] | undefined;
+
+  constructor({ context, account }: CurrentRun, url: string, model: string, content: string | Buffer) {
+    this.#context = context;
+    this.#requests = account.requests;
+    this.#limit = limitName(url, model);
+    this.#model = modelOf(context.connection, this.#limit);
+    this.#request = createHash("sha256")
+      .update(`${context.message.idempotencyKey} ${url}`)
+      .update(content)
+      .digest("hex");
+    this.#modelAnswers = this.#model.answers;
+    this.#runAnswers = this.#requests.answers;
+    this.#probed = this.#model.admit(this.#request, now());
+  }
+
+  async isAdmitted(): Promise<boolean> {
+    if (!this.#probed || !this.#model.followsReplicas(this.#request)) return this.#probed !== undefined;
+    const { connection, signal } = this.#context;
+    try {
+      await acquireLimit(connection, this.#limit, { wait: 0, signal });
+    } catch (error) {
+      // Without an answer from the cluster, this replica's own backoff still applies.
+      if (error instanceof TenureError && error.reason === "LIMIT_REACHED") {
+        this.skip();
+        this.#model.joinBackoff(this.#request, now());
+      }
+    }
+    if (!this.#context.valid) this.skip();
+    return this.#probed !== undefined;
+  }
+
+  withheldResponse(): Response {
+    const code = this.#requests.failed.size ? RETRY_WITHHELD : WITHHELD;
+    const message = `Tenure has not sent this request, because ${REASON}. It tries again after a pause`;
+    const headers = { "retry-after": "1", "x-should-retry": "false", [BACKOFF_HEADER]: code };
+    return Response.json({ error: { type: code, message } }, { status: 503, headers });
+  }
+
+  /** Ends a try that has cost nothing, so that the next request can probe in its place. */
+  skip(): void {
+    for (const backoff of this.#probed ?? []) backoff.until = 0;
+    this.#probed = undefined;
+  }
+
+  succeed(): void {
+    if (!this.#probed) return;
+    this.#probed = undefined;
+    this.#requests.answers++;
+    this.#requests.failed.delete(this.#request);
+    this.#model.noteAnswer(this.#request);
+  }
+
+  /** Takes an abort for a timeout, unless the run was stopped or has got its answer from another request. */
+  cancel(): void {
+    if ((this.#context.cause ?? "timeout") !== "timeout") this.skip();
+    // An SDK also aborts at its own timeout, so `patient` must learn of the failure in either case.
+    else this.fail({ needsPause: this.#requests.answers === this.#runAnswers });
+  }
+
+  fail({ needsPause }: { needsPause: boolean }): void {
+    if (!this.#probed) return;
+    const { connection, message, log } = this.#context;
+    this.#requests.failed.set(this.#request, this.#model.noteFailure(this.#request, message.runId));
+    if (!needsPause) {
+      this.skip();
+      return;
+    }
+    this.#probed = undefined;
+    const pauseMs = this.#model.noteUnconfirmed(this.#request, this.#modelAnswers, now());
+    if (!pauseMs) return;
+    holdLimit(connection, this.#limit, pauseMs, REASON).catch((error) => {
+      log.warn(`could not put limit ${JSON.stringify(this.#limit)} on hold: ${error}`);
+    });
+  }
+}
+
+/** Returns the name that both clients give to the limit of a model at an endpoint. */
+export function limitName(url: string, model: string): string {
+  const digest = createHash("sha256").update(`${url} ${model}`).digest("hex");
+  return `outage-${model.replace(/[^A-Za-z0-9.]+/g, "-").slice(0, 40)}-${digest.slice(0, 8)}`;
+}

@@ -1,0 +1,91 @@
+/** Turns the responses of one metered `fetch` into costs, and learns from them what later requests must reserve. */
+
+import { type Amount, roundUp } from "../../base/amounts.js";
+import { standardError } from "../../base/log.js";
+import type { CurrentRun } from "../../replay/current.js";
+import { entries, fields } from "../providers/json.js";
+import { remember } from "../providers/recent.js";
+import { isPlain, unpricedInResponse, unpricedWarning } from "./fees.js";
+import { costOf, highestCost, type Pricing } from "./prices.js";
+import { imageModelOf, type ModelRequest } from "./requests.js";
+import { ID_MAX, type ResponseReader } from "./responses.js";
+import { readUsage } from "./usage.js";
+
+const WARNINGS_MAX = 1_000;
+/** A surcharge expires, because one that no longer fits into a cap would otherwise stop a job for good. */
+const SURCHARGE_MS = 3_600_000;
+
+export class Meter {
+  /** The model tokens of recent responses and their items, to which a later request can refer by ID. */
+  readonly sizes = new Map<unknown, number>();
+  /** The most that a recent call has cost beyond the highest price of its model tokens, by the kind of call. */
+  readonly #surcharges = new Map<string, { micros: number; until: number }>();
+  readonly #warned = new Set<string>();
+
+  warnOnce(run: CurrentRun | undefined, text: string): void {
+    if (this.#warned.has(text) || this.#warned.size >= WARNINGS_MAX) return;
+    this.#warned.add(text);
+    (run?.context.log ?? standardError).warn(text);
+  }
+
+  /** Returns the millionths of a dollar to reserve, or undefined if the model has no price. */
+  estimate(run: CurrentRun, request: ModelRequest, pricing: Pricing): number | undefined {
+    const cost = highestCost(request, pricing);
+    return cost === undefined ? undefined : roundUp(cost + this.#surcharge(kindOfCall(run, request)));
+  }
+
+  /** Returns the cost that a response has confirmed, and its least cost. A fetched response has no `request`. */
+  measure(run: CurrentRun, reader: ResponseReader, pricing: Pricing, request?: ModelRequest) {
+    const { answer, complete, reported } = reader;
+    const unpriced = [...(request?.unpriced ?? [])];
+    let cost: Partial<Amount> = {};
+    try {
+      if (answer) cost = this.#count(reader, pricing, unpriced, request);
+    } catch (error) {
+      const problem = `the usage of a response cannot be read, so its reservation counts: ${fields(error).message}`;
+      this.warnOnce(run, problem);
+    }
+    // The reported charge also counts if the usage is unreadable or filled with zeros.
+    if (reported || (cost.tokens && reported === 0)) cost.micros = Math.max(cost.micros ?? 0, roundUp(reported ?? 0));
+    if (reported === undefined && run.account.capsDollars) {
+      for (const name of unpriced) this.warnOnce(run, unpricedWarning(name));
+    }
+    if (request && cost.micros) this.#learn(run, request, pricing, cost.micros);
+    return { known: complete ? cost : {}, atLeast: cost };
+  }
+
+  #count(reader: ResponseReader, pricing: Pricing, unpriced: string[], request?: ModelRequest): Partial<Amount> {
+    const { answer = {}, complete } = reader;
+    const calls = readUsage(answer, imageModelOf(answer) ?? request?.imageModel);
+    const model = request?.model ?? String(answer.model);
+    const tokens = calls.reduce((sum, call) => sum + call.input + call.output + call.unexplained, 0);
+    const micros = calls.reduce((sum, call) => sum + (costOf(call, model, pricing, unpriced) ?? Number.NaN), 0);
+    unpriced.push(...unpricedInResponse(answer));
+    if (request && !isPlain(request.tier) && !calls[0]?.context.service_tier) {
+      unpriced.push(`service_tier ${JSON.stringify(request.tier)}`);
+    }
+    if (Number.isNaN(micros)) unpriced.push(`the model ${model}`);
+    for (const each of complete ? [answer, ...entries(answer.output)] : []) {
+      if (typeof each.id !== "string" || each.id.length > ID_MAX) continue;
+      remember(this.sizes, each.id, (each !== answer && calls[0]?.output) || tokens);
+    }
+    // Some servers fill in zeros for a usage that they do not know.
+    return tokens ? { micros: Number.isNaN(micros) ? undefined : roundUp(micros), tokens } : {};
+  }
+
+  #learn(run: CurrentRun, request: ModelRequest, pricing: Pricing, counted: number): void {
+    const micros = counted - roundUp(highestCost(request, pricing) ?? counted);
+    const kind = kindOfCall(run, request);
+    if (micros <= 0 || micros < this.#surcharge(kind)) return;
+    remember(this.#surcharges, kind, { micros, until: performance.now() + SURCHARGE_MS });
+  }
+
+  #surcharge(kind: string): number {
+    const known = this.#surcharges.get(kind);
+    return known && known.until > performance.now() ? known.micros : 0;
+  }
+}
+
+function kindOfCall({ context }: CurrentRun, { model, hosted, unpriced }: ModelRequest): string {
+  return [context.message.job, model, ...hosted, ...unpriced].join("\n").slice(0, 1_000);
+}

@@ -1,0 +1,212 @@
+/**
+ * Prices model calls, by a given price or by the data inside @pydantic/genai-prices. Nothing here uses the network.
+ *
+ * Costs are millionths of a dollar, so a price per million tokens is also the cost of one token.
+ */
+
+import type * as Library from "@pydantic/genai-prices";
+import { checkDollars } from "../../base/amounts.js";
+import { checkOptions, entries, invalid, wrongValue } from "../../base/arguments.js";
+import { isPlain } from "./fees.js";
+import type { ModelRequest } from "./requests.js";
+import type { Usage } from "./usage.js";
+
+/** Dollars per million model tokens. */
+export interface Price {
+  input: number;
+  output: number;
+  /** Defaults to `input`. */
+  cacheRead?: number;
+  /** Defaults to 1.25 times `input`. */
+  cacheWrite?: number;
+  /** The price of a write that is kept for an hour or more. Defaults to twice `input`. */
+  cacheWrite1h?: number;
+}
+
+/** The source of the prices for one request. */
+export interface Pricing {
+  /** An API's URL or a provider's ID. */
+  seller: string;
+  price?: Required<Price>;
+  /** Maps the names of deployments and routers to listed models. */
+  models?: ReadonlyMap<string, string>;
+}
+
+/** The price of the image tool if its model is not named or not listed. */
+const IMAGE_MODEL = "gpt-image-2";
+/** A router's suffix, as in "openai/gpt-4o-mini:online". */
+const VARIANT = /(?<=^[^:]+\/[^:]+):[a-z][a-z:-]*$/;
+/** Anthropic's surcharge on all model tokens for inference in the United States. */
+const US_FACTOR = 1.1;
+const FEES = { web_searches: "web_search", storage_searches: "file_search" };
+
+let library: typeof Library | null | undefined;
+
+export function completePrice(price: Price): Required<Price> {
+  const number = "number";
+  checkOptions(price, "price", {
+    input: number,
+    output: number,
+    cacheRead: number,
+    cacheWrite: number,
+    cacheWrite1h: number,
+  });
+  const { input, output, cacheRead = input, cacheWrite = 1.25 * input } = price;
+  const all = {
+    input,
+    output,
+    cacheRead,
+    cacheWrite,
+    cacheWrite1h: price.cacheWrite1h ?? Math.max(2 * input, cacheWrite),
+  };
+  for (const [name, value] of Object.entries(all)) checkDollars(value, `price.${name}`);
+  return all;
+}
+
+export function checkModels(models: unknown, seller = "openai"): Map<string, string> {
+  const pairs = entries(models, "models").map(([name, model]) => {
+    if (typeof model !== "string" || !model || !name) {
+      throw wrongValue("models", 'an object that maps names to models, such as { "prod-chat": "gpt-4o" }', models);
+    }
+    if (findMapped(model, seller)) return [name, model] as const;
+    const problem = `models maps ${JSON.stringify(name)} to ${JSON.stringify(model)}, which is not in the price list`;
+    const remedy =
+      "Check its spelling, name its provider, install or upgrade @pydantic/genai-prices, or pass price instead";
+    throw invalid("models", `${problem}. ${remedy}`);
+  });
+  return new Map(pairs);
+}
+
+/** Returns the highest cost of a request's model tokens, or undefined if they have no price. */
+export function highestCost(request: ModelRequest, pricing: Pricing): number | undefined {
+  const [{ input, output }, { price }] = [request, pricing];
+  if (price) return input * Math.max(...Object.values({ ...price, output: 0 })) + output * price.output;
+  const listing = lookUp(request.model, pricing);
+  if (!listing) return undefined;
+  // An account's settings can choose any service tier, and a discount may end before the response arrives.
+  const contexts = [{}, ...(listing.calculate({})?.model.price_variants ?? []).map((variant) => variant.when)];
+  const times = [new Date(), new Date(Date.now() + 3_600_000)];
+  const lists = contexts.flatMap((each) => times.map((time) => listing.calculate({}, each, time)?.model_price ?? {}));
+  return Math.max(...lists.map((prices) => dearest(prices, input, output)));
+}
+
+/** Returns the cost of a call, or undefined if it has no price. Adds what that cost leaves out to `unpriced`. */
+export function costOf(usage: Usage, requested: string, pricing: Pricing, unpriced: string[] = []): number | undefined {
+  const { input, helper, context } = usage;
+  const fallback = helper === "image" ? IMAGE_MODEL : requested;
+  const own = lookUp(usage.model, pricing);
+  const listing = own ?? lookUp(fallback, pricing);
+  // The given price is that of the requested model, and a helper is usually dearer.
+  const price = helper && listing ? undefined : pricing.price;
+  if (helper && !own) unpriced.push(`the ${helper} model ${usage.model ?? "(unnamed)"}, priced as ${fallback},`);
+  const variant = VARIANT.exec(requested)?.[0];
+  if (variant && ![":free", ":latest"].includes(variant)) unpriced.push(`the model variant ${variant}`);
+  const listed = listing?.calculate({}, context);
+  const variants = price ? [] : (listed?.model.price_variants ?? []);
+  const isUs = context.inference_geo === "us";
+  for (const [key, value] of Object.entries(context)) {
+    const isListed = variants.some(({ when }) => when[key] === value) || (key === "inference_geo" && isUs);
+    if (!isListed && !isPlain(value)) unpriced.push(`${key} ${JSON.stringify(value)}`);
+  }
+  let fees = 0;
+  for (const [unit, tool] of Object.entries(FEES)) {
+    const [uses = 0, fee] = [usage.units[unit], listed?.model_price[`${unit}_kcount`]];
+    if (uses && fee === undefined) unpriced.push(`the tool ${tool}`);
+    fees += 1_000 * uses * rate(fee, input);
+  }
+  const tokens = price ? givenCost(usage, price) : listing && listedCost(usage, listing);
+  return tokens === undefined ? undefined : tokens * (isUs ? US_FACTOR : 1) + fees;
+}
+
+function givenCost(usage: Usage, price: Required<Price>): number {
+  const { input, output, cacheRead, cacheWrite, longWrite, unexplained } = usage;
+  const cache =
+    cacheRead * price.cacheRead + (cacheWrite - longWrite) * price.cacheWrite + longWrite * price.cacheWrite1h;
+  const rest = unexplained * Math.max(price.input, price.output);
+  return (input - cacheRead - cacheWrite) * price.input + output * price.output + cache + rest;
+}
+
+function listedCost(usage: Usage, listing: NonNullable<ReturnType<typeof find>>): number {
+  const { input, output, cacheRead, cacheWrite, longWrite, unexplained } = usage;
+  const prices = listing.calculate({}, usage.context)?.model_price ?? {};
+  const rateOf = (key: string) => rate(prices[key], input);
+  const counts = {
+    ...Object.fromEntries(Object.entries(usage.units).filter(([unit]) => !(unit in FEES))),
+    input_tokens: input,
+    output_tokens: output,
+    cache_read_tokens: cacheRead,
+    cache_write_tokens: cacheWrite,
+    cache_write_1h_tokens: longWrite,
+    cache_audio_read_tokens: 0,
+  };
+  const listed = listing.calculate(counts, usage.context)?.total_price;
+  // The library rejects counts that contradict each other.
+  const cost = listed === undefined ? dearest(prices, input, output) : listed * 1e6;
+  const unlisted = longWrite * Math.max(unlistedLongWrite(prices, input) - rateOf("cache_write_mtok"), 0);
+  return cost + unlisted + unexplained * Math.max(rateOf("input_mtok"), rateOf("output_mtok"));
+}
+
+/** A tier for long prompts applies to all tokens of a request. */
+function rate(price: Library.ModelPrice[string], input: number): number {
+  return typeof price === "object"
+    ? (price.tiers.findLast((tier) => input > tier.start)?.price ?? price.base)
+    : (price ?? 0);
+}
+
+/** Returns the price of a long-lived cache write if a model lists only the short-lived one, and otherwise 0. */
+function unlistedLongWrite(prices: Library.ModelPrice, input: number): number {
+  return prices.cache_write_mtok && !prices.cache_write_1h_mtok ? 2 * rate(prices.input_mtok, input) : 0;
+}
+
+/** Returns the cost of a request if each of its tokens is of the most expensive kind. */
+function dearest(prices: Library.ModelPrice, input: number, output: number): number {
+  const rates = (isOutput: boolean) =>
+    Object.keys(prices)
+      .filter((key) => key.endsWith("_mtok") && key.startsWith("output") === isOutput)
+      .flatMap((key) => [rate(prices[key], 0), rate(prices[key], input)]);
+  const inputRate = Math.max(unlistedLongWrite(prices, input), ...rates(false));
+  return input * inputRate + output * Math.max(0, ...rates(true)) + 1_000 * rate(prices.requests_kcount, input);
+}
+
+function lookUp(model: string | undefined, { seller, models }: Pricing) {
+  if (!model) return undefined;
+  const base = model.replace(VARIANT, "");
+  const mapped = models?.get(model) ?? models?.get(base);
+  if (mapped) return findMapped(mapped, seller);
+  return find(model, seller) ?? (base === model || model.includes(":free") ? undefined : find(base, seller));
+}
+
+/** A mapping may name a model as its maker does, and not as its reseller does. */
+function findMapped(model: string, seller: string) {
+  return find(model, seller) ?? find(model, "openai");
+}
+
+function find(model: string, seller: string) {
+  if (library === undefined) library = load();
+  if (!library) return undefined;
+  const { calcPrice, findProvider } = library;
+  const provider = findProvider(seller.includes("://") ? { providerApiUrl: seller } : { providerId: seller })?.id;
+  const bare = model.slice(model.lastIndexOf("/") + 1);
+  // The SDKs of OpenAI and Anthropic are also used for other models. OpenAI's embeddings match no provider's pattern.
+  const providers = provider && !["openai", "anthropic"].includes(provider) ? [provider] : [undefined, "openai"];
+  for (const [providerId, name] of providers.flatMap((id) => [[id, model] as const, [id, bare] as const])) {
+    const calculate = (counts: Library.Usage, priceContext?: Library.PriceContext, timestamp?: Date) => {
+      try {
+        return calcPrice(counts, name, { providerId, priceContext, timestamp });
+      } catch {
+        return null;
+      }
+    };
+    // An entry without token prices is billed by another unit.
+    if (Object.keys(calculate({})?.model_price ?? {}).some((key) => key.endsWith("_mtok"))) return { calculate };
+  }
+  return undefined;
+}
+
+function load(): typeof Library | null {
+  try {
+    return require("@pydantic/genai-prices");
+  } catch {
+    return null;
+  }
+}

@@ -1,0 +1,142 @@
+/** Records the requests of a metered `fetch`. A replay never comes to the meter, so it needs no budget and no shared limit. */
+
+import { TenureError } from "../../../base/errors.js";
+import { currentRun } from "../../../replay/current.js";
+import { deliver, lastFailures } from "../../providers/rejections.js";
+import { kindOf } from "../requests.js";
+import { withBody } from "../responses.js";
+import { identify } from "./identity.js";
+import { memoryOf, RequestStep } from "./steps.js";
+import { liveStream, storedStream } from "./streams.js";
+import { bodyOf, type Stored, Tape } from "./tape.js";
+
+const EXPIRED = [404, 410];
+
+/** Ends the step of a request whose caller gets an error response. */
+class RequestFailed extends Error {}
+
+export function withRecording(send: typeof fetch): typeof fetch {
+  return async function recording(input, init): Promise<Response> {
+    const run = currentRun.getStore();
+    if (!run) return send(input, init);
+    const original = typeof input === "object" && "url" in input ? input : undefined;
+    const url = new URL(original?.url ?? String(input));
+    const path = url.pathname.replace(/\/+$/, "");
+    // The query is left out, because it can contain an API key.
+    const endpoint = url.host + path;
+    const method = (init?.method ?? original?.method ?? "GET").toUpperCase();
+    const isFetch = method === "GET" && url.searchParams.get("stream") !== "true";
+    const known = isFetch ? memoryOf(run).background.get(endpoint) : undefined;
+    // An enclosing step, effect or turn of the adapter stores its own result.
+    if (!known && (kindOf(method, path) !== "model" || run.state.scope.inside.length)) return send(input, init);
+    const headers = new Headers(init?.headers ?? original?.headers);
+    const signal = init?.signal ?? original?.signal;
+    signal?.throwIfAborted();
+
+    const retrieve = (id: string): Promise<Response> => {
+      const others = [...headers].filter(([name]) => !name.startsWith("content-"));
+      const options = { ...init, method: "GET", headers: others, body: undefined, signal };
+      return send(`${url.origin}${path}/${encodeURIComponent(id)}${url.search}`, options);
+    };
+    try {
+      if (known instanceof RequestStep) return await poll(known, endpoint, () => send(input, init));
+      if (known) return rebuild(known);
+      const given = init?.body ?? original?.body;
+      const body = typeof given === "string" ? given : Buffer.from(await new Response(given).arrayBuffer());
+      const step = new RequestStep(run, identify(endpoint, body));
+      return await new Recording(step, endpoint, () => send(input, { ...init, body }), retrieve).respond();
+    } catch (error) {
+      if (error instanceof TenureError) lastFailures.set(run.account, error);
+      return deliver(error, headers);
+    }
+  };
+}
+
+/** One model request. `retrieve` fetches a background response. */
+class Recording {
+  #response: Response | undefined;
+
+  constructor(
+    private readonly step: RequestStep,
+    private readonly endpoint: string,
+    private readonly send: () => Promise<Response>,
+    private readonly retrieve: (id: string) => Promise<Response>,
+  ) {}
+
+  async respond(): Promise<Response> {
+    const { step } = this;
+    let stored: Stored | undefined;
+    try {
+      stored = await step.begin(() => this.#ask());
+    } catch (error) {
+      if (error instanceof RequestFailed && this.#response) return this.#response;
+      this.#response?.body?.cancel().catch(() => {});
+      throw error;
+    }
+    const live = this.#response;
+    if (live && step.identity.isStream) return withBody(live, liveStream(step, live));
+    step.shown.end();
+    if (stored?.background) step.memory.background.set(`${this.endpoint}/${stored.background}`, stored);
+    if (live || !stored) return live as Response;
+    return rebuild(stored, step.identity.isStream ? storedStream(step, stored) : undefined);
+  }
+
+  async #ask(): Promise<Stored | undefined> {
+    const { step } = this;
+    const { isStream, isBackground, dates } = step.identity;
+    if (isStream) return void this.#accept(await this.send());
+    const resumed = isBackground ? await this.#resume() : undefined;
+    const tape = resumed ?? (await readWhole(this.#accept(await this.send())));
+    const id = isBackground ? tape.reader.backgroundId : undefined;
+    if (tape.isSuccess) return tape.pack(dates, id);
+    if (!tape.isPending || !id)
+      throw new RequestFailed(`the response is ${tape.hasFailed ? "an error" : "incomplete"}`);
+    if (!resumed) await step.saveTicket(id);
+    step.memory.background.set(`${this.endpoint}/${id}`, step);
+    return undefined;
+  }
+
+  /** Fetches the response that an earlier try has started. Returns undefined if the model must be asked. */
+  async #resume(): Promise<Tape | undefined> {
+    const id = await this.step.loadTicket();
+    if (!id) return undefined;
+    const response = await this.retrieve(id);
+    if (EXPIRED.includes(response.status)) return void (await response.body?.cancel());
+    const tape = await readWhole(this.#accept(response));
+    if (tape.hasFailed) return undefined;
+    this.step.reach();
+    return tape;
+  }
+
+  #accept(response: Response): Response {
+    this.#response = response;
+    if (!response.ok) throw new RequestFailed(`HTTP ${response.status} ${response.statusText}`.trim());
+    return response;
+  }
+}
+
+async function poll(step: RequestStep, endpoint: string, send: () => Promise<Response>): Promise<Response> {
+  const { background } = step.memory;
+  const response = await send();
+  const tape = response.ok ? await step.run.account.saving(step.key, () => readWhole(response)) : undefined;
+  if (tape?.isSuccess) {
+    const stored = tape.pack(step.identity.dates, endpoint.split("/").at(-1));
+    await step.save(stored);
+    background.set(endpoint, stored);
+  } else if ((tape?.hasFailed || EXPIRED.includes(response.status)) && background.delete(endpoint)) {
+    step.fail("the background response has failed");
+  }
+  return response;
+}
+
+/** Leaves the body readable. */
+async function readWhole(response: Response): Promise<Tape> {
+  const tape = new Tape(response.headers);
+  tape.feed(new Uint8Array(await response.clone().arrayBuffer()));
+  tape.reader.end();
+  return tape;
+}
+
+function rebuild(stored: Stored, stream?: ReadableStream<Uint8Array>): Response {
+  return new Response(stream ?? new Uint8Array(bodyOf(stored)), { headers: stored.headers });
+}

@@ -1,0 +1,199 @@
+/**
+ * Takes one model request through the step store and the journal.
+ *
+ * Identical requests are numbered like identical steps. One that fails frees its number, and is never replayed. The step
+ * of a stream or of a background response returns when that begins, and its result is saved later. The end of a stream
+ * has an entry of its own in the journal, so concurrent streams end in their recorded order.
+ */
+
+import { callId, runKey } from "../../../base/codec/keys.js";
+import { quoted } from "../../../base/descriptions.js";
+import { RecordUnknown } from "../../../base/errors.js";
+import { CallKind, CallNotice } from "../../../base/generated/tenure/v1/job_pb.js";
+import type { CurrentRun } from "../../../replay/current.js";
+import type { Entry } from "../../../replay/reporting/call-log.js";
+import type { Call, RunState } from "../../../replay/state.js";
+import { loadStep, performInTurn, performStep } from "../../../replay/steps.js";
+import { Turn } from "../../../replay/turns.js";
+import { fields, parse } from "../../providers/json.js";
+import type { Identity } from "./identity.js";
+import type { Stored } from "./tape.js";
+
+const NAME = "model";
+
+/** What the recorded requests of one attempt share, whichever functions make them. */
+class Memory {
+  count = 0;
+  hasWarned = false;
+  /** By `Identity.digest`. */
+  readonly firstDates = new Map<string, string>();
+  /** The background responses by their URLs: the result, or the step that still waits for it. */
+  readonly background = new Map<string, Stored | RequestStep>();
+}
+
+const memories = new WeakMap<RunState, Memory>();
+
+export function memoryOf({ state }: CurrentRun): Memory {
+  const memory = memories.get(state) ?? new Memory();
+  memories.set(state, memory);
+  return memory;
+}
+
+export class RequestStep {
+  readonly memory: Memory;
+  key = "";
+  shown!: Entry;
+  readonly #detail: string;
+  #turn!: Turn;
+  #numbers = new Set<number>();
+  #tickets = 0;
+  #isReached = false;
+
+  constructor(
+    readonly run: CurrentRun,
+    readonly identity: Identity,
+  ) {
+    this.memory = memoryOf(run);
+    this.#detail = `request ${++this.memory.count}`;
+  }
+
+  /** Returns the stored response, or what `send` returns. That is undefined if `save` or `fail` will follow. */
+  async begin(send: () => Promise<Stored | undefined>): Promise<Stored | undefined> {
+    const { state, context } = this.run;
+    let wasSent = false;
+    const work = async () => {
+      // A framework may have caught a tool's hold, and would pay the model to look for a way around it.
+      const stop = state.findRejection()?.error;
+      if (stop instanceof RecordUnknown) throw stop;
+      await state.replay.save(); // After a crash, only the journal shows that a request has changed.
+      wasSent = true;
+      return send();
+    };
+    const call = { ...this.#call(work), isWrapped: true, shown: { kind: CallKind.MODEL } };
+    await this.#enter(call);
+    // A stream outlasts its step, so the step only borrows the entry that people see.
+    this.shown = context.callLog.start({ ...call.description, ...call.shown });
+    this.shown.isWrapper = true;
+    const perform = () => performInTurn(state, call, this.key, this.#turn);
+    const stored = await context.callLog.inside(this.shown, perform).catch((error) => {
+      this.#freeNumber();
+      this.shown.end();
+      throw error;
+    });
+    this.#turn.entry.answered = true;
+    state.replay.journal.amend(this.#turn.entry);
+    if (stored && !wasSent) this.#noteReplay(stored);
+    else if (!this.#isReached) this.#noticeChangedRequest();
+    return stored;
+  }
+
+  async #enter(call: Call<unknown>): Promise<void> {
+    const { state } = this.run;
+    const group = await this.#chooseGroup();
+    this.#numbers = state.scope.taken.get(group) ?? this.#numbers;
+    state.scope.taken.set(group, this.#numbers);
+    this.#turn = new Turn(state, call, group);
+    await this.#turn.enter({ taken: this.#numbers, isBare: false });
+    this.#turn.entry.request = true;
+    this.key = `${group}-${this.#turn.entry.number}`;
+  }
+
+  /** Notes that the caller gets the same answer as in the earlier attempt. */
+  reach(): void {
+    this.#isReached = true;
+    this.run.state.path.noteRequestReached(this.key);
+  }
+
+  #noteReplay({ dates }: Stored): void {
+    this.reach();
+    this.run.account.release({}, { micros: 0, tokens: 0 }); // A run that reports no cost would be charged its allowance.
+    if (dates === this.identity.dates) return;
+    this.run.state.notices.add(CallNotice.OTHER_PROMPT, { key: `${NAME}-${dates}`, name: NAME, detail: "" });
+  }
+
+  #noticeChangedRequest(): void {
+    const { path, replay } = this.run.state;
+    const { message, log } = this.run.context;
+    const hasMissed = [...path.unreachedRequests.ofLastAttempt].some((each) => each !== callId(this.key));
+    if (!hasMissed || message.checkpointRevision || this.memory.hasWarned) return;
+    this.memory.hasWarned = true;
+    const why =
+      `model ${this.#detail} differs from the recorded one, so the model was asked again. If it contains a time, ` +
+      "a random value or a tool's result that changes, get that from a step()";
+    log.warn(`run ${message.runId} of ${quoted(message.job)}: ${why}`);
+    replay.noteUnreplayable(why);
+  }
+
+  /** Returns the start of the key. A date counts only where it tells two requests of the handler apart. */
+  async #chooseGroup(): Promise<string> {
+    const { message } = this.run.context;
+    const { digest, dates } = this.identity;
+    const { firstDates } = this.memory;
+    const undated = runKey(message, `request-${digest}`);
+    const dated = `${undated}-${dates}`;
+    if (!firstDates.has(digest)) firstDates.set(digest, dates);
+    const mayBeStored = dates && message.mayHaveSteps;
+    if (mayBeStored && (await loadStep(this.run.state, `${dated}-0`)).savedMs) return dated;
+    if (firstDates.get(digest) === dates) return undated;
+    const result = mayBeStored && (await loadStep(this.run.state, `${undated}-0`)).result;
+    return result && fields(parse(Buffer.from(result).toString())).dates === dates ? undated : dated;
+  }
+
+  async save(stored: Stored): Promise<void> {
+    const call = this.#call(() => stored);
+    await performStep(this.run.state, call, this.key);
+  }
+
+  /** Saves a stream unless it is a replay, and waits until the caller may see its end. */
+  async endStream(stored?: Stored): Promise<void> {
+    const { state } = this.run;
+    const key = `${this.key}-end`;
+    const save = async () => stored && this.save(stored);
+    const call = this.#call(save);
+    const turn = new Turn(state, call, key);
+    await turn.enter();
+    await state.watch(call, CallKind.STEP, key, turn, save);
+  }
+
+  /** Lets the caller's next try take the place of a response that has failed after it began. */
+  fail(error: unknown): void {
+    this.#turn.entry.outcome = "error";
+    this.run.state.replay.journal.amend(this.#turn.entry);
+    this.#freeNumber();
+    this.shown.fail(error);
+    this.shown.end();
+  }
+
+  abandon(): void {
+    this.run.state.replay.noteUnreplayable(`the stream of model ${this.#detail} was closed before its end`);
+    this.shown.end();
+  }
+
+  #freeNumber(): void {
+    if (this.#turn.hasNumber) this.#numbers.delete(this.#turn.entry.number);
+    this.#turn.hasNumber = false;
+  }
+
+  /** Returns the ID of the last background response that this request has started, or "". */
+  async loadTicket(): Promise<string> {
+    for (let last = ""; ; this.#tickets++) {
+      const ticket = await this.#ticket("");
+      if (!ticket) return last;
+      last = ticket;
+    }
+  }
+
+  async saveTicket(responseId: string): Promise<void> {
+    await this.#ticket(responseId);
+  }
+
+  #ticket(responseId: string): Promise<string> {
+    const call = this.#call(() => responseId, "start");
+    return performStep(this.run.state, call, `${this.key}-background-${this.#tickets}`);
+  }
+
+  /** Returns a call that stores any result but an empty one. */
+  #call<T>(work: () => T | Promise<T>, detail = this.#detail): Call<T> {
+    return { name: NAME, description: { name: NAME, detail }, decorated: true, maker: [NAME], work, keeps: Boolean };
+  }
+}

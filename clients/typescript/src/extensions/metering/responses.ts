@@ -1,0 +1,129 @@
+/** Finds the usage in a provider's response while its body passes by, as JSON or as server-sent events. */
+
+import { entries, type Fields, fields, parse } from "../providers/json.js";
+import { reportedCost } from "./usage.js";
+
+/** A larger document or event passes unread, which bounds memory. */
+const BYTES_MAX = 2 ** 26;
+export const ID_MAX = 256;
+export const UNFINISHED: unknown[] = ["queued", "in_progress"];
+const LAST_EVENTS: unknown[] = ["message_stop", "response.completed", "response.incomplete"];
+
+export function withBody({ status, statusText, headers, url }: Response, body: Response["body"]): Response {
+  const response = new Response(body, { status, statusText, headers: [...headers] });
+  return Object.defineProperty(response, "url", { value: url });
+}
+
+/** Reads bytes as Latin-1, so that a chunk can end anywhere and the caller gets the same bytes. */
+export class ResponseReader {
+  /** The latest object with a usage, in the format of a response that is not streamed. */
+  answer?: Fields;
+  /** True if `answer` covers all the output. */
+  complete = false;
+  /** True if no later event can change `answer`. */
+  final = false;
+  /** Whether the body has held an error, and whether it has reached its end, with or without a usage. */
+  failed = false;
+  ended = false;
+  /** True after the event that closes a stream. */
+  closed = false;
+  /** The last one that the response has stated. */
+  status: unknown;
+  /** The highest charge that the provider has reported, in millionths of a dollar. */
+  reported?: number;
+  /** The ID of a response that the provider continues without this connection. */
+  backgroundId?: string;
+  /** Called once, as soon as that ID is known. */
+  onBackground?: (id: string) => void;
+  #unfinished: number;
+  readonly #hidesUsage: boolean;
+  /** The first byte shows the format, because not every server sends the right content type. */
+  #format?: "json" | "events" | "unread";
+  #text = "";
+
+  /** `hidesUsage` removes the event that only reports usage, because the caller may expect a choice in each event. */
+  constructor(choices: number, hidesUsage: boolean) {
+    this.#unfinished = choices;
+    this.#hidesUsage = hidesUsage;
+  }
+
+  /** Reads a chunk, and returns the bytes for the caller. Events are passed on whole. */
+  feed(chunk: Uint8Array): Uint8Array {
+    if (this.#format === "unread") return chunk;
+    const added = Buffer.from(chunk).toString("latin1");
+    const first = this.#format ? undefined : /[^\s\xef\xbb\xbf]/.exec(added)?.[0];
+    if (first) this.#format = first === "{" ? "json" : "events";
+    if (!this.#format) return chunk;
+    this.#text += added;
+    let passed = "";
+    if (this.#format === "events" && /[\r\n]/.test(added)) {
+      const events = this.#text.split(/(?<=\n\n|\r\r|\r\n\r\n)/);
+      this.#text = /(\n\n|\r\r|\r\n\r\n)$/.test(this.#text.slice(-4)) ? "" : (events.pop() ?? "");
+      passed = events.filter((event) => this.#readEvent(event)).join("");
+    }
+    const bytes = this.#format === "json" ? chunk : Buffer.from(passed, "latin1");
+    if (this.#text.length <= BYTES_MAX) return bytes;
+    const withheld = Buffer.from(this.#format === "json" ? "" : this.#text, "latin1");
+    [this.#format, this.#text] = ["unread", ""];
+    return Buffer.concat([bytes, withheld]);
+  }
+
+  /** Returns the remaining bytes. A stream also ends cleanly if a proxy cuts it, so its end completes nothing. */
+  end(): Uint8Array {
+    if (this.#format === "events") return Buffer.from(this.#readEvent(this.#text) ? this.#text : "", "latin1");
+    const document = fields(parse(this.#text.slice(this.#text.indexOf("{"))));
+    this.failed = Boolean(document.error);
+    this.ended = this.#format === "unread" || Object.keys(document).length > 0;
+    if (this.#take(document)) this.complete = !UNFINISHED.includes(document.status);
+    return new Uint8Array();
+  }
+
+  /** Returns whether the caller gets the event. */
+  #readEvent(text: string): boolean {
+    const lines = text.replace(/^\xef\xbb\xbf/, "").split(/[\r\n]+/);
+    const data = lines.flatMap((line) => (line.startsWith("data:") ? line.slice(5) : [])).join("\n");
+    const event = fields(parse(data));
+    this.failed ||= Boolean(event.error) || event.type === "error" || event.type === "response.failed";
+    this.closed ||= data.trim() === "[DONE]" || LAST_EVENTS.includes(event.type);
+    this.ended ||= this.closed;
+    if (data.trim() === "[DONE]") {
+      this.complete = this.final = this.answer !== undefined && (this.complete || !this.failed);
+    } else if (event.type === "message_start") {
+      this.#take(fields(event.message));
+    } else if (event.type === "message_delta" && event.usage) {
+      const counts = Object.entries(fields(event.usage)).filter(([, value]) => value !== null);
+      const usage = { ...fields(this.answer?.usage), ...Object.fromEntries(counts) };
+      this.complete = this.#take({ ...this.answer, usage }) && "input_tokens" in usage;
+    } else if (event.type === "message_stop") {
+      this.final = this.complete;
+    } else if (event.response) {
+      const response = fields(event.response);
+      if (this.#take(response)) this.complete = this.final = !UNFINISHED.includes(response.status);
+    } else {
+      // Some servers report a running total in each chunk of a chat.
+      const choices = entries(event.choices);
+      this.#unfinished -= choices.filter((choice) => choice.finish_reason).length;
+      this.ended ||= this.#unfinished <= 0;
+      if (!this.#take(event)) return true;
+      const onlyUsage = !choices.length && !event.error;
+      this.complete = this.#unfinished <= 0 || (onlyUsage && "choices" in event);
+      return !(onlyUsage && this.#hidesUsage);
+    }
+    return true;
+  }
+
+  #take(answer: Fields): boolean {
+    const hasFailedChoice = entries(answer.choices).some((choice) => choice.finish_reason === "error");
+    this.status = hasFailedChoice ? "failed" : (answer.status ?? this.status);
+    const outlives = answer.background === true || (this.#format === "json" && UNFINISHED.includes(answer.status));
+    if (outlives && !this.backgroundId && typeof answer.id === "string" && answer.id.length <= ID_MAX) {
+      this.backgroundId = answer.id;
+      this.onBackground?.(answer.id);
+    }
+    if (!Object.keys(fields(answer.usage)).length) return false;
+    const reported = reportedCost(fields(answer.usage));
+    if (reported !== undefined) this.reported = Math.max(reported, this.reported ?? 0);
+    this.answer = answer;
+    return true;
+  }
+}

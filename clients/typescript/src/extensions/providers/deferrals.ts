@@ -1,0 +1,234 @@
+/**
+ * Decides whether waiting helps after a provider's error, without importing the provider's SDK.
+ *
+ * Throttling and overload are deferrals. A billing error, a request that can never fit, and a response with
+ * `x-should-retry: false` are failures, whatever their status. All causes of an error count.
+ * A model's outage is a deferral too. The request may have caused the error, so that wait is bounded.
+ */
+
+import { checkOptions, wrongValue } from "../../base/arguments.js";
+import { TenureError } from "../../base/errors.js";
+import { NotNow, Permanent, Retry } from "../../base/outcomes.js";
+import { currentRun } from "../../replay/current.js";
+import type { Account } from "../account.js";
+import { fields, parse } from "./json.js";
+import { causesOf } from "./rejections.js";
+import { readDelay } from "./retry-after.js";
+
+/** Marks an error response for which a metered `fetch` has already held its own limit. */
+export const LIMIT_HEADER = "x-tenure-limit";
+/** Marks the response to a request that was withheld, before or after a failure in the same run. */
+export const BACKOFF_HEADER = "x-tenure-backoff";
+export const WITHHELD = "tenure_request_withheld";
+export const RETRY_WITHHELD = "tenure_retry_withheld";
+/** The deferrals that wait for a model that has failed. */
+export const outageDeferrals = new WeakSet<NotNow>();
+const WITHHELD_REASON = "the model has not answered recent requests, so this one waits";
+/** The codes of a 500 inside a stream. */
+const SERVER_CODE = /^(500|servererror|apierror|internalserver(error|exception))$/;
+const UNANSWERED = /Timeout|Abort|APIConnectionError|^(fetch failed|terminated)$|^(ECONN|UND_ERR_)/;
+const MODEL_PATH = /\/(completions|embeddings|v1\/responses|v1\/messages|converse(-stream)?)$|[gG]enerateContent$/;
+const TEXT_MAX = 16_384;
+// Codes are compared in lowercase and without separators.
+const PERMANENT_CODE =
+  /insufficient(quota|credits|balance|funds)|billing|spend(ing)?limit|(budget|usagelimit|contextlength)exceeded|creditbalance|request(toolarge|overdeploymenttpm)/;
+// Many messages of ordinary rate limits mention billing, so these phrases are specific.
+const PERMANENT_MESSAGE =
+  /request too large|used all available credits|credits are depleted|credit balance is too low|(reached|exceeded) its (monthly )?spend(ing)? (limit|cap)|budget has been exceeded|quota exceeded for metric: \S+ limit: 0\b/i;
+const OVERLOAD_CODE =
+  /^(429|503|529|ratelimit(error|exceeded)|resourceexhausted|overloadederror|serverisoverloaded|slowdown|capacityexceeded|(throttling|toomanyrequests|modelnotready|serviceunavailable)(error|exception)?)$/;
+/** The hosts of model providers, and the words that name them in a limit. */
+const PROVIDERS: [RegExp, string[]][] = [
+  [/\.azure\.com$/, ["azure", "openai", "gpt"]],
+  [/\.openai\.com$|^OpenAIError$/, ["openai", "gpt"]],
+  [/\.anthropic\.com$|^AnthropicError$/, ["anthropic", "claude"]],
+  [/(generativelanguage|aiplatform)\.googleapis\.com$/, ["google", "gemini", "vertex"]],
+  [/^bedrock.*\.amazonaws\.com$/, ["bedrock"]],
+  [/\.x\.ai$/, ["xai", "grok"]],
+  [/\.groq\.com$/, ["groq"]],
+];
+
+interface Deferral {
+  /** The delay that the provider has named, or 0. */
+  afterMs: number;
+  /** True if `afterMs` is the reset time of a rate limit, and not a delay that the provider has asked for. */
+  guessed: boolean;
+  reason: string;
+  /** True if a metered `fetch` has held its own limit for this error, so that no other limit must be held. */
+  held: boolean;
+  /** True if the error is a model provider's own 500. */
+  failed: boolean;
+  /** Returns the one limit that is named after the provider. Holding a wrong limit would stop unrelated work. */
+  findLimit(limits: readonly string[]): string | undefined;
+}
+
+/** Returns the deferral that an error means, or undefined if it is no provider's error or waiting does not help. */
+export function deferralOf(error: unknown): Deferral | undefined {
+  try {
+    return classify(error instanceof NotNow ? error.cause : error, 4);
+  } catch {
+    return undefined; // a malformed error must not replace the original one
+  }
+}
+
+/** Wraps a handler, so that a provider's throttling, overload or outage defers the run and uses up no attempt. */
+export function patient<A extends unknown[], R>(
+  handler: (...args: A) => R,
+  options: { /** The shared limit to hold for the delay, or null to hold none. */ limit?: string | null } = {},
+): (...args: A) => Promise<Awaited<R>> {
+  if (typeof handler !== "function") throw wrongValue("the argument of patient", "a function", handler);
+  checkOptions(options, "patient", { limit: "any" });
+  const { limit } = new NotNow(options);
+  return async (...args): Promise<Awaited<R>> => {
+    try {
+      return await handler(...args);
+    } catch (cause) {
+      throw cause instanceof NotNow ? cause : (defer(cause, limit) ?? cause);
+    }
+  };
+}
+
+function defer(cause: unknown, limit: string | null | undefined): NotNow | undefined {
+  const known = deferralOf(cause);
+  const deferral =
+    known && new NotNow({ after: known.afterMs, reason: known.reason, cause, limit: known.held ? null : limit });
+  if (known && !known.failed) return deferral;
+  const account = currentRun.getStore()?.account;
+  const failed = [...(account?.requests.failed.values() ?? [])];
+  if (failed.includes(true)) return undefined;
+  // If each try may be billed, only the backoff of a metered `fetch` makes it safe to keep trying.
+  if (!failed.length && account?.hasPaidForFailure) return undefined;
+  if (deferral) return asOutage(deferral);
+  const errors: unknown[] = cause instanceof AggregateError ? cause.errors : [cause];
+  const reasons = errors.map((each) => deferralOf(each)?.reason ?? describeUnanswered(each, failed.length > 0));
+  return reasons[0] && reasons.every(Boolean) ? asOutage(new NotNow({ reason: reasons[0], cause })) : undefined;
+}
+
+/** Describes a withheld request, a timeout, a failed connection or a gateway's error. */
+function describeUnanswered(error: unknown, isMetered: boolean): string | undefined {
+  const chain = readChain(error);
+  if (chain.some((each) => each.headers.has(BACKOFF_HEADER))) return WITHHELD_REASON;
+  const last = chain.findLast((each) => each.status || each.isUnanswered);
+  if (!isMetered || !last?.isUnanswered || chain.some((each) => each.isPermanent)) return undefined;
+  return `the model has not answered: ${last.status ? `HTTP ${last.status}` : last.text.slice(0, 300)}`;
+}
+
+/** A run that has not been allowed to try the model uses up no attempt, even without `patient`. */
+export function deferWithheld(error: unknown, account?: Account): NotNow | undefined {
+  const isWithheld = readChain(error, account).some((each) => each.headers.get(BACKOFF_HEADER) === WITHHELD);
+  return isWithheld ? asOutage(new NotNow({ reason: WITHHELD_REASON })) : undefined;
+}
+
+/** Returns whether a model's response is the provider's own 500, which is not billed. A web page is a gateway's. */
+export function isOwnError(status: number | undefined, headers: Headers | Map<string, string>): boolean {
+  return status === 500 && !/html/i.test(headers.get("content-type") ?? "");
+}
+
+function asOutage(deferral: NotNow): NotNow {
+  outageDeferrals.add(deferral);
+  return deferral;
+}
+
+function isOfTenure(error: unknown): boolean {
+  return [TenureError, Retry, NotNow, Permanent].some((kind) => error instanceof kind);
+}
+
+/** Reads an error and its causes, unless Tenure or the handler has decided the outcome. */
+function readChain(error: unknown, account?: Account) {
+  try {
+    const causes = [...causesOf(error, account)];
+    return causes.some(isOfTenure) ? [] : causes.map(readError);
+  } catch {
+    return []; // a malformed error must not replace the original one
+  }
+}
+
+function classify(error: unknown, depth: number): Deferral | undefined {
+  const chain = [];
+  for (const each of causesOf(error)) {
+    if (isOfTenure(each)) break;
+    if (each instanceof AggregateError) {
+      const all = each.errors.map((inner) => (depth ? classify(inner, depth - 1) : undefined));
+      return all.includes(undefined) ? undefined : all.sort((a, b) => (b?.afterMs ?? 0) - (a?.afterMs ?? 0))[0];
+    }
+    chain.push(readError(each));
+  }
+  const overload = chain.find((each) => each.isOverload) ?? chain.find((each) => each.isModelFailure);
+  if (!overload || chain.some((each) => each.isPermanent)) return undefined;
+  // An error inside a stream has no status. The stream's headers were sent earlier, and say nothing about it.
+  const delays = chain.flatMap(
+    ({ status, headers, text }) => readDelay(status, status ? headers : new Map(), text) ?? [],
+  );
+  const delay = delays.findLast((each) => !each.guessed) ?? delays.at(-1);
+  // Name only the host, because the full URL could contain an API key.
+  const host = chain.findLast((each) => each.url)?.url?.hostname ?? "";
+  const answer = overload.status ? `answers ${overload.status}` : "reports an error";
+  const servesModels = chain.some((each) => each.servesModels);
+  return {
+    afterMs: Math.ceil(delay?.ms ?? 0),
+    guessed: delay?.guessed ?? false,
+    reason: `${host || "the provider"} ${answer}: ${overload.text.slice(0, 300)}`,
+    held: chain.some((each) => each.headers.has(LIMIT_HEADER)),
+    failed: !overload.isOverload,
+    findLimit: (limits) => findLimit(limits, host, overload.sdk, servesModels),
+  };
+}
+
+/** Reads an error of the OpenAI, Anthropic or AI SDK, one that has a `response`, or a response itself. */
+function readError(error: object) {
+  const [own, response] = [fields(error), fields(fields(error).response)];
+  const status = [own.status, own.statusCode, response.status, response.statusCode].find(
+    (each): each is number => typeof each === "number" && each >= 400 && each < 600,
+  );
+  const given = fields(own.headers ?? own.responseHeaders ?? response.headers);
+  const pairs: [string, unknown][] = typeof given.entries === "function" ? [...given.entries()] : Object.entries(given);
+  const headers = new Map(pairs.map(([name, value]) => [name.toLowerCase(), String(value).trim()]));
+  const raw = own.responseBody ?? own.error ?? response.data ?? (error instanceof Error ? undefined : error);
+  const body = typeof raw === "string" ? (parse(raw) ?? raw) : raw;
+  const shown = typeof body === "string" ? body : JSON.stringify(fields(body).error ?? body);
+  const text = (shown ?? String(own.message)).slice(0, TEXT_MAX);
+  const codes = [...codesIn(body, 4), ...(status ? codesIn({ code: own.code, type: own.type }, 1) : [])];
+  const address = String(own.url ?? fields(own.request).url ?? response.url);
+  let sdk = "";
+  for (let kind = Object.getPrototypeOf(error); kind && !sdk; kind = Object.getPrototypeOf(kind)) {
+    if (["OpenAIError", "AnthropicError"].includes(kind.constructor.name)) sdk = kind.constructor.name;
+  }
+  const isOverload = [String(status), ...codes].some((code) => OVERLOAD_CODE.test(code));
+  const forbidden = status === 402 || status === 413 || headers.get("x-should-retry") === "false";
+  const isPermanent = forbidden || codes.some((code) => PERMANENT_CODE.test(code)) || PERMANENT_MESSAGE.test(text);
+  const url = URL.canParse(address) ? new URL(address) : undefined;
+  const servesModels = sdk !== "" || MODEL_PATH.test(url?.pathname ?? "");
+  const isOfModel = servesModels || own.name === "AI_APICallError";
+  const isModelFailure =
+    isOfModel && (status ? isOwnError(status, headers) : codes.some((code) => SERVER_CODE.test(code)));
+  const signs = [own.name, error.constructor?.name, own.code, own.name === "TypeError" && own.message];
+  const isUnanswered = status
+    ? status >= 500 || status === 408 || status === 499
+    : signs.some((each) => UNANSWERED.test(String(each)));
+  return { status, headers, text, url, sdk, isOverload, isPermanent, servesModels, isModelFailure, isUnanswered };
+}
+
+function codesIn(body: unknown, depth: number): string[] {
+  if (!depth || typeof body !== "object") return [];
+  if (Array.isArray(body)) return body.flatMap((each) => codesIn(each, depth - 1));
+  const { type, code, status, error_code, error, details, response } = fields(body);
+  const own = [type, code, status, error_code].filter((each) => typeof each === "string" || typeof each === "number");
+  const nested = [error, details, response].flatMap((each) => codesIn(each, depth - 1));
+  return [...own.map((each) => `${each}`.replace(/[\W_]/g, "").toLowerCase()), ...nested];
+}
+
+function findLimit(limits: readonly string[], host: string, sdk: string, servesModels: boolean): string | undefined {
+  const wordsOf = (name: string) => PROVIDERS.find(([pattern]) => pattern.test(name))?.[1];
+  const named = (words: string[]) => (limit: string) =>
+    (limit.toLowerCase().match(/[a-z]+/g) ?? []).some((word) => words.includes(word));
+  const selfHosted = servesModels ? ["vllm", "ollama", "litellm", "gpu"] : [];
+  const words = wordsOf(host) ?? [...host.split(".").slice(-2, -1), ...(wordsOf(sdk) ?? []), ...selfHosted];
+  let found = limits.filter(named(words));
+  if (!found.length && (servesModels || wordsOf(host))) {
+    const namesProvider = named(PROVIDERS.flatMap(([, each]) => each));
+    found = limits
+      .filter(named(["model", "models", "llm", "llms", "inference"]))
+      .filter((each) => !namesProvider(each));
+  }
+  return found.length === 1 ? found[0] : undefined;
+}

@@ -1,0 +1,55 @@
+/** Carries the reason why a metered request failed through the SDK that made the request. */
+
+import { TenureError } from "../../base/errors.js";
+import { currentRun } from "../../replay/current.js";
+import type { Account } from "../account.js";
+import { fields } from "./json.js";
+
+const CAUSES_MAX = 20;
+/** Maps an error that stopped a request, and the headers of the response that stood for it, to that error. */
+const rejections = new WeakMap<object, TenureError>();
+/** The failure of each run's latest metered request. */
+export const lastFailures = new WeakMap<Account, unknown>();
+const dropped = new WeakMap<object, unknown>();
+
+/** Yields an error and its causes, outermost first. */
+export function* causesOf(error: unknown, account = currentRun.getStore()?.account): Generator<object> {
+  for (let count = 0; count < CAUSES_MAX && typeof error === "object" && error !== null; count++) {
+    yield error;
+    const { name, cause, lastError } = fields(error);
+    // The AI SDK's `streamText` rejects with this error, and drops the one that caused it.
+    if (name === "AI_NoOutputGeneratedError" && account && !dropped.has(error)) {
+      dropped.set(error, lastFailures.get(account));
+    }
+    error = cause ?? lastError ?? dropped.get(error);
+  }
+}
+
+/** Returns the error, such as `OverBudget`, that stopped a metered request, if `error` is that error or wraps it. */
+export function rejectionIn(error: unknown, account?: Account): TenureError | undefined {
+  for (const each of causesOf(error, account)) {
+    const found = rejections.get(each) ?? rejections.get(fields(fields(each).headers));
+    if (found || each instanceof TenureError) return found;
+  }
+  return undefined;
+}
+
+/**
+ * Ends a request that was not sent, in a way that its SDK does not retry.
+ *
+ * The SDKs of OpenAI and Anthropic retry whatever `fetch` throws. They get a response that forbids retries instead,
+ * and whose `text` throws the error at them. If an SDK makes its own error of it, `rejectionIn` knows the headers.
+ */
+export function deliver(error: unknown, requestHeaders: Headers): Response {
+  if (!(error instanceof TenureError)) throw error;
+  rejections.set(error, error);
+  if (!requestHeaders.has("x-stainless-retry-count") && !requestHeaders.has("x-stainless-lang")) throw error;
+  const init = { status: 402, headers: { "x-should-retry": "false" } };
+  const response = Response.json({ error: { message: error.message } }, init);
+  rejections.set(response.headers, error);
+  return Object.defineProperty(response, "text", {
+    value: () => {
+      throw error;
+    },
+  });
+}

@@ -1,0 +1,198 @@
+/**
+ * Makes the agent loops of the Vercel AI SDK, from version 6, survive a crash.
+ *
+ * The adapter wraps the SDK's functions instead of their settings. That gives each invocation a state of its own, shows
+ * how it ends, and keeps the types of every version, which a wrapper of settings loses as soon as they have a callback.
+ */
+
+import { isAnyArrayBuffer } from "node:util/types";
+import type { ModelMessage, ToolSet } from "ai";
+import { checkOptions, invalid, wrongValue } from "../../base/arguments.js";
+import { digest } from "../../base/codec/keys.js";
+import { quoted } from "../../base/descriptions.js";
+import { plainValues } from "../../extensions/loops/identity.js";
+import { Loop } from "../../extensions/loops/loop.js";
+import { share } from "../../replay/changes/sharing.js";
+import { type CurrentRun, currentRun } from "../../replay/current.js";
+import { get } from "../../session/records/error-outcomes.js";
+import { type Model, missingFeature, recordModel, resolveModel } from "./models.js";
+import { type OpenCalls, recordTool } from "./tools.js";
+
+/** The options of `durable`. */
+export interface DurableOptions {
+  /** The agent's name. Defaults to `id` in the settings, or "agent". */
+  name?: string;
+  /**
+   * Identifies the loop in place of its messages and the context. It is plain data, or a function of the call's
+   * settings, which include the `options` of an agent's call.
+   */
+  // biome-ignore lint/suspicious/noExplicitAny: their type differs between versions of the SDK
+  key?: string | number | bigint | readonly unknown[] | Record<string, unknown> | ((settings: any) => unknown);
+}
+
+type StopCondition = (progress: unknown) => boolean | PromiseLike<boolean>;
+
+interface Settings {
+  id?: string;
+  prompt?: string | ModelMessage[];
+  messages?: ModelMessage[];
+  tools?: ToolSet;
+  stopWhen?: StopCondition | StopCondition[];
+  prepareStep?: (step: { model: Model }) => Promise<{ model?: Model | string } | undefined>;
+  experimental_prepareStep?: Settings["prepareStep"];
+  prepareCall?: (call: Settings) => Promise<Settings | undefined>;
+}
+
+/**
+ * Starts a loop, and returns the settings that record it. `call` is what the user has passed to an agent, and
+ * `constant` the instructions of an agent that was built outside the run.
+ */
+type Adapt = (settings: Settings, call?: Settings, constant?: unknown) => Settings;
+type AgentClass = new (settings: Settings) => { generate(call: object): unknown; stream(call: object): unknown };
+
+const CONTEXTS = ["experimental_context", "runtimeContext", "toolsContext"];
+const adapted = new WeakSet<object>();
+
+/**
+ * Wraps `generateText`, `streamText` or the class `ToolLoopAgent`. In a run, each model call is then a step, and each
+ * tool call is an effect. Outside a run, nothing changes.
+ */
+export function durable<T extends ((settings: never) => unknown) | (new (settings: never) => object)>(
+  target: T,
+  options: DurableOptions = {},
+): T {
+  checkOptions(options, "durable", { name: "string", key: "any" });
+  if (typeof target !== "function" || adapted.has(target)) {
+    throw wrongValue("the argument of durable", "the SDK's own generateText, streamText or ToolLoopAgent", target);
+  }
+  const wrapped = get(target, "prototype", "generate")
+    ? wrapAgent(target as AgentClass, options)
+    : (settings: Settings) =>
+        invoke(options, (adapt) => (target as (settings: Settings) => unknown)(adapt?.(settings) ?? settings));
+  adapted.add(wrapped);
+  return wrapped as unknown as T;
+}
+
+function wrapAgent(Agent: AgentClass, options: DurableOptions): AgentClass {
+  return class extends Agent {
+    readonly #settings: Settings;
+    readonly #constant: unknown;
+
+    constructor(settings: Settings) {
+      super(settings);
+      this.#settings = settings;
+      if (currentRun.getStore()) return;
+      this.#constant = get(settings, "instructions");
+      share(CONTEXTS.map((each) => get(settings, each)));
+    }
+
+    override generate(call: object): unknown {
+      return invoke(options, (adapt) => (adapt ? this.#copy(adapt).generate(call) : super.generate(call)));
+    }
+
+    override stream(call: object): unknown {
+      return invoke(options, (adapt) => (adapt ? this.#copy(adapt).stream(call) : super.stream(call)));
+    }
+
+    #copy(adapt: Adapt) {
+      const prepareCall = async (call: Settings) =>
+        adapt((await this.#settings.prepareCall?.(call)) ?? call, call, this.#constant);
+      return new Agent({ ...this.#settings, prepareCall });
+    }
+  };
+}
+
+/** Makes one invocation. Outside a run, `start` gets no function. */
+function invoke(options: DurableOptions, start: (adapt?: Adapt) => unknown): unknown {
+  const run = currentRun.getStore();
+  if (!run) return start();
+  let loop: Loop | undefined;
+  const result = start((settings, call = settings, constant = undefined) => {
+    if ("schema" in settings || typeof get(settings, "output") === "string") {
+      throw invalid(
+        "output",
+        "durable does not support generateObject or streamObject. Pass Output.object() to generateText or streamText",
+      );
+    }
+    loop = startLoop(run, options, settings, call);
+    return recordCalls(loop, settings, constant);
+  });
+  if (!(result instanceof Promise)) return result;
+  const fail = (error: unknown): never => {
+    loop?.fail();
+    throw error;
+  };
+  const finish = async (value: unknown): Promise<unknown> => {
+    if (!loop) throw missingFeature("the setting prepareCall");
+    if ("textStream" in Object(value)) return value;
+    if (!loop.hasStarted) throw missingFeature("the setting prepareStep");
+    await loop.finish();
+    return value;
+  };
+  return result.then(finish, fail).finally(() => loop?.check());
+}
+
+function startLoop(run: CurrentRun, { name, key }: DurableOptions, settings: Settings, call: Settings): Loop {
+  const agent = name || call.id || "agent";
+  if (key !== undefined) {
+    const own = typeof key === "function" ? key(call) : key;
+    if (own == null) throw invalid("key", `the key of agent ${quoted(agent)} has no value in this call`);
+    return new Loop(run, agent, ["key", own], true);
+  }
+  const data = [...CONTEXTS.map((each) => get(settings, each)), get(call, "options")].map((each) => plainValues(each));
+  const { prompt, messages = typeof prompt === "string" ? [{ role: "user", content: prompt }] : prompt } = settings;
+  const replace = (_: string, value: unknown) =>
+    isAnyArrayBuffer(value) ? Buffer.from(value).toString("base64") : value;
+  const texts = (messages ?? [])
+    .filter((each) => each.role === "user" || each.role === "assistant")
+    .map(({ role, content }) => JSON.stringify(role === "user" ? content : textOf(content), replace));
+  // A repeated message counts once, because the application's memory may have stored it.
+  return new Loop(run, agent, [[...new Set(texts.map(digest))], data], false);
+}
+
+function textOf(content: ModelMessage["content"]): string {
+  return typeof content === "string"
+    ? content
+    : content.map((each) => (each.type === "text" ? each.text : "")).join("");
+}
+
+/** Removes constant instructions from a prompt, or from its JSON. They are a text, a message or several messages. */
+function withoutConstant(text: string, constant: unknown = ""): string {
+  if (text === JSON.stringify(constant)) return "";
+  const parts = [constant].flat().map((each) => String(get(each, "content") ?? each));
+  return parts.reduce((rest, each) => rest.replace(each, ""), text);
+}
+
+/** A stream has no promise of its end, so the condition that stops it also finishes its loop. */
+function recordStop(loop: Loop, isMet: StopCondition): StopCondition {
+  return async (progress) => {
+    if (!(await isMet(progress))) return false;
+    await loop.finish().catch(() => {}); // The loop keeps that error.
+    return true;
+  };
+}
+
+function recordCalls(loop: Loop, settings: Settings, constant: unknown): Settings {
+  const { tools, stopWhen, prepareStep: prepare = settings.experimental_prepareStep } = settings;
+  const calls: OpenCalls = new Map();
+  const toPrompt = (text: string) => ({ text, built: withoutConstant(text, constant) });
+  // The SDK runs the calls that its own `needsApproval` has held back before the first turn.
+  const prompt = toPrompt(JSON.stringify(get(settings, "instructions") ?? get(settings, "system") ?? ""));
+  const recorded = Object.entries(tools ?? {}).map(([name, tool]) => [
+    name,
+    recordTool(name, tool, loop, calls, prompt),
+  ]);
+  return {
+    ...settings,
+    tools: tools && Object.fromEntries(recorded),
+    ...(stopWhen && { stopWhen: [stopWhen].flat().map((each) => recordStop(loop, each)) }),
+    async prepareStep(step) {
+      loop.check();
+      const prepared = await prepare?.(step);
+      return {
+        ...prepared,
+        model: recordModel(await resolveModel(prepared?.model ?? step.model), loop, calls, toPrompt),
+      };
+    },
+  };
+}

@@ -1,0 +1,140 @@
+/** Records the calls of an AI SDK model as turns. Streamed turns are stored in the same form as whole ones. */
+
+import type { wrapLanguageModel } from "ai";
+import { invalid } from "../../base/arguments.js";
+import type { Loop } from "../../extensions/loops/loop.js";
+import type { Prompt } from "../../extensions/loops/prompts.js";
+import { currentRun } from "../../replay/current.js";
+import type { OpenCalls } from "./tools.js";
+
+export type Model = ReturnType<typeof wrapLanguageModel>;
+type Request = Parameters<Model["doGenerate"]>[0];
+type Turn = Awaited<ReturnType<Model["doGenerate"]>>;
+type Streamed = Awaited<ReturnType<Model["doStream"]>>;
+type Part = Streamed["stream"] extends ReadableStream<infer Each> ? Each : never;
+
+const TEXT_PART = /^(text|reasoning)-(start|delta|end)$/;
+const PASSING_PART = /^(tool-input-|raw$|ping$)/;
+
+/** Returns the model that `prepareStep` has named by its ID. Version 7 can only be loaded with `import`. */
+export async function resolveModel(model: Model | string): Promise<Model> {
+  if (typeof model !== "string") return model;
+  return (globalThis.AI_SDK_DEFAULT_PROVIDER ?? (await import("ai")).gateway).languageModel(model);
+}
+
+export function missingFeature(feature: string): Error {
+  return invalid(
+    "ai",
+    `durable needs ${feature}, which this function or version of the AI SDK lacks. Upgrade ai and tenure`,
+  );
+}
+
+export function recordModel(model: Model, loop: Loop, calls: OpenCalls, toPrompt: (text: string) => Prompt): Model {
+  if (typeof model?.doGenerate !== "function" && typeof model?.doStream !== "function") {
+    throw missingFeature("models with doGenerate or doStream");
+  }
+  const { specificationVersion, provider, modelId, supportedUrls } = model;
+
+  async function record(request: Request, ask: () => Promise<Turn>, isStream = false): Promise<Turn> {
+    const turn = await loop.turn(
+      toPrompt(request.prompt.map((each) => (each.role === "system" ? each.content : "")).join("")),
+      () => ask().then(countTokens),
+      isStream,
+    );
+    calls.clear();
+    for (const [index, part] of turn.content.entries()) if (part.type === "tool-call") calls.set(index, part);
+    return turn;
+  }
+
+  async function doGenerate(request: Request): Promise<Turn> {
+    let live: Turn | undefined;
+    const stored = await record(request, async () => {
+      live = await model.doGenerate(request);
+      const { id, timestamp, modelId } = live.response ?? {};
+      return { ...live, request: undefined, response: { id, timestamp, modelId } };
+    });
+    return live ?? stored;
+  }
+
+  /** Rejects if the request fails before its stream starts, so that the SDK can retry it. */
+  function doStream(request: Request): Promise<Streamed> {
+    const { readable: stream, writable } = new TransformStream<Part, Part>();
+    const writer = writable.getWriter();
+    // The turn is read and stored even if its reader has left, because it is paid for.
+    const emit = (part: Part): void => void writer.write(part).catch(() => {});
+    let held: Part[] | undefined;
+    return new Promise((resolve, reject) => {
+      const ask = async (): Promise<Turn> => {
+        const live = await model.doStream(request);
+        resolve({ ...live, stream });
+        held = [];
+        return assemble(live.stream, emit, held);
+      };
+      const finish = (turn: Turn): void => {
+        for (const part of held ?? toParts(turn)) emit(part);
+        resolve({ stream });
+      };
+      const fail = (error: unknown): void => {
+        loop.fail(request.abortSignal?.aborted ? undefined : error); // `streamText` hides errors from the handler.
+        if (request.abortSignal?.aborted) writer.abort(error).catch(() => {});
+        else emit({ type: "error", error });
+        reject(error);
+      };
+      const noteEnd = async (turn: Turn): Promise<Turn> => {
+        if (!turn.content.some((each) => each.type === "tool-call" && !each.providerExecuted)) await loop.finish();
+        return turn;
+      };
+      void record(request, ask, true)
+        .then(noteEnd)
+        .then(finish, fail)
+        .then(() => writer.close().catch(() => {}));
+    });
+  }
+
+  return { specificationVersion, provider, modelId, supportedUrls, doGenerate, doStream };
+}
+
+/** Shows the model tokens of a turn that no meter has counted. */
+function countTokens(turn: Turn): Turn {
+  const entry = currentRun.getStore()?.entry;
+  const tokens = (turn.usage?.inputTokens?.total ?? 0) + (turn.usage?.outputTokens?.total ?? 0);
+  if (entry && !entry.cost.tokens && Number.isSafeInteger(tokens)) entry.charge("tokens", Math.max(tokens, 0));
+  return turn;
+}
+
+/** Returns the turn of a stream. From the first part that can start a tool, the parts are held instead of emitted. */
+async function assemble(stream: ReadableStream<Part>, emit: (part: Part) => void, held: Part[]): Promise<Turn> {
+  const turn = { content: [] as object[] };
+  const texts = new Map<string, { type: string; text: string }>();
+  for await (const part of stream) {
+    if (part.type === "error") throw part.error;
+    if (held.length || part.type === "finish" || (part.type === "tool-call" && !part.providerExecuted)) held.push(part);
+    else emit(part);
+    const { type, id, delta = "", ...rest } = part as { type: string; id?: string; delta?: string };
+    const [, kind, phase] = TEXT_PART.exec(type) ?? [];
+    if (kind) {
+      const text = (phase !== "start" && texts.get(`${kind}/${id}`)) || { type: kind, text: "" };
+      if (texts.get(`${kind}/${id}`) !== text) turn.content.push(text);
+      const given = Object.entries(rest).filter(([, value]) => value != null);
+      texts.set(`${kind}/${id}`, Object.assign(text, Object.fromEntries(given), { text: text.text + delta }));
+    } else if (type === "response-metadata") Object.assign(turn, { response: { id, ...rest } });
+    else if (type === "stream-start" || type === "finish") Object.assign(turn, rest);
+    else if (!PASSING_PART.test(type)) turn.content.push(part);
+  }
+  if (!("finishReason" in turn)) throw new Error("the model's stream has ended before its response was complete");
+  return turn as Turn;
+}
+
+function* toParts({ content, warnings = [], response, ...rest }: Turn): Generator<Part> {
+  yield { type: "stream-start", warnings };
+  yield { type: "response-metadata", ...response };
+  for (const [index, part] of content.entries()) {
+    if (part.type === "text" || part.type === "reasoning") {
+      const { type, text, ...more } = part;
+      yield { type: `${type}-start`, id: String(index), ...more };
+      yield { type: `${type}-delta`, id: String(index), delta: text };
+      yield { type: `${type}-end`, id: String(index), ...more };
+    } else yield part as Part;
+  }
+  yield { type: "finish", ...rest };
+}

@@ -1,0 +1,98 @@
+/** Records the calls of an AI SDK tool. The SDK turns every error into text, so the loop keeps those that stop it. */
+
+import { isGeneratorFunction } from "node:util/types";
+import type { Tool, ToolExecutionOptions } from "ai";
+import { wrappers } from "../../api/decorators.js";
+import { looseFingerprint } from "../../base/codec/keys.js";
+import { NotDone } from "../../base/errors.js";
+import type { Loop } from "../../extensions/loops/loop.js";
+import type { Prompt } from "../../extensions/loops/prompts.js";
+import { isTold, SETTLED } from "../../extensions/loops/tools.js";
+import { get } from "../../session/records/error-outcomes.js";
+
+/** The tool calls of the last turn that have not started, by their positions in its response. */
+export type OpenCalls = Map<number | string, { toolCallId: string; toolName: string; input: string }>;
+
+/** The JSON-RPC codes of an unknown method and of invalid arguments. */
+const MCP_ANSWERS: unknown[] = [-32601, -32602];
+
+export function recordTool(name: string, tool: Tool, loop: Loop, calls: OpenCalls, prompt: Prompt): Tool {
+  const { execute: own } = tool;
+  if (!own) return tool;
+  const isReadOnly = get(tool, "metadata", "annotations", "readOnlyHint") === true;
+  const kind = wrappers.has(own) ? "wrapped" : isReadOnly ? "step" : "effect";
+
+  async function execute(input: unknown, context: ToolExecutionOptions, emit?: (value: unknown) => void) {
+    async function invoke(): Promise<unknown> {
+      try {
+        // Two tool objects may share a wrapped function, and must not count as two makers of its call.
+        const result: unknown = own?.call(kind === "wrapped" ? undefined : tool, input, context);
+        if (!(Symbol.asyncIterator in Object(result))) return await result;
+        let last: unknown;
+        for await (last of result as AsyncIterable<unknown>) emit?.(last);
+        return last;
+      } catch (cause) {
+        const isAnswer = get(cause, "name") === "MCPClientError" && MCP_ANSWERS.includes(get(cause, "code"));
+        throw isAnswer ? new NotDone((cause as Error).message, { cause }) : cause;
+      }
+    }
+    const value = await loop.tool(prompt, {
+      ...take(calls, name, context.toolCallId, input),
+      name,
+      kind,
+      invoke,
+      context,
+      state: get(context, "context") ?? get(context, "experimental_context"),
+    });
+    if (context.abortSignal?.aborted) loop.fail(); // The SDK ends a stream without a further call.
+    if (isTold(value)) throw Object.assign(new Error(), value.$told);
+    return value;
+  }
+
+  const stream = (input: unknown, context: ToolExecutionOptions) =>
+    new ReadableStream({
+      async start(values) {
+        let isLive = false;
+        const last = await execute(input, context, (value) => {
+          isLive = true;
+          values.enqueue(value);
+        });
+        if (!isLive) values.enqueue(last);
+        values.close();
+      },
+    });
+
+  // An operator who settles a doubt may supply text or a number, where the tool's own conversion expects an object.
+  const toModelOutput: Tool["toModelOutput"] = async (result) => {
+    if (result.output === SETTLED) return { type: "text", value: SETTLED };
+    try {
+      return await (tool as Required<Tool>).toModelOutput(result);
+    } catch (error) {
+      if (Object(result.output) === result.output) throw error;
+      return { type: "json", value: result.output ?? null };
+    }
+  };
+  return {
+    ...tool,
+    execute: isGeneratorFunction(own) ? stream : execute,
+    ...(tool.toModelOutput && { toModelOutput }),
+  } as Tool;
+}
+
+/** Returns a call's position and the model's own arguments. IDs can repeat, and a schema may add generated values. */
+function take(calls: OpenCalls, name: string, id: string, input: unknown): { index: number | string; input: unknown } {
+  const same = [...calls].filter(([, each]) => each.toolCallId === id);
+  const named = same.filter(([, each]) => each.toolName === name);
+  const exact = named.find(([, each]) => looseFingerprint([parse(each.input)]) === looseFingerprint([input]));
+  const [index = id, call] = exact ?? named[0] ?? same[0] ?? [];
+  calls.delete(index);
+  return { index, input: parse(call?.input ?? JSON.stringify(input)) };
+}
+
+function parse(text: string): unknown {
+  try {
+    return JSON.parse(text);
+  } catch {
+    return text;
+  }
+}

@@ -1,0 +1,260 @@
+/** Runs a handler in a test, through the real worker and without a cluster. */
+
+/// <reference lib="esnext.disposable" preserve="true" />
+
+import { create } from "@bufbuild/protobuf";
+import type { Agent } from "../../api/agent.js";
+import { triggerJob } from "../../api/jobs/calls.js";
+import { waitForResult } from "../../api/jobs/results.js";
+import { registered } from "../../api/registry.js";
+import type { Handler } from "../../api/run.js";
+import { checkOptions } from "../../base/arguments.js";
+import { readJson } from "../../base/codec/json.js";
+import { decodeResult, decodeValue, encodeValue } from "../../base/codec/values.js";
+import { type Duration, toMs } from "../../base/durations.js";
+import { InvalidArgument, NotFound } from "../../base/errors.js";
+import { JobSpecSchema, OccurrenceState, ResultType } from "../../base/generated/tenure/v1/job_pb.js";
+import type { Logger } from "../../base/log.js";
+import { toJobSpec } from "../../runs/jobs/definitions.js";
+import { checkSchema, type Schema } from "../../runs/schema.js";
+import { type Job, Worker } from "../../runs/worker.js";
+import { History } from "./history.js";
+import type { End, Outcome } from "./lifecycle.js";
+import { type Crashes, MemoryCluster } from "./memory.js";
+import { checkCanRun, checkCanTrigger, checkStartingDeadline } from "./options.js";
+import { Store } from "./store.js";
+import { connectTriggers } from "./triggers.js";
+
+const TIMEOUT_MS = 3_600_000;
+const UNCOUNTED_MAX = 100;
+const ATTEMPTS_DEFAULT = 3;
+const CRASHES = ["crashAfter", "crashInStep", "crashInEffect"] as const;
+const OUTCOMES: Partial<Record<HandlerResult["state"], OccurrenceState>> = {
+  succeeded: OccurrenceState.SUCCEEDED,
+  held: OccurrenceState.UNKNOWN,
+  deferred: OccurrenceState.RETRYING,
+};
+const STATES: Record<Outcome, HandlerResult["state"]> = {
+  succeeded: "succeeded",
+  failed: "failed",
+  held: "held",
+  unknown: "failed",
+  retrying: "retrying",
+  deferred: "deferred",
+  stopped: "retrying",
+  crashed: "crashed",
+  asked: "retrying",
+  replayed: "retrying",
+};
+const silent: Logger = { info() {}, warn() {}, error() {} };
+
+/** If the handler was passed to `agent.job`, then `job`, `schema`, `payload`, `zone` and `timeout` come from there. */
+export interface RunHandlerOptions<Payload = unknown> extends Crashes {
+  payload?: unknown;
+  schema?: Schema<Payload>;
+  /**
+   * The maximum number of attempts. The next one starts at once after a failure, a deferral or a crash. One that ends in
+   * an approval request, or only replays caught errors, does not count. Defaults to 1.
+   */
+  attempts?: number;
+  job?: string;
+  due?: Date;
+  zone?: string;
+  timeout?: Duration;
+  lastCheckpoint?: unknown;
+  /** The decision about each approval request, or a function of the effect's name and arguments. Defaults to true. */
+  // biome-ignore lint/suspicious/noExplicitAny: the test knows their type
+  approve?: boolean | ((name: string, args: any) => boolean | PromiseLike<boolean>);
+  /** By default, nothing is logged. */
+  logger?: Logger;
+}
+
+/** The outcome of the last attempt. */
+export interface HandlerResult {
+  /** After "retrying", "deferred" and "crashed", the cluster would try again. "held" needs an operator's review. */
+  state: "succeeded" | "failed" | "retrying" | "deferred" | "crashed" | "held";
+  /** The result as it is stored. */
+  result: unknown;
+  /** The reason why the result could not be stored, or "". */
+  notKept: string;
+  /** The text of the failure or deferral, or "". */
+  error: string;
+  /** The value that the handler threw. */
+  thrown: unknown;
+  attempts: number;
+  retryAfterMs: number;
+  lastCheckpoint: unknown;
+  /** The names of the effects in doubt. */
+  inDoubt: string[];
+  /** The effect's name and the arguments of each approval request. */
+  approvalRequests: [string, unknown][];
+  spent: { usd: number; tokens: number };
+}
+
+/**
+ * Runs a handler as if its job were due. Rejects if a crash was requested at a point that the handler never reaches.
+ *
+ * Only `run` is connected to the cluster in memory. Calls such as `agent.lease` still need a sidecar.
+ */
+export async function runHandler<Payload>(
+  handler: Handler<Payload>,
+  options: RunHandlerOptions<Payload> = {},
+): Promise<HandlerResult> {
+  check(handler, options);
+  return runAttempts(handler, createHistory(new Store(), handler, options), options);
+}
+
+function createHistory<Payload>(store: Store, handler: Handler<Payload>, options: RunHandlerOptions<Payload>): History {
+  const known = registered.get(handler);
+  const spec = known?.definition ? toJobSpec(known.name, known.definition) : create(JobSpecSchema);
+  checkCanRun(spec);
+  if (options.timeout !== undefined) spec.timeoutMs = BigInt(toMs(options.timeout, "timeout"));
+  return new History(store, spec, {
+    job: options.job ?? known?.name.replace(/\*$/, "test") ?? "test",
+    dueWallMs: BigInt(options.due?.getTime() ?? Date.now()),
+    zone: options.zone ?? spec.schedule?.zone,
+    payload: options.payload === undefined ? spec.payload : encodeValue(options.payload, "payload"),
+    checkpoint: encodeValue(options.lastCheckpoint, "lastCheckpoint"),
+  });
+}
+
+async function runAttempts<Payload>(
+  handler: Handler<Payload>,
+  history: History,
+  options: RunHandlerOptions<Payload>,
+  failuresMax = Number.POSITIVE_INFINITY,
+): Promise<HandlerResult> {
+  const { attempts = 1, approve = true, schema = registered.get(handler)?.schema } = options;
+  const cluster = new MemoryCluster(history, options);
+  const approvalRequests: [string, unknown][] = [];
+  let uncounted = 0;
+  let failures = 0;
+  while (uncounted <= UNCOUNTED_MAX) {
+    checkStartingDeadline(history);
+    let thrown: unknown;
+    const watched: Handler<Payload> = async (run) => {
+      try {
+        return await handler(run);
+      } catch (error) {
+        thrown = error;
+        throw error;
+      }
+    };
+    const { end, outcome } = await serve(cluster, { handler: watched, schema }, options.logger);
+    for (const action of outcome === "asked" && end.case === "failRun" ? end.value.actions : []) {
+      const request: [string, unknown] = [action.function, readJson(action.arguments)];
+      approvalRequests.push(request);
+      history.decide(action, typeof approve === "function" ? Boolean(await approve(...request)) : approve);
+    }
+    if (outcome === "asked" || outcome === "replayed") uncounted++;
+    if (outcome === "retrying") failures++;
+    const hasAttemptsLeft = history.run.attempt - uncounted < attempts && failures < failuresMax;
+    if (hasAttemptsLeft && ["retrying", "deferred", "crashed"].includes(STATES[outcome])) continue;
+    const result = { ...summarize(history, end, outcome), thrown, approvalRequests };
+    checkCrashesHappened(cluster, options, result);
+    return result;
+  }
+  throw new InvalidArgument("the handler keeps asking for approvals. Do its arguments change each time?");
+}
+
+function summarize(history: History, end: End, outcome: Outcome): Omit<HandlerResult, "thrown" | "approvalRequests"> {
+  const failure = end.case === "failRun" ? end.value : undefined;
+  const spent = end.case === "crash" ? undefined : end.value.spent;
+  const state = STATES[outcome];
+  const endsAtCap = state === "failed" && failure?.retryable !== false && !history.cap.reached;
+  return {
+    state,
+    result: end.case === "completeRun" ? decodeResult(end.value) : undefined,
+    notKept: end.case === "completeRun" ? end.value.notKept : "",
+    error: (endsAtCap && history.cap.error) || (failure?.error ?? ""),
+    attempts: history.run.attempt,
+    retryAfterMs: Number(failure?.retryAfterMs ?? 0),
+    lastCheckpoint: decodeValue(history.run.checkpoint),
+    inDoubt: history.inDoubt.map((each) => each.name),
+    spent: { usd: Number(spent?.usdMicros ?? 0) / 1e6, tokens: Number(spent?.tokens ?? 0) },
+  };
+}
+
+function checkCrashesHappened({ counts }: MemoryCluster, crashes: Crashes, result: HandlerResult): void {
+  const missed = CRASHES.find((point) => counts[point] < (crashes[point] ?? 0));
+  if (!missed) return;
+  const reached = `the handler got to ${counts[missed]}, and ended as ${result.state} ${result.error}`.trim();
+  throw new InvalidArgument(`${missed}: ${crashes[missed]} was never reached: ${reached}`, { cause: result.thrown });
+}
+
+/**
+ * Makes the agent's `triggerJob` and `waitForResult` work without a cluster, until the result is disposed.
+ *
+ * Each trigger that is not a repeat runs the handler of its job at once, as `runHandler` does, with the job's
+ * `attemptsMax`. The occurrences of a job share its effects with `scope: "job"`.
+ */
+export function fakeJobs(agent: Agent, handlers: Record<string, Handler<never>>): Disposable {
+  const store = new Store();
+  const triggered: History[] = [];
+  const connection = connectTriggers((job, payload) => {
+    const handler = Object.hasOwn(handlers, job) ? handlers[job] : undefined;
+    if (!handler) throw new NotFound(`fakeJobs has no handler for job ${job}`, { reason: "JOB_NOT_FOUND" });
+    const history = createHistory(store, handler, { job, payload });
+    history.run.sequence = BigInt(triggered.length + 1);
+    checkCanTrigger(
+      history.spec,
+      triggered.filter((each) => each.run.job === job),
+    );
+    triggered.push(history);
+    const attemptsMax = history.spec.retry?.attemptsMax ?? ATTEMPTS_DEFAULT;
+    const attempts = Math.max(attemptsMax, ATTEMPTS_DEFAULT); // This also ends a handler that always defers.
+    return runAttempts(handler, history, { attempts }, attemptsMax).then(({ state, result, notKept, error }) => ({
+      state: OUTCOMES[state] ?? OccurrenceState.FAILED,
+      held: state === "held",
+      result: encodeValue(result),
+      resultType: ResultType[notKept ? "NOT_KEPT" : result instanceof Uint8Array ? "BYTES" : "UNSPECIFIED"],
+      error,
+    }));
+  });
+  agent.triggerJob = (name, options) => triggerJob(connection, silent, name, options);
+  agent.waitForResult = (occurrence, options) => waitForResult(connection, occurrence, options) as Promise<never>;
+  return {
+    [Symbol.dispose]() {
+      for (const method of ["triggerJob", "waitForResult"]) Reflect.deleteProperty(agent, method);
+    },
+  };
+}
+
+function check<Payload>(handler: Handler<Payload>, options: RunHandlerOptions<Payload>): void {
+  if (typeof handler !== "function") throw new InvalidArgument("runHandler needs a function, which agent.job returns");
+  checkOptions(options, "runHandler", {
+    ...{ payload: "any", schema: "any", job: "string", due: "object", zone: "string", timeout: "any" },
+    ...{
+      lastCheckpoint: "any",
+      logger: "object",
+      attempts: "number",
+      approve: typeof options?.approve === "function" ? "any" : "boolean",
+    },
+    ...{ crashAfter: "number", crashInStep: "number", crashInEffect: "number" },
+  });
+  checkSchema(options.schema);
+  for (const field of ["attempts", ...CRASHES] as const) {
+    const value = options[field] ?? 1;
+    if (!Number.isInteger(value) || value < 1) throw new InvalidArgument(`${field} must be a whole number from 1`);
+  }
+  if (options.due && !(options.due instanceof Date && Number.isFinite(options.due.getTime()))) {
+    throw new InvalidArgument("due must be a valid Date");
+  }
+}
+
+/** Serves one attempt with a worker of its own, as a new process would. */
+async function serve(cluster: MemoryCluster, job: Job, log = silent): Promise<{ end: End; outcome: Outcome }> {
+  const run = cluster.history.startAttempt();
+  let end: End = { case: "crash" };
+  let outcome: Outcome | undefined;
+  const connection = cluster.connect(run, (how) => {
+    end = how;
+    outcome = cluster.history.endAttempt(how);
+    if (how.case === "crash") worker.abortAll(0);
+    else worker.stop();
+  });
+  const worker = new Worker(connection, new Map([[run.job, job]]), 1, log);
+  await worker.serve(TIMEOUT_MS);
+  await connection.close();
+  return { end, outcome: outcome ?? cluster.history.endAttempt(end) };
+}

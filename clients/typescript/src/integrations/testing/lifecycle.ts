@@ -1,0 +1,56 @@
+/** The outcome of an attempt. These rules restate the sidecar's, and clients/conformance keeps the two equal. */
+
+import { Delivery, HolderLossPolicy, type JobSpec } from "../../base/generated/tenure/v1/job_pb.js";
+import type { Operation } from "../../base/generated/tenure/v1/session_pb.js";
+
+/** The report that ends an attempt, or its crash. */
+export type End = Extract<Operation["body"], { case: "completeRun" | "failRun" }> | { case: "crash" };
+
+/** The facts about an attempt that decide what follows it. */
+export interface Attempt {
+  readonly end: End;
+  readonly timedOut: boolean;
+  /** True if an effect of the occurrence is in doubt. */
+  readonly inDoubt: boolean;
+  /** True if the job's cap denied the attempt a larger allowance. */
+  readonly overCap: boolean;
+  /** True if nothing of that cap is left. */
+  readonly capIsSpent: boolean;
+  /** False after too many attempts in a row that only replayed errors. */
+  readonly mayRestart: boolean;
+}
+
+/**
+ * The first four end the occurrence, "unknown" without a review. Another attempt follows the others, of which only
+ * "retrying" counts against `attemptsMax`.
+ */
+export type Outcome =
+  | ("succeeded" | "failed" | "held" | "unknown")
+  | ("retrying" | "deferred" | "stopped" | "crashed" | "asked" | "replayed");
+
+export function decideOutcome(spec: JobSpec, attempt: Attempt): Outcome {
+  const { end, timedOut, inDoubt, overCap, capIsSpent } = attempt;
+  const atMostOnce = spec.delivery === Delivery.AT_MOST_ONCE;
+  const unknown = inDoubt || spec.onHolderLoss !== HolderLossPolicy.SKIP ? "held" : "unknown";
+  if (end.case === "crash") {
+    const givesUp = [HolderLossPolicy.SKIP, HolderLossPolicy.HOLD_FOR_PERSON].includes(spec.onHolderLoss);
+    if (atMostOnce || givesUp) return unknown;
+    if (capIsSpent) return inDoubt ? "held" : "unknown";
+    return "crashed";
+  }
+  if (end.case === "completeRun") return inDoubt ? "held" : "succeeded";
+  const failure = end.value;
+  if (failure.providerFailed && (inDoubt || atMostOnce)) return inDoubt ? "held" : "failed";
+  const isDisturbed = failure.notNow ? !overCap : failure.workerStopped;
+  if (timedOut ? failure.workerStopped && failure.nothingDone : isDisturbed) {
+    if (atMostOnce && !failure.nothingDone) return unknown;
+    if (capIsSpent) return inDoubt ? "held" : "failed";
+    return failure.notNow ? "deferred" : "stopped";
+  }
+  if (inDoubt) return "held";
+  if (failure.replayedErrors && attempt.mayRestart && !timedOut) return "replayed";
+  if (atMostOnce || capIsSpent) return "failed";
+  if (timedOut) return spec.retry?.onTimeout === false ? "failed" : "retrying";
+  if (failure.actions.length) return "asked";
+  return failure.retryable && !failure.notNow && spec.retry?.onFailure !== false ? "retrying" : "failed";
+}

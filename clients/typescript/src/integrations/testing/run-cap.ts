@@ -1,0 +1,72 @@
+/** A job's own cap (`maxCost`, `maxTokens`) in memory. All attempts of an occurrence share it. */
+
+import { create } from "@bufbuild/protobuf";
+import type { ExtendShareRequest } from "../../base/generated/tenure/v1/budget_pb.js";
+import { type Cost, type JobSpec, type Share, ShareSchema } from "../../base/generated/tenure/v1/job_pb.js";
+
+const UNITS = ["usdMicros", "tokens"] as const;
+const FIELDS = { usdMicros: "max_cost_micros", tokens: "max_tokens" };
+const OPTIONS = { usdMicros: "maxCost", tokens: "maxTokens" };
+type Unit = (typeof UNITS)[number];
+
+export class RunCap {
+  /** True if the cap denied the current attempt's last request for a larger allowance. */
+  reached = false;
+  readonly #capped: Unit[];
+  /** The rest of the cap when the current attempt started. */
+  readonly #left: Record<Unit, bigint>;
+  /** The most that the current attempt may have spent. */
+  readonly #current = { usdMicros: 0n, tokens: 0n };
+  readonly #share = create(ShareSchema);
+
+  constructor(spec: JobSpec) {
+    this.#left = { usdMicros: spec.maxCostMicros, tokens: spec.maxTokens };
+    this.#capped = UNITS.filter((unit) => this.#left[unit] > 0n);
+  }
+
+  /** The error for the occurrence if nothing of the cap is left, or "". */
+  get error(): string {
+    const unit = this.#capped.find((each) => this.#left[each] <= this.#current[each]);
+    return unit ? describe(unit) : "";
+  }
+
+  /** Returns the first allowance. It is 0, so that each reservation is seen, and counts if the attempt is lost. */
+  startAttempt(): Share | undefined {
+    this.reached = false;
+    for (const unit of this.#capped) {
+      this.#left[unit] -= this.#current[unit];
+      this.#current[unit] = 0n;
+      this.#share[unit] = 0n;
+    }
+    return this.#capped.length ? { ...this.#share } : undefined;
+  }
+
+  extend({ spent, needed }: ExtendShareRequest): { share: Share; refusedBy?: string; explanation?: string } {
+    this.#count(spent);
+    const over = this.#capped.find((unit) => needed && needed[unit] > this.#left[unit]);
+    if (over) {
+      this.reached = true;
+      return { share: { ...this.#share }, refusedBy: FIELDS[over], explanation: describe(over) };
+    }
+    this.#count(needed);
+    for (const unit of this.#capped) {
+      if (!needed || needed[unit] <= (this.#share[unit] ?? 0n)) continue;
+      this.#share[unit] = needed[unit];
+      this.reached = false;
+    }
+    return { share: { ...this.#share } };
+  }
+
+  /** Records the real cost of the attempt. */
+  settle(spent: Cost): void {
+    for (const unit of UNITS) this.#current[unit] = spent[unit];
+  }
+
+  #count(amount?: Cost): void {
+    for (const unit of UNITS) if (amount && amount[unit] > this.#current[unit]) this.#current[unit] = amount[unit];
+  }
+}
+
+function describe(unit: Unit): string {
+  return `the occurrence has reached the job's ${OPTIONS[unit]}. Raise ${OPTIONS[unit]}, then retry the occurrence`;
+}

@@ -1,0 +1,208 @@
+/** The records, steps and journals in memory, which outlive an attempt. */
+
+import { create } from "@bufbuild/protobuf";
+import { NotFound, RecordInProgress } from "../../base/errors.js";
+import {
+  BeginOutcome,
+  type BeginRecordRequest,
+  type FailRecordRequest,
+  OwnerLossPolicy,
+  PlacementSchema,
+  type Record as RecordMessage,
+  RecordSchema,
+  RecordState,
+} from "../../base/generated/tenure/v1/dedup_pb.js";
+import type { Run as RunMessage, SaveStepRequest } from "../../base/generated/tenure/v1/job_pb.js";
+
+type Step = { result?: Uint8Array; savedMs: bigint; position: bigint };
+type Begun = { outcome?: BeginOutcome; record: RecordMessage };
+
+/** The stored progress of one occurrence, by key. */
+interface Progress {
+  readonly effects: Map<string, RecordMessage>;
+  readonly steps: Map<string, Step>;
+  readonly pages: Map<string, Uint8Array>;
+  /** The time of the first page, on which all later effects depend. */
+  journalSince?: bigint;
+}
+
+const OUTCOMES: Partial<Record<RecordState, BeginOutcome>> = {
+  [RecordState.IN_PROGRESS]: BeginOutcome.IN_PROGRESS,
+  [RecordState.COMPLETED]: BeginOutcome.COMPLETED,
+  [RecordState.FAILED]: BeginOutcome.FAILED,
+  [RecordState.UNKNOWN]: BeginOutcome.UNKNOWN,
+};
+
+const PRECEDENCE = [RecordState.COMPLETED, RecordState.UNKNOWN, RecordState.IN_PROGRESS, RecordState.FAILED];
+
+/** An occurrence is identified by its idempotency key. */
+export class Store {
+  readonly #occurrences = new Map<string, Progress>();
+  /** Counts the changes. It serves as the revision and as cluster time. */
+  #revision = 0n;
+  lastToken = 0n;
+
+  of(occurrence: string): Progress {
+    const progress = this.#occurrences.get(occurrence) ?? { effects: new Map(), steps: new Map(), pages: new Map() };
+    this.#occurrences.set(occurrence, progress);
+    return progress;
+  }
+
+  effects(occurrence: string): RecordMessage[] {
+    return [...this.of(occurrence).effects.values()];
+  }
+
+  /** Starts an effect's next attempt, or returns the state that prevents it. */
+  begin({ key, name, detail, ownerLoss, placement, peek }: BeginRecordRequest, run: RunMessage): Begun {
+    const { effects } = this.of(run.idempotencyKey);
+    const known = effects.get(key);
+    if (known && known.state !== RecordState.RETRYABLE) {
+      if (known.state === RecordState.IN_PROGRESS || known.state === RecordState.UNKNOWN) known.runToken = run.token;
+      return answerWith(known);
+    }
+    const others = placement?.jobScope ? this.#listInJob(run, key) : [];
+    const [other] = PRECEDENCE.flatMap((state) => others.filter((each) => each.state === state));
+    if (other?.state === RecordState.UNKNOWN) {
+      const message = `the effect is in doubt in another occurrence of job ${run.job}`;
+      throw new RecordInProgress(message, { reason: "EFFECT_CLAIMED", facts: { cause: "doubt" } });
+    }
+    if (other) return answerWith(other);
+    if (peek) throw new NotFound("no occurrence of the job has made this effect", { reason: "RECORD_NOT_FOUND" });
+    // The numbers continue after another occurrence's try that may have happened, so that the client calls its lookup.
+    const unclear = others.filter((each) => each.ownerLoss !== OwnerLossPolicy.UNKNOWN && !each.rejected);
+    const record = create(RecordSchema, {
+      key,
+      name,
+      detail,
+      ownerLoss,
+      placement: structuredClone(placement),
+      attempt: Math.max(known?.attempt ?? 0, ...unclear.map((each) => each.attempt)) + 1,
+      state: RecordState.IN_PROGRESS,
+      begunMs: ++this.#revision,
+      cleared: known?.cleared && !placement?.standsFor,
+      job: run.job,
+      dueWallMs: run.dueWallMs,
+      sequence: run.sequence,
+      runToken: run.token,
+    });
+    if (known?.placement?.afterLoss) requireOnPath(record, true);
+    effects.set(key, record);
+    return { outcome: BeginOutcome.NEW, record };
+  }
+
+  /** Returns the records that the job's other occurrences have for the same effect. */
+  #listInJob(run: RunMessage, key: string): RecordMessage[] {
+    const suffix = key.slice(run.idempotencyKey.length);
+    const records = [...this.#occurrences].flatMap(
+      ([occurrence, { effects }]) => effects.get(occurrence + suffix) ?? [],
+    );
+    return records.filter((each) => each.key !== key && each.job === run.job);
+  }
+
+  finish(record: RecordMessage, state: RecordState, outcome: { result?: Uint8Array; error?: string } = {}): void {
+    record.endedMs = ++this.#revision;
+    if (record.state === RecordState.IN_PROGRESS) record.endedRevision = this.#revision;
+    record.state = state;
+    record.result = outcome.result ?? new Uint8Array();
+    record.error = outcome.error ?? "";
+  }
+
+  fail(record: RecordMessage, { error, tookEffect, inDoubt, retryable, rejected }: FailRecordRequest): void {
+    if (tookEffect) {
+      this.finish(record, RecordState.COMPLETED, { error: error || "its result was not stored" });
+    } else if (inDoubt) {
+      this.finish(record, RecordState.UNKNOWN, { error });
+    } else {
+      record.rejected = retryable && rejected;
+      this.finish(record, retryable ? RecordState.RETRYABLE : RecordState.FAILED, { error });
+    }
+  }
+
+  /** Gives a record the outcome that an operator has chosen. */
+  resolve(record: RecordMessage, state: RecordState, given: { result?: Uint8Array; newPath?: boolean } = {}): void {
+    const { standsFor = "", wholePath = false } = record.placement ?? {};
+    record.rejected = false;
+    record.resolved = true;
+    if (wholePath) record.cleared = state !== RecordState.FAILED;
+    else if (standsFor && state === RecordState.RETRYABLE) record.cleared = given.newPath ?? false;
+    const earlier = [...this.#occurrences.values()].map((each) => each.effects.get(standsFor)).find(Boolean);
+    const isSameWork = state === RecordState.COMPLETED && earlier?.state === state && !given.result?.length;
+    this.finish(record, state, isSameWork && !wholePath ? earlier : given);
+  }
+
+  /** Applies the policy for a lost owner to the occurrence's running effects. */
+  loseOwner(occurrence: string): void {
+    for (const record of this.effects(occurrence)) {
+      if (record.state !== RecordState.IN_PROGRESS) continue;
+      this.finish(record, record.ownerLoss === OwnerLossPolicy.UNKNOWN ? RecordState.UNKNOWN : RecordState.RETRYABLE);
+    }
+  }
+
+  getStep(run: RunMessage, key: string): Partial<Step> {
+    const { steps, pages } = this.of(run.idempotencyKey);
+    return steps.get(key) ?? { result: pages.get(key) };
+  }
+
+  /** Saves a step or a page of the journal. The first stored result of a step is kept. */
+  saveStep(run: RunMessage, { key, result, notStored, journalPage }: SaveStepRequest): void {
+    const { steps, pages } = this.of(run.idempotencyKey);
+    if (journalPage) {
+      if (journalPage === 1 && Buffer.compare(pages.get(key) ?? new Uint8Array(), result)) pages.clear();
+      pages.set(key, result);
+      this.of(run.idempotencyKey).journalSince ??= ++this.#revision;
+      return;
+    }
+    const before = steps.get(key);
+    if (before?.result) return;
+    const position = before?.position ?? BigInt(steps.size);
+    steps.set(key, { result: notStored ? undefined : result, savedMs: ++this.#revision, position });
+  }
+
+  /** Removes an occurrence's steps and its journal, as a cluster does that needs their space. */
+  evictSteps(occurrence: string): void {
+    const progress = this.of(occurrence);
+    const times = [...progress.steps.values()].map((step) => step.savedMs).concat(progress.journalSince ?? []);
+    const [first] = times.sort((a, b) => Number(a - b));
+    if (first) requireEffectsAfter(progress, first);
+    progress.steps.clear();
+    progress.pages.clear();
+    progress.journalSince = undefined;
+  }
+
+  /** Removes a step and those that were saved after it, as `job retry --from-step` does. */
+  dropSteps(occurrence: string, firstKey: string): void {
+    const progress = this.of(occurrence);
+    const first = (progress.steps.get(firstKey) as Step).savedMs;
+    requireEffectsAfter(progress, first);
+    for (const [key, step] of progress.steps) if (step.savedMs >= first) progress.steps.delete(key);
+  }
+
+  saveCheckpoint(run: RunMessage, state: Uint8Array): void {
+    if (Buffer.compare(run.checkpoint, state) || !run.checkpointRevision) run.checkpointRevision = ++this.#revision;
+    run.checkpoint = state;
+  }
+}
+
+function answerWith(record: RecordMessage): Begun {
+  const hasNoResult = record.state === RecordState.COMPLETED && record.error;
+  return { outcome: hasNoResult ? BeginOutcome.FAILED : OUTCOMES[record.state], record };
+}
+
+function requireEffectsAfter({ effects, steps }: Progress, lostMs: bigint): void {
+  for (const record of effects.values()) {
+    const mayBeInsideStep = Boolean(record.placement?.inside) && steps.size > 0;
+    const afterLoss = mayBeInsideStep || !record.endedRevision || record.endedRevision > lostMs;
+    if (afterLoss || !record.placement?.keyDefinition) requireOnPath(record, afterLoss);
+  }
+}
+
+/** Makes later attempts reach an effect, as if it were decorated and had no key. */
+function requireOnPath(record: RecordMessage, afterLoss: boolean): void {
+  record.placement ??= create(PlacementSchema);
+  const { placement } = record;
+  if (placement.wholePath) return;
+  placement.decorated = true;
+  placement.keyDefinition = "";
+  placement.afterLoss ||= afterLoss;
+  if (record.state === RecordState.COMPLETED) placement.standsFor = "";
+}

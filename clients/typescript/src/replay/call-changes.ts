@@ -1,0 +1,197 @@
+/**
+ * What one call inside a tool changes in its loop's state. That is stored with the call's outcome, and includes the
+ * changes of the calls inside it. If it cannot be stored or restored, only a later attempt is held.
+ */
+
+import { callId } from "../base/codec/keys.js";
+import { attachChanges } from "../base/codec/results.js";
+import { VALUE_BYTES_MAX } from "../base/codec/values.js";
+import { errorText, quoted } from "../base/descriptions.js";
+import { ResultNotKept } from "../base/errors.js";
+import { CallNotice } from "../base/generated/tenure/v1/job_pb.js";
+import { warnOnce } from "../base/log.js";
+import { Differences, pathTo } from "./changes/differences.js";
+import type { Changes, Patch } from "./changes/patches.js";
+import { type Owner, observe } from "./changes/slices.js";
+import { routeTo, Snapshot } from "./changes/snapshots.js";
+import { holdPath } from "./holds.js";
+import { show } from "./path.js";
+import type { Entry } from "./reporting/call-log.js";
+import type { RunState } from "./state.js";
+
+/** The key of a tool's loop, and the live contexts of that tool and of those that enclose it. */
+export interface LoopState {
+  readonly key: string;
+  readonly roots: readonly object[];
+}
+
+export class Recording implements Owner {
+  /** The enclosing calls, and then this one. */
+  readonly lineage: readonly Recording[];
+  hasReturned = false;
+  /** Why the changes cannot be stored, or "". */
+  whyLost = "";
+  readonly #entry: Entry;
+  readonly #patches: Patch[] = [];
+  #snapshot: Snapshot | undefined;
+  #isRunning = false;
+  #hasResult = false;
+  #hasChangedShared = false;
+
+  constructor(
+    private readonly state: RunState,
+    private readonly about: { key: string; name: string; detail: string },
+    readonly loop: LoopState,
+    readonly parent: Recording | undefined,
+  ) {
+    this.lineage = [...(parent?.lineage ?? []), this];
+    this.#entry = state.context.callLog.current;
+  }
+
+  /** True once the call has returned, and its changes are stored with its result or with an enclosing call's. */
+  get isSaved(): boolean {
+    return this.lineage.some((each) => each.hasReturned && each.#hasResult && !each.whyLost);
+  }
+
+  /** Lets a function that is about to run see the changes of the calls that are being replayed beside it. */
+  async catchUp(): Promise<void> {
+    const { replay, restorer } = this.state;
+    await replay.order.waitForReads();
+    restorer.restore((call) => call.loop.key === this.loop.key, true);
+    const isEarlierInTool = (call: Recording) => call.loop === this.loop;
+    await settleChanges(this.state, isEarlierInTool);
+  }
+
+  record<T>(work: () => T | PromiseLike<T>): Promise<T> {
+    this.state.restorer.loops.set(this.about.key, this.loop.key);
+    this.#isRunning = true;
+    return observe(this, work);
+  }
+
+  startSlice(): void {
+    this.#forEachRunning((call) => call.#refresh());
+  }
+
+  endSlice(): void {
+    this.state.restorer.slice++;
+    this.#forEachRunning((call) => call.#compare(this));
+  }
+
+  /** Returns the result to store. Without changes, that is `result` itself. */
+  attachTo(result: Uint8Array): Uint8Array {
+    this.#hasResult = true;
+    return attachChanges(
+      result,
+      this.encode((text) => attachChanges(result, text).length),
+    );
+  }
+
+  /** Returns the changes as text, or "". `measure` returns the bytes that their record would have. */
+  encode(measure: (text: string) => number): string {
+    const { context, restorer, replay } = this.state;
+    const [conflict] = restorer.settle((call) => call.lineage.includes(this));
+    if (conflict) this.whyLost ||= `those of ${show(conflict.call.about)} were not restored`;
+    if (!this.#patches.length && !this.whyLost && !this.#hasChangedShared) return "";
+    const origin = { occurrence: callId(context.message.idempotencyKey), token: restorer.token };
+    const text = JSON.stringify({
+      ...origin,
+      patches: this.#patches,
+      shared: this.#hasChangedShared,
+    } satisfies Changes);
+    if (measure(text) > VALUE_BYTES_MAX) this.whyLost ||= "they are too large";
+    if (!this.whyLost) return text;
+    const why = `the changes of ${show(this.about)} to its context are not stored (${this.whyLost})`;
+    context.log.warn(`a later attempt repeats a step, or is held at an effect: ${quoted(why)}. Keep plain data there`);
+    replay.noteUnreplayable(why);
+    this.notice();
+    return JSON.stringify({ ...origin, lost: this.whyLost } satisfies Changes);
+  }
+
+  /** Takes the changes of a replayed outcome. They are restored when the call returns. */
+  async load(text: string): Promise<void> {
+    const { context, restorer } = this.state;
+    // Identical calls of an effect are one, so only the first loop gets its changes.
+    if (!text || (restorer.loops.get(this.about.key) ?? this.loop.key) !== this.loop.key) return;
+    restorer.loops.set(this.about.key, this.loop.key);
+    const { occurrence, token, patches, lost = "", shared }: Changes = JSON.parse(text);
+    if (occurrence !== callId(context.message.idempotencyKey)) return this.notice();
+    if (shared) this.notice();
+    if (patches) restorer.add({ call: this, token, patches });
+    else await this.giveUp(token, lost);
+  }
+
+  /** Notes that the caller gets the outcome now. */
+  end(): void {
+    this.hasReturned = true;
+    this.#isRunning = false;
+    this.#snapshot = undefined;
+    this.#patches.length = 0;
+    this.state.restorer.restore((call) => call === this);
+  }
+
+  /** Holds the occurrence for changes of the run with this token, unless a person has accepted their loss. */
+  async giveUp(token: number, cause: string): Promise<void> {
+    const { state } = this;
+    this.notice();
+    if (token === state.restorer.token || state.path.isCleared(BigInt(token))) return;
+    const why = `the changes of ${show(this.about)} to its context cannot be restored (${cause})`;
+    if (!state.replay.isOn) throw new ResultNotKept(why, { reason: "RESULT_NOT_KEPT" });
+    throw await holdPath(state, this.about, `${why}. Accept the new path to continue without them`);
+  }
+
+  notice(): void {
+    this.state.notices.add(CallNotice.STATE_NOT_RESTORED, this.about, this.#entry);
+  }
+
+  #forEachRunning(action: (call: Recording) => void): void {
+    for (const call of this.lineage) {
+      try {
+        if (call.#isRunning && !call.whyLost) action(call);
+      } catch (error) {
+        call.whyLost = errorText(error);
+      }
+    }
+  }
+
+  #refresh(): void {
+    const { context, restorer } = this.state;
+    const { parent, loop } = this;
+    const inherited = parent?.loop === loop && !parent.whyLost && parent.#snapshot;
+    if (inherited) this.#snapshot = inherited;
+    if (inherited || this.#snapshot?.listChanged().length === 0) return;
+    this.#snapshot = new Snapshot(loop.roots);
+    restorer.claim([...this.#snapshot.visits.values()].map((each) => each.container));
+    if (!this.#snapshot.isPartial) return;
+    const risk = `the context of ${quoted(this.about.name)} is too large to compare, so a replay may lack changes to it`;
+    const warn = () => warnOnce(context.log, risk, `${risk}. Keep large data in a field that starts with "_"`);
+    queueMicrotask(warn); // A logger must not run inside a hook.
+  }
+
+  /** `writer` is the innermost call of the slice. */
+  #compare(writer: Recording): void {
+    if (!this.#snapshot) return;
+    const { restorer } = this.state;
+    const differences = new Differences(this.#snapshot);
+    const patch: Patch = { slice: restorer.slice, targets: [] };
+    for (const visit of this.#snapshot.listChanged()) {
+      const route = routeTo(visit).map((each) => each.container);
+      const isShared = restorer.claim(route);
+      this.#hasChangedShared ||= isShared;
+      const edits = isShared ? [] : differences.list(visit);
+      if (!edits.length) continue;
+      restorer.noteEdits(writer, route, edits);
+      patch.targets.push({ path: pathTo(visit), edits });
+    }
+    if (patch.targets.length) this.#patches.push(patch);
+  }
+}
+
+/** Restores the remaining changes of some calls, or holds the occurrence. */
+export async function settleChanges({ restorer }: RunState, isChosen: (call: Recording) => boolean): Promise<void> {
+  for (;;) {
+    const [conflict] = restorer.settle(isChosen);
+    if (!conflict) return;
+    restorer.skip(conflict);
+    await conflict.call.giveUp(conflict.token, "the data is not as the call had found it");
+  }
+}

@@ -1,0 +1,104 @@
+/** Describes how containers differ from a snapshot. Throws if a new value cannot be stored. */
+
+import { isDate, isMap, isSet } from "node:util/types";
+import { isPlainObject, typeName } from "../../base/codec/json.js";
+import { asData, storeResult } from "../../base/codec/results.js";
+import { isCollection, isContainer, publicParts, readContent } from "./containers.js";
+import { type Edit, type Key, markOf, type Value } from "./patches.js";
+import { routeTo, type Snapshot, type Visit } from "./snapshots.js";
+
+/** A shorter text is stored whole when it grows. */
+const LONG_TEXT = 64;
+
+export function pathTo(visit: Visit): Key[] {
+  return routeTo(visit).map((each) => checkKey(each.key));
+}
+
+/** The edits of one patch. */
+export class Differences {
+  readonly #ids = new Map<unknown, number>();
+
+  constructor(private readonly snapshot: Snapshot) {}
+
+  /** `present` is the visited container, or the one that has replaced it. */
+  list({ container, content, parent }: Visit, present = container): Edit[] {
+    if (!content) throw new Error("a collection is too large to compare");
+    const now = readContent(present);
+    if (!content.keys) return this.#splice(content.values, now.values);
+    const before = publicParts(container, content, !parent);
+    const after = publicParts(present, now, !parent);
+    const kept = new Set(now.keys);
+    const edits: Edit[] = [];
+    for (const [key, old] of before) {
+      if (!kept.has(key)) edits.push({ op: "delete", key: checkKey(key), old: markOf([old]) });
+    }
+    for (const [key, value] of after) {
+      if (before.has(key) && Object.is(before.get(key), value)) continue;
+      edits.push(this.#replace(checkKey(key), before.get(key), value));
+    }
+    return edits;
+  }
+
+  #splice(before: readonly unknown[], after: readonly unknown[]): Edit[] {
+    const shorter = Math.min(before.length, after.length);
+    let at = 0;
+    while (at < shorter && Object.is(before[at], after[at])) at++;
+    let tail = 0;
+    while (at + tail < shorter && Object.is(before.at(-1 - tail), after.at(-1 - tail))) tail++;
+    const removed = before.slice(at, before.length - tail);
+    const items = after.slice(at, after.length - tail).map((each) => this.#encode(each));
+    if (!removed.length && !items.length) return [];
+    return [{ op: "splice", length: before.length, at, removed: removed.length, old: markOf(removed), items }];
+  }
+
+  #replace(key: Key, old: unknown, value: unknown): Edit {
+    if (typeof old === "string" && typeof value === "string" && old.length >= LONG_TEXT && value.startsWith(old)) {
+      return { op: "extend", key, old: markOf([old]), text: value.slice(old.length) };
+    }
+    const visit = this.snapshot.visits.get(old);
+    const isNew = !this.snapshot.visits.has(value) && !this.#ids.has(value);
+    if (visit?.content && isNew && isCollection(value) && isSuccessor(visit, value)) {
+      return { op: "copy", key, id: this.#identify(value), edits: this.list(visit, value) };
+    }
+    return { op: "set", key, old: markOf([old]), value: this.#encode(value) };
+  }
+
+  #encode(value: unknown): Value {
+    if (value === null || isKey(value)) return value;
+    const visit = this.snapshot.visits.get(value);
+    if (visit && !isDate(value)) return ["path", ...pathTo(visit)];
+    const id = this.#ids.get(value);
+    if (id !== undefined) return ["again", id];
+    if (Array.isArray(value) || isSet(value)) {
+      return [isSet(value) ? "set" : "list", this.#identify(value), [...value].map((each) => this.#encode(each))];
+    }
+    const data = isContainer(value) && asData(value);
+    if (isMap(data) || isPlainObject(data)) {
+      const parts = [...publicParts(value as object, readContent(data))].flat();
+      return [isMap(data) ? "map" : "object", this.#identify(value), parts.map((each) => this.#encode(each))];
+    }
+    const { bytes } = storeResult(value, "step");
+    if (!bytes) throw new Error(`a new value (${typeName(value)}) is not plain data, or is too large`);
+    return ["result", Buffer.from(bytes).toString()];
+  }
+
+  #identify(value: unknown): number {
+    return this.#ids.set(value, this.#ids.size).size - 1;
+  }
+}
+
+/** Returns whether edits to a copy of the visited container can give `value`, with its keys in their order. */
+function isSuccessor({ container, content }: Visit, value: object): boolean {
+  if (Object.getPrototypeOf(container) !== Object.getPrototypeOf(value)) return false;
+  const { keys = [] } = readContent(value);
+  return content?.keys?.every((key, at) => key === keys[at]) ?? true;
+}
+
+function isKey(value: unknown): value is Key {
+  return typeof value === "string" || typeof value === "boolean" || Number.isFinite(value);
+}
+
+function checkKey(key: unknown): Key {
+  if (!isKey(key)) throw new Error(`the key of a Map (${typeName(key)}) is neither text nor a number`);
+  return key;
+}

@@ -1,0 +1,49 @@
+/** The stored form of what a call has changed in its loop's state. All of it is JSON. */
+
+import { callId } from "../../base/codec/keys.js";
+
+export type Key = string | number | boolean;
+
+/** An object that the state already had is stored by its path, and a new one only once, so aliases survive. */
+export type Value =
+  | Key
+  | null
+  | ["result", text: string]
+  | ["path", ...Key[]]
+  | ["again", id: number]
+  | ["list" | "set" | "map" | "object", id: number, parts: Value[]];
+
+/** `old` is the mark of what the edit has replaced. "copy" replaces a collection with an edited copy. */
+export type Edit = (
+  | { op: "set"; key: Key; old: string; value: Value }
+  | { op: "delete"; key: Key; old: string }
+  | { op: "extend"; key: Key; old: string; text: string }
+  | { op: "copy"; key: Key; id: number; edits: Edit[] }
+  | { op: "splice"; key?: undefined; length: number; at: number; removed: number; old: string; items: Value[] }
+) & {
+  /** True if the old value came from another call whose changes were not stored yet. */
+  overlaps?: boolean;
+};
+
+/** The changes of one slice (slices.ts). Its paths refer to the state before it. */
+export interface Patch {
+  slice: number;
+  targets: { path: Key[]; edits: Edit[] }[];
+}
+
+export interface Changes {
+  occurrence: string;
+  /** The run that made them. */
+  token: number;
+  patches?: Patch[];
+  /** Why they are not stored. */
+  lost?: string;
+  /** True if the call has also changed an object that other runs share. */
+  shared?: boolean;
+}
+
+/** Returns a short digest of values. Objects count alike, because their contents have edits of their own. */
+export function markOf(values: readonly unknown[]): string {
+  const texts = values.map((each) => (Object(each) === each ? "" : `${typeof each} ${String(each)}`));
+  return callId(JSON.stringify(texts)).slice(0, 8);
+}

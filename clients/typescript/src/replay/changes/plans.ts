@@ -1,0 +1,124 @@
+/** Applies the edits of a patch in place: all of them, or none. */
+
+import { isDate, isMap, isSet } from "node:util/types";
+import { readResult } from "../../base/codec/results.js";
+import { isCollection, isContainer, isSequence, itemsOf, readPart } from "./containers.js";
+import { type Edit, type Key, markOf, type Value } from "./patches.js";
+
+/** The state is not as the patch has found it. */
+export class Conflict extends Error {}
+
+/** What an edit may do to another value than the one that it has found. */
+export interface Liberty {
+  append: boolean;
+  overwrite: boolean;
+}
+
+export class Plan {
+  /** The sequences whose new items get other positions than they had. */
+  readonly shifted: object[] = [];
+  readonly #writes: (() => void)[] = [];
+  readonly #made = new Map<number, object>();
+
+  /** `isShifted` tells the sequences in which the patch's positions are wrong. */
+  constructor(
+    private readonly roots: readonly object[],
+    private readonly isShifted: (container: object) => boolean,
+  ) {}
+
+  /** Returns the containers along a path, as far as they exist. */
+  follow([first, ...keys]: Key[]): object[] {
+    const route = this.roots.slice(Number(first), Number(first) + 1);
+    for (const key of keys) {
+      const last = route.at(-1);
+      const next = last && !this.isShifted(last) && readPart(last, key);
+      if (!isContainer(next)) break;
+      route.push(next);
+    }
+    return route;
+  }
+
+  find(path: Key[]): object {
+    const found = this.follow(path)[path.length - 1];
+    if (!found) throw new Conflict();
+    return found;
+  }
+
+  add(target: object, edit: Edit, liberty: Liberty): void {
+    if (Object.isFrozen(target)) throw new Conflict();
+    this.#writes.push(edit.op === "splice" ? this.#splice(target, edit, liberty) : this.#assign(target, edit, liberty));
+  }
+
+  apply(): void {
+    for (const write of this.#writes) write();
+  }
+
+  #splice(target: object, edit: Extract<Edit, { op: "splice" }>, liberty: Liberty): () => void {
+    if (!isSequence(target)) throw new Conflict();
+    const present = itemsOf(target);
+    const isAppend = edit.at === edit.length;
+    const isAsFound =
+      present.length === edit.length && markOf(present.slice(edit.at, edit.at + edit.removed)) === edit.old;
+    if (isAppend ? !isAsFound && !liberty.append : !isAsFound || this.isShifted(target)) throw new Conflict();
+    if (!isAsFound) this.shifted.push(target);
+    const at = isAppend ? present.length : edit.at;
+    const items = edit.items.map((each) => this.#decode(each));
+    return () => fill(target, present.slice(0, at).concat(items, present.slice(at + edit.removed)));
+  }
+
+  #assign(target: object, edit: Exclude<Edit, { op: "splice" }>, liberty: Liberty): () => void {
+    if (isSequence(target)) throw new Conflict();
+    const { key } = edit;
+    const present = readPart(target, key);
+    if (edit.op === "copy") {
+      const copy = copyOf(present);
+      this.#made.set(edit.id, copy);
+      for (const each of edit.edits) this.add(copy, each, liberty);
+      return () => put(target, key, copy);
+    }
+    const mayDiffer = edit.op === "extend" ? liberty.append && typeof present === "string" : liberty.overwrite;
+    if (!mayDiffer && markOf([present]) !== edit.old) throw new Conflict();
+    if (edit.op === "delete")
+      return () => (isMap(target) ? target.delete(key) : Reflect.deleteProperty(target, String(key)));
+    const value = edit.op === "extend" ? present + edit.text : this.#decode(edit.value);
+    return () => put(target, key, value);
+  }
+
+  #decode(value: Value): unknown {
+    if (!Array.isArray(value)) return value;
+    if (value[0] === "result") return readResult(Buffer.from(value[1]));
+    if (value[0] === "path") return this.find(value.slice(1));
+    const [kind, id, stored = []] = value;
+    const made = kind === "again" ? this.#made.get(id) : { list: [], set: new Set(), map: new Map(), object: {} }[kind];
+    if (!made) throw new Conflict();
+    if (kind === "again") return made;
+    this.#made.set(id, made);
+    const parts = stored.map((each) => this.#decode(each));
+    if (isSequence(made)) fill(made, parts);
+    else for (let at = 0; at < parts.length; at += 2) put(made, parts[at], parts[at + 1]);
+    return made;
+  }
+}
+
+function copyOf(value: unknown): object {
+  if (!isCollection(value)) throw new Conflict();
+  if (Array.isArray(value)) return [...value];
+  if (isSet(value)) return new Set(value);
+  return isMap(value) ? new Map(value) : { ...value };
+}
+
+function put(target: object, key: unknown, value: unknown): void {
+  if (isMap(target)) target.set(key, value);
+  else if (Object.hasOwn(target, String(key))) Reflect.set(target, String(key), value);
+  // An assignment would take the key "__proto__" for the prototype.
+  else Reflect.defineProperty(target, String(key), { value, writable: true, enumerable: true, configurable: true });
+}
+
+function fill(target: unknown[] | Set<unknown> | Date, items: unknown[]): void {
+  if (isDate(target)) target.setTime(Number(items[0]));
+  else if (Array.isArray(target)) Object.assign(target, items, { length: items.length });
+  else {
+    target.clear();
+    for (const item of items) target.add(item);
+  }
+}

@@ -1,0 +1,155 @@
+/**
+ * Restores the changes of an attempt's replayed calls.
+ *
+ * Rules
+ *   * A patch is *due* when its call returns, or a call with a later patch. Patches apply in the order in which they
+ *     were made, and each only once to the same object.
+ *   * A due patch overwrites another value than it has found, such as the time at which the handler started.
+ *   * It waits instead if that value came from an unfinished call, which may run again. Once nothing is left to wait for,
+ *     it may still append. Any other difference is a conflict, because `= 2` and `+= 1` look alike.
+ *   * An object that other runs share is left alone.
+ */
+
+import type { Recording } from "../call-changes.js";
+import type { Edit, Patch } from "./patches.js";
+import { Conflict, Plan } from "./plans.js";
+import { claim } from "./sharing.js";
+import { inSlice } from "./slices.js";
+
+/** The patches of one call that are not applied yet. */
+export interface Backlog {
+  readonly call: Recording;
+  readonly token: number;
+  readonly patches: Patch[];
+}
+
+type Stamp = readonly [token: number, slice: number];
+
+/** What this attempt has done to one container. */
+interface History {
+  /** The stamps of the patches that it or its parts have got. */
+  readonly stamps: Set<string>;
+  /** For each key that running calls have changed: those whose changes a replay may still lack. */
+  readonly writes: Map<unknown, Set<Recording>>;
+  /** The last run whose positions in this sequence are no longer right. */
+  shiftedToken: number;
+}
+
+export class Restorer {
+  slice = 0;
+  /** The loop in which each call was first made, by the call's key. */
+  readonly loops = new Map<string, string>();
+  readonly #run = Symbol();
+  readonly #backlogs = new Set<Backlog>();
+  readonly #histories = new WeakMap<object, History>();
+  #due: Stamp = [0, 0];
+  #applying: Patch | undefined;
+
+  constructor(readonly token: number) {}
+
+  /** Notes that this run uses the containers. Returns whether another run has one of them. */
+  claim(containers: object[]): boolean {
+    return containers.filter((each) => !claim(each, this.#run)).length > 0;
+  }
+
+  /** Notes the edits of the present slice to the last container of `route`, and marks those that overlap. */
+  noteEdits(call: Recording, route: object[], edits: Edit[]): void {
+    for (const each of route) this.#historyOf(each).stamps.add(String([this.token, this.slice]));
+    const inherited = this.#applying?.targets.some((target) => target.edits.some((each) => each.overlaps));
+    for (const edit of edits) {
+      if (inherited ?? this.#noteWrite(call, route.at(-1) as object, edit.key)) edit.overlaps = true;
+    }
+    if (this.#backlogs.size && !this.#applying) queueMicrotask(() => this.#drain(true));
+  }
+
+  add(backlog: Backlog): void {
+    if (backlog.patches.length) this.#backlogs.add(backlog);
+  }
+
+  /** Makes the patches of some calls due. Ahead of new work, every other patch that fits is applied too. */
+  restore(isChosen: (call: Recording) => boolean, isAheadOfWork = false): void {
+    for (const backlog of this.#backlogs) {
+      if (isChosen(backlog.call) && compare(stampOf(backlog, -1), this.#due) > 0) this.#due = stampOf(backlog, -1);
+    }
+    this.#drain(isAheadOfWork);
+  }
+
+  /** Ends the wait of some calls that have returned. Returns those with conflicts. */
+  settle(isChosen: (call: Recording) => boolean): Backlog[] {
+    const list = () => this.#inOrder().filter(({ call }) => call.hasReturned && isChosen(call));
+    while (list().some((each) => this.#applyNext(each, true))) this.#drain(false);
+    return list();
+  }
+
+  /** Gives up a patch that has a conflict. */
+  skip(backlog: Backlog): void {
+    backlog.patches.shift();
+    if (!backlog.patches.length) this.#backlogs.delete(backlog);
+  }
+
+  #noteWrite(call: Recording, container: object, key: unknown): boolean {
+    const { writes } = this.#historyOf(container);
+    const unsaved = [...(writes.get(key) ?? [])].filter((each) => !each.isSaved);
+    writes.set(key, new Set([...unsaved, call]));
+    return unsaved.some((each) => !call.lineage.includes(each));
+  }
+
+  #drain(isEager: boolean): void {
+    const advance = (each: Backlog) => (isEager || this.#isDue(each)) && this.#applyNext(each, false);
+    while (this.#inOrder().some(advance));
+  }
+
+  #inOrder(): Backlog[] {
+    return [...this.#backlogs].sort((one, other) => compare(stampOf(one), stampOf(other)));
+  }
+
+  #isDue(backlog: Backlog): boolean {
+    return compare(stampOf(backlog), this.#due) <= 0;
+  }
+
+  #applyNext(backlog: Backlog, isLastChance: boolean): boolean {
+    const { call, token, patches } = backlog;
+    const patch = patches[0] as Patch;
+    const stamp = String(stampOf(backlog));
+    const plan = new Plan(call.loop.roots, (each) => this.#historyOf(each).shiftedToken >= token);
+    const touched: object[] = [];
+    try {
+      for (const { path, edits } of patch.targets) {
+        const route = plan.follow(path);
+        if (route.some((each) => this.#historyOf(each).stamps.has(stamp))) continue;
+        if (this.claim(route)) {
+          call.notice();
+          continue;
+        }
+        const target = plan.find(path);
+        for (const edit of edits) {
+          const overwrite = this.#isDue(backlog) && !edit.overlaps && !this.#historyOf(target).writes.has(edit.key);
+          plan.add(target, edit, { overwrite, append: overwrite || isLastChance });
+        }
+        touched.push(...route);
+      }
+    } catch (error) {
+      if (error instanceof Conflict) return false;
+      throw error;
+    }
+    // The enclosing calls are running, and store these changes as theirs.
+    inSlice(call.parent, () => {
+      plan.apply();
+      this.#applying = patch;
+    });
+    this.#applying = undefined;
+    for (const each of touched) this.#historyOf(each).stamps.add(stamp);
+    for (const each of plan.shifted) this.#historyOf(each).shiftedToken = token;
+    this.skip(backlog);
+    return true;
+  }
+
+  #historyOf(container: object): History {
+    const history = this.#histories.get(container) ?? { stamps: new Set(), writes: new Map(), shiftedToken: 0 };
+    this.#histories.set(container, history);
+    return history;
+  }
+}
+
+const stampOf = ({ token, patches }: Backlog, at = 0): Stamp => [token, patches.at(at)?.slice ?? 0];
+const compare = (one: Stamp, other: Stamp): number => one[0] - other[0] || one[1] - other[1];

@@ -1,0 +1,44 @@
+/** The part of a run that its steps, effects and costs use. */
+
+import { AgentClosed, RunEnded, SessionLost } from "../base/errors.js";
+import type { Run as RunMessage } from "../base/generated/tenure/v1/job_pb.js";
+import type { Logger } from "../base/log.js";
+import type { Connection, Session } from "../session/connection/types.js";
+import type { OpenEffects } from "./open-effects.js";
+import type { CallLog } from "./reporting/call-log.js";
+
+/** The cause with which a run is aborted between two calls. */
+export const HANDED_OVER = "it is handed over";
+
+export interface RunContext {
+  readonly connection: Connection;
+  readonly session: Session;
+  readonly message: RunMessage;
+  readonly log: Logger;
+  readonly callLog: CallLog;
+  readonly effects: OpenEffects;
+  /** True if this replica is stopping, and the cluster would let another one continue the run. */
+  readonly shouldHandOver: boolean;
+  /** True if a shutdown waits only for the open effects, so that no other call may start. */
+  readonly isOverdue: boolean;
+  /** Aborts with `RunEnded` when the handler must stop. */
+  readonly signal: AbortSignal;
+  /** Why the handler must stop, once it must. */
+  readonly cause?: string | undefined;
+  /** True if the handler may act now. */
+  readonly valid: boolean;
+  /** Returns how long the run is certain to belong to this agent. This includes the grace period of an interrupt. */
+  remainingMs(): number;
+  /** Throws `RunEnded` unless the handler may act now. This reads the clock, so it is right after a blocked loop. */
+  throwIfEnded(): void;
+  /** Makes the handler stop. */
+  abort(cause: string): void;
+  /** Delays the run's report until `work` has settled, so that the next attempt cannot overlap it. */
+  track<T>(work: Promise<T>): Promise<T>;
+}
+
+/** Rethrows the error of a run's call. The loss of the session becomes `RunEnded`. */
+export function throwAsRunEnded(error: unknown): never {
+  if (!(error instanceof SessionLost || error instanceof AgentClosed)) throw error;
+  throw new RunEnded(`the run has ended: ${error.message}`, { reason: error.reason, cause: error });
+}

@@ -1,0 +1,119 @@
+/**
+ * Ends the attempt of a stopping replica between two calls, so that another replica continues it.
+ *
+ * New work waits here until the calls that have begun are over. The run is then aborted, as for an approval, because a
+ * handler can catch any error. If a replay might not come to the same point, the work starts after all.
+ */
+
+import { once } from "node:events";
+import { decodeError } from "../base/codec/exceptions.js";
+import { callId } from "../base/codec/keys.js";
+import { RunEnded } from "../base/errors.js";
+import { HANDED_OVER } from "./context.js";
+import { currentRun } from "./current.js";
+import { type Entry, hasFailed } from "./journal/entries.js";
+import { show, TOGETHER_MS } from "./path.js";
+import type { Call, RunState } from "./state.js";
+import type { Turn } from "./turns.js";
+
+/** The time that other tasks get to come from plain code to their next call, so that the journal names it too. */
+const OTHER_TASKS_MS = 1_000;
+
+interface Waiting {
+  readonly turn: Turn;
+  readonly description: Call<unknown>["description"];
+  readonly inside: readonly string[];
+}
+
+export class HandOver {
+  /** True once the handler has called `effect()` or an adapter. Other handlers may not expect a replay. */
+  isExpected = false;
+  /** True if a step has changed its arguments, which a replay would not do. */
+  hasUnstoredChanges = false;
+  /** The open recorded streams and idempotent calls. They may be waiting for the new work, and must not be cut off. */
+  readonly unfinished = new Set<object>();
+  /** The name of the call before which the attempt has stopped. */
+  before: string | undefined;
+  #waiting: Waiting[] = [];
+  #deciding: Promise<void> | undefined;
+
+  constructor(private readonly state: RunState) {}
+
+  /** Returns when a call's new work may start, or throws `RunEnded`. */
+  async admit({ description, shown, isWrapper }: Call<unknown>, turn: Turn): Promise<void> {
+    const { context, scope } = this.state;
+    const { inside } = scope;
+    if (!shown || isWrapper || context.effects.encloses(inside)) return;
+    const ids = [...inside, turn.entry.call];
+    if (context.valid && (this.#deciding || this.#isPossible())) {
+      this.#waiting.push({ turn, description, inside });
+      this.#deciding ??= this.#decide();
+      await this.#waitForDecision(ids);
+    }
+    if (!context.isOverdue) return;
+    if (!context.signal.aborted) await once(context.signal, "abort");
+    context.throwIfEnded();
+  }
+
+  /** Delays a checkpoint, or the result of the step with `key`. The handler may have given up a call that waits here. */
+  async beforeSaving(key?: string): Promise<void> {
+    const { context, scope } = this.state;
+    if (this.before && !key) context.throwIfEnded();
+    if (!this.#deciding || context.effects.encloses(scope.inside)) return;
+    const own = key ? [callId(key)] : [];
+    if (this.#waiting.some((each) => own.every((id) => each.inside.includes(id)))) {
+      await this.#waitForDecision([...scope.inside, ...own]);
+    }
+  }
+
+  async #waitForDecision(ids: string[]): Promise<void> {
+    if (this.#deciding) await this.state.path.blocked(ids, this.#deciding);
+    if (this.before) throw new RunEnded(`the run is handed over before ${this.before}`, { reason: "HANDED_OVER" });
+    this.state.context.throwIfEnded();
+  }
+
+  #isPossible(): boolean {
+    const { context, replay, approvals, inDoubt, hasStoppedEffects } = this.state;
+    if (!context.shouldHandOver || !(this.isExpected || context.message.hasPath)) return false;
+    if (replay.whyUnreplayable || this.hasUnstoredChanges) return false;
+    if (inDoubt.size || hasStoppedEffects || approvals.requests.size) return false;
+    const overcome = replay.journal.findOvercome();
+    // The handler may have acted on an error that a replay would not throw.
+    const isReplayed = (each: Entry) =>
+      each.request ? overcome.has(each) : decodeError(each.error, this.state, (part) => new Error(part));
+    const hasUnrecorded = context.valid && [...replay.thrown.values()].flat().some((each) => each.outcome === "open");
+    return !hasUnrecorded && replay.journal.listOwn().filter(hasFailed).every(isReplayed);
+  }
+
+  async #decide(): Promise<void> {
+    const { context, path, replay } = this.state;
+    const { journal } = replay;
+    const calls = currentRun.getStore()?.calls;
+    const isBusy = () => context.effects.size > 0 || calls?.hasCommand === true;
+    await path.waitUntilQuiet(journal.isConcurrent ? OTHER_TASKS_MS : TOGETHER_MS, isBusy);
+    const isStillOurs = context.valid || context.cause === "stopped";
+    if (isStillOurs && this.#isPossible() && !this.unfinished.size && (await this.#record())) {
+      this.before = this.#waiting[0]?.description.name;
+      context.abort(HANDED_OVER);
+    } else {
+      for (const { turn } of this.#waiting) journal.forgetStop(turn.entry.group);
+    }
+    this.#waiting = [];
+    this.#deciding = undefined;
+  }
+
+  /** Commits where the attempt stops. Returns false if that has failed. */
+  async #record(): Promise<boolean> {
+    const { replay } = this.state;
+    // Further calls can arrive during a commit.
+    for (let count = 0; count < this.#waiting.length; ) {
+      count = this.#waiting.length;
+      for (const { turn, description } of this.#waiting) {
+        replay.journal.noteStop(turn.entry.group, show(description));
+        turn.bindEarlierErrors();
+      }
+      if (!(await replay.save().catch(() => false))) return false;
+    }
+    return true;
+  }
+}

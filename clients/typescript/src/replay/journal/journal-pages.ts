@@ -1,0 +1,72 @@
+/** Stores the journal beside the steps of its occurrence. A page is JSON without default values, compressed by zlib. */
+
+import { deflateSync, inflateSync } from "node:zlib";
+import { VALUE_BYTES_MAX } from "../../base/codec/values.js";
+import { persistInRun } from "../../session/records/records.js";
+import type { RunContext } from "../context.js";
+import { type Entry, newEntry, type Page } from "./entries.js";
+
+const DEFAULTS = newEntry("", "");
+
+/** The stored pages of one attempt's occurrence. One caller uses it at a time. */
+export class JournalPages {
+  count = 0;
+  /** A page stays here until the cluster has confirmed it, so a failed save is repeated with the same content. */
+  readonly unsent: { key: string; journalPage: number; result: Uint8Array }[] = [];
+  #hasAdded = false;
+
+  constructor(private readonly context: RunContext) {}
+
+  async load(): Promise<Page[]> {
+    const { session, message } = this.context;
+    const pages: Page[] = [];
+    for (;;) {
+      const request = { runId: message.runId, key: this.#key(pages.length + 1) };
+      const { result } = await persistInRun(this.context, () => session.call("getStep", request));
+      if (!result) return pages;
+      this.count = pages.push(decode(result));
+    }
+  }
+
+  add(page: Page): void {
+    const parts = encode(page);
+    // An attempt's first page is complete. It replaces the earlier ones if that takes only one commit.
+    if (!this.#hasAdded && parts.length === 1) this.count = 0;
+    this.#hasAdded = true;
+    for (const result of parts) {
+      this.count++;
+      this.unsent.push({ key: this.#key(this.count), journalPage: this.count, result });
+    }
+  }
+
+  async send(): Promise<void> {
+    const { session, message } = this.context;
+    while (this.unsent.length) {
+      const request = { runId: message.runId, token: message.token, ...this.unsent[0] };
+      await persistInRun(this.context, () => session.call("saveStep", request));
+      this.unsent.shift();
+    }
+  }
+
+  #key(number: number): string {
+    return `${this.context.message.idempotencyKey}-journal-${number}`;
+  }
+}
+
+function encode(page: Page): Uint8Array[] {
+  const { entries } = page;
+  const data = deflateSync(JSON.stringify({ ...page, entries: entries.map(withoutDefaults) }));
+  if (data.length <= VALUE_BYTES_MAX || entries.length <= 1) return [data];
+  const middle = entries.length >> 1;
+  const first = { ...page, entries: entries.slice(0, middle), effects: {} };
+  return [...encode(first), ...encode({ ...page, entries: entries.slice(middle) })];
+}
+
+function withoutDefaults(entry: Entry): object {
+  return Object.fromEntries(Object.entries(entry).filter(([name, value]) => value !== DEFAULTS[name as keyof Entry]));
+}
+
+function decode(data: Uint8Array): Page {
+  const page: Page = JSON.parse(inflateSync(data).toString());
+  return { ...page, entries: page.entries.map((entry) => ({ ...DEFAULTS, ...entry })) };
+}

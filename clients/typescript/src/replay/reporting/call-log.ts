@@ -1,0 +1,290 @@
+/**
+ * Reports the calls of a run to the cluster, which shows them to people.
+ *
+ * A report never changes a run: nothing waits for its response, and nothing here throws into a handler. Changes are
+ * sent once a second, and ahead of the run's final report. If too many pile up, the oldest are dropped. One call is
+ * fatal: the innermost that was running at an interrupt, or else whose error has ended the handler.
+ */
+
+import { AMOUNT_MAX, type Amount } from "../../base/amounts.js";
+import { now } from "../../base/clock.js";
+import { supports } from "../../base/compat/sidecars.js";
+import { describeArguments, errorText, shorten } from "../../base/descriptions.js";
+import { Indefinite, RunEnded, Unavailable } from "../../base/errors.js";
+import { CallKind, CallNotice, CallState } from "../../base/generated/tenure/v1/job_pb.js";
+import { isDeferred } from "../../runs/failures.js";
+import { inCallSpan } from "../../runs/tracing.js";
+import { isWaiting } from "../approvals.js";
+import type { RunContext } from "../context.js";
+import { currentRun } from "../current.js";
+import { formatStack, listCauses, type Site } from "./stacks.js";
+
+const INTERVAL_MS = 1_000;
+/** A shorter wait cannot be told from the round trip to the cluster, and is left out. */
+const WAIT_MIN_MS = 250;
+const [CALLS_MAX, UNSENT_BYTES_MAX, CALL_OVERHEAD_BYTES, KEY_BYTES_MAX, ERROR_BYTES_MAX] = [1000, 8e5, 100, 512, 1024];
+
+/** How a call is shown. Its `input` and its `site` appear only after a failure. */
+export interface Shown {
+  kind: CallKind;
+  name: string;
+  detail?: string;
+  key?: string;
+  input?: unknown;
+  site?: Site;
+}
+
+/** One call, as people see it. */
+export class Entry {
+  number = 0;
+  state = CallState.RUNNING;
+  notice = CallNotice.UNSPECIFIED;
+  endedAt: number | undefined;
+  failure = { error: "", arguments: "", traceback: "" };
+  readonly cost: Amount = { micros: 0, tokens: 0 };
+  readonly depth: number;
+  /** True for a tool, until its own step or effect starts and takes over this entry. */
+  isWrapper = false;
+
+  constructor(
+    readonly log: CallLog,
+    readonly shown: Shown,
+    readonly parent?: Entry,
+    readonly startedAt = now(),
+  ) {
+    this.depth = parent ? parent.depth + 1 : -1;
+  }
+
+  get sites(): Site[] {
+    return [this.shown.site ?? {}, ...(this.parent?.sites ?? [])];
+  }
+
+  isInside(other: Entry): boolean {
+    return this.parent === other || (this.parent?.isInside(other) ?? false);
+  }
+
+  charge(unit: keyof Amount, amount: number): void {
+    this.cost[unit] = Math.min(this.cost[unit] + amount, AMOUNT_MAX);
+    if (amount) this.log.publish(this);
+  }
+
+  /** Describes why the call did not finish. Its first failure stands. */
+  fail(error: unknown, state = stateAfter(error)): void {
+    if (this.state !== CallState.FAILED && this.state !== state) {
+      const text = shorten(errorText(error), ERROR_BYTES_MAX);
+      const traceback = formatStack(error, this.sites);
+      [this.state, this.failure] = [state, { error: text, arguments: describeArguments(this.shown.input), traceback }];
+    }
+    this.log.noteError(this, error);
+  }
+
+  end(): void {
+    if (this.state === CallState.RUNNING) this.state = CallState.DONE;
+    [this.endedAt, this.shown.input] = [this.endedAt ?? now(), undefined];
+    this.log.running.delete(this);
+    this.log.publish(this);
+  }
+}
+
+function stateAfter(error: unknown): CallState {
+  try {
+    const isHandedOver = error instanceof RunEnded && error.reason === "HANDED_OVER";
+    if (isHandedOver || isWaiting(error) || isDeferred(error)) return CallState.DEFERRED;
+    if (listCauses(error).some((each) => each instanceof RunEnded)) return CallState.UNFINISHED;
+  } catch {} // The properties of a user's error can throw.
+  return CallState.FAILED;
+}
+
+export class CallLog {
+  readonly running = new Set<Entry>();
+  /** Stands for the handler's own code, and is sent only if it is fatal. */
+  readonly #handler = new Entry(this, { kind: CallKind.HANDLER, name: "handler" });
+  /** The changed calls, with their sizes. */
+  readonly #unsent = new Map<Entry, number>();
+  /** The innermost call that has thrown each error. Of thrown values that are no objects, only the last is kept. */
+  readonly #thrown = new WeakMap<object, Entry>();
+  #primitive: { value?: unknown } = {};
+  #unsentBytes = 0;
+  #unanswered = 0;
+  #count = 0;
+  #fatal: Entry | undefined;
+  #timer: NodeJS.Timeout | undefined;
+  #isOn: boolean;
+
+  constructor(private readonly context: RunContext) {
+    this.#isOn = supports(context.message, "callReports");
+  }
+
+  /** The innermost call of the calling code. */
+  get current(): Entry {
+    const entry = currentRun.getStore()?.entry;
+    return entry?.log === this ? entry : this.#handler;
+  }
+
+  start(shown: Shown, parent = this.current, startedAt = now()): Entry {
+    const entry = new Entry(this, shown, parent, startedAt);
+    entry.number = ++this.#count;
+    this.running.add(entry);
+    this.publish(entry);
+    return entry;
+  }
+
+  /** Attributes the calls and costs of `work` to `entry`. */
+  inside<T>(entry: Entry, work: () => T): T {
+    const run = currentRun.getStore();
+    return run ? currentRun.run({ ...run, entry }, work) : work();
+  }
+
+  /** Runs a step, an effect or a model's turn. */
+  record<T>(shown: Shown, work: () => Promise<T>): Promise<T> {
+    const { current } = this;
+    const { isWrapper } = current;
+    const entry = isWrapper ? current : this.start(shown);
+    const run = async (): Promise<T> => {
+      try {
+        const value = await this.inside(entry, work);
+        // It has finished in the grace period.
+        if (entry.state === CallState.UNFINISHED) [entry.state, entry.failure.error] = [CallState.DONE, ""];
+        return value;
+      } catch (error) {
+        entry.fail(error);
+        throw error;
+      } finally {
+        if (!isWrapper) entry.end();
+      }
+    };
+    if (!isWrapper) return inCallSpan(entry, run);
+    [entry.isWrapper, entry.shown.kind, entry.shown.key] = [false, shown.kind, shown.key];
+    return run();
+  }
+
+  async waiting<T>(name: string, work: Promise<T>): Promise<T> {
+    const [parent, startedAt] = [this.current, now()];
+    let entry: Entry | undefined;
+    const show = (): void => {
+      entry = this.start({ kind: CallKind.WAIT, name }, parent, startedAt);
+    };
+    const timer = setTimeout(show, WAIT_MIN_MS).unref();
+    try {
+      return await work;
+    } catch (error) {
+      entry?.fail(error);
+      throw error;
+    } finally {
+      clearTimeout(timer);
+      entry?.end();
+    }
+  }
+
+  /** Queues the present state of a call. */
+  publish(entry: Entry): void {
+    if (!this.#isOn || !entry.number) return;
+    const { name, detail = "", key = "" } = entry.shown;
+    const size = Buffer.byteLength(name + detail + key + Object.values(entry.failure).join("")) + CALL_OVERHEAD_BYTES;
+    this.#unsentBytes += size - (this.#unsent.get(entry) ?? 0);
+    this.#unsent.delete(entry);
+    const piledUp = this.#unsentBytes > UNSENT_BYTES_MAX ? [...this.#unsent] : [];
+    for (const [oldest, bytes] of piledUp.sort(([a], [b]) => Math.sign(a.notice) - Math.sign(b.notice))) {
+      if (this.#unsentBytes <= UNSENT_BYTES_MAX * 0.9) break;
+      this.#unsent.delete(oldest);
+      this.#unsentBytes -= bytes;
+    }
+    this.#unsent.set(entry, size);
+    this.#timer ??= setTimeout(() => (this.#unanswered ? this.#timer?.refresh() : this.#send()), INTERVAL_MS).unref();
+  }
+
+  noteError(entry: Entry, error: unknown): void {
+    if (Object(error) !== error && this.#primitive.value !== error) this.#primitive = { value: error };
+    if (!this.#thrower(error)?.isInside(entry)) this.#thrown.set(this.#keyOf(error), entry);
+  }
+
+  /** Reports the running calls as unfinished at once, because they may never return. */
+  interrupt(): void {
+    for (const entry of this.#stopRunning("it was still running when the run had to stop")) {
+      if (!this.#fatal || entry.isInside(this.#fatal)) this.#fatal = entry;
+    }
+    this.#send();
+  }
+
+  /** Marks the call that the handler's error came from as fatal. */
+  blame(error: unknown, waits: boolean): void {
+    let found = this.#fatal;
+    for (const entry of found ? [] : listCauses(error).map((each) => this.#thrower(each))) {
+      if (entry && (!found || entry.isInside(found))) found = entry;
+    }
+    if (found) found.failure.traceback = formatStack(error, found.sites);
+    else {
+      this.#handler.fail(error);
+      if (waits || this.#handler.state === CallState.DEFERRED) return;
+      this.#handler.number = ++this.#count;
+    }
+    this.#fatal = found ?? this.#handler;
+    this.publish(this.#fatal);
+  }
+
+  /** Sends the rest. The cluster accepts calls only until the run ends, so this precedes the run's final report. */
+  sendLast(succeeded: boolean): void {
+    this.#stopRunning("the attempt ended first");
+    if (succeeded && this.#fatal) this.publish(this.#fatal);
+    if (succeeded) this.#fatal = undefined;
+    this.#send();
+  }
+
+  close(): void {
+    this.#isOn = false;
+    clearTimeout(this.#timer);
+  }
+
+  #keyOf(error: unknown): object {
+    return Object(error) !== error && this.#primitive.value === error ? this.#primitive : Object(error);
+  }
+
+  #thrower(error: unknown): Entry | undefined {
+    return this.#thrown.get(this.#keyOf(error));
+  }
+
+  #stopRunning(why: string): Entry[] {
+    const stopped = [...this.running].filter((each) => each.state === CallState.RUNNING);
+    for (const entry of stopped) {
+      entry.fail(why, CallState.UNFINISHED);
+      this.publish(entry);
+    }
+    return stopped;
+  }
+
+  #send(): void {
+    const { session, message } = this.context;
+    const entries = [...this.#unsent.keys()];
+    clearTimeout(this.#timer);
+    this.#unsent.clear();
+    [this.#timer, this.#unsentBytes] = [undefined, 0];
+    while (entries.length) {
+      const batch = entries.splice(0, CALLS_MAX);
+      const calls = batch.map((entry) => this.#toMessage(entry));
+      const again = (error: unknown): void => {
+        for (const entry of error instanceof Unavailable || error instanceof Indefinite ? batch : [])
+          this.publish(entry);
+      };
+      this.#unanswered++;
+      void session
+        .call("reportCalls", { runId: message.runId, token: message.token, calls })
+        .catch(again)
+        .then(() => this.#unanswered--);
+    }
+  }
+
+  #toMessage(entry: Entry) {
+    const { number, state, depth, startedAt, endedAt = now(), cost, failure } = entry;
+    const { kind, name, detail, key = "" } = entry.shown;
+    return {
+      ...{ number, kind, state, name, detail, ...failure },
+      key: Buffer.byteLength(key) > KEY_BYTES_MAX ? "" : key,
+      depth: Math.max(depth, 0),
+      offsetMs: BigInt(Math.round(startedAt - this.#handler.startedAt)),
+      durationMs: BigInt(Math.round(endedAt - startedAt)),
+      cost: cost.micros || cost.tokens ? { usdMicros: BigInt(cost.micros), tokens: BigInt(cost.tokens) } : undefined,
+      notice: entry.notice,
+      fatal: entry === this.#fatal,
+    };
+  }
+}

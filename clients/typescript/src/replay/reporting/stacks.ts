@@ -1,0 +1,59 @@
+/** Describes a user's error for a call report. No function here throws, whatever the error's properties do. */
+
+import { resolve, sep } from "node:path";
+import { callId } from "../../base/codec/keys.js";
+import { shorten } from "../../base/descriptions.js";
+import { Calls } from "../unawaited.js";
+
+const [STACK_BYTES_MAX, LINE_BYTES_MAX, MESSAGE_LINES_MAX, CAUSES_MAX] = [8_192, 1_024, 5, 100];
+const INTERNAL = [resolve(__dirname, "../..") + sep, "node:internal/", "node:async_hooks", "(<anonymous>)"];
+const FRAME = /^\s+at /;
+
+/** The stack from which the user's code has called a step or an effect. */
+export interface Site {
+  stack?: string;
+}
+
+/** An error's own stack ends in the client, and does not reach the handler. Call this before the first `await`. */
+export function captureSite(): Site {
+  const site = {};
+  Error.captureStackTrace(site, Calls.prototype.start);
+  return site;
+}
+
+/** Returns "LINE.STACK": a digest of the line that has called `name`, and one of the frames since the last `await`. */
+export function digestSite(name: string, site: Site | undefined): string {
+  const frames = String(site?.stack).split("\n").slice(2); // without the heading and the wrapper
+  const own = frames
+    .filter((line) => !/at async |node:/.test(line))
+    .map((line) => line.slice(line.lastIndexOf(sep) + 1));
+  return [own[0], own].map((each) => callId(`${name} ${each}`).slice(0, 6)).join(".");
+}
+
+/** Returns an error, the members of an `AggregateError` and their causes, outermost first. */
+export function listCauses(error: unknown): unknown[] {
+  const found = new Set([error]);
+  try {
+    for (const each of found) {
+      const { cause, lastError } = Object(each); // The AI SDK keeps the error of its last try in `lastError`.
+      const linked = [cause, lastError, ...(each instanceof AggregateError ? each.errors : [])];
+      for (const other of linked) if (other != null && found.size < CAUSES_MAX) found.add(other);
+    }
+  } catch {}
+  return [...found];
+}
+
+/** Returns the stacks of an error and its causes, and then the `sites` that have led to it, without Tenure's frames. */
+export function formatStack(error: unknown, sites: Site[]): string {
+  try {
+    const stacks = listCauses(error).flatMap((each) => (each instanceof Error ? [String(each.stack)] : []));
+    const lines = stacks.flatMap((stack, at) =>
+      `${at ? "Caused by: " : ""}${stack}`.split("\n").filter((line, n) => n < MESSAGE_LINES_MAX || FRAME.test(line)),
+    );
+    lines.push(...sites.flatMap(({ stack = "" }) => stack.split("\n").slice(1)));
+    const own = lines.filter((line) => !(FRAME.test(line) && INTERNAL.some((path) => line.includes(path))));
+    return shorten(own.map((line) => shorten(line, LINE_BYTES_MAX)).join("\n"), STACK_BYTES_MAX);
+  } catch {
+    return "";
+  }
+}

@@ -1,0 +1,205 @@
+/** Steps: work that is expensive but safe to repeat, and whose result later attempts reuse. See docs/reference/steps-and-effects.md. */
+
+import { checkOptions, invalid } from "../base/arguments.js";
+import { checkFunction, checkName } from "../base/checks.js";
+import { callId, numberedStepSuffix, runKey, stepSuffix } from "../base/codec/keys.js";
+import { readChanges, readResult, storeResult } from "../base/codec/results.js";
+import { supports } from "../base/compat/sidecars.js";
+import { describeCall, errorText, NOT_STORED_BYTES_MAX, quoted, shorten } from "../base/descriptions.js";
+import { RunEnded } from "../base/errors.js";
+import { CallKind, CallNotice, CallState, type GetStepResponse } from "../base/generated/tenure/v1/job_pb.js";
+import { warnOnce } from "../base/log.js";
+import { RequestLog } from "../session/records/observed-requests.js";
+import { isUnanswered, persistInRun } from "../session/records/records.js";
+import { watchArguments } from "./changes/arguments.js";
+import type { RunContext } from "./context.js";
+import { show } from "./path.js";
+import { captureSite } from "./reporting/stacks.js";
+import type { Call, Maker, Own, RunState } from "./state.js";
+import { loadFromRecord, saveAsRecord } from "./steps-as-records.js";
+import { Turn } from "./turns.js";
+
+const USAGE = "run.step(name, input, fn)";
+
+export interface StepOptions {
+  /** Identifies the step in place of its input. Use it when the input may differ or is not plain data. */
+  key?: unknown;
+}
+
+export async function runStep<I, T>(
+  state: RunState,
+  name: string,
+  input: I,
+  fn: (input: I) => T | PromiseLike<T>,
+  options: StepOptions = {},
+): Promise<T> {
+  checkFunction(fn, USAGE);
+  checkName(name, USAGE);
+  checkOptions(options, "run.step", { key: "any" });
+  const key = runKey(state.context.message, stepSuffix(name, input, options.key));
+  const description = describeCall(name, input, options.key);
+  const shown = { input, site: captureSite() };
+  const call = {
+    name,
+    description,
+    shown,
+    decorated: false,
+    given: [input],
+    maker: [fn],
+    work: () => fn(input),
+  } as const;
+  return performStep(state, call, key, ([first] = [undefined]) => {
+    if (!first) return;
+    if (first !== fn && input === undefined && (options.key ?? null) === null) {
+      const problem = `step ${quoted(name)} was called again with another function, and would return the first result`;
+      throw invalid("key", `${problem}. Pass the values that it uses as input, ${USAGE}, or pass { key }`);
+    }
+    const risk = `run.step(${quoted(name)}) was called again with the same input, and returns the first result`;
+    warnOnce(state.context.log, `again ${name}`, `${risk}. Every call of a function wrapped in step() counts`);
+  });
+}
+
+/** Performs a call as its recorded step, or else as the first free step of its kind within the enclosing call. */
+export async function performNumberedStep<T>(
+  state: RunState,
+  call: Call<T>,
+  identity: unknown,
+  isBare: boolean,
+): Promise<T> {
+  const { inside, taken } = state.scope;
+  const keyOf = (number: number): string =>
+    runKey(state.context.message, numberedStepSuffix(call.name, identity, inside.at(-1) ?? "", number));
+  const kind = keyOf(0);
+  const numbers = taken.get(kind) ?? new Set();
+  taken.set(kind, numbers);
+  const turn = new Turn(state, call, kind);
+  await turn.enter({ taken: numbers, isBare });
+  const { number } = turn.entry;
+  try {
+    return await performInTurn(state, call, number ? keyOf(number) : kind, turn, () => state.claim(call, kind));
+  } catch (error) {
+    if (turn.hasNumber) numbers.delete(number);
+    throw error;
+  }
+}
+
+/** Gets the maker of the call that has stored or replayed a step earlier in the attempt, and may throw. */
+type Check = (first?: Maker) => void;
+
+export async function performStep<T>(state: RunState, call: Call<T>, key: string, check?: Check): Promise<T> {
+  const turn = call.shown && new Turn(state, call, key);
+  await turn?.enter();
+  return performInTurn(state, call, key, turn, check);
+}
+
+export function performInTurn<T>(state: RunState, call: Call<T>, key: string, turn?: Turn, check?: Check): Promise<T> {
+  const { context, path, steps, replay, handOver } = state;
+  const { log } = context;
+  const name = quoted(call.name);
+  const step = steps.get(key) ?? { ended: Promise.resolve() };
+  steps.set(key, step);
+
+  async function loadOrCall(own: Own): Promise<T> {
+    check?.(step.first);
+    const { result, savedMs = 0n, position = 0n } = await loadStep(state, key);
+    const found = result && read(result);
+    if (found) {
+      path.replayed.add(callId(key));
+      turn?.noteStored(savedMs, position);
+      state.account.hasReplayed = true;
+      if (call.shown) context.callLog.current.state = CallState.REUSED;
+      await turn?.changes?.load(readChanges(result));
+      return remember(found.value);
+    }
+    if (savedMs) path.noteStepLost(savedMs);
+    await call.onMissing?.(savedMs);
+    if (replay.outdated.size) state.throwIfStopped(name);
+    if (turn?.mayBeConfused) await replay.save();
+    if (!call.isWrapper) await turn?.changes?.catchUp();
+    if (turn) await handOver.admit(call, turn);
+    context.throwIfEnded();
+    const started = performance.now();
+    const hasChanged = call.given && watchArguments(call.given);
+    const value = await own(() =>
+      new RequestLog().observe(() => (turn ? turn.invoke(call.work) : state.enter(key, call.work))),
+    );
+    if (hasChanged?.(value, state.scope.loop?.roots)) {
+      state.notices.add(CallNotice.STATE_NOT_RESTORED, { ...call.description, key });
+      handOver.hasUnstoredChanges = true;
+    }
+    await handOver.beforeSaving(key);
+    state.throwIfRejected(key); // A replay of this step would skip the call that was rejected.
+    return call.keeps?.(value) === false ? value : keep(value, performance.now() - started, !savedMs);
+  }
+
+  function read(result: Uint8Array): { value: T } | undefined {
+    try {
+      return { value: readResult(result) as T };
+    } catch (error) {
+      log.warn(`the result of step ${name} cannot be read, so it runs again: ${quoted(errorText(error))}`);
+      return undefined;
+    }
+  }
+
+  async function keep(value: T, durationMs: number, isNew: boolean): Promise<T> {
+    const stored = storeResult(value, "step", call.decorated);
+    const fields = { key, ...call.description, durationMs: BigInt(Math.round(durationMs)) };
+    let whyNot = stored.bytes ? "" : stored.whyNot;
+    if (stored.bytes) {
+      const result = turn?.changes?.attachTo(stored.bytes) ?? stored.bytes;
+      // A tool that ran again could act, although the model was told that it had failed.
+      const whyLost = !call.isWrapper && turn?.changes?.whyLost;
+      whyNot = whyLost ? `its changes to the context are lost: ${whyLost}` : await save(context, { ...fields, result });
+      replay.hasNewStep ||= !whyNot && isNew;
+      if (!whyNot) return remember(stored.value);
+    }
+    const notStored = shorten(whyNot, NOT_STORED_BYTES_MAX);
+    path.stepNotStored = true;
+    replay.noteUnreplayable(`the result of ${show(call.description)} is not stored (${notStored})`);
+    log.warn(`the result of step ${name} is not stored, so a later attempt repeats it: ${quoted(whyNot)}`);
+    await save(context, { ...fields, notStored });
+    return stored.value;
+  }
+
+  function remember(value: T): T {
+    step.first ??= call.maker;
+    return value;
+  }
+
+  return state.watch(call, CallKind.STEP, key, turn, (own) => {
+    const result = step.ended.then(() => loadOrCall(own));
+    step.ended = result.then(
+      () => {},
+      () => {},
+    );
+    return result;
+  });
+}
+
+export async function loadStep({ context, steps, replay }: RunState, key: string): Promise<Partial<GetStepResponse>> {
+  const { message } = context;
+  const mayBeStored = message.mayHaveSteps || !supports(message, "steps") || steps.get(key)?.first;
+  return mayBeStored ? replay.order.loading(persistInRun(context, () => load(context, key))) : {};
+}
+
+function load(context: RunContext, key: string): Promise<Partial<GetStepResponse>> {
+  const { session, message } = context;
+  return supports(message, "steps")
+    ? session.call("getStep", { runId: message.runId, key })
+    : loadFromRecord(context, key);
+}
+
+/** Stores a step. Returns "", or the reason why the cluster has rejected it. */
+async function save(context: RunContext, step: { key: string; result?: Uint8Array; notStored?: string }) {
+  const { session, message } = context;
+  try {
+    if (supports(message, "steps")) {
+      const request = { runId: message.runId, token: message.token, ...step };
+      await context.track(persistInRun(context, () => session.call("saveStep", request)));
+    } else if (step.result) await saveAsRecord(context, step.key, step.result);
+    return "";
+  } catch (error) {
+    if (error instanceof RunEnded || isUnanswered(error)) throw error;
+    return errorText(error);
+  }
+}

@@ -1,0 +1,285 @@
+/** Takes one call of a step or an effect through the journal: finds its entry, and replays or records its outcome. */
+
+import { now } from "../base/clock.js";
+import { decodeError, encodeError, type Rebuilt } from "../base/codec/exceptions.js";
+import { callId } from "../base/codec/keys.js";
+import { ApprovalRejected, RecordFailed, RecordUnknown } from "../base/errors.js";
+import { Recording } from "./call-changes.js";
+import { holdPath } from "./holds.js";
+import { type Entry, hasFailed, holdsNumber, isNewWork, type Outcome, Owed } from "./journal/entries.js";
+import type { Journal } from "./journal/journal.js";
+import { Trail } from "./journal/trails.js";
+import { type Position, positionOf, Rank } from "./order.js";
+import { holdError, show } from "./path.js";
+import type { Replay } from "./replay.js";
+import { digestSite, listCauses } from "./reporting/stacks.js";
+import type { Call, RunState, Scope } from "./state.js";
+
+type Ending<T> = { value: T } | { error: unknown };
+
+/** Create this before the call's first `await`. The errors of `run.step` and `run.once` are not recorded. */
+export class Turn {
+  readonly trail: Trail;
+  entry!: Entry;
+  /** The errors that are the call's own answer, as opposed to Tenure's rejections of it. */
+  readonly ownErrors = new Set<unknown>();
+  /** True if this call has left its effect in doubt. */
+  isInDoubt = false;
+  hasNumber = false;
+  /** Set inside a tool that has a context. */
+  changes: Recording | undefined;
+  readonly #replay: Replay;
+  readonly #journal: Journal;
+  readonly #scope: Scope;
+  readonly #group: string;
+  readonly #ancestors: Turn[];
+  #key: string;
+  #position: Position = [Rank.NEW];
+  #children: Entry[] = [];
+  #rebuilt: Rebuilt | undefined;
+  #started = 0;
+  #lastInnerStart = 0;
+  #isRecorded = false;
+  #ownsNumber = false;
+  #replaysError = false;
+
+  /** `identity` is equal for identical calls. */
+  constructor(
+    private readonly state: RunState,
+    private readonly call: Call<unknown>,
+    identity: string,
+  ) {
+    this.#replay = state.replay;
+    this.#journal = state.replay.journal;
+    this.#scope = state.scope;
+    this.#key = identity;
+    this.#group = callId(identity);
+    const parent = this.#scope.turn;
+    this.#ancestors = parent ? [parent, ...parent.#ancestors] : [];
+    this.trail = new Trail(this.#scope, parent?.trail, digestSite(call.name, call.shown?.site));
+  }
+
+  /** Finds the call's entry, or adds one. A numbered step passes `numbering`. */
+  async enter(numbering?: { taken: Set<number>; isBare: boolean }): Promise<void> {
+    const journal = this.#journal;
+    await this.#replay.load().catch((error) => {
+      this.state.reject(this.#key, error);
+      throw error;
+    });
+    if (this.state.context.valid) journal.reachStop(this.#group);
+    const exact = journal.find(this.#group, this.trail);
+    // Another task may have a better claim to the entry of an identical step.
+    if (!exact && numbering && journal.isConcurrent && journal.guess(this.#group, this.trail)) {
+      const turn = this.#replay.order.turn([Rank.GUESS], journal.findNearby(this.#group, this.trail));
+      await this.state.path.blocked(this.#scope.inside, turn);
+    }
+    this.#claim(exact ?? journal.guess(this.#group, this.trail));
+    this.#open();
+    if (hasFailed(this.entry)) this.#rebuildError();
+    this.entry.bare = numbering?.isBare ?? false;
+    // The claim has ended the number's reservation, so no other call may come in between. A replayed error needs none.
+    if (numbering && !hasFailed(this.entry)) this.#takeNumber(numbering.taken);
+  }
+
+  #claim(recorded: Entry | undefined): void {
+    const entry = recorded ?? this.#journal.add(this.#group);
+    if (recorded) {
+      this.#journal.claim(recorded);
+      this.#replay.order.noteClaimed(recorded);
+    }
+    this.entry = entry;
+    this.trail.entry = entry;
+    this.trail.isRetry ||= entry.outcome === "retry";
+    this.#replay.hasRetried ||= entry.outcome === "retry";
+    this.#isRecorded = !isNewWork(entry);
+    this.#ownsNumber = recorded !== undefined && holdsNumber(entry);
+    this.#position = this.#isRecorded ? positionOf(entry) : this.#newPosition;
+    this.#started = this.#journal.start(entry, this.trail);
+  }
+
+  /** New work inside a recorded call must not wait for the outcomes that wait for that call. */
+  get #newPosition(): Position {
+    const [parent] = this.#ancestors;
+    return parent ? parent.#position : [Rank.NEW];
+  }
+
+  #open(): void {
+    const { entry, trail } = this;
+    let overlapMs = 0;
+    for (const [other, startedAt] of this.#replay.open) {
+      if (this.#ancestors.some((each) => each.entry === other)) continue;
+      overlapMs = Math.ceil(now() - startedAt);
+      this.#journal.isConcurrent = true;
+      break;
+    }
+    this.#journal.needsSaving ||= this.#journal.isConcurrent;
+    this.#replay.open.set(entry, now());
+    entry.late_ms = trail.isLate ? entry.late_ms || overlapMs || 1 : 0;
+    entry.inside = this.#scope.inside.join("/");
+    for (const each of this.#ancestors) each.#lastInnerStart = this.#started;
+  }
+
+  /** Decides whether the recorded error is thrown again, or the call is made after all. */
+  #rebuildError(): void {
+    const { entry, state } = this;
+    if (this.#isStillInDoubt) return;
+    this.#rebuilt = decodeError(entry.error, state, (part) => {
+      const why = `the handler uses ${part} of an earlier attempt's error of ${show(this.call.description)}, which is not stored`;
+      void state.context.track(holdPath(state, { ...this.call.description, key: this.#key }, why));
+      return holdError(why);
+    });
+    const isAllowed = this.#isOutdated || state.path.isCleared(BigInt(entry.failed_token));
+    // An attempt that throws an outdated error is stopped, which would leave an enclosing effect in doubt.
+    const wouldStopEffect = this.#isOutdated && state.approvals.hasBegun(this.#scope.inside);
+    // A retry may have changed the arguments. If not, the decision still rejects the call.
+    const mayAskAgain = this.#rebuilt?.error instanceof ApprovalRejected && entry.owed >= Owed.CALL;
+    if (!wouldStopEffect && !mayAskAgain && !(isAllowed && !this.#rebuilt?.isComplete)) return;
+    this.#replay.order.forget(entry);
+    this.#position = this.#newPosition;
+    this.#isRecorded = false;
+    entry.outcome = "open";
+  }
+
+  /** Such a call is made, because the cluster must learn that this run has skipped the effect. */
+  get #isStillInDoubt(): boolean {
+    return this.entry.doubt && this.state.path.isInDoubt(this.#key);
+  }
+
+  /** True if an operator has settled the recorded error since, or has retried the success that had it. */
+  get #isOutdated(): boolean {
+    const wasRetried = this.entry.failed_token <= this.state.context.message.succeededToken;
+    return this.entry.doubt || (wasRetried && !this.#replay.overcome.has(this.entry));
+  }
+
+  /** Numbers the call among the identical calls of its step. */
+  #takeNumber(taken: Set<number>): void {
+    const { entry } = this;
+    const isFree = (number: number) => !taken.has(number) && !this.#journal.isReserved(this.#group, number);
+    if (!this.#ownsNumber || taken.has(entry.number)) {
+      entry.number = 0;
+      while (!isFree(entry.number)) entry.number++;
+    }
+    taken.add(entry.number);
+    this.state.hasRepeatedStepSinceDoubt ||= entry.number > 0 && this.state.inDoubt.size > 0;
+    this.#journal.needsSaving ||= entry.number > 0;
+    this.hasNumber = true;
+  }
+
+  /** True if other tasks are likely to make an identical call, so only the journal tells whose result it is. */
+  get mayBeConfused(): boolean {
+    return this.#journal.isConcurrent && (this.entry.bare || this.entry.number > 0);
+  }
+
+  /** Returns or throws the call's outcome, when its turn has come. `work` loads its result or performs it. */
+  async run<T>(key: string, work: () => Promise<T>): Promise<T> {
+    const { entry, state } = this;
+    const { order } = this.#replay;
+    this.#key = key;
+    entry.call = callId(key);
+    const { loop, turn: parent } = this.#scope;
+    this.changes = loop && new Recording(state, { ...this.call.description, key }, loop, parent?.changes);
+    const working = hasFailed(entry) && !this.#isStillInDoubt ? this.#failAgain() : work();
+    const ending: Ending<T> = await working.then(
+      (value) => ({ value }),
+      (error) => ({ error }),
+    );
+    const outcome = this.#replaysError ? entry.outcome : this.#classify(ending);
+    const isNewError = outcome === "error" && !this.#replaysError && this.#replay.isOn;
+    const encoded = isNewError && "error" in ending ? await encodeError(ending.error) : "";
+    if (isNewError) entry.patches = this.changes?.encode((text) => Buffer.byteLength(encoded + text)) ?? "";
+    if (!this.#replaysError) for (const child of this.#journal.listChildren(entry)) order.forget(child);
+    await state.path.blocked([...this.#scope.inside, entry.call], order.turn(this.#position));
+    // A recorded outcome stays if this attempt was cut short.
+    if (!this.#isRecorded || outcome !== "open") this.#record(ending, outcome, encoded);
+    order.forget(entry);
+    this.#replay.open.delete(entry);
+    this.changes?.end();
+    this.trail.end();
+    if ("error" in ending) throw ending.error;
+    return ending.value;
+  }
+
+  /** Calls the user's function inside this call. */
+  invoke<T>(work: () => T | PromiseLike<T>): T | PromiseLike<T> {
+    const { changes } = this;
+    return this.state.enter(this.#key, changes ? () => changes.record(work) : work, this);
+  }
+
+  /** Records that the call has a stored result from that time, so that its function does not run. */
+  noteStored(savedMs: bigint, sequence: bigint): void {
+    if (this.#position[0] === Rank.NEW) this.#position = [Rank.STORED, Number(savedMs), Number(sequence)];
+    this.#passChildren();
+  }
+
+  /** Records that the call has happened or has asked a person, so the errors that led to it must stay. */
+  bindEarlierErrors(): void {
+    this.#journal.bind(this.#started);
+  }
+
+  #passChildren(): void {
+    this.#children = this.#journal.listChildren(this.entry);
+    for (const child of this.#children) {
+      this.#journal.claim(child);
+      this.#replay.order.forget(child);
+    }
+  }
+
+  async #failAgain(): Promise<never> {
+    const { state, entry } = this;
+    const about = { ...this.call.description, key: this.#key };
+    state.context.throwIfEnded();
+    if (!this.#rebuilt) {
+      const why = `an earlier attempt caught an error of ${show(about)} and continued, and that error cannot be rebuilt`;
+      throw await holdPath(state, about, `${why}. Its class must extend Error, and be loaded once before the call`);
+    }
+    if (this.changes) await this.changes.load(entry.patches);
+    this.#passChildren();
+    this.#replaysError = true;
+    state.path.noteFailure([entry, ...this.#children].map((each) => each.call));
+    this.#replay.replayed.add(entry);
+    if (this.#isOutdated) this.#replay.outdated.add(entry);
+    this.ownErrors.add(this.#rebuilt.error);
+    throw this.#rebuilt.error;
+  }
+
+  #classify(ending: Ending<unknown>): Outcome {
+    if (!("error" in ending)) return "result";
+    const { error } = ending;
+    const isStoredAnswer = error instanceof RecordFailed || error instanceof ApprovalRejected;
+    if (!this.ownErrors.has(error)) return isStoredAnswer ? "result" : "open";
+    const isKept = this.call.keepsError?.(error) ?? this.call.isWrapped;
+    return isKept && this.state.context.valid && !this.state.findRejection(this.#key) ? "error" : "open";
+  }
+
+  #record(ending: Ending<unknown>, outcome: Outcome, encoded: string): void {
+    const { entry, state } = this;
+    if (!this.#replaysError) {
+      entry.outcome = outcome;
+      entry.error = encoded;
+      entry.bound = false;
+      entry.doubt = hasFailed(entry) && this.isInDoubt;
+      entry.failed_token = hasFailed(entry) ? this.#journal.token : 0;
+    }
+    entry.task = this.trail.task; // That call may have had no entry yet when this one started.
+    for (const child of this.#children) this.#journal.endChild(child, entry);
+    const { owed } = entry;
+    this.#journal.end(entry, this.#started);
+    if (state.hasStoppedEffects) entry.owed = owed; // A stopped attempt takes branches that the next one does not.
+    if (!("error" in ending)) return;
+    if (outcome === "error") this.#absorbInnerErrors(ending.error);
+    this.#replay.thrown.set(ending.error, [...(this.#replay.thrown.get(ending.error) ?? []), entry]);
+    if (!this.#replay.outdated.has(entry)) return;
+    // This attempt only finds out which calls follow the error. The next one gets the call's real outcome.
+    const why = `the next attempt continues after ${show(this.call.description)}`;
+    state.stopEffects(why);
+    state.reject(Symbol(), new RecordUnknown(why, { reason: "RECORD_UNKNOWN" }));
+  }
+
+  /** Lets this call's error stand for those that have ended its function, so that they are tried again with it. */
+  #absorbInnerErrors(error: unknown): void {
+    for (const inner of listCauses(error).flatMap((each) => this.#replay.thrown.get(each) ?? [])) {
+      const isLast = inner.inside.includes(this.entry.call) && inner.ended > this.#lastInnerStart;
+      if (hasFailed(inner) && isLast && inner.started > this.#started) this.#journal.discardError(inner);
+    }
+  }
+}

@@ -1,0 +1,72 @@
+/** Finds the steps and effects that a handler starts and does not await. */
+
+import type { Attempt } from "../runs/attempt.js";
+import { RequestLog } from "../session/records/observed-requests.js";
+
+/** A promise that notices `await`, which calls `then` on a subclass but not on a plain promise. */
+class Watched<T> extends Promise<T> {
+  static override readonly [Symbol.species] = Promise;
+  onUse = (): void => {};
+
+  // biome-ignore lint/suspicious/noThenProperty: this is a promise
+  override then<A = T, B = never>(
+    fulfilled?: ((value: T) => A | PromiseLike<A>) | null,
+    rejected?: ((error: unknown) => B | PromiseLike<B>) | null,
+  ): Promise<A | B> {
+    this.onUse();
+    return super.then(fulfilled, rejected);
+  }
+}
+
+interface Started {
+  readonly description: string;
+  /** "step" and "effect" stand for the wrapped functions. The loss of a checkpoint costs only progress. */
+  readonly kind: "step" | "effect" | "command" | "method" | "checkpoint";
+  state: "running" | "done" | "failed";
+  error?: unknown;
+}
+
+export class Calls {
+  readonly unawaited = new Set<Started>();
+  readonly running = new Set<Started>();
+  #returned = false;
+
+  constructor(private readonly attempt: Attempt) {}
+
+  /** True while a success would drop work: a call that nothing has awaited, or one of a wrapped function. */
+  get unfinished(): boolean {
+    return [...this.running].some((call) =>
+      call.kind === "method" ? this.unawaited.has(call) : call.kind !== "checkpoint",
+    );
+  }
+
+  get hasCommand(): boolean {
+    return [...this.running].some((call) => call.kind === "command");
+  }
+
+  /** Notes that the handler has returned. It has not awaited an effect that still runs, even if a callback does. */
+  returned(): void {
+    this.#returned = true;
+    for (const call of this.running) if (call.kind === "effect") this.unawaited.add(call);
+  }
+
+  /** Starts `work`, and delays the run's report for it. Its failure is never an unhandled rejection. */
+  start<T>(description: string, work: () => Promise<T>, kind: Started["kind"] = "method"): Promise<T> {
+    const call: Started = { description, kind, state: "running" };
+    const watched = new Watched<T>((resolve) => {
+      // A later attempt would continue after this checkpoint, and skip the call before which this one has stopped.
+      if (kind === "checkpoint" && this.attempt.isSuspended) this.attempt.throwIfEnded();
+      if (kind === "command") RequestLog.noteCommand();
+      resolve(work());
+    });
+    const settled = watched.then(
+      () => Object.assign(call, { state: "done" }),
+      (error) => Object.assign(call, { state: "failed", error }),
+    );
+    this.running.add(call);
+    void this.attempt.track(settled.then(() => this.running.delete(call)));
+    this.unawaited.add(call);
+    if (!(this.#returned && kind === "effect")) watched.onUse = () => void this.unawaited.delete(call);
+    return watched;
+  }
+}

@@ -1,0 +1,135 @@
+/**
+ * Decides what the end of a handler means for the errors that it has caught, and whether its return is a success.
+ *
+ * The error that ended an attempt is tried again. So are all replayed errors, if the attempt made no progress and the
+ * handler failed or deferred by itself, which is how a batch that collects its failures recovers. Such an attempt has
+ * tried nothing, so it does not count. After a stop by Tenure, or the uncaught error of a later call, they stay.
+ */
+
+import { callId } from "../base/codec/keys.js";
+import { RecordInProgress, TenureError } from "../base/errors.js";
+import { CallNotice } from "../base/generated/tenure/v1/job_pb.js";
+import { holdPath, putInDoubt } from "../replay/holds.js";
+import { type Entry, hasFailed, isNewWork, Owed } from "../replay/journal/entries.js";
+import { show } from "../replay/path.js";
+import type { Replay } from "../replay/replay.js";
+import { listCauses } from "../replay/reporting/stacks.js";
+import type { RunState } from "../replay/state.js";
+import { isDeferred, unwrap } from "./failures.js";
+import { needsRehearsal } from "./rehearsals.js";
+
+/** Throws if the handler has returned without an effect that it has to reach, because that work may be half done. */
+export async function checkSuccess(state: RunState): Promise<void> {
+  const { context, path, replay } = state;
+  if (!context.message.hasPath || state.approvals.requests.size) return;
+  await replay.load();
+  const missing = replay.isOn && (path.findMissing() ?? path.findHalfDone(replay.journal.stops.values()));
+  if (missing) throw await holdPath(state, missing.record, missing.why);
+  for (const record of replay.isOn ? path.listAbandoned() : []) {
+    const why = `the last try of ${show(record)} has an unknown outcome, and the handler has returned without calling it again`;
+    await putInDoubt(context, record, why).catch((error) => {
+      if (!(error instanceof RecordInProgress)) throw error; // Another occurrence has taken the effect over.
+    });
+  }
+  for (const record of path.listSkipped()) state.notices.add(CallNotice.SKIPPED, record);
+}
+
+/** Saves the journal for the next attempt. Returns true if that should start at once, and this one not count. */
+export async function closeJournal(state: RunState, failure: { error: unknown } | undefined): Promise<boolean> {
+  const { replay } = state;
+  const { journal } = replay;
+  if (!replay.isOn || state.context.remainingMs() <= 0) return false;
+  journal.isUncounted = needsRehearsal(state) || (failure !== undefined && releaseErrors(state, failure.error));
+  releaseInsideDoubts(state);
+  journal.needsSaving ||= replay.hasPages && journal.entries.size > 0;
+  if (!failure && !state.approvals.requests.size && ![...journal.entries.values()].some(hasFailed)) return false;
+  // If this fails, the saved pages still cover every effect, as they do after a crash.
+  return (await replay.save().catch(() => false)) && journal.isUncounted;
+}
+
+function releaseErrors(state: RunState, error: unknown): boolean {
+  const { replay, path } = state;
+  const { journal } = replay;
+  if (!state.context.valid || state.approvals.requests.size) return false;
+  if (replay.outdated.size) {
+    journal.release(replay.outdated, Owed.ARGUMENTS, path.withOtherArguments);
+    return true;
+  }
+  const ending = listCauses(error).flatMap((each) => replay.thrown.get(each) ?? []);
+  const uncaught = listUncaught(replay, ending);
+  const overcome = journal.findOvercome();
+  // A step that collects the failures of the calls inside it is like a handler that does.
+  const aroundReplayed = new Set([...replay.replayed].flatMap((each) => each.inside.split("/")));
+  const isNew = (each: Entry) => !replay.replayed.has(each) && !aroundReplayed.has(each.call);
+  const passedOn = ending.filter((each) => !aroundReplayed.has(each.call));
+  const isFromACall = passedOn.some((each) => uncaught.has(each));
+  const isOwnFailure = !isFromACall && !state.inDoubt.size && !isStop(state, error, ending);
+  const replayed = [...replay.replayed].filter((each) => !uncaught.has(each));
+  let caught = replayed.filter((each) => !overcome.has(each) || ending.includes(each));
+  // A batch whose items start with the same step looks like a retry loop. It needs an operator's retry.
+  if (!caught.length && state.context.message.retries && !isDeferred(error))
+    caught = replayed.filter((each) => each.bare);
+  // New effects can shrink the work list, so only an attempt without progress shows which calls are owed.
+  const chosen = isOwnFailure
+    ? chooseReleased(replay, caught, passedOn)
+    : caught.filter((each) => ending.includes(each));
+  const released = hasProgressed(replay) ? [] : chosen;
+  journal.release([...uncaught].filter(hasFailed), Owed.BESIDE);
+  journal.release(released, Owed.ARGUMENTS, path.withOtherArguments);
+  const followsUncounted = journal.lastPage?.uncounted ?? false;
+  // Calls that keep failing must use up the attempts.
+  if (followsUncounted && [...replay.thrown.values()].flat().some(isNew)) return false;
+  if (released.length || ending.some((each) => replay.replayed.has(each))) return true;
+  // A batch may have recovered from its last failures, which no effect had followed, and not yet tried the others.
+  return isOwnFailure && caught.length > 0 && replay.hasRetried && !isDeferred(error) && !followsUncounted;
+}
+
+/** Returns the errors to try again. A handler that throws a call's error has said which place it is about. */
+function chooseReleased(replay: Replay, caught: Entry[], ending: Entry[]): Entry[] {
+  const thrown = ending.filter(hasFailed);
+  return thrown.length ? listAlike(replay, caught, thrown) : caught;
+}
+
+/** Returns the errors that come from the same lines as the thrown ones, and have led to no other calls than those. */
+function listAlike(replay: Replay, errors: Entry[], thrown: Entry[]): Entry[] {
+  const own = replay.journal.listOwn();
+  const labels = new Set(thrown.map((each) => each.label));
+  const lines = new Set(thrown.map(lineOf));
+  const nextSites = new Set(own.filter((each) => labels.has(each.after)).map((each) => each.site));
+  const handled = new Set(own.filter((each) => !nextSites.has(each.site)).map((each) => each.after));
+  return errors.filter((each) => lines.has(lineOf(each)) && !handled.has(each.label));
+}
+
+/** Releases the errors with which an effect's function has failed again. A person decides whether it runs again. */
+function releaseInsideDoubts({ replay, inDoubt }: RunState): void {
+  const doubts = new Set([...inDoubt.keys()].map(callId));
+  const inside = [...replay.replayed].filter((each) => each.inside.split("/").some((id) => doubts.has(id)));
+  const errors = inside.filter((each) => hasFailed(each) && !replay.overcome.has(each));
+  if (errors.length && !hasProgressed(replay)) replay.journal.release(errors, Owed.CALL);
+}
+
+/** Returns the errors that no call can have depended on, among those that ended the handler or came after that. */
+function listUncaught(replay: Replay, ending: Entry[]): Set<Entry> {
+  const own = replay.journal.listOwn();
+  const awaited = own.filter((each) => each.ended <= replay.handlerEnded);
+  const lastStart = awaited.reduce((latest, each) => Math.max(latest, each.started), 0);
+  const uncaught = ending.filter((each) => each.ended > lastStart);
+  // `Promise.all` drops the errors of its other tasks unseen.
+  const later = own.filter((each) => hasFailed(each) && each.ended > lastStart);
+  return new Set([...uncaught, ...listAlike(replay, later, uncaught)]);
+}
+
+/** Returns whether Tenure has ended the attempt, and not the handler. */
+function isStop(state: RunState, error: unknown, ending: Entry[]): boolean {
+  if (state.findRejection()) return true;
+  return !ending.some(hasFailed) && unwrap(error).some((each) => each instanceof TenureError);
+}
+
+function hasProgressed(replay: Replay): boolean {
+  if (replay.hasNewEffect || replay.hasNewCheckpoint) return true;
+  // A step whose arguments differ in every attempt is always new, but only takes the place of the last one.
+  const lastRun = replay.journal.lastPage?.token;
+  return replay.hasNewStep && !replay.expected.some((each) => each.token === lastRun && !isNewWork(each));
+}
+
+const lineOf = (each: Entry) => each.site.split(".")[0];

@@ -1,0 +1,52 @@
+/** Interprets what a handler throws. */
+
+import { inspect } from "node:util";
+import { LimitReached, OverBudget, RunEnded, TenureError } from "../base/errors.js";
+import { NotNow, Permanent, Retry } from "../base/outcomes.js";
+import type { Account } from "../extensions/account.js";
+import { deferWithheld } from "../extensions/providers/deferrals.js";
+import { rejectionIn } from "../extensions/providers/rejections.js";
+
+const WRAPPERS_MAX = 8;
+const JOB_CAPS = ["max_cost_micros", "max_tokens"];
+
+/** Returns the errors inside an `AggregateError`, and the client's rejections that an SDK has wrapped. */
+export function unwrap(error: unknown, account?: Account, depth = 0): unknown[] {
+  if (error instanceof AggregateError && error.errors?.length && depth < WRAPPERS_MAX) {
+    return error.errors.flatMap((each) => unwrap(each, account, depth + 1));
+  }
+  if ([Retry, NotNow, Permanent, TenureError].some((kind) => error instanceof kind)) return [error];
+  const rejection = rejectionIn(error, account) ?? deferWithheld(error, account);
+  if (rejection) return [rejection];
+  let inner = error;
+  for (let level = 0; level < WRAPPERS_MAX && inner instanceof Error; level++) {
+    // The AI SDK keeps the error of its last try in `lastError`.
+    inner = inner.cause ?? ("lastError" in inner ? inner.lastError : undefined);
+    if (inner instanceof RunEnded || isDeferral(inner)) return [inner];
+  }
+  return [error];
+}
+
+/** Returns whether a handler that throws `error` is deferred. At the job's own cap, the cluster fails the run. */
+export function isDeferred(error: unknown): boolean {
+  const isCapped = (each: unknown) => each instanceof OverBudget && JOB_CAPS.includes(each.facts.budget ?? "");
+  return unwrap(error).every((each) => isDeferral(each) && !isCapped(each));
+}
+
+export function isDeferral(error: unknown): boolean {
+  if (error instanceof LimitReached) return error.reason === "LIMIT_REACHED" && error.retryDelayMs > 0;
+  return error instanceof NotNow || error instanceof OverBudget;
+}
+
+/** Returns one line for anything that can be thrown. */
+export function describe(error: unknown): string {
+  if (!(error instanceof Error)) return typeof error === "string" ? error : inspect(error, { depth: 2 });
+  const cause = error.cause instanceof Error ? ` (${error.cause.message})` : "";
+  return `${error.name}: ${error.message}${cause}`;
+}
+
+/** Returns an error with its stack for the log. Its text cannot start a line or control the terminal. */
+export function withStack(error: unknown): string {
+  const text = error instanceof Error && error.stack ? error.stack : describe(error);
+  return text.replace(/\p{Cc}/gu, (character) => (character === "\n" ? "\n  " : " "));
+}

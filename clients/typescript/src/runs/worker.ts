@@ -1,0 +1,321 @@
+/**
+ * Announces the served jobs in each session, starts the assigned runs and the leaders, and shuts down gracefully.
+ *
+ * A run starts only once, even if it arrives both in a push and in the list of a new stream. A run that is missing
+ * from that list is lost (requirement 14). A lost run keeps its slot until its handler has ended.
+ */
+
+import { AsyncLocalStorage } from "node:async_hooks";
+import { setMaxListeners } from "node:events";
+import { setTimeout as sleep } from "node:timers/promises";
+import { supports } from "../base/compat/sidecars.js";
+import { AgentClosed, Indefinite, NotFound, SessionLost, Unavailable } from "../base/errors.js";
+import type { Run as RunMessage } from "../base/generated/tenure/v1/job_pb.js";
+import type { Logger } from "../base/log.js";
+import type { Connection, Session, SessionEvent } from "../session/connection/types.js";
+import { persist } from "../session/records/records.js";
+import { appliesTo, kills } from "../session/switches.js";
+import { Attempt } from "./attempt.js";
+import { execute, type Served } from "./execution.js";
+import { withStack } from "./failures.js";
+import { deployJobs } from "./jobs/definitions.js";
+import type { JobOptions } from "./jobs/options.js";
+import type { Leader } from "./leaders.js";
+
+const RETRY_MS = 200;
+const FINISH_MS = 20_000;
+const WARN_AGAIN_MS = 60_000;
+/** The time that aborted handlers have to clean up, and the time for the last reports after that. */
+const CLEAN_UP_MS = 5_000;
+const FLUSH_MS = 2_000;
+const TIMER_MAX_MS = 2 ** 31 - 1;
+const STARTED_REMEMBERED_MAX = 4_096;
+
+export interface Job extends Served {
+  /** Unset if the job is defined elsewhere. */
+  readonly definition?: JobOptions | undefined;
+}
+
+/** Serves once. */
+export class Worker {
+  /** True once newer code serves the jobs. A run that still arrives is then returned without starting. */
+  replaced = false;
+  /** Also has the lost runs of earlier sessions, whose ids a recreated cluster gives out again. */
+  readonly #runs = new Set<Attempt>();
+  /** These two hold run ids of the current session. */
+  readonly #byId = new Map<string, Attempt>();
+  readonly #started = new Set<string>();
+  readonly #checked = new Set<string>();
+  readonly #leaders = new Set<Leader>();
+  readonly #stop = new AbortController();
+  readonly #waiters = new Set<() => void>();
+  /** Gives handlers the context of the code that serves, and not that of the call which opened the session. */
+  readonly #inCallersContext = AsyncLocalStorage.snapshot();
+  #aborted = false;
+  #handsOver = false;
+  #isOverdue = false;
+  /** True once the cluster knows recorded paths. An older one rejects the field. */
+  #followsPaths = false;
+  #cleanUpMs = CLEAN_UP_MS;
+  #session: Session | undefined;
+
+  constructor(
+    private readonly connection: Connection,
+    private readonly jobs: ReadonlyMap<string, Job>,
+    private readonly slots: number,
+    private readonly log: Logger,
+  ) {
+    setMaxListeners(0, this.#stop.signal);
+  }
+
+  /** True while a handler or a leader's function is running. */
+  get working(): boolean {
+    return [...this.#runs, ...this.#leaders].some((each) => each.working);
+  }
+
+  /** Serves until `stop`, and then shuts down. Rejects if the sidecar rejects the agent or its jobs. */
+  async serve(finishMs?: number): Promise<void> {
+    try {
+      await this.#announceUntilStopped();
+    } finally {
+      this.stop();
+      await this.#finish(finishMs);
+    }
+  }
+
+  /** Lets a leader campaign until `stop`. */
+  addLeader(leader: Leader): void {
+    this.#leaders.add(leader);
+    void this.#inCallersContext(() => leader.serve(this.#stop.signal)).finally(() => this.wake());
+  }
+
+  /** Takes no further runs, stops the leaders, and lets the handlers finish. */
+  stop(): void {
+    this.#stop.abort();
+    this.wake();
+  }
+
+  /** Lets other replicas continue the runs, from their next new calls. Call `stop` too. */
+  handOver(): void {
+    this.#handsOver = true;
+    for (const attempt of this.#runs) attempt.handOver();
+  }
+
+  /** Stops, and aborts the handlers, which must end within `cleanUpMs`. */
+  abortAll(cleanUpMs = CLEAN_UP_MS): void {
+    if (!this.#aborted) this.#cleanUpMs = cleanUpMs;
+    this.#aborted = true;
+    for (const attempt of this.#runs) attempt.abort("stopped");
+    this.stop();
+  }
+
+  /** Rechecks everything that is waited for, such as whether a job was added. */
+  wake(): void {
+    for (const check of this.#waiters) check();
+  }
+
+  async #announceUntilStopped(): Promise<void> {
+    const { signal } = this.#stop;
+    let warnedAt = Number.NEGATIVE_INFINITY;
+    this.log.info("connecting to a sidecar");
+    while (!signal.aborted) {
+      try {
+        await this.#announce(await this.connection.session({ signal }));
+      } catch (error) {
+        if (signal.aborted || error instanceof AgentClosed) return;
+        const lost = error instanceof SessionLost && error.reason !== "CLIENT_FAILED";
+        if (!(lost || error instanceof Unavailable || error instanceof Indefinite)) throw error;
+        if (performance.now() - warnedAt >= WARN_AGAIN_MS) {
+          warnedAt = performance.now();
+          this.log.warn(`cannot ${this.jobs.size ? "serve jobs" : "campaign"} yet, retrying: ${error.message}`);
+        }
+        await sleep(RETRY_MS, undefined, { signal }).catch(() => {});
+      }
+    }
+  }
+
+  /** Keeps the cluster's list of jobs and free slots current, until the session ends or the worker stops. */
+  async #announce(session: Session): Promise<void> {
+    const { signal } = this.#stop;
+    if (session !== this.#session) this.#follow(session);
+    // Otherwise the next attempt could come here, and meet a doubt that this agent is about to settle.
+    if (this.connection.lateOutcomes) await this.#unlessStopped(this.connection.lateOutcomes.ended());
+    const over = (): boolean => signal.aborted || session.signal.aborted;
+    const free = (): number => Math.max(this.slots - [...this.#runs].filter((each) => each.lost).length, 0);
+    if (!this.jobs.size) await this.#until(() => over() || this.jobs.size > 0);
+    for (let deployed = new Set<Job>(); !over(); ) {
+      const jobs = [...this.jobs];
+      const added = jobs.flatMap(([name, job]) =>
+        job.definition && !deployed.has(job) ? { name, options: job.definition } : [],
+      );
+      if (added.length) await this.#unlessStopped(deployJobs(this.connection, session, added, this.log));
+      if (over()) return;
+      const [names, slots, followsPaths] = [jobs.map(([name]) => name), free(), this.#followsPaths];
+      await session.call("serveJobs", { jobs: names, slots, plainKeys: true, followsPaths }, { signal });
+      this.log.info(`serving ${names.map((name) => JSON.stringify(name)).join(", ")}: ${slots} at once`);
+      for (const [name, job] of jobs) if (!job.definition) this.#warnIfUnknown(session, name);
+      deployed = new Set(jobs.map(([, job]) => job));
+      const changed = (): boolean => [...this.jobs.values()].some((job) => !deployed.has(job));
+      await this.#until(() => over() || changed() || free() !== slots || this.#followsPaths !== followsPaths);
+    }
+  }
+
+  /** With a misspelled name, a handler would silently never run. */
+  #warnIfUnknown(session: Session, name: string): void {
+    if (name.endsWith("*") || this.#checked.has(name)) return;
+    this.#checked.add(name);
+    session.call("getJob", { name }).catch((error) => {
+      if (!(error instanceof NotFound)) return;
+      const remedy = "Check the name, or define the job by passing owner and runbookUrl to agent.job";
+      this.log.warn(`tenant ${this.connection.tenant} has no job ${JSON.stringify(name)} yet. ${remedy}`);
+    });
+  }
+
+  #follow(session: Session): void {
+    this.#session = session;
+    this.#byId.clear();
+    this.#started.clear();
+    const unsubscribe = session.subscribe((event) => this.#inCallersContext(() => this.#onEvent(session, event)));
+    session.signal.addEventListener("abort", () => {
+      unsubscribe();
+      for (const attempt of this.#runs) if (attempt.session === session) attempt.lose();
+      this.wake();
+    });
+  }
+
+  #onEvent(session: Session, event: SessionEvent): void {
+    const switches = event.case === "attached" ? event.value.switches : event.case === "switches" && event.value;
+    if (switches) {
+      this.#followsPaths = supports(switches, "paths");
+      // The cluster cannot interrupt a lost run, whose effect may still be running.
+      for (const attempt of [...this.#runs].filter((each) => each.lost)) {
+        if (switches.switches.some((each) => kills(each) && appliesTo(each, attempt.message.job)))
+          attempt.abort("killed");
+      }
+    }
+    if (event.case === "attached") {
+      const listed = new Set(event.value.runs.map((run) => run.runId));
+      for (const [id, attempt] of this.#byId) if (!listed.has(id)) attempt.lose("lost");
+      for (const run of event.value.runs) this.#onRun(session, run);
+    } else if (event.case === "runAssigned" && event.value.run) {
+      this.#onRun(session, event.value.run);
+    } else if (event.case === "runInterrupted") {
+      const { runId, cause, reason, graceMs, deadlineMs } = event.value;
+      this.#byId.get(runId)?.interrupt(cause, reason, graceMs, deadlineMs);
+    } else if (event.case === "runLost") {
+      this.#byId.get(event.value.runId)?.lose(event.value.cause || "lost");
+    }
+    this.wake();
+  }
+
+  #onRun(session: Session, message: RunMessage): void {
+    const { runId, job } = message;
+    // An entry without a job is a summary. The full run follows in a push.
+    if (job && !this.#started.has(runId) && !this.#byId.has(runId) && !session.signal.aborted) {
+      this.#started.add(runId);
+      if (this.#started.size > STARTED_REMEMBERED_MAX) this.#started.delete(this.#started.values().next().value ?? "");
+      this.#start(new Attempt(this.connection, session, message, this.log));
+    }
+    if (message.interrupted) {
+      const { interruptCause, interruptReason, remainingMs, deadlineMs } = message;
+      this.#byId.get(runId)?.interrupt(interruptCause, interruptReason, remainingMs, deadlineMs);
+    }
+  }
+
+  #start(attempt: Attempt): void {
+    const { runId, job } = attempt.message;
+    this.#runs.add(attempt);
+    this.#byId.set(runId, attempt);
+    if (this.#handsOver) attempt.handOver();
+    if (this.#aborted || this.#isOverdue || this.replaced) attempt.abort("stopped");
+    for (const signal of [attempt.signal, attempt.cancellation]) signal.addEventListener("abort", () => this.wake());
+    void execute(attempt, this.#find(job))
+      .catch((error) => this.log.error(`${attempt.label} could not be reported: ${withStack(error)}`))
+      .finally(() => {
+        attempt.end();
+        this.#runs.delete(attempt);
+        if (this.#byId.get(runId) === attempt) this.#byId.delete(runId);
+        this.wake();
+      });
+  }
+
+  /** Returns the handler with the job's own name, or else the one with the longest matching pattern. */
+  #find(job: string): Job | undefined {
+    const exact = this.jobs.get(job);
+    if (exact) return exact;
+    const patterns = [...this.jobs.keys()].filter((name) => name.endsWith("*") && job.startsWith(name.slice(0, -1)));
+    return this.jobs.get(patterns.sort((a, b) => b.length - a.length)[0] ?? "");
+  }
+
+  async #finish(explicitMs: number | undefined): Promise<void> {
+    const finishMs = explicitMs ?? FINISH_MS;
+    const deadline = performance.now() + finishMs;
+    const idle = (): boolean => !this.#runs.size && !this.working;
+    if (this.#runs.size && !this.#aborted) {
+      this.log.info(
+        `stopping: active runs (${this.#runs.size}) have ${finishMs / 1000} s to finish or to be handed over; a second signal aborts them`,
+      );
+    }
+    // A run that was assigned before this request has arrived by the time of its answer.
+    let withdrawn = false;
+    void this.#withdraw().then(() => {
+      withdrawn = true;
+      this.wake();
+    });
+    await this.#until(() => this.#aborted || (withdrawn && idle()), finishMs);
+    this.#isOverdue = true;
+    if (explicitMs === undefined && !this.#aborted) await this.#stopAfterEffects();
+    for (const attempt of this.#runs) attempt.abort("stopped");
+    await this.#until(() => !this.working, this.#cleanUpMs);
+    for (const attempt of this.#runs) attempt.warnIfStuck();
+    await this.#until(() => withdrawn && [...this.#runs].every((attempt) => attempt.working), FLUSH_MS);
+    const late = this.connection.lateOutcomes?.ended();
+    if (!late) return;
+    await this.#untilSettled(late, () => false, FLUSH_MS);
+    await this.#untilSettled(late, () => this.#aborted, Math.max(deadline - performance.now(), 0));
+  }
+
+  /** Gives up the slots, and returns after the first try. The cluster accepts hand-overs only once one has succeeded. */
+  async #withdraw(): Promise<void> {
+    const session = this.#session;
+    if (!session || !this.jobs.size) return;
+    const request = { jobs: [...this.jobs.keys()], slots: 0, plainKeys: true, followsPaths: this.#followsPaths };
+    const send = () => session.call("serveJobs", request, { timeoutMs: FLUSH_MS });
+    await send().catch(() => void persist(session, send, () => this.working).catch(() => {}));
+  }
+
+  async #stopAfterEffects(): Promise<void> {
+    for (const attempt of this.#runs) attempt.stopAfterEffects();
+    const isOver = (attempt: Attempt) => attempt.cancellation.aborted || !attempt.working;
+    await this.#until(() => this.#aborted || [...this.#runs].every(isOver));
+  }
+
+  async #unlessStopped(work: Promise<unknown>): Promise<void> {
+    await this.#untilSettled(work, () => this.#stop.signal.aborted);
+  }
+
+  async #untilSettled(work: Promise<unknown>, givesUp: () => boolean, timeoutMs?: number): Promise<void> {
+    let settled = false;
+    void Promise.allSettled([work]).then(() => {
+      settled = true;
+      this.wake();
+    });
+    await this.#until(() => settled || givesUp(), timeoutMs);
+    if (settled) await work;
+  }
+
+  #until(condition: () => boolean, timeoutMs = Number.POSITIVE_INFINITY): Promise<void> {
+    return new Promise((resolve) => {
+      const done = (): void => {
+        clearTimeout(timer);
+        this.#waiters.delete(check);
+        resolve();
+      };
+      const check = (): void => (condition() ? done() : undefined);
+      // The timer also keeps the process alive while it serves.
+      const timer = timeoutMs > TIMER_MAX_MS ? setInterval(check, TIMER_MAX_MS) : setTimeout(done, timeoutMs);
+      this.#waiters.add(check);
+      check();
+    });
+  }
+}

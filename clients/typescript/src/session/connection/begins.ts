@@ -1,0 +1,34 @@
+/** Finds the records that a session may have begun without starting their work, because no caller got the response. */
+
+import { BeginOutcome } from "../../base/generated/tenure/v1/dedup_pb.js";
+import type { OperationResult } from "../../base/generated/tenure/v1/session_pb.js";
+
+export class Begins {
+  /** The keys, by the numbers of their calls. */
+  readonly #unanswered = new Map<number, string>();
+  /** The attempt at each key that a caller has got, until the cluster confirms its end. */
+  readonly #working = new Map<string, number>();
+
+  sent(call: number, key: string): void {
+    this.#unanswered.set(call, key.normalize("NFC"));
+  }
+
+  rejected(call: number): void {
+    this.#unanswered.delete(call);
+  }
+
+  answered(call: number, outcome: OperationResult["outcome"], hasCaller: boolean): void {
+    if (outcome.case !== "beginRecord") return;
+    const record = outcome.value.outcome === BeginOutcome.NEW ? outcome.value.record : undefined;
+    if (record && hasCaller) this.#working.set(record.key.normalize("NFC"), record.attempt);
+    if (!record || hasCaller) this.#unanswered.delete(call);
+  }
+
+  ended({ key = "", attempt }: { key?: string; attempt?: number }): void {
+    if (this.#working.get(key.normalize("NFC")) === attempt) this.#working.delete(key.normalize("NFC"));
+  }
+
+  listNeverStarted(): string[] {
+    return [...new Set(this.#unanswered.values())].filter((key) => !this.#working.has(key));
+  }
+}

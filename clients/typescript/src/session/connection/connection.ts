@@ -1,0 +1,116 @@
+/** An agent's connection to the cluster: one session at a time, and unary calls. */
+
+import type { DescMessage, DescMethodUnary, MessageInitShape, MessageShape } from "@bufbuild/protobuf";
+import { now } from "../../base/clock.js";
+import { AgentClosed, Indefinite, Unavailable } from "../../base/errors.js";
+import { SessionService } from "../../base/generated/tenure/v1/session_pb.js";
+import type { Logger } from "../../base/log.js";
+import { LateOutcomes } from "./late-outcomes.js";
+import { type ConnectionOptions, type Settings, toSettings } from "./options.js";
+import { timeoutOf } from "./requests.js";
+import { type SessionHost, ThreadSession } from "./session.js";
+import type { CallOptions, Connection, LateOutcome, Session } from "./types.js";
+import { UnaryCalls } from "./unary.js";
+
+const CLOSE_TIMEOUT_MS = 2_000;
+
+/** Checks the options' values. `Agent` checks their names and types. Nothing is dialed before the first call. */
+export function createConnection(name: string, options: ConnectionOptions, log: Logger): SidecarConnection {
+  return new SidecarConnection(toSettings(name, options), log);
+}
+
+const closed = (): AgentClosed => new AgentClosed("the agent has been closed", { reason: "CLIENT_CLOSED" });
+
+export class SidecarConnection implements Connection, SessionHost {
+  readonly tenant: string;
+  readonly lateOutcomes: LateOutcomes;
+  addressIndex: number | undefined;
+  private readonly calls: UnaryCalls;
+  private current: ThreadSession | undefined;
+  /** The sessions that have ended here, but that the cluster may still keep. */
+  private readonly unclosed = new Set<string>();
+  private closing: Promise<void> | undefined;
+  private finished = false;
+
+  constructor(
+    readonly settings: Settings,
+    readonly log: Logger,
+  ) {
+    this.tenant = settings.tenant;
+    this.calls = new UnaryCalls(settings);
+    this.lateOutcomes = new LateOutcomes(log);
+  }
+
+  get problem(): Connection["problem"] {
+    return this.current?.problem;
+  }
+
+  async session(options: CallOptions = {}): Promise<Session> {
+    const expiresAt = now() + timeoutOf(options, this.settings);
+    for (let left = options; ; left = { ...options, timeoutMs: expiresAt - now() }) {
+      options.signal?.throwIfAborted();
+      if (this.closing) throw closed();
+      if (this.current?.remainingMs()) return this.current;
+      if (!this.current || this.current.signal.aborted) this.current = new ThreadSession(this);
+      await this.current.opened(left);
+    }
+  }
+
+  async unary<I extends DescMessage, O extends DescMessage>(
+    method: DescMethodUnary<I, O>,
+    request: MessageInitShape<I>,
+    options: CallOptions = {},
+  ): Promise<MessageShape<O>> {
+    if (this.closing) throw closed();
+    return this.calls.call(method, request, options);
+  }
+
+  /** Unless it `releases` what the session holds, the session expires as after a crash. */
+  close({ releases = true } = {}): Promise<void> {
+    this.closing ??= Promise.resolve().then(async () => {
+      await this.current?.close({ releases });
+      this.finished = true;
+      this.lateOutcomes.giveUp(closed().message);
+      this.calls.close(closed());
+    });
+    return this.closing;
+  }
+
+  /** Ends the session and closes the channel. Unary calls in progress finish, and a later call connects again. */
+  async disconnect(): Promise<void> {
+    await this.current?.close();
+    this.calls.dropClient();
+  }
+
+  attached(addressIndex: number): void {
+    this.addressIndex = addressIndex;
+    this.calls.moveTo(addressIndex);
+    this.sendLate();
+    for (const sessionId of this.unclosed) void this.retire(sessionId);
+  }
+
+  reportLate(outcome: LateOutcome): void {
+    this.lateOutcomes.add(outcome);
+    this.sendLate();
+  }
+
+  /** Opens a session for the late outcomes, because an agent that stops or serves no jobs might never do so. */
+  sendLate(): void {
+    if (this.closing) this.lateOutcomes.giveUp(closed().message);
+    if (!this.lateOutcomes.size) return;
+    if (this.current?.remainingMs()) this.lateOutcomes.sendIn(this.current, this.current.switches);
+    else if (this.current?.signal.aborted) this.current = new ThreadSession(this);
+  }
+
+  /** Closes a session in the cluster (requirement 9). Without an answer, this is repeated after the next attach. */
+  async retire(sessionId: string): Promise<void> {
+    if (this.finished) return;
+    this.unclosed.delete(sessionId);
+    const request = { sessionId, requestId: `close-${sessionId}` };
+    await this.calls
+      .call(SessionService.method.closeSession, request, { timeoutMs: CLOSE_TIMEOUT_MS })
+      .catch((error) => {
+        if (error instanceof Unavailable || error instanceof Indefinite) this.unclosed.add(sessionId);
+      });
+  }
+}

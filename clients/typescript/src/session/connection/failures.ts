@@ -1,0 +1,105 @@
+/** Turns the sidecar's rejections into errors. A `Failure` is plain data, so that it can pass between threads. */
+
+import { fromBinary } from "@bufbuild/protobuf";
+import { anyUnpack } from "@bufbuild/protobuf/wkt";
+import { type StatusObject, status } from "@grpc/grpc-js";
+import * as errors from "../../base/errors.js";
+import {
+  type ErrorDetail,
+  ErrorDetailSchema,
+  Outcome,
+  RichStatusSchema,
+} from "../../base/generated/tenure/v1/error_pb.js";
+
+type Kind = Exclude<keyof typeof errors, "NotDone">;
+
+export interface Failure {
+  kind: Kind;
+  message: string;
+  reason: string;
+  facts?: Record<string, string>;
+  retryDelayMs?: number;
+}
+
+const BY_REASON: [RegExp, Kind][] = [
+  [/^(FIELD_TOO_LARGE|TOO_LARGE|REVISION_FUTURE)$/, "InvalidArgument"],
+  [/^SESSION_NOT_FOUND$/, "SessionLost"],
+  [/^SESSION_FOREIGN$/, "PermissionDenied"],
+  [/^(LEASE_HELD|LOCK_DELAY)$/, "LeaseHeld"],
+  [/^(TOKEN_STALE|TOKEN_UNKNOWN|NOT_HOLDER|FENCE_STALE)$/, "LeaseLost"],
+  [/^RECORD_(RESULT_)?MISMATCH$/, "RecordMismatch"],
+  [/^(RECORD_NOT_RUNNING|RECORD_OWNED_BY_OTHER|ATTEMPT_STALE|JOB_REVISION_MISMATCH)$/, "TenureError"],
+  [/^RUN_(NOT_FOUND|STALE|INTERRUPTED)$/, "RunEnded"],
+  [/^EFFECT_CLAIMED$/, "RecordInProgress"],
+  [/^SWITCHED_OFF$/, "SwitchedOff"],
+  [/^JOB_REVISION_GONE$/, "NotFound"],
+  [/^(SESSIONS|LEASES|WAITERS|RECORDS|STEPS|JOBS|OCCURRENCES|SWITCHES|SHARED_LIMITS)_FULL$/, "LimitReached"],
+  [/^LIMIT_REACHED$/, "LimitReached"],
+];
+
+const BY_CODE: Partial<Record<number, Kind>> = {
+  [status.INVALID_ARGUMENT]: "InvalidArgument",
+  [status.NOT_FOUND]: "NotFound",
+  [status.PERMISSION_DENIED]: "PermissionDenied",
+  [status.UNAUTHENTICATED]: "PermissionDenied",
+  [status.RESOURCE_EXHAUSTED]: "Unavailable",
+  [status.UNAVAILABLE]: "Unavailable",
+  [status.DEADLINE_EXCEEDED]: "Unavailable",
+  [status.CANCELLED]: "Unavailable",
+};
+
+export const isReadOnly = (call: string): boolean => /^(get|list|check|preview|explain)[A-Z]/.test(call);
+
+export function toError({ kind, message, reason, facts, retryDelayMs }: Failure): errors.TenureError {
+  // biome-ignore lint/performance/noDynamicNamespaceImportAccess: every class is exported by the package anyway
+  return new errors[kind](message, { reason, facts, retryDelayMs });
+}
+
+/** Classifies a rejection. Unless the sidecar calls it definite, a change may have happened (requirement 4). */
+export function fromDetail(code: number, message: string, detail: ErrorDetail | undefined, readOnly: boolean): Failure {
+  const reason = detail?.reason ?? "";
+  const known = BY_REASON.find(([pattern]) => pattern.test(reason))?.[1] ?? BY_CODE[code];
+  const open = readOnly ? (known ?? "Unavailable") : "Indefinite";
+  return {
+    kind: detail?.outcome === Outcome.DEFINITE ? (known ?? "TenureError") : open,
+    message: message || reason || "the sidecar gave no reason",
+    reason,
+    facts: detail?.facts,
+    retryDelayMs: Number(detail?.retryDelayMs ?? 0),
+  };
+}
+
+export function fromStatus({ code, details, metadata }: StatusObject, readOnly: boolean): Failure {
+  // gRPC gives these two answers before the sidecar reads the request.
+  if (code === status.RESOURCE_EXHAUSTED && details.includes("larger than max")) {
+    return { kind: "InvalidArgument", message: `the message is too large: ${details}`, reason: "FIELD_TOO_LARGE" };
+  }
+  const detail = detailIn(metadata.get("grpc-status-details-bin")[0]);
+  if (code === status.UNIMPLEMENTED && !detail) {
+    return { kind: "TenureError", message: "the sidecar lacks this call; upgrade it", reason: "UNIMPLEMENTED" };
+  }
+  return fromDetail(code, details, detail, readOnly);
+}
+
+function detailIn(trailer: string | Buffer | undefined): ErrorDetail | undefined {
+  if (!Buffer.isBuffer(trailer)) return undefined;
+  try {
+    return fromBinary(RichStatusSchema, trailer)
+      .details.map((packed) => anyUnpack(packed, ErrorDetailSchema))
+      .find(Boolean);
+  } catch {
+    return undefined; // The trailer is damaged or comes from a proxy.
+  }
+}
+
+/** Returns the wait before the next try. Jitter separates callers that were rejected together. */
+export function retryDelayMs(failure: Failure, tries: number): number {
+  if (failure.retryDelayMs) return failure.retryDelayMs * (1 + Math.random() / 5);
+  return Math.min(20 * 2 ** tries, 500) * (0.5 + Math.random() / 2);
+}
+
+export function timedOut(call: string, timeoutMs: number, inDoubt: boolean, cause: Failure | undefined): Failure {
+  const doubt = inDoubt ? "; it may have happened" : "";
+  const message = `no answer to ${call} within ${timeoutMs} ms${doubt}${cause ? `: ${cause.message}` : ""}`;
+  return { kind: inDoubt ? "Indefinite" : "Unavailable", message, reason: "CLIENT_TIMEOUT" };
+}

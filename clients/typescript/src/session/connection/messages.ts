@@ -1,0 +1,37 @@
+/** The data that passes between the main thread and a session's thread. */
+
+import type { MessagePort } from "node:worker_threads";
+import type { OperationResult } from "../../base/generated/tenure/v1/session_pb.js";
+import type { Failure } from "./failures.js";
+import type { Settings } from "./options.js";
+import type { SessionEvent } from "./types.js";
+
+export interface ThreadData {
+  settings: Settings;
+  port: MessagePort;
+  /** One shared number: the `now()` until which the session is certain to last. Only the thread writes it. */
+  safeUntil: BigInt64Array;
+  /** The index of the address to dial first. */
+  addressIndex: number;
+  /** Whether the connection has had a session before. If not, a rejection means that its options are wrong. */
+  proven: boolean;
+}
+
+export type ToThread =
+  | { type: "call"; call: number; operation: Uint8Array; timeoutMs: number; expiresAt: number }
+  | { type: "abandon"; call: number };
+
+export type FromThread =
+  | { type: "attached"; sessionId: string; addressIndex: number }
+  | { type: "detached"; failure: Failure }
+  /** Cluster time was at most `clusterMs` at `sentAt`. */
+  | { type: "clock"; sentAt: number; clusterMs: bigint }
+  | { type: "event"; event: SessionEvent }
+  /** A result can follow the failure of its call. `lease` is the name in an acquire. */
+  | { type: "result"; call: number; outcome: OperationResult["outcome"]; lease?: string }
+  | { type: "failure"; call: number; failure: Failure }
+  | { type: "log"; level: "info" | "warn"; message: string }
+  /** `abandoned` is true if the cluster may still have the session, so that it should be closed. */
+  | { type: "ended"; failure: Failure; abandoned: boolean };
+
+export type Post = (message: FromThread) => void;

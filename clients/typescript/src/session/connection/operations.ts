@@ -1,0 +1,197 @@
+/** Numbers a session's operations, and repeats them while that is safe (requirements 4, 5, 13 and 15). */
+
+import { create, fromBinary } from "@bufbuild/protobuf";
+import { now } from "../../base/clock.js";
+import {
+  type ConnectRequest,
+  ConnectRequestSchema,
+  type Operation,
+  type OperationResult,
+  OperationSchema,
+} from "../../base/generated/tenure/v1/session_pb.js";
+import { type Failure, fromDetail, isReadOnly, retryDelayMs, timedOut } from "./failures.js";
+import type { Post, ToThread } from "./messages.js";
+
+const PENDING_MAX = 1_000;
+const BATCH_BYTES = 1024 * 1024;
+const BATCH_OPERATIONS = 512;
+const REPEAT_MS = 100;
+const UNDO_TIMEOUT_MS = 10_000;
+
+interface Call {
+  readonly number: number;
+  readonly body: Operation["body"];
+  readonly size: number;
+  readonly expiresAt: number;
+  /** The end of an acquire's wait in the queue. Sending it again must not start the wait over. */
+  readonly waitsUntil: number;
+  readonly deadline: NodeJS.Timeout;
+  /** The operation's id, or 0 while no try is open. */
+  id: bigint;
+  /** How often the current id was sent. */
+  sent: number;
+  rejections: number;
+  abandoned: boolean;
+}
+
+/** Returns whether the outcome is needed even after the caller has left, so that it can be undone. */
+const needsUndo = ({ body }: Call): boolean => body.case === "acquireLease" || body.case === "beginRecord";
+
+export class Operations {
+  /** The reason why no stream is attached. It explains timeouts. */
+  problem: Failure | undefined;
+  private lastId = 0n;
+  private readonly awaited = new Map<number, Call>();
+  /** The operations without an answer, in the order of their ids. */
+  private readonly pending = new Map<bigint, Call>();
+  private readonly unsent = new Set<Call>();
+  private repeats = new Set<Call>();
+  private readonly cancelled = new Set<bigint>();
+
+  constructor(
+    private readonly post: Post,
+    private readonly wake: () => void,
+  ) {}
+
+  submit({ call: number, operation, timeoutMs, expiresAt }: ToThread & { type: "call" }): void {
+    const { body } = fromBinary(OperationSchema, operation);
+    const deadline = setTimeout(
+      () => {
+        const inDoubt = call.sent > 0 && !isReadOnly(String(body.case));
+        this.post({
+          type: "failure",
+          call: number,
+          failure: timedOut(`${body.case}`, timeoutMs, inDoubt, this.problem),
+        });
+        this.abandon(number);
+      },
+      Math.max(expiresAt - now(), 1),
+    );
+    const size = operation.length;
+    const waitsUntil = now() + (body.case === "acquireLease" ? Number(body.value.waitMs ?? 0) : 0);
+    const call: Call = {
+      number,
+      body,
+      size,
+      expiresAt,
+      waitsUntil,
+      deadline,
+      id: 0n,
+      sent: 0,
+      rejections: 0,
+      abandoned: false,
+    };
+    this.awaited.set(number, call);
+    this.unsent.add(call);
+    this.wake();
+  }
+
+  abandon(number: number): void {
+    const call = this.awaited.get(number);
+    if (!call) return;
+    this.stopWaiting(call);
+    call.abandoned = true;
+    this.unsent.delete(call);
+    if (call.id && call.body.case === "acquireLease") this.cancelled.add(call.id);
+    this.wake();
+  }
+
+  /** Queues every operation without an answer for a new stream. */
+  resend(): void {
+    for (const call of this.pending.values()) if (call.abandoned && !needsUndo(call)) this.pending.delete(call.id);
+    this.repeats = new Set(this.pending.values());
+  }
+
+  /** Returns the next message. Call it until one has neither operations nor cancellations. */
+  nextMessage(): ConnectRequest {
+    const message = create(ConnectRequestSchema, { acknowledgedId: this.acknowledgedId() });
+    let size = 0;
+    while (size < BATCH_BYTES && message.operations.length < BATCH_OPERATIONS) {
+      const call = this.nextCall();
+      if (!call) {
+        // A cancellation must not overtake its operation.
+        message.cancelledIds = [...this.cancelled];
+        this.cancelled.clear();
+        break;
+      }
+      const timeoutMs = BigInt(call.abandoned ? UNDO_TIMEOUT_MS : Math.max(Math.floor(call.expiresAt - now()), 1));
+      if (call.body.case === "acquireLease" && call.body.value.waitMs) {
+        call.body.value.waitMs = BigInt(Math.max(Math.ceil(call.waitsUntil - now()), 1));
+      }
+      message.operations.push(create(OperationSchema, { id: call.id, timeoutMs, body: call.body }));
+      if (call.abandoned && call.body.case === "acquireLease") this.cancelled.add(call.id);
+      call.sent += 1;
+      size += call.size;
+    }
+    return message;
+  }
+
+  /** Handles a result. Returns false if it shows that the session has ended. */
+  receive({ id, outcome }: OperationResult): boolean {
+    const call = this.pending.get(id);
+    if (!call) return true;
+    if (outcome.case !== "error") {
+      this.forget(call);
+      this.stopWaiting(call);
+      const lease = call.body.case === "acquireLease" ? call.body.value.name : undefined;
+      this.post({ type: "result", call: call.number, outcome, lease });
+      return true;
+    }
+    const { code, message, detail } = outcome.value;
+    const failure = fromDetail(code, message, detail, isReadOnly(String(call.body.case)));
+    // The outcome of an earlier try was kept in the session, so the end of the session decides about this call.
+    if (failure.kind !== "SessionLost" || call.sent === 1) this.rejected(call, failure);
+    return failure.kind !== "SessionLost";
+  }
+
+  private rejected(call: Call, failure: Failure): void {
+    if (failure.kind === "Unavailable" && call.sent > 1 && !isReadOnly(String(call.body.case))) {
+      failure = { ...failure, kind: "Indefinite", message: `${failure.message}; an earlier try may have happened` };
+    }
+    const open = failure.kind === "Indefinite";
+    const delayMs = Math.max(retryDelayMs(failure, ++call.rejections), open ? REPEAT_MS : 0);
+    const inTime = !call.abandoned && now() + delayMs < call.expiresAt;
+    const repeat = open && (inTime || needsUndo(call));
+    const retry = failure.kind === "Unavailable" && inTime;
+    if (!repeat) this.forget(call);
+    if (repeat || retry) {
+      const sent = call.sent;
+      setTimeout(() => {
+        if (repeat && call.id && call.sent === sent) this.repeats.add(call);
+        if (retry && !call.abandoned) this.unsent.add(call);
+        this.wake();
+      }, delayMs);
+    } else if (!call.abandoned) {
+      this.stopWaiting(call);
+      this.post({ type: "failure", call: call.number, failure });
+    }
+  }
+
+  private nextCall(): Call | undefined {
+    const [repeat] = this.repeats;
+    if (repeat && this.repeats.delete(repeat)) return repeat;
+    const [call] = this.unsent;
+    if (!call || this.pending.size >= PENDING_MAX) return undefined;
+    this.unsent.delete(call);
+    call.id = ++this.lastId;
+    this.pending.set(call.id, call);
+    return call;
+  }
+
+  acknowledgedId(): bigint {
+    const [oldest] = this.pending.keys();
+    return oldest === undefined ? this.lastId : oldest - 1n;
+  }
+
+  private forget(call: Call): void {
+    this.pending.delete(call.id);
+    this.repeats.delete(call);
+    call.id = 0n;
+    call.sent = 0;
+  }
+
+  private stopWaiting(call: Call): void {
+    clearTimeout(call.deadline);
+    this.awaited.delete(call.number);
+  }
+}

@@ -1,0 +1,136 @@
+/** Checks the connection's options, and fills in their defaults from the environment. */
+
+import { readFileSync } from "node:fs";
+import { isIP } from "node:net";
+import { hostname } from "node:os";
+import { createSecureContext } from "node:tls";
+import { invalid } from "../../base/arguments.js";
+import { type Duration, toMs } from "../../base/durations.js";
+
+const DEFAULT_ADDRESS = "unix:/run/tenure/tenure.sock";
+const TLS_PARTS = ["ca", "cert", "key"] as const;
+
+/** Each part is PEM data or the path of a PEM file. Without `ca`, Node's default certificate authorities are trusted. */
+export type TlsOptions = { [Part in (typeof TLS_PARTS)[number]]?: string | Uint8Array };
+
+export interface ConnectionOptions {
+  /** `unix:/path` or `host:port`, or several of them. Defaults to TENURE_ADDRESS, or else the default socket. */
+  address?: string | readonly string[];
+  /** Defaults to TENURE_TENANT, or else "default". */
+  tenant?: string;
+  /** An access token. Defaults to TENURE_TOKEN. */
+  token?: string;
+  /** Defaults to TENURE_TLS_CA, TENURE_TLS_CERT and TENURE_TLS_KEY. `false` allows plain text to other machines. */
+  tls?: TlsOptions | false;
+  /** How long leases and runs can outlive a process that stops responding. From 500 ms to 1 hour; defaults to 15 s. */
+  ttl?: Duration;
+  /** The time for each call and its retries. Defaults to 10 s. */
+  timeout?: Duration;
+  /** The version of your program. Operators see it, and a job's selector can match it. */
+  version?: string;
+  /** Labels that a job's selector can match. */
+  labels?: Readonly<Record<string, string>>;
+}
+
+export const CONNECTION_OPTIONS = {
+  address: "any",
+  tenant: "string",
+  token: "string",
+  tls: "any",
+  ttl: "any",
+  timeout: "any",
+  version: "string",
+  labels: "object",
+} as const;
+
+export type Address = { text: string } & ({ path: string } | { host: string; port: number });
+
+export type Settings = ReturnType<typeof toSettings>;
+
+const wrong = (field: string, problem: string) => invalid(field, `${field} ${problem}`);
+
+/** This check and the next never show the value, unlike those in arguments.ts, because it may be a private key. */
+function text(value: unknown, field: string): string {
+  if (typeof value === "string") return value;
+  throw wrong(field, `must be a string, not ${typeof value}`);
+}
+
+function entries(value: unknown, field: string): [string, unknown][] {
+  if (typeof value === "object" && value !== null && !(Symbol.iterator in value)) return Object.entries(value);
+  throw wrong(field, "must be a plain object");
+}
+
+function parseAddress(given: string): Address {
+  const path = given.replace(/^unix:(\/\/)?/, "");
+  if (path.startsWith("/")) return { text: `unix:${path}`, path };
+  const [, bracketed, plain, port] = /^(?:\[([\da-f:.]+)\]|([\w.-]+)):(\d{1,5})$/i.exec(given) ?? [];
+  const host = bracketed ?? plain;
+  if (host && Number(port) > 0 && Number(port) < 65_536) return { text: given, host, port: Number(port) };
+  throw wrong("address", `must be unix:/absolute/path.sock or host:port, not ${JSON.stringify(given)}`);
+}
+
+function parseAddresses(given: unknown): Address[] {
+  const parts = Array.isArray(given) ? given.map((part) => text(part, "address")) : text(given, "address").split(",");
+  const addresses = parts.filter((part) => part.trim()).map((part) => parseAddress(part.trim()));
+  if (!addresses.length) throw wrong("address", "is empty; use unix:/absolute/path.sock or host:port");
+  return addresses;
+}
+
+function isRemote(address: Address): boolean {
+  if ("path" in address || ["localhost", "::1"].includes(address.host)) return false;
+  return !(isIP(address.host) && address.host.startsWith("127."));
+}
+
+function readTls(given: TlsOptions | undefined): { ca?: string; cert?: string; key?: string } | undefined {
+  const fromEnvironment = TLS_PARTS.map((part) => [part, process.env[`TENURE_TLS_${part.toUpperCase()}`]] as const);
+  const parts = given === undefined ? fromEnvironment.filter(([, path]) => path) : entries(given, "tls");
+  if (given === undefined && !parts.length) return undefined;
+  const tls: Record<string, string> = {};
+  for (const [part, value] of parts) {
+    if (!TLS_PARTS.some((known) => known === part)) throw wrong("tls", `has no option ${part}; use ca, cert and key`);
+    if (value === undefined) continue;
+    const source = value instanceof Uint8Array ? Buffer.from(value).toString() : text(value, `tls.${part}`);
+    try {
+      tls[part] = source.includes("-----BEGIN") ? source : readFileSync(source, "utf8");
+    } catch (error) {
+      // The value is left out, because it may be a damaged key.
+      throw wrong(`tls.${part}`, `is neither PEM nor a readable file (${(error as NodeJS.ErrnoException).code})`);
+    }
+    if (!tls[part].includes("-----BEGIN")) throw wrong(`tls.${part}`, "names a file that is not PEM");
+  }
+  if (!tls.cert !== !tls.key) throw wrong("tls", "needs both cert and key, or neither");
+  try {
+    createSecureContext(tls);
+  } catch (error) {
+    throw wrong("tls", `cannot be used; check that the key belongs to the certificate: ${(error as Error).message}`);
+  }
+  return tls;
+}
+
+/** Returns plain data, which can be sent to the session's thread. */
+export function toSettings(name: string, options: ConnectionOptions) {
+  const addresses = parseAddresses(options.address ?? (process.env.TENURE_ADDRESS || DEFAULT_ADDRESS));
+  const usesTcp = addresses.some((address) => "host" in address);
+  const tls = options.tls !== false && (usesTcp || options.tls) ? readTls(options.tls) : undefined;
+  const token = (options.token ?? process.env.TENURE_TOKEN ?? "").trim();
+  if (!/^[!-~]*$/.test(token)) throw wrong("token", "must be the output of `tenure auth token create`");
+  const exposed = tls ? undefined : addresses.find(isRemote);
+  if (exposed && (token || options.tls !== false)) {
+    const remedy = token ? "a token is never sent there in plain text" : "or pass tls: false for plain text";
+    throw wrong("address", `${exposed.text} is not on this machine: set tls or TENURE_TLS_CA; ${remedy}`);
+  }
+  const ttlMs = toMs(options.ttl ?? 15_000, "ttl");
+  if (ttlMs < 500 || ttlMs > 3_600_000) throw wrong("ttl", `must be from 500 ms to 1 hour, not ${ttlMs} ms`);
+  const timeoutMs = toMs(options.timeout ?? 10_000, "timeout");
+  if (!timeoutMs) throw wrong("timeout", "must be above 0");
+  const labels = entries(options.labels ?? {}, "labels").map(([key, value]) => [key, text(value, `labels.${key}`)]);
+  const info = {
+    agent: text(name, "name"),
+    version: options.version ?? "",
+    host: hostname(),
+    labels: Object.fromEntries(labels) as Record<string, string>,
+  };
+  const tenant = (options.tenant ?? (process.env.TENURE_TENANT || "default")).normalize("NFC");
+  if (!tenant) throw wrong("tenant", "is empty; leave it out to use the default tenant");
+  return { addresses, tls, token, ttlMs, timeoutMs, tenant, info };
+}

@@ -1,0 +1,290 @@
+/** The main thread's side of a session. A thread of its own keeps the session alive, also while this one is blocked. */
+
+import { setMaxListeners } from "node:events";
+import { join } from "node:path";
+import { MessageChannel, type MessagePort, Worker } from "node:worker_threads";
+import { create, type MessageInitShape } from "@bufbuild/protobuf";
+import { now } from "../../base/clock.js";
+import { AgentClosed, Indefinite, SessionLost, TenureError, Unavailable } from "../../base/errors.js";
+import { BeginOutcome } from "../../base/generated/tenure/v1/dedup_pb.js";
+import { OperationSchema, SwitchesChangedSchema } from "../../base/generated/tenure/v1/session_pb.js";
+import type { Logger } from "../../base/log.js";
+import { Begins } from "./begins.js";
+import { type Failure, isReadOnly, toError } from "./failures.js";
+import type { FromThread, ThreadData, ToThread } from "./messages.js";
+import type { Settings } from "./options.js";
+import { encodeRequest, timeoutOf } from "./requests.js";
+import { StrayLeases } from "./strays.js";
+import type {
+  CallOptions,
+  LateOutcome,
+  OperationName,
+  OperationRequest,
+  OperationResponse,
+  Session,
+  SessionEvent,
+} from "./types.js";
+
+/** The fraction of the elapsed time by which this clock may differ from the cluster's. */
+const DRIFT = 0.01;
+/** The end of the session undoes these operations, so their outcome is not in doubt. */
+const ENDS_WITH_SESSION = ["acquireLease", "releaseLease", "beginRecord", "closeSession"];
+
+interface Caller {
+  resolve(value: unknown): void;
+  reject(reason: unknown): void;
+  /** The operation's name, or "open" for a caller that waits for the session itself. */
+  readonly name: OperationName | "open";
+  readonly lease?: string;
+}
+
+export interface SessionHost {
+  readonly settings: Settings;
+  readonly log: Logger;
+  /** The index of the address that last carried a session. */
+  readonly addressIndex: number | undefined;
+  attached(addressIndex: number): void;
+  reportLate(outcome: LateOutcome): void;
+  sendLate(): void;
+  /** Closes a session in the cluster. Never rejects. */
+  retire(sessionId: string): Promise<void>;
+}
+
+export class ThreadSession implements Session {
+  id = "";
+  switches = create(SwitchesChangedSchema);
+  private readonly ending = new AbortController();
+  readonly signal: AbortSignal = this.ending.signal;
+  private readonly safeUntil = new BigInt64Array(new SharedArrayBuffer(8));
+  private readonly thread: Worker;
+  private readonly port: MessagePort;
+  private readonly callers = new Map<number, Caller>();
+  private readonly listeners = new Set<(event: SessionEvent) => void>();
+  private readonly leases = new StrayLeases(
+    (name) => [...this.callers.values()].some((caller) => caller.lease === name),
+    (name, token) => this.undo("releaseLease", { name, token }),
+  );
+  private lastCall = 0;
+  problem: Failure | undefined;
+  private readonly begins = new Begins();
+  private observed: { sentAt: number; clusterMs: bigint } | undefined;
+  private closing: Promise<void> | undefined;
+
+  constructor(private readonly host: SessionHost) {
+    setMaxListeners(0, this.signal);
+    const { port1, port2: port } = new MessageChannel();
+    const { settings, addressIndex = 0 } = host;
+    const proven = host.addressIndex !== undefined;
+    const workerData: ThreadData = { settings, port, safeUntil: this.safeUntil, addressIndex, proven };
+    // The program's flags and loaders are not meant for this thread, and some of them keep it from starting.
+    this.thread = new Worker(join(__dirname, "thread.js"), { workerData, transferList: [port], execArgv: [] });
+    this.thread.on("error", (error) => this.crashed(error));
+    this.thread.once("exit", (code) => this.crashed(new Error(`it exited with status ${code}`)));
+    this.thread.unref();
+    this.port = port1.on("message", (message: FromThread) => this.receive(message));
+    this.port.unref();
+  }
+
+  /** Waits until the session is open. */
+  async opened(options: CallOptions): Promise<void> {
+    options.signal?.throwIfAborted();
+    if (this.id) return;
+    const timeoutMs = timeoutOf(options, this.host.settings);
+    const call = ++this.lastCall;
+    const giveUp = () => {
+      const message = `no sidecar within ${timeoutMs} ms: ${this.problem?.message ?? "no answer"}`;
+      this.take(call)?.reject(new Unavailable(message, { reason: this.problem?.reason || "NO_SIDECAR" }));
+    };
+    // After a blocked loop, timers run before the thread's messages are read.
+    const timer = setTimeout(() => setImmediate(giveUp), timeoutMs);
+    await this.wait(call, { name: "open" }, options.signal).finally(() => clearTimeout(timer));
+  }
+
+  remainingMs(): number {
+    if (!this.id || this.signal.aborted) return 0;
+    const remaining = Number(Atomics.load(this.safeUntil, 0)) - now();
+    if (remaining > 0) return remaining;
+    this.end(lost(`session ${this.id} has ended: it could not be renewed in time`), true);
+    return 0;
+  }
+
+  localTime(clusterMs: bigint): number | undefined {
+    const { observed } = this;
+    return observed && observed.sentAt + Number(clusterMs - observed.clusterMs) - (now() - observed.sentAt) * DRIFT;
+  }
+
+  async call<N extends OperationName>(name: N, request: OperationRequest<N>, options: CallOptions = {}) {
+    options.signal?.throwIfAborted();
+    if (!this.remainingMs()) throw this.signal.reason;
+    const init = { body: { case: name, value: request } } as MessageInitShape<typeof OperationSchema>;
+    const operation = encodeRequest(name, OperationSchema, init);
+    const { name: lease = "", token } = request as { name?: string; token?: bigint };
+    if (name === "releaseLease") this.leases.disown(lease.normalize("NFC"), token);
+    const timeoutMs = timeoutOf(options, this.host.settings);
+    const call = ++this.lastCall;
+    this.send({ type: "call", call, operation, timeoutMs, expiresAt: now() + timeoutMs });
+    const caller = { name, lease: name === "acquireLease" ? lease.normalize("NFC") : undefined };
+    const record = request as { key: string; attempt?: number; lostSessionId?: string };
+    if (options.startsWork) this.begins.sent(call, record.key);
+    const response = await this.wait(call, caller, options.signal);
+    if ((name === "completeRecord" || name === "failRecord") && !record.lostSessionId) this.begins.ended(record);
+    return response as OperationResponse<N>;
+  }
+
+  reportLate(outcome: LateOutcome): void {
+    this.host.reportLate(outcome);
+  }
+
+  subscribe(listener: (event: SessionEvent) => void): () => void {
+    if (!this.signal.aborted) this.listeners.add(listener);
+    listener({ case: "switches", value: this.switches });
+    return () => void this.listeners.delete(listener);
+  }
+
+  close({ releases = true } = {}): Promise<void> {
+    this.end(new AgentClosed("the agent has closed its session", { reason: "CLIENT_CLOSED" }), releases);
+    return this.closing as Promise<void>;
+  }
+
+  private send(message: ToThread): void {
+    this.port.postMessage(message);
+  }
+
+  /** Registers a caller. The process stays alive for as long as there is one. */
+  private wait(
+    call: number,
+    caller: Pick<Caller, "name" | "lease">,
+    signal: AbortSignal | undefined,
+  ): Promise<unknown> {
+    const abort = () => {
+      this.send({ type: "abandon", call });
+      this.take(call)?.reject(signal?.reason);
+      this.leases.sweep();
+    };
+    signal?.addEventListener("abort", abort);
+    this.port.ref();
+    return new Promise((resolve, reject) => this.callers.set(call, { ...caller, resolve, reject })).finally(() =>
+      signal?.removeEventListener("abort", abort),
+    );
+  }
+
+  private take(call: number): Caller | undefined {
+    const caller = this.callers.get(call);
+    this.callers.delete(call);
+    if (!this.callers.size) this.port.unref();
+    return caller;
+  }
+
+  private receive(message: FromThread): void {
+    if (this.signal.aborted) return;
+    switch (message.type) {
+      case "attached":
+        this.id = message.sessionId;
+        this.problem = undefined;
+        this.host.attached(message.addressIndex);
+        for (const [call, { name }] of this.callers) if (name === "open") this.take(call)?.resolve(undefined);
+        break;
+      case "detached":
+        this.problem = message.failure;
+        break;
+      case "clock":
+        if (message.clusterMs > 0n && message.sentAt >= (this.localTime(message.clusterMs) ?? 0))
+          this.observed = message;
+        break;
+      case "event":
+        this.dispatch(message.event);
+        break;
+      case "result":
+        this.deliver(message);
+        break;
+      case "failure":
+        if (!["Indefinite", "SessionLost"].includes(message.failure.kind)) this.begins.rejected(message.call);
+        this.take(message.call)?.reject(toError(message.failure));
+        this.leases.sweep();
+        break;
+      case "log":
+        this.host.log[message.level](message.message);
+        break;
+      case "ended":
+        this.end(toError(message.failure), message.abandoned);
+    }
+  }
+
+  private dispatch(event: SessionEvent): void {
+    if (event.case === "switches") this.switches = event.value;
+    if (event.case === "attached") this.switches = event.value.switches ?? this.switches;
+    this.leases.observe(event);
+    for (const listener of [...this.listeners]) {
+      try {
+        if (this.listeners.has(listener)) listener(event);
+      } catch (error) {
+        this.host.log.error(`the event ${event.case} could not be handled: ${error}`);
+      }
+    }
+  }
+
+  private deliver({ call, outcome, lease = "" }: FromThread & { type: "result" }): void {
+    const caller = this.take(call);
+    caller?.resolve(outcome.value);
+    this.begins.answered(call, outcome, caller !== undefined);
+    if (outcome.case === "acquireLease") {
+      if (caller) this.leases.own(lease.normalize("NFC"), outcome.value.token);
+      this.leases.add(lease.normalize("NFC"), outcome.value.token);
+    } else if (outcome.case === "beginRecord" && !caller && outcome.value.outcome === BeginOutcome.NEW) {
+      const { key, attempt, placement } = outcome.value.record ?? {};
+      // A hold must not become retryable, because later attempts would take that for an operator's permission.
+      const end = placement?.standsFor ? { inDoubt: true } : { retryable: true };
+      this.undo("failRecord", { key, attempt, ...end, error: "the caller left before the work began" });
+    }
+  }
+
+  /** Repeats a call until the sidecar has answered it or the session has ended. */
+  private undo<N extends "releaseLease" | "failRecord">(name: N, request: OperationRequest<N>): void {
+    this.call(name, request).catch((error: TenureError) => {
+      if (!this.signal.aborted && (error instanceof Indefinite || error instanceof Unavailable))
+        this.undo(name, request);
+    });
+  }
+
+  private crashed(cause: NodeJS.ErrnoException): void {
+    const remedy = cause.code === "MODULE_NOT_FOUND" ? '; tell your bundler to leave "tenure" external' : "";
+    const message = `the session's thread failed: ${cause.message}${remedy}`;
+    // A thread that cannot even open its session would fail again, so that error invites no retry.
+    this.end(new (this.id ? SessionLost : TenureError)(message, { reason: "CLIENT_FAILED", cause }), true);
+  }
+
+  /** Stops the session's work, and only then lets the cluster release what the session holds. */
+  private end(error: TenureError, retire: boolean): void {
+    if (this.closing) return;
+    const closed = error instanceof AgentClosed;
+    this.closing = Promise.resolve().then(async () => {
+      // Without a sidecar, `close` does not wait for one. The session then expires.
+      const retiring = retire && this.id && !(closed && this.problem) ? this.host.retire(this.id) : undefined;
+      if (closed) await retiring;
+      await this.thread.terminate();
+    });
+    this.ending.abort(error);
+    for (const { name, reject } of this.callers.values()) {
+      const certain = name === "open" || isReadOnly(name) || ENDS_WITH_SESSION.includes(name);
+      const message = `the session ended before the answer to ${name} came; it may have happened`;
+      reject(certain ? error : new Indefinite(message, { reason: "SESSION_NOT_FOUND", cause: error }));
+    }
+    this.callers.clear();
+    this.listeners.clear();
+    this.port.close();
+    if (!this.id || closed) return;
+    this.host.log.warn(`${error.message}; its leases and runs are lost`);
+    for (const key of this.begins.listNeverStarted()) {
+      const request = {
+        key,
+        retryable: true,
+        error: "its session ended before the work began",
+        lostSessionId: this.id,
+      };
+      this.reportLate({ label: JSON.stringify(key), send: (session) => session.call("failRecord", request) });
+    }
+    this.host.sendLate();
+  }
+}
+
+const lost = (message: string): SessionLost => new SessionLost(message, { reason: "SESSION_NOT_FOUND" });

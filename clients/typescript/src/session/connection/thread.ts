@@ -1,0 +1,272 @@
+/**
+ * The thread that keeps one session attached (requirements 2 and 10 to 12). The main thread terminates it.
+ *
+ * A stream that breaks is replaced at once. A stream that stalls or drains stays open until its successor has attached,
+ * because closing it could cut the session to its grace period.
+ */
+
+import { randomUUID } from "node:crypto";
+import { setTimeout as sleep } from "node:timers/promises";
+import { workerData } from "node:worker_threads";
+import { Client } from "@grpc/grpc-js";
+import { now } from "../../base/clock.js";
+import { type Attached, type ConnectResponse, DisconnectRule } from "../../base/generated/tenure/v1/session_pb.js";
+import { dialTimeoutMs, metadataOf, openChannel, socketId, unreachable } from "./channel.js";
+import { type Failure, retryDelayMs } from "./failures.js";
+import type { Post, ThreadData, ToThread } from "./messages.js";
+import { Operations } from "./operations.js";
+import type { Address } from "./options.js";
+import { Stream } from "./stream.js";
+import { Validity } from "./validity.js";
+
+/** Timers stop while the machine is suspended, so the clock is read at least this often. */
+const TICK_MS = 500;
+/** A refusal this soon after a direct stream broke shows that the sidecar's exit broke it. */
+const EXIT_NOTICED_MS = 250;
+const UNANSWERED_MAX = 16;
+
+const { settings, port, safeUntil, addressIndex, proven } = workerData as ThreadData;
+const { addresses, ttlMs, tenant, info } = settings;
+const keepAliveMs = Math.min(ttlMs / 3, 5_000);
+const stallMs = Math.min(Math.max(ttlMs / 5, 200), 3_000);
+const post: Post = (message) => port.postMessage(message);
+
+interface Link {
+  readonly stream: Stream;
+  readonly index: number;
+  readonly generation: bigint;
+  readonly rule: DisconnectRule;
+  /** The times at which the keepalives without an answer were sent. */
+  readonly unanswered: Map<bigint, number>;
+  keptAliveAt: number;
+  draining: boolean;
+}
+
+class Keeper {
+  private readonly validity = new Validity(safeUntil);
+  private readonly operations = new Operations(post, () => this.wake());
+  private readonly ended = new AbortController();
+  private sessionId = "";
+  private openingId = randomUUID();
+  private generation = 0n;
+  private keepAliveId = 0n;
+  private link: Link | undefined;
+  private nextIndex = addressIndex;
+  private dialing = false;
+  private broken: { index: number; at: number } | undefined;
+  private lostAt: number | undefined;
+  private timer: NodeJS.Timeout | undefined;
+  private immediate: NodeJS.Immediate | undefined;
+
+  start(): void {
+    port.on("message", (message: ToThread) => {
+      if (message.type === "call") this.operations.submit(message);
+      else this.operations.abandon(message.call);
+    });
+    this.tick();
+  }
+
+  /** Schedules a tick. Everything that happens before it goes into one message. */
+  private wake(): void {
+    this.immediate ??= setImmediate(() => this.tick());
+  }
+
+  private tick(): void {
+    clearTimeout(this.timer);
+    this.immediate = undefined;
+    if (!this.checkAlive()) return;
+    const { link } = this;
+    const dueAt = link ? this.send(link) : Number.POSITIVE_INFINITY;
+    // A failure in this thread is meant to be unhandled: it ends the thread, and with it the session.
+    if (!this.dialing && this.needsStream()) void this.reattach();
+    const waitMs = Math.min(dueAt, this.validity.safeUntil) - now();
+    this.timer = setTimeout(() => this.tick(), Math.min(Math.max(waitMs, 1), TICK_MS));
+  }
+
+  private checkAlive(): boolean {
+    if (now() >= this.validity.safeUntil) this.lose("no renewal was confirmed in time", true);
+    return !this.ended.signal.aborted;
+  }
+
+  private stallsAt(link: Link): number {
+    const [oldest] = link.unanswered.values();
+    return (oldest ?? Number.POSITIVE_INFINITY) + stallMs;
+  }
+
+  private needsStream(): boolean {
+    const { link } = this;
+    return !link || now() >= this.stallsAt(link) || (link.draining && addresses.length > 1);
+  }
+
+  /** Sends what is due, and returns the time at which to look again. */
+  private send(link: Link): number {
+    const stalled = now() >= this.stallsAt(link);
+    const periodMs = stalled ? stallMs / 2 : keepAliveMs;
+    if (now() >= link.keptAliveAt + periodMs) {
+      link.keptAliveAt = now();
+      link.unanswered.set(++this.keepAliveId, link.keptAliveAt);
+      link.unanswered.delete(this.keepAliveId - BigInt(UNANSWERED_MAX));
+      link.stream.write({ keepAlive: { id: this.keepAliveId }, acknowledgedId: this.operations.acknowledgedId() });
+    }
+    for (;;) {
+      const message = this.operations.nextMessage();
+      if (!message.operations.length && !message.cancelledIds.length) break;
+      link.stream.write(message);
+    }
+    return Math.min(link.keptAliveAt + periodMs, stalled ? Number.POSITIVE_INFINITY : this.stallsAt(link));
+  }
+
+  private async reattach(): Promise<void> {
+    this.dialing = true;
+    for (let tries = 0; this.checkAlive() && this.needsStream(); tries++) {
+      if (this.nextIndex === this.link?.index) this.nextIndex = (this.nextIndex + 1) % addresses.length;
+      const failure = await this.dial(this.nextIndex);
+      if (!failure) break;
+      this.nextIndex = (this.nextIndex + 1) % addresses.length;
+      this.dialFailed(failure);
+      await sleep(retryDelayMs(failure, Math.floor(tries / addresses.length)));
+    }
+    this.dialing = false;
+    this.wake();
+  }
+
+  private dialFailed(failure: Failure): void {
+    if (failure.kind === "SessionLost") {
+      if (this.sessionId) this.lose("the cluster has ended it", false);
+      this.openingId = randomUUID(); // An earlier request without an answer opened a session that has since ended.
+    } else if (failure.reason === "SESSION_TAKEN_OVER") {
+      this.lose("another process has taken it over", false);
+    } else if (!proven && !this.sessionId && /^(InvalidArgument|PermissionDenied|NotFound)$/.test(failure.kind)) {
+      this.end(failure, false);
+    } else if (!this.link) {
+      this.operations.problem = failure;
+      post({ type: "detached", failure });
+      if (!this.sessionId || this.lostAt !== undefined) return;
+      this.lostAt = now();
+      const left = this.validity.describeRemaining(this.lostAt);
+      const message = `no sidecar answers; leases and runs stay valid for ${left}: ${failure.message}`;
+      post({ type: "log", level: "warn", message });
+    }
+  }
+
+  /** Tries once to attach the session. Returns the failure, if any. */
+  private async dial(index: number): Promise<Failure | undefined> {
+    const address = addresses[index] as Address;
+    // Giving up an attach starts the grace period, which is pointless while there is nowhere else to go.
+    const patient = () => addresses.length === 1 && this.link !== undefined;
+    const id = socketId(address);
+    const client = await openChannel(address, settings, this.ended.signal, patient);
+    if (!(client instanceof Client)) {
+      const { broken } = this;
+      if (client.refused && broken?.index === index && now() - broken.at <= EXIT_NOTICED_MS) {
+        this.validity.sidecarExited(broken.at);
+      }
+      return client;
+    }
+    const stream = new Stream(client, metadataOf(settings));
+    const open = this.sessionId ? undefined : { tenant, requestId: this.openingId, info, ttlMs: BigInt(ttlMs) };
+    const sentAt = now();
+    stream.write({ attach: { tenant, sessionId: this.sessionId, generation: ++this.generation, socketId: id, open } });
+    return new Promise((resolve) => {
+      const fail = (failure: Failure) => {
+        clearInterval(timer);
+        stream.close();
+        // Without a rejection, the attach may have moved the session to this stream.
+        if (this.sessionId && ["", "NO_SIDECAR"].includes(failure.reason)) this.assumeCut();
+        resolve(failure.reason ? failure : { ...failure, message: `${address.text}: ${failure.message}` });
+      };
+      const giveUp = () => fail(unreachable(address, "connected, but the sidecar did not attach the session"));
+      const timer = setInterval(() => patient() || giveUp(), dialTimeoutMs(settings));
+      stream.onEnd = fail;
+      stream.onMessage = (message) => {
+        if (!message.attached?.session) return giveUp();
+        clearInterval(timer);
+        if (this.checkAlive()) this.adopt(stream, index, message.attached, sentAt);
+        stream.onMessage = (next) => this.receive(next);
+        this.receive(message);
+        resolve(undefined);
+      };
+    });
+  }
+
+  private adopt(stream: Stream, index: number, attached: Attached, sentAt: number): void {
+    const session = attached.session as NonNullable<Attached["session"]>;
+    const rule = attached.disconnectRule;
+    // On a resumed session, the grace rule starts with the first message after the attach.
+    const keptAliveAt = attached.resumed ? Number.NEGATIVE_INFINITY : sentAt;
+    const { generation } = this;
+    const link: Link = { stream, index, generation, rule, unanswered: new Map(), keptAliveAt, draining: false };
+    stream.onEnd = (failure) => this.streamEnded(link, failure);
+    this.link?.stream.close();
+    this.link = link;
+    this.sessionId = session.sessionId;
+    this.validity.attached(sentAt, Number(session.ttlMs), Number(session.disconnectGraceMs));
+    this.operations.resend();
+    if (this.lostAt !== undefined) {
+      const after = ((now() - this.lostAt) / 1_000).toFixed(1);
+      post({ type: "log", level: "info", message: `sidecar ${attached.nodeId} answers after ${after} s` });
+    }
+    this.broken = this.lostAt = this.operations.problem = undefined;
+    post({ type: "clock", sentAt, clusterMs: session.deadlineMs - session.ttlMs });
+    // The event goes first, so that the switches are known before anybody can use the session.
+    post({ type: "event", event: { case: "attached", value: attached } });
+    post({ type: "attached", sessionId: session.sessionId, addressIndex: index });
+  }
+
+  /** Handles pushes first, because a pushed loss is never newer than a result in the same message. */
+  private receive({ pushes, keepAliveAcks, results }: ConnectResponse): void {
+    const { link } = this;
+    if (!link || !this.checkAlive()) return;
+    for (const { kind } of pushes) {
+      if (kind.case === "sessionLost") this.lose(`the cluster reports it as ${kind.value.cause}`, false);
+      else if (kind.case) post({ type: "event", event: kind });
+      if (kind.case === "draining") link.draining = true;
+    }
+    for (const ack of keepAliveAcks) {
+      const sentAt = link.unanswered.get(ack.id);
+      if (sentAt === undefined || this.ended.signal.aborted) continue;
+      for (const id of link.unanswered.keys()) if (id <= ack.id) link.unanswered.delete(id);
+      this.validity.renewed(sentAt, Math.min(Number(ack.ttlMs), ttlMs));
+      post({ type: "clock", sentAt, clusterMs: ack.clusterMs });
+    }
+    for (const result of results) if (!this.operations.receive(result)) this.lose("the cluster has ended it", false);
+    this.wake();
+  }
+
+  private streamEnded(link: Link, failure: Failure): void {
+    this.link = undefined;
+    const takenOver = failure.reason === "SESSION_TAKEN_OVER";
+    if (failure.kind === "SessionLost") this.lose("the cluster has ended it", false);
+    else if (takenOver && link.generation === this.generation) this.lose("another process has taken it over", false);
+    else if (takenOver) this.assumeCut();
+    else if (failure.kind === "InvalidArgument" || failure.kind === "NotFound") this.lose(failure.message, true);
+    else if (link.rule !== DisconnectRule.TTL) {
+      const at = this.assumeCut();
+      if (link.rule === DisconnectRule.GRACE) this.broken = { index: link.index, at };
+      if (!this.dialing) this.nextIndex = link.index;
+    }
+    this.wake();
+  }
+
+  /** Starts the grace period. If a stream still carries the session, its next keepalive ends that period. */
+  private assumeCut(): number {
+    if (this.link) this.link.keptAliveAt = Number.NEGATIVE_INFINITY;
+    this.wake();
+    return this.validity.disconnected();
+  }
+
+  private lose(cause: string, abandoned: boolean): void {
+    const message = `session ${this.sessionId} has ended: ${cause}`;
+    this.end({ kind: "SessionLost", message, reason: "SESSION_NOT_FOUND" }, abandoned);
+  }
+
+  private end(failure: Failure, abandoned: boolean): void {
+    if (this.ended.signal.aborted) return;
+    this.ended.abort();
+    this.validity.end();
+    this.link?.stream.close();
+    post({ type: "ended", failure, abandoned });
+  }
+}
+
+new Keeper().start();

@@ -1,0 +1,135 @@
+/** Makes unary calls, and repeats them with the same request id while that is safe (requirements 4, 5 and 7). */
+
+import { randomUUID } from "node:crypto";
+import { once } from "node:events";
+import { setTimeout as sleep } from "node:timers/promises";
+import {
+  type DescMessage,
+  type DescMethodUnary,
+  fromBinary,
+  type MessageInitShape,
+  type MessageShape,
+} from "@bufbuild/protobuf";
+import { Client, connectivityState } from "@grpc/grpc-js";
+import { now } from "../../base/clock.js";
+import { AgentClosed, Indefinite } from "../../base/errors.js";
+import { metadataOf, openChannel, unreachable } from "./channel.js";
+import { type Failure, fromStatus, isReadOnly, retryDelayMs, timedOut, toError } from "./failures.js";
+import type { Address, Settings } from "./options.js";
+import { encodeRequest, timeoutOf } from "./requests.js";
+import type { CallOptions } from "./types.js";
+
+export class UnaryCalls {
+  private index = 0;
+  private client: Client | undefined;
+  private dialing: Promise<unknown> | undefined;
+  private readonly running = new Set<AbortController>();
+
+  constructor(private readonly settings: Settings) {}
+
+  /** Sends later calls to this address. Calls in progress finish where they are. */
+  moveTo(index: number): void {
+    if (index === this.index) return;
+    this.index = index;
+    this.dropClient();
+  }
+
+  /** Rejects all calls in progress, and closes the channel. */
+  close(reason: AgentClosed): void {
+    for (const stop of this.running) stop.abort(reason);
+    this.dropClient();
+  }
+
+  async call<I extends DescMessage, O extends DescMessage>(
+    method: DescMethodUnary<I, O>,
+    request: MessageInitShape<I>,
+    options: CallOptions,
+  ): Promise<MessageShape<O>> {
+    options.signal?.throwIfAborted();
+    const filled: Record<string, unknown> = { ...request };
+    if (method.input.field.tenant) filled.tenant ||= this.settings.tenant;
+    if (method.input.field.requestId) filled.requestId ||= randomUUID();
+    const bytes = Buffer.from(encodeRequest(method.localName, method.input, filled as MessageInitShape<I>));
+    const timeoutMs = timeoutOf(options, this.settings);
+    const expiresAt = now() + timeoutMs;
+    const stop = new AbortController();
+    const abort = () => stop.abort();
+    const timer = setTimeout(abort, timeoutMs);
+    options.signal?.addEventListener("abort", abort);
+    this.running.add(stop);
+    let inDoubt = false;
+    let cause: Failure | undefined;
+    try {
+      for (let tries = 0; !stop.signal.aborted; tries++) {
+        const answer = await this.tryOnce(method, bytes, expiresAt, stop.signal);
+        if (Buffer.isBuffer(answer)) return fromBinary(method.output, answer);
+        inDoubt ||= answer.kind === "Indefinite";
+        if (stop.signal.aborted) break;
+        if (answer.kind !== "Indefinite" && answer.kind !== "Unavailable") throw toError(answer);
+        cause = answer;
+        const delayMs = retryDelayMs(answer, Math.floor(tries / this.settings.addresses.length));
+        if (now() + delayMs >= expiresAt) break;
+        await sleep(delayMs, undefined, { signal: stop.signal }).catch(() => {});
+      }
+    } finally {
+      clearTimeout(timer);
+      options.signal?.removeEventListener("abort", abort);
+      this.running.delete(stop);
+    }
+    options.signal?.throwIfAborted();
+    if (stop.signal.reason instanceof AgentClosed) {
+      const message = `the agent was closed during ${method.localName}; it may have happened`;
+      throw inDoubt ? new Indefinite(message, { reason: "CLIENT_CLOSED" }) : stop.signal.reason;
+    }
+    throw toError(cause?.reason && !inDoubt ? cause : timedOut(method.localName, timeoutMs, inDoubt, cause));
+  }
+
+  private async tryOnce(method: DescMethodUnary, request: Buffer, expiresAt: number, signal: AbortSignal) {
+    // Share a connection that is being opened. A thousand calls that start together would otherwise open one each.
+    if (this.dialing) await Promise.race([this.dialing, once(signal, "abort")]);
+    const { index, settings } = this;
+    // A channel that has lost its connection is replaced, so that a failure to connect is never in doubt.
+    if (this.client?.getChannel().getConnectivityState(false) !== connectivityState.READY) this.dropClient();
+    const opened = this.client ?? (await this.dial(settings.addresses[index] as Address, signal));
+    if (opened instanceof Client && index === this.index && !signal.aborted) this.client ??= opened;
+    const answer = opened instanceof Client ? await this.send(opened, method, request, expiresAt, signal) : opened;
+    if (opened instanceof Client && opened !== this.client) opened.close();
+    const failed = !Buffer.isBuffer(answer) && (answer.kind === "Unavailable" || answer.kind === "Indefinite");
+    if (failed && index === this.index) this.moveTo((index + 1) % settings.addresses.length);
+    return answer;
+  }
+
+  private dial(address: Address, signal: AbortSignal) {
+    if (signal.aborted) return unreachable(address, "no answer to a connection attempt");
+    const dialing = openChannel(address, this.settings, signal).finally(() => {
+      if (this.dialing === dialing) this.dialing = undefined;
+    });
+    this.dialing = dialing;
+    return dialing;
+  }
+
+  private send(client: Client, method: DescMethodUnary, request: Buffer, expiresAt: number, signal: AbortSignal) {
+    return new Promise<Buffer | Failure>((resolve) => {
+      const cancel = () => call.cancel();
+      const call = client.makeUnaryRequest(
+        `/${method.parent.typeName}/${method.name}`,
+        (bytes: Buffer) => bytes,
+        (bytes) => bytes,
+        request,
+        metadataOf(this.settings),
+        { deadline: Date.now() + Math.ceil(expiresAt - now()) },
+        (error, response) => {
+          signal.removeEventListener("abort", cancel);
+          resolve(error ? fromStatus(error, isReadOnly(method.localName)) : (response as Buffer));
+        },
+      );
+      signal.addEventListener("abort", cancel);
+      if (signal.aborted) cancel();
+    });
+  }
+
+  dropClient(): void {
+    this.client?.close();
+    this.client = undefined;
+  }
+}

@@ -1,0 +1,61 @@
+/** Calculates how long a session is certain to last (requirements 1 and 10), and shares that with the main thread. */
+
+import { now } from "../../base/clock.js";
+
+/** Leaves 1 % for the drift between this clock and the cluster's. */
+const safe = (ms: number): number => ms - Math.max(ms / 100, 5);
+
+export class Validity {
+  safeUntil = Number.POSITIVE_INFINITY;
+  private renewedUntil = 0;
+  private graceMs = 0;
+  /** The first and the latest disconnect after which the sidecar may have cut the session to its grace period. */
+  private cut: { first: number; latest: number } | undefined;
+
+  constructor(private readonly shared: BigInt64Array) {}
+
+  attached(sentAt: number, ttlMs: number, graceMs: number): void {
+    this.graceMs = graceMs;
+    this.cut = undefined;
+    this.renewed(sentAt, ttlMs);
+  }
+
+  renewed(sentAt: number, ttlMs: number): void {
+    if (this.cut && sentAt > this.cut.latest) this.cut = undefined;
+    this.renewedUntil = Math.max(this.renewedUntil, sentAt + safe(ttlMs));
+    this.publish();
+  }
+
+  /** Starts the grace period, and returns the time of the disconnect. */
+  disconnected(): number {
+    const at = now();
+    this.cut = { first: this.cut?.first ?? at, latest: at };
+    this.publish();
+    return at;
+  }
+
+  /** Ends the grace period if the sidecar's exit caused its only disconnect: a dead sidecar cuts no session. */
+  sidecarExited(at: number): void {
+    if (this.cut?.first === at && this.cut.latest === at) this.cut = undefined;
+    this.publish();
+  }
+
+  /** Describes the time left. A sidecar's exit, which lifts the grace period, may be noticed only later. */
+  describeRemaining(at: number): string {
+    const left = (until: number) => `${(Math.max(until - at, 0) / 1_000).toFixed(1)} s`;
+    const grace = this.safeUntil < this.renewedUntil ? ` (${left(this.safeUntil)} unless the sidecar has exited)` : "";
+    return `up to ${left(this.renewedUntil)}${grace}`;
+  }
+
+  /** Makes the session invalid permanently. */
+  end(): void {
+    this.safeUntil = 0;
+    Atomics.store(this.shared, 0, 0n);
+  }
+
+  private publish(): void {
+    if (this.safeUntil === 0) return;
+    this.safeUntil = Math.min(this.renewedUntil, this.cut ? this.cut.first + safe(this.graceMs) : this.renewedUntil);
+    Atomics.store(this.shared, 0, BigInt(Math.floor(this.safeUntil)));
+  }
+}

@@ -1,0 +1,61 @@
+/** One request for a lease, and the events that end its grant. The session releases the grants that nobody receives. */
+
+import { setTimeout as sleep } from "node:timers/promises";
+import type { CallOptions, OperationRequest, Session } from "../connection/types.js";
+import { appliesTo, kills } from "../switches.js";
+import { HeldLease, persist } from "./lease.js";
+
+const POLL_MS = 50;
+
+export async function requestLease(
+  session: Session,
+  request: OperationRequest<"acquireLease"> & { name: string },
+  options: CallOptions,
+  onReleased: (lease: HeldLease) => void,
+): Promise<HeldLease> {
+  const { name } = request;
+  let lease: HeldLease | undefined;
+  // The news of a loss can overtake the answer with the grant.
+  const earlyLosses = new Map<bigint, string>();
+  const unsubscribe = session.subscribe(({ case: kind, value }) => {
+    if (kind === "leaseLost" && value.name === name) {
+      if (!lease) earlyLosses.set(value.token, value.cause || "lost");
+      else if (value.token === lease.token) lease.lose(value.cause || "lost");
+    } else if (kind === "attached" && value.heldComplete) {
+      if (value.held.some((each) => each.name === name && each.token === lease?.token)) return;
+      const all = value.switches?.switches ?? [];
+      lease?.lose(all.some((each) => kills(each) && appliesTo(each, name)) ? "killed" : "lost");
+    }
+  });
+  try {
+    let grant = await session.call("acquireLease", request, options);
+    // The session may be releasing a lease that it held without a handle, so only a new grant is safe.
+    if (grant.alreadyHeld) {
+      await persist(session, () => session.call("releaseLease", { name, token: grant.token }));
+      grant = await session.call("acquireLease", request, options);
+    }
+    const held: HeldLease = new HeldLease(name, grant.token, session, Number(grant.ttlMs), () => {
+      unsubscribe();
+      onReleased(held);
+    });
+    lease = held;
+    const cause = earlyLosses.get(grant.token);
+    if (cause) held.lose(cause);
+    return held;
+  } catch (error) {
+    unsubscribe();
+    throw error;
+  }
+}
+
+/** Waits until an abandoned request is undone. Before that, its cancellation could end the grant of the next one. */
+export async function untilUndone(session: Session, name: string): Promise<void> {
+  await persist(session, async () => {
+    for (;;) {
+      const { lease } = await session.call("getLease", { name });
+      const parties = [...(lease?.holders ?? []), ...(lease?.waiters ?? [])];
+      if (!parties.some((each) => each.sessionId === session.id)) return;
+      await sleep(POLL_MS, undefined, { signal: session.signal });
+    }
+  });
+}

@@ -1,0 +1,117 @@
+/** The handle of a lease. */
+
+import { now } from "../../base/clock.js";
+import { Indefinite, LeaseLost, TenureError, Unavailable } from "../../base/errors.js";
+import type { Session } from "../connection/types.js";
+import { pause } from "./signals.js";
+
+/** A lease that this agent holds or has held. `agent.lease` and `agent.leader` create it. */
+export interface Lease extends AsyncDisposable {
+  readonly name: string;
+  /** The fencing token, which grows with every grant of this name. Pass it along with each write. */
+  readonly token: bigint;
+  /** Aborts with `LeaseLost` when the lease is taken away or released, and up to 2 seconds before it could expire. */
+  readonly signal: AbortSignal;
+  /** True if the holder may act now. This reads the clock, so it is correct even after a blocked event loop. */
+  readonly valid: boolean;
+  /**
+   * Releases the lease, and returns whether it was still held. Call it once the work has stopped, also after a loss:
+   * until then, the name stays taken within this agent, and after a kill in the cluster too.
+   * If it throws `Indefinite`, the release continues in the background.
+   */
+  release(): Promise<boolean>;
+}
+
+export const MARGIN_MAX_MS = 2_000;
+/** A disconnect can cut the session to a grace period of a second. Half of that is left for reconnecting. */
+const MARGIN_AFTER_CUT_MS = 500;
+const CHECK_MS = 200;
+const RETRY_DELAY_MS = 200;
+
+/** Repeats `call` until it has an answer. Returns undefined after a final rejection, or when the session has ended. */
+export async function persist<T>(session: Session, call: () => Promise<T>, onDelay?: () => void) {
+  while (!session.signal.aborted) {
+    try {
+      return await call();
+    } catch (error) {
+      const delayMs = error instanceof TenureError ? error.retryDelayMs : 0;
+      if (!(delayMs || error instanceof Unavailable || error instanceof Indefinite)) break;
+      onDelay?.();
+      await pause(Math.max(delayMs, RETRY_DELAY_MS), session.signal);
+    }
+  }
+  return undefined;
+}
+
+export class HeldLease implements Lease {
+  readonly #session: Session;
+  readonly #stopped = new AbortController();
+  readonly #marginMs: number;
+  readonly #onReleased: () => void;
+  #renewedUntil = 0;
+  #timer: NodeJS.Timeout | undefined;
+  #release: Promise<boolean> | undefined;
+  readonly signal: AbortSignal = this.#stopped.signal;
+  readonly #onSessionEnd = (): void => this.lose("session_ended");
+
+  constructor(
+    readonly name: string,
+    readonly token: bigint,
+    session: Session,
+    ttlMs: number,
+    onReleased: () => void,
+  ) {
+    this.#session = session;
+    this.#marginMs = Math.min(ttlMs / 5, MARGIN_MAX_MS);
+    this.#onReleased = onReleased;
+    session.signal.addEventListener("abort", this.#onSessionEnd);
+    this.#watchExpiry();
+  }
+
+  get valid(): boolean {
+    if (this.#session.remainingMs() <= 0) this.#onSessionEnd();
+    return !this.signal.aborted;
+  }
+
+  #watchExpiry(): void {
+    const remainingMs = this.#session.remainingMs();
+    this.#renewedUntil = Math.max(this.#renewedUntil, now() + remainingMs);
+    const beforeCutMs = remainingMs - Math.min(this.#marginMs, MARGIN_AFTER_CUT_MS);
+    const leftMs = Math.min(this.#renewedUntil - this.#marginMs - now(), beforeCutMs);
+    if (leftMs <= 0) this.lose("expiring");
+    else this.#timer = setTimeout(() => this.#watchExpiry(), Math.min(leftMs, CHECK_MS)).unref();
+  }
+
+  /** Signals the holder to stop. The handle never becomes valid again. */
+  lose(cause: string): void {
+    clearTimeout(this.#timer);
+    this.#session.signal.removeEventListener("abort", this.#onSessionEnd);
+    const message = `lease ${JSON.stringify(this.name)} (token ${this.token}) must not be used any more: ${cause}`;
+    this.#stopped.abort(new LeaseLost(message, { reason: "LEASE_LOST", facts: { cause, token: `${this.token}` } }));
+  }
+
+  release(): Promise<boolean> {
+    this.#release ??= new Promise((resolve, reject) => {
+      const { name, token } = this;
+      const message = `the release of lease ${JSON.stringify(name)} is not confirmed yet, and is being retried`;
+      const onDelay = (): void => reject(new Indefinite(message, { reason: "CLIENT_TIMEOUT" }));
+      // The holder hears of the release before the sidecar does.
+      void Promise.resolve().then(async () => {
+        const answer = await persist(this.#session, () => this.#session.call("releaseLease", { name, token }), onDelay);
+        // The cluster also confirms the release of a lease that a kill has ended.
+        const { cause = "" } = (this.signal.reason as LeaseLost).facts;
+        const wasHeld = answer !== undefined && ["released", "expiring", "closing"].includes(cause);
+        this.#release = Promise.resolve(wasHeld);
+        this.#onReleased();
+        resolve(wasHeld);
+      });
+    });
+    this.lose("released");
+    return this.#release;
+  }
+
+  /** Does not throw for an unconfirmed release, because the work is done and the release goes on. */
+  async [Symbol.asyncDispose](): Promise<void> {
+    await this.release().catch(() => {});
+  }
+}

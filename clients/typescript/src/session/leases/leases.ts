@@ -1,0 +1,184 @@
+/** Acquiring leases. Within one agent, one handle at a time holds a name, and further callers are queued. */
+
+import { setTimeout as sleep } from "node:timers/promises";
+import { checkOptions, text, whole } from "../../base/arguments.js";
+import { now } from "../../base/clock.js";
+import { type Duration, toMs } from "../../base/durations.js";
+import { AgentClosed, Indefinite, LeaseHeld, LeaseLost, SessionLost, Unavailable } from "../../base/errors.js";
+import type { Logger } from "../../base/log.js";
+import type { Connection, OperationRequest, Session } from "../connection/types.js";
+import { requestLease, untilUndone } from "./grant.js";
+import { type HeldLease, type Lease, MARGIN_MAX_MS } from "./lease.js";
+import { LocalQueue } from "./queue.js";
+import { pause, withAny } from "./signals.js";
+
+export type { Lease };
+
+export interface LeaseOptions {
+  /** The time to wait for the lease, also while no sidecar answers. Defaults to 0. `Infinity` sets no limit. */
+  wait?: Duration;
+  /** The number of agents that can hold the lease at once. Defaults to 1. */
+  capacity?: number;
+  /** From -100 to 100. Waiters with a higher priority are served first. */
+  priority?: number;
+  /** The time for which the lease stays unavailable if this agent's session expires. */
+  lockDelay?: Duration;
+  /** Text that operators see with the lease. */
+  metadata?: string;
+  /** Stops waiting, and leaves neither a lease nor a queue entry behind. */
+  signal?: AbortSignal;
+}
+
+/** The longest wait of one request. A longer wait repeats the request. */
+const WAIT_MAX_MS = 86_000_000;
+const RESPONSE_TIMEOUT_MS = 10_000;
+const POLL_MS = 10;
+const RETRY_MS = 200;
+const WARN_AGAIN_MS = 60_000;
+
+/** The leases of one agent. They outlive a session, because the holder of a lost lease may still be at work. */
+class State {
+  readonly queue = new LocalQueue();
+  readonly held = new Set<HeldLease>();
+  readonly undoing = new Set<string>();
+  readonly waits = new Set<AbortController>();
+  isStopping = false;
+}
+
+const states = new WeakMap<Connection, State>();
+
+function stateOf(connection: Connection): State {
+  const state = states.get(connection) ?? new State();
+  states.set(connection, state);
+  return state;
+}
+
+const shutDown = (): AgentClosed => new AgentClosed("the agent is shutting down", { reason: "CLIENT_CLOSED" });
+
+/** Returns whether the error can pass once a sidecar with a quorum answers. */
+export const isOutage = (error: unknown): boolean =>
+  error instanceof SessionLost || error instanceof Unavailable || error instanceof Indefinite;
+
+/** Ends an agent's waits, aborts the signals of its leases, and gives their holders up to 2 seconds to release them. */
+export async function stopLeases(connection: Connection): Promise<void> {
+  const state = stateOf(connection);
+  state.isStopping = true;
+  for (const wait of state.waits) wait.abort(shutDown());
+  const deadline = now() + MARGIN_MAX_MS;
+  while (state.held.size && now() < deadline) {
+    for (const lease of state.held) lease.lose("closing");
+    await sleep(POLL_MS);
+  }
+  state.isStopping = false;
+}
+
+/** `log` receives a warning while the wait finds no sidecar. */
+export async function acquireLease(
+  connection: Connection,
+  name: string,
+  options: LeaseOptions = {},
+  log?: Logger,
+): Promise<HeldLease> {
+  const numbers = { wait: "any", capacity: "number", priority: "number", lockDelay: "any" } as const;
+  checkOptions(options, "lease", { ...numbers, metadata: "string", signal: "signal" });
+  const request = {
+    name: text(name, "name").normalize(),
+    capacity: whole(options.capacity ?? 1, "capacity"),
+    priority: whole(options.priority ?? 0, "priority"),
+    lockDelayMs: BigInt(toMs(options.lockDelay ?? 0, "lockDelay")),
+    metadata: options.metadata,
+  };
+  const waitMs = options.wait === Infinity ? Infinity : toMs(options.wait ?? 0, "wait");
+  const deadline = now() + waitMs;
+  const { waits, isStopping } = stateOf(connection);
+  if (isStopping) throw shutDown();
+  return withAny([options.signal], async (wait) => {
+    // A sidecar that is connected, or is being dialed, may still answer. Otherwise a short wait would miss a free lease.
+    const endIfUnreachable = (): void => {
+      const { problem } = connection;
+      if (!problem || now() < deadline) return;
+      const message = `the wait for lease ${JSON.stringify(name)} has ended without a sidecar: ${problem.message}`;
+      wait.abort(new Unavailable(message, { reason: problem.reason || "NO_SIDECAR" }));
+    };
+    const timer = waitMs && waitMs < Infinity ? setInterval(endIfUnreachable, RETRY_MS) : undefined;
+    waits.add(wait);
+    try {
+      return await acquire(connection, { request, deadline, signal: wait.signal }, log);
+    } finally {
+      waits.delete(wait);
+      clearInterval(timer);
+    }
+  });
+}
+
+interface Wanted {
+  readonly request: OperationRequest<"acquireLease"> & { name: string };
+  readonly deadline: number;
+  readonly signal: AbortSignal;
+}
+
+const waitLeftMs = ({ deadline }: Wanted): number => Math.ceil(Math.min(Math.max(deadline - now(), 0), WAIT_MAX_MS));
+
+async function acquire(connection: Connection, wanted: Wanted, log: Logger | undefined): Promise<HeldLease> {
+  const { request, signal } = wanted;
+  let warnedAt = Number.NEGATIVE_INFINITY;
+  for (;;) {
+    try {
+      return await acquireIn(await connection.session({ signal }), stateOf(connection), wanted);
+    } catch (error) {
+      signal.throwIfAborted();
+      const canPass = isOutage(error) || error instanceof LeaseHeld || error instanceof LeaseLost;
+      if (!canPass || !waitLeftMs(wanted)) throw error;
+      if (error instanceof Unavailable && now() - warnedAt >= WARN_AGAIN_MS) {
+        warnedAt = now();
+        log?.warn(`cannot acquire lease ${JSON.stringify(request.name)} yet, retrying: ${error.message}`);
+      }
+      await pause(Math.min(RETRY_MS, waitLeftMs(wanted)), signal);
+    }
+  }
+}
+
+async function takeTurn(session: Session, { queue, undoing }: State, wanted: Wanted): Promise<void> {
+  const { name } = wanted.request;
+  // An abandoned request is no holder, so even a caller that does not wait lets its turn end.
+  const turnMs = Math.max(waitLeftMs(wanted), undoing.has(name) ? RESPONSE_TIMEOUT_MS : 0);
+  const hasTurn = await withAny([wanted.signal, session.signal], (over) => {
+    const timer = setTimeout(() => over.abort(), turnMs);
+    return queue.enter(name, over.signal).finally(() => clearTimeout(timer));
+  });
+  if (hasTurn) return;
+  session.signal.throwIfAborted();
+  const message = `lease ${JSON.stringify(name)} is in use within this agent. Even a lost lease needs release()`;
+  throw new LeaseHeld(message, { reason: "LEASE_HELD", facts: { holder: session.id, local: "true" } });
+}
+
+async function acquireIn(session: Session, state: State, wanted: Wanted): Promise<HeldLease> {
+  const { queue, held, undoing } = state;
+  const { request, signal } = wanted;
+  const { name } = request;
+  await takeTurn(session, state, wanted);
+  const waitMs = waitLeftMs(wanted);
+  const call = { timeoutMs: waitMs + RESPONSE_TIMEOUT_MS, signal };
+  let lease: HeldLease;
+  try {
+    lease = await requestLease(session, { ...request, waitMs: BigInt(waitMs) }, call, (released) => {
+      held.delete(released);
+      queue.leave(name);
+    });
+    held.add(lease);
+  } catch (error) {
+    if (signal.aborted || error instanceof Indefinite) {
+      undoing.add(name);
+      void untilUndone(session, name).then(() => {
+        undoing.delete(name);
+        queue.leave(name);
+      });
+    } else {
+      queue.leave(name);
+    }
+    throw error;
+  }
+  if (lease.valid && !signal.aborted) return lease;
+  await lease[Symbol.asyncDispose]();
+  throw lease.signal.reason;
+}

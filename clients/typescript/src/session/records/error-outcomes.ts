@@ -1,0 +1,175 @@
+/**
+ * Decides from an error whether an effect was not done, or is in doubt. docs/reference/effect-errors.md lists the rules.
+ * Libraries are recognized by names and codes, so this file imports none of them.
+ */
+
+import { Indefinite, LeaseLost, RunEnded, TenureError } from "../../base/errors.js";
+
+export type ErrorOutcome = "notDone" | "inDoubt";
+
+/** An effect whose error is linked to more errors than this is in doubt. */
+const ERRORS_MAX = 1000;
+const WRAPPERS_MAX = 20;
+
+const CONNECT_CODE = /^(ECONNREFUSED|ENOTFOUND|EAI_AGAIN|UND_ERR_CONNECT_TIMEOUT|ERR_SOCKET_CONNECTION_TIMEOUT)$/;
+const CERTIFICATE_CODE = /^(CERT_|UNABLE_TO_(GET|VERIFY)_|ERR_TLS_CERT_)|SELF_SIGNED_CERT/;
+const HANDSHAKE_MESSAGE = /before secure TLS connection was established|:SSL routines:.*(wrong version|handshake fail)/;
+const BROKEN_CODE = /^E(CONN(RESET|ABORTED)|PIPE|PROTO|TIMEDOUT|(HOST|NET)(DOWN|UNREACH)|NETRESET)$/;
+const BROKEN_PREFIX = /^(HPE_|Z_|ERR_(SSL|HTTP2|STREAM_PREMATURE)|UND_ERR_(SOCKET|DESTROYED|RES_|HEADERS|INFO))/;
+const INTERRUPTED_NAME = /Timeout|Abort|Cancell?ed|HTTPParserError/;
+const UNREADABLE_NAME = /^AI_(EmptyResponseBody|InvalidResponseData|JSONParse|TypeValidation|No\w+Generated)Error$/;
+/** The errors of these clients carry the status that a server sent. */
+const HTTP_CLIENT_NAME = /^(APIError|AI_APICallError|AxiosError|ResponseStatusCodeError|ResponseError)$/;
+/** INVALID_ARGUMENT, NOT_FOUND, ALREADY_EXISTS, PERMISSION_DENIED, RESOURCE_EXHAUSTED and the like. */
+const GRPC_REJECTIONS = [3, 5, 6, 7, 8, 9, 10, 11, 12, 16];
+const SMTP_BEFORE_DATA = /^(API|[EL]HLO|HELO|STARTTLS|AUTH|MAIL FROM|RCPT TO|RSET)/;
+/** The codes of a closed connection, a timeout and an internal error. */
+const MCP_UNKNOWN = /^(-3200[01]|-32603|CONNECTION_CLOSED|REQUEST_TIMEOUT)$/;
+const SLACK_UNKNOWN = /^(internal_error|fatal_error|request_timeout|service_unavailable|)$/;
+
+/**
+ * Returns what an error means for the request that threw it, or undefined for an unknown kind of error.
+ * If `strict`, a 503 is a rejection only with Retry-After.
+ */
+export function classifyError(error: unknown, strict = false): ErrorOutcome | undefined {
+  try {
+    const all = relatedErrors(error);
+    if (all.length > ERRORS_MAX || all.some((each) => classifyOne(each, strict) === "inDoubt")) return "inDoubt";
+    return isNotDone(error, WRAPPERS_MAX) ? "notDone" : undefined;
+  } catch {
+    return "inDoubt"; // a malformed error must not replace the original one
+  }
+}
+
+/** A proxy can send a 503 after it has forwarded the request. So with `headers`, a 503 needs Retry-After. */
+export function outcomeOfStatus(status: number, headers?: unknown): ErrorOutcome {
+  if (status === 503 && headers && !headerNames(headers).some((name) => /^retry-after$/i.test(name))) return "inDoubt";
+  const rejected = status >= 400 && status < 500 && status !== 408 && status !== 499;
+  return rejected || [307, 308, 501, 503, 505, 529].includes(status) ? "notDone" : "inDoubt";
+}
+
+function headerNames(headers: unknown): string[] {
+  if (Array.isArray(headers)) return headers.filter((_, index) => index % 2 === 0).map(String);
+  return typeof get(headers, "keys") === "function" ? [...(headers as Headers).keys()] : Object.keys(Object(headers));
+}
+
+export function isErrorStatus(status: number): boolean {
+  return status >= 400 || status === 307 || status === 308;
+}
+
+/** Returns the status of an error response: one of `fetch`, axios or undici, or an SDK's `{ error: { statusCode } }`. */
+export function errorResponse(result: unknown): number | undefined {
+  try {
+    const status =
+      httpStatus(get(result, "error")) ??
+      (get(result, "headers") || get(result, "error") ? httpStatus(result) : undefined);
+    return status && isErrorStatus(status) ? status : undefined;
+  } catch {
+    return undefined; // a getter of the result has thrown
+  }
+}
+
+/** Returns whether the error comes from an SDK that retries by default, and reports only its last try. */
+export function mayHideRetries(error: unknown): boolean {
+  return relatedErrors(error).some((each) => names(each).some((name) => /^(OpenAI|Anthropic)Error$/.test(name)));
+}
+
+function relatedErrors(first: unknown): unknown[] {
+  const found = new Set([first]);
+  for (const error of found) {
+    if (found.size > ERRORS_MAX) break;
+    // The client's own errors already say whether the call had an effect, whatever their gRPC cause suggests.
+    if (error instanceof TenureError) continue;
+    for (const other of [...causes(error), get(error, "error"), get(error, "suppressed")]) {
+      if (typeof get(other, "stack") === "string") found.add(other);
+    }
+  }
+  return [...found];
+}
+
+function causes(error: unknown): unknown[] {
+  const members = get(error, "errors");
+  return [get(error, "cause"), ...(Array.isArray(members) ? members : [])].filter((each) => each !== undefined);
+}
+
+function isNotDone(error: unknown, depth: number): boolean {
+  if (classifyOne(error) === "notDone") return true;
+  const inner = error instanceof TenureError ? [] : causes(error);
+  return depth > 0 && inner.length > 0 && inner.every((each) => isNotDone(each, depth - 1));
+}
+
+function classifyOne(error: unknown, strict = false): ErrorOutcome | undefined {
+  if (error instanceof TenureError) {
+    return [Indefinite, RunEnded, LeaseLost].some((kind) => error instanceof kind) ? "inDoubt" : undefined;
+  }
+  const [code, message] = [text(error, "code"), text(error, "message")];
+  const named = (pattern: RegExp): boolean => names(error).some((name) => pattern.test(name));
+  if (get(error, "request", "_redirectable", "_redirectCount") || get(error, "request", "_redirectCount")) {
+    return "inDoubt"; // axios has followed a redirect, so a server answered an earlier request
+  }
+  if (named(/^AggregateError$/)) return undefined;
+  if (failedToConnect(error)) return "notDone";
+  if (typeof get(error, "details") === "string" && get(error, "metadata")) return classifyGrpc(error);
+  if (text(error, "command") && /^E[A-Z]+$/.test(code)) return classifySmtp(error);
+  if (text(error, "severity") && code.length === 5) return /^(08|40003|57P|58|XX)/.test(code) ? "inDoubt" : "notDone";
+  if (named(/^(Mcp|Sdk|Protocol)Error$/) && MCP_UNKNOWN.test(String(get(error, "code")))) return "inDoubt";
+  if (code === "slack_webapi_platform_error" && SLACK_UNKNOWN.test(text(get(error, "data"), "error"))) return "inDoubt";
+  const status = httpStatus(error);
+  if (status !== undefined && named(HTTP_CLIENT_NAME)) {
+    const headers = get(error, "headers") ?? get(error, "responseHeaders") ?? get(error, "response", "headers") ?? {};
+    return outcomeOfStatus(status, strict ? headers : undefined);
+  }
+  if (status !== undefined && status >= 400 && outcomeOfStatus(status) === "inDoubt") return "inDoubt";
+  // These errors are thrown in any phase of a request, so their cause decides.
+  if (named(HTTP_CLIENT_NAME) || (named(/^TypeError$/) && /^(fetch failed|terminated)$/.test(message))) {
+    return causes(error).some((each) => isNotDone(each, 2)) ? "notDone" : "inDoubt";
+  }
+  const unreadable = named(UNREADABLE_NAME) || text(error, "stack").includes("at parseJSONFromBytes ");
+  const broken = BROKEN_CODE.test(code) || BROKEN_PREFIX.test(code) || message.startsWith("Connection terminated");
+  return unreadable || broken || named(INTERRUPTED_NAME) ? "inDoubt" : undefined;
+}
+
+function failedToConnect(error: unknown): boolean {
+  const code = text(error, "code");
+  if (CONNECT_CODE.test(code) || CERTIFICATE_CODE.test(code)) return true;
+  return ["connect", "getaddrinfo"].includes(text(error, "syscall")) || HANDSHAKE_MESSAGE.test(text(error, "message"));
+}
+
+function httpStatus(error: unknown): number | undefined {
+  const holders = [error, get(error, "response")];
+  const candidates = holders.flatMap((holder) => [get(holder, "status"), get(holder, "statusCode")]);
+  candidates.push(get(error, "$metadata", "httpStatusCode"));
+  return candidates.find((each): each is number => typeof each === "number" && each >= 100 && each < 600);
+}
+
+function classifyGrpc(error: unknown): ErrorOutcome {
+  const [code, details] = [Number(get(error, "code")), text(error, "details")];
+  if (code === 14) return /^(No connection established|Name resolution failed)/.test(details) ? "notDone" : "inDoubt";
+  // The server may have processed the request, and only its response exceeded the size limit.
+  if (/^Received message.* larger than/.test(details)) return "inDoubt";
+  return GRPC_REJECTIONS.includes(code) ? "notDone" : "inDoubt";
+}
+
+function classifySmtp(error: unknown): ErrorOutcome {
+  const [reply, command] = [Number(get(error, "responseCode")), text(error, "command")];
+  if (reply >= 400 && reply < 600) return "notDone";
+  // Nodemailer names the command CONN for every failure of the socket, also after the message was sent.
+  if (command !== "CONN") return SMTP_BEFORE_DATA.test(command) ? "notDone" : "inDoubt";
+  return /^(Connection timeout|Greeting never|Invalid greeting)/.test(text(error, "message")) ? "notDone" : "inDoubt";
+}
+
+/** Returns the error's name, and the names of its class and base classes. */
+function names(error: unknown): string[] {
+  const found = [text(error, "name")];
+  for (let each = Object(error); each; each = Object.getPrototypeOf(each)) found.push(each.constructor?.name ?? "");
+  return found;
+}
+
+export function get(value: unknown, ...path: string[]): unknown {
+  return path.reduce((holder, name) => (holder as Record<string, unknown> | undefined)?.[name] ?? undefined, value);
+}
+
+function text(value: unknown, name: string): string {
+  const found = get(value, name);
+  return typeof found === "string" ? found : "";
+}

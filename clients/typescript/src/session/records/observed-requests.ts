@@ -1,0 +1,159 @@
+/**
+ * Observes the HTTP requests of an effect through Node's diagnostics channels. An error alone can hide a doubt: `fetch`
+ * does not throw for a 500, and neither a followed redirect nor an SDK's earlier tries leave a trace in the error.
+ */
+
+import { AsyncLocalStorage } from "node:async_hooks";
+import { subscribe } from "node:diagnostics_channel";
+import { type EventEmitter, errorMonitor } from "node:events";
+import { classifyError, isErrorStatus, outcomeOfStatus } from "./error-outcomes.js";
+import { identityOf, isIdempotent, type Kind, kindOf, type Outgoing } from "./request-kinds.js";
+
+interface Message {
+  request: EventEmitter & Outgoing;
+  response: { statusCode: number; headers: unknown };
+  error: unknown;
+}
+
+interface Request {
+  readonly kind: Kind;
+  readonly method: string;
+  readonly identity: string;
+  readonly isIdempotent: boolean;
+  /** Any failure after a followed redirect is in doubt. */
+  readonly redirected: boolean;
+  /** 0 without an answer. */
+  status: number;
+  /** True after a clear rejection or a failure to connect. */
+  rejected: boolean;
+  hasEnded: boolean;
+  /** The equal requests that started after this one had failed. */
+  readonly repeats: Request[];
+}
+
+/** A function that returns after one of these statuses has usually found that its work was done already. */
+const ALREADY_DONE = [404, 409, 410];
+
+/** Steps and effects can be nested. A request belongs to the innermost one. */
+const current = new AsyncLocalStorage<RequestLog>();
+const observed = new WeakMap<object, Request>();
+let subscribed = false;
+
+export class RequestLog {
+  readonly all: Request[] = [];
+  /** The errors of nested effects. */
+  readonly foreign = new Set<unknown>();
+  #hasCommand = false;
+  readonly #outer = current.getStore();
+  readonly #inner: RequestLog[] = [];
+
+  /** True if a request, also of a nested call, has neither succeeded nor got what `run.once` takes for a rejection. */
+  get hasDoubt(): boolean {
+    const settled = ({ status, rejected }: Request) => rejected || status === 503 || (status > 0 && status < 300);
+    return this.#deciding.some((each) => each.redirected || !settled(each)) || this.#inner.some((log) => log.hasDoubt);
+  }
+
+  /** True if a request that is more than a read was not clearly rejected, or if a command was started. */
+  get hasWritten(): boolean {
+    return this.#hasCommand || this.all.some((each) => each.kind === "write" && (!each.rejected || each.redirected));
+  }
+
+  get allRejected(): boolean {
+    return !this.#hasCommand && this.#deciding.every((each) => each.rejected && !each.redirected);
+  }
+
+  /** True if a request was more than a read, and no read decides in its place. */
+  get hasTriedToAct(): boolean {
+    return this.#deciding.length
+      ? this.#deciding[0]?.kind === "write"
+      : this.all.length > 0 && !this.all.some(hasSucceeded);
+  }
+
+  /** The last request that was to change something, if none has succeeded. */
+  get failedWrite(): Request | undefined {
+    const requests = this.#deciding.length ? this.#deciding : this.all;
+    if (requests.some((each) => hasSucceeded(each) || ALREADY_DONE.includes(each.status))) return undefined;
+    return requests.findLast((each) => each.kind !== "read");
+  }
+
+  /** A write with an unknown outcome, of which no repeat has succeeded. */
+  get unconfirmedWrite(): Request | undefined {
+    return this.all.find((each) => isUnknownWrite(each) && !this.#isConfirmed(each));
+  }
+
+  get mayHaveRepeated(): boolean {
+    return this.all.some((each) => isUnknownWrite(each) && !each.isIdempotent && this.#isConfirmed(each));
+  }
+
+  /** The writes, or else the reads, because some services act on a GET. */
+  get #deciding(): Request[] {
+    const writes = this.all.filter((each) => each.kind === "write");
+    return writes.length ? writes : this.all.filter((each) => each.kind === "read");
+  }
+
+  #isConfirmed(write: Request): boolean {
+    const isGone = ({ method, status }: Request) => method === "DELETE" && (status === 404 || status === 410);
+    return write.repeats.some((each) => hasSucceeded(each) || isGone(each));
+  }
+
+  observe<T>(work: () => T): T {
+    if (!subscribed) RequestLog.subscribe();
+    if (this.#outer) this.#outer.#inner.push(this);
+    return current.run(this, work);
+  }
+
+  /** Tells the enclosing effects that `error` makes no statement about them. */
+  disown(error: unknown): void {
+    for (let log = this.#outer; log; log = log.#outer) log.foreign.add(error);
+  }
+
+  /** Notes that the innermost call starts a command, which may do anything. */
+  static noteCommand(): void {
+    const log = current.getStore();
+    if (log) log.#hasCommand = true;
+  }
+
+  private static subscribe(): void {
+    subscribed = true;
+    const on = (name: string, listener: (message: Message) => void): void =>
+      subscribe(name, (message) => listener(message as Message));
+    const settle = (request: object, status: number, rejected: boolean): void => {
+      Object.assign(observed.get(request) ?? {}, { status, rejected, hasEnded: true });
+      observed.delete(request);
+    };
+    const started = ({ request }: Message): void => {
+      const all = current.getStore()?.all;
+      const kind = all && kindOf(request);
+      if (!all || !kind || kind === "telemetry") return;
+      const redirected = all.some(({ status }) => status === 307 || status === 308);
+      const entry: Request = {
+        kind,
+        method: request.method,
+        identity: identityOf(request),
+        isIdempotent: isIdempotent(request),
+        redirected,
+        status: 0,
+        rejected: false,
+        hasEnded: false,
+        repeats: [],
+      };
+      for (const earlier of all.filter(isUnknownWrite)) {
+        if (earlier.hasEnded && earlier.identity && earlier.identity === entry.identity) earlier.repeats.push(entry);
+      }
+      all.push(entry);
+      observed.set(request, entry);
+      request.once?.(errorMonitor, (error) => settle(request, 0, classifyError(error) === "notDone"));
+    };
+    const answered = ({ request, response: { statusCode, headers } }: Message): void => {
+      if (statusCode >= 200) settle(request, statusCode, outcomeOfStatus(statusCode, headers ?? {}) === "notDone");
+    };
+    on("undici:request:create", started);
+    on("http.client.request.start", started);
+    on("undici:request:headers", answered);
+    on("http.client.response.finish", answered);
+    on("undici:request:error", ({ request, error }) => settle(request, 0, classifyError(error) === "notDone"));
+  }
+}
+
+const hasSucceeded = ({ status }: Request): boolean => status > 0 && !isErrorStatus(status);
+const isUnknownWrite = (each: Request): boolean => each.kind === "write" && !each.rejected && !hasSucceeded(each);

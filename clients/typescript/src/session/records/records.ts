@@ -1,0 +1,254 @@
+/** One attempt at an idempotency key: doing its work, recording the outcome, or replaying an earlier outcome. */
+
+import { setTimeout as delay } from "node:timers/promises";
+import { checkChoice, invalid } from "../../base/arguments.js";
+import { isResponse, readResult, storeResult } from "../../base/codec/results.js";
+import { isMarkedAsDoubt, markAsDoubt } from "../../base/compat/formats.js";
+import { sendWithFallback } from "../../base/compat/sidecars.js";
+import { ERROR_BYTES_MAX, errorText, quoted, shorten } from "../../base/descriptions.js";
+import {
+  Indefinite,
+  InvalidArgument,
+  LimitReached,
+  NotDone,
+  RecordFailed,
+  RecordInProgress,
+  RecordUnknown,
+  ResultNotKept,
+  SessionLost,
+  Unavailable,
+} from "../../base/errors.js";
+import { BeginOutcome, type BeginRecordResponse, RecordState } from "../../base/generated/tenure/v1/dedup_pb.js";
+import { type Logger, warnOnce } from "../../base/log.js";
+import { type RunContext, throwAsRunEnded } from "../../replay/context.js";
+import type { Session } from "../connection/types.js";
+import type { ErrorOutcome } from "./error-outcomes.js";
+import { RequestLog } from "./observed-requests.js";
+import { failureIn, isTurnedBack, lenientOutcome, provesNotDone, ResponseError } from "./verdicts.js";
+
+const RETRY_DELAY_MS = 200;
+/** The time that a waiting `beginRecord` gets for its answer, in addition to the wait. */
+export const ANSWER_MS = 10_000;
+
+type Send = (name: "completeRecord" | "failRecord", fields: object) => Promise<unknown>;
+
+export interface ErrorRules {
+  /** Overrides the built-in rules for an error of the function, or returns undefined to apply them. */
+  classify?: (error: unknown) => ErrorOutcome | undefined;
+  /** The outcome of an error that no rule covers. Defaults to "notDone". */
+  otherErrors?: ErrorOutcome;
+}
+
+export interface Policy extends ErrorRules {
+  /** True for `effect()`: an error without proof leaves the effect in doubt, and an error response is thrown. */
+  decorated?: boolean;
+  /** True for a tool of an agent loop that is not wrapped in `effect()`. */
+  isTool?: boolean;
+  /** Frees the key after every error, so that nothing is ever in doubt. */
+  repeat: boolean;
+  isFinal?: (error: unknown) => boolean;
+}
+
+export function checkPolicy(policy: Policy, remedy: string): void {
+  checkChoice(policy.otherErrors, "otherErrors", ["notDone", "inDoubt"]);
+  if (policy.repeat && (policy.classify || policy.otherErrors === "inDoubt")) {
+    throw invalid("classify", `classify and otherErrors have no effect when every error frees the key. ${remedy}`);
+  }
+}
+
+export function isUnanswered(error: unknown): boolean {
+  return error instanceof Indefinite || error instanceof Unavailable;
+}
+
+/** Repeats a call until the cluster answers, the session ends, or `hasTime` returns false. */
+export async function persist<T>(session: Session, call: () => Promise<T>, hasTime = () => true): Promise<T> {
+  for (;;) {
+    try {
+      return await call();
+    } catch (error) {
+      if (!isUnanswered(error) || session.signal.aborted || !hasTime()) throw error;
+    }
+    await delay(RETRY_DELAY_MS, undefined, { signal: session.signal }).catch(() => session.signal.throwIfAborted());
+  }
+}
+
+/** Repeats a call of a run for as long as the run lasts. */
+export function persistInRun<T>(context: RunContext, call: () => Promise<T>): Promise<T> {
+  return persist(context.session, call, () => context.remainingMs() > 0).catch(throwAsRunEnded);
+}
+
+/** Returns the stored result of an earlier attempt, or throws the error that explains why there is none. */
+export function replay(key: string, { outcome, record }: BeginRecordResponse): unknown {
+  const facts = { key, attempt: String(record?.attempt) };
+  const where = `attempt ${facts.attempt} at ${quoted(key)}`;
+  if (record && outcome === BeginOutcome.COMPLETED) {
+    try {
+      return readResult(record.result);
+    } catch (cause) {
+      const message = `${where} was done, but its result cannot be read: ${errorText(cause)}`;
+      throw new ResultNotKept(message, { reason: "RESULT_NOT_KEPT", facts });
+    }
+  }
+  if (outcome === BeginOutcome.IN_PROGRESS) {
+    throw new RecordInProgress(`${where} is running`, { reason: "RECORD_IN_PROGRESS", facts });
+  }
+  if (record && outcome === BeginOutcome.FAILED && record.state === RecordState.COMPLETED) {
+    throw new ResultNotKept(record.error, { reason: "RESULT_NOT_KEPT", facts });
+  }
+  if (record && outcome === BeginOutcome.FAILED && !isMarkedAsDoubt(record.error)) {
+    throw new RecordFailed(record.error || `${where} failed permanently`, { reason: "RECORD_FAILED", facts });
+  }
+  const which = record?.name ? `${record.name}${record.detail && ` (${record.detail})`}, ${where},` : where;
+  const message =
+    `${which} is in doubt: it ended without a clear answer or was lost in a restore, so it may have happened. ` +
+    "It is not repeated until someone has checked that, and has recorded it with `tenure dedup resolve`. " +
+    "Without a --result, the handler then receives undefined";
+  throw new RecordUnknown(message, { reason: "RECORD_UNKNOWN", facts });
+}
+
+/** The exclusive right to do the work of a key. */
+export class Attempt {
+  /** True if no earlier try can have happened, and the cluster can record that. */
+  untried = false;
+  /** True if the attempt has failed, and the work may have happened. */
+  isUncertain = false;
+  /** True if a person must also settle that. */
+  isInDoubt = false;
+  /** Set if the work has returned a failed response, which its caller gets as a value. */
+  returnedFailure: unknown;
+  /** Why the work is recorded as done without its result, or "". */
+  whyNotKept = "";
+  /** Adds what is stored together with the result. */
+  attach = (result: Uint8Array): Uint8Array => result;
+  readonly requests = new RequestLog();
+
+  constructor(
+    private readonly session: Session,
+    private readonly log: Logger,
+    readonly id: { key: string; attempt: number },
+  ) {}
+
+  /** Calls `work` and records its outcome. Returns or throws what `work` did, even if the recording fails. */
+  async perform<T>(work: () => T | PromiseLike<T>, policy: Policy): Promise<T> {
+    const { requests } = this;
+    const end = (error: unknown): Promise<void> => {
+      const [outcome, certain] = this.classify(error, policy, requests);
+      const mayOnlyRead = outcome === "inDoubt" && policy.isTool && !requests.hasWritten;
+      return this.fail(
+        errorText(error) + (mayOnlyRead ? ". If this tool only reads, wrap it in step()" : ""),
+        outcome,
+        certain,
+      );
+    };
+    let value: T;
+    let failure: ResponseError | undefined;
+    try {
+      value = await requests.observe(work);
+      failure = failureIn(value, requests, policy.isTool);
+      if (failure && policy.decorated) throw failure;
+    } catch (error) {
+      await end(error);
+      requests.disown(error);
+      throw error;
+    }
+    if (requests.mayHaveRepeated) {
+      this.log.warn(
+        `${this} repeated a request whose outcome is unknown, so it may have happened twice. Turn off retries`,
+      );
+    }
+    // Programs rely on `run.once` and `idempotent` to store a rejection that a further try would meet again.
+    if (!failure || (failure.status && failure.status < 500 && failure.status !== 429)) return this.keep(value, policy);
+    this.returnedFailure = failure;
+    await end(failure);
+    return value;
+  }
+
+  /** Records that the work is done, with its result if that can be stored. */
+  async keep<T>(value: T, policy: Policy): Promise<T> {
+    const stored = storeResult(value, "effect", policy.decorated);
+    if (isResponse(value)) {
+      this.log.warn(`${this} returned a Response, of which later calls get only the status. Return the data instead`);
+    }
+    const withoutResult = (send: Send, whyNot: string): Promise<unknown> => {
+      const error = shorten(`it was done, but its result cannot be stored: ${whyNot}`, ERROR_BYTES_MAX);
+      if (!this.whyNotKept) this.log.warn(`${this}: ${quoted(error)}`);
+      this.whyNotKept = whyNot;
+      return send("failRecord", { error, tookEffect: true });
+    };
+    let result: Uint8Array | undefined;
+    const complete = (send: Send): Promise<unknown> => {
+      if (!stored.bytes) return withoutResult(send, stored.whyNot);
+      result ??= this.attach(stored.bytes);
+      return send("completeRecord", { result }).catch((error: unknown) => {
+        // A cluster that is full, or runs an older release, may reject a result within the client's limit.
+        if (error instanceof InvalidArgument || error instanceof LimitReached)
+          return withoutResult(send, error.message);
+        throw error;
+      });
+    };
+    await this.report(complete, (why) => {
+      this.log.error(`${this} succeeded but was not recorded, so it may be repeated or be in doubt: ${why}`);
+    });
+    return stored.value;
+  }
+
+  /** Ends the attempt without a result. Never rejects, because the caller has an error of its own to throw. */
+  async fail(text: string, outcome: ErrorOutcome | "final" | "held", certain = true): Promise<void> {
+    const inDoubt = outcome === "inDoubt" || outcome === "held";
+    if (inDoubt) this.log.warn(`${this} is in doubt, and is not repeated until that is settled: ${quoted(text)}`);
+    const error = shorten(outcome === "inDoubt" ? markAsDoubt(text) : text, ERROR_BYTES_MAX);
+    const request = { error, retryable: outcome === "notDone" };
+    const rejected = request.retryable && certain && this.untried;
+    this.isInDoubt = inDoubt;
+    this.isUncertain = inDoubt || (request.retryable && !rejected);
+    await this.report(
+      (send) => sendWithFallback((fields) => send("failRecord", fields), request, { inDoubt, rejected }),
+      (why) => this.log.warn(`${this} could not be ended: ${why}`),
+    );
+  }
+
+  /** Records an outcome, or leaves it to the next session if this one ends first. Never rejects. */
+  private async report(record: (send: Send) => Promise<unknown>, onFailure: (why: unknown) => void): Promise<void> {
+    const { session, id } = this;
+    try {
+      await record((name, fields) => persist(session, () => session.call(name, { ...id, ...fields })));
+    } catch (error) {
+      const isLost = session.signal.aborted || error instanceof SessionLost;
+      if (!isLost || !session.reportLate) return onFailure(error);
+      this.log.info(`${this} has ended without a session. Its outcome is reported when the agent reconnects`);
+      const send = (next: Session) =>
+        record((name, fields) => next.call(name, { ...id, ...fields, lostSessionId: session.id }));
+      session.reportLate({ label: String(this), send, onFailure });
+    }
+  }
+
+  /** Returns the outcome, and whether "notDone" is a finding about this try rather than the policy. */
+  private classify(error: unknown, policy: Policy, requests: RequestLog): [ErrorOutcome | "final", boolean?] {
+    try {
+      if (isTurnedBack(error, requests, policy.isTool)) return ["notDone"];
+      const thrown = !(error instanceof ResponseError); // the caller's own rules know only the function's errors
+      if (thrown && policy.isFinal?.(error) === true) return ["final"];
+      const proven = provesNotDone(error, requests, policy.isTool);
+      if (policy.repeat) return ["notDone", proven];
+      const chosen: unknown = (thrown ? policy.classify?.(error) : undefined) ?? undefined;
+      if (chosen === "notDone" || chosen === "inDoubt") return [chosen];
+      if (chosen instanceof Promise) chosen.catch(() => {});
+      if (chosen !== undefined) throw new TypeError('classify must return "notDone", "inDoubt" or undefined');
+      if (policy.decorated) return [proven ? "notDone" : "inDoubt"];
+      const known = proven && (!thrown || error instanceof NotDone) ? "notDone" : lenientOutcome(error, requests);
+      const outcome = known ?? policy.otherErrors ?? "notDone";
+      if (outcome === "notDone" && !proven) {
+        const risk = `${this} may be tried again, although its error does not prove that it has not happened`;
+        warnOnce(this.log, "no proof", `${risk}. A function wrapped in effect() is held in that case`);
+      }
+      return [outcome];
+    } catch (failure) {
+      this.log.error(`the error of ${this} could not be classified: ${quoted(errorText(failure))}`);
+      return [policy.repeat ? "notDone" : "inDoubt", false];
+    }
+  }
+
+  toString(): string {
+    return `attempt ${this.id.attempt} at ${quoted(this.id.key)}`;
+  }
+}

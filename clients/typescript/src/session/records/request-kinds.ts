@@ -1,0 +1,53 @@
+/** Tells what an observed HTTP request is for, and which other requests repeat it. */
+
+import { callId } from "../../base/codec/keys.js";
+
+const TELEMETRY = /\/(v1|v0\.\d)\/traces$|\/api\/v2\/spans$|\/api\/\d+\/envelope\/?$/;
+const LOGIN =
+  /(\/(oauth2?|connect|openid-connect)(\/v[\d.]+)?\/(access_?)?token|^(\/(api|auth|latest|v[\d.]+))*\/(token|login|sign_?in|authenticate))\/?$/i;
+const GRANT = /(^|&)grant_type=(client_credentials|refresh_token|password|urn)/;
+
+/** A request of undici, or of `node:http`. */
+export interface Outgoing {
+  method: string;
+  path: string;
+  origin?: unknown;
+  headers?: unknown;
+  body?: unknown;
+  contentLength?: number | null;
+  getHeader?(name: string): unknown;
+}
+
+export type Kind = "telemetry" | "login" | "read" | "write";
+
+export function kindOf(request: Outgoing): Kind {
+  const path = String(request.path).replace(/\?.*/s, "");
+  if (TELEMETRY.test(path) || header(request, "user-agent").startsWith("OTel-OTLP")) return "telemetry";
+  if (request.method !== "DELETE" && (LOGIN.test(path) || GRANT.test(bodyOf(request)))) return "login";
+  return /^(GET|HEAD|OPTIONS)$/.test(request.method) ? "read" : "write";
+}
+
+export function isIdempotent(request: Outgoing): boolean {
+  return /^(PUT|DELETE)$/.test(request.method) || header(request, "idempotency-key") !== "";
+}
+
+/** Returns a text that is equal for repeats, or "". Node shows only the length of most bodies, which stands for them. */
+export function identityOf(request: Outgoing): string {
+  const target = `${request.method} ${request.origin ?? header(request, "host")}${request.path}`;
+  if (/^(PUT|DELETE)$/.test(request.method)) return callId(target);
+  const length = request.contentLength ?? (request.body === null ? 0 : header(request, "content-length"));
+  const content = header(request, "idempotency-key") || bodyOf(request) || String(length);
+  return content && callId(`${target} ${content}`);
+}
+
+function bodyOf({ body }: Outgoing): string {
+  return Buffer.isBuffer(body) ? body.toString("latin1", 0, 1_000_000) : "";
+}
+
+function header(request: Outgoing, name: string): string {
+  if (request.getHeader) return String(request.getHeader(name) ?? "");
+  // Before version 6, undici keeps the headers as one text.
+  const flat = Array.isArray(request.headers) ? request.headers : String(request.headers).split(/: |\r\n/);
+  const at = flat.findIndex((each) => String(each).toLowerCase() === name);
+  return at < 0 ? "" : String(flat[at + 1]);
+}
