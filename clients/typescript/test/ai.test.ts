@@ -185,7 +185,8 @@ describe("turns", { concurrency: true }, () => {
 
   test("text arrives live, and tool calls only once stored", async (t) => {
     const { shop, settings } = await setUp(t, [["email"]], { "turn 0": ["crash"] });
-    const [types, abort] = [[] as string[], new AbortController()];
+    const types = [] as string[];
+    const abort = new AbortController();
     await runHandler(async () => {
       for await (const part of durable(streamText)(call({ ...settings, abortSignal: abort.signal })).fullStream) {
         if (types.push(part.type) && part.type === "tool-input-delta") abort.abort();
@@ -239,7 +240,8 @@ describe("turns", { concurrency: true }, () => {
   });
 
   test("models from IDs and prepareStep are recorded", async (t) => {
-    const [one, other] = [await setUp(t, [["email"]]), await setUp(t, [["email"]])];
+    const one = await setUp(t, [["email"]]);
+    const other = await setUp(t, [["email"]]);
     const languageModels = { one: one.settings.model, other: other.settings.model };
     globalThis.AI_SDK_DEFAULT_PROVIDER = customProvider({ languageModels });
     const prepareStep = (step: { stepNumber: number; messages: ModelMessage[] }) =>
@@ -408,7 +410,8 @@ describe("tools", { concurrency: true }, () => {
 
   test("an agent inside a tool continues after each crash", async (t) => {
     for (let crashAfter = 1; crashAfter <= 8; crashAfter++) {
-      const [outer, inner] = [await setUp(t, [["act"]]), await setUp(t, [["email"]])];
+      const outer = await setUp(t, [["act"]]);
+      const inner = await setUp(t, [["email"]]);
       const tools = only(step("delegate", ({ words }: Words) => streamed({ ...inner.settings, prompt: words })));
       const ended = await runHandler(() => generate({ ...outer.settings, tools }), { crashAfter, attempts: 2 });
       assert.deepEqual(

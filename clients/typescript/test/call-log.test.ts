@@ -32,7 +32,8 @@ function outline(calls: Call[] = []): string[] {
 }
 
 async function watch(t: TestContext, handler: Handler) {
-  const [job, operator] = [await start(t, sidecar, handler), connect(t, sidecar.operatorAddress).connection];
+  const job = await start(t, sidecar, handler);
+  const operator = connect(t, sidecar.operatorAddress).connection;
   const occurrence = async () =>
     (await operator.unary(JobService.method.explainOccurrence, { job: job.name })).occurrences[0];
   /** Returns the calls of each attempt. */

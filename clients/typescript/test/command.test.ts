@@ -54,7 +54,8 @@ async function start(t: TestContext, job: string, handler: Handler, more = {}) {
 
 describe("run.command", { concurrency: true }, () => {
   test("passes large input and output, the directory and the environment", async () => {
-    const [input, { cwd }] = ["é".repeat(1_000_000), workplace()];
+    const input = "é".repeat(1_000_000);
+    const { cwd } = workplace();
     const { thrown } = await runHandler(async (run) => {
       const options = { input, cwd, env: { WORD: "x" }, captureOutput: true };
       const result = await run.command(["/bin/sh", "-c", 'cat; echo "$WORD $PWD" >&2; exit 3'], options);

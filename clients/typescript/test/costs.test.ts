@@ -64,7 +64,9 @@ function callers(
   options: MeteredFetchOptions = {},
   { maxRetries = 0, model = MODEL, url = server.url, more = {} } = {},
 ) {
-  const [fetch, apiKey, baseURL] = [meteredFetch(options), "none", `${url}/v1`];
+  const fetch = meteredFetch(options);
+  const apiKey = "none";
+  const baseURL = `${url}/v1`;
   const openai = new OpenAI({ fetch, apiKey, baseURL, maxRetries });
   const anthropic = new Anthropic({ fetch, apiKey, baseURL: url, maxRetries });
   const request = { model, max_tokens: 200, messages: [{ role: "user" as const, content: "hi" }], ...more };
@@ -72,10 +74,8 @@ function callers(
   const common = { prompt: "hi", maxOutputTokens: 200, maxRetries };
   const generate = (model: LanguageModel) => async () => (await generateText({ model, ...common })).text;
   const stream = (model: LanguageModel) => async () => streamText({ model, ...common, onError() {} }).text;
-  const [aiOpenai, aiAnthropic] = [
-    createOpenAI({ fetch, apiKey, baseURL }),
-    createAnthropic({ fetch, apiKey, baseURL }),
-  ];
+  const aiOpenai = createOpenAI({ fetch, apiKey, baseURL });
+  const aiAnthropic = createAnthropic({ fetch, apiKey, baseURL });
   async function join<T>(events: Promise<AsyncIterable<T>>, textOf: (event: T) => unknown): Promise<string> {
     let text = "";
     for await (const event of await events) text += textOf(event) || "";
@@ -182,7 +182,8 @@ for (const [name, options] of Object.entries({ listed: {}, given: { price: PRICE
 }
 
 test("rejected requests and refused connections cost nothing", async () => {
-  const [{ all }, url] = [callers({}, { maxRetries: 1 }), `http://127.0.0.1:${await freePort()}`];
+  const { all } = callers({}, { maxRetries: 1 });
+  const url = `http://127.0.0.1:${await freePort()}`;
   const { cost } = await succeed(async () => {
     for (const call of [all.chat, all.messagesStream, all.aiResponses]) {
       server.faults.push(throttled({ "retry-after-ms": "1" }));
@@ -483,7 +484,8 @@ test("manual reservations are settled, freed or in doubt, and totals are reporte
 });
 
 test("a Request object is metered, and a model API in another format is not called uncounted", async () => {
-  const [fetch, init] = [meteredFetch(), { method: "POST", body: JSON.stringify({ model: MODEL, max_tokens: 200 }) }];
+  const fetch = meteredFetch();
+  const init = { method: "POST", body: JSON.stringify({ model: MODEL, max_tokens: 200 }) };
   const { cost } = await succeed(async () => {
     await (await fetch(new Request(`${server.url}/v1/messages`, init))).json();
     await assert.rejects(fetch(`${server.url}/v1beta/models/gemini-2.5-pro:generateContent`, init), InvalidArgument);
@@ -493,8 +495,10 @@ test("a Request object is metered, and a model API in another format is not call
 
 test("a reservation waits for another one to end, unless its signal aborts", async () => {
   const work = async (run: Run) => {
-    const [first, cancel] = [await run.reserve({ usd: 0.6 }), new AbortController()];
-    const [given, patientOne] = [run.reserve({ usd: 0.6, signal: cancel.signal }), run.reserve({ usd: 0.6 })];
+    const first = await run.reserve({ usd: 0.6 });
+    const cancel = new AbortController();
+    const given = run.reserve({ usd: 0.6, signal: cancel.signal });
+    const patientOne = run.reserve({ usd: 0.6 });
     cancel.abort(new Error("gave up"));
     await assert.rejects(given, /gave up/);
     first.settle({ usd: 0.1 });
@@ -552,7 +556,8 @@ test("a reported charge counts in every format, unless the usage costs more", as
   };
   await succeed(work, { maxCost: 100 });
   assert.deepEqual(costWarnings(), []);
-  [server.extra, server.bill.micros] = [{ usage: { cost: 0.000001 } }, 0];
+  server.extra = { usage: { cost: 0.000001 } };
+  server.bill.micros = 0;
   assert.equal((await succeed(callers().all.chat)).cost.usd, billed());
 });
 
@@ -564,7 +569,8 @@ test("a cap of $1 holds with the image tool and with a router's web plugin", asy
     [ROUTED, callers({}, { model: `anthropic/${MODEL}:online` }).all.chatStream],
   ];
   for (const [extra, call] of cases) {
-    [server.extra, server.bill.micros] = [extra, 0];
+    server.extra = extra;
+    server.bill.micros = 0;
     const loop = async () => {
       for (let calls = 0; calls < 100; calls++) await call();
     };
@@ -622,7 +628,8 @@ test("whatever has no price warns once by name, and only under a cap in dollars"
   const work = (times: number) => async () => {
     for (const [name, way, request, extra = {}] of cases) {
       const call = callers({}, request).all[way];
-      [server.extra, warnings.length] = [extra, 0];
+      server.extra = extra;
+      warnings.length = 0;
       await call().then(call);
       const named = costWarnings().map((text) => text.includes(name));
       assert.deepEqual(named, Array(times).fill(true), `${name}: ${warnings}`);
@@ -657,7 +664,8 @@ const BACKGROUND = { model: MODEL, input: "hi", max_output_tokens: 200, backgrou
 test("a background response counts once, when it is fetched, cancelled or streamed to its end", async () => {
   await setBudget("background", 10);
   server.extra = DRAWN;
-  const [{ responses }, other] = [callers().openai, callers().openai.responses];
+  const { responses } = callers().openai;
+  const other = callers().openai.responses;
   const request = { ...BACKGROUND, ...(IMAGE_TOOL as object) };
   const drain = async (events: Promise<AsyncIterable<OpenAI.Responses.ResponseStreamEvent>>) => {
     let id = "";

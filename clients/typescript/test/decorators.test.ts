@@ -247,7 +247,8 @@ describe("the end of a run", { concurrency: 4 }, () => {
     "run.step": (run: Run, work: (n: number) => unknown) => (n: number) => run.step("picture", n, work),
   })) {
     test(`a loop that catches ${form} continues after a shutdown`, async (t) => {
-      const [stop, painted] = [new AbortController(), [] as number[]];
+      const stop = new AbortController();
+      const painted = [] as number[];
       const handler: Handler = async (run) => {
         const picture = paint(run, async (n) => {
           if (n < 3 || stop.signal.aborted) return painted.push(n);
@@ -346,7 +347,8 @@ test("outside a run, a step runs and an effect rejects", async (t) => {
   });
   assert.deepEqual([add.name, add.length, await add.call({ base: 1 }, 2)], ["add", 1, 3]);
   await assert.rejects(effect("email", () => assert.fail())(), /outside a run/);
-  const [active, finish] = [new AbortController(), new AbortController()];
+  const active = new AbortController();
+  const finish = new AbortController();
   const { lines } = await start(t, sidecar, () => once(finish.signal, "abort", void active.abort()));
   await eventually(() => active.signal.aborted);
   for (const more of [1, 2]) await add.call({ base: 1 }, more).then(turn);
@@ -400,7 +402,8 @@ test("wrong definitions name their remedy", async () => {
 
 test("below feature level 4, an effect names the upgrade", async (t) => {
   const older = await startSidecar({ feature_level_max: 3 });
-  const [draft, email] = [step("draft", () => "hello"), effect("email", (_text: string) => assert.fail())];
+  const draft = step("draft", () => "hello");
+  const email = effect("email", (_text: string) => assert.fail());
   const { agent, ended } = await start(t, older, async () => email(await draft()).catch(() => {}));
   t.after(() => agent.close().then(older.stop));
   const { state, error } = await ended();

@@ -125,7 +125,8 @@ test("mistakes are refused before the function is called", async (t) => {
 });
 
 test("an idempotent function takes effect once for all agents, and closing waits for it", async (t) => {
-  const [first, second] = [newAgent(t).agent, newAgent(t).agent];
+  const first = newAgent(t).agent;
+  const second = newAgent(t).agent;
   type Order = { id: string; cents: number };
   const key = (order: Order) => order.id;
   const unused = (_: Order) => timeOut();
@@ -159,7 +160,8 @@ test("the options of an idempotent function decide what an error leaves behind",
 });
 
 test("a failed run is reported only after the idempotent calls that it has left running", async (t) => {
-  const [{ agent }, events] = [newAgent(t), [] as string[]];
+  const { agent } = newAgent(t);
+  const events = [] as string[];
   await agent.applyJob("leaving", { ...JOB, removeWhenOver: false });
   agent.job("leaving", (run) => {
     events.push(`attempt ${run.attempt}`);

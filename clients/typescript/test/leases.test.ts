@@ -28,7 +28,8 @@ async function counts(connection: Connection, name: string): Promise<string> {
 }
 
 async function transfer(from: Connection, { name, token }: Lease, to: Connection) {
-  const [sessionId, toSessionId] = [(await from.session()).id, (await to.session()).id];
+  const sessionId = (await from.session()).id;
+  const toSessionId = (await to.session()).id;
   return from.unary(LeaseService.method.transferLease, { name, token, sessionId, toSessionId });
 }
 
@@ -41,7 +42,8 @@ async function setSwitch(admin: Connection, mode: SwitchMode, job?: string): Pro
 }
 
 test("a lease passes to the next agent with a larger token", async (t) => {
-  const [one, two] = [agent(t), agent(t)];
+  const one = agent(t);
+  const two = agent(t);
   const first = await acquireLease(one, "turns");
   await assert.rejects(acquireLease(two, "turns"), { name: "LeaseHeld" });
   const waiting = acquireLease(two, "turns", { wait: Infinity });
@@ -73,7 +75,8 @@ test("callers in one agent hold a name one after another", async (t) => {
 });
 
 test("a cancelled wait leaves no queue entry", async (t) => {
-  const [one, two] = [agent(t), agent(t)];
+  const one = agent(t);
+  const two = agent(t);
   const held = await acquireLease(one, "line");
   const cancel = new AbortController();
   const refused = assert.rejects(acquireLease(two, "line", { wait: "60s", signal: cancel.signal }), /enough/);
@@ -86,7 +89,8 @@ test("a cancelled wait leaves no queue entry", async (t) => {
 });
 
 test("a cancellation that races with the grant leaves no lease, and spares the next holder", async (t) => {
-  const [one, two] = [agent(t), agent(t)];
+  const one = agent(t);
+  const two = agent(t);
   await one.session();
   for (let round = 0; round < 20; round++) {
     const options = { wait: "60s", signal: AbortSignal.timeout(round) };
@@ -111,7 +115,8 @@ test("a transferred lease is lost to its holder, and released by an agent that d
 });
 
 test("a waiter keeps a lease that is transferred to it", async (t) => {
-  const [one, two] = [agent(t), agent(t)];
+  const one = agent(t);
+  const two = agent(t);
   const lease = await acquireLease(one, "wanted");
   const waiting = acquireLease(two, "wanted", { wait: "60s" });
   await eventually(async () => (await counts(one, "wanted")) === "1 holding, 1 waiting");
@@ -121,7 +126,8 @@ test("a waiter keeps a lease that is transferred to it", async (t) => {
 });
 
 test("a killed lease keeps its slot until its holder has stopped", async (t) => {
-  const [one, two] = [agent(t), agent(t)];
+  const one = agent(t);
+  const two = agent(t);
   const lease = await acquireLease(one, "killed");
   const clear = await setSwitch(operator(t), SwitchMode.KILL);
   await eventually(() => !lease.valid);
@@ -134,7 +140,8 @@ test("a killed lease keeps its slot until its holder has stopped", async (t) => 
 
 test("closing lets a holder stop before its lease is given back", async (t) => {
   await using one = new Agent("tests", { address: sidecar.address, ...PATIENT });
-  const [lease, forgotten] = [await one.lease("closing"), await one.lease("forgotten")];
+  const lease = await one.lease("closing");
+  const forgotten = await one.lease("forgotten");
   lease.signal.addEventListener("abort", () => void lease.release().catch(() => {}));
   await one.close();
   assert.deepEqual([lease.signal.reason.facts.cause, forgotten.valid], ["closing", false]);
@@ -142,7 +149,8 @@ test("closing lets a holder stop before its lease is given back", async (t) => {
 });
 
 test("a pause keeps a guard from opening, and only a kill of its job stops it", async (t) => {
-  const [one, admin] = [agent(t), operator(t)];
+  const one = agent(t);
+  const admin = operator(t);
   await applyJob(one, "guarded", { owner: "team-a", runbookUrl: "https://wiki.example/a" });
   await using guard = await openGuard(one, "guarded");
   await using tenantGuard = await openGuard(one);
@@ -163,7 +171,8 @@ test("a pause keeps a guard from opening, and only a kill of its job stops it", 
 });
 
 test("a limit is shared, and a hold reaches every agent", async (t) => {
-  const [one, two] = [agent(t), agent(t)];
+  const one = agent(t);
+  const two = agent(t);
   await sidecar.cli("limit", "set", "model", "--tokens", "100", "--reason", "a test");
   await using slot = await acquireLimit(one, "model", { tokens: 90 });
   await assert.rejects(acquireLimit(two, "model", { tokens: 90, wait: 0 }), { name: "LimitReached" });
@@ -185,11 +194,9 @@ test("a lease survives a restart of the sidecar", async (t) => {
 test("a lease and a guard end for good when the sidecar hangs, also while the event loop is blocked", async (t) => {
   const one = connect(t, sidecar.address, { ttl: 6_000 }).connection;
   const blocked = connect(t, sidecar.address, { ttl: 8_000 }).connection;
-  const [lease, guard, unwatched] = [
-    await acquireLease(one, "hang"),
-    await openGuard(one),
-    await acquireLease(blocked, "blocked"),
-  ];
+  const lease = await acquireLease(one, "hang");
+  const guard = await openGuard(one);
+  const unwatched = await acquireLease(blocked, "blocked");
   sidecar.signal("SIGSTOP");
   try {
     await eventually(() => lease.signal.aborted);

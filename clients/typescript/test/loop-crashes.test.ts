@@ -31,7 +31,8 @@ test("killed loops neither pay nor act twice", async (t) => {
   let stalled = 0;
   const cases = await Promise.all(
     forms.map(async ({ form, point }, index) => {
-      const [shop, job] = [await startShop(t, SCRIPT, { [point]: ["crash"] }), `loop-${index}`];
+      const shop = await startShop(t, SCRIPT, { [point]: ["crash"] });
+      const job = `loop-${index}`;
       shop.onCrash = () => stalled++;
       await client.applyJob(job, JOB);
       await client.triggerJob(job, { payload: { url: shop.url, form } });

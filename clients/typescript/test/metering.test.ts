@@ -25,7 +25,8 @@ function micros(answer: Record<string, unknown>, price?: { input: number; output
 test("a stream passes unchanged, less its usage event, wherever it is split", () => {
   for (const end of ["\n\n", "\r\n\r\n"]) {
     const text = `data: {"choices":[{"delta":{"content":"é€"},"finish_reason":"stop"}]}${end}: ping${end}`;
-    const [usage, done] = [`data: {"choices":[],"usage":{"prompt_tokens":3}}${end}`, `data: [DONE]${end}`];
+    const usage = `data: {"choices":[],"usage":{"prompt_tokens":3}}${end}`;
+    const done = `data: [DONE]${end}`;
     const bytes = Buffer.from(text + usage + done);
     for (let at = 0; at <= bytes.length; at++) {
       const reader = new ResponseReader(1, true);
@@ -68,10 +69,8 @@ test("a request is at fault only while others are answered", () => {
 });
 
 test("no reading counts less than the reported total", () => {
-  const [usage, price] = [
-    { prompt_tokens: 10, completion_tokens: 5 },
-    { input: 1, output: 10 },
-  ];
+  const usage = { prompt_tokens: 10, completion_tokens: 5 };
+  const price = { input: 1, output: 10 };
   const beside = { ...usage, total_tokens: 18, completion_tokens_details: { reasoning_tokens: 3 } };
   assert.equal(micros({ usage: beside }, price), 90);
   assert.equal(micros({ usage: { ...beside, total_tokens: 15 } }, price), 60);

@@ -141,7 +141,8 @@ for (const kept of [false, true]) {
     const { accepted, send } = await startMailServer(t);
     const job = `renamed-${kept}`;
     const define = (name: string) => tenure.effect(name, (to: string) => send(to), { key: (to) => to });
-    const [email, agent] = [define(job), create(t)];
+    const email = define(job);
+    const agent = create(t);
     const handler = async () => {
       await email("ann");
       const renamed = define("renamed");

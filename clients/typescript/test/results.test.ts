@@ -35,7 +35,8 @@ for (const kind of ["fake", "real"]) {
   }
 
   test(`${kind}: a repeated key starts one occurrence, and a timeout cancels nothing`, async (t) => {
-    let [runs, finish] = [0, (): void => {}];
+    let runs = 0;
+    let finish = (): void => {};
     const finished = new Promise<void>((resolve) => (finish = resolve));
     const web = await webServer(t, "order", () => finished.then(() => ({ run: ++runs })));
     await assert.rejects(web.waitForResult("order", { key: "a" }), { name: "NotFound" });
@@ -85,7 +86,8 @@ test("a wait reports a skip, a cancellation and a forgotten occurrence", async (
 });
 
 test("waits that start together share one connection", async (t) => {
-  const [web, connect] = [agent(t), t.mock.method(Socket.prototype, "connect")];
+  const web = agent(t);
+  const connect = t.mock.method(Socket.prototype, "connect");
   const waits = Array.from({ length: 50 }, () => web.waitForResult("idle@1.1"));
   await Promise.all(waits.map((wait) => assert.rejects(wait, { reason: "FORGOTTEN" })));
   assert.equal(connect.mock.callCount(), 2); // a probe, and the channel

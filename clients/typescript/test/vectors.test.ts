@@ -45,10 +45,8 @@ test("the keys of wrapped functions equal Python's", async (t) => {
   for (const { arguments: given, key, steps, effect: suffix, key_definition } of vectors.calls) {
     const args: object[] = key ? [{ to: given[0], more: given[1] }] : given;
     const note = (..._: Record<string, unknown>[]) => {};
-    const [draft, email] = [
-      step("draft", note, { key: key ?? undefined }),
-      effect("email", note, { key: key ?? undefined }),
-    ];
+    const draft = step("draft", note, { key: key ?? undefined });
+    const email = effect("email", note, { key: key ?? undefined });
     const { state, thrown } = await runHandler(async (run) => {
       const { session } = currentRun.getStore()?.context ?? assert.fail();
       const { mock } = t.mock.method(session, "call");

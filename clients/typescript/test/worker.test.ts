@@ -48,7 +48,8 @@ describe("a worker", { concurrency: true }, () => {
     const { agent, logs, serve, reaches } = createAgent(t, { slots: 2 });
     const { open, opened } = gate();
     const seen: string[] = [];
-    let [active, most] = [0, 0];
+    let active = 0;
+    let most = 0;
     const handler = (name: string) => async (run: Run) => {
       seen.push(`${run.job}:${name}`);
       most = Math.max(most, ++active);

@@ -141,7 +141,8 @@ export class Account {
   /** Counts a cost that had no reservation. Then throws `OverBudget` if a budget is known to be exhausted. */
   spend(cost: Cost): void {
     this.release({}, toAmount(cost));
-    const [rejection, total] = [this.#rejection, this.#total()];
+    const rejection = this.#rejection;
+    const total = this.#total();
     // A reservation that has since ended below its amount may have left enough of the budget.
     if (rejection && UNITS.every((unit) => total[unit] >= rejection.total[unit]))
       throw this.#over(rejection.answer, total);
@@ -230,7 +231,8 @@ export class Account {
     this.#finished.abort(new RunEnded(`run ${message.runId} of ${message.job} has ended`, { reason: "RUN_NOT_FOUND" }));
     this.#unsubscribe();
     clearTimeout(this.#timer);
-    const [total, inDoubt] = [this.#total(), perUnit((unit) => this.#inDoubt[unit] + this.#open[unit])];
+    const total = this.#total();
+    const inDoubt = perUnit((unit) => this.#inDoubt[unit] + this.#open[unit]);
     if (UNITS.some((unit) => this.#open[unit])) this.#count("unsettled");
     const guesses = [this.#allowance.reserved, this.#allowance.fallback, message.share?.fallback].map(fromMessage);
     for (const unit of total.micros || total.tokens ? UNITS : []) {
@@ -324,7 +326,9 @@ export class Account {
 
   async #send(needed: Amount, extend: boolean): Promise<ExtendShareResponse> {
     const { message, session } = this.#context;
-    const [spent, total, { version, reserved }] = [{ ...this.#spent }, this.#total(), this.#allowance];
+    const spent = { ...this.#spent };
+    const total = this.#total();
+    const { version, reserved } = this.#allowance;
     const inUse = perUnit((unit) => (this.#named.has(unit) ? total : fromMessage(reserved))[unit]);
     const request = {
       runId: message.runId,

@@ -333,7 +333,9 @@ export class Path {
     isOver: (quietMs: number) => boolean,
   ): Promise<void> {
     // Count the polls instead of reading a clock, so that a frozen process does not use up its quiet period.
-    let [left, quiet, moves] = [mostMs, 0, this.#moves];
+    let left = mostMs;
+    let quiet = 0;
+    let moves = this.#moves;
     count(this.#blocked, ids, 1);
     for (; left > 0 && this.context.valid && !isOver(quiet); left -= POLL_MS) {
       await delay(POLL_MS);
@@ -354,7 +356,8 @@ export class Path {
 
   /** Yields the earlier effects that the attempt must still reach before `effect` may start. */
   *#unreached(effect: Effect): Generator<Record> {
-    const [own, ownId] = [this.#earlier.get(effect.key), callId(effect.key)];
+    const own = this.#earlier.get(effect.key);
+    const ownId = callId(effect.key);
     const passed = own && !own.rejected ? own.runToken : 0n;
     const triedMs = own && !own.placement?.standsFor ? own.begunMs : 0n;
     // After a loss, the effects before this one have to show that the handler still has the same answers.

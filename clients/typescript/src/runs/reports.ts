@@ -199,7 +199,8 @@ export class Report {
       runId: message.runId,
       token: message.token,
     };
-    let [uncertain, downgraded] = [false, false];
+    let uncertain = false;
+    let downgraded = false;
     for (;;) {
       try {
         this.attempt.callLog.sendLast(name === "completeRun");

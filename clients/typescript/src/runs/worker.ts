@@ -150,7 +150,9 @@ export class Worker {
       );
       if (added.length) await this.#unlessStopped(deployJobs(this.connection, session, added, this.log));
       if (over()) return;
-      const [names, slots, followsPaths] = [jobs.map(([name]) => name), free(), this.#followsPaths];
+      const names = jobs.map(([name]) => name);
+      const slots = free();
+      const followsPaths = this.#followsPaths;
       await session.call("serveJobs", { jobs: names, slots, plainKeys: true, followsPaths }, { signal });
       this.log.info(`serving ${names.map((name) => JSON.stringify(name)).join(", ")}: ${slots} at once`);
       for (const [name, job] of jobs) if (!job.definition) this.#warnIfUnknown(session, name);

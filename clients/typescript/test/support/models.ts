@@ -8,7 +8,10 @@ import { json } from "node:stream/consumers";
 
 /** Dollars per million tokens, as listed for claude-sonnet-4-5. */
 export const PRICE = { input: 3, output: 15, cacheRead: 0.3, cacheWrite: 3.75 };
-export const [FRESH, CACHED, WRITTEN, OUTPUT] = [20, 10, 4, 100];
+export const FRESH = 20;
+export const CACHED = 10;
+export const WRITTEN = 4;
+export const OUTPUT = 100;
 
 /** "cut" ends a stream cleanly after its first text, and "stall" leaves it open there. */
 export type Fault = "reset" | "cut" | "stall" | { status: number; error: object; headers?: Record<string, string> };
@@ -46,10 +49,8 @@ function chat({ model, stream_options }: Body, extra: Extra) {
     prompt_tokens_details: { cached_tokens: CACHED },
     ...extra.usage,
   };
-  const [head, message] = [
-    { id: "c1", created: 1, model, ...extra.response },
-    { role: "assistant", content: "héllo" },
-  ];
+  const head = { id: "c1", created: 1, model, ...extra.response };
+  const message = { role: "assistant", content: "héllo" };
   const events = [
     { ...head, choices: [{ index: 0, delta: { role: "assistant" } }] },
     { ...head, choices: [{ index: 0, delta: { content: "hé" } }] },
@@ -103,7 +104,8 @@ function messages({ model }: Body, extra: Extra) {
 }
 
 export async function startModelServer(): Promise<ModelServer> {
-  const [faults, bill] = [[] as Fault[], { micros: 0, tokens: 0, requests: 0 }];
+  const faults = [] as Fault[];
+  const bill = { micros: 0, tokens: 0, requests: 0 };
   const stored = new Map<string, ReturnType<typeof responses> & { finished?: boolean }>();
   const type = { "content-type": "application/json" };
 

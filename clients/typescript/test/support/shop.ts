@@ -99,7 +99,8 @@ export async function startShop(t: TestContext, script = SCRIPT, faults: Record<
 
   const server = createServer(async (request, response) => {
     if (request.method !== "POST") return response.writeHead(405).end();
-    const [body, name] = [(await json(request).catch(() => undefined)) as never, String(request.url).slice(1)];
+    const body = (await json(request).catch(() => undefined)) as never;
+    const name = String(request.url).slice(1);
     if (!body) return response.destroy();
     return name === "chat/completions"
       ? chat(body, response)

@@ -29,7 +29,8 @@ export interface ResultOptions {
 
 /** One call waits at most this long, so that the client leaves a sidecar that is partitioned or frozen. */
 const POLL_MS = 20_000;
-const [RESPONSE_MS, PAUSE_MS] = [1_000, 100];
+const RESPONSE_MS = 1_000;
+const PAUSE_MS = 100;
 const ERRORS: Record<string, typeof TenureError> = {
   failed: OccurrenceFailed,
   cancelled: OccurrenceCancelled,

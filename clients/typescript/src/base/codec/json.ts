@@ -97,7 +97,8 @@ function writeNumber(value: number, canonical = false): string {
 /** Orders texts as Python does. JavaScript compares UTF-16 units, which puts emoji before U+E000 to U+FFFF. */
 function compareCodePoints(left: string, right: string): number {
   for (let index = 0; ; index++) {
-    const [one, other] = [left.codePointAt(index) ?? -1, right.codePointAt(index) ?? -1];
+    const one = left.codePointAt(index) ?? -1;
+    const other = right.codePointAt(index) ?? -1;
     if (one !== other || one < 0) return one - other;
   }
 }

@@ -66,7 +66,8 @@ async function supervise(
 ): Promise<CommandResult> {
   const [program, ...rest] = argv;
   const { cwd, env, input, captureOutput, check } = options;
-  const [bytes, output] = [Buffer.from(input ?? ""), captureOutput ? "pipe" : "inherit"] as const;
+  const bytes = Buffer.from(input ?? "");
+  const output = captureOutput ? "pipe" : "inherit";
   attempt.throwIfEnded();
   const child = spawn(program, rest, { cwd, env, detached: true, stdio: ["pipe", output, output] });
   if (child.pid) watch(child.pid);

@@ -102,7 +102,8 @@ export class Loop {
       };
       const recorded = await this.#tryTurn(performStep(state, step, key));
       if (!state.steps.get(key)?.first) place.unstored.set(key, recorded);
-      [this.#turn, this.#branch] = [this.#turn + 1, recorded[0]];
+      this.#turn = this.#turn + 1;
+      this.#branch = recorded[0];
       return recorded[1];
     });
   }
@@ -142,7 +143,9 @@ export class Loop {
     const inLoop = async (): Promise<T> => {
       this.#taking ??= this.#numbering.take(this.hasKey ? NO_PROMPT : systemPrompt);
       const place = await this.#taking;
-      [this.#place, this.#holdsPlace, place.isTaken] = [place, true, true];
+      this.#place = place;
+      this.#holdsPlace = true;
+      place.isTaken = true;
       return state.enter(place.key, () => work(place));
     };
     this.check();

@@ -23,7 +23,9 @@ import { ResponseReader, withBody } from "./responses.js";
 import { reportedCost } from "./usage.js";
 import { warnAboutWebSockets, watchWebSockets } from "./websockets.js";
 
-const [NOTES_MAX, ERROR_BYTES_MAX, LIMIT_WAIT_MS] = [100, 65_536, 60_000];
+const NOTES_MAX = 100;
+const ERROR_BYTES_MAX = 65_536;
+const LIMIT_WAIT_MS = 60_000;
 const NO_PRICE =
   'If that names a deployment or a router, pass its model: meteredFetch({ models: { NAME: "gpt-4o" } }). ' +
   "Otherwise, install or upgrade @pydantic/genai-prices, or pass meteredFetch({ price: { input, output } })";
@@ -82,7 +84,8 @@ export function meteredFetch(options: MeteredFetchOptions = {}): typeof fetch {
     input: checkTokens(options.assumedInputTokens ?? 100_000, "assumedInputTokens"),
     output: checkTokens(options.assumedOutputTokens ?? 8_192, "assumedOutputTokens"),
   };
-  const [meter, rejectsStreamOptions] = [new Meter(), new Set<string>()];
+  const meter = new Meter();
+  const rejectsStreamOptions = new Set<string>();
   watchWebSockets();
 
   /** Reserves the request's highest cost, and waits for the shared limit. */
@@ -138,8 +141,11 @@ export function meteredFetch(options: MeteredFetchOptions = {}): typeof fetch {
     // The query is left out, because it can contain an API key.
     const path = url.pathname.replace(/\/+$/, "");
     const method = init?.method ?? original?.method ?? "GET";
-    const [endpoint, kind, storedId] = [url.origin + path, kindOf(method, path), storedResponseId(method, path)];
-    const [run, pricing] = [currentRun.getStore(), { seller: options.provider ?? endpoint, price, models }];
+    const endpoint = url.origin + path;
+    const kind = kindOf(method, path);
+    const storedId = storedResponseId(method, path);
+    const run = currentRun.getStore();
+    const pricing = { seller: options.provider ?? endpoint, price, models };
     if (storedId) {
       const response = await send(input, init);
       return response.ok ? observeStored(run, `${url.host} ${storedId}`, response, pricing) : response;
@@ -271,7 +277,8 @@ function causeOf(error: unknown, ifAborted = "unsettled"): string {
 
 /** Reports a request as a call. Directly inside a loop's turn, it is that turn, which ends when the SDK stops trying. */
 function showRequest(callLog: CallLog, model: string): { entry: Entry; end(error: unknown): void } {
-  const [turn, name] = [callLog.current, shorten(model || "model", 128)];
+  const turn = callLog.current;
+  const name = shorten(model || "model", 128);
   if (turn.shown.kind === CallKind.MODEL) {
     turn.shown.detail = `${turn.shown.detail?.split(",")[0]}, ${name}`;
     return { entry: turn, end() {} };

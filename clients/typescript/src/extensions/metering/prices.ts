@@ -79,7 +79,8 @@ export function checkModels(models: unknown, seller = "openai"): Map<string, str
 
 /** Returns the highest cost of a request's model tokens, or undefined if they have no price. */
 export function highestCost(request: ModelRequest, pricing: Pricing): number | undefined {
-  const [{ input, output }, { price }] = [request, pricing];
+  const { input, output } = request;
+  const { price } = pricing;
   if (price) return input * Math.max(...Object.values({ ...price, output: 0 })) + output * price.output;
   const listing = lookUp(request.model, pricing);
   if (!listing) return undefined;
@@ -110,7 +111,8 @@ export function costOf(usage: Usage, requested: string, pricing: Pricing, unpric
   }
   let fees = 0;
   for (const [unit, tool] of Object.entries(FEES)) {
-    const [uses = 0, fee] = [usage.units[unit], listed?.model_price[`${unit}_kcount`]];
+    const uses = usage.units[unit] ?? 0;
+    const fee = listed?.model_price[`${unit}_kcount`];
     if (uses && fee === undefined) unpriced.push(`the tool ${tool}`);
     fees += 1_000 * uses * rate(fee, input);
   }

@@ -7,9 +7,12 @@ import { entries, type Fields, fields, parse } from "../providers/json.js";
 import { hostedTools, unpricedInRequest } from "./fees.js";
 
 /** Model tokens that a provider adds: its chat template, and its instructions for calling tools. */
-const [TEMPLATE_TOKENS, TOOLS_TOKENS] = [100, 1_000];
+const TEMPLATE_TOKENS = 100;
+const TOOLS_TOKENS = 1_000;
 /** Providers scale an image down to a fixed number of tiles. gpt-4o-mini bills more tokens for a tile. */
-const [IMAGE_TOKENS, MINI_IMAGE_TOKENS, TYPICAL_IMAGE_TOKENS] = [12_000, 50_000, 1_000];
+const IMAGE_TOKENS = 12_000;
+const MINI_IMAGE_TOKENS = 50_000;
+const TYPICAL_IMAGE_TOKENS = 1_000;
 const NUMBER_MAX = 1e7;
 const FREE_PATH = /\/(count[_-]tokens|input_tokens|(de)?tokenize|moderations|cancel|token|threads\/[^/]+\/messages)$/;
 const STORAGE_PATH = /\/(files|uploads|conversations|vector_stores)(\/|$)|\/chat\/completions\/[^/]+$/;
@@ -69,9 +72,13 @@ export function readRequest(
   const inPath = /\/(?:models|deployments)\/([^/:]+)/.exec(path)?.[1] ?? "";
   // Azure calls the deployment in the URL, whichever model the body names.
   const model = models?.has(inPath) ? inPath : String(body.model ?? inPath);
-  const [hosted, unpriced] = [hostedTools(body.tools), unpricedInRequest(path, body)];
+  const hosted = hostedTools(body.tools);
+  const unpriced = unpricedInRequest(path, body);
   const named = { model, hosted, unpriced, tier: String(body.service_tier ?? ""), imageModel: imageModelOf(body) };
-  let [size, images, stored, unseen] = [Buffer.byteLength(content), 0, 0, hasUnseenContext(body) ? assumed.input : 0];
+  let size = Buffer.byteLength(content);
+  let images = 0;
+  let stored = 0;
+  let unseen = hasUnseenContext(body) ? assumed.input : 0;
   const refer = (id: unknown, otherwise: number): void => {
     stored += sizes.get(id) ?? 0;
     unseen += sizes.has(id) ? 0 : otherwise;

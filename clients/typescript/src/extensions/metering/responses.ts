@@ -64,7 +64,8 @@ export class ResponseReader {
     const bytes = this.#format === "json" ? chunk : Buffer.from(passed, "latin1");
     if (this.#text.length <= BYTES_MAX) return bytes;
     const withheld = Buffer.from(this.#format === "json" ? "" : this.#text, "latin1");
-    [this.#format, this.#text] = ["unread", ""];
+    this.#format = "unread";
+    this.#text = "";
     return Buffer.concat([bytes, withheld]);
   }
 

@@ -73,8 +73,10 @@ function readImageCall(usage: Fields, model?: string): Usage {
 function readCall(usage: Fields, answer: Fields): Usage {
   if ((usage.prompt_tokens ?? usage.input_tokens ?? usage.total_tokens) == null) throw new Error("it has no input");
   const details = usage.prompt_tokens_details ?? usage.input_tokens_details;
-  const [inputs, outputs] = [fields(details), fields(usage.completion_tokens_details ?? usage.output_tokens_details)];
-  const [read, written] = [count(usage.cache_read_input_tokens), count(usage.cache_creation_input_tokens)];
+  const inputs = fields(details);
+  const outputs = fields(usage.completion_tokens_details ?? usage.output_tokens_details);
+  const read = count(usage.cache_read_input_tokens);
+  const written = count(usage.cache_creation_input_tokens);
   const cacheRead = count(inputs.cached_tokens || read || usage.cached_tokens || usage.prompt_cache_hit_tokens);
   const cacheWrite = count(inputs.cache_write_tokens || inputs.cache_creation_tokens || written);
   const retention = fields(usage.cache_creation ?? inputs.cache_write_tokens_details);
@@ -82,11 +84,9 @@ function readCall(usage: Fields, answer: Fields): Usage {
   // Anthropic's input count leaves the cache out.
   let input = count(usage.prompt_tokens ?? usage.input_tokens) + (details ? 0 : read + written);
   let output = count(usage.completion_tokens ?? usage.output_tokens);
-  const [total, cached, reasoning] = [
-    count(usage.total_tokens),
-    cacheRead + cacheWrite,
-    count(outputs.reasoning_tokens),
-  ];
+  const total = count(usage.total_tokens);
+  const cached = cacheRead + cacheWrite;
+  const reasoning = count(outputs.reasoning_tokens);
   let missing = total - input - output;
   if (reasoning > output || reasoning === missing || (reasoning < missing && missing !== cached)) output += reasoning;
   missing = total - input - output;

@@ -29,7 +29,8 @@ export function warnAboutWebSockets({ account, context }: CurrentRun, apis: Iter
 function onRequest(message: unknown): void {
   const { request } = message as { request?: Handshake };
   if (String(request?.upgrade ?? request?.getHeader?.("upgrade")).toLowerCase() !== "websocket") return;
-  const [api, run] = [MODEL_SOCKET.exec(request?.path?.split("?")[0] ?? "")?.[0], currentRun.getStore()];
+  const api = MODEL_SOCKET.exec(request?.path?.split("?")[0] ?? "")?.[0];
+  const run = currentRun.getStore();
   if (api && run) warnAboutWebSockets(run, [api]);
   else if (api) shared.add(api);
 }

@@ -176,7 +176,8 @@ function classify(error: unknown, depth: number): Deferral | undefined {
 
 /** Reads an error of the OpenAI, Anthropic or AI SDK, one that has a `response`, or a response itself. */
 function readError(error: object) {
-  const [own, response] = [fields(error), fields(fields(error).response)];
+  const own = fields(error);
+  const response = fields(fields(error).response);
   const status = [own.status, own.statusCode, response.status, response.statusCode].find(
     (each): each is number => typeof each === "number" && each >= 400 && each < 600,
   );

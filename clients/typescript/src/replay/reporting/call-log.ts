@@ -22,7 +22,11 @@ import { formatStack, listCauses, type Site } from "./stacks.js";
 const INTERVAL_MS = 1_000;
 /** A shorter wait cannot be told from the round trip to the cluster, and is left out. */
 const WAIT_MIN_MS = 250;
-const [CALLS_MAX, UNSENT_BYTES_MAX, CALL_OVERHEAD_BYTES, KEY_BYTES_MAX, ERROR_BYTES_MAX] = [1000, 8e5, 100, 512, 1024];
+const CALLS_MAX = 1000;
+const UNSENT_BYTES_MAX = 8e5;
+const CALL_OVERHEAD_BYTES = 100;
+const KEY_BYTES_MAX = 512;
+const ERROR_BYTES_MAX = 1024;
 
 /** How a call is shown. Its `input` and its `site` appear only after a failure. */
 export interface Shown {
@@ -73,14 +77,16 @@ export class Entry {
     if (this.state !== CallState.FAILED && this.state !== state) {
       const text = shorten(errorText(error), ERROR_BYTES_MAX);
       const traceback = formatStack(error, this.sites);
-      [this.state, this.failure] = [state, { error: text, arguments: describeArguments(this.shown.input), traceback }];
+      this.state = state;
+      this.failure = { error: text, arguments: describeArguments(this.shown.input), traceback };
     }
     this.log.noteError(this, error);
   }
 
   end(): void {
     if (this.state === CallState.RUNNING) this.state = CallState.DONE;
-    [this.endedAt, this.shown.input] = [this.endedAt ?? now(), undefined];
+    this.endedAt = this.endedAt ?? now();
+    this.shown.input = undefined;
     this.log.running.delete(this);
     this.log.publish(this);
   }
@@ -144,7 +150,10 @@ export class CallLog {
       try {
         const value = await this.inside(entry, work);
         // It has finished in the grace period.
-        if (entry.state === CallState.UNFINISHED) [entry.state, entry.failure.error] = [CallState.DONE, ""];
+        if (entry.state === CallState.UNFINISHED) {
+          entry.state = CallState.DONE;
+          entry.failure.error = "";
+        }
         return value;
       } catch (error) {
         entry.fail(error);
@@ -154,12 +163,15 @@ export class CallLog {
       }
     };
     if (!isWrapper) return inCallSpan(entry, run);
-    [entry.isWrapper, entry.shown.kind, entry.shown.key] = [false, shown.kind, shown.key];
+    entry.isWrapper = false;
+    entry.shown.kind = shown.kind;
+    entry.shown.key = shown.key;
     return run();
   }
 
   async waiting<T>(name: string, work: Promise<T>): Promise<T> {
-    const [parent, startedAt] = [this.current, now()];
+    const parent = this.current;
+    const startedAt = now();
     let entry: Entry | undefined;
     const show = (): void => {
       entry = this.start({ kind: CallKind.WAIT, name }, parent, startedAt);
@@ -257,7 +269,8 @@ export class CallLog {
     const entries = [...this.#unsent.keys()];
     clearTimeout(this.#timer);
     this.#unsent.clear();
-    [this.#timer, this.#unsentBytes] = [undefined, 0];
+    this.#timer = undefined;
+    this.#unsentBytes = 0;
     while (entries.length) {
       const batch = entries.splice(0, CALLS_MAX);
       const calls = batch.map((entry) => this.#toMessage(entry));

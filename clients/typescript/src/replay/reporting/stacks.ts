@@ -5,7 +5,10 @@ import { callId } from "../../base/codec/keys.js";
 import { shorten } from "../../base/descriptions.js";
 import { Calls } from "../unawaited.js";
 
-const [STACK_BYTES_MAX, LINE_BYTES_MAX, MESSAGE_LINES_MAX, CAUSES_MAX] = [8_192, 1_024, 5, 100];
+const STACK_BYTES_MAX = 8_192;
+const LINE_BYTES_MAX = 1_024;
+const MESSAGE_LINES_MAX = 5;
+const CAUSES_MAX = 100;
 const INTERNAL = [resolve(__dirname, "../..") + sep, "node:internal/", "node:async_hooks", "(<anonymous>)"];
 const FRAME = /^\s+at /;
 

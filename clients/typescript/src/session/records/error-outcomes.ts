@@ -102,7 +102,8 @@ function classifyOne(error: unknown, strict = false): ErrorOutcome | undefined {
   if (error instanceof TenureError) {
     return [Indefinite, RunEnded, LeaseLost].some((kind) => error instanceof kind) ? "inDoubt" : undefined;
   }
-  const [code, message] = [text(error, "code"), text(error, "message")];
+  const code = text(error, "code");
+  const message = text(error, "message");
   const named = (pattern: RegExp): boolean => names(error).some((name) => pattern.test(name));
   if (get(error, "request", "_redirectable", "_redirectCount") || get(error, "request", "_redirectCount")) {
     return "inDoubt"; // axios has followed a redirect, so a server answered an earlier request
@@ -143,7 +144,8 @@ function httpStatus(error: unknown): number | undefined {
 }
 
 function classifyGrpc(error: unknown): ErrorOutcome {
-  const [code, details] = [Number(get(error, "code")), text(error, "details")];
+  const code = Number(get(error, "code"));
+  const details = text(error, "details");
   if (code === 14) return /^(No connection established|Name resolution failed)/.test(details) ? "notDone" : "inDoubt";
   // The server may have processed the request, and only its response exceeded the size limit.
   if (/^Received message.* larger than/.test(details)) return "inDoubt";
@@ -151,7 +153,8 @@ function classifyGrpc(error: unknown): ErrorOutcome {
 }
 
 function classifySmtp(error: unknown): ErrorOutcome {
-  const [reply, command] = [Number(get(error, "responseCode")), text(error, "command")];
+  const reply = Number(get(error, "responseCode"));
+  const command = text(error, "command");
   if (reply >= 400 && reply < 600) return "notDone";
   // Nodemailer names the command CONN for every failure of the socket, also after the message was sent.
   if (command !== "CONN") return SMTP_BEFORE_DATA.test(command) ? "notDone" : "inDoubt";
