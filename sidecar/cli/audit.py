@@ -47,16 +47,25 @@ async def audit(
     )
 
 
+def _format_objects(change: audit_pb2.Change) -> str:
+    names = ", ".join(change.objects[:3])
+    if len(change.objects) > 3:
+        names += f" and {len(change.objects) - 3} more"
+    if not change.tenant:
+        return names or "the fleet"
+    return f"{change.tenant}/{names}" if names else f"tenant {change.tenant}"
+
+
 def _format_row(change: audit_pb2.Change) -> tuple[str, ...]:
-    names = ", ".join(change.objects[:3]) + (f" and {len(change.objects) - 3} more" if len(change.objects) > 3 else "")
     detail = f"{change.detail} {shorten(change.arguments, ARGUMENT_COLUMNS)}".strip()
+    done = f"done ({detail})" if detail else "done"
     return (
         display.wall(change.wall_ms)[:19],
         change.identity,
         change.actor or "-",
         change.address,
         change.call,
-        (f"{change.tenant}/{names}" if names else f"tenant {change.tenant}") if change.tenant else names or "the fleet",
-        change.refusal or (f"done ({detail})" if detail else "done"),
+        _format_objects(change),
+        change.refusal or done,
         change.reason or "-",
     )

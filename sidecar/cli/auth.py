@@ -120,14 +120,16 @@ def print_token_scope(target: Target, created: access_pb2.Token) -> None:
 async def list_tokens(target: Target) -> None:
     """List the valid access tokens."""
     found = await _fetch_tokens(target)
-    rows = (
-        (each.name, each.id, _format_role(each.role), _format_scope(each.tenant),
-         f"{each.made_by} ({each.creator_id})" if each.creator_id else each.made_by,
-         display.wall(each.made_wall_ms)[:19], display.wall(each.expires_wall_ms)[:19])
-        for each in found
-    )  # fmt: skip
+    rows = map(_token_row, found)
     headings = ("token", "id", "role", "in", "created by", "created (UTC)", "expires (UTC)")
     calls.print_list(target, found, headings, rows, empty="no valid access tokens")
+
+
+def _token_row(token: access_pb2.Token) -> tuple[str, ...]:
+    creator = f"{token.made_by} ({token.creator_id})" if token.creator_id else token.made_by
+    created = display.wall(token.made_wall_ms)[:19]
+    expires = display.wall(token.expires_wall_ms)[:19]
+    return token.name, token.id, _format_role(token.role), _format_scope(token.tenant), creator, created, expires
 
 
 @calling
@@ -156,13 +158,9 @@ async def revoke(
     # Below feature level 3, a token recorded only its creator's name. Such a token is reported, but not revoked.
     gone = {(request.tenant, name), *((each.tenant, each.name) for each in response.revoked)}
     creators = {(tenant, f"token {each}") for tenant, each in gone}
-    untracked = [
-        each
-        for each in tokens
-        if not each.creator_id
-        and (each.tenant, each.name) not in gone
-        and creators & {(each.tenant, each.made_by), ("", each.made_by)}
-    ]
+    remaining = [each for each in tokens if (each.tenant, each.name) not in gone]
+    created = [each for each in remaining if creators & {(each.tenant, each.made_by), ("", each.made_by)}]
+    untracked = [each for each in created if not each.creator_id]
     if target.json:
         lists = {"also_revoked": response.revoked, "surviving": [*response.surviving, *untracked]}
         target.print({"revoked": name} | {key: [*map(calls.as_dict, found)] for key, found in lists.items() if found})

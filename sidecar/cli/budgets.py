@@ -65,24 +65,40 @@ def _format_spent(use: budget_pb2.BudgetUse) -> str:
 
 def print_budgets(target: Target, budgets: Sequence[budget_pb2.Budget]) -> None:
     headings = ("budget", "scope", "cap", "spent", "reserved", "left", "new window (UTC)", "when spent", "waiting")
-    rows = (
-        (budget.name, budget.tenant or "the fleet", _format_cap(use), _format_spent(use),
-         *(format_amount(use.cap.unit, amount) for amount in (use.reserved, use.left)),
-         format_utc(use.ends_wall_ms), display.enum(budget.spec, "when_spent"), budget.waiting)
-        for budget in budgets for use in budget.uses
-    )  # fmt: skip
+    uses = [(budget, use) for budget in budgets for use in budget.uses]
+    rows = (_budget_row(budget, use) for budget, use in uses)
     target.table(headings, ("when spent", "reserved", "scope", "new window (UTC)")).print(rows)
-    output.lines(_describe_overrun(budget, use) for budget in budgets for use in budget.uses if use.overrun)
+    output.lines(_describe_overrun(budget, use) for budget, use in uses if use.overrun)
     for budget in budgets:
         if use := max(budget.uses, key=lambda each: each.in_doubt / max(1, each.cap.amount), default=None):
             output.lines(_describe_unconfirmed(budget, use))
-    if hit := [budget for budget in budgets if any(use.in_doubt for use in budget.uses)]:
-        tenants = {budget.tenant for budget in hit}
-        causes = unconfirmed.combine(each for budget in hit for use in budget.uses for each in _causes(use))
-        output.line(ADVICE.rstrip())
-        output.line(
-            unconfirmed.settle_command(min(tenants) if len(tenants) == 1 else "", causes) + target.connection_flags
-        )
+    _print_settle_advice(target, budgets)
+
+
+def _budget_row(budget: budget_pb2.Budget, use: budget_pb2.BudgetUse) -> tuple[object, ...]:
+    return (
+        budget.name,
+        budget.tenant or "the fleet",
+        _format_cap(use),
+        _format_spent(use),
+        format_amount(use.cap.unit, use.reserved),
+        format_amount(use.cap.unit, use.left),
+        format_utc(use.ends_wall_ms),
+        display.enum(budget.spec, "when_spent"),
+        budget.waiting,
+    )
+
+
+def _print_settle_advice(target: Target, budgets: Sequence[budget_pb2.Budget]) -> None:
+    affected = [budget for budget in budgets if any(use.in_doubt for use in budget.uses)]
+    if not affected:
+        return
+    tenants = {budget.tenant for budget in affected}
+    only_tenant = min(tenants) if len(tenants) == 1 else ""
+    uses = [use for budget in affected for use in budget.uses]
+    causes = unconfirmed.combine(cause for use in uses for cause in _causes(use))
+    output.line(ADVICE.rstrip())
+    output.line(unconfirmed.settle_command(only_tenant, causes) + target.connection_flags)
 
 
 def _causes(use: budget_pb2.BudgetUse) -> Causes:
@@ -177,8 +193,13 @@ def _raise_command(budget: budget_pb2.Budget, flags: str) -> str:
 
 
 def _amount_flags(usd_micros: int | None, tokens: int | None) -> str:
-    dollars = Decimal(usd_micros or 0) / 10**6  # A rounded amount could be too little.
-    return ("" if usd_micros is None else f" --usd {dollars}") + ("" if tokens is None else f" --tokens {tokens}")
+    flags = ""
+    if usd_micros is not None:
+        dollars = Decimal(usd_micros) / 10**6  # A rounded amount could be too little.
+        flags += f" --usd {dollars}"
+    if tokens is not None:
+        flags += f" --tokens {tokens}"
+    return flags
 
 
 def _settle_command(run: str, tenant: str, amounts: job_pb2.Cost, units: job_pb2.Cost, flags: str) -> str:

@@ -108,7 +108,8 @@ def env(
     field = "agent_address" if agent else "address"
     print(export("TENURE_ADDRESS", ",".join(node[field] for node in status["nodes"])))
     up = [node["name"] for node in status["nodes"] if node["running"]]
-    print(export("TENURE_PAGE", status["pages"][up[0] if up else status["nodes"][0]["name"]]))
+    page_node = up[0] if up else status["nodes"][0]["name"]
+    print(export("TENURE_PAGE", status["pages"][page_node]))
     here = Path(sys.argv[0]).absolute().parent
     if shutil.which("tenure") is None and (here / "tenure").exists():
         print(f"export PATH={shlex.quote(str(here))}:$PATH")
@@ -164,12 +165,13 @@ def print_status(facts: dict[str, Any]) -> None:
         holder = f"{facts['holder']}, token {facts['token']}"
     print(f"leader   {facts['leader'] or 'none'}, term {facts['term']}")
     print(f"holder   {holder}")
-    posted, *counts = ("-" if work[name] is None else work[name] for name in ("posted", "twice", "never", "partial"))
-    print(f"work     {posted} posted in all")
-    print("counts   twice {}, never {}, partial {}\n".format(*counts))
+    counts = {name: "-" if count is None else count for name, count in work.items()}
+    print(f"work     {counts['posted']} posted in all")
+    print(f"counts   twice {counts['twice']}, never {counts['never']}, partial {counts['partial']}\n")
     columns = ("name", "role", "term", "applied", "health", "cut_off", "pid", "address")
     nodes = ([node[column] or "-" for column in columns] for node in facts["nodes"])
-    output.print_table(("node", *columns[1:5], "partitioned", *columns[6:]), nodes, extra=("address",))
+    headings = ("node", "role", "term", "applied", "health", "partitioned", "pid", "address")
+    output.print_table(headings, nodes, extra=("address",))
     print()
     output.print_table(
         ("agent", "running", "pid"),

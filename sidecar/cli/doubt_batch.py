@@ -39,18 +39,21 @@ class Filter:
 
     async def fetch(self, target: Target, channel: Channel) -> list[Doubt]:
         """Return the matching doubts, including the exceptions."""
-        return [
-            each
-            for each in held.list_doubts(await held.fetch_held(target, channel, self.jobs))
-            if self.function in (None, facts.function_of(each.entry))
-            and self.cause in (None, review.format_cause(each.entry.doubt_cause))
-        ]
+        doubts = held.list_doubts(await held.fetch_held(target, channel, self.jobs))
+        if self.function is not None:
+            doubts = [each for each in doubts if facts.function_of(each.entry) == self.function]
+        if self.cause is not None:
+            doubts = [each for each in doubts if review.format_cause(each.entry.doubt_cause) == self.cause]
+        return doubts
 
     def without_exceptions(self, doubts: Sequence[Doubt], flags: str) -> list[Doubt]:
         # A mistyped exception would settle the very effect that it was meant to spare.
-        if unknown := set(self.exceptions).difference(*((each.entry.key, each.entry.detail) for each in doubts)):
+        known = {each.entry.key for each in doubts} | {each.entry.detail for each in doubts}
+        if unknown := set(self.exceptions) - known:
             todo = "give a key or a whole call as the preview shows it"
-            closest = [_find_closest(each, doubts) if doubts and each in unknown else each for each in self.exceptions]
+            closest = list(self.exceptions)
+            if doubts:
+                closest = [_find_closest(each, doubts) if each in unknown else each for each in closest]
             if unknown.isdisjoint(closest):
                 todo += f". To preview without the most similar:\n{replace(self, exceptions=closest).command(flags)}"
             raise UsageError(f"--except {display.pasteable(min(unknown))} matches no selected effect", todo=todo)
@@ -156,8 +159,11 @@ def _list_questions(doubts: Sequence[Doubt]) -> list[story_pb2.Question]:
 
 
 def _list_answers(doubts: Sequence[Doubt]) -> list[story_pb2.Action]:
+    """Return the answers that all questions about the doubts have in common."""
     offers = [list(question.actions) for question in _list_questions(doubts)]
-    return [each for each in offers[0] if all(each in offer for offer in offers)] if offers else []
+    if not offers:
+        return []
+    return [answer for answer in offers[0] if all(answer in offer for offer in offers)]
 
 
 async def _print_doubts(target: Target, channel: Channel, doubts: Sequence[Doubt]) -> None:

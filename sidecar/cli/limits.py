@@ -100,9 +100,8 @@ async def set_(
         request_id=calls.new_request_id(),
     )
     response = await calls.send(target, request)
-    calls.print_result(
-        target, response, f"limit {name} is {'set' if runs or starts or requests or tokens or trust else 'removed'}"
-    )
+    state = "set" if any((runs, starts, requests, tokens, trust)) else "removed"
+    calls.print_result(target, response, f"limit {name} is {state}")
 
 
 @calling
@@ -156,7 +155,9 @@ async def find_changes(
     for limit in wanted:
         before = found.get((limit.tenant, limit.name), limit_pb2.Limit())
         if (_format_settings(before), before.source) != (_format_settings(limit), limit.source):
-            change = f"{'would be ' if dry_run else ''}{'changed' if _format_settings(before) else 'created'}"
+            change = "changed" if _format_settings(before) else "created"
+            if dry_run:
+                change = f"would be {change}"
             changed.append((limit, f"limit {limit.name}: {change}, {_format_settings(limit)}"))
     return changed
 

@@ -110,7 +110,9 @@ def parse_metrics(metrics: str) -> tuple[list[float], list[float]]:
     names = (WAITING, CACHE, OLD_CACHE)
     lines = "\n".join(line for line in metrics.splitlines() if line.startswith(names))
     samples = [sample for family in text_string_to_metric_families(lines) for sample in family.samples]
-    queues, caches, old_caches = ([sample.value for sample in samples if sample.name == name] for name in names)
+    queues = [sample.value for sample in samples if sample.name == WAITING]
+    caches = [sample.value for sample in samples if sample.name == CACHE]
+    old_caches = [sample.value for sample in samples if sample.name == OLD_CACHE]
     if not queues:
         raise ValueError(f"the answer has no {WAITING}. Give the address that ends in /metrics")
     return queues, caches or old_caches

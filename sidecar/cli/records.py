@@ -71,21 +71,21 @@ async def list_(
         request.state = dedup_pb2.RecordState.Value(f"RECORD_STATE_{state.name}")
     records = await calls.fetch_all(target, request, "records", limit=limit)
     effects = any(record.job for record in records)
-    rows = (
-        (
-            display.qualified_name(r, r.key, everywhere=everywhere),
-            display.enum(r, "state"),
-            r.attempt,
-            r.owner_session_id or "-",
-            *((r.job or "-", _describe(r) or "-") if effects else ()),
-            r.error or "-",
-        )
-        for r in records
-    )
+    rows = (_record_row(record, everywhere=everywhere, effects=effects) for record in records)
     where = "" if everywhere else f" in tenant {target.tenant}"
     empty = f"no matching records{where}"
-    headings = ("key", "state", "attempt", "owner", *(("job", "effect") if effects else ()), "error")
+    effect_headings = ("job", "effect") if effects else ()
+    headings = ("key", "state", "attempt", "owner", *effect_headings, "error")
     calls.print_list(target, records, headings, rows, empty=empty, extra=("error",))
+
+
+def _record_row(record: dedup_pb2.Record, *, everywhere: bool, effects: bool) -> list[object]:
+    key = display.qualified_name(record, record.key, everywhere=everywhere)
+    row: list[object] = [key, display.enum(record, "state"), record.attempt, record.owner_session_id or "-"]
+    if effects:
+        row += [record.job or "-", _describe(record) or "-"]
+    row.append(record.error or "-")
+    return row
 
 
 def _describe(record: dedup_pb2.Record) -> str:
@@ -198,7 +198,9 @@ async def resolve(
         _require({"KEY": key, "--as": as_, "--attempt": attempt, "--reason": reason})
     elif as_ or previewed:
         _require({"--as": as_, "--reason": reason})
-    if (key is not None or attempt is not None) and (is_selection or exceptions or previewed):
+    has_record_options = key is not None or attempt is not None
+    has_selection_options = is_selection or exceptions or previewed
+    if has_record_options and has_selection_options:
         raise UsageError("give either KEY and --attempt, or a selection, not both")
     request = dedup_pb2.ResolveRecordRequest(
         tenant=target.tenant, key=key or "", attempt=attempt or 0, result=result.encode(), error=error, actor=actor,
@@ -306,16 +308,17 @@ async def _find_occurrence(
         return None
     request = job_pb2.ExplainOccurrenceRequest(tenant=record.tenant, job=record.job, due_wall_ms=record.due_wall_ms)
     response = await calls.send(target, request, channel)
-    # A backfill has its own sequence number, but its records carry sequence 0, like those of the scheduled occurrence
-    # that it repeats. So compare with an occurrence's own number only if it was triggered.
-    triggered = job_pb2.OCCURRENCE_ORIGIN_TRIGGER
-    owners = [
-        each for each in response.occurrences if (each.sequence if each.origin == triggered else 0) == record.sequence
-    ]
+    owners = [each for each in response.occurrences if _sequence_in_records(each) == record.sequence]
     if not owners:
         return None
     occurrence = max(owners, key=lambda each: (each.held, each.sequence))
     return occurrence, response.job
+
+
+def _sequence_in_records(occurrence: job_pb2.Occurrence) -> int:
+    # A backfill has its own sequence number, but its records carry sequence 0, like those of the scheduled occurrence
+    # that it repeats.
+    return occurrence.sequence if occurrence.origin == job_pb2.OCCURRENCE_ORIGIN_TRIGGER else 0
 
 
 def continuation_lines(occurrence: job_pb2.Occurrence, job: job_pb2.Job, flags: str, key: str = "") -> list[str]:

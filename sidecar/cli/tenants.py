@@ -37,14 +37,14 @@ async def list_(target: Target) -> None:
             print()
         rows = [(kind, *(column.get(kind, "-") for column in cells[shown])) for kind in kinds]
         target.print_table(("used/max", *names[shown]), rows)
-    hook_rows = [
-        (tenant.tenant or "the fleet", described.name, getattr(tenant.hooks, described.name))
-        for tenant in (*response.tenants, response.cluster)
-        for described in tenant.hooks.DESCRIPTOR.fields
-    ]
-    if any(receiver for _, _, receiver in hook_rows):
+    hook_rows = []
+    for tenant in tenants:
+        for event in tenant.hooks.DESCRIPTOR.fields:
+            if receiver := getattr(tenant.hooks, event.name):
+                hook_rows.append((tenant.tenant or "the fleet", event.name, receiver))
+    if hook_rows:
         print()
-        target.print_table(("tenant", "event", "notifies"), [row for row in hook_rows if row[2]])
+        target.print_table(("tenant", "event", "notifies"), hook_rows)
 
 
 @calling
@@ -99,6 +99,5 @@ async def hooks(
         request_id=calls.new_request_id(),
     )
     response = await calls.send(target, request)
-    calls.print_result(
-        target, response, "set" if on_failure or on_missed or on_recovery else "the default webhooks are removed"
-    )
+    has_hooks = any((on_failure, on_missed, on_recovery))
+    calls.print_result(target, response, "set" if has_hooks else "the default webhooks are removed")

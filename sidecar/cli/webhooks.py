@@ -45,7 +45,12 @@ async def test(
         request.tenant, request.job = split_name(target, what)
     response = await _call(target, request)
     if not response.results:
-        owner = f"job {request.job}" if request.job else "the fleet" if fleet else f"tenant {request.tenant}"
+        if request.job:
+            owner = f"job {request.job}"
+        elif fleet:
+            owner = "the fleet"
+        else:
+            owner = f"tenant {request.tenant}"
         todo = "set on_failure in a job, or defaults as 'tenure help tenant hooks' describes, or give a URL"
         raise CliError(f"{owner} has no webhooks", reason="NO_WEBHOOKS", todo=todo)
     calls.print_result(target, response, *map(_describe, response.results))

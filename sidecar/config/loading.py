@@ -141,7 +141,9 @@ def load(flags: Mapping[str, object] | None = None, file: Path | None = None, *,
     With ``check_only``, the sidecar may run later, on another host or as another user. The directories that its
     supervisor prepares are then no problem, and are listed in ``unprepared`` if this user cannot use them.
     """
-    file = file or (Path(os.environ[f"{PREFIX}CONFIG"]) if os.environ.get(f"{PREFIX}CONFIG") else None)
+    default_file = os.environ.get(f"{PREFIX}CONFIG")
+    if not file and default_file:
+        file = Path(default_file)
     problems: list[Problem] = []
     from_file = _find_keys_beside(file, _read_file(file, problems)) if file else {}
     from_flags = {name: value for name, value in (flags or {}).items() if value is not None}
@@ -155,7 +157,8 @@ def load(flags: Mapping[str, object] | None = None, file: Path | None = None, *,
             if name in SETTINGS:
                 values[name] = value
                 sources[name] = source
-    if not values.keys() & {*SOCKETS} and not values.get("join") and _is_from_first_release(values.get("data_dir")):
+    names_a_socket = any(name in values for name in SOCKETS)
+    if not names_a_socket and not values.get("join") and _is_from_first_release(values.get("data_dir")):
         values["socket"] = DEFAULT_SOCKET
     wrong = list(_find_shell_syntax(values, sources))
     settings, invalid = _validate(

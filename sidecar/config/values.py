@@ -32,8 +32,9 @@ def split_address(address: str) -> tuple[str, int]:
         host = host[1:-1]
     elif ":" in host:
         host = ""
-    odd = any(character.isspace() or character in "[]" for character in host)
-    if not host or odd or not port.isascii() or not port.isdigit() or int(port) > 65_535:
+    is_odd_host = any(character.isspace() or character in "[]" for character in host)
+    is_numeric_port = port.isascii() and port.isdigit()
+    if not host or is_odd_host or not is_numeric_port or int(port) > 65_535:
         raise ValueError(f"must be {ADDRESS_ALLOWED}")
     return host, int(port)
 
@@ -70,7 +71,8 @@ def parse_bool(value: object) -> bool:
 
 def whole_number(value: object) -> int | None:
     if isinstance(value, str):
-        return int(found[1]) if (found := _WHOLE.fullmatch(value)) else None
+        found = _WHOLE.fullmatch(value)
+        return int(found[1]) if found else None
     return int(value) if isinstance(value, int | float) and value % 1 == 0 else None
 
 
@@ -114,7 +116,8 @@ def parse_list(value: object) -> tuple[str, ...]:
 def parse_mode(value: object) -> int:
     if isinstance(value, str) and re.fullmatch(r"0?[0-7]{3}", value):
         return int(value, 8)
-    if isinstance(value, str) or (mode := whole_number(value)) is None:
+    mode = None if isinstance(value, str) else whole_number(value)
+    if mode is None:
         raise ValueError("must be an octal mode like 0660")
     return mode
 
@@ -126,7 +129,8 @@ def parse_address(value: object) -> str:
 
 
 def parse_id(value: object) -> str:
-    if (name := parse_text(value)) and not is_id(name):
+    name = parse_text(value)
+    if name and not is_id(name):
         raise ValueError(f"must be {ID_ALLOWED}")
     return name
 
@@ -153,7 +157,8 @@ def parse_tenants(value: object) -> tuple[str, ...]:
 
 def parse_base_url(value: object) -> str:
     """Parse an optional URL to which paths are appended, and remove its trailing slash."""
-    if (url := parse_text(value)) and not HTTP_URL.fullmatch(url):
+    url = parse_text(value)
+    if url and not HTTP_URL.fullmatch(url):
         raise ValueError("must be a URL such as https://tenure.example.org, without a query or a fragment")
     return url.rstrip("/")
 

@@ -101,7 +101,8 @@ class DevCluster:
         """Restart the named node, or start all stopped nodes if no name is given. Return the nodes' names."""
         if name and name not in self.nodes:
             raise DevError(f"no node is called {name}: there are {', '.join(self.nodes)}")
-        names = [name] if name else [node for node, process in self.nodes.items() if not process.running]
+        stopped = [node for node, process in self.nodes.items() if not process.running]
+        names = [name] if name else stopped
         for node in names:
             process = self.nodes[node]
             await process.stop(NODE_STOP_S)

@@ -181,7 +181,12 @@ def describe_node(cluster: DevCluster, seen: Observed, name: str) -> dict[str, A
     if status is None:
         reason = "starting or not answering" if process.running else f"down, status {process.exit_status}"
         return node | {"role": "", "term": 0, "applied": 0, "health": reason}
-    role = "leader" if status.role == LEADER else "follower" if status.leader_id else "looking for a leader"
+    if status.role == LEADER:
+        role = "leader"
+    elif status.leader_id:
+        role = "follower"
+    else:
+        role = "looking for a leader"
     health = "ready" if status.ready else status.not_ready_reason or "not ready"
     return node | {"role": role, "term": status.term, "applied": status.applied_index, "health": health}
 
@@ -210,7 +215,12 @@ def describe_job(job: job_pb2.Job, seen: Observed) -> dict[str, Any]:
 
 
 def describe_switch(switch: switch_pb2.Switch) -> dict[str, Any]:
-    scope = switch.job or (f"tenant {switch.tenant}" if switch.tenant else "the fleet")
+    if switch.job:
+        scope = switch.job
+    elif switch.tenant:
+        scope = f"tenant {switch.tenant}"
+    else:
+        scope = "the fleet"
     mode = SwitchMode.Name(switch.mode).removeprefix("SWITCH_MODE_").lower()
     return {
         "id": switch.switch_id, "scope": scope, "mode": mode, "actor": switch.actor, "reason": switch.reason,

@@ -82,8 +82,10 @@ class EffectHistory:
         return self.newest is not None and len(self.done) >= self.newest.parts
 
     def take(self, effect: Effect) -> None:
-        if self.wrong is None and (text := self._twice(effect)):
-            self.wrong = effect, text
+        if self.wrong is None:
+            text = self._twice(effect)
+            if text:
+                self.wrong = effect, text
         if self.newest is None or effect.token > self.newest.token:
             self.newest = effect
             self._own.clear()
@@ -197,7 +199,7 @@ def _compare(recorded: RecordedOutcomes, outcomes_text: str, history: EffectHist
 
 def _same(kept: str, given: str) -> bool:
     """Return True if two results are equal as text or as JSON, or if either is empty."""
-    if kept == given or not (kept and given):
+    if kept == given or not kept or not given:
         return True
     with contextlib.suppress(ValueError):
         return bool(json.loads(kept) == json.loads(given))
@@ -306,7 +308,9 @@ class EffectChecker:
             history = self._histories.get(due)
             for wrong in find_violations(self._mark_noted(recorded.get(due), due), history):
                 yield due, wrong
-            if due not in recorded and due[0] in scheduled and history and history.newest:
+            job, _ = due
+            was_not_due = job in scheduled and due not in recorded
+            if was_not_due and history and history.newest:
                 agent = history.newest.agent or "an agent"
                 yield due, Violation("not-due", "twice", f"{agent} worked on it, and it was not due", history.newest)
 

@@ -42,20 +42,24 @@ class JobsSnapshot:
 
     def run(self, job: str = "") -> job_pb2.Run | None:
         """Return the newest active run of the job, or of any job if no name is given."""
-        runs = [run for name, each in self.jobs.items() if job in ("", name) for run in each.runs]
+        selected = [each for name, each in self.jobs.items() if job in ("", name)]
+        runs = [run for each in selected for run in each.runs]
         return max(runs, key=lambda run: run.token, default=None)
 
     def over(self) -> dict[Due, RecordedOutcomes]:
         """Return the outcomes of recent scheduled occurrences, except those that still have an active run."""
         at_work = {(run.job, run.due_wall_ms) for job in self.jobs.values() for run in job.runs}
-        return {
-            (name, each.due_wall_ms): RecordedOutcomes(
-                (outcome_of(each),), killed="perhaps" if may_have_been_killed(each) else "no"
-            )
-            for name, job in self.jobs.items()
-            for each in job.recent
-            if each.origin != TRIGGER and (name, each.due_wall_ms) not in at_work
-        }
+        outcomes = {}
+        for name, job in self.jobs.items():
+            for occurrence in job.recent:
+                due = (name, occurrence.due_wall_ms)
+                if occurrence.origin == TRIGGER or due in at_work:
+                    continue
+                outcome = outcome_of(occurrence)
+                outcomes[due] = RecordedOutcomes(
+                    (outcome,), killed="perhaps" if may_have_been_killed(occurrence) else "no"
+                )
+        return outcomes
 
     def switch(self, job: str) -> switch_pb2.Switch | None:
         """Return the active switch whose scope is exactly this job."""

@@ -158,7 +158,9 @@ class Endpoint(asyncio.Protocol):
         if self._timer:
             self._timer.cancel()
             self._timer = None
-        while self._in_flight and self.far and not (self._way.condition.held or self._far_is_full or self._over):
+        while self._in_flight and self.far:
+            if self._way.condition.held or self._far_is_full or self._over:
+                break
             due_s, data = self._in_flight[0]
             if self._way.condition is not HEALTHY and due_s > self._loop.time():
                 self._timer = self._loop.call_at(due_s, self.deliver)
@@ -285,8 +287,11 @@ class Mesh:
 
     def peers(self, node: str) -> dict[str, str]:
         """Return the ``peers`` setting for ``node``: its own listen address, and a link's address for each peer."""
-        ports = {other: self._ports[node] if other == node else self.links[node, other].port for other in self._ports}
-        return {other: f"127.0.0.1:{port}" for other, port in ports.items()}
+        addresses = {}
+        for other, listen_port in self._ports.items():
+            port = listen_port if other == node else self.links[node, other].port
+            addresses[other] = f"127.0.0.1:{port}"
+        return addresses
 
     async def start(self) -> None:
         for link in self.links.values():
@@ -314,9 +319,11 @@ class Mesh:
 
     def partition(self, node: str, *, one_way: bool = False) -> None:
         """Partition a node, in addition to existing partitions. With ``one_way``, block only the data it sends."""
-        cut = {
-            pair: LinkConditions(held=True) for pair in self.links if node == pair[0] or (node in pair and not one_way)
-        }
+        cut = {}
+        for sender, receiver in self.links:
+            blocked_ends = (sender,) if one_way else (sender, receiver)
+            if node in blocked_ends:
+                cut[sender, receiver] = LinkConditions(held=True)
         self.shape(self._conditions | cut)
 
     def heal(self) -> None:
@@ -325,6 +332,8 @@ class Mesh:
     def cut_off(self, node: str) -> str:
         """Return "full" or "one-way" if the node is partitioned, else an empty string."""
         held = {pair for pair, condition in self._conditions.items() if condition.held}
-        if all(pair in held for pair in self.links if pair[0] == node):
-            return "full" if all(pair in held for pair in self.links if pair[1] == node) else "one-way"
-        return ""
+        working = self.links.keys() - held
+        if any(sender == node for sender, _ in working):
+            return ""
+        can_receive = any(receiver == node for _, receiver in working)
+        return "one-way" if can_receive else "full"

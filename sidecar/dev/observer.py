@@ -119,7 +119,10 @@ class Observer:
     def raise_if_failed(self) -> None:
         """Re-raise the exception of a background task that has failed."""
         for task in self._tasks:
-            if task.done() and not task.cancelled() and (error := task.exception()) is not None:
+            if not task.done() or task.cancelled():
+                continue
+            error = task.exception()
+            if error is not None:
                 raise error
 
     async def refresh(self) -> Observed:

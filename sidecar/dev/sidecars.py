@@ -56,11 +56,13 @@ class Sidecar(Process):
             "TENURE_SOCKET": str(folder.socket(name)),
             "TENURE_HTTP_LISTEN": f"127.0.0.1:{self.http_port}",
             "TENURE_DRAIN_TIMEOUT_MS": "1000",
-            # These clusters are new, so they need not listen for members. An older release, which PYTHONPATH selects,
-            # would reject the setting.
-            **({} if "PYTHONPATH" in (settings or {}) else {"TENURE_BOOTSTRAP_LISTEN_MS": "0"}),
-            **(settings or {}),
         }
+        settings = settings or {}
+        # These clusters are new, so they need not listen for members. An older release, which PYTHONPATH selects,
+        # would reject the setting.
+        if "PYTHONPATH" not in settings:
+            environment["TENURE_BOOTSTRAP_LISTEN_MS"] = "0"
+        environment.update(settings)
         super().__init__(name, command, environment, folder.log(name), on_end)
 
     async def until_ready(self, level: int = 0) -> None:

@@ -88,15 +88,17 @@ def nodes_table(facts: dict[str, Any], seen: Observed) -> Table:
     for node in facts["nodes"]:
         name = node["name"]
         sessions = [session for session in seen.sessions if session.node_id == name]
+        links = f"cut ({node['cut_off']})" if node["cut_off"] else "ok"
+        ttl_left = rounded_duration(min(session.remaining_ms for session in sessions)) if sessions else "-"
         table.add_row(
             Text(name, style="bold" if node["running"] else "red"),
             Text(node["role"] or "-", style="bold green" if name == facts["leader"] else ""),
             str(node["term"] or "-"),
             str(node["applied"] or "-"),
             good_or_bad(node["health"], node["health"] == "ready"),
-            good_or_bad(f"cut ({node['cut_off']})" if node["cut_off"] else "ok", not node["cut_off"]),
+            good_or_bad(links, not node["cut_off"]),
             agent_cell(sessions, agent_of(name), running.get(agent_of(name), True), facts["holder"]),
-            rounded_duration(min(session.remaining_ms for session in sessions)) if sessions else "-",
+            ttl_left,
         )
     return table
 
@@ -126,7 +128,10 @@ def jobs_title(facts: dict[str, Any]) -> str:
 
 def jobs(facts: dict[str, Any], columns: int) -> RenderableType:
     shown = facts["jobs"][:JOBS_MAX]
-    names = [shorten(f"{'>' if job['chosen'] else ' '} {job['name']}", columns // 2) for job in shown]
+    names = []
+    for job in shown:
+        marker = ">" if job["chosen"] else " "
+        names.append(shorten(f"{marker} {job['name']}", columns // 2))
     named = max(map(width, [*names, "none yet"]))
     # The cells "now" and "latest" share the columns that are left. The totals appear only if there is space for them.
     totals = ("ok", "failed", "other") if columns - named >= TOTALS_NEED else ()
@@ -165,8 +170,10 @@ def due_in(due_ms: int) -> str:
 
 def now_cell(job: dict[str, Any], columns: int) -> Text:
     """Render a job's active runs, its pending occurrences and its switch."""
-    at_work = [(display.one_line(run["agent"]), run["attempt"]) for run in job["runs"]]
-    parts = [agent + (f", attempt {attempt}" if attempt > 1 else "") for agent, attempt in at_work]
+    parts = []
+    for run in job["runs"]:
+        attempt = f", attempt {run['attempt']}" if run["attempt"] > 1 else ""
+        parts.append(display.one_line(run["agent"]) + attempt)
     if job["pending"]:
         parts.append(f"{job['pending']} waiting")
     if job["mode"]:
@@ -204,7 +211,13 @@ def format_count(value: int | None) -> str:
 
 
 def count(name: str, value: int | None) -> str:
-    return f"[{'dim' if value is None else 'b red' if value else 'b green'}]{name} {format_count(value)}[/]"
+    if value is None:
+        style = "dim"
+    elif value:
+        style = "b red"
+    else:
+        style = "b green"
+    return f"[{style}]{name} {format_count(value)}[/]"
 
 
 def events(seen: Observed, columns: int, lines: int) -> Text:

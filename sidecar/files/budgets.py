@@ -30,7 +30,11 @@ def parse_amount(unit: Unit, text: str) -> int:
     """Parse an amount into millionths of a dollar or into tokens. Raise ValueError if it is invalid."""
     money = unit is Unit.USD_MICROS
     found = _AMOUNT.fullmatch(text.strip().removeprefix("$" if money else "").replace("_", ""))
-    amount = Decimal(found[1]) * _FACTORS[found[2]] * (MICROS if money else 1) if found else None
+    amount = None
+    if found:
+        digits, letter = found.group(1, 2)
+        scale = MICROS if money else 1
+        amount = Decimal(digits) * _FACTORS[letter] * scale
     if amount is None or amount > AMOUNT_MAX or amount % 1:
         allowed = "dollars with up to six decimals, such as 10 or 0.40" if money else "tokens, such as 4000, 50k or 2M"
         raise ValueError(f"{text!r} is not an amount; write {allowed}, at most {write_amount(unit, AMOUNT_MAX)}")
@@ -40,8 +44,10 @@ def parse_amount(unit: Unit, text: str) -> int:
 def write_amount(unit: Unit, amount: int) -> str:
     if unit is Unit.USD_MICROS:
         return f"{Decimal(amount) / MICROS:f}"
-    letter = next((each for each in "BMk" if amount and not amount % _FACTORS[each]), "")
-    return f"{amount // _FACTORS[letter]}{letter}"
+    for letter in "BMk":
+        if amount and amount % _FACTORS[letter] == 0:
+            return f"{amount // _FACTORS[letter]}{letter}"
+    return str(amount)
 
 
 def read(node: Node, tenant: str, report: Report) -> list[tuple[budget_pb2.Budget, int]]:

@@ -38,14 +38,20 @@ def documents(content: bytes, file: str = "") -> tuple[list[Node], list[YamlErro
     # Try YAML even if the file looks like JSON. Earlier releases parsed JSON as YAML, so existing JSON files may
     # contain comments or trailing commas.
     found, problems = yaml_nodes.parse(text)
-    return ([], [not_json]) if problems and (not_json := json_error(content, file)) else (found, problems)
+    if problems:
+        not_json = json_error(content, file)
+        if not_json:
+            return [], [not_json]
+    return found, problems
 
 
 def json_error(content: bytes, file: str) -> YamlError | None:
     """Return the first syntax error of a text file that is meant to be JSON, judging by its name and its start."""
     text = yaml_nodes.decode(content)
     suffix = file.lower().rpartition(".")[2]
-    if suffix == "json" or (suffix not in ("yaml", "yml") and _QUOTED_KEY.match(text)):
+    if suffix in ("yaml", "yml"):
+        return None
+    if suffix == "json" or _QUOTED_KEY.match(text):
         try:
             json_nodes.parse(text)
         except json_nodes.JsonSyntaxError as error:

@@ -209,7 +209,9 @@ class Fields:
             self._report.add(entry.line, f"{key} is {text!r}; it must be a whole number")
             return None
         number = int(digits)
-        if key.endswith("_wall_ms") and (meant := times.seconds_taken_for_ms(number)):
+        if not key.endswith("_wall_ms"):
+            return number
+        if meant := times.seconds_taken_for_ms(number):
             message = f"{key} is {number}, which is {times.rfc3339(number)} in milliseconds"
             self._report.add(
                 entry.line, f"{message}; if you meant seconds, write {key.removesuffix('_wall_ms')}: {meant}"
@@ -262,7 +264,10 @@ class Fields:
 
 def _without_exponent(text: str) -> str:
     """Rewrite a whole number such as ``6e4`` or ``3.0`` as plain digits. Return any other text unchanged."""
-    if not _FLOAT.fullmatch(text) or (number := Decimal(text)) != number.to_integral_value():
+    if not _FLOAT.fullmatch(text):
+        return text
+    number = Decimal(text)
+    if number != number.to_integral_value():
         return text
     return str(int(number))
 

@@ -200,8 +200,10 @@ class Reader:
             self._report.add(error.line, str(error))
         jobs = [job for document in documents for job in self._document(document)]
         # Broken JSON is often valid YAML with another meaning. Its syntax error then explains the other problems.
-        if self._report.problems and not wrong and (cause := formats.json_error(content, self._report.file)):
-            self._report.add(cause.line, str(cause))
+        if self._report.problems and not wrong:
+            cause = formats.json_error(content, self._report.file)
+            if cause:
+                self._report.add(cause.line, str(cause))
         return jobs
 
     def _document(self, document: Node) -> list[Located]:
@@ -225,7 +227,8 @@ class Reader:
         if not isinstance(jobs, Items):
             add_problem(jobs.line, "jobs must be a list: each job starts with '- name: ...'")
             return []
-        return [job for each in jobs.items if (job := self._job(each, tenant)) is not None]
+        parsed = [self._job(each, tenant) for each in jobs.items]
+        return [job for job in parsed if job is not None]
 
     def _job(self, node: Node, tenant: str) -> Located | None:
         from tenure.v1 import job_pb2
@@ -287,7 +290,8 @@ class Reader:
         if isinstance(entry.value, Mapping):
             terms = list(entry.value.entries.items())
         elif isinstance(entry.value, Items):
-            terms = [term for item in entry.value.items if (term := self._term(item)) is not None]
+            parsed = [self._term(item) for item in entry.value.items]
+            terms = [term for term in parsed if term is not None]
         else:
             self._report.add(entry.line, "selector must be a mapping: agent, version, host or a label to its values")
             return
@@ -431,9 +435,10 @@ class Reader:
                 if path in seen:
                     return
                 seen.add(path)
-                alone = path not in DEPENDENT_FIELDS or _RANGE.fullmatch(error.facts.get("allowed", ""))
+                is_independent = path not in DEPENDENT_FIELDS or _RANGE.fullmatch(error.facts.get("allowed", ""))
                 line = job.line_of(path)
-                if not known or (alone and not is_reported_at(known, line)):
+                is_new = is_independent and not is_reported_at(known, line)
+                if not known or is_new:
                     self._report.add(line, to_file_notation(error.message.replace("spec.", "")))
                 clear(tried, path)
 
@@ -499,7 +504,9 @@ def nested_keys() -> dict[str, str]:
         ("retry", job_pb2.RetryPolicy.DESCRIPTOR),
         ("canary", job_pb2.Canary.DESCRIPTOR),
     ]
-    found = {key: name for name, message in inner for key in forms_of(message) if key not in known}
+    found: dict[str, str] = {}
+    for section, message in inner:
+        found |= {key: section for key in forms_of(message) if key not in known}
     return found | {"every": "schedule", "anchor": "schedule"}
 
 

@@ -150,7 +150,7 @@ def _lines(value: Any) -> list[str]:
                 lines += _dump_with_pyyaml([item])
                 continue
             first, *others = _lines(item)
-            lines += [f"- {first}", *(f"  {line}" if line else "" for line in others)]
+            lines += [f"- {first}", *_indent(others)]
         return lines
     if not all(isinstance(key, str) and _is_plain(key) for key in value):
         return _dump_with_pyyaml(value)
@@ -158,11 +158,15 @@ def _lines(value: Any) -> list[str]:
         if (isinstance(item, str) and _is_plain(item)) or type(item) is int:
             lines.append(f"{key}: {item}")
         elif item and isinstance(item, dict | list):
-            lines += [f"{key}:", *(f"  {line}" if line else "" for line in _lines(item))]
+            lines += [f"{key}:", *_indent(_lines(item))]
         else:
             first, *others = _dump_with_pyyaml({"k": item})
             lines += [key + first[1:], *others]
     return lines
+
+
+def _indent(lines: list[str]) -> list[str]:
+    return [f"  {line}" if line else "" for line in lines]
 
 
 def _is_plain(text: str) -> bool:
@@ -193,8 +197,12 @@ def _dumper() -> Any:
             return True
 
     def text(dumper: yaml.SafeDumper, data: str) -> yaml.ScalarNode:
-        style = '"' if LINE_ENDS.intersection(data) or _INVISIBLE.search(data) else "|" if "\n" in data else None
-        if style is None and decoding.in_quotes(data):  # the parser rejects unquoted text in typographic quotes
+        style = None
+        if LINE_ENDS.intersection(data) or _INVISIBLE.search(data):
+            style = '"'
+        elif "\n" in data:
+            style = "|"
+        elif decoding.in_quotes(data):  # the parser rejects unquoted text in typographic quotes
             style = "'"
         return dumper.represent_scalar("tag:yaml.org,2002:str", data, style=style)
 

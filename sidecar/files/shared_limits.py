@@ -33,15 +33,17 @@ def read(node: Node, tenant: str, report: Report) -> list[limit_pb2.Limit]:
             continue
         entries = dict(item.entries)
         name = fields.text(entries.pop("name"), "name")
-        of_all = "fleet" in entries and fields.boolean(entries.pop("fleet"), "fleet")
-        own = fields.text(entries.pop("tenant"), "tenant") if "tenant" in entries else None
-        if of_all and own:
+        of_fleet = "fleet" in entries and fields.boolean(entries.pop("fleet"), "fleet")
+        own_tenant = fields.text(entries.pop("tenant"), "tenant") if "tenant" in entries else None
+        if of_fleet and own_tenant:
             report.add(item.line, f"limit {name} is of the fleet, so it has no tenant: remove one of the two keys")
-        limit = limit_pb2.Limit(tenant="" if of_all else own or tenant, name=name or "", source=report.file)
+        limit = limit_pb2.Limit(name=name or "", source=report.file)
+        if not of_fleet:
+            limit.tenant = own_tenant or tenant
         if trusted := entries.pop("trusted_tenants", None):
             nodes = trusted.value.items if isinstance(trusted.value, Items) else [trusted.value]
             limit.trusted_tenants.extend(fields.text(Entry(each.line, each), "trusted_tenants") or "" for each in nodes)
-            if not of_all:
+            if not of_fleet:
                 report.add(trusted.line, "only a limit of the fleet can trust tenants: add 'fleet: true'")
         fields.fill(limit.bounds, entries, "", "a limit", {})
         if not limit.trusted_tenants and not any(value > 0 for _, value in limit.bounds.ListFields()):

@@ -101,7 +101,7 @@ def parse_moment(text: str, zone: str | None) -> int:
     text is invalid, or if a clock change skips or repeats the local time.
     """
     found = _MOMENT.fullmatch(text.strip())
-    if found is None or (found["hour"] is None and found["offset"]) or (found["name"] and not found["offset"]):
+    if found is None or _lacks_a_part(found):
         raise TimeFormError(f"{text!r} is not a time")
     clock = found["hour"].rjust(2, "0") + found["rest"] if found["hour"] else "00:00"
     try:
@@ -115,6 +115,13 @@ def parse_moment(text: str, zone: str | None) -> int:
     if zone is None:
         raise TimeFormError(f"{text!r} has no UTC offset")
     return _check_range(_local_to_utc(local_ms, zone, text), text)
+
+
+def _lacks_a_part(moment: re.Match[str]) -> bool:
+    """Return whether a time has an offset without an hour, or a zone's name without an offset."""
+    if moment["offset"]:
+        return moment["hour"] is None
+    return bool(moment["name"])
 
 
 def _check_range(ms: int, text: str) -> int:
@@ -214,7 +221,8 @@ def rfc3339(ms: int, zone_name: str = "UTC") -> str:
     moment = EPOCH + timedelta(milliseconds=ms + offset)
     fraction = f".{ms % 1_000:03}" if ms % 1_000 else ""
     minutes = abs(offset) // 60_000
-    ending = f"{'-' if offset < 0 else '+'}{minutes // 60:02}:{minutes % 60:02}" if offset else "Z"
+    sign = "-" if offset < 0 else "+"
+    ending = f"{sign}{minutes // 60:02}:{minutes % 60:02}" if offset else "Z"
     return f"{moment:%Y-%m-%dT%H:%M:%S}{fraction}{ending}"
 
 

@@ -34,12 +34,19 @@ def parse(text: str) -> tuple[list[Node], list[YamlError]]:
         _check_size(text)
         # Floats keep their spelling, as in YAML and JSON.
         document = tomllib.loads(text, parse_float=_Float)
-        return [_build(document, (), 1, _Locator(text).locate())] if document else [], []
+        if not document:
+            return [], []
+        return [_build(document, (), 1, _Locator(text).locate())], []
     except YamlError as error:
         return [], [error]
     except ValueError as error:  # a syntax error, or an integer with thousands of digits
         at = _POSITION.search(str(error))
-        line, column = (int(at[1]), f" in {at[2]}") if at and at[1] else (text.rstrip().count("\n") + 1, "")
+        if at and at[1]:
+            line = int(at[1])
+            column = f" in {at[2]}"
+        else:
+            line = text.rstrip().count("\n") + 1
+            column = ""
         problem = _POSITION.sub("", str(error))
         cause = decoding.guess_toml_cause(text, error)
         return [], [YamlError(line, f"not TOML: {problem[:1].lower()}{problem[1:]}{column}{cause}")]

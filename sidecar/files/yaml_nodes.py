@@ -240,9 +240,11 @@ def _parse_scalar(node: Text) -> Any:
     if folded in ("true", "false"):
         return folded == "true"
     digits = text.lstrip("+-")
-    if (digits[:1] == "0" and digits[1:2].isdigit()) or text[:1] == "+":
+    has_leading_zero = digits[:1] == "0" and digits[1:2].isdigit()
+    if has_leading_zero or text[:1] == "+":
         return text  # not a JSON number; probably a postcode or a phone number, so keep every character
-    if len(text) - len(digits) <= 1 and digits.isascii() and digits[:1] not in ("", "_") and "_" not in digits:
+    signs = len(text) - len(digits)
+    if signs <= 1 and digits and digits.isascii() and "_" not in digits:
         if digits.isdigit() and len(digits) < 4_000:
             return int(text)
         if digits[0] in ".0123456789" and set(digits) <= set("0123456789.eE+-"):

@@ -196,12 +196,17 @@ def convert_day_fields(cron: str) -> str:
     fields = cron.split()
     if len(fields) != 5:
         return cron
-    given = fields[2], fields[4]
-    plain = [normalize_day_field(field, *ends) for field, ends in zip(given, (DAYS, WEEKDAYS), strict=True)]
+    minute, hour, day, month, weekday = fields
+    plain_day = normalize_day_field(day, *DAYS)
+    plain_weekday = normalize_day_field(weekday, *WEEKDAYS)
+    if "*" not in (plain_day, plain_weekday):
+        return f"{minute} {hour} {plain_day} {month} {plain_weekday}"
     # If one day field matches all days, Kubernetes and Tenure both use only the other field, which needs no rewrite.
-    if "*" in plain:
-        plain = [each if each == "*" and field[0] != "*" else field for field, each in zip(given, plain, strict=True)]
-    return " ".join([*fields[:2], plain[0], fields[3], plain[1]])
+    if plain_day == "*" and not day.startswith("*"):
+        day = "*"
+    if plain_weekday == "*" and not weekday.startswith("*"):
+        weekday = "*"
+    return f"{minute} {hour} {day} {month} {weekday}"
 
 
 def normalize_day_field(field: str, first: str, last: str) -> str:

@@ -121,7 +121,8 @@ def split_word(text: str) -> tuple[str, str]:
 
 
 def unquote(value: str) -> str:
-    return value[1:-1] if len(value) > 1 and value[0] == value[-1] and value[0] in "\"'" else value
+    is_quoted = len(value) > 1 and value[0] == value[-1] and value[0] in "\"'"
+    return value[1:-1] if is_quoted else value
 
 
 def apply_setting(settings: CrontabSettings, name: str, value: str, place: str, report: Report) -> None:
@@ -175,13 +176,8 @@ def import_entry(
         spec.labels["cron-user"] = user
         known = "" if accounts.is_user(user) else ", which this machine does not know"
         report.note(place, f"it ran as {user}{known}: run its worker as that user")
-    elif user_field is None and (sign := accounts.sign_of_user(*split_word(command))):
-        user, rest = split_word(command)
-        raise FileError(
-            f"{place}: is {user!r} the user that {rest!r} runs as, or the command? {sign}", reason="IMPORT",
-            todo="--user-field: a user name precedes each command, as in /etc/crontab and /etc/cron.d. "
-            "--no-user-field: none does, as in the output of 'crontab -l'",
-        )  # fmt: skip
+    elif user_field is None:
+        _reject_possible_user(command, place)
     flags = _BSD_FLAGS.fullmatch(command)
     if flags is not None:
         report.note(place, f"{flags[1]} before the command controls email, logging or overlaps; it is ignored")
@@ -207,6 +203,17 @@ def import_entry(
     job.comments.append(f"{place}: {line}")
     job.command = build_cron_command(command, text, settings.environment)
     return True
+
+
+def _reject_possible_user(command: str, place: str) -> None:
+    """Raise FileError if the command's first word may be a user name."""
+    user, rest = split_word(command)
+    if sign := accounts.sign_of_user(user, rest):
+        raise FileError(
+            f"{place}: is {user!r} the user that {rest!r} runs as, or the command? {sign}", reason="IMPORT",
+            todo="--user-field: a user name precedes each command, as in /etc/crontab and /etc/cron.d. "
+            "--no-user-field: none does, as in the output of 'crontab -l'",
+        )  # fmt: skip
 
 
 def check_foreign_format(line: str, command: str) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -129,5 +130,5 @@ def format_worker_hint(job: Imported) -> str:
 
 def valid_name(text: str) -> str:
     """Convert arbitrary text to a valid job name."""
-    kept = "".join(c if c.isascii() and (c.isalnum() or c in "._-") else "-" for c in text).strip("-._")
+    kept = re.sub(r"[^A-Za-z0-9._-]", "-", text).strip("-._")
     return kept[: NAME_BYTES_MAX - 8].strip("-._") or "job"

@@ -142,7 +142,7 @@ def _find_column(headings: list[str], known: Sequence[str]) -> int | None:
 
 def _table_rows(lines: Sequence[str], header: _Header) -> Iterator[tuple[int, str, Sequence[str]]]:
     """Yield the rows below a header. A quoted cell, such as an error message, may span several lines."""
-    body = ("" if line.lstrip().startswith("#") and '"' not in line else line for line in lines[header.line :])
+    body = map(_blank_comment, lines[header.line :])
     reader = csv.reader(body, delimiter=header.separator, skipinitialspace=True, strict=True)
     while True:
         number = header.line + reader.line_num + 1
@@ -161,8 +161,15 @@ def _table_rows(lines: Sequence[str], header: _Header) -> Iterator[tuple[int, st
             name = f"{cells[header.tenant]}/{name}"
         if header.day is not None and _CLOCK.fullmatch(time):
             yield number, name, [cells.get(header.day, ""), time]
+        elif time:
+            yield number, name, _join_time(time, cells.get(header.time + 1, ""))
         else:
-            yield number, name, _join_time(time, cells.get(header.time + 1, "")) if time else []
+            yield number, name, []
+
+
+def _blank_comment(line: str) -> str:
+    is_comment = line.lstrip().startswith("#") and '"' not in line
+    return "" if is_comment else line
 
 
 def _split_line(line: str, separators: str) -> tuple[str, Sequence[str]]:

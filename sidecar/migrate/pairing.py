@@ -120,7 +120,8 @@ class Comparison:
         rows = []
         for at in self._starts:
             due = self._due_of(at)
-            if due and (record := self._record(due)):
+            record = self._record(due) if due else None
+            if record:
                 if record.attempt:
                     rows.append(Row(due, at, display.enum(record, "state"), "both schedulers ran it"))
             elif self._live_since_ms and (due or at) > self._live_since_ms and not self._never_due:
@@ -175,8 +176,11 @@ class Comparison:
     def _record(self, due: int) -> job_pb2.Occurrence | None:
         """Return the history entry that covers a due time. One entry can cover consecutive missed occurrences."""
         place = bisect_left(self._history, due, key=lambda each: each.due_wall_ms)
-        found = self._history[place] if place < len(self._history) else None
-        return found if found and (found.first_due_wall_ms or found.due_wall_ms) <= due else None
+        if place == len(self._history):
+            return None
+        found = self._history[place]
+        first_due = found.first_due_wall_ms or found.due_wall_ms
+        return found if first_due <= due else None
 
     def _describe_outcome(self, due: int) -> tuple[str, str]:
         """Describe what Tenure did at a due time. Return the description and the problem, if any."""

@@ -57,10 +57,13 @@ def expand_references(text: str, values: Mapping[str, str]) -> str:
         plain += text[at : found.start()]
         at = found.end()
         if found[1] in values:
-            parts += [shlex.quote(plain)] if plain else []
+            if plain:
+                parts.append(shlex.quote(plain))
             parts.append(values[found[1]])
             plain = ""
         else:
             plain += found[0] if found[1] else "$"
     plain += text[at:]
-    return "".join([*parts, *([shlex.quote(plain)] if plain or not parts else [])])
+    if plain or not parts:
+        parts.append(shlex.quote(plain))
+    return "".join(parts)

@@ -96,7 +96,8 @@ def backfill(occurrence: Occurrence, job: Job) -> Action:
     if occurrence.restored or occurrence.no_retry_cause == "forgotten":
         request.repeat_forgotten = True
         action.warnings.append("Its work may have run without a record, and would then happen twice. Check that first.")
-    if facts.is_at_most_once(job) and (occurrence.attempt or request.repeat_forgotten):
+    may_have_run = occurrence.attempt or request.repeat_forgotten
+    if facts.is_at_most_once(job) and may_have_run:
         request.repeat_at_most_once = True
         action.warnings.append(cautions.AT_MOST_ONCE)
     return action

@@ -46,10 +46,15 @@ def add_stored(attempts: Sequence[Period], entries: Sequence[ProgressEntry], set
     latest_ms = [each.calls[-1].offset_ms if each.calls else -1 for each in attempts]
     for each in attempts:
         each.calls_omitted = each.calls[-1].number - len(each.calls) if each.calls else 0
-    for entry in (each for each in entries if not (each.whole_path or _is_loop_fact(each))):
+    for entry in entries:
+        if entry.whole_path or _is_loop_fact(entry):
+            continue
         # The cluster has the time at which a step was saved, and at which an effect was begun.
-        is_step = entry.kind == job_pb2.PROGRESS_KIND_STEP
-        if (at := bisect_right(starts, entry.started_wall_ms + is_step * entry.duration_ms) - 1) < 0:
+        stored_ms = entry.started_wall_ms
+        if entry.kind == job_pb2.PROGRESS_KIND_STEP:
+            stored_ms += entry.duration_ms
+        at = bisect_right(starts, stored_ms) - 1
+        if at < 0:
             continue  # An earlier occurrence of the due time has made it.
         attempt = attempts[at]
         offset_ms = max(0, entry.started_wall_ms - starts[at])
@@ -59,7 +64,8 @@ def add_stored(attempts: Sequence[Period], entries: Sequence[ProgressEntry], set
             call = _add_call(attempt, entry, offset_ms)
         if call is None or call.state == job_pb2.CALL_STATE_REUSED:
             continue
-        if call.state == job_pb2.CALL_STATE_RUNNING or (call.state == UNFINISHED and state == job_pb2.CALL_STATE_DONE):
+        finished_after_all = call.state == UNFINISHED and state == job_pb2.CALL_STATE_DONE
+        if call.state == job_pb2.CALL_STATE_RUNNING or finished_after_all:
             call.state = state
             call.duration_ms = entry.duration_ms
             call.error = entry.error
@@ -78,7 +84,9 @@ def mark_doubts(attempts: Sequence[Period], entries: Sequence[ProgressEntry], se
     for at, attempt in enumerate(attempts):
         for call in attempt.calls:
             by_key.setdefault(call.key, []).append((at, call))
-    for doubt in (each for each in settled if each.key in stored):
+    for doubt in settled:
+        if doubt.key not in stored:
+            continue
         entry = stored[doubt.key]
         first = bisect_right(starts, doubt.begun_wall_ms) - 1
         # The stored outcome describes only the latest try.
@@ -90,9 +98,12 @@ def mark_doubts(attempts: Sequence[Period], entries: Sequence[ProgressEntry], se
             call.duration_ms = doubt.duration_ms
         for at, call in own:
             is_later = at > first or (at == first and is_overwritten)
-            if is_later and starts[at] + call.offset_ms < doubt.settled_wall_ms and call.state in _NO_OUTCOME:
+            precedes_settlement = starts[at] + call.offset_ms < doubt.settled_wall_ms
+            if is_later and precedes_settlement and call.state in _NO_OUTCOME:
                 call.state = job_pb2.CALL_STATE_IN_DOUBT
-    for entry in (each for each in entries if each.state == job_pb2.PROGRESS_STATE_IN_DOUBT):
+    for entry in entries:
+        if entry.state != job_pb2.PROGRESS_STATE_IN_DOUBT:
+            continue
         for at, call in by_key.get(entry.key, ()):
             if starts[at] > entry.started_wall_ms and call.state in _NO_OUTCOME:
                 call.state = _state_of(entry, is_settled=False)
@@ -113,16 +124,23 @@ def excuse(attempt: Period, detail: str) -> None:
 
 def find_failed(attempts: Sequence[Period]) -> Call | None:
     """Return the first call in doubt, or else the call that ended the last attempt."""
-    doubts = (call for each in attempts for call in each.calls if call.state in UNSETTLED)
-    last = attempts[-1].calls if attempts and not attempts[-1].open else ()
-    fatal = (call for call in last if call.fatal and call.state != job_pb2.CALL_STATE_SETTLED)
-    unfinished = (call for call in reversed(last) if call.state == UNFINISHED)
-    return next(doubts, None) or next(fatal, None) or next(unfinished, None)
+    for attempt in attempts:
+        for call in attempt.calls:
+            if call.state in UNSETTLED:
+                return call
+    if not attempts or attempts[-1].open:
+        return None
+    last_calls = attempts[-1].calls
+    for call in last_calls:
+        if call.fatal and call.state != job_pb2.CALL_STATE_SETTLED:
+            return call
+    return next((call for call in reversed(last_calls) if call.state == UNFINISHED), None)
 
 
 def find_not_done(attempts: Sequence[Period]) -> Call | None:
     """Return an effect whose last call has failed."""
-    last = {call.key: call for each in attempts for call in each.calls if call.kind == job_pb2.CALL_KIND_EFFECT}
+    calls = (call for attempt in attempts for call in attempt.calls)
+    last = {call.key: call for call in calls if call.kind == job_pb2.CALL_KIND_EFFECT}
     return next((call for call in last.values() if call.state == job_pb2.CALL_STATE_FAILED), None)
 
 
@@ -137,9 +155,10 @@ def mark_results(attempts: Sequence[Period], keys: set[str]) -> None:
 
 def find_last_step(attempt: Period) -> Call | None:
     """Return the attempt's last stored step. An agent loop stores its model calls as steps."""
-    return next(
-        (each for each in reversed(attempt.calls) if each.has_result and each.kind != job_pb2.CALL_KIND_EFFECT), None
-    )
+    for call in reversed(attempt.calls):
+        if call.has_result and call.kind != job_pb2.CALL_KIND_EFFECT:
+            return call
+    return None
 
 
 def _add_call(attempt: Period, entry: ProgressEntry, offset_ms: int) -> Call:
@@ -164,7 +183,9 @@ def _state_of(entry: ProgressEntry, is_settled: bool) -> job_pb2.CallState.Value
     state = _STATES.get(entry.state, job_pb2.CALL_STATE_FAILED)
     if state == job_pb2.CALL_STATE_DONE and (is_settled or entry.HasField("stands_for")):
         return job_pb2.CALL_STATE_SETTLED
-    return job_pb2.CALL_STATE_HELD if state == job_pb2.CALL_STATE_IN_DOUBT and entry.HasField("stands_for") else state
+    if state == job_pb2.CALL_STATE_IN_DOUBT and entry.HasField("stands_for"):
+        return job_pb2.CALL_STATE_HELD
+    return state
 
 
 def _finish(attempt: Period) -> None:
@@ -173,13 +194,16 @@ def _finish(attempt: Period) -> None:
     for call in attempt.calls:
         if call.state == job_pb2.CALL_STATE_RUNNING:
             call.duration_ms = max(0, attempt.duration_ms - call.offset_ms)
-            call.state = call.state if attempt.open else UNFINISHED
+            if not attempt.open:
+                call.state = UNFINISHED
         if call.error:
             call.error = sentences.without_command(call.error)
-            attempt.detail = attempt.detail or (call.error if call.fatal and call.state != UNFINISHED else "")
+            ended_attempt = call.fatal and call.state != UNFINISHED
+            if ended_attempt and not attempt.detail:
+                attempt.detail = call.error
         if call.HasField("cost"):
-            usd_micros = usd_micros + call.cost.usd_micros
-            tokens = tokens + call.cost.tokens
+            usd_micros += call.cost.usd_micros
+            tokens += call.cost.tokens
     if usd_micros or tokens:
         attempt.cost.usd_micros = min(usd_micros, 2**62)
         attempt.cost.tokens = min(tokens, 2**62)

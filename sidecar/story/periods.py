@@ -57,11 +57,11 @@ def list_periods(steps: Sequence[job_pb2.OccurrenceStep], now_ms: int, *, undeci
     if timeline.current is not None:
         timeline.current.open = True
         timeline.current.duration_ms = max(0, now_ms - timeline.current.started_wall_ms)
-    return [
-        each
-        for each in timeline.periods
-        if each.open or each.text not in (QUEUED, BACKOFF) or each.duration_ms >= SHORT_WAIT_MS
-    ]
+    return [each for each in timeline.periods if not _was_short_wait(each)]
+
+
+def _was_short_wait(period: Period) -> bool:
+    return not period.open and period.text in (QUEUED, BACKOFF) and period.duration_ms < SHORT_WAIT_MS
 
 
 class _Timeline:
@@ -74,11 +74,15 @@ class _Timeline:
 
     def add(self, step: job_pb2.OccurrenceStep, *, more_decisions: bool) -> None:
         what = step.what
-        if step.attempt > self._attempts and (step.run_id or step.attempt > self._attempts + 1):
+        is_new_run = step.attempt > self._attempts and step.run_id
+        skips_attempts = step.attempt > self._attempts + 1
+        if is_new_run or skips_attempts:
             self._start_attempt(step)
         attempt = self.current if self.current is not None and self.current.kind == PERIOD_KIND_ATTEMPT else None
         if what == "run_ended" or (what == "ended" and attempt is not None):
-            self._end_attempt(attempt or self._append(PERIOD_KIND_ATTEMPT, step, ""), step)
+            if attempt is None:
+                attempt = self._append(PERIOD_KIND_ATTEMPT, step, "")
+            self._end_attempt(attempt, step)
         elif what == "ended":
             self._end_current(step)
             self._append(PERIOD_KIND_EVENT, step, _describe_outcome(step, held=step == self._hold))
@@ -113,7 +117,9 @@ class _Timeline:
             self.current = attempt = self._append(PERIOD_KIND_ATTEMPT, step, "Running")
             attempt.attempt = step.attempt
             attempt.run_id = step.run_id
-            attempt.replica = f"{step.agent or 'an agent'}{f' on {step.host}' if step.host else ''}"
+            attempt.replica = step.agent or "an agent"
+            if step.host:
+                attempt.replica += f" on {step.host}"
 
     def _end_attempt(self, attempt: Period, step: job_pb2.OccurrenceStep) -> None:
         self._end_current(step)
@@ -152,7 +158,8 @@ def _describe_outcome(step: job_pb2.OccurrenceStep, *, held: bool) -> str:
 
 
 def _describe_event(step: job_pb2.OccurrenceStep) -> str:
-    text = EVENTS.get(step.cause if step.what == "created" else step.what) or capitalize(step.what.replace("_", " "))
+    event = step.cause if step.what == "created" else step.what
+    text = EVENTS.get(event) or capitalize(step.what.replace("_", " "))
     if step.what == "resolved":
         text += f" {SETTLEMENTS.get(step.cause, f'as {step.cause}')}"
     elif step.what in ANSWERS:
@@ -161,5 +168,10 @@ def _describe_event(step: job_pb2.OccurrenceStep) -> str:
         text += f", because {describe(reasons.parse(step.cause))}"
     elif step.what == "retried" and step.cause:
         text += f" from the step {step.cause}"
-    by = f"{',' if step.cause and step.what != 'created' else ''} by {display.author(step.identity, step.actor)}"
-    return f"{text}{by if step.actor else ''}{f': {step.reason}' if step.reason else ''}"
+    if step.actor:
+        if step.cause and step.what != "created":
+            text += ","
+        text += f" by {display.author(step.identity, step.actor)}"
+    if step.reason:
+        text += f": {step.reason}"
+    return text

@@ -87,14 +87,11 @@ def _add_failed_call(
         # A rejection is never retried. A bug in the code that catches it is, and is blamed on the same call.
         is_final = reasons.parse(occurrence.reason).why is reasons.Why.NOT_RETRYABLE
         story.rejected_by_reviewer = is_final and failed.key in rejected
-    if (
-        occurrence.state == job_pb2.OCCURRENCE_STATE_FAILED
-        and causes.is_handlers_fault(occurrence, story)
-        and attempts
-        and (step := calls.find_last_step(attempts[-1]))
-        and step.name != story.failed_call.name
-    ):
-        story.last_input.CopyFrom(step)
+    has_failed = occurrence.state == job_pb2.OCCURRENCE_STATE_FAILED
+    if has_failed and causes.is_handlers_fault(occurrence, story) and attempts:
+        step = calls.find_last_step(attempts[-1])
+        if step and step.name != story.failed_call.name:
+            story.last_input.CopyFrom(step)
 
 
 def _describe_status(occurrence: Occurrence) -> str:

@@ -125,9 +125,13 @@ def guess_cause(text: str, line: int, syntax: str) -> str:
 
 def _blank(found: re.Match[str]) -> str:
     """Remove a comment or the content of a string, and keep the line numbers."""
+    text = found[0]
     if found["open"]:
-        return '" ' + "".join(each for each in found[0] if each in QUOTES and not each.isascii())
-    return "" if found[0].startswith("#") else '""' + "\n" * found[0].count("\n")
+        typographic_quotes = [each for each in text if each in QUOTES and not each.isascii()]
+        return '" ' + "".join(typographic_quotes)
+    if text.startswith("#"):
+        return ""
+    return '""' + "\n" * text.count("\n")
 
 
 def guess_toml_cause(text: str, error: ValueError) -> str:

@@ -15,7 +15,9 @@ CONTENT_MAX = 10_000
 def as_json(value: Any, *, ascii_only: bool = False) -> str:
     """Format a value as one line of JSON, escaping characters that are unsafe to send to a terminal."""
     text = json.dumps(value, ensure_ascii=ascii_only)
-    return text if text.isprintable() else "".join(c if one_line(c) == c else _escape_for_json(c) for c in text)
+    if text.isprintable():
+        return text
+    return "".join(c if one_line(c) == c else _escape_for_json(c) for c in text)
 
 
 def author(identity: str, actor: str) -> str:
@@ -64,8 +66,14 @@ def pasteable(text: str) -> str:
     if text.isprintable():
         return quote(text)
     # Bash and zsh decode $'...', so control characters survive without being sent to the terminal.
-    escaped = (c if c.isprintable() and c not in "\\'!" else "".join(f"\\x{b:02x}" for b in c.encode()) for c in text)
-    return f"$'{''.join(escaped)}'"
+    escaped = "".join(map(_escape_for_shell, text))
+    return f"$'{escaped}'"
+
+
+def _escape_for_shell(character: str) -> str:
+    if character.isprintable() and character not in "\\'!":
+        return character
+    return "".join(f"\\x{byte:02x}" for byte in character.encode())
 
 
 def qualified_name(thing: Any, name: str, *, everywhere: bool) -> str:

@@ -77,7 +77,8 @@ def describe(reason: ParsedReason) -> str:
 
 def in_words(stored: str) -> str:
     """Describe a stored reason or cause. Any other text is returned as it is."""
-    return describe(reason) if (reason := parse(stored)).why else stored
+    reason = parse(stored)
+    return describe(reason) if reason.why else stored
 
 
 def describe_event(kind: str, cause: str, reason: str) -> tuple[str, str]:
@@ -92,6 +93,8 @@ def _describe_detail(why: Why | None, detail: str) -> str:
         return "the replica did not confirm that, so its work may still be running"
     if why is Why.STARTING_DEADLINE and detail.startswith("not now, said "):
         return f"deferred by {detail.removeprefix('not now, said ')}"
+    if known := _DETAILS.get((why, detail)):
+        return known
     inner = parse(detail)
     is_code = inner.why is not None and why not in (Why.DEFERRED, Why.RESULT_NOT_KEPT)
-    return _DETAILS.get((why, detail)) or (describe(inner) if is_code else detail)
+    return describe(inner) if is_code else detail

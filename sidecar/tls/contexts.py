@@ -108,7 +108,8 @@ def peer_contexts(
         raise CertificateError(f"{certificate}: it was not signed by the CA in {authority}")
     # The CA bundle needs only one currently valid issuer. It may also hold expired issuers, such as last year's CA.
     if not any(issuer.begins <= now <= issuer.ends for issuer in issuers):
-        _check_time(authority if issuers[0] in trusted else certificate, issuers[0], now)
+        issuer_file = authority if issuers[0] in trusted else certificate
+        _check_time(issuer_file, issuers[0], now)
     found = own.uris
     wanted = identity_uri(cluster_id, node_id)
     if wanted not in found:

@@ -219,7 +219,9 @@ def _authority(
     key = load_key(key_path)
     known = [each for each in load_certificates(path) if each.not_valid_after_utc > now]
     links = [each for each in load_certificates(links_path) if each.not_valid_after_utc > now]
-    present = next((each for each in known if key is not None and each.public_key() == key.public_key()), None)
+    present = None
+    if key is not None:
+        present = next((each for each in known if each.public_key() == key.public_key()), None)
     if not replace and key is not None and present is not None and _lasts(present, now, RENEW_BEFORE_DAYS):
         return CertificateAuthority(present, key, links), False
     if not may_make:

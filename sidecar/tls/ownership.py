@@ -51,12 +51,11 @@ def require_replaceable(
     if not files:
         return
     problem = "no readable certificate shows whose it is"
-    for certificate in load_certificates(path)[:1]:
-        # The CA that signed an expired certificate may have left ca.pem, so only its name can be compared.
-        expired = certificate.not_valid_after_utc <= now
+    if certificates := load_certificates(path):
+        certificate = certificates[0]
         if not {*uris} & {*uris_of(certificate)}:
             problem = f"it is the certificate of {', '.join(uris_of(certificate)) or 'something else'}"
-        elif any(signed_by(certificate, ca) or (expired and certificate.issuer == ca.subject) for ca in authorities):
+        elif any(_was_issued_by(certificate, ca, now) for ca in authorities):
             return
         else:
             problem = "it was signed by a CA that is not in this directory"
@@ -64,6 +63,14 @@ def require_replaceable(
         f"{files[0]} would be overwritten, but {problem}. Nothing was changed. What to do: move "
         f"{' and '.join(each.name for each in files)} away, or choose another name or directory"
     )
+
+
+def _was_issued_by(certificate: x509.Certificate, ca: x509.Certificate, now: datetime.datetime) -> bool:
+    if signed_by(certificate, ca):
+        return True
+    # The CA that signed an expired certificate may have left ca.pem, so only its name can be compared.
+    expired = certificate.not_valid_after_utc <= now
+    return expired and certificate.issuer == ca.subject
 
 
 def load_certificates(path: Path) -> list[x509.Certificate]:
@@ -108,7 +115,10 @@ def uris_of(certificate: x509.Certificate) -> list[str]:
 
 def hosts_in(path: Path) -> list[str]:
     """Return the host names and IP addresses of the certificate in a file, if there is one."""
-    names = [name for each in load_certificates(path)[:1] for name in names_of(each) or ()]
+    certificates = load_certificates(path)
+    if not certificates:
+        return []
+    names = names_of(certificates[0]) or ()
     return [str(name.value) for name in names if isinstance(name, x509.DNSName | x509.IPAddress)]
 
 

@@ -40,7 +40,12 @@ def print_attention(now: overview_pb2.GetOverviewResponse, flags: str) -> None:
 def _headline(group: overview_pb2.JobGroup) -> str:
     job = group.example
     jobs = _name(job) if group.count == 1 else f"{group.count} jobs of {job.tenant}"
-    owners = f"{group.owners} owners" if group.owners > 1 else f"owner {job.owner}" if job.owner else "deleted"
+    if group.owners > 1:
+        owners = f"{group.owners} owners"
+    elif job.owner:
+        owners = f"owner {job.owner}"
+    else:
+        owners = "deleted"
     count = f"; {group.occurrences} occurrences" if group.occurrences > group.count else ""
     return f"{jobs}, {owners}{count}{_since(group.since_wall_ms or job.since_wall_ms)}"
 

@@ -125,6 +125,7 @@ def read_backup(file: Path) -> tuple[Header, Machine]:
 def summarize_backup(header: Header, machine: Machine) -> dict[str, Any]:
     counts = machine.counts()
     kept = ("jobs", "occurrences", "leases", "records", "sessions", "runs", "switches")
+    tenants = {tenant for usage in machine.usage.values() for tenant in usage.used}
     return {
         "cluster_id": header.cluster_id,
         "node_id": header.node_id,
@@ -134,7 +135,7 @@ def summarize_backup(header: Header, machine: Machine) -> dict[str, Any]:
         # A node that has fallen behind saves an old state, so only this time says what the backup lacks.
         "state_wall_ms": machine.stamp.wall_ms,
         **{name: counts[name] for name in kept},
-        "tenants": sorted({tenant for usage in machine.usage.values() for tenant in usage.used if tenant}),
+        "tenants": sorted(filter(None, tenants)),
         "last_token": machine.last_token,
         "revision": machine.revision,
         "kill_epoch": machine.kill_epoch,

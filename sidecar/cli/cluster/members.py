@@ -90,11 +90,15 @@ async def members(target: Target) -> None:
     """List the members that this node knows. Works without a quorum."""
     now = await _fetch_membership(target)
     connected = {peer.node_id: "yes" for peer in now.peers if peer.connected} | {now.node_id: "this node"}
-    rows = (
-        (m.node_id, m.address, "leader" if m.node_id == now.leader_id else "voter" if m.voter else "not yet a voter",
-         connected.get(m.node_id, "NO"))
-        for m in now.members
-    )  # fmt: skip
+    rows = []
+    for member in now.members:
+        if member.node_id == now.leader_id:
+            role = "leader"
+        elif member.voter:
+            role = "voter"
+        else:
+            role = "not yet a voter"
+        rows.append((member.node_id, member.address, role, connected.get(member.node_id, "NO")))
     calls.print_list(target, now.members, ("node", "address", "role", "connected"), rows)
 
 
@@ -140,7 +144,8 @@ async def replace(
         todo = f"to keep the id, start it with an empty data directory and without bootstrap, and run:\n{move}"
         raise UsageError("the new node needs an id of its own", todo=todo)
     now = await _fetch_membership(target)
-    if old not in (nodes := [member.node_id for member in now.members]):
+    nodes = [member.node_id for member in now.members]
+    if old not in nodes:
         message = f"there is no node {old} in this cluster. The members are {', '.join(nodes)}"
         raise CliError(message, reason="NODE_NOT_FOUND")
     if old == now.node_id:

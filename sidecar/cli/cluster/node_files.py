@@ -79,7 +79,9 @@ def init(
 
 def _select_new(nodes: list[str], out: Path, *, joins: bool) -> list[str]:
     """Return the nodes without a certificate. They must be all of a new cluster, or some of an existing one."""
-    new = [node for node in nodes if not (joins and os.path.lexists(out / f"{node}.pem"))]
+    new = list(nodes)
+    if joins:
+        new = [node for node in nodes if not os.path.lexists(out / f"{node}.pem")]
     taken = [node for node in new if os.path.lexists(out / node)]
     if taken or not new:
         message = f"{out} already has files of {', '.join(taken or nodes)}. Nothing was changed"
@@ -94,10 +96,7 @@ def _parse_nodes(words: Sequence[str]) -> dict[str, tuple[str, int]]:
     """Return the host and the peer port of each node. An IPv6 host keeps its brackets."""
     addresses: dict[str, tuple[str, int]] = {}
     for word in words:
-        if not (found := _NODE.fullmatch(word)) or not 0 < (port := int(found[3] or PEER_PORT)) < 65_535:
-            raise UsageError(f"{word!r} must be like n1=host, n1=10.0.0.1:7070 or n1=[fd00::1]")
-        node = found[1]
-        host = found[2].lower()
+        node, host, port = _parse_node(word)
         if re.fullmatch(r"[\d.]+|\[.*", host) and not _is_ip_address(host):
             raise UsageError(f"{host} is not an IP address")
         if node in addresses:
@@ -106,6 +105,16 @@ def _parse_nodes(words: Sequence[str]) -> dict[str, tuple[str, int]]:
             raise UsageError(f"{node} needs the ports {port} and {port + 1} of {host}, but another node uses one")
         addresses[node] = host, port
     return addresses
+
+
+def _parse_node(word: str) -> tuple[str, str, int]:
+    """Split ``NODE=HOST[:PORT]`` into its parts."""
+    if found := _NODE.fullmatch(word):
+        node, host, given_port = found.groups()
+        port = int(given_port or PEER_PORT)
+        if 0 < port < 65_535:
+            return node, host.lower(), port
+    raise UsageError(f"{word!r} must be like n1=host, n1=10.0.0.1:7070 or n1=[fd00::1]")
 
 
 def _is_ip_address(host: str) -> bool:

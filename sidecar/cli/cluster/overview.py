@@ -43,63 +43,99 @@ def _print(target: Target, now: overview_pb2.GetOverviewResponse) -> None:
     print_totals(now)
     _print_unavailable_nodes(now)
     print_attention(now, flags)
+    _print_deferred(target, now)
+    if now.approvals:
+        print("\nawaiting approval")
+        print_approvals(target, now.approvals, everywhere=True)
+        _print_rest(now.approvals_total, f": tenure approval ls --all-tenants{flags}", len(now.approvals))
+    _print_exhausted_budgets(target, now, flags)
+    _print_switches(target, now, flags)
+    if now.changes or now.notes:
+        print("\nrecent changes")
+        target.print_table(("when (UTC)", "who", "what", "why"), _recent_rows(now), extra=("who",))
+    print()
+    _print_tenants(target, now)
+    _print_lost_agents(now)
+    print_leases(target, now)
+    print()
+    headings = ("node", "state", "version", "clock", "write latency", "disk free", "memory", "started (UTC)")
+    target.print_table(headings, map(_node_row, now.nodes))
+    _print_warnings(now)
+    # On a short terminal, the first lines have scrolled away by now.
+    if now.troubled_total and sys.stdout.isatty():
+        print(f"\n{headline}; see above")
+
+
+def _print_deferred(target: Target, now: overview_pb2.GetOverviewResponse) -> None:
     if now.postponed:
         print("\ndeferred")
         waits = ((f"{job.tenant}/{job.name}", display.wall(job.postponed_until_wall_ms), job.postponed_by)
                  for job in now.postponed[:ROWS_MAX])  # fmt: skip
         target.print_table(("job", "until", "why"), waits)
         _print_rest(now.postponed_total or len(now.postponed))
-    if now.approvals:
-        print("\nawaiting approval")
-        print_approvals(target, now.approvals, everywhere=True)
-        _print_rest(now.approvals_total, f": tenure approval ls --all-tenants{flags}", len(now.approvals))
-    if short := [budget for budget in now.budgets if budget.waiting or not all(use.left for use in budget.uses)]:
-        print("\nexhausted budgets")
-        print_budgets(target, short)
-        if len(short) == len(now.budgets):  # These sort first, so otherwise none was left out.
-            _print_rest(now.budgets_total, f" to check: tenure budget ls --all-tenants{flags}", len(short))
-    if now.switches:
-        print("\nactive switches")
-        rows = (
-            (each.switch_id, display.enum(each, "mode"), "/".join(filter(None, (each.tenant, each.job))) or "the fleet",
-             display.author(each.identity, each.actor), each.reason, display.wall(each.set_wall_ms), each.suppressed)
-            for each in now.switches[:ROWS_MAX]
-        )  # fmt: skip
-        target.print_table(("switch", "mode", "scope", "by", "why", "since", "skipped"), rows, extra=("skipped",))
-        _print_rest(now.switches_total or len(now.switches), f": tenure switch ls{flags}")
-    if now.changes or now.notes:
-        print("\nrecent changes")
-        target.print_table(("when (UTC)", "who", "what", "why"), _recent_rows(now), extra=("who",))
-    print()
-    before = f"peak since {display.wall(now.teams[0].since_wall_ms)[11:16]}" if now.teams else "peak"
-    headings = ("tenant", "jobs", "need attention", "agents", before, "lost", "free slots", "runs")
+
+
+def _print_exhausted_budgets(target: Target, now: overview_pb2.GetOverviewResponse, flags: str) -> None:
+    exhausted = []
+    for budget in now.budgets:
+        has_room = all(use.left for use in budget.uses)
+        if budget.waiting or not has_room:
+            exhausted.append(budget)
+    if not exhausted:
+        return
+    print("\nexhausted budgets")
+    print_budgets(target, exhausted)
+    if len(exhausted) == len(now.budgets):  # These sort first, so otherwise none was left out.
+        _print_rest(now.budgets_total, f" to check: tenure budget ls --all-tenants{flags}", len(exhausted))
+
+
+def _print_switches(target: Target, now: overview_pb2.GetOverviewResponse, flags: str) -> None:
+    if not now.switches:
+        return
+    print("\nactive switches")
+    rows = []
+    for switch in now.switches[:ROWS_MAX]:
+        mode = display.enum(switch, "mode")
+        scope = "/".join(filter(None, (switch.tenant, switch.job))) or "the fleet"
+        author = display.author(switch.identity, switch.actor)
+        since = display.wall(switch.set_wall_ms)
+        rows.append((switch.switch_id, mode, scope, author, switch.reason, since, switch.suppressed))
+    target.print_table(("switch", "mode", "scope", "by", "why", "since", "skipped"), rows, extra=("skipped",))
+    _print_rest(now.switches_total or len(now.switches), f": tenure switch ls{flags}")
+
+
+def _print_tenants(target: Target, now: overview_pb2.GetOverviewResponse) -> None:
+    peak = f"peak since {display.wall(now.teams[0].since_wall_ms)[11:16]}" if now.teams else "peak"
+    headings = ("tenant", "jobs", "need attention", "agents", peak, "lost", "free slots", "runs")
     teams = (
         (t.tenant, t.jobs, t.troubled, t.agents, t.agents_most, t.agents_lost, t.free_slots, t.runs) for t in now.teams
     )
     target.print_table(headings, teams)
+
+
+def _print_lost_agents(now: overview_pb2.GetOverviewResponse) -> None:
     for agent in now.lost[:LOST_MAX]:
         how = "it or its sidecar stopped responding" if agent.silent else "its connection broke"
         via_node = f" with {agent.node_id}" if agent.node_id else ""
         name = display.one_line(f"{agent.tenant}/{agent.agent or '?'} on {agent.host or '?'}")
         output.line(f"lost      {name}{via_node} at {display.wall(agent.wall_ms)}: {how}")
-    print_leases(target, now)
-    print()
-    headings = ("node", "state", "version", "clock", "write latency", "disk free", "memory", "started (UTC)")
-    target.print_table(headings, map(_node_row, now.nodes))
-    warnings = (*status.warnings, *(warning for node in now.nodes for warning in node.warnings))
+
+
+def _print_warnings(now: overview_pb2.GetOverviewResponse) -> None:
+    warnings = list(now.status.warnings)
+    for node in now.nodes:
+        warnings.extend(node.warnings)
     for warning in dict.fromkeys(warnings):
         output.line(f"WARNING   {warning}")
     for limit in now.limits:
         if limit.used > NEARLY_FULL * limit.of:
             most = f", most of it by {limit.tenant}" if limit.tenant else ""
             output.line(f"WARNING   the limit of {limit.limit} is {100 * limit.used // limit.of} % full{most}")
-    # On a short terminal, the first lines have scrolled away by now.
-    if now.troubled_total and sys.stdout.isatty():
-        print(f"\n{headline}; see above")
 
 
 def _print_unavailable_nodes(now: overview_pb2.GetOverviewResponse) -> None:
-    names = {name for total in now.attention if display.enum(total, "kind") == "nodes" for name in total.names}
+    totals = [total for total in now.attention if display.enum(total, "kind") == "nodes"]
+    names = {name for total in totals for name in total.names}
     reachable = f"{sum(node.connected for node in now.nodes)} of {display.pluralize(len(now.nodes), 'node')} reachable"
     for node in (each for each in now.nodes if each.node_id in names):
         if node.connected:
@@ -136,7 +172,8 @@ def _recent_rows(now: overview_pb2.GetOverviewResponse) -> list[tuple[str, ...]]
 def _node_row(node: overview_pb2.NodeSummary) -> tuple[str, ...]:
     if not node.connected:
         return (node.node_id, "PARTITIONED OR DOWN", node.release or "-", "-", "-", "-", "-", "-")
-    state = f"NOT READY: {node.not_ready_reason}" if node.not_ready_reason else "leader" if node.leader else "follower"
+    role = "leader" if node.leader else "follower"
+    state = f"NOT READY: {node.not_ready_reason}" if node.not_ready_reason else role
     clock = f"{node.clock_offset_ms:+} ms" if node.HasField("clock_offset_ms") else "-"
     sizes = (f"{size // 10**6:,} MB" for size in (node.disk_free_bytes, node.memory_bytes))
     started = display.wall(node.started_wall_ms)[:19]

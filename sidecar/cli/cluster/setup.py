@@ -69,7 +69,8 @@ def certs(
             tenant, _, name = word.rpartition("/")
             if name in clients:
                 raise UsageError(f"client {name} is named twice")
-            clients[name] = (tenant or (DEFAULT_TENANT if role == "agent" else ALL_TENANTS), role)
+            default_tenant = DEFAULT_TENANT if role == "agent" else ALL_TENANTS
+            clients[name] = (tenant or default_tenant, role)
     named = bool(nodes or clients)
     if renew and (named or cluster):
         raise UsageError("--renew takes the names from the files: give none")
@@ -95,8 +96,10 @@ def certs(
             issued = write_certificates(out, cluster, hosts_of, clients=clients, days=days)
     except CertificateError as error:
         raise CliError(str(error), reason="CERTIFICATE") from error
-    for path in sorted({*out.glob("*.pem")} - {each.certificate for each in issued}) if renew else ():
-        output.line(f"tenure: warning: {path} belongs to another cluster, and was not renewed", sys.stderr)
+    if renew:
+        foreign = set(out.glob("*.pem")) - {each.certificate for each in issued}
+        for path in sorted(foreign):
+            output.line(f"tenure: warning: {path} belongs to another cluster, and was not renewed", sys.stderr)
     if json:
         output.print_json(
             [

@@ -49,9 +49,8 @@ async def status(
     state = "ready" if now.ready else f"NOT READY: {now.not_ready_reason}"
     draining = ", draining" if now.draining else ""
     output.line(f"node      {now.node_id} of cluster {now.cluster_id}, {display.enum(now, 'role')}{draining}; {state}")
-    output.line(
-        f"leader    {now.leader_id or 'none known'}, term {now.term}" + ("" if now.voter else "; not a voter yet")
-    )
+    not_voter = "" if now.voter else "; not a voter yet"
+    output.line(f"leader    {now.leader_id or 'none known'}, term {now.term}{not_voter}")
     stored = f"{now.last_index} stored, snapshot {now.snapshot_index}"
     output.line(f"log       applied {now.applied_index} of {now.commit_index} committed, {stored}")
     state = ", ".join(display.pluralize(getattr(now, f"{noun}s"), noun) for noun in ("session", "lease", "record"))
@@ -69,14 +68,17 @@ async def status(
         output.line(f"WARNING   {warning}")
     await show_totals(target)
     leads = now.role == cluster_pb2.NODE_ROLE_LEADER
-    rows = (
-        (p.node_id, p.address, "yes" if p.connected else "NO", p.match_index if leads else "-",
-         rounded_duration(p.last_contact_ms) if leads else "-")
-        for p in now.peers
-    )  # fmt: skip
+    rows = (_peer_row(peer, leads=leads) for peer in now.peers)
     if now.peers:
         print()
         target.print_table(("peer", "address", "connected", "stored", "last response"), rows)
+
+
+def _peer_row(peer: cluster_pb2.PeerStatus, *, leads: bool) -> tuple[object, ...]:
+    connected = "yes" if peer.connected else "NO"
+    stored = peer.match_index if leads else "-"
+    last_response = rounded_duration(peer.last_contact_ms) if leads else "-"
+    return peer.node_id, peer.address, connected, stored, last_response
 
 
 def format_releases(now: cluster_pb2.GetStatusResponse) -> str:
@@ -123,16 +125,24 @@ async def list_sessions(target: Target, limit: Limit = 0, everywhere: AllTenants
     """List the sessions of a tenant."""
     request = session_pb2.ListSessionsRequest(tenant="" if everywhere else target.tenant)
     found = await calls.fetch_all(target, request, "sessions", limit=limit)
-    rows = (
-        (s.session_id, display.qualified_name(s, s.info.agent or "-", everywhere=everywhere),
-         s.info.version or "-", s.info.host or "-", s.node_id or "-",
-         "yes" if s.connected else "no", rounded_duration(s.remaining_ms), rounded_duration(s.ttl_ms))
-        for s in found
-    )  # fmt: skip
+    rows = (_session_row(session, everywhere=everywhere) for session in found)
     headings = ("session", "agent", "version", "host", "node", "connected", "remaining", "ttl")
     empty = "no sessions" if everywhere else f"no sessions in tenant {target.tenant}"
     calls.print_list(
         target, found, headings, rows, empty=empty, extra=("version", "ttl", "remaining", "host", "node", "connected")
+    )
+
+
+def _session_row(session: session_pb2.Session, *, everywhere: bool) -> tuple[str, ...]:
+    return (
+        session.session_id,
+        display.qualified_name(session, session.info.agent or "-", everywhere=everywhere),
+        session.info.version or "-",
+        session.info.host or "-",
+        session.node_id or "-",
+        "yes" if session.connected else "no",
+        rounded_duration(session.remaining_ms),
+        rounded_duration(session.ttl_ms),
     )
 
 

@@ -113,8 +113,12 @@ def find_changes(found: BudgetsByKey, wanted: Iterable[budget_pb2.Budget]) -> li
 
 def warnings_of_unchanged(found: BudgetsByKey, wanted: Iterable[budget_pb2.Budget]) -> list[str]:
     """Return the warnings about a file's budgets that are not sent to the sidecar, because it has them already."""
-    pairs = ((found.get((each.tenant, each.name)), each) for each in wanted)
-    return [text for old, new in pairs if old is not None and not _differs(old, new) for text in old.warnings]
+    warnings: list[str] = []
+    for new in wanted:
+        old = found.get((new.tenant, new.name))
+        if old is not None and not _differs(old, new):
+            warnings.extend(old.warnings)
+    return warnings
 
 
 def _differs(old: budget_pb2.Budget, new: budget_pb2.Budget) -> bool:
@@ -126,7 +130,11 @@ def with_spec(budget: budget_pb2.Budget, spec: budget_pb2.BudgetSpec | None) -> 
 
 
 def select_covering(found: BudgetsByKey, jobs: Iterable[job_pb2.Job]) -> list[budget_pb2.Budget]:
-    keys = {(tenant, name) for job in jobs for name in job.cost.budgets for tenant in (job.tenant, "")}
+    keys = set()
+    for job in jobs:
+        for name in job.cost.budgets:
+            keys.add((job.tenant, name))
+            keys.add(("", name))  # The name can also refer to a budget of the fleet.
     return [budget for key, budget in found.items() if key in keys]
 
 

@@ -48,7 +48,8 @@ async def backfill(
     count = _count_created(batch.responses)
     await _check_capacity(batch, count, sum(job.pending + job.running for job in jobs))
     batch.preview(f"  {display.pluralize(count, 'occurrence')} would run")
-    if not (yes or template.dry_run) and batch.active:
+    will_ask = not yes and not template.dry_run
+    if will_ask and batch.active:
         batch.print(*warnings([item.response for item in items if item.response is not None]))
     batch.confirm(yes=yes)
     if template.dry_run:
@@ -63,9 +64,9 @@ async def backfill(
 
 def _report(batch: Batch, *details: str) -> None:
     responses = {item.job: item.response for item in batch.items if item.response is not None}
-    left_out = [
-        {"job": job} | calls.as_dict(due) for job, each in responses.items() for due in each.due if due.what in LEFT_OUT
-    ]
+    left_out = []
+    for job, response in responses.items():
+        left_out += [{"job": job} | calls.as_dict(due) for due in response.due if due.what in LEFT_OUT]
     batch.report("backfilled", *details, *warnings(list(responses.values())), left_out=left_out)
 
 
@@ -73,11 +74,12 @@ def warnings(responses: Sequence[job_pb2.BackfillJobResponse]) -> list[str]:
     """Describe the due times that were left out although their work may be undone, and the steps that are gone."""
     due = [each for response in responses for each in response.due]
     counts = Counter(each.what for each in due)
-    return loss_lines(due) + [
-        f"{counts[what]} left out: {'each' if counts[what] > 1 else 'it'} {why}. {remedy}"
-        for what, (why, remedy) in LEFT_OUT.items()
-        if counts[what]
-    ]
+    lines = loss_lines(due)
+    for what, (why, remedy) in LEFT_OUT.items():
+        if count := counts[what]:
+            subject = "each" if count > 1 else "it"
+            lines.append(f"{count} left out: {subject} {why}. {remedy}")
+    return lines
 
 
 def _build_request(

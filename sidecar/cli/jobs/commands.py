@@ -210,10 +210,10 @@ async def list_(
     elif not found and filters:
         print("no job matches the filters")
     elif not found:
-        print(
-            f"{'no tenant' if everywhere else f'tenant {target.tenant}'} has {'a' if everywhere else 'no'} job"
-            + (f" whose name starts with {prefix}" if prefix else "")
-        )
+        message = "no tenant has a job" if everywhere else f"tenant {target.tenant} has no job"
+        if prefix:
+            message += f" whose name starts with {prefix}"
+        print(message)
 
 
 async def fetch_listed(
@@ -407,7 +407,7 @@ async def preview(
             previews += [(title, preview) for (title, _, _), preview in zip(batch, found, strict=True)]
     if target.json:
         documents = [{"name": title} | calls.as_dict(preview) for title, preview in previews]
-        target.print(documents[0] if job or cron else documents)
+        target.print(documents if file else documents[0])
         return
     for number, (title, preview) in enumerate(previews):
         print_preview(target, title, preview, first=number == 0)
@@ -461,11 +461,7 @@ async def history(
         target.print([calls.as_dict(each) for each in revisions])
         return
     if not diff:
-        rows = (
-            (each.revision, format_utc(each.wall_ms), display.author(each.identity, each.actor) or "-",
-             f"back to {each.rolled_back_to}" if each.rolled_back_to else "-", each.reason or "-")
-            for each in revisions
-        )  # fmt: skip
+        rows = map(_revision_row, revisions)
         target.print_table(("revision", "when (UTC)", "who", "rollback", "why"), rows)
         return
     for newer, older in zip(revisions, [*revisions[1:], None], strict=True):
@@ -477,6 +473,12 @@ async def history(
                 f"{tenant}/{name}", older.spec, newer.spec, f"revision {older.revision}", f"revision {newer.revision}"
             )
             print("\n".join(lines) + "\n")
+
+
+def _revision_row(revision: job_pb2.JobRevision) -> tuple[object, ...]:
+    author = display.author(revision.identity, revision.actor)
+    rolled_back = f"back to {revision.rolled_back_to}" if revision.rolled_back_to else "-"
+    return revision.revision, format_utc(revision.wall_ms), author or "-", rolled_back, revision.reason or "-"
 
 
 async def fetch_revisions(target: Target, channel: Channel, tenant: str, name: str) -> list[job_pb2.JobRevision]:
@@ -523,7 +525,8 @@ async def rollback(
             )
         lines += [line for change in changes for line in change.lines(dry_run=dry_run)]
         # The user may omit --reason in a dry run, but the sidecar still requires a reason in the requests built below.
-        reason = reason or ("dry run" if dry_run else "")
+        if dry_run and not reason:
+            reason = "dry run"
         request = job_pb2.RollbackJobRequest(
             tenant=tenant, name=name, to_revision=wanted, actor=actor, reason=reason,
             request_id=calls.new_request_id(),

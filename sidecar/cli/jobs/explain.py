@@ -201,32 +201,30 @@ def explanation_lines(
     ``has_held`` is true if the job has occurrences that are held for review.
     """
     zone = response.job.spec.schedule.zone
-    lines = []
+    lines: list[str] = []
     if not response.occurrences:
         requested = format_zoned_time(due_ms, zone) if due_ms else "no time so far"
         lines.append(f"{name}: {requested}")
     for occurrence, story in zip(response.occurrences, stories, strict=True):
-        lines += [
-            *([""] if lines else []),
-            *occurrence_lines(occurrence, story, zone, response.explanation, complete=complete),
-        ]
+        if lines:
+            lines.append("")
+        lines += occurrence_lines(occurrence, story, zone, response.explanation, complete=complete)
         lines += [f"  {line}" for line in loss_lines([occurrence])]
         key = (occurrence.due_wall_ms, occurrence.sequence)
         own = [each for each in approvals if (each.due_wall_ms, each.sequence) == key]
         for approval in own[:APPROVALS_SHOWN_MAX]:
-            lines += [f"{label('approval')}{approval.approval_id}"] if approval.function else []
+            if approval.function:
+                lines.append(f"{label('approval')}{approval.approval_id}")
             lines += fact_lines(approval, flags)
         if len(own) > APPROVALS_SHOWN_MAX:
             lines += [f"  And {len(own) - APPROVALS_SHOWN_MAX} more. To list them:"]
             lines += [f"tenure approval ls --tenant {display.quote(occurrence.tenant)}{flags}"]
     # Omit an explanation that only repeats the state, such as "succeeded".
-    if response.explanation and response.explanation not in (
-        display.enum(each, "state") for each in response.occurrences
-    ):
-        lines.append(
-            f"{label('why' if not response.occurrences or all_ended(response) else 'now')}"
-            + sentences.without_code(response.explanation)
-        )
+    states = (display.enum(each, "state") for each in response.occurrences)
+    if response.explanation and response.explanation not in states:
+        is_ongoing = bool(response.occurrences) and not all_ended(response)
+        heading = label("now" if is_ongoing else "why")
+        lines.append(heading + sentences.without_code(response.explanation))
     advice = advice_lines(response, stories, flags, has_held=has_held)
     return [*lines, *adjacent_due_lines(response, zone), *advice]
 

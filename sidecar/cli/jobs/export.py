@@ -54,7 +54,8 @@ async def export(
     if redacted or any(job_yaml.has_placeholders(job.spec) for job in jobs):
         message = "the viewer role cannot read payloads and webhook URLs, so the exported file would be incomplete"
         raise CliError(message, reason="NOT_ALLOWED", todo="run the command as an agent or operator")
-    named = {(tenant, name) for job in jobs for name in job.spec.limits for tenant in (job.tenant, "")}
+    named = {(job.tenant, name) for job in jobs for name in job.spec.limits}
+    named |= {("", name) for _, name in named}  # A name can also refer to a limit of the fleet.
     bounded = {key: limit for key, limit in shared.items() if limit.bounds.ListFields() or limit.trusted_tenants}
     needed = [limit for key, limit in bounded.items() if key in named]
     if target.json and target.output is not OutputFormat.YAML:
@@ -63,12 +64,12 @@ async def export(
         notes += left_out.describe("limits, which only the YAML form has", [*map(left_out.name_of, needed)])
     else:
         print(job_yaml.file_of(jobs, covering, needed), end="")
-    for what, items in (
-        ("limits that no exported job names", [limit for key, limit in bounded.items() if key not in named]),
-        ("holds on limits", [limit for limit in shared.values() if limit.held_for_ms]),
-        ("what has been spent of budgets", [budget for budget in covering if any(use.spent for use in budget.uses)]),
-    ):
-        notes += left_out.describe(what, [left_out.name_of(item) for item in items])
+    unused = [limit for key, limit in bounded.items() if key not in named]
+    notes += left_out.describe("limits that no exported job names", [*map(left_out.name_of, unused)])
+    held = [limit for limit in shared.values() if limit.held_for_ms]
+    notes += left_out.describe("holds on limits", [*map(left_out.name_of, held)])
+    spent = [budget for budget in covering if any(use.spent for use in budget.uses)]
+    notes += left_out.describe("what has been spent of budgets", [*map(left_out.name_of, spent)])
     # Print these warnings even with --json, because nothing in the exported file shows that state was left out.
     for note in notes:
         print(display.foreign(f"tenure: warning: the export leaves out {note}"), file=sys.stderr)

@@ -45,9 +45,9 @@ async def find(target: Target, channel: grpc.aio.Channel, tenant: str, jobs: Seq
     names = {(job.tenant, job.name) for job in jobs}
     tenants = {job.tenant for job in jobs}
     switches = await calls.fetch_all(target, switch_pb2.ListSwitchesRequest(tenant=tenant), "switches", channel)
-    covering = [
-        each for each in switches if ((each.tenant, each.job) in names if each.job else each.tenant in {"", *tenants})
-    ]
+    wider_scopes = {(each, "") for each in ("", *tenants)}  # the fleet, and whole tenants
+    scopes = names | wider_scopes
+    covering = [each for each in switches if (each.tenant, each.job) in scopes]
     request = approval_pb2.ListApprovalsRequest(tenant=tenant)
     pending = await unless_unsupported(calls.fetch_all(target, request, "approvals", channel), [])
     approvals = sorted({f"{each.tenant}/{each.job}" for each in pending if (each.tenant, each.job) in names})
@@ -55,7 +55,11 @@ async def find(target: Target, channel: grpc.aio.Channel, tenant: str, jobs: Seq
     listed = await unless_unsupported(listing, tenant_pb2.ListTenantsResponse())
     own = [each for each in listed.tenants if each.tenant in tenants]
     hooks = [f"tenant {each.tenant}" for each in own if each.hooks.ListFields()]
+    if listed.cluster.hooks.ListFields():
+        hooks.append("the fleet")
     quotas = [f"tenant {each.tenant}" for each in own if each.has_shares]
+    if listed.default_shares:
+        quotas.append("the default for all tenants")
     held_request = job_pb2.ListOccurrencesRequest(tenant=tenant, held_only=True)
     held = Counter(
         (each.tenant, each.job) for each in await calls.fetch_all(target, held_request, "occurrences", channel)
@@ -65,8 +69,8 @@ async def find(target: Target, channel: grpc.aio.Channel, tenant: str, jobs: Seq
         *describe("pending approvals", approvals),
         *describe("queued occurrences", [f"{name_of(job)} ({job.pending})" for job in jobs if job.pending]),
         *describe("held occurrences", [f"{'/'.join(key)} ({held[key]})" for key in sorted(names & held.keys())]),
-        *describe("default webhooks", hooks + ["the fleet"] * bool(listed.cluster.hooks.ListFields())),
-        *describe("quotas", quotas + ["the default for all tenants"] * bool(listed.default_shares)),
+        *describe("default webhooks", hooks),
+        *describe("quotas", quotas),
     ]
 
 

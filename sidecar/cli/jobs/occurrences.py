@@ -217,8 +217,9 @@ async def backfill(
     """
     tenant, name = job_helpers.split_name(target, job)
     filters = Filters(failed_since, label, owner)
+    default_reason = "dry run" if dry_run else ""
     request = job_pb2.BackfillJobRequest(
-        actor=actor, reason=reason or ("dry run" if dry_run else ""), dry_run=dry_run,
+        actor=actor, reason=reason or default_reason, dry_run=dry_run,
         repeat_forgotten=repeat_forgotten, repeat_at_most_once=repeat_at_most_once,
     )  # fmt: skip
     async with target.channel() as channel:
@@ -326,14 +327,21 @@ async def fetch_occurrences(
 
 
 def print_occurrences(target: Target, found: list[job_pb2.Occurrence], jobs: Selection, *, empty: str) -> None:
-    rows = (
-        (display.qualified_name(each, each.job, everywhere=not jobs.tenant), format_due_range(each),
-         display.enum(each, "origin"), format_outcome(each), each.attempt or "-",
-         format_utc(each.ended_wall_ms) if each.ended_wall_ms else "-", sentences.without_command(each.error) or "-")
-        for each in found
-    )  # fmt: skip
+    rows = (_occurrence_row(each, everywhere=not jobs.tenant) for each in found)
     headings = ("job", "due (UTC)", "origin", "outcome", "attempts", "ended", "error")
     calls.print_list(target, found, headings, rows, empty=empty, extra=("error", "ended", "origin", "attempts"))
+
+
+def _occurrence_row(occurrence: job_pb2.Occurrence, *, everywhere: bool) -> tuple[object, ...]:
+    return (
+        display.qualified_name(occurrence, occurrence.job, everywhere=everywhere),
+        format_due_range(occurrence),
+        display.enum(occurrence, "origin"),
+        format_outcome(occurrence),
+        occurrence.attempt or "-",
+        format_utc(occurrence.ended_wall_ms) if occurrence.ended_wall_ms else "-",
+        sentences.without_command(occurrence.error) or "-",
+    )
 
 
 def format_due_range(occurrence: job_pb2.Occurrence) -> str:

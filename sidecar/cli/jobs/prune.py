@@ -76,15 +76,18 @@ async def prune(
             limits_gone = []
             budgets_gone = []
         reason = f"it has left {', '.join(file)}" if file else "it has left the code of the agents"
+        is_preview = dry_run or not yes
+        removed = "to be removed" if is_preview else "is removed"
+        cancels = "would cancel" if is_preview else "cancels"
         for job in gone:
-            output.line(f"{job.tenant}/{job.name}: {'to be' if dry_run or not yes else 'is'} removed, {reason}")
+            output.line(f"{job.tenant}/{job.name}: {removed}, {reason}")
             if job.pending:
                 waiting = display.pluralize(job.pending, "waiting occurrence")
-                output.line(f"  this {'would cancel' if dry_run or not yes else 'cancels'} {waiting}")
+                output.line(f"  this {cancels} {waiting}")
         for limit in limits_gone:
-            output.line(f"limit {limit.name}: {'to be' if dry_run or not yes else 'is'} removed, {reason}")
+            output.line(f"limit {limit.name}: {removed}, {reason}")
         for budget in budgets_gone:
-            output.line(f"budget {budget.name}: {'to be' if dry_run or not yes else 'is'} removed, {reason}")
+            output.line(f"budget {budget.name}: {removed}, {reason}")
         count = len(gone) + len(limits_gone) + len(budgets_gone)
         if not count:
             output.line("nothing to remove")
@@ -108,7 +111,9 @@ async def prune(
                     if reason_of(error) != "BUDGET_IN_USE":
                         raise
                     await reject_if_still_used(target, channel, budget, gone, budgets_gone)
-        if dry_run or not count or not (yes or confirm_removal(count)):
+        if dry_run or not count:
+            return
+        if not yes and not confirm_removal(count):
             return
         for removal in removals:
             await calls.send(target, removal, channel)
@@ -116,8 +121,8 @@ async def prune(
         interrupted = 0
         for request in deletes:
             response = await calls.send(target, request, channel)
-            cancelled = cancelled + response.cancelled
-            interrupted = interrupted + response.interrupted
+            cancelled += response.cancelled
+            interrupted += response.interrupted
         await budget_changes.store(target, channel, budgets_gone, actor, reason)
     target.print_notice(f"removed {display.pluralize(len(gone), 'job')}; their history stays until it expires")
     if cancelled or interrupted:

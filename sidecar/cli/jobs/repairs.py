@@ -19,12 +19,16 @@ from sidecar.text import display
 
 def list_footer(occurrences: Sequence[job_pb2.Occurrence], selection: Selection, state: str, flags: str) -> list[str]:
     """Return the commands that retry the listed occurrences, one for each tenant. ``state`` is the list's filter."""
-    retryable = [each for each in occurrences if each.can_retry and (state or has_outcome(each, DEFAULT_OUTCOMES))]
+    retryable = [each for each in occurrences if each.can_retry]
+    if not state:
+        retryable = [each for each in retryable if has_outcome(each, DEFAULT_OUTCOMES)]
     if not retryable:
         return []
     if state == "succeeded":
         state = Outcome.NOT_DONE
-    options = ("" if selection.is_pattern else " --all") + (f" --state {state}" if state else "")
+    options = "" if selection.is_pattern else " --all"
+    if state:
+        options += f" --state {state}"
     names = dict.fromkeys(display.quote(f"{each.tenant}/{selection.name}") for each in retryable)
     commands = [f"tenure job retry {name}{options} --reason '...'{flags}" for name in names]
     return [f"To preview and retry the {state or 'failed, missed and held'} occurrences:", *commands]
@@ -66,9 +70,15 @@ async def _find_unrepaired(target: Target, channel: Channel, job: Selection) -> 
     succeeded = await find_latest("SUCCEEDED", None)
     success_ms = succeeded.due_wall_ms if succeeded else 0
 
-    def counts(each: job_pb2.Occurrence) -> bool:
+    def is_unrepaired(each: job_pb2.Occurrence) -> bool:
+        may_have_run = each.attempt or each.restored
+        if not may_have_run:
+            return False
+        if each.held:
+            return True
         current = each.origin == job_pb2.OCCURRENCE_ORIGIN_TRIGGER or each.due_wall_ms > success_ms
-        return bool(each.attempt or each.restored) and (each.held or (each.can_retry and current))
+        return each.can_retry and current
 
-    found = await asyncio.gather(*(find_latest(each, counts) for each in ("FAILED", "UNKNOWN", "CANCELLED", "MISSED")))
+    states = ("FAILED", "UNKNOWN", "CANCELLED", "MISSED")
+    found = await asyncio.gather(*(find_latest(state, is_unrepaired) for state in states))
     return max(filter(None, found), key=lambda each: each.due_wall_ms, default=None)

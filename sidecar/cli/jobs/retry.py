@@ -85,7 +85,8 @@ async def retry(
         await require_retries(target, channel)
         selection = await patterns.select(target, channel, job)
         many = all_ or selection.is_pattern
-        if time and (many or outcomes or since):
+        is_search = bool(many or outcomes or since)
+        if time and is_search:
             raise _usage("TIME selects one occurrence, so it cannot be used with a pattern, --all, --state or --since")
         if from_step and many:
             raise _usage("--from-step applies to one occurrence, so it cannot be used with a pattern or --all")
@@ -97,14 +98,15 @@ async def retry(
         if time:
             due_ms = job_helpers.parse_time(time, definition.spec.schedule.zone, "TIME")
             found = [await retry_selection.find_at(target, channel, selection, due_ms, sequence)]
-        elif many or outcomes or since:
+        elif is_search:
             since_ms = job_helpers.parse_since(since, definition.spec.schedule.zone) if since else 0
             found = await retry_selection.find_all(target, channel, selection, outcomes or DEFAULT_OUTCOMES, since_ms)
         else:
             latest = await retry_selection.find_latest(target, channel, selection)
             found = [latest] if latest is not None else []
         if many:
-            if (status := await retry_batch.retry_all(target, channel, found, template, yes=yes)) != DONE:
+            status = await retry_batch.retry_all(target, channel, found, template, yes=yes)
+            if status != DONE:
                 raise SystemExit(status)
         elif not found:
             message = f"{selection} has no matching occurrence that did not succeed"
@@ -113,12 +115,14 @@ async def retry(
         elif len(found) > 1:
             raise _usage(f"{len(found)} occurrences of {selection} match: add --all, or select one with TIME")
         else:
-            if repeat_at_most_once and facts.repeats_at_most_once(found[0], definition):
-                retry_advice.confirm_repeat(target, ask=not (yes or dry_run or from_step))
+            occurrence = found[0]
+            ask = not (yes or dry_run or from_step)
+            if repeat_at_most_once and facts.repeats_at_most_once(occurrence, definition):
+                retry_advice.confirm_repeat(target, ask=ask)
             if from_step:
-                template.drop_from_step = await retry_from_step.find_step(target, channel, found[0], from_step)
-            await later_effects.warn(target, channel, found[0], ask=not (yes or dry_run or from_step))
-            await retry_one(target, channel, found[0], template, yes=yes)
+                template.drop_from_step = await retry_from_step.find_step(target, channel, occurrence, from_step)
+            await later_effects.warn(target, channel, occurrence, ask=ask)
+            await retry_one(target, channel, occurrence, template, yes=yes)
 
 
 async def require_retries(target: Target, channel: Channel) -> None:

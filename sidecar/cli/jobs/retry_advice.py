@@ -41,7 +41,12 @@ async def _switch_lines(target: Target, channel: Channel, occurrences: Sequence[
     blocking = [each for each in active if each.tenant in ("", tenant) and each.job in jobs]
     lines = []
     for switch in blocking[:SWITCHES_SHOWN_MAX]:
-        scope = f"{switch.tenant}/{switch.job}" if switch.job else f"tenant {tenant}" if switch.tenant else "the fleet"
+        if switch.job:
+            scope = f"{switch.tenant}/{switch.job}"
+        elif switch.tenant:
+            scope = f"tenant {tenant}"
+        else:
+            scope = "the fleet"
         mode = display.enum(switch, "mode")
         lines.append(f"Retried work stays queued until the {mode} of {scope} ends. Its reason: {switch.reason}")
         lines.append("An operator, or whoever set the switch, can end it:")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import re
 import time
-from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -91,8 +90,16 @@ async def retry_all(
         target.print(as_json(items, dry_run=template.dry_run))
     else:
         output.line(_summary(items, dry_run=template.dry_run))
+    return _exit_status(items)
+
+
+def _exit_status(items: Sequence[Item]) -> int:
     statuses = {item.failure.status for item in items if item.failure and item.rejected}
-    return next((status for status in (UNKNOWN, UNREACHABLE) if status in statuses), REFUSED if statuses else DONE)
+    if UNKNOWN in statuses:
+        return UNKNOWN
+    if UNREACHABLE in statuses:
+        return UNREACHABLE
+    return REFUSED if statuses else DONE
 
 
 async def _send_all(
@@ -159,15 +166,7 @@ def _preview_lines(target: Target, items: Sequence[Item]) -> list[str]:
     first, last = (times.rfc3339(each.due_wall_ms) for each in (occurrences[0], occurrences[-1]))
     due = first if first == last else f"{first} to {last}"
     lines = [f"{display.pluralize(len(items), 'occurrence')} of {jobs} can be retried, due {due}:"]
-    # Group the errors by cause. Remove numbers and the job's name first, so that errors that differ only in those fall
-    # into one group.
-    causes = [(re.sub(r"\d+", "", _cause(each).replace(each.job, "")), _cause(each)) for each in occurrences]
-    example = dict(reversed(causes))
-    varied = {key for key, cause in causes if cause != example[key]}
-    groups = Counter(key for key, _ in causes).most_common(None if target.output is OutputFormat.WIDE else GROUPS_MAX)
-    lines += [f"{count:>7}  {example[key]}{EXAMPLE_NOTE if key in varied else ''}" for key, count in groups]
-    if others := len(items) - sum(count for _, count in groups):
-        lines.append(f"{others:>7}  with other causes")
+    lines += _cause_lines(target, occurrences)
     lines += _example_lines(target, occurrences)
     if given_up := list(filter(facts.is_resolved, occurrences)):
         lines.append(
@@ -177,10 +176,34 @@ def _preview_lines(target: Target, items: Sequence[Item]) -> list[str]:
     return lines
 
 
+def _cause_lines(target: Target, occurrences: Sequence[job_pb2.Occurrence]) -> list[str]:
+    """Count the occurrences by cause. Causes that differ only in numbers or in the job's name form one group."""
+    groups: dict[str, list[str]] = {}
+    for occurrence in occurrences:
+        cause = _cause(occurrence)
+        key = re.sub(r"\d+", "", cause.replace(occurrence.job, ""))
+        groups.setdefault(key, []).append(cause)
+    shown = sorted(groups.values(), key=len, reverse=True)
+    if target.output is not OutputFormat.WIDE:
+        shown = shown[:GROUPS_MAX]
+    lines = []
+    for causes in shown:
+        note = EXAMPLE_NOTE if len(set(causes)) > 1 else ""
+        lines.append(f"{len(causes):>7}  {causes[0]}{note}")
+    if others := len(occurrences) - sum(map(len, shown)):
+        lines.append(f"{others:>7}  with other causes")
+    return lines
+
+
 def _cause(occurrence: job_pb2.Occurrence) -> str:
     state = "held" if occurrence.held else display.enum(occurrence, "state")
     error = sentences.without_command(occurrence.error).partition("\n")[0]
-    text = f"{state}: {error or in_words(occurrence.reason)}" if error or occurrence.reason else state
+    if error:
+        text = f"{state}: {error}"
+    elif occurrence.reason:
+        text = f"{state}: {in_words(occurrence.reason)}"
+    else:
+        text = state
     return text if len(text) <= CAUSE_CHARS_MAX else f"{text[:CAUSE_CHARS_MAX].rpartition(' ')[0]} …"
 
 

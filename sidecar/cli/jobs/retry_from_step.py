@@ -27,7 +27,8 @@ async def find_step(target: Target, channel: Channel, occurrence: job_pb2.Occurr
     stored = (job_pb2.PROGRESS_KIND_STEP, job_pb2.PROGRESS_STATE_DONE)
     steps = [each for each in progress.entries if (each.kind, each.state) == stored]
     found = [each for each in steps if text in (each.key, describe(each.name, each.detail))]
-    found = found or [each for each in steps if text == each.name]
+    if not found:
+        found = [each for each in steps if text == each.name]
     if len(found) == 1:
         return str(found[0].key)
     choices = found or steps

@@ -84,7 +84,8 @@ def _call_lines(calls: Sequence[job_pb2.Call], *, complete: bool) -> list[str]:
         total.cost.tokens = sum(each.cost.tokens for each in group)
         lines.append(_format_call(total))
         others -= len(group)
-    lines += [f"    and {others} others"] if others else []
+    if others:
+        lines.append(f"    and {others} others")
     unfinished = [each for each in calls if _state(each) not in ("done", "reused")]
     kept = {each.number for each in (*unfinished[-LATEST_MAX:], *calls[-LATEST_MAX:])}
     shown = [each for each in calls if each.number in kept or _state(each) in ("in doubt", "held")]

@@ -28,13 +28,18 @@ class Filters:
     until_ms: int
 
     def matches(self, run: budget_pb2.UnsettledRun) -> bool:
+        if not self.jobs.matches(run.job):
+            return False
+        if self.budget and self.budget not in run.budgets:
+            return False
+        if self.causes and self.causes.isdisjoint(_codes(run)):
+            return False
         ended_ms = run.lost_wall_ms
-        return (
-            self.jobs.matches(run.job)
-            and self.budget in ("", *run.budgets)
-            and (not self.causes or not self.causes.isdisjoint(_codes(run)))
-            and (not ended_ms or self.since_ms <= ended_ms <= (self.until_ms or ended_ms))
-        )
+        if not ended_ms:
+            return True
+        if self.until_ms and ended_ms > self.until_ms:
+            return False
+        return ended_ms >= self.since_ms
 
     def obstacle(self, run: budget_pb2.UnsettledRun) -> str:
         if not run.lost_wall_ms:

@@ -53,15 +53,19 @@ async def report(
     jobs: dict[tuple[str, str], job_pb2.Job] = {}
     verdicts = []
     async with target.channel() as channel:
-        for tenant in sorted({tenant for tenant, _ in chosen or starts} or {target.tenant}):
+        tenants = {tenant for tenant, _ in chosen or starts}
+        for tenant in sorted(tenants) or [target.tenant]:
             listed = await calls.fetch_all(target, job_pb2.ListJobsRequest(tenant=tenant), "jobs", channel)
             jobs |= {(job.tenant, job.name): job for job in listed}
-        for key in sorted(chosen or starts.keys() | {key for key, job in jobs.items() if _mode(job) == "shadow"}):
+        shadows = {key for key, job in jobs.items() if _mode(job) == "shadow"}
+        compared = chosen or (starts.keys() | shadows)
+        for key in sorted(compared):
+            tenant, name = key
             comparison = None
             if key in jobs and span is not None:
-                request = job_pb2.ListOccurrencesRequest(tenant=key[0], job=key[1])
+                request = job_pb2.ListOccurrencesRequest(tenant=tenant, job=name)
                 history = await calls.fetch_all(target, request, "occurrences", channel)
-                kept = await calls.send(target, job_pb2.ListJobRevisionsRequest(tenant=key[0], name=key[1]), channel)
+                kept = await calls.send(target, job_pb2.ListJobRevisionsRequest(tenant=tenant, name=name), channel)
                 comparison = Comparison(jobs[key], history, starts.get(key, ()), span, kept.revisions)
             verdicts.append(_verdict("/".join(key), jobs.get(key), comparison, round(needed * 1_000)))
     month = timedelta(milliseconds=FLAG_AGE_MAX_MS)
@@ -72,7 +76,8 @@ async def report(
         for job in jobs.values()
         if job.flag_age_ms > FLAG_AGE_MAX_MS
     ]
-    ready = all(each["ready"] for each in verdicts + locks) and bool(locks or not redis)
+    lacks_locks = bool(redis) and not locks
+    ready = all(each["ready"] for each in verdicts + locks) and not lacks_locks
     if target.json:
         target.print({"ready": ready, "jobs": verdicts, "locks": locks, "warnings": warnings})
     else:
@@ -116,6 +121,7 @@ def _verdict(name: str, job: job_pb2.Job | None, comparison: Comparison | None, 
         obstacles = ["nothing was compared: name a FILE with the old scheduler's starts"]
     else:
         obstacles = comparison.obstacles(needed_ms)
+    compared = comparison.rows if comparison else ()
     rows = [
         {
             "due_time": row.due_ms and times.rfc3339(row.due_ms),
@@ -123,7 +129,7 @@ def _verdict(name: str, job: job_pb2.Job | None, comparison: Comparison | None, 
             "old_time": row.old_ms and times.rfc3339(row.old_ms),
             "difference": row.difference,
         }
-        for row in (comparison.rows if comparison else ())
+        for row in compared
     ]
     return {"job": name, "mode": job and _mode(job), "ready": not obstacles, "obstacles": obstacles, "rows": rows}
 
@@ -145,7 +151,8 @@ def _print_job(target: Target, verdict: dict[str, Any], limit: int) -> None:
         message = "live"
     output.lines([f"{verdict['job']}: {message}", *(f"  * {each}" for each in verdict["obstacles"])])
     if rows:
-        places = sorted(sorted(range(len(rows)), key=lambda place: bool(rows[place]["difference"]))[-limit:])
+        differences_last = sorted(range(len(rows)), key=lambda place: bool(rows[place]["difference"]))
+        places = sorted(differences_last[-limit:])  # A limit of 0 keeps all rows.
         cells = ([cell or "-" for cell in rows[place].values()] for place in places)
         target.print_table(("DUE", "TENURE", "OLD SCHEDULER", "DIFFERENCE"), cells)
         if len(places) < len(rows):

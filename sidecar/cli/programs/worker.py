@@ -266,12 +266,17 @@ def failure(ended: Outcome) -> Exception:
     import tenure
 
     if ended.later is None:
-        return (tenure.Retry if ended.retryable else tenure.Permanent)(ended.error)
+        error_class = tenure.Retry if ended.retryable else tenure.Permanent
+        return error_class(ended.error)
     after, named, rest = ended.later.partition("limit=")
     # The name needs a clear end, because viewers can read names, but not the command's other text.
     name = re.match(r'(?:"([^"]+)"|([^\s"]\S*))(?!\S)', rest)
-    limit = (name[1] or name[2]) if name else None
-    reason = "; ".join(filter(None, (rest[name.end() if name else 0 :].strip(), ended.error)))
+    limit = None
+    if name:
+        quoted, bare = name.groups()
+        limit = quoted or bare
+        rest = rest[name.end() :]
+    reason = "; ".join(filter(None, (rest.strip(), ended.error)))
     if named and not name:
         reason += ' (TENURE_NOT_NOW_FILE: no limit is held; write limit=NAME or limit="NAME WITH SPACES")'
     try:

@@ -57,14 +57,17 @@ async def observe(
         target.print_notice(f"  waiting for the end of {display.pluralize(left, 'run')} (Ctrl-C only stops waiting)")
         target.print_notice(effect.deadline_line)
     until = time.monotonic() + wait_s
-    while (unfinished := [each for each in switches if each.runs_left]) and time.monotonic() < until:
+    while time.monotonic() < until:
+        unfinished = [each for each in switches if each.runs_left]
+        if not unfinished:
+            break
         await asyncio.sleep(POLL_S)
         for switch in unfinished:
             request = switch_pb2.GetSwitchRequest(switch_id=switch.switch_id, tenant=switch.tenant)
             switch.CopyFrom((await calls.send(target, request, channel)).switch)
     if effect.is_uncertain:
         jobs = {each.job for each in switches if each.runs_left or each.runs_unacknowledged}
-        suspects = [run for run in interrupted if jobs & {"", run.job}]
+        suspects = [run for run in interrupted if _is_covered(run, jobs)]
         effect.unacknowledged = await find_unacknowledged(target, channel, suspects)
     return effect
 
@@ -104,7 +107,12 @@ async def fetch_interrupted_runs(
     first = switches[0]
     jobs = {each.job for each in switches}
     found = await fetch_runs(target, channel, first.tenant, first.job if len(jobs) == 1 else "")
-    return [run for run in found if run.interrupted and jobs & {"", run.job}]
+    return [run for run in found if run.interrupted and _is_covered(run, jobs)]
+
+
+def _is_covered(run: job_pb2.Run, switched_jobs: set[str]) -> bool:
+    """Return whether a switch applies to the run. A switch of a tenant or of the fleet has an empty job name."""
+    return "" in switched_jobs or run.job in switched_jobs
 
 
 def format_stop_deadline(runs: list[job_pb2.Run]) -> str:

@@ -33,19 +33,31 @@ async def runs(
     everywhere: AllTenants = False,
 ) -> None:
     """List the current runs, with their agent, attempt and remaining time."""
-    tenant, name = job_helpers.split_name(target, job) if job else ("" if everywhere else target.tenant, "")
+    if job:
+        tenant, name = job_helpers.split_name(target, job)
+    else:
+        tenant = "" if everywhere else target.tenant
+        name = ""
     async with target.channel() as channel:
         found = await fetch_runs(target, channel, tenant, name, limit)
-    rows = (
-        (r.run_id, display.qualified_name(r, r.job, everywhere=not tenant),
-         times.rfc3339(r.due_wall_ms), r.attempt, r.agent or "-", r.host or "-",
-         r.session_id, f"stopping: {in_words(r.interrupt_cause)}" if r.interrupted else "running",
-         rounded_duration(r.remaining_ms))
-        for r in found
-    )  # fmt: skip
+    rows = (_run_row(run, everywhere=not tenant) for run in found)
     headings = ("run", "job", "due (UTC)", "attempt", "agent", "host", "session", "state", "left")
     extra = ("host", "agent", "left", "attempt", "state", "session")
     calls.print_list(target, found, headings, rows, empty="no runs are in progress", extra=extra)
+
+
+def _run_row(run: job_pb2.Run, *, everywhere: bool) -> tuple[object, ...]:
+    return (
+        run.run_id,
+        display.qualified_name(run, run.job, everywhere=everywhere),
+        times.rfc3339(run.due_wall_ms),
+        run.attempt,
+        run.agent or "-",
+        run.host or "-",
+        run.session_id,
+        f"stopping: {in_words(run.interrupt_cause)}" if run.interrupted else "running",
+        rounded_duration(run.remaining_ms),
+    )
 
 
 @calling

@@ -49,8 +49,10 @@ def has_explicit_tenant() -> bool:
 
 
 def parse_scope(target: Target, job: str, fleet: bool) -> Scope:
-    whole_tenant = has_explicit_tenant()
-    if (job and fleet) or (fleet and whole_tenant) or not (job or fleet or whole_tenant):
+    within_tenant = has_explicit_tenant() or bool(job)
+    both = fleet and within_tenant
+    neither = not fleet and not within_tenant
+    if both or neither:
         raise UsageError("specify exactly one scope: JOB, --tenant TENANT, or --fleet")
     if job:
         return Scope(*job_helpers.split_name(target, job))
@@ -84,7 +86,10 @@ def build_clear_request(switch: switch_pb2.Switch, actor: str, reason: str) -> s
 async def fetch_active(target: Target, channel: Channel, tenant: str) -> list[switch_pb2.Switch]:
     """Return the active switches of the tenant, of its jobs and of the fleet. Tenant "" returns all switches."""
     found = await calls.fetch_all(target, switch_pb2.ListSwitchesRequest(), "switches", channel)
-    return [each for each in found if each.active and (not tenant or each.tenant in ("", tenant))]
+    active = [each for each in found if each.active]
+    if not tenant:
+        return active
+    return [each for each in active if each.tenant in ("", tenant)]
 
 
 def no_switch_error(what: str, tenant: str, active: list[switch_pb2.Switch]) -> CliError:

@@ -136,12 +136,16 @@ class Batch:
             self.target.print(self._as_json() | extra)
         count = display.pluralize(len(self.active), self.noun)
         summary = f"dry run, nothing is changed: {count} would be {state}" if self.dry_run else f"{count} {state}"
-        self.print(summary + (f", {len(failed)} failed" if failed else ""), *details)
-        for items in _group(self.items, lambda item: (item.failure.reason or "?") if item.failure else "").values():
+        if failed:
+            summary += f", {len(failed)} failed"
+        self.print(summary, *details)
+        for items in _group(self.items, _failure_reason).values():
             self.print(*self._failure_lines(items))
-        statuses = {failure.status for failure in failed} | ({UNKNOWN} if uncertain else set())
+        statuses = {failure.status for failure in failed}
+        if uncertain or UNKNOWN in statuses:
+            raise SystemExit(UNKNOWN)
         if statuses:
-            raise SystemExit(UNKNOWN if UNKNOWN in statuses else REFUSED if self.active else max(statuses))
+            raise SystemExit(REFUSED if self.active else max(statuses))
 
     def _failure_lines(self, items: Sequence[JobRequest]) -> list[str]:
         failure = items[0].failure
@@ -160,24 +164,27 @@ class Batch:
         return [*lines, f"  and {more} more (-o wide lists all)"] if more else lines
 
     def _as_json(self) -> dict[str, Any]:
+        changed = []
+        for item in self.active:
+            response = {} if item.response is None else calls.as_dict(item.response)
+            changed.append({self.noun: item.job} | response)
+        unchanged = [{self.noun: item.job, "message": item.unchanged} for item in self.items if item.unchanged]
+        failed = [
+            {
+                self.noun: item.job,
+                "reason": item.failure.reason,
+                "message": item.failure.message,
+                "outcome": item.failure.outcome,
+            }
+            for item in self.items
+            if item.failure is not None
+        ]
         return {
             "dry_run": self.dry_run,
             "tenant": self.selection.tenant,
-            "changed": [
-                {self.noun: item.job} | ({} if item.response is None else calls.as_dict(item.response))
-                for item in self.active
-            ],
-            "unchanged": [{self.noun: item.job, "message": item.unchanged} for item in self.items if item.unchanged],
-            "failed": [
-                {
-                    self.noun: item.job,
-                    "reason": item.failure.reason,
-                    "message": item.failure.message,
-                    "outcome": item.failure.outcome,
-                }
-                for item in self.items
-                if item.failure is not None
-            ],
+            "changed": changed,
+            "unchanged": unchanged,
+            "failed": failed,
         }
 
     async def fetch_usage(self, kind: str) -> tuple[tenant_pb2.Use, tenant_pb2.Use] | None:
@@ -191,9 +198,17 @@ class Batch:
             response = await calls.send(self.target, tenant_pb2.ListTenantsRequest(), self.channel)
         except grpc.RpcError:
             return None
-        scopes = [*(each for each in response.tenants if each.tenant == self.selection.tenant), response.cluster]
-        uses = [use for scope in scopes for use in scope.uses if use.kind == kind]
+        own = [each for each in response.tenants if each.tenant == self.selection.tenant]
+        uses = []
+        for scope in (*own, response.cluster):
+            uses += [use for use in scope.uses if use.kind == kind]
         return (uses[0], uses[-1]) if uses else None
+
+
+def _failure_reason(item: JobRequest) -> str:
+    if item.failure is None:
+        return ""
+    return item.failure.reason or "?"
 
 
 def _group(items: Sequence[JobRequest], key: Callable[[JobRequest], str]) -> dict[str, list[JobRequest]]:

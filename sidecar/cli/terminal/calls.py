@@ -42,12 +42,15 @@ def calling(function: Callable[Concatenate[Target, P], Coroutine[Any, Any, None]
 
     @functools.wraps(function)
     def command(**given: Any) -> None:
-        options = {name: given[name] if name in own else given.pop(name) for name in SHARED_OPTIONS}
+        options = {name: given[name] for name in SHARED_OPTIONS}
+        for name in SHARED_OPTIONS:
+            if name not in own:
+                del given[name]
         if options["output"] is OutputFormat.MARKDOWN and "output" not in own:
             raise UsageError("only 'tenure job apply' prints Markdown")
-        target = Target(
-            **options | {"json": options["json"] or options["output"] in (OutputFormat.JSON, OutputFormat.YAML)}
-        )
+        if options["output"] in (OutputFormat.JSON, OutputFormat.YAML):
+            options["json"] = True
+        target = Target(**options)
         target.warn_of_unknown_variables()
         work: Any = function
         try:
@@ -127,12 +130,13 @@ async def fetch_pages(
         page = list(filter(wanted, getattr(response, field)))
         yield apply_limit(target, page, limit, found)
         size = PAGE_SIZE
-        found = found + len(page)
+        found += len(page)
         if not response.next_page_token or 0 < limit < found:
             break
         request.page_token = response.next_page_token
     # A sidecar older than 0.4.0 cuts the list of approvals without a page token.
-    if not request.page_token and (more := getattr(response, "total", 0) - len(getattr(response, field))) > 0:
+    more = getattr(response, "total", 0) - len(getattr(response, field))
+    if more > 0 and not request.page_token:
         _report_cut(target, f"and {more} more {field}, which this sidecar is too old to list; upgrade it")
 
 

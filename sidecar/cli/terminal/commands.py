@@ -139,12 +139,15 @@ def integer_parser(least: int | None, most: int | None) -> Callable[[str], int]:
     def parse(text: str) -> int:
         if not text.removeprefix("-").isdecimal():
             raise ValueError(f"{text!r} is not a whole number")
-        if abs(int(text)) > INTEGER_MAX:
+        number = int(text)
+        if abs(number) > INTEGER_MAX:
             raise ValueError(f"{text} is too large")
-        if (least is not None and int(text) < least) or (most is not None and int(text) > most):
+        too_small = least is not None and number < least
+        too_large = most is not None and number > most
+        if too_small or too_large:
             limits = f"{least} to {most}" if most is not None else f"{least} or more"
             raise ValueError(f"{text} is not allowed: {limits}")
-        return int(text)
+        return number
 
     return parse
 
@@ -153,11 +156,15 @@ class Command(click.Command):
     """A command built from a function. Its help lists the shared connection options last, by name only."""
 
     def __init__(self, name: str, function: Callable[..., Any]) -> None:
-        signature = getattr(function, "signature_of", lambda: inspect.signature(function, eval_str=True))()
+        if hasattr(function, "signature_of"):
+            signature = function.signature_of()
+        else:
+            signature = inspect.signature(function, eval_str=True)
         own = [each for each in signature.parameters.values() if each.annotation is not click.Context]
+        takes_context = len(own) < len(signature.parameters)
         super().__init__(
             name,
-            callback=click.pass_context(function) if len(own) < len(signature.parameters) else function,
+            callback=click.pass_context(function) if takes_context else function,
             params=[build_parameter(each) for each in own],
             help=function.__doc__ or sys.modules[function.__module__].HELP,
             context_settings=getattr(function, "context_settings", {}),
@@ -186,7 +193,8 @@ class Command(click.Command):
 
     def invoke(self, ctx: click.Context) -> Any:
         inherit_root_options(ctx)
-        if self.only_json and (form := ctx.params.pop("output")) is not None:
+        form = ctx.params.pop("output") if self.only_json else None
+        if form is not None:
             if form != "json":
                 raise click.UsageError(f"'{ctx.command_path}' prints text or JSON", ctx)
             ctx.params["json"] = True
@@ -277,17 +285,18 @@ class Group(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        found = self.get_command(ctx, args[0])
+        typed = args[0]
+        found = self.get_command(ctx, typed)
         if found is None and not ctx.resilient_parsing:
             import difflib
 
-            below = (
-                f"{name} {args[0]}" for name, each in self.sources.items() if args[0] in getattr(each, "sources", ())
-            )
-            near = [*below] or difflib.get_close_matches(args[0], self.sources, n=2)
+            groups = [name for name, each in self.sources.items() if typed in getattr(each, "sources", ())]
+            near = [f"{group} {typed}" for group in groups]
+            if not near:
+                near = difflib.get_close_matches(typed, self.sources, n=2)
             hint = f"; did you mean {' or '.join(near)}?" if near else ""
-            raise click.UsageError(f"'{ctx.command_path}' has no command {args[0]!r}{hint}", ctx)
-        return args[0], found, args[1:]
+            raise click.UsageError(f"'{ctx.command_path}' has no command {typed!r}{hint}", ctx)
+        return typed, found, args[1:]
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         for title, section in self._table.items():

@@ -76,7 +76,9 @@ def install(shell: Shell) -> str:
         before = file.read_text(errors="replace") if file.exists() else ""
         if line not in before:
             with file.open("a") as stream:  # Rewriting the user's file would lose it on a full disk.
-                stream.write(f"\n{line}\n" if before and not before.endswith("\n") else f"{line}\n")
+                if before and not before.endswith("\n"):
+                    stream.write("\n")
+                stream.write(f"{line}\n")
     return f"{shell} completion is installed in {path}; start a new shell to use it"
 
 
@@ -109,8 +111,11 @@ def words_before_cursor() -> tuple[list[str], bool]:
     from click.shell_completion import split_arg_string
 
     words = split_arg_string(line)
-    opened = len(re.findall(r"(?<!\\)'", line)) % 2 == 1 or len(re.findall(r'(?<!\\)"', line)) % 2 == 1
-    if len(words) < 2 or (line[-1:].isspace() and not opened):
+    single_quotes = len(re.findall(r"(?<!\\)'", line))
+    double_quotes = len(re.findall(r'(?<!\\)"', line))
+    opened = single_quotes % 2 == 1 or double_quotes % 2 == 1
+    starts_new_word = line[-1:].isspace() and not opened
+    if len(words) < 2 or starts_new_word:
         words.append("")
     return words, opened
 

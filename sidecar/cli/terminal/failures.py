@@ -124,9 +124,10 @@ def format_facts(message: str, facts: Mapping[str, str]) -> list[str]:
             value = cli_name(value)
         elif name in ("value", "allowed"):
             value = add_units(facts.get("field", ""), value)
-        if not value or (
-            value.removesuffix("…") in message and (len(value) >= MATCH_CHARS_MIN or name in MESSAGE_FACTS)
-        ):
+        if not value:
+            continue
+        is_distinctive = len(value) >= MATCH_CHARS_MIN or name in MESSAGE_FACTS
+        if is_distinctive and value.removesuffix("…") in message:
             continue
         if value.isdigit() and name.endswith("_wall_ms"):
             name = name.removesuffix("_wall_ms")

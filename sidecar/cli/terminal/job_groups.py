@@ -64,12 +64,10 @@ class Filters:
         self, target: Target, channel: Channel, selection: Selection, jobs: Sequence[job_pb2.Job]
     ) -> list[job_pb2.Job]:
         """Return the jobs that meet all conditions. ``jobs`` must belong to ``selection``."""
-        labels = [label.partition("=") for label in self.labels or ()]
-        kept = [
-            job
-            for job in jobs
-            if self.owner in ("", job.spec.owner) and all(job.spec.labels.get(key) == value for key, _, value in labels)
-        ]
+        kept = [job for job in jobs if self.owner in ("", job.spec.owner)]
+        for label in self.labels or ():
+            key, _, value = label.partition("=")
+            kept = [job for job in kept if job.spec.labels.get(key) == value]
         if not self.failed_since or not kept:
             return kept
         await sidecar_clock.adopt(target, channel)

@@ -106,13 +106,17 @@ class Table:
 
     @staticmethod
     def _format(row: Sequence[str], widths: dict[int, int]) -> str:
-        cells = ([row[at]] if width(row[at]) <= most else wrapping.fill(row[at], most) for at, most in widths.items())
-        return "\n".join(
-            "".join(
+        wrapped_cells = []
+        for column, most in widths.items():
+            cell = row[column]
+            wrapped_cells.append([cell] if width(cell) <= most else wrapping.fill(cell, most))
+        row_lines = []
+        for parts in zip_longest(*wrapped_cells, fillvalue=""):
+            padded = [
                 part + " " * (most - width(part) + GAP) for part, most in zip(parts, widths.values(), strict=True)
-            ).rstrip()
-            for parts in zip_longest(*cells, fillvalue="")
-        )
+            ]
+            row_lines.append("".join(padded).rstrip())
+        return "\n".join(row_lines)
 
     def _print_as_list(self, row: Sequence[str]) -> None:
         label = max(width(self._headings[at]) for at in self._shown) + GAP

@@ -56,7 +56,9 @@ def allow_fallback(target: Target, command: str) -> Iterator[None]:
         message = "--stale is only for commands that display state, such as status, explain, ls and show"
         raise UsageError(message)
     fallback = _Fallback()
-    token = _fallback.set(fallback if command in DISPLAYING and (target.stale or not target.json) else None)
+    accepts_stale = target.stale or not target.json
+    may_fall_back = command in DISPLAYING and accepts_stale
+    token = _fallback.set(fallback if may_fall_back else None)
     try:
         yield
     except (Exception, SystemExit) as error:

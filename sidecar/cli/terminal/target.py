@@ -82,7 +82,9 @@ class Target:
         """The flags that a command pasted into the same shell needs to reach the same sidecar."""
         flags = ""
         for name in ("address", "tls_ca", "tls_cert", "tls_key"):
-            default = os.environ.get(f"TENURE_{name.upper()}") or (local_sidecar() if name == "address" else "")
+            default = os.environ.get(f"TENURE_{name.upper()}")
+            if not default and name == "address":
+                default = local_sidecar()
             value = str(getattr(self, name) or "")
             if value and value != default:
                 flags += f" --{name.replace('_', '-')} {display.quote(value)}"
@@ -233,7 +235,9 @@ class Target:
         """Return TLS credentials for a TCP address, or None without a CA. Only loopback may use plain text."""
         import grpc
 
-        if (self.tls_cert is None) != (self.tls_key is None) or (self.tls_cert and not self.tls_ca):
+        is_half_a_pair = (self.tls_cert is None) != (self.tls_key is None)
+        lacks_ca = self.tls_cert and not self.tls_ca
+        if is_half_a_pair or lacks_ca:
             raise UsageError("--tls-cert, --tls-key and --tls-ca go together")
         if self.tls_ca is None:
             return None
