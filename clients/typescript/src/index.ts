@@ -10,6 +10,7 @@ export type { ApplyOptions, ChangeOptions, RetryOptions as RetryJobOptions, Trig
 export type { JobInfo, Occurrence, OccurrenceFilter, OccurrenceState } from "./api/jobs/listing.js";
 export type { ResultOptions } from "./api/jobs/results.js";
 export { logFields } from "./api/log-fields.js";
+export type { OnceOptions, StepOptions } from "./api/older-forms.js";
 export type { Handler, Run } from "./api/run.js";
 export type { Cost } from "./base/amounts.js";
 export type { Duration } from "./base/durations.js";
@@ -21,8 +22,6 @@ export type { CommandOptions, CommandResult } from "./extensions/commands/comman
 export { type MeteredFetchOptions, meteredFetch } from "./extensions/metering/fetch.js";
 export type { Price } from "./extensions/metering/prices.js";
 export { patient } from "./extensions/providers/deferrals.js";
-export type { OnceOptions } from "./replay/once.js";
-export type { StepOptions } from "./replay/steps.js";
 export type { JobOptions } from "./runs/jobs/options.js";
 export type { LimitOptions, LimitSlot } from "./runs/limits.js";
 export type { Schema } from "./runs/schema.js";

@@ -10,7 +10,8 @@ import { LimitService } from "../src/base/generated/tenure/v1/limit_pb.js";
 import { StoryService } from "../src/base/generated/tenure/v1/story_pb.js";
 import { effect, type Handler, logFields, meteredFetch, NotNow, Permanent, step } from "../src/index.js";
 import { durable } from "../src/integrations/ai/index.js";
-import type { RunContext } from "../src/replay/context.js";
+import { currentRun } from "../src/replay/current.js";
+import type { ReportedRun } from "../src/replay/reporting/call-log.js";
 import { CallLog } from "../src/replay/reporting/call-log.js";
 import { connect } from "./support/connections.js";
 import { PRICE, startModelServer } from "./support/models.js";
@@ -161,7 +162,7 @@ test("unsent calls are bounded, and need feature level 4", () => {
   for (const featureLevel of [3, 4]) {
     const numbers: number[][] = [];
     const call = async (_: string, { calls }: { calls: Call[] }) => numbers.push(calls.map((each) => each.number));
-    const log = new CallLog({ message: { featureLevel }, session: { call } } as unknown as RunContext);
+    const log = new CallLog({ message: { featureLevel }, session: { call } } as unknown as ReportedRun, currentRun);
     for (let count = 0; count < 20_000; count++) log.start({ kind: CallKind.STEP, name: "n".repeat(100) }).end();
     log.sendLast(true);
     assert.equal(numbers.flat().at(-1), featureLevel === 4 ? 20_000 : undefined);

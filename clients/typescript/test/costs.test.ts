@@ -14,6 +14,7 @@ import { BudgetService, BudgetUnit, BudgetWindow } from "../src/base/generated/t
 import { JobService } from "../src/base/generated/tenure/v1/job_pb.js";
 import { LimitService } from "../src/base/generated/tenure/v1/limit_pb.js";
 import type { Account } from "../src/extensions/account.js";
+import { currentMeteredRun } from "../src/extensions/account.js";
 import { limitName } from "../src/extensions/metering/backoff.js";
 import type { MeteredFetchOptions } from "../src/extensions/metering/fetch.js";
 import { modelOf } from "../src/extensions/providers/outages.js";
@@ -709,7 +710,7 @@ test("a background response that outlives its run is unconfirmed, and counts in 
   let id = "";
   let account: Account | undefined;
   const start = async () => {
-    account = currentRun.getStore()?.account;
+    account = currentMeteredRun()?.account;
     id = (await responses.create(BACKGROUND)).id;
   };
   await succeed(start, { budget: "left" });

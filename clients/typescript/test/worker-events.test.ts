@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { once } from "node:events";
 import { type TestContext, test } from "node:test";
 import { create } from "@bufbuild/protobuf";
+import { wiring } from "../src/api/wiring.js";
 import { now } from "../src/base/clock.js";
 import { DelaySource, RunSchema } from "../src/base/generated/tenure/v1/job_pb.js";
 import { AttachedSchema, SwitchesChangedSchema } from "../src/base/generated/tenure/v1/session_pb.js";
@@ -40,7 +41,7 @@ async function serve(t: TestContext, handler: Handler, errors: Error[] = []) {
   };
   const unary = ((method: { name: string }, request: Fields) => call(method.name, request)) as Connection["unary"];
   const connection = { tenant: "default", session: async () => session, unary, close: async () => {} };
-  const worker = new Worker(connection, new Map([["*", { handler }]]), 4, { info() {}, warn() {}, error() {} });
+  const worker = new Worker(connection, new Map([["*", { handler }]]), 4, { info() {}, warn() {}, error() {} }, wiring);
   const served = worker.serve(0);
   t.after(() => {
     worker.stop();

@@ -26,6 +26,7 @@ import * as listing from "./jobs/listing.js";
 import { type ResultOptions, waitForResult } from "./jobs/results.js";
 import { registered } from "./registry.js";
 import type { Handler } from "./run.js";
+import { wiring } from "./wiring.js";
 
 const SLOTS_MAX = 1_000;
 /** `close` aborts handlers without first letting them finish, so they get longer to clean up than in a shutdown. */
@@ -168,7 +169,7 @@ export class Agent implements AsyncDisposable {
     finishMs: number | undefined,
     { signal, handleSignals = true, forceExit = true }: ServeOptions,
   ): Promise<void> {
-    const worker = new Worker(this.#connection, this.#jobs, this.#slots, this.#log);
+    const worker = new Worker(this.#connection, this.#jobs, this.#slots, this.#log, wiring);
     this.#worker = worker;
     const stop = (): void => {
       worker.handOver();

@@ -1,7 +1,6 @@
 /** `step` and `effect`, which wrap an ordinary function. See docs/reference/steps-and-effects.md. */
 
 import { checkChoice, checkOptions, invalid, wrongValue } from "../base/arguments.js";
-import { checkFunction, checkName } from "../base/checks.js";
 import { digestArguments, isSubject } from "../base/codec/instances.js";
 import { isPlainObject, typeName } from "../base/codec/json.js";
 import { checkIdentity, decoratedEffectSuffix, fingerprint, looseFingerprint } from "../base/codec/keys.js";
@@ -9,12 +8,15 @@ import { findSecretParameters, MASK } from "../base/codec/secrets.js";
 import { describeCall, quoted } from "../base/descriptions.js";
 import { TenureError } from "../base/errors.js";
 import { warnOnce } from "../base/log.js";
+import { toolContexts } from "../extensions/loops/marks.js";
+import type { Call, Maker } from "../replay/calls.js";
 import { activeRuns, currentRun } from "../replay/current.js";
-import { checkInDoubt, performEffect } from "../replay/once.js";
+import { performEffect } from "../replay/once.js";
 import { addDefinition } from "../replay/path.js";
 import { captureSite } from "../replay/reporting/stacks.js";
-import type { Call, Maker, RunState } from "../replay/state.js";
+import type { RunState } from "../replay/state.js";
 import { performNumberedStep } from "../replay/steps.js";
+import { checkFunction, checkInDoubt, checkName } from "./checks.js";
 import { Run } from "./run.js";
 
 /** Matches the start of a function without default or rest parameters. */
@@ -23,9 +25,6 @@ const RUN = { $name: "Run" };
 
 /** The functions that `step` and `effect` have returned. An adapter does not wrap them again. */
 export const wrappers = new WeakSet<object>();
-/** For each context that a framework has passed to a tool, the key of its loop, which stands for it in a call. */
-export const toolContexts = new WeakMap<object, string>();
-
 type Property<A extends unknown[]> = A[0] extends object | undefined ? keyof NonNullable<A[0]> & string : never;
 
 /** The options of `step`. */
@@ -229,7 +228,7 @@ function wrap<A extends unknown[], T, This>(
   function wrapped(this: This, ...args: A): Promise<Awaited<T>> {
     const run = currentRun.getStore();
     if (!run) return outsideRun(this, args);
-    return run.calls.start(`${kind}(${name})`, () => start(run.state, this, args), kind);
+    return run.state.calls.start(`${kind}(${name})`, () => start(run.state, this, args), kind);
   }
   wrappers.add(wrapped);
   return Object.defineProperties(wrapped, { name: { value: fn.name || name }, length: { value: fn.length } });

@@ -6,11 +6,12 @@ import { decodeValue, encodeValue, VALUE_BYTES_MAX } from "../base/codec/values.
 import { InvalidArgument, RunEnded, SessionLost } from "../base/errors.js";
 import type { Account, Reservation, ReserveOptions } from "../extensions/account.js";
 import { type CommandOptions, type CommandResult, runCommand } from "../extensions/commands/command.js";
-import { type OnceOptions, runOnce } from "../replay/once.js";
+import { IS_RUN } from "../extensions/loops/marks.js";
 import type { RunState } from "../replay/state.js";
-import { runStep, type StepOptions } from "../replay/steps.js";
 import type { Calls } from "../replay/unawaited.js";
 import type { Attempt } from "../runs/attempt.js";
+import type { OnceOptions, StepOptions } from "./older-forms.js";
+import { runOnce, runStep } from "./older-forms.js";
 
 /** Does the work of one run. Its result is stored: bytes, text or JSON of at most 900,000 bytes. */
 export type Handler<Payload = unknown> = (run: Run<Payload>) => unknown;
@@ -47,8 +48,12 @@ export class Run<Payload = unknown> {
   readonly #state: RunState;
   #checkpoint: Uint8Array;
 
+  static {
+    Object.defineProperty(Run.prototype, IS_RUN, { value: true });
+  }
+
   /** Only the agent creates runs. In tests, use `runHandler` of "tenure/testing". */
-  constructor(attempt: Attempt, account: Account, calls: Calls, state: RunState, payload: Payload) {
+  constructor(attempt: Attempt, account: Account, state: RunState, payload: Payload) {
     const { message } = attempt;
     this.id = message.runId;
     this.tenant = message.tenant;
@@ -63,7 +68,7 @@ export class Run<Payload = unknown> {
     this.signal = attempt.cancellation;
     this.#attempt = attempt;
     this.#account = account;
-    this.#calls = calls;
+    this.#calls = state.calls;
     this.#state = state;
     this.#checkpoint = message.checkpoint;
   }

@@ -8,7 +8,6 @@
 import { setTimeout as sleep } from "node:timers/promises";
 import { create } from "@bufbuild/protobuf";
 import { AMOUNT_MAX, type Amount, type Cost, nothingOf, perUnit, toAmount, UNITS } from "../base/amounts.js";
-import { isUnknownField, supports } from "../base/compat/sidecars.js";
 import { type Duration, toMs } from "../base/durations.js";
 import {
   AgentClosed,
@@ -22,7 +21,10 @@ import {
 import { BudgetService, type ExtendShareResponse } from "../base/generated/tenure/v1/budget_pb.js";
 import { type Cost as CostMessage, CostSchema, type Share, ShareSchema } from "../base/generated/tenure/v1/job_pb.js";
 import type { RunContext } from "../replay/context.js";
-import { RunRequests } from "./providers/outages.js";
+import type { CurrentRun } from "../replay/current.js";
+import { currentRun } from "../replay/current.js";
+import type { CostReport, Costs } from "../runs/extensions.js";
+import { isUnknownField, supports } from "../session/older-sidecars.js";
 
 const CAUSES_MAX = 64;
 const REPORT_INTERVAL_MS = 1_000;
@@ -40,12 +42,6 @@ export interface ReserveOptions extends Cost {
   signal?: AbortSignal;
 }
 
-/** The cost fields of a run's report. Both are missing if the handler has stated no cost. */
-export interface CostReport {
-  spent?: CostMessage;
-  inDoubt?: CostMessage;
-}
-
 /** The highest cost of one call. If it is disposed of before it is settled or freed, all of it counts as unconfirmed. */
 export interface Reservation extends AsyncDisposable {
   /** Counts the real cost, and frees the rest. In a unit that is left out, the reserved amount counts as unconfirmed. */
@@ -56,7 +52,25 @@ export interface Reservation extends AsyncDisposable {
   doubt(): void;
 }
 
-export class Account {
+/** The outcomes of one run's metered requests. */
+export class RunRequests {
+  answers = 0;
+  /** The requests whose last try has failed, and whether each is at fault. */
+  readonly failed = new Map<string, boolean>();
+}
+
+export interface MeteredRun extends CurrentRun {
+  account: Account;
+}
+
+/** Returns the run of the calling code, with its account. */
+export function currentMeteredRun(): MeteredRun | undefined {
+  const run = currentRun.getStore();
+  if (!(run?.state.observer instanceof Account)) return undefined;
+  return { ...run, account: run.state.observer };
+}
+
+export class Account implements Costs {
   readonly requests = new RunRequests();
   /** Whether a step or an effect has returned its stored result. */
   hasReplayed = false;
@@ -196,6 +210,10 @@ export class Account {
       else this.#named.add(unit);
     }
     this.#schedule();
+  }
+
+  noteNotStarted(): void {
+    this.release({}, { micros: 0, tokens: 0 });
   }
 
   /** Notes that the next attempt need not spend again what has been spent so far. */

@@ -10,10 +10,11 @@ import { invalid, wrongValue } from "../base/arguments.js";
 import { publicData } from "../base/codec/instances.js";
 import { isPlainObject, writeJson } from "../base/codec/json.js";
 import { callId, digest, identify } from "../base/codec/keys.js";
-import { supports } from "../base/compat/sidecars.js";
 import { quoted, shorten } from "../base/descriptions.js";
 import { ApprovalRejected, RunEnded } from "../base/errors.js";
 import type { ActionDecision, ActionRequest } from "../base/generated/tenure/v1/job_pb.js";
+import { WAITING } from "../base/suspensions.js";
+import { supports } from "../session/older-sidecars.js";
 import type { RequestLog } from "../session/records/observed-requests.js";
 import type { RunContext } from "./context.js";
 import type { Path } from "./path.js";
@@ -23,9 +24,6 @@ const REQUESTS_MAX = 1_000;
 const BYTES_MAX = 800_000;
 /** How often a person is asked about one call whose object keeps changing. */
 const CHANGES_MAX = 3;
-
-/** The cause with which a waiting run is aborted. */
-export const WAITING = "it waits for an approval";
 
 export type Action = Pick<ActionRequest, "key" | "function" | "arguments"> & { effect?: string; jobScope?: boolean };
 
@@ -44,10 +42,6 @@ interface Site {
   key: string;
   inside: readonly string[];
   hasJobScope: boolean;
-}
-
-export function isWaiting(error: unknown): boolean {
-  return error instanceof RunEnded && error.reason === "AWAITING_APPROVAL";
 }
 
 export class Approvals {

@@ -12,20 +12,15 @@ import { CallNotice } from "../base/generated/tenure/v1/job_pb.js";
 import { warnOnce } from "../base/log.js";
 import { Differences, pathTo } from "./changes/differences.js";
 import type { Changes, Patch } from "./changes/patches.js";
-import { type Owner, observe } from "./changes/slices.js";
+import type { ChangingCall, LoopState } from "./changes/restorer.js";
+import { observe } from "./changes/slices.js";
 import { routeTo, Snapshot } from "./changes/snapshots.js";
 import { holdPath } from "./holds.js";
 import { show } from "./path.js";
 import type { Entry } from "./reporting/call-log.js";
 import type { RunState } from "./state.js";
 
-/** The key of a tool's loop, and the live contexts of that tool and of those that enclose it. */
-export interface LoopState {
-  readonly key: string;
-  readonly roots: readonly object[];
-}
-
-export class Recording implements Owner {
+export class Recording implements ChangingCall {
   /** The enclosing calls, and then this one. */
   readonly lineage: readonly Recording[];
   hasReturned = false;
@@ -40,7 +35,7 @@ export class Recording implements Owner {
 
   constructor(
     private readonly state: RunState,
-    private readonly about: { key: string; name: string; detail: string },
+    readonly about: { key: string; name: string; detail: string },
     readonly loop: LoopState,
     readonly parent: Recording | undefined,
   ) {
@@ -58,7 +53,7 @@ export class Recording implements Owner {
     const { replay, restorer } = this.state;
     await replay.order.waitForReads();
     restorer.restore((call) => call.loop.key === this.loop.key, true);
-    const isEarlierInTool = (call: Recording) => call.loop === this.loop;
+    const isEarlierInTool = (call: ChangingCall) => call.loop === this.loop;
     await settleChanges(this.state, isEarlierInTool);
   }
 
@@ -187,7 +182,7 @@ export class Recording implements Owner {
 }
 
 /** Restores the remaining changes of some calls, or holds the occurrence. */
-export async function settleChanges({ restorer }: RunState, isChosen: (call: Recording) => boolean): Promise<void> {
+export async function settleChanges({ restorer }: RunState, isChosen: (call: ChangingCall) => boolean): Promise<void> {
   for (;;) {
     const [conflict] = restorer.settle(isChosen);
     if (!conflict) return;

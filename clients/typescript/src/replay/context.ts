@@ -3,12 +3,10 @@
 import { AgentClosed, RunEnded, SessionLost } from "../base/errors.js";
 import type { Run as RunMessage } from "../base/generated/tenure/v1/job_pb.js";
 import type { Logger } from "../base/log.js";
+import { persist } from "../session/connection/resending.js";
 import type { Connection, Session } from "../session/connection/types.js";
 import type { OpenEffects } from "./open-effects.js";
 import type { CallLog } from "./reporting/call-log.js";
-
-/** The cause with which a run is aborted between two calls. */
-export const HANDED_OVER = "it is handed over";
 
 export interface RunContext {
   readonly connection: Connection;
@@ -41,4 +39,9 @@ export interface RunContext {
 export function throwAsRunEnded(error: unknown): never {
   if (!(error instanceof SessionLost || error instanceof AgentClosed)) throw error;
   throw new RunEnded(`the run has ended: ${error.message}`, { reason: error.reason, cause: error });
+}
+
+/** Repeats a call of a run for as long as the run lasts. */
+export function persistInRun<T>(context: RunContext, call: () => Promise<T>): Promise<T> {
+  return persist(context.session, call, () => context.remainingMs() > 0).catch(throwAsRunEnded);
 }

@@ -1,16 +1,12 @@
 /** The run that the calling code belongs to. */
 
 import { AsyncLocalStorage } from "node:async_hooks";
-import type { Account } from "../extensions/account.js";
 import type { RunContext } from "./context.js";
 import type { Entry } from "./reporting/call-log.js";
 import type { RunState } from "./state.js";
-import type { Calls } from "./unawaited.js";
 
 export interface CurrentRun {
   context: RunContext;
-  account: Account;
-  calls: Calls;
   state: RunState;
   /** The innermost reported call. */
   entry?: Entry;

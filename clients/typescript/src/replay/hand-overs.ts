@@ -9,20 +9,35 @@ import { once } from "node:events";
 import { decodeError } from "../base/codec/exceptions.js";
 import { callId } from "../base/codec/keys.js";
 import { RunEnded } from "../base/errors.js";
-import { HANDED_OVER } from "./context.js";
-import { currentRun } from "./current.js";
+import { HANDED_OVER } from "../base/suspensions.js";
+import type { Approvals } from "./approvals.js";
+import type { Call, OpenCall } from "./calls.js";
+import type { RunContext } from "./context.js";
 import { type Entry, hasFailed } from "./journal/entries.js";
+import type { Path } from "./path.js";
 import { show, TOGETHER_MS } from "./path.js";
-import type { Call, RunState } from "./state.js";
-import type { Turn } from "./turns.js";
+import type { Replay } from "./replay.js";
+import type { Calls } from "./unawaited.js";
 
 /** The time that other tasks get to come from plain code to their next call, so that the journal names it too. */
 const OTHER_TASKS_MS = 1_000;
 
 interface Waiting {
-  readonly turn: Turn;
+  readonly turn: OpenCall;
   readonly description: Call<unknown>["description"];
   readonly inside: readonly string[];
+}
+
+/** The part of `RunState` that decides whether an attempt can stop. */
+interface StoppingRun {
+  readonly context: RunContext;
+  readonly calls: Calls;
+  readonly path: Path;
+  readonly replay: Replay;
+  readonly approvals: Approvals;
+  readonly scope: { readonly inside: readonly string[] };
+  readonly inDoubt: ReadonlyMap<string, unknown>;
+  readonly hasStoppedEffects: boolean;
 }
 
 export class HandOver {
@@ -37,10 +52,10 @@ export class HandOver {
   #waiting: Waiting[] = [];
   #deciding: Promise<void> | undefined;
 
-  constructor(private readonly state: RunState) {}
+  constructor(private readonly state: StoppingRun) {}
 
   /** Returns when a call's new work may start, or throws `RunEnded`. */
-  async admit({ description, shown, isWrapper }: Call<unknown>, turn: Turn): Promise<void> {
+  async admit({ description, shown, isWrapper }: Call<unknown>, turn: OpenCall): Promise<void> {
     const { context, scope } = this.state;
     const { inside } = scope;
     if (!shown || isWrapper || context.effects.encloses(inside)) return;
@@ -86,10 +101,9 @@ export class HandOver {
   }
 
   async #decide(): Promise<void> {
-    const { context, path, replay } = this.state;
+    const { context, calls, path, replay } = this.state;
     const { journal } = replay;
-    const calls = currentRun.getStore()?.calls;
-    const isBusy = () => context.effects.size > 0 || calls?.hasCommand === true;
+    const isBusy = () => context.effects.size > 0 || calls.hasCommand;
     await path.waitUntilQuiet(journal.isConcurrent ? OTHER_TASKS_MS : TOGETHER_MS, isBusy);
     const isStillOurs = context.valid || context.cause === "stopped";
     if (isStillOurs && this.#isPossible() && !this.unfinished.size && (await this.#record())) {

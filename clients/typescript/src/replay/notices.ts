@@ -1,8 +1,8 @@
 /** Names what Tenure cannot judge about a call, in the log and on the occurrence's page. */
 
-import { supports } from "../base/compat/sidecars.js";
 import { quoted } from "../base/descriptions.js";
 import { CallKind, CallNotice, CallState } from "../base/generated/tenure/v1/job_pb.js";
+import { supports } from "../session/older-sidecars.js";
 import type { RunContext } from "./context.js";
 import { show } from "./path.js";
 

@@ -1,13 +1,11 @@
 /** Effects that happen once across all attempts at an occurrence. See docs/reference/steps-and-effects.md. */
 
 import { isMap, isSet } from "node:util/types";
-import { checkChoice, checkOptions, invalid } from "../base/arguments.js";
-import { checkFunction, checkName, ERROR_RULES } from "../base/checks.js";
+import { invalid } from "../base/arguments.js";
 import { isPlainObject } from "../base/codec/json.js";
-import { callId, effectSuffix, looseFingerprint, runKey } from "../base/codec/keys.js";
+import { callId, runKey } from "../base/codec/keys.js";
 import { readChanges } from "../base/codec/results.js";
-import { effectsNotEnabled, supports } from "../base/compat/sidecars.js";
-import { describeCall, quoted } from "../base/descriptions.js";
+import { quoted } from "../base/descriptions.js";
 import { ApprovalRejected, RecordInProgress, RecordUnknown, TenureError } from "../base/errors.js";
 import {
   BeginOutcome,
@@ -17,29 +15,19 @@ import {
 } from "../base/generated/tenure/v1/dedup_pb.js";
 import { CallKind, CallNotice, CallState } from "../base/generated/tenure/v1/job_pb.js";
 import { warnOnce } from "../base/log.js";
+import { effectsNotEnabled, supports } from "../session/older-sidecars.js";
 import { RequestLog } from "../session/records/observed-requests.js";
-import { ANSWER_MS, Attempt, checkPolicy, type ErrorRules, type Policy, replay } from "../session/records/records.js";
+import { ANSWER_MS, Attempt, type Policy, replay } from "../session/records/records.js";
 import type { Approval } from "./approvals.js";
+import type { Call, Own } from "./calls.js";
 import { throwAsRunEnded } from "./context.js";
 import { holdPath } from "./holds.js";
 import { type Admission, type Effect, holdError, show } from "./path.js";
-import { captureSite } from "./reporting/stacks.js";
-import type { Call, Own, RunState } from "./state.js";
+import type { RunState } from "./state.js";
 import { Turn } from "./turns.js";
 
-const USAGE = "run.once(name, input, fn)";
 /** The wait for another attempt is split, so that the end of the run is noticed without abandoning a request. */
 const WAIT_MS = 2000;
-
-export interface OnceOptions<I = never, T = unknown> extends ErrorRules {
-  /** Identifies the effect in place of its input. Use it when the input may differ in the next attempt. */
-  key?: string;
-  /**
-   * Decides what happens to an effect in doubt. "throw", the default, holds the occurrence for review. "repeat" tries
-   * again. A function is called before each further try, and returns the result, or nothing if there was no effect.
-   */
-  inDoubt?: "throw" | "repeat" | ((input: I) => T | null | undefined | PromiseLike<T | null | undefined>);
-}
 
 interface Rules<T> {
   policy: Policy;
@@ -53,35 +41,6 @@ interface Rules<T> {
   /** As `Placement.arguments`. */
   digests?: string;
   hasJobScope?: boolean;
-}
-
-export function checkInDoubt<Choice>(inDoubt: Choice | undefined): Choice | "throw" {
-  if (typeof inDoubt !== "function") checkChoice(inDoubt, "inDoubt", ["throw", "repeat"], " or a function");
-  return inDoubt ?? "throw";
-}
-
-export async function runOnce<I, T>(
-  state: RunState,
-  name: string,
-  input: I,
-  fn: (input: I) => T | PromiseLike<T>,
-  options: OnceOptions<I, T> = {},
-): Promise<T> {
-  checkFunction(fn, USAGE);
-  checkName(name, USAGE);
-  checkOptions(options, "run.once", { key: "string", inDoubt: "any", ...ERROR_RULES });
-  const inDoubt = checkInDoubt(options.inDoubt);
-  const policy = { ...options, repeat: inDoubt !== "throw" };
-  checkPolicy(policy, "Remove them, or remove inDoubt");
-  const description = describeCall(name, input, options.key);
-  const shown = { input, site: captureSite() };
-  const call = { name, description, shown, decorated: false, maker: [fn], work: () => fn(input) } as const;
-  return performEffect(state, call, effectSuffix(name, input, options.key), {
-    policy,
-    lookup: typeof inDoubt === "function" ? () => inDoubt(input) : undefined,
-    arguments: options.key === undefined ? "" : looseFingerprint([input]),
-    keyDefinition: "",
-  });
 }
 
 export async function performEffect<T>(state: RunState, call: Call<T>, suffix: string, rules: Rules<T>): Promise<T> {
@@ -373,7 +332,7 @@ class EffectCall<T> {
     const { state, call, key, rules } = this;
     const { message, callLog } = state.context;
     state.path.replayed.add(callId(key));
-    state.account.hasReplayed = true;
+    state.observer.hasReplayed = true;
     if (call.shown) callLog.current.state = CallState.REUSED;
     let result: T;
     try {

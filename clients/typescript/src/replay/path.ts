@@ -9,8 +9,8 @@ import { callId } from "../base/codec/keys.js";
 import { RecordUnknown } from "../base/errors.js";
 import { DedupService, OwnerLossPolicy, type Record, RecordState } from "../base/generated/tenure/v1/dedup_pb.js";
 import { OccurrenceOrigin } from "../base/generated/tenure/v1/job_pb.js";
-import { persistInRun } from "../session/records/records.js";
 import type { RunContext } from "./context.js";
+import { persistInRun } from "./context.js";
 import { Owed, type Stop } from "./journal/entries.js";
 import { UnreachedRequests } from "./journal/requests.js";
 

@@ -1,7 +1,7 @@
 /** What the calls of one attempt share in order to follow the journal, and the loading and saving of that journal. */
 
-import { supports } from "../base/compat/sidecars.js";
 import { InvalidArgument, LimitReached } from "../base/errors.js";
+import { supports } from "../session/older-sidecars.js";
 import type { RunContext } from "./context.js";
 import { type Entry, Owed } from "./journal/entries.js";
 import { Journal } from "./journal/journal.js";

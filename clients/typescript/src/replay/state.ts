@@ -9,58 +9,24 @@ import { quoted } from "../base/descriptions.js";
 import { ApprovalRejected, InvalidArgument, RecordFailed, RecordUnknown } from "../base/errors.js";
 import type { CallKind } from "../base/generated/tenure/v1/job_pb.js";
 import { warnOnce } from "../base/log.js";
-import type { Account } from "../extensions/account.js";
 import { Approvals } from "./approvals.js";
-import type { LoopState } from "./call-changes.js";
+import type { Call, Maker, OpenCall, Own } from "./calls.js";
+import type { LoopState } from "./changes/restorer.js";
 import { Restorer } from "./changes/restorer.js";
 import type { RunContext } from "./context.js";
 import { HandOver } from "./hand-overs.js";
 import { Notices } from "./notices.js";
 import { type Effect, Path } from "./path.js";
 import { Replay } from "./replay.js";
-import type { Shown } from "./reporting/call-log.js";
-import type { Turn } from "./turns.js";
+import type { Calls } from "./unawaited.js";
 
 const DEPTH_MAX = 60;
-
-/** The user's function, and the object that it is called on. */
-export type Maker = readonly [fn: unknown, self?: unknown];
-
-/** One call of a step or an effect, in any of their forms. */
-export interface Call<T> {
-  readonly name: string;
-  /** The texts that operators see. */
-  readonly description: { name: string; detail: string };
-  /** True for `step()` and `effect()`, and false for `run.step` and `run.once`. */
-  readonly decorated: boolean;
-  /** True if the user has wrapped the function. The calls of an agent loop are only `decorated`. */
-  readonly isWrapped?: boolean;
-  /** How the call is reported, beyond its description. Tenure's own steps lack it, and are not reported. */
-  readonly shown?: Partial<Shown>;
-  /** Chooses the caught errors that are replayed. By default, those are all errors of a wrapped function. */
-  readonly keepsError?: (error: unknown) => boolean;
-  /** True for the step around a tool's own step or effect. It stores only the errors that the model is told. */
-  readonly isWrapper?: boolean;
-  /** The arguments and `this` of a step, which it should not change. */
-  readonly given?: readonly unknown[];
-  readonly maker: Maker;
-  readonly work: () => T | PromiseLike<T>;
-  /** Throws if the call must not start after all. */
-  readonly check?: () => void;
-  /** Called when a step has no stored result. `lostMs` is when a result that is gone was saved, or 0. */
-  readonly onMissing?: (lostMs: bigint) => Promise<void>;
-  /** Chooses the results that a step stores. */
-  readonly keeps?: (value: unknown) => boolean;
-}
-
-/** Runs the user's code. Its errors are the handler's business while the run is valid. */
-export type Own = <R>(code: () => R | PromiseLike<R>) => Promise<R>;
 
 /** The handler, or one invocation of a step's or an effect's function. */
 export interface Scope {
   readonly state: RunState;
   /** The innermost enclosing call that has an entry in the journal. */
-  readonly turn?: Turn | undefined;
+  readonly turn?: OpenCall | undefined;
   /** Set inside a tool that has a context. */
   readonly loop?: LoopState | undefined;
   /** The ids of the enclosing calls, outermost first. */
@@ -73,6 +39,16 @@ export interface Scope {
 interface Failure {
   readonly error: unknown;
   readonly inside: readonly string[];
+}
+
+/** Follows the calls of an attempt, to learn which work the next one need not repeat. */
+export interface CallObserver {
+  /** Set when a call returns its stored result. */
+  hasReplayed: boolean;
+  /** Set when the function of a call starts. */
+  hasPerformed: boolean;
+  /** Encloses one try of the call with this key. */
+  saving<T>(key: string, work: () => Promise<T>): Promise<T>;
 }
 
 const scopes = new AsyncLocalStorage<Scope>();
@@ -108,7 +84,8 @@ export class RunState {
 
   constructor(
     readonly context: RunContext,
-    readonly account: Account,
+    readonly calls: Calls,
+    readonly observer: CallObserver,
   ) {
     this.path = new Path(context);
     this.approvals = new Approvals(context, this.path);
@@ -119,7 +96,7 @@ export class RunState {
 
   /** True if steps were replayed, and the function of no step or effect was called. */
   get onlyReplayed(): boolean {
-    return !this.account.hasPerformed && [...this.steps.values()].some((step) => step.first);
+    return !this.observer.hasPerformed && [...this.steps.values()].some((step) => step.first);
   }
 
   get scope(): Scope {
@@ -129,7 +106,7 @@ export class RunState {
 
   /** Calls a user's function inside the call with this key. */
   enter<T>(key: string, work: () => T, turn = this.scope.turn): T {
-    this.account.hasPerformed = true;
+    this.observer.hasPerformed = true;
     const inside = [...this.scope.inside, callId(key)].slice(0, DEPTH_MAX);
     return scopes.run({ state: this, turn, loop: this.scope.loop, inside, taken: new Map() }, work);
   }
@@ -165,7 +142,7 @@ export class RunState {
     call: Call<T>,
     kind: CallKind,
     key: string,
-    turn: Turn | undefined,
+    turn: OpenCall | undefined,
     work: (own: Own) => Promise<T>,
   ): Promise<T> {
     const { decorated, description, shown } = call;
@@ -180,7 +157,7 @@ export class RunState {
     };
     const perform = async (): Promise<T> => {
       this.context.throwIfEnded();
-      return await this.account.saving(key, () => work(own));
+      return await this.observer.saving(key, () => work(own));
     };
     const start = () => this.path.during(key, () => (turn ? turn.run(key, perform) : perform()));
     this.forget(key);

@@ -1,63 +1,21 @@
 /** Steps: work that is expensive but safe to repeat, and whose result later attempts reuse. See docs/reference/steps-and-effects.md. */
 
-import { checkOptions, invalid } from "../base/arguments.js";
-import { checkFunction, checkName } from "../base/checks.js";
-import { callId, numberedStepSuffix, runKey, stepSuffix } from "../base/codec/keys.js";
+import { callId, numberedStepSuffix, runKey } from "../base/codec/keys.js";
 import { readChanges, readResult, storeResult } from "../base/codec/results.js";
-import { supports } from "../base/compat/sidecars.js";
-import { describeCall, errorText, NOT_STORED_BYTES_MAX, quoted, shorten } from "../base/descriptions.js";
+import { errorText, NOT_STORED_BYTES_MAX, quoted, shorten } from "../base/descriptions.js";
 import { RunEnded } from "../base/errors.js";
 import { CallKind, CallNotice, CallState, type GetStepResponse } from "../base/generated/tenure/v1/job_pb.js";
-import { warnOnce } from "../base/log.js";
+import { isUnanswered } from "../session/connection/resending.js";
+import { supports } from "../session/older-sidecars.js";
 import { RequestLog } from "../session/records/observed-requests.js";
-import { isUnanswered, persistInRun } from "../session/records/records.js";
+import type { Call, Maker, Own } from "./calls.js";
 import { watchArguments } from "./changes/arguments.js";
 import type { RunContext } from "./context.js";
+import { persistInRun } from "./context.js";
+import { loadFromRecord, saveAsRecord } from "./older-steps.js";
 import { show } from "./path.js";
-import { captureSite } from "./reporting/stacks.js";
-import type { Call, Maker, Own, RunState } from "./state.js";
-import { loadFromRecord, saveAsRecord } from "./steps-as-records.js";
+import type { RunState } from "./state.js";
 import { Turn } from "./turns.js";
-
-const USAGE = "run.step(name, input, fn)";
-
-export interface StepOptions {
-  /** Identifies the step in place of its input. Use it when the input may differ or is not plain data. */
-  key?: unknown;
-}
-
-export async function runStep<I, T>(
-  state: RunState,
-  name: string,
-  input: I,
-  fn: (input: I) => T | PromiseLike<T>,
-  options: StepOptions = {},
-): Promise<T> {
-  checkFunction(fn, USAGE);
-  checkName(name, USAGE);
-  checkOptions(options, "run.step", { key: "any" });
-  const key = runKey(state.context.message, stepSuffix(name, input, options.key));
-  const description = describeCall(name, input, options.key);
-  const shown = { input, site: captureSite() };
-  const call = {
-    name,
-    description,
-    shown,
-    decorated: false,
-    given: [input],
-    maker: [fn],
-    work: () => fn(input),
-  } as const;
-  return performStep(state, call, key, ([first] = [undefined]) => {
-    if (!first) return;
-    if (first !== fn && input === undefined && (options.key ?? null) === null) {
-      const problem = `step ${quoted(name)} was called again with another function, and would return the first result`;
-      throw invalid("key", `${problem}. Pass the values that it uses as input, ${USAGE}, or pass { key }`);
-    }
-    const risk = `run.step(${quoted(name)}) was called again with the same input, and returns the first result`;
-    warnOnce(state.context.log, `again ${name}`, `${risk}. Every call of a function wrapped in step() counts`);
-  });
-}
 
 /** Performs a call as its recorded step, or else as the first free step of its kind within the enclosing call. */
 export async function performNumberedStep<T>(
@@ -106,7 +64,7 @@ export function performInTurn<T>(state: RunState, call: Call<T>, key: string, tu
     if (found) {
       path.replayed.add(callId(key));
       turn?.noteStored(savedMs, position);
-      state.account.hasReplayed = true;
+      state.observer.hasReplayed = true;
       if (call.shown) context.callLog.current.state = CallState.REUSED;
       await turn?.changes?.load(readChanges(result));
       return remember(found.value);

@@ -5,6 +5,7 @@ import { decodeError, encodeError, type Rebuilt } from "../base/codec/exceptions
 import { callId } from "../base/codec/keys.js";
 import { ApprovalRejected, RecordFailed, RecordUnknown } from "../base/errors.js";
 import { Recording } from "./call-changes.js";
+import type { Call, OpenCall } from "./calls.js";
 import { holdPath } from "./holds.js";
 import { type Entry, hasFailed, holdsNumber, isNewWork, type Outcome, Owed } from "./journal/entries.js";
 import type { Journal } from "./journal/journal.js";
@@ -13,12 +14,12 @@ import { type Position, positionOf, Rank } from "./order.js";
 import { holdError, show } from "./path.js";
 import type { Replay } from "./replay.js";
 import { digestSite, listCauses } from "./reporting/stacks.js";
-import type { Call, RunState, Scope } from "./state.js";
+import type { RunState, Scope } from "./state.js";
 
 type Ending<T> = { value: T } | { error: unknown };
 
 /** Create this before the call's first `await`. The errors of `run.step` and `run.once` are not recorded. */
-export class Turn {
+export class Turn implements OpenCall {
   readonly trail: Trail;
   entry!: Entry;
   /** The errors that are the call's own answer, as opposed to Tenure's rejections of it. */
@@ -54,7 +55,7 @@ export class Turn {
     this.#scope = state.scope;
     this.#key = identity;
     this.#group = callId(identity);
-    const parent = this.#scope.turn;
+    const parent = this.#scope.turn instanceof Turn ? this.#scope.turn : undefined;
     this.#ancestors = parent ? [parent, ...parent.#ancestors] : [];
     this.trail = new Trail(this.#scope, parent?.trail, digestSite(call.name, call.shown?.site));
   }
@@ -176,7 +177,8 @@ export class Turn {
     const { order } = this.#replay;
     this.#key = key;
     entry.call = callId(key);
-    const { loop, turn: parent } = this.#scope;
+    const { loop } = this.#scope;
+    const [parent] = this.#ancestors;
     this.changes = loop && new Recording(state, { ...this.call.description, key }, loop, parent?.changes);
     const working = hasFailed(entry) && !this.#isStillInDoubt ? this.#failAgain() : work();
     const ending: Ending<T> = await working.then(

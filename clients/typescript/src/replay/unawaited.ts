@@ -1,6 +1,5 @@
 /** Finds the steps and effects that a handler starts and does not await. */
 
-import type { Attempt } from "../runs/attempt.js";
 import { RequestLog } from "../session/records/observed-requests.js";
 
 /** A promise that notices `await`, which calls `then` on a subclass but not on a plain promise. */
@@ -26,12 +25,19 @@ interface Started {
   error?: unknown;
 }
 
+interface CallingRun {
+  /** True if the run was aborted between two calls. */
+  readonly isSuspended: boolean;
+  throwIfEnded(): void;
+  track<T>(work: Promise<T>): Promise<T>;
+}
+
 export class Calls {
   readonly unawaited = new Set<Started>();
   readonly running = new Set<Started>();
   #returned = false;
 
-  constructor(private readonly attempt: Attempt) {}
+  constructor(private readonly attempt: CallingRun) {}
 
   /** True while a success would drop work: a call that nothing has awaited, or one of a wrapped function. */
   get unfinished(): boolean {

@@ -7,15 +7,18 @@
 import { setMaxListeners } from "node:events";
 import { setTimeout as sleep, setImmediate as turn } from "node:timers/promises";
 import { now } from "../base/clock.js";
-import { supports } from "../base/compat/sidecars.js";
 import { RunEnded } from "../base/errors.js";
 import { JobService, type Run as RunMessage } from "../base/generated/tenure/v1/job_pb.js";
 import type { Logger } from "../base/log.js";
-import { WAITING } from "../replay/approvals.js";
-import { HANDED_OVER, type RunContext } from "../replay/context.js";
+import { HANDED_OVER, WAITING } from "../base/suspensions.js";
+import type { RunContext } from "../replay/context.js";
+import { currentRun } from "../replay/current.js";
 import { OpenEffects } from "../replay/open-effects.js";
 import { CallLog } from "../replay/reporting/call-log.js";
 import type { Connection, Session } from "../session/connection/types.js";
+import { supports } from "../session/older-sidecars.js";
+import type { ProviderErrors } from "./extensions.js";
+import { isDeferred } from "./failures.js";
 
 const TIMER_MAX_MS = 2 ** 31 - 1;
 /** The sidecar interrupts a run that times out. If that message does not come, the run is aborted this much later. */
@@ -62,9 +65,10 @@ export class Attempt implements RunContext {
     readonly session: Session,
     readonly message: RunMessage,
     readonly log: Logger,
+    readonly providers: ProviderErrors,
   ) {
     this.label = `run ${message.runId} of ${JSON.stringify(message.job)}`;
-    this.callLog = new CallLog(this);
+    this.callLog = new CallLog(this, currentRun);
     setMaxListeners(0, this.signal, this.cancellation); // A handler may pass it to any number of calls at once.
     const latest = this.receivedAt + Number(message.remainingMs);
     this.#deadline = Math.min(latest, this.#toLocal(message.deadlineMs) ?? Number.NEGATIVE_INFINITY);
@@ -93,6 +97,10 @@ export class Attempt implements RunContext {
     this.signal.throwIfAborted();
     if (this.#over) throw this.#ended("its handler has returned. Await every step and effect in the handler");
     if (!this.valid) throw this.#ended(this.expired ? "its deadline has passed" : "its session may have expired");
+  }
+
+  isDeferredBy(error: unknown): boolean {
+    return isDeferred(error, this.providers);
   }
 
   track<T>(work: Promise<T>): Promise<T> {

@@ -15,6 +15,7 @@ import { show } from "../replay/path.js";
 import type { Replay } from "../replay/replay.js";
 import { listCauses } from "../replay/reporting/stacks.js";
 import type { RunState } from "../replay/state.js";
+import type { ProviderErrors } from "./extensions.js";
 import { isDeferred, unwrap } from "./failures.js";
 import { needsRehearsal } from "./rehearsals.js";
 
@@ -35,11 +36,16 @@ export async function checkSuccess(state: RunState): Promise<void> {
 }
 
 /** Saves the journal for the next attempt. Returns true if that should start at once, and this one not count. */
-export async function closeJournal(state: RunState, failure: { error: unknown } | undefined): Promise<boolean> {
+export async function closeJournal(
+  state: RunState,
+  failure: { error: unknown } | undefined,
+  providers: ProviderErrors,
+): Promise<boolean> {
   const { replay } = state;
   const { journal } = replay;
   if (!replay.isOn || state.context.remainingMs() <= 0) return false;
-  journal.isUncounted = needsRehearsal(state) || (failure !== undefined && releaseErrors(state, failure.error));
+  journal.isUncounted =
+    needsRehearsal(state) || (failure !== undefined && releaseErrors(state, failure.error, providers));
   releaseInsideDoubts(state);
   journal.needsSaving ||= replay.hasPages && journal.entries.size > 0;
   if (!failure && !state.approvals.requests.size && ![...journal.entries.values()].some(hasFailed)) return false;
@@ -47,7 +53,7 @@ export async function closeJournal(state: RunState, failure: { error: unknown } 
   return (await replay.save().catch(() => false)) && journal.isUncounted;
 }
 
-function releaseErrors(state: RunState, error: unknown): boolean {
+function releaseErrors(state: RunState, error: unknown, providers: ProviderErrors): boolean {
   const { replay, path } = state;
   const { journal } = replay;
   if (!state.context.valid || state.approvals.requests.size) return false;
@@ -63,11 +69,11 @@ function releaseErrors(state: RunState, error: unknown): boolean {
   const isNew = (each: Entry) => !replay.replayed.has(each) && !aroundReplayed.has(each.call);
   const passedOn = ending.filter((each) => !aroundReplayed.has(each.call));
   const isFromACall = passedOn.some((each) => uncaught.has(each));
-  const isOwnFailure = !isFromACall && !state.inDoubt.size && !isStop(state, error, ending);
+  const isOwnFailure = !isFromACall && !state.inDoubt.size && !isStop(state, error, ending, providers);
   const replayed = [...replay.replayed].filter((each) => !uncaught.has(each));
   let caught = replayed.filter((each) => !overcome.has(each) || ending.includes(each));
   // A batch whose items start with the same step looks like a retry loop. It needs an operator's retry.
-  if (!caught.length && state.context.message.retries && !isDeferred(error))
+  if (!caught.length && state.context.message.retries && !isDeferred(error, providers))
     caught = replayed.filter((each) => each.bare);
   // New effects can shrink the work list, so only an attempt without progress shows which calls are owed.
   const chosen = isOwnFailure
@@ -81,7 +87,7 @@ function releaseErrors(state: RunState, error: unknown): boolean {
   if (followsUncounted && [...replay.thrown.values()].flat().some(isNew)) return false;
   if (released.length || ending.some((each) => replay.replayed.has(each))) return true;
   // A batch may have recovered from its last failures, which no effect had followed, and not yet tried the others.
-  return isOwnFailure && caught.length > 0 && replay.hasRetried && !isDeferred(error) && !followsUncounted;
+  return isOwnFailure && caught.length > 0 && replay.hasRetried && !isDeferred(error, providers) && !followsUncounted;
 }
 
 /** Returns the errors to try again. A handler that throws a call's error has said which place it is about. */
@@ -120,9 +126,9 @@ function listUncaught(replay: Replay, ending: Entry[]): Set<Entry> {
 }
 
 /** Returns whether Tenure has ended the attempt, and not the handler. */
-function isStop(state: RunState, error: unknown, ending: Entry[]): boolean {
+function isStop(state: RunState, error: unknown, ending: Entry[], providers: ProviderErrors): boolean {
   if (state.findRejection()) return true;
-  return !ending.some(hasFailed) && unwrap(error).some((each) => each instanceof TenureError);
+  return !ending.some(hasFailed) && unwrap(error, providers).some((each) => each instanceof TenureError);
 }
 
 function hasProgressed(replay: Replay): boolean {

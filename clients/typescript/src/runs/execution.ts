@@ -7,18 +7,16 @@
 
 import { once } from "node:events";
 import { setImmediate as turn } from "node:timers/promises";
-import { type Handler, Run } from "../api/run.js";
 import { decodeValue } from "../base/codec/values.js";
 import { warnOnce } from "../base/log.js";
 import { NotNow, Permanent, Retry } from "../base/outcomes.js";
-import { Account } from "../extensions/account.js";
-import { outageDeferrals } from "../extensions/providers/deferrals.js";
 import { activeRuns, currentRun } from "../replay/current.js";
 import { startTrail } from "../replay/journal/trails.js";
 import { RunState } from "../replay/state.js";
 import { Calls } from "../replay/unawaited.js";
 import type { Attempt } from "./attempt.js";
 import { checkSuccess, closeJournal } from "./endings.js";
+import type { Costs, ProviderErrors } from "./extensions.js";
 import { describe, unwrap } from "./failures.js";
 import { chooseRequests, explainWithheld } from "./rehearsals.js";
 import { Report } from "./reports.js";
@@ -30,32 +28,45 @@ const REPORT_MS = 2_000;
 const RECHECK_MS = 250;
 
 export interface Served {
-  readonly handler: Handler<never>;
+  readonly handler: (run: never) => unknown;
   readonly schema?: Schema<unknown> | undefined;
+}
+
+/** The parts of a run that higher layers supply. */
+export interface Wiring {
+  readonly providers: ProviderErrors;
+  attach(attempt: Attempt): RunParts;
+}
+
+interface RunParts {
+  readonly costs: Costs;
+  /** Returns the argument of the handler. */
+  createRun(state: RunState, payload: unknown): unknown;
 }
 
 type Outcome = { value: unknown } | { error: unknown };
 
 /** Calls the handler and reports the outcome. Without `served`, it returns the run to the cluster. */
-export async function execute(attempt: Attempt, served: Served | undefined): Promise<void> {
-  const account = new Account(attempt);
-  const report = new Report(attempt, account);
-  const state = new RunState(attempt, account);
-  const outcome = served && (await callHandler(attempt, account, state, served));
-  if (!outcome) account.release({}, { micros: 0, tokens: 0 }); // Otherwise its whole allowance would count as spent.
+export async function execute(attempt: Attempt, served: Served | undefined, wiring: Wiring): Promise<void> {
+  const parts = wiring.attach(attempt);
+  const { costs } = parts;
+  const report = new Report(attempt, costs);
+  const state = new RunState(attempt, new Calls(attempt), costs);
+  const outcome = served && (await callHandler(attempt, parts, state, served));
+  if (!outcome) costs.noteNotStarted();
   if (outcome && "error" in outcome && attempt.expired && !attempt.signal.aborted && !isChosen(outcome.error)) {
     // The local deadline is earlier than the cluster's. Wait for the interrupt, so that this counts as a timeout.
     await once(attempt.signal, "abort");
   }
   const requests = attempt.interrupted ? [] : chooseRequests(state);
-  const closing = outcome && closeJournal(state, "error" in outcome ? outcome : undefined);
+  const closing = outcome && closeJournal(state, "error" in outcome ? outcome : undefined, attempt.providers);
   attempt.end(); // A task that the handler has left behind must not start a call during that save.
   const isUncounted = await closing;
   if (outcome && "error" in outcome) attempt.callLog.blame(outcome.error, attempt.isSuspended);
   if (attempt.lost) {
     const how = !outcome ? "was not started" : "value" in outcome ? "finished anyway" : "has stopped";
     attempt.log.warn(`${attempt.label} ${how}; it had already been lost: ${attempt.cause}`);
-    void account.settleLost();
+    void costs.settleLost();
   } else if (!outcome) await report.notStarted(served !== undefined);
   else if (state.approvals.requests.size && !attempt.interrupted) {
     if (requests.length) await report.waiting(requests);
@@ -72,35 +83,39 @@ export async function execute(attempt: Attempt, served: Served | undefined): Pro
 /** Returns undefined if the run was no longer valid or the replica is stopping, so that the handler was not called. */
 async function callHandler(
   attempt: Attempt,
-  account: Account,
+  { costs, createRun }: RunParts,
   state: RunState,
   served: Served,
 ): Promise<Outcome | undefined> {
-  const { message, log, label } = attempt;
-  const calls = new Calls(attempt);
+  const { message, log, label, providers } = attempt;
+  const { calls } = state;
   let payload: unknown;
   try {
     payload = decodeValue(message.payload);
     if (served.schema) payload = await validate(served.schema, payload);
   } catch (error) {
-    account.release({}, { micros: 0, tokens: 0 });
+    costs.noteNotStarted();
     return { error };
   }
   await attempt.confirm();
   if (!attempt.valid || attempt.shouldHandOver) return undefined;
-  const run = new Run(attempt, account, calls, state, payload as never);
+  const run = createRun(state, payload);
   const work = async (): Promise<unknown> => {
     let value: unknown;
     try {
-      value = await startTrail(() => served.handler(run));
+      value = await startTrail(() => served.handler(run as never));
     } catch (error) {
       state.replay.handlerEnded = state.replay.journal.events;
       const canLeave = () => !attempt.interrupted && !calls.hasCommand && !state.approvals.requests.size;
       await waitForCalls(attempt, () => error instanceof Permanent && canLeave());
-      const isPoll = (each: unknown) => each instanceof NotNow && !outageDeferrals.has(each);
-      if (state.onlyReplayed && !state.replay.replayed.size && unwrap(error).every(isPoll)) {
+      const isPoll = (each: unknown) => each instanceof NotNow && !providers.isOutage(each);
+      if (state.onlyReplayed && !state.replay.replayed.size && unwrap(error, providers).every(isPoll)) {
         const problem = `${label} has only replayed steps, and is deferred again`;
-        warnOnce(log, `poll ${run.job}`, `${problem}. A step keeps its first result, so poll with a plain function`);
+        warnOnce(
+          log,
+          `poll ${message.job}`,
+          `${problem}. A step keeps its first result, so poll with a plain function`,
+        );
       }
       throw error;
     }
@@ -117,10 +132,11 @@ async function callHandler(
   };
   attempt.working = true;
   activeRuns.add(attempt);
-  log.info(`${label} starts: attempt ${run.attempt}, due ${run.due.toISOString()}`);
+  const due = new Date(Number(message.dueWallMs));
+  log.info(`${label} starts: attempt ${message.attempt}, due ${due.toISOString()}`);
   try {
     return {
-      value: await currentRun.run({ context: attempt, account, calls, state }, () => inSpan(attempt, run, work)),
+      value: await currentRun.run({ context: attempt, state }, () => inSpan(attempt, costs, work)),
     };
   } catch (error) {
     return { error };

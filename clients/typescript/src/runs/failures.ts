@@ -3,20 +3,18 @@
 import { inspect } from "node:util";
 import { LimitReached, OverBudget, RunEnded, TenureError } from "../base/errors.js";
 import { NotNow, Permanent, Retry } from "../base/outcomes.js";
-import type { Account } from "../extensions/account.js";
-import { deferWithheld } from "../extensions/providers/deferrals.js";
-import { rejectionIn } from "../extensions/providers/rejections.js";
+import type { Costs, ProviderErrors } from "./extensions.js";
 
 const WRAPPERS_MAX = 8;
 const JOB_CAPS = ["max_cost_micros", "max_tokens"];
 
 /** Returns the errors inside an `AggregateError`, and the client's rejections that an SDK has wrapped. */
-export function unwrap(error: unknown, account?: Account, depth = 0): unknown[] {
+export function unwrap(error: unknown, providers: ProviderErrors, costs?: Costs, depth = 0): unknown[] {
   if (error instanceof AggregateError && error.errors?.length && depth < WRAPPERS_MAX) {
-    return error.errors.flatMap((each) => unwrap(each, account, depth + 1));
+    return error.errors.flatMap((each) => unwrap(each, providers, costs, depth + 1));
   }
   if ([Retry, NotNow, Permanent, TenureError].some((kind) => error instanceof kind)) return [error];
-  const rejection = rejectionIn(error, account) ?? deferWithheld(error, account);
+  const rejection = providers.findOwnError(error, costs);
   if (rejection) return [rejection];
   let inner = error;
   for (let level = 0; level < WRAPPERS_MAX && inner instanceof Error; level++) {
@@ -28,9 +26,9 @@ export function unwrap(error: unknown, account?: Account, depth = 0): unknown[] 
 }
 
 /** Returns whether a handler that throws `error` is deferred. At the job's own cap, the cluster fails the run. */
-export function isDeferred(error: unknown): boolean {
+export function isDeferred(error: unknown, providers: ProviderErrors): boolean {
   const isCapped = (each: unknown) => each instanceof OverBudget && JOB_CAPS.includes(each.facts.budget ?? "");
-  return unwrap(error).every((each) => isDeferral(each) && !isCapped(each));
+  return unwrap(error, providers).every((each) => isDeferral(each) && !isCapped(each));
 }
 
 export function isDeferral(error: unknown): boolean {

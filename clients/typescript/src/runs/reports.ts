@@ -8,7 +8,6 @@
 import { setTimeout as sleep } from "node:timers/promises";
 import { now } from "../base/clock.js";
 import { encodeValue, VALUE_BYTES_MAX } from "../base/codec/values.js";
-import { isUnknownField, supports, withoutDetails } from "../base/compat/sidecars.js";
 import { ERROR_BYTES_MAX, NOT_STORED_BYTES_MAX, shorten } from "../base/descriptions.js";
 import {
   ApprovalRejected,
@@ -22,10 +21,10 @@ import {
 } from "../base/errors.js";
 import { DelaySource, ResultType } from "../base/generated/tenure/v1/job_pb.js";
 import { NotNow, Permanent, Retry } from "../base/outcomes.js";
-import type { Account, CostReport } from "../extensions/account.js";
-import { deferralOf, outageDeferrals } from "../extensions/providers/deferrals.js";
 import type { Action } from "../replay/approvals.js";
+import { isUnknownField, supports, withoutDetails } from "../session/older-sidecars.js";
 import type { Attempt } from "./attempt.js";
+import type { CostReport, Costs } from "./extensions.js";
 import { describe, isDeferral, unwrap, withStack } from "./failures.js";
 import { holdLimit } from "./limits.js";
 
@@ -63,7 +62,7 @@ interface Fields extends Failure, CostReport {
 export class Report {
   constructor(
     private readonly attempt: Attempt,
-    private readonly account: Account,
+    private readonly costs: Costs,
   ) {}
 
   async success(value: unknown): Promise<void> {
@@ -85,7 +84,7 @@ export class Report {
   async failure(error: unknown): Promise<void> {
     const { attempt } = this;
     if (attempt.interrupted) return this.#acknowledge(describe(error));
-    const found = unwrap(error, this.account);
+    const found = unwrap(error, attempt.providers, this.costs);
     const blameless = found.every((each) => NOT_THE_HANDLERS_FAULT.some((kind) => each instanceof kind));
     const workerStopped = attempt.cause === undefined ? blameless && !attempt.expired : attempt.cause === "stopped";
     const permanent = found.find((each) => each instanceof Permanent || each instanceof ApprovalRejected);
@@ -154,15 +153,15 @@ export class Report {
     const needed = budgets.length ? { usdMicros: most("needed_usd_micros"), tokens: most("needed_tokens") } : undefined;
     const nothingDone = found.every((each) => each instanceof NotNow && each.nothingDone);
     const text = (found[0] as Error).message || "not now";
-    const isOutage = !needed && deferrals.some((each) => outageDeferrals.has(each));
+    const isOutage = !needed && deferrals.some((each) => this.attempt.providers.isOutage(each));
     const providerFailed = isOutage && supports(this.attempt.message, "outages");
     await this.#fail(text, { ...failure, notNow: true, needed, nothingDone, delaySource, providerFailed });
   }
 
   /** Holds the shared limit that a deferral names or implies. Returns who has chosen its delay. */
   async #hold(deferral: NotNow): Promise<DelaySource> {
-    const { connection, message, log } = this.attempt;
-    const provider = deferralOf(deferral);
+    const { connection, message, log, providers } = this.attempt;
+    const provider = providers.deferralOf(deferral);
     const implied = deferral.limit === undefined && !provider?.held ? provider?.findLimit(message.limits) : undefined;
     const limit = deferral.limit ?? implied;
     // A handler may choose to wait longer than the provider asks. That does not apply to other jobs.
@@ -195,7 +194,7 @@ export class Report {
     const { session, message, log, label, receivedAt } = this.attempt;
     let request: Fields = {
       ...fields,
-      ...this.account.finish(name === "completeRun"),
+      ...this.costs.finish(name === "completeRun"),
       runId: message.runId,
       token: message.token,
     };
@@ -210,7 +209,7 @@ export class Report {
         const reason = error instanceof TenureError ? error.reason : "";
         if (error instanceof RunEnded || error instanceof SessionLost || session.signal.aborted) {
           if (!uncertain) log.warn(`${label} ${how}, but was over before that was reported: ${describe(error)}`);
-          return void this.account.settleLost();
+          return void this.costs.settleLost();
         }
         if (reason.endsWith("TOO_LARGE") && "result" in request) throw error;
         if (isUnknownField(error) && !downgraded) {

@@ -8,14 +8,15 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import { setMaxListeners } from "node:events";
 import { setTimeout as sleep } from "node:timers/promises";
-import { supports } from "../base/compat/sidecars.js";
 import { AgentClosed, Indefinite, NotFound, SessionLost, Unavailable } from "../base/errors.js";
 import type { Run as RunMessage } from "../base/generated/tenure/v1/job_pb.js";
 import type { Logger } from "../base/log.js";
+import { persist } from "../session/connection/resending.js";
 import type { Connection, Session, SessionEvent } from "../session/connection/types.js";
-import { persist } from "../session/records/records.js";
+import { supports } from "../session/older-sidecars.js";
 import { appliesTo, kills } from "../session/switches.js";
 import { Attempt } from "./attempt.js";
+import type { Wiring } from "./execution.js";
 import { execute, type Served } from "./execution.js";
 import { withStack } from "./failures.js";
 import { deployJobs } from "./jobs/definitions.js";
@@ -64,6 +65,7 @@ export class Worker {
     private readonly jobs: ReadonlyMap<string, Job>,
     private readonly slots: number,
     private readonly log: Logger,
+    private readonly wiring: Wiring,
   ) {
     setMaxListeners(0, this.#stop.signal);
   }
@@ -216,7 +218,7 @@ export class Worker {
     if (job && !this.#started.has(runId) && !this.#byId.has(runId) && !session.signal.aborted) {
       this.#started.add(runId);
       if (this.#started.size > STARTED_REMEMBERED_MAX) this.#started.delete(this.#started.values().next().value ?? "");
-      this.#start(new Attempt(this.connection, session, message, this.log));
+      this.#start(new Attempt(this.connection, session, message, this.log, this.wiring.providers));
     }
     if (message.interrupted) {
       const { interruptCause, interruptReason, remainingMs, deadlineMs } = message;
@@ -231,7 +233,7 @@ export class Worker {
     if (this.#handsOver) attempt.handOver();
     if (this.#aborted || this.#isOverdue || this.replaced) attempt.abort("stopped");
     for (const signal of [attempt.signal, attempt.cancellation]) signal.addEventListener("abort", () => this.wake());
-    void execute(attempt, this.#find(job))
+    void execute(attempt, this.#find(job), this.wiring)
       .catch((error) => this.log.error(`${attempt.label} could not be reported: ${withStack(error)}`))
       .finally(() => {
         attempt.end();

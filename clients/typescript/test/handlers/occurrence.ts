@@ -1,6 +1,7 @@
 /** An occurrence of a generated handler on the double, with the methods that chaos/handlers/on_call.py needs. */
 
 import { setTimeout as sleep } from "node:timers/promises";
+import { wiring } from "../../src/api/wiring.js";
 import { RecordState } from "../../src/base/generated/tenure/v1/dedup_pb.js";
 import { type ActionRequest, CallNotice, type ReportCallsRequest } from "../../src/base/generated/tenure/v1/job_pb.js";
 import { History } from "../../src/integrations/testing/history.js";
@@ -105,7 +106,7 @@ export class Occurrence {
     });
     const process = new Process(this.#services, run.attempt, cluster.crash, () => worker.handOver());
     const handler = () => new Interpreter(process).handle();
-    const worker = new Worker(connection, new Map([[run.job, { handler }]]), 1, silent);
+    const worker = new Worker(connection, new Map([[run.job, { handler }]]), 1, silent, wiring);
     this.#notices.clear();
     this.#intercept(await connection.session(), process);
     await worker.serve(GRACE_MS);

@@ -9,7 +9,7 @@ import { EventEmitter } from "node:events";
 import { setTimeout as delay } from "node:timers/promises";
 import { isDate, isMap, isNativeError, isSet, isUint8Array } from "node:util/types";
 import { Metadata } from "@grpc/grpc-js";
-import { get } from "../../session/records/error-outcomes.js";
+import { get } from "../properties.js";
 import { describeClass, findClasses, type Lineage, listClasses } from "./error-classes.js";
 import { isPlainObject } from "./json.js";
 import { isResponse } from "./results.js";

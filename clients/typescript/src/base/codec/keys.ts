@@ -4,9 +4,9 @@ import { createHash } from "node:crypto";
 import { isDate, isMap, isSet, isUint8Array } from "node:util/types";
 import { blake2b } from "@noble/hashes/blake2";
 import { invalid } from "../arguments.js";
-import { slashKey } from "../compat/formats.js";
 import { InvalidArgument } from "../errors.js";
 import type { Run as RunMessage } from "../generated/tenure/v1/job_pb.js";
+import { slashKey } from "../older-formats.js";
 import { isPlainObject, typeName, writeJson } from "./json.js";
 
 const PLAIN = /^[a-z0-9]+([._-][a-z0-9]+)*$/;

@@ -3,8 +3,8 @@
  * plain values of its context stand for that. numbering.ts tells the loops of one identity apart.
  */
 
-import { Run } from "../../api/run.js";
 import { isPlainObject } from "../../base/codec/json.js";
+import { isRun } from "./marks.js";
 
 const DEPTH_MAX = 4;
 /** The properties that count in a nested instance, which may as well be a customer as a connection. */
@@ -15,7 +15,7 @@ export function plainValues(data: unknown, depth = DEPTH_MAX): unknown {
   if (typeof data === "number") return Number.isInteger(data) && !(data > 1.5e12 && data < 4e12) ? data : undefined;
   if (typeof data === "string" || typeof data === "bigint" || typeof data === "boolean") return data;
   if (!depth || typeof data !== "object" || data === null || ArrayBuffer.isView(data)) return undefined;
-  if (data instanceof Run) return undefined; // Its ID is new in every attempt.
+  if (isRun(data)) return undefined; // Its ID is new in every attempt.
   const isData = isPlainObject(data) || Array.isArray(data);
   const found = Object.entries(data)
     .filter(([name]) => name === "_id" || !name.startsWith("_"))

@@ -6,8 +6,6 @@
  * every later call throws it too, and the run cannot succeed.
  */
 
-import { toolContexts } from "../../api/decorators.js";
-import { Run } from "../../api/run.js";
 import { digest, identify, runKey } from "../../base/codec/keys.js";
 import { describeCall, quoted } from "../../base/descriptions.js";
 import { CallKind } from "../../base/generated/tenure/v1/job_pb.js";
@@ -17,6 +15,7 @@ import type { Entry } from "../../replay/journal/entries.js";
 import { performEffect } from "../../replay/once.js";
 import type { Scope } from "../../replay/state.js";
 import { performStep } from "../../replay/steps.js";
+import { isRun, toolContexts } from "./marks.js";
 import { Numbering, type Place } from "./numbering.js";
 import { NO_PROMPT, type Prompt } from "./prompts.js";
 import { findStop, keepsError, performTool, type ToolCall } from "./tools.js";
@@ -126,7 +125,7 @@ export class Loop {
     const { state } = this.run;
     return this.#enter("effect", systemPrompt, async ({ key }) => {
       toolContexts.set(call.context, key);
-      const own = typeof call.state === "object" && call.state && !(call.state instanceof Run) ? [call.state] : [];
+      const own = typeof call.state === "object" && call.state && !isRun(call.state) ? [call.state] : [];
       const roots = [...(this.#scope.loop?.roots ?? []), ...own];
       const scope = { ...state.scope, loop: roots.length ? { key, roots } : undefined };
       const which = digest([key, this.#turn, call.index, call.name, call.input]);
@@ -139,7 +138,7 @@ export class Loop {
   }
 
   async #enter<T>(kind: "step" | "effect", systemPrompt: Prompt, work: (place: Place) => Promise<T>): Promise<T> {
-    const { state, calls } = this.run;
+    const { state } = this.run;
     const inLoop = async (): Promise<T> => {
       this.#taking ??= this.#numbering.take(this.hasKey ? NO_PROMPT : systemPrompt);
       const place = await this.#taking;
@@ -150,7 +149,7 @@ export class Loop {
     };
     this.check();
     try {
-      const start = () => calls.start(`the loop of ${this.agent}`, inLoop, kind);
+      const start = () => state.calls.start(`the loop of ${this.agent}`, inLoop, kind);
       return await currentRun.run(this.run, () => state.resume(this.#scope, start));
     } catch (error) {
       this.#stop ??= kind === "effect" ? error : findStop(error);

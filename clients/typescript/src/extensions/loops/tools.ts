@@ -16,6 +16,7 @@ import { performEffect } from "../../replay/once.js";
 import type { RunState } from "../../replay/state.js";
 import { performStep } from "../../replay/steps.js";
 import { describe, unwrap } from "../../runs/failures.js";
+import { providerErrors } from "../providers/deferrals.js";
 
 export interface ToolCall {
   /** The call's position in the model's response. */
@@ -49,7 +50,7 @@ export function isTold(value: unknown): value is Told {
 /** Returns the part of `error` that must end the loop, and that the model must not see. */
 export function findStop(error: unknown): unknown {
   const isOurs = (each: unknown) => [TenureError, Retry, NotNow, Permanent].some((kind) => each instanceof kind);
-  return unwrap(error).find((each) => isOurs(each) && !isRefusal(each));
+  return unwrap(error, providerErrors).find((each) => isOurs(each) && !isRefusal(each));
 }
 
 /** A run cannot succeed after a stop. Its replay would only end in a second try, beside the handler's fallback. */

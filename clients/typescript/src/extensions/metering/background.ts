@@ -6,7 +6,7 @@
  */
 
 import { warnOnce } from "../../base/log.js";
-import type { CurrentRun } from "../../replay/current.js";
+import type { MeteredRun } from "../account.js";
 import { fields } from "../providers/json.js";
 import { remember } from "../providers/recent.js";
 import type { ResponseReader } from "./responses.js";
@@ -15,12 +15,12 @@ import type { ResponseReader } from "./responses.js";
 type Settle = (final?: ResponseReader) => void;
 
 /** The open reservations of each running attempt. A key is the provider's host and the ID of a response. */
-const waiting = new Map<CurrentRun["account"], Map<string, Settle>>();
+const waiting = new Map<MeteredRun["account"], Map<string, Settle>>();
 /** Whether each recent response without an open reservation has been counted. */
 const counted = new Map<string, boolean>();
 
 /** Keeps a reservation open. If the run ends first, the reservation counts as unconfirmed. */
-export function awaitUsage({ account, context }: CurrentRun, key: string, settle: Settle): void {
+export function awaitUsage({ account, context }: MeteredRun, key: string, settle: Settle): void {
   const own = waiting.get(account) ?? new Map<string, Settle>();
   const giveUp = (): void => {
     waiting.delete(account);

@@ -11,10 +11,10 @@ import { createHash } from "node:crypto";
 import { now } from "../../base/clock.js";
 import { TenureError } from "../../base/errors.js";
 import type { RunContext } from "../../replay/context.js";
-import type { CurrentRun } from "../../replay/current.js";
 import { acquireLimit, holdLimit } from "../../runs/limits.js";
+import type { MeteredRun, RunRequests } from "../account.js";
 import { BACKOFF_HEADER, RETRY_WITHHELD, WITHHELD } from "../providers/deferrals.js";
-import { type Backoff, type Model, modelOf, type RunRequests } from "../providers/outages.js";
+import { type Backoff, type Model, modelOf } from "../providers/outages.js";
 
 const REASON = "requests to this model time out or get gateway errors";
 
@@ -29,7 +29,7 @@ export class Try {
   readonly #runAnswers: number;
   #probed: Backoff[] | undefined;
 
-  constructor({ context, account }: CurrentRun, url: string, model: string, content: string | Buffer) {
+  constructor({ context, account }: MeteredRun, url: string, model: string, content: string | Buffer) {
     this.#context = context;
     this.#requests = account.requests;
     this.#limit = limitName(url, model);

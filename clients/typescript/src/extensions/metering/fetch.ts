@@ -6,10 +6,11 @@ import { shorten } from "../../base/descriptions.js";
 import { type Duration, toMs } from "../../base/durations.js";
 import { InvalidArgument } from "../../base/errors.js";
 import { CallKind } from "../../base/generated/tenure/v1/job_pb.js";
-import { type CurrentRun, currentRun } from "../../replay/current.js";
 import type { CallLog, Entry } from "../../replay/reporting/call-log.js";
 import { acquireLimit, holdLimit } from "../../runs/limits.js";
 import { classifyError, outcomeOfStatus } from "../../session/records/error-outcomes.js";
+import type { MeteredRun } from "../account.js";
+import { currentMeteredRun } from "../account.js";
 import { deferralOf, isOwnError, LIMIT_HEADER } from "../providers/deferrals.js";
 import { fields } from "../providers/json.js";
 import { deliver, lastFailures } from "../providers/rejections.js";
@@ -89,7 +90,7 @@ export function meteredFetch(options: MeteredFetchOptions = {}): typeof fetch {
   watchWebSockets();
 
   /** Reserves the request's highest cost, and waits for the shared limit. */
-  async function admit(run: CurrentRun, request: ModelRequest, pricing: Pricing, cancel?: AbortSignal) {
+  async function admit(run: MeteredRun, request: ModelRequest, pricing: Pricing, cancel?: AbortSignal) {
     const { context, account } = run;
     const cost = meter.estimate(run, request, pricing);
     const reserved = { micros: cost, tokens: Math.min(request.input + request.output, AMOUNT_MAX) };
@@ -120,7 +121,7 @@ export function meteredFetch(options: MeteredFetchOptions = {}): typeof fetch {
   }
 
   /** Passes on a response that an earlier request has started, and counts it if it has finished in the background. */
-  function observeStored(run: CurrentRun | undefined, key: string, response: Response, pricing: Pricing): Response {
+  function observeStored(run: MeteredRun | undefined, key: string, response: Response, pricing: Pricing): Response {
     const reader = new ResponseReader(1, false);
     const charge = (isKnown: boolean): boolean => {
       if (!run || run.account.finished.aborted) {
@@ -144,7 +145,7 @@ export function meteredFetch(options: MeteredFetchOptions = {}): typeof fetch {
     const endpoint = url.origin + path;
     const kind = kindOf(method, path);
     const storedId = storedResponseId(method, path);
-    const run = currentRun.getStore();
+    const run = currentMeteredRun();
     const pricing = { seller: options.provider ?? endpoint, price, models };
     if (storedId) {
       const response = await send(input, init);

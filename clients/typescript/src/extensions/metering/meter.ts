@@ -2,7 +2,7 @@
 
 import { type Amount, roundUp } from "../../base/amounts.js";
 import { standardError } from "../../base/log.js";
-import type { CurrentRun } from "../../replay/current.js";
+import type { MeteredRun } from "../account.js";
 import { entries, fields } from "../providers/json.js";
 import { remember } from "../providers/recent.js";
 import { isPlain, unpricedInResponse, unpricedWarning } from "./fees.js";
@@ -22,20 +22,20 @@ export class Meter {
   readonly #surcharges = new Map<string, { micros: number; until: number }>();
   readonly #warned = new Set<string>();
 
-  warnOnce(run: CurrentRun | undefined, text: string): void {
+  warnOnce(run: MeteredRun | undefined, text: string): void {
     if (this.#warned.has(text) || this.#warned.size >= WARNINGS_MAX) return;
     this.#warned.add(text);
     (run?.context.log ?? standardError).warn(text);
   }
 
   /** Returns the millionths of a dollar to reserve, or undefined if the model has no price. */
-  estimate(run: CurrentRun, request: ModelRequest, pricing: Pricing): number | undefined {
+  estimate(run: MeteredRun, request: ModelRequest, pricing: Pricing): number | undefined {
     const cost = highestCost(request, pricing);
     return cost === undefined ? undefined : roundUp(cost + this.#surcharge(kindOfCall(run, request)));
   }
 
   /** Returns the cost that a response has confirmed, and its least cost. A fetched response has no `request`. */
-  measure(run: CurrentRun, reader: ResponseReader, pricing: Pricing, request?: ModelRequest) {
+  measure(run: MeteredRun, reader: ResponseReader, pricing: Pricing, request?: ModelRequest) {
     const { answer, complete, reported } = reader;
     const unpriced = [...(request?.unpriced ?? [])];
     let cost: Partial<Amount> = {};
@@ -73,7 +73,7 @@ export class Meter {
     return tokens ? { micros: Number.isNaN(micros) ? undefined : roundUp(micros), tokens } : {};
   }
 
-  #learn(run: CurrentRun, request: ModelRequest, pricing: Pricing, counted: number): void {
+  #learn(run: MeteredRun, request: ModelRequest, pricing: Pricing, counted: number): void {
     const micros = counted - roundUp(highestCost(request, pricing) ?? counted);
     const kind = kindOfCall(run, request);
     if (micros <= 0 || micros < this.#surcharge(kind)) return;
@@ -86,6 +86,6 @@ export class Meter {
   }
 }
 
-function kindOfCall({ context }: CurrentRun, { model, hosted, unpriced }: ModelRequest): string {
+function kindOfCall({ context }: MeteredRun, { model, hosted, unpriced }: ModelRequest): string {
   return [context.message.job, model, ...hosted, ...unpriced].join("\n").slice(0, 1_000);
 }

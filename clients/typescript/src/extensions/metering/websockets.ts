@@ -2,7 +2,8 @@
 
 import { subscribe } from "node:diagnostics_channel";
 import { warnOnce } from "../../base/log.js";
-import { type CurrentRun, currentRun } from "../../replay/current.js";
+import type { MeteredRun } from "../account.js";
+import { currentMeteredRun } from "../account.js";
 import { unpricedWarning } from "./fees.js";
 
 const MODEL_SOCKET = /\/(responses|realtime|live)(?=\/|$)|BidiGenerate/;
@@ -20,7 +21,7 @@ export function watchWebSockets(): void {
   for (const channel of ["http.client.request.start", "undici:request:create"]) subscribe(channel, onRequest);
 }
 
-export function warnAboutWebSockets({ account, context }: CurrentRun, apis: Iterable<string> = shared): void {
+export function warnAboutWebSockets({ account, context }: MeteredRun, apis: Iterable<string> = shared): void {
   for (const api of account.capsDollars ? apis : []) {
     warnOnce(context.log, `WebSocket ${api}`, unpricedWarning(`the WebSocket to ${api}`));
   }
@@ -30,7 +31,7 @@ function onRequest(message: unknown): void {
   const { request } = message as { request?: Handshake };
   if (String(request?.upgrade ?? request?.getHeader?.("upgrade")).toLowerCase() !== "websocket") return;
   const api = MODEL_SOCKET.exec(request?.path?.split("?")[0] ?? "")?.[0];
-  const run = currentRun.getStore();
+  const run = currentMeteredRun();
   if (api && run) warnAboutWebSockets(run, [api]);
   else if (api) shared.add(api);
 }

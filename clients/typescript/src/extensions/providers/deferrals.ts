@@ -9,10 +9,10 @@
 import { checkOptions, wrongValue } from "../../base/arguments.js";
 import { TenureError } from "../../base/errors.js";
 import { NotNow, Permanent, Retry } from "../../base/outcomes.js";
-import { currentRun } from "../../replay/current.js";
-import type { Account } from "../account.js";
+import type { Costs, Deferral, ProviderErrors } from "../../runs/extensions.js";
+import { currentMeteredRun } from "../account.js";
 import { fields, parse } from "./json.js";
-import { causesOf } from "./rejections.js";
+import { causesOf, rejectionIn } from "./rejections.js";
 import { readDelay } from "./retry-after.js";
 
 /** Marks an error response for which a metered `fetch` has already held its own limit. */
@@ -22,7 +22,7 @@ export const BACKOFF_HEADER = "x-tenure-backoff";
 export const WITHHELD = "tenure_request_withheld";
 export const RETRY_WITHHELD = "tenure_retry_withheld";
 /** The deferrals that wait for a model that has failed. */
-export const outageDeferrals = new WeakSet<NotNow>();
+const outageDeferrals = new WeakSet<NotNow>();
 const WITHHELD_REASON = "the model has not answered recent requests, so this one waits";
 /** The codes of a 500 inside a stream. */
 const SERVER_CODE = /^(500|servererror|apierror|internalserver(error|exception))$/;
@@ -47,20 +47,6 @@ const PROVIDERS: [RegExp, string[]][] = [
   [/\.x\.ai$/, ["xai", "grok"]],
   [/\.groq\.com$/, ["groq"]],
 ];
-
-interface Deferral {
-  /** The delay that the provider has named, or 0. */
-  afterMs: number;
-  /** True if `afterMs` is the reset time of a rate limit, and not a delay that the provider has asked for. */
-  guessed: boolean;
-  reason: string;
-  /** True if a metered `fetch` has held its own limit for this error, so that no other limit must be held. */
-  held: boolean;
-  /** True if the error is a model provider's own 500. */
-  failed: boolean;
-  /** Returns the one limit that is named after the provider. Holding a wrong limit would stop unrelated work. */
-  findLimit(limits: readonly string[]): string | undefined;
-}
 
 /** Returns the deferral that an error means, or undefined if it is no provider's error or waiting does not help. */
 export function deferralOf(error: unknown): Deferral | undefined {
@@ -93,7 +79,7 @@ function defer(cause: unknown, limit: string | null | undefined): NotNow | undef
   const deferral =
     known && new NotNow({ after: known.afterMs, reason: known.reason, cause, limit: known.held ? null : limit });
   if (known && !known.failed) return deferral;
-  const account = currentRun.getStore()?.account;
+  const account = currentMeteredRun()?.account;
   const failed = [...(account?.requests.failed.values() ?? [])];
   if (failed.includes(true)) return undefined;
   // If each try may be billed, only the backoff of a metered `fetch` makes it safe to keep trying.
@@ -114,7 +100,7 @@ function describeUnanswered(error: unknown, isMetered: boolean): string | undefi
 }
 
 /** A run that has not been allowed to try the model uses up no attempt, even without `patient`. */
-export function deferWithheld(error: unknown, account?: Account): NotNow | undefined {
+function deferWithheld(error: unknown, account?: Costs): NotNow | undefined {
   const isWithheld = readChain(error, account).some((each) => each.headers.get(BACKOFF_HEADER) === WITHHELD);
   return isWithheld ? asOutage(new NotNow({ reason: WITHHELD_REASON })) : undefined;
 }
@@ -134,7 +120,7 @@ function isOfTenure(error: unknown): boolean {
 }
 
 /** Reads an error and its causes, unless Tenure or the handler has decided the outcome. */
-function readChain(error: unknown, account?: Account) {
+function readChain(error: unknown, account?: Costs) {
   try {
     const causes = [...causesOf(error, account)];
     return causes.some(isOfTenure) ? [] : causes.map(readError);
@@ -233,3 +219,9 @@ function findLimit(limits: readonly string[], host: string, sdk: string, servesM
   }
   return found.length === 1 ? found[0] : undefined;
 }
+
+export const providerErrors: ProviderErrors = {
+  findOwnError: (error, costs) => rejectionIn(error, costs) ?? deferWithheld(error, costs),
+  deferralOf,
+  isOutage: (error) => outageDeferrals.has(error),
+};

@@ -16,13 +16,6 @@ const PAUSE_MAX_MS = 900_000;
 
 const models = new WeakMap<object, Map<string, Model>>();
 
-/** The outcomes of one run's metered requests. */
-export class RunRequests {
-  answers = 0;
-  /** The requests whose last try has failed, and whether each is at fault. */
-  readonly failed = new Map<string, boolean>();
-}
-
 export class Backoff {
   until = 0;
 

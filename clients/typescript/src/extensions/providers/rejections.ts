@@ -1,19 +1,22 @@
 /** Carries the reason why a metered request failed through the SDK that made the request. */
 
 import { TenureError } from "../../base/errors.js";
-import { currentRun } from "../../replay/current.js";
-import type { Account } from "../account.js";
+import type { Costs } from "../../runs/extensions.js";
+import { currentMeteredRun } from "../account.js";
 import { fields } from "./json.js";
 
 const CAUSES_MAX = 20;
 /** Maps an error that stopped a request, and the headers of the response that stood for it, to that error. */
 const rejections = new WeakMap<object, TenureError>();
 /** The failure of each run's latest metered request. */
-export const lastFailures = new WeakMap<Account, unknown>();
+export const lastFailures = new WeakMap<Costs, unknown>();
 const dropped = new WeakMap<object, unknown>();
 
 /** Yields an error and its causes, outermost first. */
-export function* causesOf(error: unknown, account = currentRun.getStore()?.account): Generator<object> {
+export function* causesOf(
+  error: unknown,
+  account: Costs | undefined = currentMeteredRun()?.account,
+): Generator<object> {
   for (let count = 0; count < CAUSES_MAX && typeof error === "object" && error !== null; count++) {
     yield error;
     const { name, cause, lastError } = fields(error);
@@ -26,7 +29,7 @@ export function* causesOf(error: unknown, account = currentRun.getStore()?.accou
 }
 
 /** Returns the error, such as `OverBudget`, that stopped a metered request, if `error` is that error or wraps it. */
-export function rejectionIn(error: unknown, account?: Account): TenureError | undefined {
+export function rejectionIn(error: unknown, account?: Costs): TenureError | undefined {
   for (const each of causesOf(error, account)) {
     const found = rejections.get(each) ?? rejections.get(fields(fields(each).headers));
     if (found || each instanceof TenureError) return found;

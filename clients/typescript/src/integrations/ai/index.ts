@@ -10,11 +10,11 @@ import type { ModelMessage, ToolSet } from "ai";
 import { checkOptions, invalid, wrongValue } from "../../base/arguments.js";
 import { digest } from "../../base/codec/keys.js";
 import { quoted } from "../../base/descriptions.js";
+import { get } from "../../base/properties.js";
 import { plainValues } from "../../extensions/loops/identity.js";
 import { Loop } from "../../extensions/loops/loop.js";
 import { share } from "../../replay/changes/sharing.js";
 import { type CurrentRun, currentRun } from "../../replay/current.js";
-import { get } from "../../session/records/error-outcomes.js";
 import { type Model, missingFeature, recordModel, resolveModel } from "./models.js";
 import { type OpenCalls, recordTool } from "./tools.js";
 

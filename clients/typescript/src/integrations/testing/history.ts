@@ -3,7 +3,6 @@
 import { randomUUID } from "node:crypto";
 import { create, type MessageInitShape } from "@bufbuild/protobuf";
 import { now } from "../../base/clock.js";
-import { LATEST_LEVEL } from "../../base/compat/sidecars.js";
 import { type Record as RecordMessage, RecordState } from "../../base/generated/tenure/v1/dedup_pb.js";
 import {
   ActionDecisionSchema,
@@ -13,6 +12,7 @@ import {
   type Run as RunMessage,
   RunSchema,
 } from "../../base/generated/tenure/v1/job_pb.js";
+import { LATEST_LEVEL } from "../../session/older-sidecars.js";
 import { decideOutcome, type End, type Outcome } from "./lifecycle.js";
 import { RunCap } from "./run-cap.js";
 import type { Store } from "./store.js";

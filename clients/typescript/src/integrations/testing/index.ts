@@ -8,6 +8,7 @@ import { triggerJob } from "../../api/jobs/calls.js";
 import { waitForResult } from "../../api/jobs/results.js";
 import { registered } from "../../api/registry.js";
 import type { Handler } from "../../api/run.js";
+import { wiring } from "../../api/wiring.js";
 import { checkOptions } from "../../base/arguments.js";
 import { readJson } from "../../base/codec/json.js";
 import { decodeResult, decodeValue, encodeValue } from "../../base/codec/values.js";
@@ -253,7 +254,7 @@ async function serve(cluster: MemoryCluster, job: Job, log = silent): Promise<{ 
     if (how.case === "crash") worker.abortAll(0);
     else worker.stop();
   });
-  const worker = new Worker(connection, new Map([[run.job, job]]), 1, log);
+  const worker = new Worker(connection, new Map([[run.job, job]]), 1, log, wiring);
   await worker.serve(TIMEOUT_MS);
   await connection.close();
   return { end, outcome: outcome ?? cluster.history.endAttempt(end) };

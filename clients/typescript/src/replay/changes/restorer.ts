@@ -10,15 +10,33 @@
  *   * An object that other runs share is left alone.
  */
 
-import type { Recording } from "../call-changes.js";
 import type { Edit, Patch } from "./patches.js";
 import { Conflict, Plan } from "./plans.js";
 import { claim } from "./sharing.js";
+import type { Owner } from "./slices.js";
 import { inSlice } from "./slices.js";
+
+/** The key of a tool's loop, and the live contexts of that tool and of those that enclose it. */
+export interface LoopState {
+  readonly key: string;
+  readonly roots: readonly object[];
+}
+
+/** A call whose changes are recorded or restored. call-changes.ts implements it. */
+export interface ChangingCall extends Owner {
+  readonly about: { key: string; name: string; detail: string };
+  readonly loop: LoopState;
+  readonly parent: ChangingCall | undefined;
+  readonly lineage: readonly ChangingCall[];
+  readonly hasReturned: boolean;
+  readonly isSaved: boolean;
+  notice(): void;
+  giveUp(token: number, cause: string): Promise<void>;
+}
 
 /** The patches of one call that are not applied yet. */
 export interface Backlog {
-  readonly call: Recording;
+  readonly call: ChangingCall;
   readonly token: number;
   readonly patches: Patch[];
 }
@@ -30,7 +48,7 @@ interface History {
   /** The stamps of the patches that it or its parts have got. */
   readonly stamps: Set<string>;
   /** For each key that running calls have changed: those whose changes a replay may still lack. */
-  readonly writes: Map<unknown, Set<Recording>>;
+  readonly writes: Map<unknown, Set<ChangingCall>>;
   /** The last run whose positions in this sequence are no longer right. */
   shiftedToken: number;
 }
@@ -53,7 +71,7 @@ export class Restorer {
   }
 
   /** Notes the edits of the present slice to the last container of `route`, and marks those that overlap. */
-  noteEdits(call: Recording, route: object[], edits: Edit[]): void {
+  noteEdits(call: ChangingCall, route: object[], edits: Edit[]): void {
     for (const each of route) this.#historyOf(each).stamps.add(String([this.token, this.slice]));
     const inherited = this.#applying?.targets.some((target) => target.edits.some((each) => each.overlaps));
     for (const edit of edits) {
@@ -67,7 +85,7 @@ export class Restorer {
   }
 
   /** Makes the patches of some calls due. Ahead of new work, every other patch that fits is applied too. */
-  restore(isChosen: (call: Recording) => boolean, isAheadOfWork = false): void {
+  restore(isChosen: (call: ChangingCall) => boolean, isAheadOfWork = false): void {
     for (const backlog of this.#backlogs) {
       if (isChosen(backlog.call) && compare(stampOf(backlog, -1), this.#due) > 0) this.#due = stampOf(backlog, -1);
     }
@@ -75,7 +93,7 @@ export class Restorer {
   }
 
   /** Ends the wait of some calls that have returned. Returns those with conflicts. */
-  settle(isChosen: (call: Recording) => boolean): Backlog[] {
+  settle(isChosen: (call: ChangingCall) => boolean): Backlog[] {
     const list = () => this.#inOrder().filter(({ call }) => call.hasReturned && isChosen(call));
     while (list().some((each) => this.#applyNext(each, true))) this.#drain(false);
     return list();
@@ -87,7 +105,7 @@ export class Restorer {
     if (!backlog.patches.length) this.#backlogs.delete(backlog);
   }
 
-  #noteWrite(call: Recording, container: object, key: unknown): boolean {
+  #noteWrite(call: ChangingCall, container: object, key: unknown): boolean {
     const { writes } = this.#historyOf(container);
     const unsaved = [...(writes.get(key) ?? [])].filter((each) => !each.isSaved);
     writes.set(key, new Set([...unsaved, call]));

@@ -2,8 +2,8 @@
 
 import { deflateSync, inflateSync } from "node:zlib";
 import { VALUE_BYTES_MAX } from "../../base/codec/values.js";
-import { persistInRun } from "../../session/records/records.js";
 import type { RunContext } from "../context.js";
+import { persistInRun } from "../context.js";
 import { type Entry, newEntry, type Page } from "./entries.js";
 
 const DEFAULTS = newEntry("", "");

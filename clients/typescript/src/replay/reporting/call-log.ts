@@ -8,16 +8,15 @@
 
 import { AMOUNT_MAX, type Amount } from "../../base/amounts.js";
 import { now } from "../../base/clock.js";
-import { supports } from "../../base/compat/sidecars.js";
 import { describeArguments, errorText, shorten } from "../../base/descriptions.js";
 import { Indefinite, RunEnded, Unavailable } from "../../base/errors.js";
+import type { Run as RunMessage } from "../../base/generated/tenure/v1/job_pb.js";
 import { CallKind, CallNotice, CallState } from "../../base/generated/tenure/v1/job_pb.js";
-import { isDeferred } from "../../runs/failures.js";
-import { inCallSpan } from "../../runs/tracing.js";
-import { isWaiting } from "../approvals.js";
-import type { RunContext } from "../context.js";
-import { currentRun } from "../current.js";
+import { isHandedOver, isWaiting } from "../../base/suspensions.js";
+import type { Session } from "../../session/connection/types.js";
+import { supports } from "../../session/older-sidecars.js";
 import { formatStack, listCauses, type Site } from "./stacks.js";
+import { inCallSpan } from "./tracing.js";
 
 const INTERVAL_MS = 1_000;
 /** A shorter wait cannot be told from the round trip to the cluster, and is left out. */
@@ -73,7 +72,7 @@ export class Entry {
   }
 
   /** Describes why the call did not finish. Its first failure stands. */
-  fail(error: unknown, state = stateAfter(error)): void {
+  fail(error: unknown, state = this.log.stateAfter(error)): void {
     if (this.state !== CallState.FAILED && this.state !== state) {
       const text = shorten(errorText(error), ERROR_BYTES_MAX);
       const traceback = formatStack(error, this.sites);
@@ -92,13 +91,18 @@ export class Entry {
   }
 }
 
-function stateAfter(error: unknown): CallState {
-  try {
-    const isHandedOver = error instanceof RunEnded && error.reason === "HANDED_OVER";
-    if (isHandedOver || isWaiting(error) || isDeferred(error)) return CallState.DEFERRED;
-    if (listCauses(error).some((each) => each instanceof RunEnded)) return CallState.UNFINISHED;
-  } catch {} // The properties of a user's error can throw.
-  return CallState.FAILED;
+/** The run whose calls are reported. */
+export interface ReportedRun {
+  readonly session: Session;
+  readonly message: RunMessage;
+  /** Returns whether the run is deferred if its handler throws `error`. */
+  isDeferredBy(error: unknown): boolean;
+}
+
+/** Carries the innermost call across `await`. It is the current run's storage, because each further one slows promises. */
+interface CallStorage {
+  getStore(): { entry?: Entry } | undefined;
+  run<T>(store: { entry?: Entry }, work: () => T): T;
 }
 
 export class CallLog {
@@ -117,13 +121,16 @@ export class CallLog {
   #timer: NodeJS.Timeout | undefined;
   #isOn: boolean;
 
-  constructor(private readonly context: RunContext) {
+  constructor(
+    private readonly context: ReportedRun,
+    private readonly storage: CallStorage,
+  ) {
     this.#isOn = supports(context.message, "callReports");
   }
 
   /** The innermost call of the calling code. */
   get current(): Entry {
-    const entry = currentRun.getStore()?.entry;
+    const entry = this.storage.getStore()?.entry;
     return entry?.log === this ? entry : this.#handler;
   }
 
@@ -137,8 +144,8 @@ export class CallLog {
 
   /** Attributes the calls and costs of `work` to `entry`. */
   inside<T>(entry: Entry, work: () => T): T {
-    const run = currentRun.getStore();
-    return run ? currentRun.run({ ...run, entry }, work) : work();
+    const run = this.storage.getStore();
+    return run ? this.storage.run({ ...run, entry }, work) : work();
   }
 
   /** Runs a step, an effect or a model's turn. */
@@ -203,6 +210,15 @@ export class CallLog {
     }
     this.#unsent.set(entry, size);
     this.#timer ??= setTimeout(() => (this.#unanswered ? this.#timer?.refresh() : this.#send()), INTERVAL_MS).unref();
+  }
+
+  /** Returns the state of a call that has thrown `error`. */
+  stateAfter(error: unknown): CallState {
+    try {
+      if (isHandedOver(error) || isWaiting(error) || this.context.isDeferredBy(error)) return CallState.DEFERRED;
+      if (listCauses(error).some((each) => each instanceof RunEnded)) return CallState.UNFINISHED;
+    } catch {} // The properties of a user's error can throw.
+    return CallState.FAILED;
   }
 
   noteError(entry: Entry, error: unknown): void {

@@ -1,9 +1,9 @@
 /** Keeps the outcomes of effects whose session ended before they were recorded, and reports them in a later session. */
 
 import { setTimeout as sleep } from "node:timers/promises";
-import { supports } from "../../base/compat/sidecars.js";
 import { Indefinite, SessionLost, Unavailable } from "../../base/errors.js";
 import type { Logger } from "../../base/log.js";
+import { supports } from "../older-sidecars.js";
 import type { LateOutcome, Session } from "./types.js";
 
 const RETRY_MS = 200;

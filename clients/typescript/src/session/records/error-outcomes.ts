@@ -4,6 +4,7 @@
  */
 
 import { Indefinite, LeaseLost, RunEnded, TenureError } from "../../base/errors.js";
+import { get } from "../../base/properties.js";
 
 export type ErrorOutcome = "notDone" | "inDoubt";
 
@@ -166,10 +167,6 @@ function names(error: unknown): string[] {
   const found = [text(error, "name")];
   for (let each = Object(error); each; each = Object.getPrototypeOf(each)) found.push(each.constructor?.name ?? "");
   return found;
-}
-
-export function get(value: unknown, ...path: string[]): unknown {
-  return path.reduce((holder, name) => (holder as Record<string, unknown> | undefined)?.[name] ?? undefined, value);
 }
 
 function text(value: unknown, name: string): string {

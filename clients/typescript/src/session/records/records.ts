@@ -1,13 +1,9 @@
 /** One attempt at an idempotency key: doing its work, recording the outcome, or replaying an earlier outcome. */
 
-import { setTimeout as delay } from "node:timers/promises";
 import { checkChoice, invalid } from "../../base/arguments.js";
 import { isResponse, readResult, storeResult } from "../../base/codec/results.js";
-import { isMarkedAsDoubt, markAsDoubt } from "../../base/compat/formats.js";
-import { sendWithFallback } from "../../base/compat/sidecars.js";
 import { ERROR_BYTES_MAX, errorText, quoted, shorten } from "../../base/descriptions.js";
 import {
-  Indefinite,
   InvalidArgument,
   LimitReached,
   NotDone,
@@ -16,17 +12,17 @@ import {
   RecordUnknown,
   ResultNotKept,
   SessionLost,
-  Unavailable,
 } from "../../base/errors.js";
 import { BeginOutcome, type BeginRecordResponse, RecordState } from "../../base/generated/tenure/v1/dedup_pb.js";
 import { type Logger, warnOnce } from "../../base/log.js";
-import { type RunContext, throwAsRunEnded } from "../../replay/context.js";
+import { isMarkedAsDoubt, markAsDoubt } from "../../base/older-formats.js";
+import { persist } from "../connection/resending.js";
 import type { Session } from "../connection/types.js";
+import { sendWithFallback } from "../older-sidecars.js";
 import type { ErrorOutcome } from "./error-outcomes.js";
 import { RequestLog } from "./observed-requests.js";
 import { failureIn, isTurnedBack, lenientOutcome, provesNotDone, ResponseError } from "./verdicts.js";
 
-const RETRY_DELAY_MS = 200;
 /** The time that a waiting `beginRecord` gets for its answer, in addition to the wait. */
 export const ANSWER_MS = 10_000;
 
@@ -54,27 +50,6 @@ export function checkPolicy(policy: Policy, remedy: string): void {
   if (policy.repeat && (policy.classify || policy.otherErrors === "inDoubt")) {
     throw invalid("classify", `classify and otherErrors have no effect when every error frees the key. ${remedy}`);
   }
-}
-
-export function isUnanswered(error: unknown): boolean {
-  return error instanceof Indefinite || error instanceof Unavailable;
-}
-
-/** Repeats a call until the cluster answers, the session ends, or `hasTime` returns false. */
-export async function persist<T>(session: Session, call: () => Promise<T>, hasTime = () => true): Promise<T> {
-  for (;;) {
-    try {
-      return await call();
-    } catch (error) {
-      if (!isUnanswered(error) || session.signal.aborted || !hasTime()) throw error;
-    }
-    await delay(RETRY_DELAY_MS, undefined, { signal: session.signal }).catch(() => session.signal.throwIfAborted());
-  }
-}
-
-/** Repeats a call of a run for as long as the run lasts. */
-export function persistInRun<T>(context: RunContext, call: () => Promise<T>): Promise<T> {
-  return persist(context.session, call, () => context.remainingMs() > 0).catch(throwAsRunEnded);
 }
 
 /** Returns the stored result of an earlier attempt, or throws the error that explains why there is none. */

@@ -3,8 +3,9 @@
 import { errorText } from "../../base/descriptions.js";
 import { ApprovalRejected, NotDone } from "../../base/errors.js";
 import { NotNow } from "../../base/outcomes.js";
-import { isWaiting } from "../../replay/approvals.js";
-import { classifyError, type ErrorOutcome, errorResponse, get, mayHideRetries } from "./error-outcomes.js";
+import { get } from "../../base/properties.js";
+import { isWaiting } from "../../base/suspensions.js";
+import { classifyError, type ErrorOutcome, errorResponse, mayHideRetries } from "./error-outcomes.js";
 import type { RequestLog } from "./observed-requests.js";
 
 const BUGS: unknown[] = ["TypeError", "ReferenceError", "RangeError", "SyntaxError"];

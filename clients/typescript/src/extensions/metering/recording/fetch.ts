@@ -1,7 +1,7 @@
 /** Records the requests of a metered `fetch`. A replay never comes to the meter, so it needs no budget and no shared limit. */
 
 import { TenureError } from "../../../base/errors.js";
-import { currentRun } from "../../../replay/current.js";
+import { currentMeteredRun } from "../../account.js";
 import { deliver, lastFailures } from "../../providers/rejections.js";
 import { kindOf } from "../requests.js";
 import { withBody } from "../responses.js";
@@ -17,7 +17,7 @@ class RequestFailed extends Error {}
 
 export function withRecording(send: typeof fetch): typeof fetch {
   return async function recording(input, init): Promise<Response> {
-    const run = currentRun.getStore();
+    const run = currentMeteredRun();
     if (!run) return send(input, init);
     const original = typeof input === "object" && "url" in input ? input : undefined;
     const url = new URL(original?.url ?? String(input));

@@ -10,11 +10,12 @@ import { callId, runKey } from "../../../base/codec/keys.js";
 import { quoted } from "../../../base/descriptions.js";
 import { RecordUnknown } from "../../../base/errors.js";
 import { CallKind, CallNotice } from "../../../base/generated/tenure/v1/job_pb.js";
-import type { CurrentRun } from "../../../replay/current.js";
+import type { Call } from "../../../replay/calls.js";
 import type { Entry } from "../../../replay/reporting/call-log.js";
-import type { Call, RunState } from "../../../replay/state.js";
+import type { RunState } from "../../../replay/state.js";
 import { loadStep, performInTurn, performStep } from "../../../replay/steps.js";
 import { Turn } from "../../../replay/turns.js";
+import type { MeteredRun } from "../../account.js";
 import { fields, parse } from "../../providers/json.js";
 import type { Identity } from "./identity.js";
 import type { Stored } from "./tape.js";
@@ -33,7 +34,7 @@ class Memory {
 
 const memories = new WeakMap<RunState, Memory>();
 
-export function memoryOf({ state }: CurrentRun): Memory {
+export function memoryOf({ state }: MeteredRun): Memory {
   const memory = memories.get(state) ?? new Memory();
   memories.set(state, memory);
   return memory;
@@ -50,7 +51,7 @@ export class RequestStep {
   #isReached = false;
 
   constructor(
-    readonly run: CurrentRun,
+    readonly run: MeteredRun,
     readonly identity: Identity,
   ) {
     this.memory = memoryOf(run);

@@ -1,6 +1,6 @@
 /** The features that sidecars of older releases lack, and the client's fallbacks for them. */
 
-import { TenureError } from "../errors.js";
+import { TenureError } from "../base/errors.js";
 
 /** The feature level that introduced each feature. Sidecars before 0.3.0 state no level, and lack detailed reports. */
 const LEVELS = {

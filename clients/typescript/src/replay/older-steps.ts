@@ -2,8 +2,8 @@
 
 import { NotFound } from "../base/errors.js";
 import { BeginOutcome, RecordState } from "../base/generated/tenure/v1/dedup_pb.js";
-import { persistInRun } from "../session/records/records.js";
 import type { RunContext } from "./context.js";
+import { persistInRun } from "./context.js";
 
 export async function loadFromRecord({ session }: RunContext, key: string): Promise<{ result?: Uint8Array }> {
   try {

@@ -1,7 +1,7 @@
 /** Checks of the arguments of steps, effects and idempotent functions. */
 
-import { invalid } from "./arguments.js";
-import { typeName } from "./codec/json.js";
+import { checkChoice, invalid } from "../base/arguments.js";
+import { typeName } from "../base/codec/json.js";
 
 export const ERROR_RULES = { classify: "function", otherErrors: "string" } as const;
 
@@ -13,4 +13,9 @@ export function checkFunction(fn: unknown, usage: string): void {
   if (typeof fn === "function") return;
   if (fn instanceof Promise) fn.catch(() => {}); // the error below is the one to report
   throw invalid("fn", `expected a function, not ${typeName(fn)}. Pass it without calling it: ${usage}`);
+}
+
+export function checkInDoubt<Choice>(inDoubt: Choice | undefined): Choice | "throw" {
+  if (typeof inDoubt !== "function") checkChoice(inDoubt, "inDoubt", ["throw", "repeat"], " or a function");
+  return inDoubt ?? "throw";
 }
