@@ -39,10 +39,10 @@ async def list_(
         for holder in lease.holders:
             who = (holder.session_id, holder.agent or "-", holder.token, rounded_duration(holder.remaining_ms))
             state = "stopping" if holder.killed_by else switch or "active"
-            rows.append((name, *who, *about, holder.host or "-", state))
+            rows.append((name, *who, *about, holder.host or "-", holder.pid or "-", state))
         if not lease.holders:
-            rows.append((name, "-", "-", "-", "-", *about, "-", switch or "vacant"))
-    headings = ("lease", "holder", "agent", "token", "remaining", "held", "waiting", "host", "state")
+            rows.append((name, "-", "-", "-", "-", *about, "-", "-", switch or "vacant"))
+    headings = ("lease", "holder", "agent", "token", "remaining", "held", "waiting", "host", "pid", "state")
     empty = "no lease has holders or waiters" + ("" if everywhere else f" in tenant {target.tenant}")
     calls.print_list(target, leases, headings, rows, empty=empty, extra=("held", "remaining", "token"))
 

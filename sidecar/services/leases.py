@@ -17,6 +17,7 @@ Rules:
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Iterator, Sequence
 from itertools import chain, islice
 
@@ -250,6 +251,7 @@ class Leases(Resource):
             metadata=holder.metadata,
             agent=owner.agent if owner else "",
             host=owner.host if owner else "",
+            pid=_read_pid(owner.labels) if owner else 0,
             killed_by=self._machine.holder_killed_by(row.tenant, row.name, holder),
         )
 
@@ -262,7 +264,14 @@ class Leases(Resource):
             deadline_ms=waiter.deadline_ms,
             agent=owner.agent if owner else "",
             host=owner.host if owner else "",
+            pid=_read_pid(owner.labels) if owner else 0,
         )
+
+
+def _read_pid(labels: Sequence[tuple[str, str]]) -> int:
+    """Return the process id in a session's labels, or 0. An agent can give that label any text."""
+    text = dict(labels).get("pid", "")
+    return int(text) if re.fullmatch("[0-9]{1,9}", text) else 0
 
 
 def _operator(

@@ -75,11 +75,14 @@ def test_migration_ends_and_keeps_stopped_jobs_off(client, source):
     def trigger(key):
         return client.wait_for_result(client.trigger_job("ops-report", key=key))
 
-    Path("old").write_text(SOURCES[source])
+    Path("cronjobs.yaml" if source == "cronjob" else "old.crontab").write_text(SOURCES[source])
     Path("report.sh").write_text("#!/bin/sh\necho ran >> runs\n")
     Path("report.sh").chmod(0o755)
     client.apply_job("unrelated", mode="shadow", owner="team-b", runbook_url="https://wiki.example")
-    paste(block("guide/migrate.md", "import crontab old.crontab").replace("crontab old.crontab", f"{source} old"))
+    commands = block("guide/migrate.md", "import crontab old.crontab").splitlines()
+    if source == "cronjob":
+        commands[0] = block("guide/migrate.md", "import cronjob")
+    paste("\n".join(commands))
     Path("old.csv").write_text(block("guide/migrate.md", "ops-report,"))
     assert " ".join(block("guide/migrate.md", "DIFFERENCE").split()) in " ".join(paste(REPORT).split())
     paste("tenure pause ops-paused --reason costly; tenure job delete ops-deleted --reason obsolete")
@@ -106,3 +109,12 @@ def test_migration_ends_and_keeps_stopped_jobs_off(client, source):
         with pytest.raises(tenure.Skipped):
             trigger("back")
     assert client.get_job("unrelated").revision == 1
+
+
+def test_undoing_a_bulk_kill_keeps_earlier_pauses(client):
+    for name in ("digest", "digest of Ann's", "digest-paused"):
+        client.apply_job(name, owner="team-a", runbook_url="https://wiki.example")
+    paste("tenure pause digest-paused --reason costly")
+    output = paste(block("guide/jobs.md", "were-on.txt"))
+    assert "that also resumes 1 job stopped before" in output
+    assert [job.name for job in client.list_jobs("dig*") if job.switch_id] == ["digest-paused"]

@@ -21,13 +21,13 @@ async def test_leader_is_shown_killed_and_resumed(
 ) -> None:
     stubs = cluster.stubs(local=True)
     info = {"agent": "inbox", "host": "web-1"}
-    leader = await open_session(stubs, info=info, ttl_ms=600_000)
+    leader = await open_session(stubs, info=info | {"labels": {"pid": "4711"}}, ttl_ms=600_000)
     standby = await open_session(stubs, info=info, ttl_ms=600_000)
     grant = await acquire(stubs, leader, "poller", metadata=HOSTILE)
     waiting = asyncio.create_task(acquire(stubs, standby, "poller", wait_ms=200_000, timeout_s=200))
     page = await open_dashboard(browser, server, TOKEN, width)
     row = page.locator("li.lease")
-    await expect(row).to_contain_text(f"Leader: inbox on web-1 session {leader}")
+    await expect(row).to_contain_text(f"Leader: inbox on web-1 session {leader}, pid 4711")
     await expect(row).to_contain_text(f"Waiting: inbox on web-1 session {standby}")
     await expect(row).to_contain_text(HOSTILE)
     assert await page.evaluate("document.documentElement.scrollWidth") <= width

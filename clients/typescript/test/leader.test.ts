@@ -72,6 +72,18 @@ function candidate(t: TestContext, name: string, fn: (lease: Lease) => unknown =
   return { ...own, terms, stop, running, term: (index: number) => eventually(() => terms[index]) };
 }
 
+test("a leader is listed with its pid, unless its own labels take that place", async (t) => {
+  const full = Object.fromEntries([..."abcdefghijklmnop"].map((key) => [key, ""]));
+  for (const [pid, labels] of [
+    [process.pid, {}],
+    [7, { pid: "7" }],
+    [0, full],
+  ] as const) {
+    await candidate(t, `pid-${pid}`, obey, { labels }).term(0);
+    assert.equal((await show(`pid-${pid}`))?.holders[0]?.pid, pid);
+  }
+});
+
 function startProcess(t: TestContext, name: string, manner = "obeys") {
   const child = spawn(process.execPath, [join(__dirname, "support/candidate.js"), sidecar.address, name, manner]);
   tieToThisProcess(child);

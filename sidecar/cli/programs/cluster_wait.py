@@ -6,10 +6,15 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
+from sidecar.cli.terminal import calls
+from sidecar.cli.terminal.failures import UNREACHABLE, CliError
+from sidecar.cli.terminal.stubs import cluster_pb2
 from sidecar.cli.terminal.target import NOTICE_AFTER_S, Target
 
 if TYPE_CHECKING:
     import tenure
+
+STATUS_TIMEOUT_S = 2.0
 
 
 async def wait_for_cluster(target: Target, connect: Callable[[], Awaitable[tenure.Client]]) -> tenure.Client:
@@ -34,14 +39,38 @@ async def wait_for_cluster(target: Target, connect: Callable[[], Awaitable[tenur
     try:
         while True:
             found = await probe() if sockets_only else []
-            if found and not any(each.listening or each.gone for each in found):  # no permission, or an impossible path
+            may_connect = any(each.listening or each.gone for each in found)
+            if found and not may_connect:  # no permission, or an impossible path
                 raise ConnectError("; ".join(each.problem for each in found), reason="NO_SIDECAR")
             try:
                 return await connecting
             except ConnectError as error:
                 # A port that accepts connections and then drops them has other certificates, or is no sidecar.
-                if error.reason == "PROTOCOL" or (error.reason == "DISCONNECTED" and not sockets_only):
+                dropped_by_port = error.reason == "DISCONNECTED" and not sockets_only
+                if error.reason == "PROTOCOL" or dropped_by_port:
                     raise
             connecting = connect()
     finally:
         notice.cancel()
+
+
+async def raise_if_not_ready(target: Target, outcome: str) -> None:
+    """Raise the cause if a sidecar responds but cannot open sessions. The message starts with ``outcome``."""
+    import grpc
+    from tenure.errors import TenureError
+
+    try:
+        async with asyncio.timeout(STATUS_TIMEOUT_S):
+            status = await calls.send(target, cluster_pb2.GetStatusRequest(), ready=False)
+    except (TimeoutError, CliError, TenureError, grpc.RpcError):
+        return
+    if status.ready:
+        return
+    missing = [peer.node_id for peer in status.peers if not peer.connected]
+    nodes = len(status.peers) + 1
+    if 2 * len(missing) >= nodes:
+        message = f"{outcome}: {status.node_id} has no quorum, because it cannot reach {', '.join(missing)}"
+        todo = "restore a majority (docs/operate/runbook-sidecars.md#no-majority)"
+        raise CliError(message, reason="NO_LEADER", status=UNREACHABLE, todo=todo)
+    message = f"{outcome}: {status.node_id} is not ready: {status.not_ready_reason}"
+    raise CliError(message, reason="NOT_READY", status=UNREACHABLE, todo="'tenure status' shows the node's state")

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TYPE_CHECKING
 
-from sidecar.cli.programs.cluster_wait import wait_for_cluster
+from sidecar.cli.programs.cluster_wait import raise_if_not_ready, wait_for_cluster
 from sidecar.cli.terminal.failures import UNREACHABLE, CliError
 from sidecar.cli.terminal.target import Target
 
@@ -36,7 +36,9 @@ class LeaseWait:
             async with asyncio.timeout(None if math.isinf(self._wait_s) else max(self._left_s(), CONNECT_MIN_S)):
                 return await wait_for_cluster(self._target, connect)
         except TimeoutError as error:
-            message = f"not acquired within {self._wait_s:g} s: no sidecar at {self._target.address} opened a session"
+            outcome = f"not acquired within {self._wait_s:g} s"
+            await raise_if_not_ready(self._target, outcome)
+            message = f"{outcome}: no sidecar at {self._target.address} opened a session"
             todo = "start the sidecar, or wait longer. 'tenure status' shows its state"
             raise CliError(message, reason="NO_SIDECAR", status=UNREACHABLE, todo=todo) from error
 

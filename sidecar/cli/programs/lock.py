@@ -14,12 +14,13 @@ import os
 import shutil
 import signal
 import sys
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Annotated, NoReturn
 
 from tenure._extensions.commands.child import GuardedChild, NotStarted
 
+from sidecar.cli.programs.cluster_wait import raise_if_not_ready
 from sidecar.cli.programs.lease_wait import LeaseWait
 from sidecar.cli.terminal.calls import calling
 from sidecar.cli.terminal.commands import Argument, Option
@@ -118,13 +119,23 @@ async def lock(
             client = await waiting.connect(connect)
             context = waiting.hold(client, capacity=capacity, priority=priority)
         else:
-            with target.notice_if_slow(target.address, CONNECT_S):
-                client = await connect()
+            client = await connect_once(target, connect)
             context = client.lease(name, capacity=capacity, priority=priority)
         async with client:
             under = LeasedCommand(target, signals, [program, *command[1:]], stop_wait, keep_background=keep_background)
             status = await run_under_lease(context, under, wait)
     sys.exit(status)
+
+
+async def connect_once(target: Target, connect: Callable[[], Awaitable[tenure.Client]]) -> tenure.Client:
+    from tenure.errors import ConnectError
+
+    try:
+        with target.notice_if_slow(target.address, CONNECT_S):
+            return await connect()
+    except ConnectError:
+        await raise_if_not_ready(target, "not acquired")
+        raise
 
 
 def find(program: str) -> str:

@@ -8,7 +8,7 @@ from collections import Counter
 from sidecar.cli.jobs.deletion import count_lines
 from sidecar.cli.switches import kills, reports
 from sidecar.cli.switches.scopes import Scope, build_clear_request, fetch_active, no_switch_error
-from sidecar.cli.terminal import calls, job_groups, lease_helpers
+from sidecar.cli.terminal import calls, job_groups, job_helpers, lease_helpers
 from sidecar.cli.terminal.batches import Batch, JobRequest
 from sidecar.cli.terminal.failures import NEXT_STEPS, CliError
 from sidecar.cli.terminal.job_groups import Filters
@@ -38,6 +38,8 @@ async def stop(
     arguments = scope.arguments + filters.arguments
     is_one_name = not selection.is_pattern and not filters
     is_lease = is_one_name and await lease_helpers.is_only_lease(target, channel, scope.tenant, scope.job)
+    if is_one_name and not is_lease:  # A dry run rejects a mistyped name as the real command does.
+        await job_helpers.get_job(target, channel, scope.tenant, scope.job)
     jobs = [] if is_lease else await job_groups.find_jobs(target, channel, selection, filters)
     selected = [scope.job] if is_lease else [job.name for job in jobs]
     existing = {each.job: each for each in await fetch_active(target, channel, selection.tenant)}
@@ -57,7 +59,11 @@ async def stop(
     if selection.is_pattern:
         details.append("  jobs that are created later are not covered, even if their names match")
     if batch.responses:
-        details += [reports.resume_line(target, arguments), *reports.stopped_work_lines(target, scope, batch.responses)]
+        details.append(reports.resume_line(target, arguments))
+        stopped_before = sum(name in existing for name in selected)
+        if stopped_before:
+            details.append(f"  that also resumes {display.pluralize(stopped_before, noun)} stopped before this command")
+        details += reports.stopped_work_lines(target, scope, batch.responses)
     state = "set to drain" if template.mode == switch_pb2.SWITCH_MODE_DRAIN else reports.format_state(template.mode)
     if template.mode != switch_pb2.SWITCH_MODE_KILL:
         batch.report(state, *details)
@@ -94,7 +100,10 @@ def _plan(template: switch_pb2.SetSwitchRequest, job: str, existing: switch_pb2.
 
 async def _check_capacity(batch: Batch, needed: int) -> None:
     """Raise CliError if the batch would reach the maximum number of switches before it finishes."""
-    if not needed or (usage := await batch.fetch_usage("switches")) is None:
+    if not needed:
+        return
+    usage = await batch.fetch_usage("switches")
+    if usage is None:
         return
     tenant, cluster = usage
     used = tenant.used + needed
@@ -132,7 +141,8 @@ async def resume(
     """Clear the switches of the selected jobs. The preview shows who set them and why."""
     scope = Scope(selection.tenant, selection.name)
     active = await fetch_active(target, channel, selection.tenant)
-    switches = sorted((each for each in active if each.job and selection.matches(each.job)), key=lambda each: each.job)
+    switches = [each for each in active if each.job and selection.matches(each.job)]
+    switches.sort(key=lambda each: each.job)
     if filters:
         names = {job.name for job in await job_groups.find_jobs(target, channel, selection, filters)}
         switches = [each for each in switches if each.job in names]
@@ -147,7 +157,10 @@ async def resume(
     )
     shown = causes.most_common(None if target.output is OutputFormat.WIDE else REASONS_MAX)
     others = len(switches) - sum(count for _, count in shown)
-    batch.preview(*(f"  {count} {cause}" for cause, count in [*shown, ("with other reasons", others)] if count))
+    if others:
+        shown.append(("with other reasons", others))
+    batch.preview(*(f"  {count} {cause}" for cause, count in shown))
     batch.confirm(yes=yes)
     await (batch.check() if dry_run else batch.send())
-    batch.report("resumed", *(reports.resumed_work_lines(target, scope, batch.responses) if batch.responses else []))
+    details = reports.resumed_work_lines(target, scope, batch.responses) if batch.responses else []
+    batch.report("resumed", *details)

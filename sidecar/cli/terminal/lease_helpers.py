@@ -44,8 +44,9 @@ def format_get_command(target: Target, tenant: str, name: str) -> str:
 
 
 def format_replica(replica: lease_pb2.LeaseHolder | lease_pb2.LeaseWaiter) -> str:
-    """Name a holder or a waiter. Its session tells apart the replicas that share a name and a host."""
-    return f"{replica.session_id} ({replica.agent or 'no name'} on {replica.host or 'unknown host'})"
+    """Name a holder or a waiter. Its session and pid tell apart the replicas that share a name and a host."""
+    pid = f", pid {replica.pid}" if replica.pid else ""
+    return f"{replica.session_id} ({replica.agent or 'no name'} on {replica.host or 'unknown host'}{pid})"
 
 
 def format_switch(lease: lease_pb2.Lease) -> str:
@@ -54,7 +55,10 @@ def format_switch(lease: lease_pb2.Lease) -> str:
 
 
 def summarize(lease: lease_pb2.Lease) -> str:
-    holders = [f"{'stopping on' if each.killed_by else 'held by'} {format_replica(each)}" for each in lease.holders]
+    holders = []
+    for holder in lease.holders:
+        state = "stopping on" if holder.killed_by else "held by"
+        holders.append(f"{state} {format_replica(holder)}")
     if unlisted := lease.holder_count - len(holders):
         holders.append(f"and {unlisted} more")
     parts = (format_switch(lease), ", ".join(holders) or "no holder", f"{lease.waiter_count} waiting")

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
+import click
+
 from sidecar.cli.terminal import failures, job_helpers, lease_helpers
 from sidecar.cli.terminal.failures import CliError
 from sidecar.cli.terminal.stubs import find_rpc, job_pb2, lease_pb2
@@ -15,10 +17,12 @@ if TYPE_CHECKING:
 # How many job names to fetch for comparison, and how many to suggest.
 CANDIDATES_MAX = 500
 SUGGESTIONS_MAX = 3
+# The commands whose JOB argument can also name a leader.
+LEADER_COMMANDS = ("kill", "pause", "drain", "explain")
 
 
 def add_suggestions(target: Target, error: Exception, job: object) -> CliError | None:
-    """Add similar job names to a JOB_NOT_FOUND error. Return None for other errors, or if no name is similar."""
+    """Add similar job names to a JOB_NOT_FOUND error. Return None for other errors."""
     failure = failures.explain(error)
     if failure is None or failure.reason != "JOB_NOT_FOUND" or not isinstance(job, str):
         return None
@@ -26,13 +30,16 @@ def add_suggestions(target: Target, error: Exception, job: object) -> CliError |
     from tenure.errors import TenureError
 
     tenant, name = job_helpers.split_name(target, job)
+    if click.get_current_context().info_name in LEADER_COMMANDS:
+        failure.message = f"there is no job or leader {name}"
+        failure.todo = "'tenure job ls' lists jobs, and 'tenure lease ls' leaders; use TENANT/NAME for another tenant"
     try:
         found = asyncio.run(find_similar_names(target, tenant, name))
     # The search for similar names failed. Return no suggestions, so that the user sees the original error.
     except (CliError, TenureError, grpc.RpcError):
-        return None
+        return failure
     if not found:
-        return None
+        return failure
     prefix = f"{tenant}/" if "/" in job else ""
     meant = " or ".join(prefix + each for each in found)
     todo = f"did you mean {meant}? {failure.todo}"

@@ -30,9 +30,9 @@ export const leaseSection = ({ leases, moreLeases }, reload) =>
 
 const leaseList = (leases, reload) => h('ul', null, leases.map(lease => leaseRow(lease, reload)))
 
-// The session tells apart the replicas that share a name and a host.
+// The session and the pid tell apart the replicas that share a name and a host.
 const replica = each => [h('b', null, each.agent || 'an unnamed agent'), ` on ${each.host || 'an unknown host'} `,
-  h('span', { class: 'soft' }, `session ${each.sessionId}`, each.token && `, fencing token ${each.token}`, each.metadata && [', ', h('q', null, each.metadata)])]
+  h('span', { class: 'soft' }, `session ${each.sessionId}`, each.pid && `, pid ${each.pid}`, each.token && `, fencing token ${each.token}`, each.metadata && [', ', h('q', null, each.metadata)])]
 
 const unlisted = (total, listed, what) => total > listed.length && h('p', { class: 'soft' }, `and ${(total - listed.length).toLocaleString('en')} more ${what}`)
 

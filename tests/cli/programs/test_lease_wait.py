@@ -43,6 +43,26 @@ def test_wait_for_missing_sidecar_ends(tmp_path: Path) -> None:
     assert "not acquired within 1 s" in log.read_text()
 
 
+def test_lost_quorum_is_named(tmp_path: Path) -> None:
+    nodes = sidecars.three(tmp_path)
+    survivor = nodes["n1"]
+    log = tmp_path / "log"
+    try:
+        for node in nodes.values():
+            node.start()
+        asyncio.run(sidecars.all_ready(list(nodes.values())))
+        nodes["n2"].kill()
+        nodes["n3"].kill()
+        for wait in ("0", "4s"):
+            with locking(survivor.address, log, "poller", "--wait", wait) as lock:
+                assert lock.wait(WAIT_S) == 4
+            assert "n1 has no quorum, because it cannot reach n2, n3 [NO_LEADER]" in log.read_text()
+            assert "start the sidecar" not in log.read_text()
+    finally:
+        for node in nodes.values():
+            node.kill()
+
+
 def test_late_sidecar_is_awaited_and_kill_obeyed(tmp_path: Path) -> None:
     node = sidecars.one(tmp_path)
     log = tmp_path / "log"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -24,20 +25,34 @@ def test_commands_name_the_leader_and_standby(console: Console) -> None:
         wait_until(lambda: leader.get_lease("poller").waiter_count)
         for command in ("lease get poller", "explain poller"):
             text = console.tenure(command).text
-            assert f"holder   {leader.session_id} (inbox on web-1)" in text
-            assert f"waiter   1. {standby.session_id} (inbox on web-1)" in text
-        summary = f"poller: held by {leader.session_id} (inbox on web-1); 1 waiting"
+            assert f"holder   {leader.session_id} (inbox on web-1, pid {os.getpid()})" in text
+            assert f"waiter   1. {standby.session_id} (inbox on web-1, pid {os.getpid()})" in text
+        summary = f"poller: held by {leader.session_id} (inbox on web-1, pid {os.getpid()}); 1 waiting"
         wait_until(lambda: summary in console.tenure("status").text)
-        assert "web-1" in console.tenure("lease ls").text
+        assert {"web-1", str(os.getpid())} <= set(console.tenure("lease ls").text.split())
         assert "tenure lease get poller" in console.tenure("job show poller", status=1).text
-        for command in ("kill", "explain"):
-            assert "did you mean poller?" in console.tenure(f"{command} poler", status=1).text
+        for command in ("kill", "kill --dry-run", "pause", "drain", "explain"):
+            text = console.tenure(f"{command} poler", status=1).text
+            assert "no job or leader poler" in text
+            assert "did you mean poller?" in text
+            assert "tenure lease ls" in console.tenure(f"{command} unlike", status=1).text
         preview = console.tenure("kill poller --dry-run").text
         assert "1 lease would be killed" in preview
         assert "job" not in preview
         assert not console.switches()
         lease.release()
         waiting.result()
+
+
+def test_own_labels_take_precedence_over_the_pid(console: Console) -> None:
+    def show_pid(labels: dict[str, str]) -> object:
+        with tenure.connect_sync(console.address, tenant=console.tenant, labels=labels) as client, client.lease("a"):
+            return console.tenure("lease get a --json").json()["lease"]["holders"][0]["pid"]
+
+    assert show_pid({"zone": "a"}) == os.getpid()
+    assert show_pid({"pid": "project-7"}) == 0
+    assert show_pid({"pid": "9" * 20}) == 0
+    assert show_pid(dict.fromkeys("abcdefghijklmnop", "full")) == 0
 
 
 def test_killed_leader_stays_visible_until_resume(console: Console) -> None:

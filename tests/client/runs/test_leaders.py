@@ -113,7 +113,8 @@ async def test_leftover_work_ends_before_the_release(fake):
         await eventually(lambda: len(tasks) > 1)
 
 
-async def test_stuck_function_keeps_lease_and_never_runs_twice(fake, caplog, monkeypatch):
+@pytest.mark.parametrize("is_killed", [True, False])
+async def test_stuck_function_keeps_lease_and_never_runs_twice(fake, caplog, monkeypatch, is_killed):
     monkeypatch.setattr("tenure._runs.terms.STUCK_AFTER_S", 0)
     monkeypatch.setattr("tenure._runs.worker.CANCEL_TIMEOUT_S", 0.01)
     monkeypatch.setattr("tenure._api.client_state.WORK_TIMEOUT_AFTER_WORK", 0.01)
@@ -124,7 +125,10 @@ async def test_stuck_function_keeps_lease_and_never_runs_twice(fake, caplog, mon
     stop = asyncio.Event()
     working = asyncio.create_task(agent.work(stop=stop, finish_timeout=0))
     await eventually(lambda: leases)
-    fake.kill("poller")
+    if is_killed:
+        fake.kill("poller")
+    else:
+        stop.set()
     await eventually(lambda: "leader poller has not stopped" in caplog.text)
     assert fake.leases == {"poller": leases[0].token}
     assert not leases[0].valid
@@ -134,6 +138,8 @@ async def test_stuck_function_keeps_lease_and_never_runs_twice(fake, caplog, mon
     stop.set()
     await working
     await agent.close()
+    assert fake.leases == {"poller": leases[0].token}
+    fake._apply(lambda: fake.sidecar.expire(*fake.sidecar.sessions))
     async with agent.lifespan():
         await agent.connect()
         fake.clear()

@@ -17,6 +17,7 @@ import grpc.aio
 
 from tenure import durations, errors
 from tenure._api.client_state import ClientState
+from tenure._api.idempotent import Idempotency, decorate
 from tenure._api.jobs.approvals import ApprovalRequest, list_approvals
 from tenure._api.jobs.calls import JobCalls, resolve_actor
 from tenure._base.codec import codec
@@ -25,7 +26,7 @@ from tenure._base.names import normalize_name
 from tenure._base.runtime import forks, loop
 from tenure._base.runtime.async_with import NeedsAsyncWith
 from tenure._base.runtime.mailbox import for_callback
-from tenure._replay.idempotency import Idempotency, decorate
+from tenure._replay.records import admit_key
 from tenure._runs.handlers import job_name
 from tenure._session.connection import addresses
 from tenure._session.connection.connection import CALL_MAX, Connection, Options
@@ -84,7 +85,7 @@ class ConnectOptions(TypedDict, total=False):
     host: str | None
     """The host name that operators see. Defaults to the name of this machine."""
     labels: dict[str, str] | None
-    """Labels that a job's ``selector`` can match."""
+    """Labels that a job's ``selector`` can match. The client adds ``pid``."""
     ttl_ms: int
     """The session's TTL in milliseconds: how long its leases and runs can outlive a process that stops responding.
 
@@ -162,14 +163,20 @@ def read_options(address: str | Sequence[str] | None, options: ConnectOptions) -
     )
 
 
+_LABELS_MAX = 16
+
+
 def _agent_info(options: ConnectOptions) -> session_pb2.AgentInfo:
     agent = options.get("agent")
     host = options.get("host")
+    labels = dict(options.get("labels") or {})
+    if len(labels) < _LABELS_MAX:  # Operators tell the replicas on one host apart by this label.
+        labels.setdefault("pid", str(os.getpid()))
     return session_pb2.AgentInfo(
         agent=agent if agent is not None else f"python-{os.getpid()}",
         version=options.get("version", ""),
         host=host if host is not None else socket.gethostname(),
-        labels=options.get("labels") or {},
+        labels=labels,
     )
 
 
@@ -479,6 +486,7 @@ class Client(JobCalls):
             wait=wait,
             fence=fence,
             timeout=timeout,
+            admit=admit_key,
         )
 
     async def get_record(self, key: str, *, timeout: Seconds | None = None) -> RecordInfo:

@@ -205,8 +205,11 @@ class _Campaign:
             # An ended term would keep its connection alive, and a forked child could then not use gRPC.
             if not leader.is_running:
                 leader.last_term = None
+            if self.term is not None and self.term.is_running:
+                lease.leave_to_expire()
+            else:
+                lease.give_up()
             self.term = None
-            lease.give_up()
 
     def _log_obstacle(self, obstacle: str, message: str) -> None:
         if obstacle != self._obstacle and not self.is_stopped:

@@ -71,7 +71,7 @@ class Term:
             self._log_failure()
             await self._end_leftovers()
         if self.is_running:
-            log.error("leader %s is still running, but loses its lease because the client is closing", self._lease.name)
+            log.error("leader %s is still running at close, and loses its lease when the session expires", self._lease.name)
 
     def _keeps_waiting(self) -> bool:
         if time.monotonic() >= self._report_stuck_at:

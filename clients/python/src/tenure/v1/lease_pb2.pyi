@@ -109,6 +109,7 @@ class LeaseHolder(_message.Message):
     AGENT_FIELD_NUMBER: _builtins.int
     HOST_FIELD_NUMBER: _builtins.int
     KILLED_BY_FIELD_NUMBER: _builtins.int
+    PID_FIELD_NUMBER: _builtins.int
     session_id: _builtins.str
     token: _builtins.int
     granted_ms: _builtins.int
@@ -122,6 +123,8 @@ class LeaseHolder(_message.Message):
     host: _builtins.str
     killed_by: _builtins.str
     """The kill switch that has made the fencing token stale, if any. The holder must stop, and then release the lease."""
+    pid: _builtins.int
+    """The session's label `pid`, or 0 if that is not a process id."""
     def __init__(
         self,
         *,
@@ -134,10 +137,11 @@ class LeaseHolder(_message.Message):
         agent: _builtins.str = ...,
         host: _builtins.str = ...,
         killed_by: _builtins.str = ...,
+        pid: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "deadline_ms", b"deadline_ms", "granted_ms", b"granted_ms", "host", b"host", "killed_by", b"killed_by", "metadata", b"metadata", "remaining_ms", b"remaining_ms", "session_id", b"session_id", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "deadline_ms", b"deadline_ms", "granted_ms", b"granted_ms", "host", b"host", "killed_by", b"killed_by", "metadata", b"metadata", "pid", b"pid", "remaining_ms", b"remaining_ms", "session_id", b"session_id", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -153,6 +157,7 @@ class LeaseWaiter(_message.Message):
     DEADLINE_MS_FIELD_NUMBER: _builtins.int
     AGENT_FIELD_NUMBER: _builtins.int
     HOST_FIELD_NUMBER: _builtins.int
+    PID_FIELD_NUMBER: _builtins.int
     session_id: _builtins.str
     priority: _builtins.int
     queued_ms: _builtins.int
@@ -162,6 +167,8 @@ class LeaseWaiter(_message.Message):
     deadline_ms: _builtins.int
     agent: _builtins.str
     host: _builtins.str
+    pid: _builtins.int
+    """The session's label `pid`, or 0 if that is not a process id."""
     def __init__(
         self,
         *,
@@ -171,10 +178,11 @@ class LeaseWaiter(_message.Message):
         deadline_ms: _builtins.int = ...,
         agent: _builtins.str = ...,
         host: _builtins.str = ...,
+        pid: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "deadline_ms", b"deadline_ms", "host", b"host", "priority", b"priority", "queued_ms", b"queued_ms", "session_id", b"session_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "deadline_ms", b"deadline_ms", "host", b"host", "pid", b"pid", "priority", b"priority", "queued_ms", b"queued_ms", "session_id", b"session_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

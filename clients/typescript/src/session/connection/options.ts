@@ -8,6 +8,7 @@ import { invalid } from "../../base/arguments.js";
 import { type Duration, toMs } from "../../base/durations.js";
 
 const DEFAULT_ADDRESS = "unix:/run/tenure/tenure.sock";
+const LABELS_MAX = 16;
 const TLS_PARTS = ["ca", "cert", "key"] as const;
 
 /** Each part is PEM data or the path of a PEM file. Without `ca`, Node's default certificate authorities are trusted. */
@@ -28,7 +29,7 @@ export interface ConnectionOptions {
   timeout?: Duration;
   /** The version of your program. Operators see it, and a job's selector can match it. */
   version?: string;
-  /** Labels that a job's selector can match. */
+  /** Labels that a job's selector can match. The client adds `pid`. */
   labels?: Readonly<Record<string, string>>;
 }
 
@@ -124,6 +125,8 @@ export function toSettings(name: string, options: ConnectionOptions) {
   const timeoutMs = toMs(options.timeout ?? 10_000, "timeout");
   if (!timeoutMs) throw wrong("timeout", "must be above 0");
   const labels = entries(options.labels ?? {}, "labels").map(([key, value]) => [key, text(value, `labels.${key}`)]);
+  // Operators tell the replicas on one host apart by this label. It goes first, so that the user's own replaces it.
+  if (labels.length < LABELS_MAX) labels.unshift(["pid", String(process.pid)]);
   const info = {
     agent: text(name, "name"),
     version: options.version ?? "",

@@ -61,6 +61,8 @@ DEATH_NOTICED_WITHIN = 0.25
 CLOSE_TIMEOUT = 2.0
 # The longest timeout of a call in seconds, including time spent queued. The stream has no timeout (requirement 7).
 CALL_MAX = 86_460.0
+# The longest wait, in seconds, that the cluster accepts in one request.
+WAIT_MAX = 86_400.0
 # A timer that fires this many seconds late shows that the process was paused, throttled or starved of CPU time.
 PAUSE_THRESHOLD = 0.5
 # After the process was paused, the client waits this many seconds for a renewal before it checks whether the session
@@ -157,6 +159,7 @@ class Connection:
         self._lost_at: float | None = None  # when the loss of the sidecar was logged
         self._failed = False
         self.closing = False  # if true, no new work may start
+        self.releases_at_close = True  # if false, the session expires as after a crash
         self._work_until = float("inf")
         self._closed = False
         self._finished = False
@@ -187,7 +190,8 @@ class Connection:
         """Close the session, which releases everything that it holds. Then stop all tasks and close all sockets."""
         if self._finished or not self.owner.is_current:
             return
-        if not self._closed and self._carried is self.session and self.session.id:
+        is_attached = self._carried is self.session and bool(self.session.id)
+        if self.releases_at_close and is_attached and not self._closed:
             # Ignore a failure to close the session, because the session then expires after its grace period or TTL.
             with suppress(errors.TenureError):
                 await self.call(CLOSE, session_pb2.CloseSessionRequest, timeout=CLOSE_TIMEOUT, session=self.session)

@@ -8,7 +8,7 @@
 * A release is retried until the sidecar confirms it or the session ends. Cancelling the calling task therefore never
   leaves an orphaned lease.
 * Within one client, only one handle holds a name at a time. Other tasks queue locally before they queue in the cluster.
-* State changes only on the I/O thread (_base/runtime/loop.py), but any thread may read it. Blocks and callbacks run in the
+* State changes only on the I/O thread (runtime/loop.py), but any thread may read it. Blocks and callbacks run in the
   user's threads and event loops.
 """
 
@@ -220,6 +220,12 @@ class LeaseState:
         """Release a lease that no code uses, without waiting for the confirmation."""
         self.start_release()
         self._mark_block_done()
+
+    def leave_to_expire(self) -> None:
+        """Let the client close without a release, which would start a successor beside code that is still running."""
+        self.connection.releases_at_close = False
+        if self.block_done is not None:
+            self.block_done.set()
 
     def _free_slot(self, cause: str) -> None:
         """Release a lease that a kill switch has invalidated.
