@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import ast
 import functools
+import importlib
+import inspect
 import json
 import re
 import sys
@@ -18,6 +20,7 @@ from tenure.version import __version__
 
 from scripts.source_files import list_source_files
 from sidecar.core.kernel.levels import Feature
+from sidecar.core.kernel.part import Part
 
 pytestmark = pytest.mark.gate
 
@@ -330,15 +333,62 @@ def test_modules_have_no_import_cycles() -> None:
     assert not circles({name: used_modules(path, known) for name, path in modules()})
 
 
-@pytest.mark.parametrize("package", ["tenure._session.connection", "tenure._base.runtime", "tenure._base.codec"])
-def test_a_private_client_package_is_in_no_import_cycle(package: str) -> None:
-    """With the package treated as one module, nothing that it imports may import it back."""
+# The layers of the Python client, lowest first. Each but the last is a directory.
+CLIENT_LAYERS = ["_base", "_session", "_replay", "_runs", "_extensions", "_api", "integrations"]
+# The modules at the top of the package, whose paths are released, by the directory to which they belong.
+CLIENT_HOMES = {
+    "_base": "_stored_response clock durations errors fingerprint values version",
+    "_session": "switches watching",
+    "_session.leases": "lease",
+    "_session.records": "dedup",
+    "_extensions.metering": "budgets limits usage",
+    "_api": "__init__ __main__ agent client effects logs metering providers run sync",
+    "_api.jobs": "jobs",
+    "integrations": "_fencing frameworks postgres redis temporal testing",
+}
+
+
+def place_in_client(path: Path) -> tuple[str, ...]:
+    """Return the layer, the subdirectories and the name of a client's file."""
+    parts = path.relative_to(CLIENT / "tenure").with_suffix("").parts
+    for home, names in CLIENT_HOMES.items():
+        if parts[0] in names.split():
+            return (*home.split("."), f"tenure.{parts[0]}", *parts[1:])
+    assert parts[0] in CLIENT_LAYERS, f"move {path.name} into the directory of a layer"
+    return parts
+
+
+def list_client_imports() -> Iterator[tuple[tuple[str, ...], tuple[str, ...]]]:
+    """Yield the places of each importing and imported file, also for deferred and type-only imports."""
     paths = {name: path for name, path in modules() if fits(name, "tenure")}
-    node = {name: package if fits(name, package) else name for name in paths}
-    uses: dict[str, set[str]] = {each: set() for each in node.values()}
+    places = {name: place_in_client(path) for name, path in paths.items()}
     for name, path in paths.items():
-        uses[node[name]] |= {node[used] for used in used_modules(path, set(paths))} - {node[name]}
+        for used in used_modules(path, set(paths)):
+            yield places[name], places[used]
+
+
+def test_client_layers_import_only_downwards() -> None:
+    height = CLIENT_LAYERS.index
+    assert not [(user, used) for user, used in list_client_imports() if height(used[0]) > height(user[0])]
+
+
+def test_client_files_and_subdirectories_form_no_cycle() -> None:
+    """Within each directory, a subdirectory counts as one module."""
+    uses: dict[str, set[str]] = {}
+    for user, used in list_client_imports():
+        depth = 1
+        while user[:depth] == used[:depth] and depth < len(user):
+            depth += 1
+        target = "/".join(used[:depth])
+        uses.setdefault("/".join(user[:depth]), set()).add(target)
+        uses.setdefault(target, set())
     assert not circles(uses)
+
+
+def test_replay_reads_no_errors_of_model_providers() -> None:
+    """Their reader is in the lowest layer only because the codec and `Retry` need it outside a run."""
+    readers = {user[0] for user, used in list_client_imports() if used[-1].startswith("provider_")}
+    assert readers and "_replay" not in readers
 
 
 def test_architecture_doc_names_every_directory() -> None:
@@ -396,6 +446,38 @@ def test_core_mentions_older_releases_only_in_legacy_package() -> None:
         if fits(name, "sidecar.core") and not fits(name, "sidecar.core.legacy") and path.name != "levels.py":
             found = re.search(r"[Ll]evels? [1-9]|\b0\.[1-9]\.0\b|_legacy|[\"']job/", path.read_text())
             assert not found, f"{name}: '{found[0]}' belongs in core/legacy"
+
+
+def classes_in(package: str) -> Iterator[type]:
+    for name, _ in modules():
+        if fits(name, package):
+            members = inspect.getmembers(importlib.import_module(name), inspect.isclass)
+            yield from (kind for _, kind in members if kind.__module__ == name)
+
+
+def overridden_methods(kind: type) -> Iterator[str]:
+    """Yield the methods and properties of the core that a class replaces. An abstract one has nothing to replace."""
+    for base in kind.__mro__[1:]:
+        if not fits(base.__module__, "sidecar.core"):
+            continue
+        for name in vars(kind).keys() & vars(base).keys():
+            member = vars(base)[name]
+            is_code = inspect.isroutine(member) or isinstance(member, property)
+            if is_code and not getattr(member, "__isabstractmethod__", False):
+                yield name
+
+
+def test_core_overrides_no_private_method() -> None:
+    for kind in classes_in("sidecar.core"):
+        private = [name for name in overridden_methods(kind) if name.startswith("_") and not name.endswith("__")]
+        assert not private, f"{kind.__name__} overrides {private}: declare an abstract method or a seam"
+
+
+def test_legacy_only_implements_seams() -> None:
+    assert list(overridden_methods(type("Old", (Part,), {"handlers": None}))) == ["handlers"]
+    for kind in classes_in("sidecar.core.legacy"):
+        assert not issubclass(kind, Part), f"{kind.__name__} extends a part: implement a seam instead"
+        assert not list(overridden_methods(kind)), kind.__name__
 
 
 def test_legacy_explains_the_old_rule_of_each_condition() -> None:

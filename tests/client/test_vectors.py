@@ -12,13 +12,12 @@ from typing import Any
 import pytest
 import tenure
 import tenure.testing
-from tenure._api.older_forms import once_effect
+from tenure._api.older_forms import once_effect, once_policy
 from tenure._base.codec import codec
+from tenure._base.library_errors.error_outcomes import NOT_DONE, outcome_of_status
 from tenure._base.serialization import JsonSerializer
 from tenure._replay.calls import current_call
-from tenure._replay.idempotency import effect_options
 from tenure._replay.identity.arguments import step_identity
-from tenure._replay.outcomes.error_outcomes import NOT_DONE, outcome_of_status
 from tenure._replay.state import RunState
 from tenure._replay.unawaited import Unawaited
 from tenure.fingerprint import fingerprint
@@ -38,7 +37,7 @@ VECTORS = json.loads(
     object_hook=lambda fields: NOTATION[fields["@"]](fields["of"]) if "@" in fields else fields,
 )
 RUN: Any = SimpleNamespace(key=str, unawaited=Unawaited())
-RAISE = effect_options("raise")
+RAISE = once_policy("raise")
 FORMS: dict[str, Callable[[Any], str]] = {
     "fingerprint": lambda value: fingerprint(value).hex(),
     "effect": lambda value: once_effect(RUN, "email", value, print, None, None, "raise", RAISE)._call.key,

@@ -1,4 +1,4 @@
-"""What the guarantees cost: ``python -m tests.databases.costs``, after ``make test-databases``.
+"""The cost of the guarantees: ``python -m tests.databases.costs``, after ``make test-databases``.
 
 The ways that are compared take turns, so that other load on the machine meets all of them alike.
 """
@@ -13,7 +13,7 @@ import redis
 import tenure
 from temporalio.client import Client
 from tenure import postgres, temporal, testing
-from tenure._fencing import await_if_needed
+from tenure._replay.drivers import await_if_needed
 from tenure.redis import Lock, once_sync, write_sync
 
 from tests.databases import servers

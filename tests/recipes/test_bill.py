@@ -9,6 +9,7 @@ import asyncio
 import itertools
 import json
 import os
+import re
 import shutil
 import socket
 import subprocess
@@ -189,8 +190,9 @@ def warnings(caplog: pytest.LogCaptureFixture) -> Callable[[], list[str]]:
     """Return the warnings of metering. A slow machine adds others, about a blocked event loop."""
     notices.warn_once.cache_clear()
     caplog.set_level("WARNING", "tenure")  # A Celery worker of another test raises the root logger's level.
+    is_metering = re.compile(r"_extensions/metering|_base/notices").search
     return lambda: [
-        each.getMessage() for each in caplog.records if "_metering" in each.pathname and each.levelname == "WARNING"
+        each.getMessage() for each in caplog.records if is_metering(each.pathname) and each.levelname == "WARNING"
     ]
 
 

@@ -30,7 +30,7 @@ SENDERS = [*clients.HTTP_CLIENTS, *clients.SDKS, clients.with_resend, clients.wi
 NEW_PROCESS = """
 import json, sys
 from tenure._base.codec.exceptions import decode_error
-from tenure._replay.outcomes.error_outcomes import list_outcomes
+from tenure._base.library_errors.error_outcomes import list_outcomes
 errors = map(decode_error, json.load(sys.stdin))
 print(json.dumps([[type(e).__module__, type(e).__qualname__, str(e), list_outcomes(e)] for e in errors]))
 """

@@ -16,9 +16,9 @@ from typing import Any
 import pytest
 import tenure
 from tenure import testing
-from tenure._replay.outcomes.error_outcomes import outcome_of, outcome_of_response
+from tenure._base.library_errors.error_outcomes import outcome_of, outcome_of_response
 
-from tests.client.extensions.providers.test_error_outcomes import post
+from tests.client.base.library_errors.test_error_outcomes import post
 from tests.client.failing_servers import (
     PATIENCE,
     TIMEOUT,

@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 from tenure import providers
 from tenure._base.codec.exceptions import decode_error, encode_error
-from tenure._extensions.providers.errors import classify
+from tenure._base.library_errors.provider_errors import classify
 
 QUESTION: Any = [{"role": "user", "content": "hi"}]
 FAILS = None

@@ -15,6 +15,8 @@ import pytest
 import tenure
 from tenure import testing
 from tenure._base.aliases import ALIASES
+from tenure._base.codec.loaded_classes import find_loaded, reference_to
+from tenure._base.stored_modules import CURRENT_MODULES
 
 from chaos.sim import releases
 from tests.client.base.released_names import list_public_names, read_names
@@ -171,6 +173,28 @@ def test_a_pickle_can_name_an_old_module() -> None:
     from tenure._session.connection.session import Session
 
     assert pickle.loads(b"ctenure.session\nSession\n.") is Session  # noqa: S301
+
+
+@pytest.mark.parametrize(
+    ("module", "name"),
+    [
+        ("tenure._effects.doubts", "EffectInDoubt"),
+        ("tenure._jobs.approvals", "ApprovalRequest"),
+        ("tenure.run", "NotNow"),
+        ("tenure.run", "Permanent"),
+        ("tenure.run", "Retry"),
+    ],
+)
+def test_moved_class_keeps_its_stored_path(module: str, name: str) -> None:
+    moved = getattr(tenure, name)
+    assert reference_to(moved) == (module, name)
+    assert find_loaded(module, name) is moved
+    assert pickle.loads(f"c{module}\n{name}\n.".encode()) is moved  # noqa: S301
+
+
+@pytest.mark.parametrize(("stored", "current"), CURRENT_MODULES.items())
+def test_stored_module_forwards_to_its_current_file(stored: str, current: str) -> None:
+    assert import_module(stored).__all__ == import_module(current).__all__
 
 
 def test_unknown_modules_and_names_still_fail() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from tenure._replay.idempotency import Idempotency
+from tenure._api.idempotent import Idempotency
 from tenure._session.records.attempts import AttemptState
 from tenure.dedup import Attempt, Completed, JsonSerializer
 

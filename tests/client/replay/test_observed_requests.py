@@ -176,7 +176,7 @@ def test_requests_are_observed_after_a_cassette():
     program = """
 import http.client, sys
 from unittest import mock
-from tenure._base.runtime.host_process import watch_requests
+from tenure._base.runtime.host_process.requests import watch_requests
 
 with mock.patch("http.client.HTTPConnection"):
     watch_requests(lambda request: print(request.method))

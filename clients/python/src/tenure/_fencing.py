@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import inspect
-from collections.abc import Awaitable, Coroutine
+from collections.abc import Coroutine
 from typing import Any, TypeVar, cast
 
 from tenure import errors
@@ -12,15 +11,7 @@ from tenure.lease import Lease, state_of
 from tenure.run import Run
 from tenure.sync import SyncLease, unwrap_lease
 
-__all__ = [
-    "Right",
-    "await_if_needed",
-    "effect_key",
-    "fence_name",
-    "raise_if_over",
-    "run_without_loop",
-    "stale_token_error",
-]
+__all__ = ["Right", "effect_key", "fence_name", "raise_if_over", "run_without_loop", "stale_token_error"]
 
 T = TypeVar("T")
 Right = Run | Lease | SyncLease
@@ -61,11 +52,6 @@ def effect_key(right: Right, key: str) -> str:
 def stale_token_error(name: str, token: int, newest: int) -> errors.StaleToken:
     message = f"a newer holder of {name} has written with token {newest}; this one has token {token}, and must stop"
     return errors.StaleToken(message, reason="STALE_TOKEN", facts={"current_token": str(newest)})
-
-
-async def await_if_needed(value: Awaitable[T] | T) -> T:
-    """Await ``value`` if it is awaitable, so that one implementation serves blocking and asynchronous clients."""
-    return await value if inspect.isawaitable(value) else value
 
 
 def run_without_loop(call: Coroutine[Any, Any, T]) -> T:

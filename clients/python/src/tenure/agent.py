@@ -17,20 +17,21 @@ import os
 import threading
 import time
 import weakref
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AbstractContextManager, asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, suppress
 from datetime import timedelta
 from types import TracebackType
 from typing import Any, ParamSpec, TypedDict, TypeVar, Unpack, cast
 
 from tenure import durations, errors
+from tenure._api.agent_calls import AgentCalls
+from tenure._api.idempotent import Idempotency, decorate, decorate_sync
 from tenure._api.jobs.calls import FINISH_TIMEOUT, JobDecorator, handler_spec
 from tenure._api.jobs.messages import ShortTraceback
 from tenure._base.forwarding import forward_old_names
 from tenure._base.runtime import forks
 from tenure._base.runtime.async_with import NeedsAsyncWith
 from tenure._base.runtime.scopes import wait_uninterrupted
-from tenure._replay.idempotency import Idempotency, decorate, decorate_sync
 from tenure._runs.handler_specs import remember_spec
 from tenure._runs.handlers import Handler, Handlers, job_name, returns_awaitable
 from tenure._runs.leaders import Leader, check_function, leader_name
@@ -118,6 +119,7 @@ class _LazyClient:
         self.client = Client(self.connection, session=True)
         self.state = state_of(self.client)
         self.handed_out = False  # user code has a reference to the client and may use it at any time
+        self._borrowers: set[object] = set()
         self.attached = False
         self._override = addresses.override
         self.rejection: errors.TenureError | None = None
@@ -129,8 +131,10 @@ class _LazyClient:
         self._opening.add_done_callback(self._finish_opening)
 
     def _finish_opening(self, opening: asyncio.Task[None]) -> None:
-        error = None if opening.cancelled() else opening.exception()
-        self.attached = not opening.cancelled() and error is None
+        if opening.cancelled():
+            return
+        error = opening.exception()
+        self.attached = error is None
         if isinstance(error, errors.TenureError):
             self.rejection = error
             self.state.begin_close()  # Close the rejected client, so that the agent's next use opens a new one.
@@ -178,10 +182,21 @@ class _LazyClient:
                     log.warning("%s waiting for a sidecar: %s", subject, error.message)
                     interval = WARN_AGAIN_S
 
+    @contextmanager
+    def borrowed(self) -> Iterator[None]:
+        """Keep a fork from closing the client during a call, which the session does not see if it is unary."""
+        borrower = object()
+        self._borrowers.add(borrower)
+        try:
+            yield
+        finally:
+            self._borrowers.remove(borrower)
+
     @property
     def usable(self) -> bool:
         orphaned = self.connection.orphaned
-        return self.open and not orphaned and self.rejection is None and self._override is addresses.override
+        redirected = self._override is not addresses.override  # by a test
+        return self.open and not orphaned and self.rejection is None and not redirected
 
     @property
     def open(self) -> bool:
@@ -194,7 +209,7 @@ class _LazyClient:
         worker = self.state.worker
         busy = worker.busy or any(attempt.at_work for attempt in list(connection.attempts))
         holds = connection.session.leases or connection.session.in_flight or self.state.leases.waits
-        return not (self.handed_out or busy or holds)
+        return not (self.handed_out or self._borrowers or busy or holds)
 
 
 class _Lifespan:
@@ -206,11 +221,14 @@ class _Lifespan:
         self.serving: asyncio.Task[None] | None = None
 
 
-class Agent:
-    """A client that decorates functions at import time and connects at first use.
+class Agent(AgentCalls):
+    """The entry point of the client. It decorates functions at import time, and connects at first use.
 
     An agent opens one connection per process and event loop. To serve its jobs, call `run` in a dedicated program, use
     `lifespan` in a web server, or await `work` anywhere else.
+
+    Calls such as `trigger_job` also work in a process that serves nothing. They raise ConnectError if the agent cannot
+    connect within ``connect_timeout``. Threads and plain handlers use `trigger_job_sync` and `wait_for_result_sync`.
     """
 
     def __init__(
@@ -256,7 +274,8 @@ class Agent:
             if opened is None or not opened.usable:
                 forks.mark_used()
                 self._forget_unusable()
-                opened = self._opened[loop] = _LazyClient(read_options(self._address, self._options), loop)
+                opened = _LazyClient(read_options(self._address, self._options), loop)
+                self._opened[loop] = opened
                 if loop is not None:
                     for register in self._jobs.values():
                         register(opened.client)
@@ -265,7 +284,8 @@ class Agent:
         return opened
 
     def _forget_unusable(self) -> None:
-        for loop, opened in [each for each in list(self._opened.items()) if not each[1].usable]:
+        unusable = {loop: opened for loop, opened in list(self._opened.items()) if not opened.usable}
+        for loop, opened in unusable.items():
             del self._opened[loop]
             if opened.open:  # a test has redirected the address, so the old connection must not be used
                 opened.connection.io_thread.post(opened.state.begin_close)
@@ -297,6 +317,22 @@ class Agent:
         self._opened[None].handed_out = True
         return client
 
+    @asynccontextmanager
+    async def _borrow(self) -> AsyncIterator[Client]:
+        opened = self._begin(asyncio.get_running_loop())
+        with opened.borrowed():
+            if not opened.attached:
+                await opened.connection.io_thread.run_async(opened.ready)
+            yield opened.client
+
+    @contextmanager
+    def _borrow_sync(self) -> Iterator[SyncClient]:
+        opened = self._begin(None)
+        with opened.borrowed():
+            if not opened.attached:
+                opened.connection.io_thread.run(opened.ready)
+            yield SyncClient(opened.client)
+
     async def close(self) -> None:
         """Close the client of this event loop, if any. By default, a client closes when its event loop ends."""
         opened = self._opened.pop(asyncio.get_running_loop(), None)
@@ -315,7 +351,13 @@ class Agent:
     # ---- jobs --------------------------------------------------------------------------------------------------
 
     def job(self, name: str, *, replace: bool = False, **define: Unpack[HandlerOptions]) -> JobDecorator:
-        """Decorate a function as the handler of a job. The function is returned unchanged. See `Client.job`."""
+        """Decorate a function as the handler of a job. The function is returned unchanged.
+
+        ``name`` may end with ``*``, to serve all jobs with that prefix. An async handler receives a `Run`. A plain one
+        runs in a thread, and receives a `SyncRun`. It returns the run's result, or raises to fail the attempt.
+
+        With ``owner=...`` and other `JobOptions`, the agent also defines the job. `Client.job` has the exact rules.
+        """
         return self._make_job_decorator(name, define, lambda client: client.job(name, replace=replace, **define))
 
     def on_every_replica(self, name: str, *, replace: bool = False, **define: Unpack[HandlerOptions]) -> JobDecorator:
@@ -406,7 +448,8 @@ class Agent:
                 await self._end(lifespan)
 
     async def _end(self, lifespan: _Lifespan) -> None:
-        if (opened := self._opened.get(asyncio.get_running_loop())) is not None:
+        opened = self._opened.get(asyncio.get_running_loop())
+        if opened is not None:
             opened.state.worker.hand_over()
         lifespan.stop.set()
         cancelled = None
@@ -485,7 +528,8 @@ class Agent:
             idempotency, for_begin = _split_idempotent_options(key, **options)
 
             async def begin(name: str, fingerprint: bytes) -> BeginResult:
-                return await (await self._reach()).client.begin(name, fingerprint=fingerprint, **for_begin)
+                opened = await self._reach()
+                return await opened.client.begin(name, fingerprint=fingerprint, **for_begin)
 
             def begin_sync(name: str, fingerprint: bytes) -> SyncBeginResult:
                 return self._reach_sync().begin(name, fingerprint=fingerprint, **for_begin)
@@ -503,7 +547,10 @@ def _make_lease_handle(function: Handler, state: LeaseState) -> Lease | SyncLeas
 
 async def borrow_client(agent: Agent, *, blocking: bool, wait: float = 0.0) -> Client | SyncClient:
     """Return the agent's client for one call. Unlike after `Agent.connect`, a fork may still close it when idle."""
-    return agent._reach_sync(wait) if blocking else (await agent._reach(wait)).client
+    if blocking:
+        return agent._reach_sync(wait)
+    opened = await agent._reach(wait)
+    return opened.client
 
 
 def _split_idempotent_options(

@@ -14,7 +14,7 @@ from types import TracebackType
 
 from tenure import errors
 from tenure._base.forwarding import forward_old_names
-from tenure._extensions.metering.account import Account
+from tenure._extensions.metering.account import Account, account_of
 from tenure._extensions.metering.request_log import RequestLog, cause_of
 from tenure._replay.drivers import Driver
 from tenure._replay.state import RunState
@@ -47,12 +47,12 @@ class Reservation:
         if usd is None and tokens is None:
             raise errors.InvalidArgument("pass the maximum cost of the call: run.reserve(usd=..., tokens=...)")
         self._run = run
-        self._account = run.account
+        self._account = account_of(run)
         self._entry = run.calls.current()
         self._price = price
         self._model = model
         self._wait = wait
-        self._usd, self._tokens = amounts(run.account, None, usd, tokens, price, model)
+        self._usd, self._tokens = amounts(self._account, None, usd, tokens, price, model)
         self._open: bool | None = None  # None until the block is entered
 
     def settle(self, usage: object = None, *, usd: Dollars | None = None, tokens: int | None = None) -> None:

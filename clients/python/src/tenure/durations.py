@@ -9,8 +9,8 @@ import re
 from datetime import timedelta
 
 from tenure import errors
-from tenure._api.jobs.messages import format_value
 from tenure._base.forwarding import forward_old_names
+from tenure._base.text import format_value
 
 __all__ = ["Seconds", "milliseconds", "parse_milliseconds", "resolve_timeout", "seconds"]
 

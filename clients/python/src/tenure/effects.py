@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Any, Literal, TypeVar, overload
 
 from tenure import errors
-from tenure._api.older_forms import once_effect
+from tenure._api.older_forms import once_effect, once_policy
 from tenure._api.older_messages import choose_effect, choose_step
 from tenure._base.forwarding import forward_old_names
 from tenure._base.notices import warn_once
@@ -18,7 +18,7 @@ from tenure._replay.calls import Call, call_id, current_call
 from tenure._replay.definitions import Caller, Definition, Identity, Key
 from tenure._replay.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
 from tenure._replay.effects import FINGERPRINT_DIGITS, Effect, bind
-from tenure._replay.idempotency import InDoubt, effect_options
+from tenure._replay.idempotency import InDoubt, effect_options, owner_loss_of
 from tenure._replay.identity.arguments import captured_by, digest_step
 from tenure._replay.identity.message_ids import MessageIds
 from tenure._replay.journal.sites import Site, find_site
@@ -27,9 +27,10 @@ from tenure._replay.state import RunState, has_active_runs
 from tenure._replay.steps import Step
 from tenure._replay.turns import Turn
 from tenure._replay.unawaited import as_coroutine_function
+from tenure._runs.views import find_run
 from tenure._session.older_sidecars import Feature, effects_not_enabled, scope_not_enabled
 from tenure.dedup import Classify, ErrorOutcome
-from tenure.run import current, state_of
+from tenure.run import current
 
 __all__ = ["InDoubt", "current", "effect", "once", "step"]
 
@@ -168,8 +169,9 @@ def effect(
             function, functools.partial(effect, name=name, key=key, in_doubt=in_doubt, approval=approval, scope=scope)
         )
     declared = Definition(function, "effect", name, key)
-    options = effect_options(in_doubt, strict=True)
-    adapted = functools.cache(lambda: options.of(function))  # Annotations may name classes that are defined later.
+    owner_loss = owner_loss_of(in_doubt)
+    # Annotations may name classes that are defined later.
+    adapted = functools.cache(lambda: effect_options(function, owner_loss))
 
     async def perform(
         run: RunState | None, driver: Driver, args: tuple[Any, ...], kwargs: dict[str, Any], _: Site
@@ -253,9 +255,9 @@ def once(
         given.apply_defaults()
         caller = Caller(function, captured_by(function), given.arguments.pop("self", None))
         which = None if key is None else key(*args, **kwargs)
-        options = effect_options(in_doubt, classify, other_errors)
+        policy = once_policy(in_doubt, classify, other_errors)
         bound = bind(function, args, kwargs)
-        return await once_effect(run, name, dict(given.arguments), bound, caller, which, in_doubt, options).run(driver)
+        return await once_effect(run, name, dict(given.arguments), bound, caller, which, in_doubt, policy).run(driver)
 
     return _wrap(function, name, perform)
 
@@ -288,12 +290,6 @@ def _wrap(function: Callable[..., Any], name: str, perform: Perform) -> Callable
     call_async.__tenure__ = True  # type: ignore[attr-defined]
     forms = (function, inspect.unwrap(function), getattr(function, "__call__", None))  # noqa: B004
     return as_coroutine_function(call_async) if any(map(inspect.iscoroutinefunction, forms)) else call_sync
-
-
-def find_run() -> RunState | None:
-    """Return the run of this context. A forked child inherits the context, but cannot use its parent's run."""
-    run = current.get(None)
-    return state_of(run) if run is not None and state_of(run).connection.owner.is_current else None
 
 
 def _identify(run: RunState, definition: Definition, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Identity:

@@ -11,10 +11,11 @@ from typing import Any, Literal, TypedDict, cast, get_type_hints
 from zoneinfo import ZoneInfo
 
 from tenure import errors
-from tenure._api.jobs.messages import format_value, option_of
+from tenure._api.jobs.messages import option_of
 from tenure._api.jobs.zones import describe_unknown_zone, is_known_zone
+from tenure._base.serialization import encode_value
+from tenure._base.text import format_value
 from tenure.durations import LONGEST, Seconds, milliseconds
-from tenure.run import encode_value
 from tenure.switches import enum_name
 from tenure.usage import NOTHING, Cost
 from tenure.v1 import job_pb2

@@ -15,17 +15,18 @@ from typing import Any
 
 from tenure import errors
 from tenure._base.forwarding import forward_old_names
+from tenure._base.library_errors.provider_errors import mark_left_limit
 from tenure._base.runtime.async_with import NeedsAsyncWith
 from tenure._base.runtime.loop import IOThread
+from tenure._base.text import shorten
+from tenure._extensions.metering.not_now import not_now
 from tenure._extensions.providers.deferrals import belongs_to_block
-from tenure._extensions.providers.errors import mark_left_limit
 from tenure._replay.call_log import Entry
-from tenure._replay.identity.arguments import shorten
+from tenure._runs.handler_errors import Retry
+from tenure._runs.views import current_run
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.unary import call_unary
 from tenure.durations import Seconds, milliseconds, seconds
-from tenure.providers import not_now
-from tenure.run import Retry, current, state_of
 from tenure.v1 import limit_pb2, limit_pb2_grpc
 
 __all__ = ["Limit", "SyncLimit"]
@@ -74,8 +75,8 @@ class Limit(NeedsAsyncWith):
 
         The current run is looked up now, because the returned function may be called in another thread.
         """
-        run = current.get(None)
-        entry = None if run is None else state_of(run).calls.current()
+        run = current_run()
+        entry = None if run is None else run.calls.current()
         return lambda: self._take(requests, tokens, wait, entry)
 
     async def _take(self, requests: int, tokens: int, wait: Seconds, entry: Entry | None) -> None:

@@ -20,44 +20,15 @@ from typing import Any, TypeVar, overload
 
 from tenure import errors
 from tenure._base.forwarding import forward_old_names
-from tenure._base.marks import Mark
-from tenure._extensions.metering.rejections import rejection_in
-from tenure._extensions.providers.errors import classify, has_left_limit, is_unanswered, retry_after
+from tenure._base.library_errors.provider_errors import has_left_limit, retry_after
+from tenure._extensions.metering.not_now import not_now
+from tenure._runs.handler_errors import check_limit, verdict_of
 from tenure._runs.handlers import is_async
-from tenure.run import NotNow, Permanent, Retry, check_limit, current, state_of, verdict_of
+from tenure.run import Retry
 
 __all__ = ["not_now", "patient", "retry_after"]
 
 F = TypeVar("F", bound=Callable[..., Any])
-
-
-def not_now(error: BaseException) -> NotNow | None:
-    """Convert a provider's rate limit, overload or outage to `tenure.NotNow`. Return None for any other error.
-
-    A billing error or a request that can never fit also returns None, because waiting does not help. If a framework has
-    wrapped the provider's error, it is found among the causes.
-    """
-    # The handler has chosen the outcome by raising one of these, so do not examine the error's cause.
-    if isinstance(error, (Retry, Permanent)):
-        return error if isinstance(error, NotNow) else None
-    verdict = classify(error)
-    if verdict is not None and verdict.defer and not (verdict.failed or verdict.withheld):
-        return NotNow(verdict.reason, after=error)
-    run = current.get(None)
-    failed = {} if run is None else state_of(run).account.requests.failed.copy()
-    if any(failed.values()) or rejection_in(error) or (verdict is not None and verdict.permanent):
-        return None
-    # If each try may be billed, only the backoff of a metered client makes it safe to keep trying.
-    if not failed and run is not None and state_of(run).account.has_paid_for_failure:
-        return None
-    if verdict is not None and verdict.defer:
-        deferral = NotNow(verdict.reason, after=error if verdict.failed else None)
-    elif failed and is_unanswered(error):
-        deferral = NotNow(verdict.reason if verdict else f"the model has not answered: {type(error).__name__}")
-    else:
-        return None
-    Mark.PROVIDER_FAILED.put_on(deferral)
-    return deferral
 
 
 class _Patient:

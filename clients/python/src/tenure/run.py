@@ -14,30 +14,30 @@ import functools
 import json
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextvars import ContextVar
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from subprocess import CompletedProcess
-from types import EllipsisType
 from typing import Any, TypeVar, overload
 
 from tenure import durations, errors
-from tenure._api.older_forms import bind_arguments, once_effect, run_step
+from tenure._api.older_forms import bind_arguments, once_effect, once_policy, run_step
+from tenure._api.wiring import create_run
 from tenure._base.forwarding import forward_old_names
 from tenure._base.marks import HandedOver
 from tenure._base.notices import warn_once
-from tenure._base.retry_after import Answer
-from tenure._base.runtime.host_process import pass_to_thread_pools
 from tenure._base.runtime.spawned import SpawnTracker
-from tenure._base.serialization import JsonSerializer
+from tenure._base.serialization import encode_value
 from tenure._extensions.commands.command import Command, StrPath
-from tenure._extensions.providers.errors import Verdict, find_delay, has_left_limit, mark_left_limit
+from tenure._extensions.metering.account import account_of
 from tenure._replay.calls import Call
 from tenure._replay.definitions import Caller
 from tenure._replay.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
 from tenure._replay.effects import Effect
-from tenure._replay.idempotency import InDoubt, effect_options
+from tenure._replay.idempotency import InDoubt
 from tenure._replay.identity.arguments import captured_by
-from tenure._replay.state import RunState
 from tenure._replay.unawaited import CHECKPOINT_CALL, as_coroutine_function
+from tenure._runs import views
+from tenure._runs.handler_errors import NotNow, Permanent, Retry
+from tenure._runs.views import state_of as state_of
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import CHECKPOINT, Session
 from tenure.budgets import Reservation, amounts, warn_unreadable
@@ -55,90 +55,6 @@ T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 # The default of `Run.spend`. It differs from None, which an SDK returns for a call whose usage it does not know.
 _NO_USAGE = object()
-
-
-class Retry(Exception):
-    """Raise this in a handler to fail the attempt. The job is retried if it has attempts left.
-
-    ``after`` is the minimum delay in seconds. The job's backoff applies if it is longer. ``after`` can also be a
-    provider's response or exception. If that names a retry time, the run is deferred as with `NotNow`, which uses up no
-    attempt. A billing error or a request that can never fit stays a failure.
-    """
-
-    def __init__(self, message: str = "", *, after: Seconds | Answer | None = 0.0) -> None:
-        super().__init__(message)
-        self.not_now = False
-        self.nothing_done = False
-        self.limit: str | EllipsisType | None = ...
-        self._verdict: Verdict | None = None
-        if after is not None and not isinstance(after, (int, float, str, timedelta)):
-            if isinstance(after, BaseException) and has_left_limit(after):
-                mark_left_limit(self)
-            delay, self._verdict = find_delay(after)
-            after = None if delay is None else delay.seconds
-            self.not_now = delay is not None and not (self._verdict is not None and self._verdict.permanent)
-        self.after = durations.seconds(after or 0, "after")
-        """The minimum delay before the next attempt, in seconds."""
-
-
-class NotNow(Retry):
-    """Raise this in a handler to defer the run without using up an attempt, for example after an HTTP 429.
-
-    The run ends, and starts again on any agent after ``after`` seconds. Without ``after``, the job's retry backoff
-    applies. The occurrence is missed if it cannot start within the job's ``starting_deadline``; time spent running does
-    not count toward that deadline. ``tenure explain`` shows ``reason``. `tenure.providers.patient` raises this for you.
-
-    Consecutive deferrals back off until the run saves a new step or checkpoint. A number of at least 5 seconds is
-    taken for polling, and does not grow.
-
-    ``limit`` names a shared limit to hold on all replicas for the same time, and None holds none. By default, only a
-    provider's error holds a limit: the one among the job's ``limits`` that is named after that provider.
-
-    An ``at_most_once`` job starts again only with ``nothing_done=True``, which states that this attempt has had no
-    effect yet. Otherwise the occurrence is held for an operator.
-    """
-
-    def __init__(
-        self,
-        reason: str = "",
-        *,
-        after: Seconds | Answer | None = None,
-        nothing_done: bool = False,
-        limit: str | EllipsisType | None = ...,
-    ) -> None:
-        super().__init__(reason, after=after)
-        self.limit = check_limit(limit)
-        self.not_now = True
-        self.nothing_done = nothing_done
-
-
-class Permanent(Exception):
-    """Raise this in a handler to fail the occurrence without further attempts."""
-
-
-def check_limit(limit: str | EllipsisType | None) -> str | EllipsisType | None:
-    """Return the argument ``limit`` of a deferral. Raises InvalidArgument if it cannot be the name of a limit."""
-    if limit is None or limit is ... or (isinstance(limit, str) and limit):
-        return limit
-    message = f"limit must be the name of a shared limit, or None to hold no limit, not {limit!r}"
-    raise errors.InvalidArgument(message, facts={"field": "limit"})
-
-
-def encode_value(value: object, what: str) -> bytes:
-    """Encode a value: None as empty bytes, bytes unchanged, text as UTF-8, and anything else as JSON.
-
-    A lone surrogate, which models sometimes produce, becomes a question mark. Raises UnsupportedType, naming ``what``,
-    if the value is not JSON-serializable.
-    """
-    if value is None:
-        return b""
-    if isinstance(value, (bytes, bytearray, memoryview)):
-        return bytes(value)
-    try:
-        return value.encode("utf-8", "replace") if isinstance(value, str) else JsonSerializer().dumps(value)
-    except (TypeError, ValueError, RecursionError) as error:
-        message = f"the {what} can be bytes, text, None or a JSON-serializable value: {error}"
-        raise errors.UnsupportedType(message, facts={"field": what}) from error
 
 
 def _must_be_awaited(method: F) -> F:
@@ -160,10 +76,17 @@ class Run:
     """One attempt at one occurrence of a job. The agent creates it and passes it to the job's handler."""
 
     def __init__(self, connection: Connection, session: Session, message: job_pb2.Run) -> None:
-        self._state = RunState(connection, session, message)
+        self._state = create_run(connection, session, message)
+        self._account = account_of(self._state)
         self._message = message
         self.received_at = self._state.received_at
         self._tracker: SpawnTracker | None = None
+
+    def _as_synchronous(self) -> SyncRun:
+        return SyncRun.of(self)
+
+    def _make_asynchronous(self) -> None:
+        self.__class__ = Run
 
     # ---- identity and payload ------------------------------------------------------------------------------------
 
@@ -427,7 +350,7 @@ class Run:
         except (errors.SessionLost, errors.ClientClosed) as error:
             raise errors.RunEnded(f"run {self.run_id}: {error.message}", reason=error.reason) from error
         self._state.checkpoint = data
-        self._state.account.checkpointed()
+        self._account.checkpointed()
 
     @_must_be_awaited
     async def command(
@@ -496,19 +419,19 @@ class Run:
                 raise errors.UnsupportedType("pass the cost: a usage object, usd= or tokens=", facts={"field": "usage"})
             if usage is None:
                 warn_unreadable("None", "a stream has usage only with stream_options={'include_usage': True}")
-        if self._state.account.has_metered and usage is not _NO_USAGE:
+        if self._account.has_metered and usage is not _NO_USAGE:
             warn_once(
                 "run.spend was given a usage in a run that also uses a metered client. If that client made the call, "
                 "it now counts twice: remove run.spend"
             )
-        cost = amounts(self._state.account, None if usage is _NO_USAGE else usage, usd, tokens, price, model)
+        cost = amounts(self._account, None if usage is _NO_USAGE else usage, usd, tokens, price, model)
         self._state.calls.current().charge(*cost)
-        self._state.account.spend(*cost)
+        self._account.spend(*cost)
 
     @property
     def spent(self) -> Cost:
         """The cost of this attempt so far, excluding open reservations."""
-        return self._state.account.spent
+        return self._account.spent
 
     @overload
     async def step(
@@ -579,7 +502,7 @@ class Run:
     ) -> Effect:
         bound = bind_arguments(function, arguments)
         caller = Caller(function, captured_by(function))
-        return once_effect(self._state, name, arguments, bound, caller, key, in_doubt, effect_options(in_doubt, *rules))
+        return once_effect(self._state, name, arguments, bound, caller, key, in_doubt, once_policy(in_doubt, *rules))
 
 
 class SyncRun(Run):
@@ -635,32 +558,6 @@ class SyncRun(Run):
 
 
 # The run whose handler is executing in this context.
-current: ContextVar[Run] = ContextVar("tenure_run")
-pass_to_thread_pools(current)
-
-
-def state_of(run: Run) -> RunState:
-    return run._state
-
-
-def enter(run: Run) -> None:
-    """Make ``run`` the run of the current context, in which its handler is about to start."""
-    current.set(run)
-    run._tracker = SpawnTracker()
-    run._state.enter()
-
-
-def make_asynchronous(run: Run) -> None:
-    """Turn a SyncRun into a Run, because its handler has returned a coroutine that will await the run's methods.
-
-    The coroutine already holds this object, and may check its class to decide whether to await.
-    """
-    run.__class__ = Run
-
-
-def verdict_of(retry: Retry) -> Verdict | None:
-    """Return the meaning of the provider's answer that was passed as ``after``, if any."""
-    return retry._verdict
-
+current: ContextVar[Run] = views.current
 
 forward_old_names(__name__)

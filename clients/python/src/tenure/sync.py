@@ -1,6 +1,6 @@
 """The synchronous client, a thin wrapper that calls the asynchronous client from threads.
 
-Both clients run on the event loop of the library's I/O thread (_base/runtime/loop.py). A thread cannot be cancelled, so code
+Both clients run on the event loop of the library's I/O thread (runtime/loop.py). A thread cannot be cancelled, so code
 under a lease must check ``lease.valid`` or call ``lease.raise_if_lost()`` before each important step, or pass the
 fencing token along. If the lease was lost, LeaseLost is raised when the ``with`` block ends.
 """
@@ -18,13 +18,13 @@ from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, TypeVar, Unpack
 
 from tenure import durations, errors
+from tenure._api.idempotent import Idempotency, decorate_sync
 from tenure._api.jobs.calls import FINISH_TIMEOUT, JobDecorator
 from tenure._api.jobs.messages import ShortTraceback
 from tenure._base.forwarding import forward_old_names
 from tenure._base.runtime import forks
 from tenure._base.runtime import loop as io_loop
 from tenure._base.runtime.mailbox import for_callback
-from tenure._replay.idempotency import Idempotency, decorate_sync
 from tenure._runs.handlers import is_async
 from tenure._session.connection.session import LeaseEvent
 from tenure._session.leases.state import LeaseState

@@ -9,6 +9,7 @@ from decimal import Decimal
 from typing import NamedTuple
 
 from tenure import errors
+from tenure._base.amounts import AMOUNT_MAX
 from tenure._base.forwarding import forward_old_names
 from tenure._base.notices import warn_once
 from tenure._extensions.metering import prices
@@ -28,7 +29,6 @@ __all__ = [
     "validate_tokens",
 ]
 
-AMOUNT_MAX = 10**15
 Dollars = float | Decimal
 _PLAIN_FIELDS = frozenset(("prompt_tokens", "completion_tokens", "total_tokens"))
 

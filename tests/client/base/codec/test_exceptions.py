@@ -20,12 +20,12 @@ import tenure
 import urllib3
 from tenure import errors
 from tenure._base.codec.exceptions import STORED_BYTES_MAX, decode_error, encode_error
-from tenure._extensions.providers.errors import classify
-from tenure._replay.outcomes.error_outcomes import list_outcomes, outcome_of
+from tenure._base.library_errors.error_outcomes import list_outcomes, outcome_of
+from tenure._base.library_errors.provider_errors import classify
 from tenure._stored_response import error_for
 from tenure.v1 import error_pb2
 
-from tests.client.extensions.providers.test_error_outcomes import call_grpc, linked
+from tests.client.base.library_errors.test_error_outcomes import call_grpc, linked
 from tests.client.failing_servers import PATIENCE, Http, Smtp, error_of, refusing, serving
 
 SECRET = "hunter2-0123"

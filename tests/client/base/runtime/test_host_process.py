@@ -20,6 +20,7 @@ from types import ModuleType
 
 import pytest
 from tenure._base.runtime import host_process, stalls
+from tenure._base.runtime.host_process import forked_child, techniques
 from tenure._base.runtime.mailbox import Mailbox
 from tenure._base.runtime.spawned import SpawnTracker
 
@@ -35,19 +36,21 @@ print(threading.Thread.start is not start, ThreadPoolExecutor.submit is not subm
 """
 
 
-def test_only_one_module_patches_the_host_process() -> None:
+def test_only_one_package_patches_the_host_process() -> None:
     intrusive = re.compile(r"\bctypes\b|_current_frames|get_referents|os\._exit|\.submit = |\.start = ")
-    files = Path(host_process.__file__).parents[2].rglob("*.py")
-    found = sorted(path.name for path in files if intrusive.search(path.read_text()))
-    assert found == ["guard.py", "host_process.py"]  # the guard is a program with its own process
-    guard = ast.parse((Path(host_process.__file__).parents[2] / "_extensions/commands/guard.py").read_text())
+    files = Path(host_process.__file__).parents[3].rglob("*.py")
+    found = {path for path in files if intrusive.search(path.read_text())}
+    inside = set(Path(host_process.__file__).parent.glob("*.py"))
+    assert found & inside
+    assert [path.name for path in found - inside] == ["guard.py"]  # the guard is a program with its own process
+    guard = ast.parse((Path(host_process.__file__).parents[3] / "_extensions/commands/guard.py").read_text())
     functions = [each for each in ast.walk(guard) if isinstance(each, ast.FunctionDef)]
     assert {each.name for each in functions if intrusive.search(ast.unparse(each))} == {"adopt_orphans", "fork_program"}
 
 
 def test_client_never_makes_its_host_adopt_orphans() -> None:
     """This is the guard's one function that changes the calling process, and only the CLI may ask for it."""
-    files = Path(host_process.__file__).parents[2].rglob("*.py")
+    files = Path(host_process.__file__).parents[3].rglob("*.py")
     calls = [(path.name, call) for path in files for call in re.findall(r"(\w+)\.adopt_orphans\(", path.read_text())]
     assert calls == [("child.py", "guard")]
 
@@ -55,14 +58,14 @@ def test_client_never_makes_its_host_adopt_orphans() -> None:
 @pytest.mark.process
 @pytest.mark.parametrize(("setting", "wrapped"), [("", True), ("exit, executors", False), ("all", False)])
 def test_executor_submit_is_patched_only_if_enabled(setting: str, wrapped: bool) -> None:
-    environment = os.environ | {host_process.VARIABLE: setting}
+    environment = os.environ | {techniques.VARIABLE: setting}
     printed = subprocess.check_output([sys.executable, "-c", PATCHED], env=environment, text=True)
     assert printed == f"False {wrapped}\n"
 
 
 def test_misspelled_patch_name_is_reported(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
-    monkeypatch.setenv(host_process.VARIABLE, "exit,executor")
-    assert host_process.enabled("executors") and not host_process.enabled("exit")
+    monkeypatch.setenv(techniques.VARIABLE, "exit,executor")
+    assert techniques.enabled("executors") and not techniques.enabled("exit")
     assert "ignoring executor. Use all, or any of executors" in caplog.text
 
 
@@ -105,7 +108,7 @@ def test_an_anyio_call_is_tracked_while_it_runs(monkeypatch: pytest.MonkeyPatch)
     wait_until(lambda: started.calls() == ["AnyIO worker thread"])
     assert SpawnTracker().calls() == []
     with monkeypatch.context() as patched:
-        patched.setenv(host_process.VARIABLE, "inspection")
+        patched.setenv(techniques.VARIABLE, "inspection")
         assert started.calls() == []
     finish.set()
     wait_until(lambda: not started.calls())
@@ -117,7 +120,7 @@ def test_an_anyio_call_is_tracked_while_it_runs(monkeypatch: pytest.MonkeyPatch)
 async def test_the_warning_about_a_blocked_loop_names_the_line(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, setting: str, named: bool
 ) -> None:
-    monkeypatch.setenv(host_process.VARIABLE, setting)
+    monkeypatch.setenv(techniques.VARIABLE, setting)
     monkeypatch.setattr(stalls, "STALL_THRESHOLD_S", 0)
     stall_detector = Mailbox(asyncio.get_running_loop()).stall_detector
     for _ in range(2):  # the second check finds the first unanswered
@@ -130,9 +133,9 @@ async def test_the_warning_about_a_blocked_loop_names_the_line(
 
 
 def test_inherited_objects_are_not_retained_if_fork_patches_are_off(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(host_process.VARIABLE, "forks")
+    monkeypatch.setenv(techniques.VARIABLE, "forks")
     inherited = threading.Event()
     reference = weakref.ref(inherited)
-    host_process.detach_from_parent({}, [], [inherited])
+    forked_child.detach_from_parent({}, [], [inherited])
     del inherited
     assert reference() is None

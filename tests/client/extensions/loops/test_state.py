@@ -1,4 +1,4 @@
-"""What a tool has changed in its loop's state is part of its result."""
+"""A tool's changes to its loop's state are part of its result."""
 
 import asyncio
 import collections
@@ -15,7 +15,7 @@ import pytest
 import tenure
 import tenure.testing
 from tenure._base.codec import codec
-from tenure._base.runtime.host_process import waits_for_tasks
+from tenure._base.runtime.host_process.waits import waits_for_tasks
 from tenure._extensions.loops.loop import Loop
 from tenure._extensions.loops.tools import Kind, Told, kind_of
 from tenure._replay.changes.stored import Stored, attach, detach

@@ -19,6 +19,7 @@ from tenure._session.leases.leases import Leases
 from tenure._session.leases.state import LeaseState
 from tenure._session.records.attempts import Owner
 from tenure.durations import Seconds
+from tenure.run import Run
 from tenure.v1 import lease_pb2
 
 __all__ = ["ClientState"]
@@ -40,7 +41,7 @@ class ClientState:
         self.connection = connection
         self.with_session = with_session
         self.leases = Leases(connection)
-        self.worker = Worker(connection, self.leases)
+        self.worker = Worker(connection, self.leases, create_view=Run)
         self.every_replica = EveryReplica(connection)
         connection.feed(self.worker)
         self.closed: asyncio.Task[None] | None = None  # exists once closing has started

@@ -2,7 +2,7 @@
 
 * A name and the arguments identify a call. If a ``key`` is given, it is used instead of the arguments.
 * Identical calls of a step are one step.
-* An exception that no rule covers counts as not done, unless ``other_errors`` changes that.
+* Their errors are judged by older_error_policy.py.
 """
 
 from __future__ import annotations
@@ -13,18 +13,21 @@ from collections.abc import Callable, Mapping
 from typing import Any, cast
 
 from tenure import errors
+from tenure._api.older_error_policy import OlderErrorPolicy
 from tenure._base.notices import warn_once
+from tenure._base.serialization import ResultSerializer
 from tenure._replay.calls import Call
 from tenure._replay.definitions import Caller
 from tenure._replay.drivers import Driver
 from tenure._replay.effects import FINGERPRINT_DIGITS, Effect, bind
-from tenure._replay.idempotency import Idempotency, InDoubt
+from tenure._replay.idempotency import EffectOptions, InDoubt, owner_loss_of, reject_generator
 from tenure._replay.identity.arguments import captured_by, step_identity, summarize
 from tenure._replay.state import RunState
 from tenure._replay.steps import Step
+from tenure.dedup import Classify, ErrorOutcome
 from tenure.fingerprint import fingerprint
 
-__all__ = ["bind_arguments", "once_effect", "run_step"]
+__all__ = ["bind_arguments", "once_effect", "once_policy", "run_step"]
 
 
 async def run_step(
@@ -59,6 +62,12 @@ async def run_step(
     return value
 
 
+def once_policy(
+    in_doubt: InDoubt, classify: Classify | None = None, other_errors: ErrorOutcome = "not_done"
+) -> OlderErrorPolicy:
+    return OlderErrorPolicy(owner_loss_of(in_doubt), classify, other_errors)
+
+
 def once_effect(
     run: RunState,
     name: str,
@@ -67,7 +76,7 @@ def once_effect(
     caller: Caller,
     key: str | None,
     in_doubt: InDoubt,
-    options: Idempotency,
+    policy: OlderErrorPolicy,
 ) -> Effect:
     run.unawaited.reject(arguments)
     try:
@@ -80,7 +89,9 @@ def once_effect(
     def look_up() -> Any:
         return bind_arguments(cast(Callable[..., Any], in_doubt), arguments)()
 
-    effect = Effect(run, call, caller, options.of(function), function, look_up if callable(in_doubt) else None)
+    reject_generator(function)
+    options = EffectOptions(ResultSerializer(function, exact=False), owner_loss_of(in_doubt), policy)
+    effect = Effect(run, call, caller, options, function, look_up if callable(in_doubt) else None)
     effect.arguments = arguments
     return effect
 

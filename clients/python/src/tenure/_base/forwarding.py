@@ -10,20 +10,26 @@ Type checkers see only the current paths.
 from __future__ import annotations
 
 import sys
+from functools import cache
 from importlib import import_module
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 
+from tenure._base.stored_modules import CURRENT_MODULES
+
 _PREFIX = "tenure."
+_OLD_PACKAGES = {module.rpartition(".")[0] for module in CURRENT_MODULES}
 # The values that were overwritten by assignments through an old import path, so that they can be restored. The key is
 # the old module and name. Each list has the newest value last.
 _replaced: dict[tuple[str, str], list[object]] = {}
 
 
+@cache
 def _load_aliases() -> dict[str, str]:
     from tenure._base.aliases import ALIASES
 
-    return ALIASES
+    private = {old.removeprefix(_PREFIX): new.removeprefix(_PREFIX) for old, new in CURRENT_MODULES.items()}
+    return ALIASES | private
 
 
 def _locate(module: ModuleType, name: str) -> tuple[ModuleType, str] | None:
@@ -75,6 +81,8 @@ class AliasFinder:
     def find_spec(self, fullname: str, path: object = None, target: object = None) -> ModuleSpec | None:
         if fullname.startswith(_PREFIX) and fullname.removeprefix(_PREFIX) in _load_aliases():
             return ModuleSpec(fullname, self)  # type: ignore[arg-type]  # importlib.abc.Loader is slow to import
+        if fullname in _OLD_PACKAGES:
+            return ModuleSpec(fullname, None, is_package=True)  # an empty namespace package
         return None
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:

@@ -7,13 +7,23 @@ import json
 import types
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
-from typing import Annotated, Any, Literal, Protocol, Union, get_args, get_origin, get_type_hints, is_typeddict
+from typing import (
+    Annotated,
+    Any,
+    Literal,
+    Protocol,
+    Union,
+    get_args,
+    get_origin,
+    get_type_hints,
+    is_typeddict,
+)
 
 from tenure import errors
 from tenure._base.codec import codec
 from tenure._stored_response import summarize_response
 
-__all__ = ["JsonSerializer", "ResultSerializer", "Serializer", "serializer_for", "type_hints", "yields"]
+__all__ = ["JsonSerializer", "ResultSerializer", "Serializer", "encode_value", "serializer_for", "type_hints", "yields"]
 
 # Types that are stored as plain JSON, without pydantic. `Any` is listed because it is a class since Python 3.11.
 _PLAIN = (str, int, float, bool, dict, list, tuple, type(None), object, Any)
@@ -150,3 +160,20 @@ def _is_plain(hint: Any) -> bool:
     if origin is Annotated:
         return _is_plain(get_args(hint)[0])
     return origin is Literal or not isinstance(hint, type) or hint in _PLAIN or is_typeddict(hint)
+
+
+def encode_value(value: object, what: str) -> bytes:
+    """Encode a value: None as empty bytes, bytes unchanged, text as UTF-8, and anything else as JSON.
+
+    A lone surrogate, which models sometimes produce, becomes a question mark. Raises UnsupportedType, naming ``what``,
+    if the value is not JSON-serializable.
+    """
+    if value is None:
+        return b""
+    if isinstance(value, (bytes, bytearray, memoryview)):
+        return bytes(value)
+    try:
+        return value.encode("utf-8", "replace") if isinstance(value, str) else JsonSerializer().dumps(value)
+    except (TypeError, ValueError, RecursionError) as error:
+        message = f"the {what} can be bytes, text, None or a JSON-serializable value: {error}"
+        raise errors.UnsupportedType(message, facts={"field": what}) from error

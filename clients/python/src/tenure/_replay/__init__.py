@@ -1,1 +1,1 @@
-"""The engine behind steps and effects. Read state.py first, and then steps.py, effects.py and path.py."""
+"""The replay layer: the engine of steps, effects and approvals. It knows no extension and no older form of a call."""

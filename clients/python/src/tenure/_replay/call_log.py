@@ -21,13 +21,14 @@ from contextvars import ContextVar
 from typing import Any
 
 from tenure import errors
-from tenure._base.runtime.host_process import pass_to_thread_pools
-from tenure._replay.identity.arguments import DETAIL_BYTES_MAX, NAME_BYTES_MAX, describe_arguments, shorten
+from tenure._base.amounts import AMOUNT_MAX
+from tenure._base.runtime.host_process.executors import pass_to_thread_pools
+from tenure._base.text import shorten
+from tenure._replay.identity.arguments import DETAIL_BYTES_MAX, NAME_BYTES_MAX, describe_arguments
 from tenure._replay.tracebacks import describe_error, format_traceback, identify_error, list_causes
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import REPORT_CALLS, Operation, Session
 from tenure._session.older_sidecars import Feature
-from tenure.usage import AMOUNT_MAX
 from tenure.v1 import job_pb2
 
 __all__ = ["CallLog", "Entry", "current_entry"]

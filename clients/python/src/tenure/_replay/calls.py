@@ -10,10 +10,11 @@ from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
-from tenure._base.runtime.host_process import OnRequestEnd, pass_to_thread_pools, watch_requests
+from tenure._base.runtime.host_process.executors import pass_to_thread_pools
+from tenure._base.runtime.host_process.requests import OnRequestEnd, watch_requests
 from tenure._base.runtime.sent_requests import SentRequest
 from tenure._replay.changes.tracker import Change, Root, Watch
-from tenure._replay.outcomes.observed_requests import ObservedRequests
+from tenure._replay.observed_requests import ObservedRequests
 
 __all__ = ["Call", "LoopScope", "Numbers", "call_id", "current_call"]
 

@@ -11,7 +11,7 @@ import concurrent.futures
 import contextvars
 import functools
 import inspect
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future
 from typing import Any, TypeVar
 
@@ -23,6 +23,7 @@ __all__ = [
     "IN_LOOP",
     "IN_THREAD",
     "Driver",
+    "await_if_needed",
     "bind_work",
     "call_either",
     "call_off_loop",
@@ -143,3 +144,8 @@ def reject_awaitable(value: Any, name: str) -> Any:
     raise errors.UnsupportedType(
         f"{message}, and also any function that has a decorator of Tenure and awaits something"
     )
+
+
+async def await_if_needed(value: Awaitable[T] | T) -> T:
+    """Await ``value`` if it is awaitable, so that one implementation serves blocking and asynchronous clients."""
+    return await value if inspect.isawaitable(value) else value

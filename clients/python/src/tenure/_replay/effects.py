@@ -3,7 +3,7 @@
 Rules
   * An effect starts only if path.py admits it, and only if the run is still valid at the last moment.
   * A completed effect is recorded with its result, which every later call receives.
-  * An effect that is known not to have happened can be tried again. `Idempotency.failure` decides what proves that.
+  * An effect that is known not to have happened can be tried again. error_policy.py decides what proves that.
   * Any other effect is in doubt. By default it is not repeated until someone records its real outcome.
   * An undisturbed run never gets the doubt of an earlier attempt. A handler that catches it may turn to a fallback, so
     no further effect starts in that attempt.
@@ -22,22 +22,23 @@ from typing import Any, cast
 
 from tenure import errors
 from tenure._base.notices import warn_once
+from tenure._base.text import shorten
 from tenure._replay.approvals import Approval
 from tenure._replay.calls import Call, call_id, current_call
 from tenure._replay.changes.stored import detach
 from tenure._replay.definitions import Caller
 from tenure._replay.drivers import Driver
 from tenure._replay.hand_overs import check_may_start, wait_for_cancellation
-from tenure._replay.idempotency import Idempotency, keep, perform
-from tenure._replay.identity.arguments import NAME_BYTES_MAX, shorten
-from tenure._replay.path import Admission
+from tenure._replay.idempotency import EffectOptions, keep, perform
+from tenure._replay.identity.arguments import NAME_BYTES_MAX
+from tenure._replay.records import hold_path, report_never_started
 from tenure._replay.restoring.call_arguments import CallArguments
 from tenure._replay.state import RunState
 from tenure._replay.turns import Turn
 from tenure._session.older_sidecars import Feature
 from tenure._session.records import records
 from tenure._session.records.attempts import AttemptState, current_owner
-from tenure._session.records.late_outcomes import report_never_started
+from tenure._session.records.records import Admission
 from tenure.dedup import Attempt, BeginResult, Completed, Failed, Known, state_of
 from tenure.v1 import dedup_pb2, job_pb2
 
@@ -55,7 +56,7 @@ class Effect:
         run: RunState,
         call: Call,
         caller: Caller,
-        idempotency: Idempotency,
+        options: EffectOptions,
         function: Callable[[], Any],
         lookup: Callable[[], Any] | None,
         approval: Approval | None = None,
@@ -63,7 +64,7 @@ class Effect:
         self._state = run
         self._call = call
         self._caller = caller
-        self._idempotency = idempotency
+        self._options = options
         self._function = function
         self._lookup = lookup
         self._approval = approval
@@ -139,9 +140,9 @@ class Effect:
         attempt = state_of(begun)
         attempt.owner = current_owner()
         state.callers[call.key] = self._caller
-        state.account.has_performed = True
+        state.observer.note_performed()
         try:
-            with state.stopping.performing(call, attempt.owner, is_repeatable=self._idempotency.owner_loss == "retry"):
+            with state.stopping.performing(call, attempt.owner, is_repeatable=self._options.owner_loss == "retry"):
                 return await self._perform(driver, attempt, check, is_late)
         finally:
             if attempt.why_not_kept:
@@ -151,7 +152,7 @@ class Effect:
         state = self._state
         call = self._call
         changes = self._turn.changes
-        options = replace(self._idempotency, attach_changes=changes.attach_to) if call.watch else self._idempotency
+        options = replace(self._options, attach_changes=changes.attach_to) if call.watch else self._options
         if (found := await self._look_up(driver, attempt)) is not None:
             if not changes.has_changes:
                 changes.note_unknown()
@@ -196,7 +197,7 @@ class Effect:
             return
         if cause := state.path.why_arguments_matter(call):
             why = f"{cause}, and the effect {call} is now called with other arguments than when it happened"
-            raise await records.hold_path(state, driver, call, why)
+            raise await hold_path(state, driver, call, why)
         state.path.with_other_arguments.add(call_id(call.key))
         state.calls.notice(job_pb2.CALL_NOTICE_OTHER_ARGUMENTS, call.name, call.detail, call.key)
 
@@ -260,7 +261,7 @@ class Effect:
         beginning = records.begin_record(
             state.connection,
             admission.key,
-            on_owner_loss=self._idempotency.owner_loss,
+            on_owner_loss=self._options.owner_loss,
             wait=state.remaining(),
             name=shorten(self._call.name, NAME_BYTES_MAX) if described else "",
             detail=self._call.detail if described else "",
@@ -285,7 +286,7 @@ class Effect:
             attempt = state_of(begun)
             attempt.persistent = True
             state.last_tries[attempt.key] = attempt.number
-            attempt.may_repeat |= state.message.restored and self._idempotency.owner_loss == "retry"
+            attempt.may_repeat |= state.message.restored and self._options.owner_loss == "retry"
             unreported = state.connection.attempts
             state.open_effects.difference_update([each for each in list(state.open_effects) if each not in unreported])
             state.open_effects.add(attempt)
@@ -347,10 +348,10 @@ class Effect:
             state.calls.notice(job_pb2.CALL_NOTICE_MERGED, call.name, call.detail, call.key)
         if finished and self._was_settled and call.parent is not None:
             call.parent.has_settled_effect = True
-        state.account.has_replayed = True
+        state.observer.note_replayed()
         try:
             state.calls.current().mark_reused()
-            return self._idempotency.replay(begun)
+            return self._options.replay(begun)
         except errors.RecordUnknown as error:
             # After a restore, each new effect is put in doubt anyway, and a person can settle them together.
             if call.decorated and call.key not in state.doubts and not state.message.restored:

@@ -3,117 +3,48 @@
 from __future__ import annotations
 
 import functools
-import inspect
 import logging
 import sys
-from collections.abc import Awaitable, Callable, Coroutine
-from dataclasses import dataclass, replace
-from typing import Any, Literal, ParamSpec, TypeVar, cast
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Literal
 
 from tenure import errors
 from tenure._base.codec.codec import is_tagged
-from tenure._base.marks import Mark
-from tenure._base.notices import warn_once
 from tenure._base.runtime.spawned import SpawnTracker
-from tenure._base.serialization import JsonSerializer, ResultSerializer, Serializer, yields
+from tenure._base.serialization import ResultSerializer, Serializer, yields
 from tenure._replay.call_log import current_entry
 from tenure._replay.calls import Call
-from tenure._replay.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
-from tenure._replay.outcomes.error_outcomes import outcome_of
+from tenure._replay.drivers import Driver
+from tenure._replay.error_policy import ErrorPolicy, ProofPolicy
 from tenure._session.records.attempts import RESULT_BYTES_MAX, AttemptState, Failure, unstorable
-from tenure._session.records.older_formats import cancelled_error, is_interrupted, mark_interrupted
-from tenure._stored_response import ErrorResponse, error_for, status_of
+from tenure._session.records.older_formats import cancelled_error, is_interrupted
 from tenure.dedup import (
-    Attempt,
-    BeginResult,
-    Classify,
     Completed,
-    ErrorOutcome,
     Failed,
     InProgress,
     Known,
     OwnerLoss,
-    SyncAttempt,
-    SyncBeginResult,
     UnknownOutcome,
-    state_of,
 )
-from tenure.fingerprint import fingerprint as fingerprint_of
-from tenure.fingerprint import incomparable
 
-__all__ = ["TOOL_OPTIONS", "Idempotency", "InDoubt", "decorate", "decorate_sync", "effect_options", "keep", "perform"]
+__all__ = ["EffectOptions", "InDoubt", "effect_options", "keep", "owner_loss_of", "perform", "reject_generator"]
 
 log = logging.getLogger("tenure")
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 InDoubt = Literal["raise", "repeat"] | Callable[..., Any]
 
 
 @dataclass(frozen=True, slots=True)
-class Idempotency:
-    """The options of an idempotent function, and the decisions that follow from them for each call."""
+class EffectOptions:
+    """Decides how a function's result is stored and replayed, and how its errors are judged."""
 
-    key: Callable[..., str]
-    payload: Callable[..., object] | None
     serializer: Serializer
     owner_loss: OwnerLoss
-    final_errors: tuple[type[BaseException], ...]
-    classify: Classify | None = None
-    other_errors: ErrorOutcome = "not_done"
-    # True for `tenure.effect`, which needs proof that an effect did not happen.
-    strict: bool = False
-    # True for the undecorated tool of an agent loop, which may report an error to the model as its result.
-    is_tool: bool = False
+    policy: ErrorPolicy
     # Adds what one call has changed in its loop's state to its stored result.
     attach_changes: Callable[[bytes], bytes] | None = None
-
-    def __post_init__(self) -> None:
-        if self.other_errors not in ("in_doubt", "not_done"):
-            message = f"other_errors must be 'in_doubt' or 'not_done', not {self.other_errors!r}"
-            raise errors.InvalidArgument(message, facts={"field": "other_errors"})
-        if self.classify is not None and (not callable(self.classify) or inspect.iscoroutinefunction(self.classify)):
-            message = "classify must be a plain function that takes an error and returns 'in_doubt', 'not_done' or None"
-            raise errors.InvalidArgument(message, facts={"field": "classify"})
-        if self.owner_loss == "retry" and (self.classify is not None or self.other_errors == "in_doubt"):
-            message = (
-                "classify and other_errors have no effect here, because every exception frees the key. "
-                "Use them with on_owner_loss='unknown' (idempotent) or in_doubt='raise' (once)"
-            )
-            raise errors.InvalidArgument(message, facts={"field": "classify"})
-
-    def of(self, function: Callable[..., Any]) -> Idempotency:
-        """Return these options adapted to ``function``, with a serializer for its return type.
-
-        Raises TypeError if the function is a generator, or has parameters whose values cannot be fingerprinted.
-        """
-        if yields(function):
-            raise TypeError(f"{function.__qualname__} yields, and a generator cannot be stored: return a list")
-        if self.payload is None and (found := incomparable(function)):
-            message = f"{function.__qualname__}: calls cannot be compared by {', '.join(found)}"
-            raise errors.UnsupportedType(f"{message}; pass payload=lambda ...: to select the arguments to compare")
-        plain = type(self.serializer) is JsonSerializer
-        return replace(self, serializer=ResultSerializer(function, exact=self.strict)) if plain else self
-
-    def identify(
-        self, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> tuple[str, bytes]:
-        """Return the key and fingerprint of a call. Call this before the function can modify its arguments."""
-        key = self.key(*args, **kwargs)
-        if not isinstance(key, str):
-            raise TypeError(f"the key of {function.__qualname__} must be a string, not {type(key).__name__}")
-        if self.payload is not None:
-            return key, fingerprint_of(self.payload(*args, **kwargs))
-        bound = inspect.signature(function).bind(*args, **kwargs)
-        bound.apply_defaults()
-        if next(iter(bound.arguments), "") == "self":  # the instance of a method is not part of the payload
-            del bound.arguments["self"]
-        try:
-            return key, fingerprint_of(bound.arguments)
-        except TypeError as error:
-            message = f"{error}; pass payload=lambda ...: to select the arguments to compare"
-            raise errors.UnsupportedType(message) from None
 
     def replay(self, begun: Known) -> Any:
         """Return the stored result of an earlier attempt, or raise the error that explains why there is none."""
@@ -149,113 +80,37 @@ class Idempotency:
             stored = result if self.attach_changes is None else self.attach_changes(result)
             if len(stored) > RESULT_BYTES_MAX:
                 return value, None, unstorable(f"it has {len(stored)} bytes, more than {RESULT_BYTES_MAX}")
-            # For a result in the tagged format (_base/codec/codec.py), return the original object instead of a decoded copy.
-            # The two are equal, but only the original still has attributes that are not stored, such as an SDK's API
-            # client.
+            # For a result in the tagged format (_base/codec/codec.py), return the original object instead of a decoded
+            # copy. The two are equal, but only the original still has what is not stored, such as an SDK's API client.
             return value if is_tagged(result) else self.serializer.loads(result), stored, ""
         except Exception as error:  # noqa: BLE001  the effect has happened, so no serializer error may escape
             return value, None, unstorable(error)
 
-    def failure(self, error: BaseException, handled: BaseException | None, call: Call | None = None) -> Failure:
-        """Decide how an error of the function ends the attempt.
-
-        ``handled`` is the exception that the caller was already handling when the call started. It is ignored, because
-        it is unrelated to this call.
-        """
-        text = errors.format_error(error)
-        stopped = not isinstance(error, Exception)
-        if not stopped and any(isinstance(each, self.final_errors) for each in (error, *errors.flatten_group(error))):
-            return Failure(text)
-        if self._is_turned_back(error, call) and not (call is not None and call.has_written):
-            return Failure(text, retryable=True, rejected=True)
-        if call is not None and isinstance(error, call.loop.answers) and not call.requests.has_unconfirmed_write:
-            return Failure(text)  # The function has acted, and this error is its result.
-        proved = _is_proof(error, handled, call if self.strict else None)
-        if self.owner_loss == "retry":
-            return Failure(mark_interrupted(text) if stopped else text, retryable=True, rejected=proved)
-        chosen = self._callers_outcome(error)
-        if proved or self.strict or stopped:
-            outcome = chosen or ("not_done" if proved else "in_doubt")
-        else:
-            outcome = chosen or outcome_of(error, handled=handled) or self.other_errors
-            if outcome == "not_done" and chosen is None:
-                warn_once(
-                    "an effect that raised %s counts as not done and may be repeated, although it may have happened. "
-                    "@tenure.effect would hold it for review",
-                    type(error).__name__,
-                )
-        return Failure(text, in_doubt=True) if outcome == "in_doubt" else Failure(text, retryable=True, rejected=True)
-
-    def _is_turned_back(self, error: BaseException, call: Call | None) -> bool:
-        """Return whether the function was ended by an approval, or has itself declined the call."""
-        if call is not None and isinstance(call.rejection, errors.AwaitingApproval):
-            return True
-        declined = (errors.AwaitingApproval, errors.ApprovalRejected, *(() if call is None else call.loop.answers))
-        defers = self.is_tool and getattr(error, "not_now", None) is True
-        return defers or all(isinstance(each, declined) for each in errors.flatten_group(error))
-
-    def error_in(self, value: object, call: Call | None) -> BaseException | None:
-        """Return the error that a function has returned, or has ignored, instead of raising it."""
-        status = status_of(value)
-        if self.strict and call is not None and call.rejection is not None:
-            return call.rejection
-        if self.strict and (status >= 400 or status in (307, 308)):
-            return error_for(value)
-        reported = call is not None and self.is_tool and not call.has_written
-        if self.strict and call is not None and call.requests.has_only_failures and not reported:
-            message = f"{call.name} returned although none of its HTTP requests succeeded, lookups and logins aside"
-            remedy = "Return the response, or raise an error for its status"
-            return errors.Indefinite(f"{message}, so it is in doubt. {remedy}")
-        if call is not None and call.requests.has_unconfirmed_write:
-            message = f"{call.name} returned although one of its HTTP requests has an unknown outcome"
-            return errors.Indefinite(f"{message}, so it is in doubt. Make each write an effect of its own")
-        if 400 <= status < 500 and status != 429:
-            warn_once(
-                "an effect has returned the HTTP status %s, and counts as done. @tenure.effect raises it", str(status)
-            )
-        return ErrorResponse(value) if status == 429 or status >= 500 else None
-
-    def _callers_outcome(self, error: BaseException) -> ErrorOutcome | None:
-        """Call the user's ``classify`` function. If that function fails, the effect is in doubt."""
-        try:
-            outcome: object = None if self.classify is None else self.classify(error)
-        except Exception:
-            log.exception("classify failed for %r, so the effect counts as in doubt", error)
-            return "in_doubt"
-        if outcome not in ("in_doubt", "not_done", None):
-            log.error(
-                "classify returned %r, not 'in_doubt', 'not_done' or None; the effect counts as in doubt", outcome
-            )
-        return None if outcome is None else "not_done" if outcome == "not_done" else "in_doubt"
+    def failure(self, error: BaseException, handled: BaseException | None, call: Call | None) -> Failure:
+        return self.policy.failure(error, handled, call, may_repeat=self.owner_loss == "retry")
 
 
-TOOL_OPTIONS = Idempotency(str, str, ResultSerializer(object, exact=True), "unknown", (), strict=True, is_tool=True)
-
-
-def effect_options(
-    in_doubt: InDoubt, classify: Classify | None = None, other_errors: ErrorOutcome = "not_done", strict: bool = False
-) -> Idempotency:
+def owner_loss_of(in_doubt: InDoubt) -> OwnerLoss:
+    """Translate an effect's option ``in_doubt`` into its record's policy. Raises InvalidArgument."""
     if not callable(in_doubt) and in_doubt not in ("raise", "repeat"):
         message = f"in_doubt must be 'raise', 'repeat' or a function that checks the outcome, not {in_doubt!r}"
         raise errors.InvalidArgument(message, facts={"field": "in_doubt"})
-    owner_loss: Literal["unknown", "retry"] = "unknown" if in_doubt == "raise" else "retry"
-    return Idempotency(str, str, JsonSerializer(), owner_loss, (), classify, other_errors, strict)
+    return "unknown" if in_doubt == "raise" else "retry"
 
 
-def _is_proof(error: BaseException, handled: BaseException | None, call: Call | None) -> bool:
-    """Return whether ``error`` proves that an effect did not happen. ``call`` has the effect's observed requests."""
-    if isinstance(error, errors.NotDone) and not Mark.USED.is_on(error):
-        Mark.USED.put_on(error)
-        return True
-    if call is not None and call.may_have_acted:
-        return False
-    retries_known = call is not None and call.requests.shows_tries
-    return outcome_of(error, handled=handled, retries_known=retries_known, strict=True) == "not_done"
+def reject_generator(function: Callable[..., Any]) -> None:
+    if yields(function):
+        raise TypeError(f"{function.__qualname__} yields, and a generator cannot be stored: return a list")
+
+
+def effect_options(function: Callable[..., Any], owner_loss: OwnerLoss) -> EffectOptions:
+    reject_generator(function)
+    return EffectOptions(ResultSerializer(function, exact=True), owner_loss, ProofPolicy())
 
 
 async def perform(
     driver: Driver,
-    idempotency: Idempotency,
+    options: EffectOptions,
     attempt: AttemptState,
     function: Callable[[], Any],
     call: Call | None = None,
@@ -264,11 +119,11 @@ async def perform(
     tracker = SpawnTracker()
     handled = sys.exception()
     leave = tracker.enter()
-    if call is not None and idempotency.strict:
-        call.observe_requests()
+    if call is not None:
+        options.policy.prepare(call)
     value, error, cancelled = await driver.call(function)
     leave()
-    failed = error or idempotency.error_in(value, call)
+    failed = error or options.policy.error_in(value, call)
     if call is not None and call.requests.may_have_written_twice:
         log.warning(
             "%s has repeated an HTTP request whose outcome was unknown, so it may have happened twice. Turn off the "
@@ -276,14 +131,14 @@ async def perform(
             call,
         )
     if failed is None:
-        return await keep(driver, idempotency, attempt, value, cancelled)
-    if idempotency.strict:
+        return await keep(driver, options, attempt, value, cancelled)
+    if options.policy.raises_returned_errors:
         error = failed
     if call is not None:
         call.own_error = error
         if error is None and (entry := current_entry.get()):  # The caller gets the failed response as a value.
             entry.fail(failed)
-    failure = idempotency.failure(failed, handled, call)
+    failure = options.failure(failed, handled, call)
     if call is not None:
         call.is_in_doubt = failure.in_doubt
     if call is not None and (failure.in_doubt or (failure.retryable and not failure.rejected)):
@@ -308,10 +163,10 @@ async def perform(
 
 
 async def keep(
-    driver: Driver, idempotency: Idempotency, attempt: AttemptState, value: Any, cancelled: BaseException | None = None
+    driver: Driver, options: EffectOptions, attempt: AttemptState, value: Any, cancelled: BaseException | None = None
 ) -> Any:
     """Record that an attempt's work is done, and return its result."""
-    value, stored, why_not = idempotency.store(value)
+    value, stored, why_not = options.store(value)
     end = functools.partial(AttemptState.keep, result=stored, why_not=why_not)
     _, error, cancelled_later = await driver.finish(attempt.connection.io_thread, attempt.ending(end))
     if error is not None:
@@ -319,42 +174,3 @@ async def keep(
     if raised := cancelled_later or cancelled:
         raise raised
     return value
-
-
-def decorate(
-    idempotency: Idempotency,
-    begin: Callable[[str, bytes], Awaitable[BeginResult]],
-    function: Callable[P, Any],
-) -> Callable[P, Coroutine[Any, Any, Any]]:
-    """Wrap ``function`` in a coroutine function that takes effect once per key."""
-    idempotency = idempotency.of(function)
-
-    @functools.wraps(function)
-    async def once(*args: P.args, **kwargs: P.kwargs) -> Any:
-        begun = await begin(*idempotency.identify(function, args, kwargs))
-        if not isinstance(begun, Attempt):
-            return idempotency.replay(begun)
-        return await perform(IN_LOOP, idempotency, state_of(begun), functools.partial(function, *args, **kwargs))
-
-    return once
-
-
-def decorate_sync(
-    idempotency: Idempotency, begin: Callable[[str, bytes], SyncBeginResult], function: Callable[P, T]
-) -> Callable[P, T]:
-    """Wrap ``function`` so that it takes effect once per key, in the caller's thread."""
-    idempotency = idempotency.of(function)
-
-    @functools.wraps(function)
-    def once(*args: P.args, **kwargs: P.kwargs) -> T:
-        begun = begin(*idempotency.identify(function, args, kwargs))
-        if not isinstance(begun, SyncAttempt):
-            return cast(T, idempotency.replay(begun))
-        return run_once(idempotency, begun, functools.partial(function, *args, **kwargs))
-
-    return once
-
-
-def run_once(idempotency: Idempotency, attempt: SyncAttempt, run: Callable[[], T]) -> T:
-    """Call ``run`` and record its outcome. It runs in the caller's thread, because it may use thread-local state."""
-    return cast(T, run_blocking(perform(IN_THREAD, idempotency, state_of(attempt), run)))

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from tenure import errors
-from tenure._replay.path import Admission
 from tenure._replay.state import RunState
 from tenure._session.connection.session import GET_RECORD
-from tenure._session.records.records import begin_record
+from tenure._session.records.records import Admission, begin_record
 from tenure.dedup import Attempt, state_of
 from tenure.v1 import dedup_pb2, job_pb2
 

@@ -23,7 +23,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from enum import IntEnum
 
-from tenure._base.runtime.host_process import ThreadState, thread_states
+from tenure._base.runtime.host_process.waits import ThreadState, thread_states
 from tenure._base.runtime.spawned import count_running_calls, has_runnable_task
 from tenure._replay.drivers import IN_THREAD, Driver
 from tenure._replay.path import Path

@@ -29,7 +29,6 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
-from dataclasses import dataclass
 from itertools import islice
 
 from tenure import errors
@@ -40,10 +39,11 @@ from tenure._replay.drivers import IN_LOOP, IN_THREAD, Driver
 from tenure._replay.journal.journal import Owed
 from tenure._replay.journal.requests import UnreachedRequests
 from tenure._session.older_sidecars import Feature
+from tenure._session.records.records import Admission
 from tenure.v1 import dedup_pb2, job_pb2
 from tenure.v1.dedup_pb2 import RECORD_STATE_COMPLETED, RECORD_STATE_IN_PROGRESS, RECORD_STATE_RETRYABLE, Record
 
-__all__ = ["Admission", "Path"]
+__all__ = ["Path"]
 
 AFTER_LOSS = "a step has lost its result"
 AFTER_REQUEST = "a recorded model request has changed or was not made"
@@ -53,16 +53,6 @@ AFTER_RETRY = "a call whose error the handler had caught was tried again"
 POLL_S = 0.05
 # The seconds that a run keeps for reporting that it waits for an approval.
 REPORT_S = 5.0
-
-
-@dataclass(frozen=True, slots=True)
-class Admission:
-    """The record that a call may begin."""
-
-    key: str
-    placement: dedup_pb2.Placement | None = None
-    # If set, the record is put in doubt with this explanation, and the effect is not tried.
-    hold: str = ""
 
 
 class Path:

@@ -1,6 +1,6 @@
-"""The state of one run: until when it may act, and what its steps and effects share.
+"""The state that the steps and effects of one run share.
 
-The worker, the steps, the effects and the meter use this state. `Run` and `SyncRun` are the handler's views of it.
+It builds on the run's right to act (_session/run_right.py). The worker adds its own state in _runs/active_run.py.
 
 Rules
   * A call belongs to the run whose handler is executing in its context. Tasks inherit that context, and so do the calls
@@ -15,14 +15,13 @@ from __future__ import annotations
 import asyncio
 import functools
 import threading
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager, nullcontext
-from typing import Any, TypeVar
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any, Protocol, TypeVar
 
 from tenure import errors
 from tenure._base.names import file_name
-from tenure._extensions.metering.account import Account
 from tenure._replay.call_log import CallLog
 from tenure._replay.calls import Call, call_id, current_call
 from tenure._replay.changes.tracker import Tracker
@@ -30,25 +29,23 @@ from tenure._replay.definitions import Caller
 from tenure._replay.drivers import Driver
 from tenure._replay.journal.journal_pages import JournalPages
 from tenure._replay.journal.trails import start_trail
-from tenure._replay.path import Admission, Path
+from tenure._replay.path import Path
 from tenure._replay.replay import Replay
 from tenure._replay.stopping import Stopping
 from tenure._replay.unawaited import Unawaited
-from tenure._session.connection import causes
 from tenure._session.connection.connection import Connection
+from tenure._session.connection.resending import persist
 from tenure._session.connection.session import Kind, Session
 from tenure._session.records.doubts import list_records
 from tenure._session.records.older_formats import KEY_SEPARATORS, old_key
-from tenure.v1 import dedup_pb2, job_pb2, session_pb2
+from tenure._session.records.records import Admission
+from tenure._session.run_right import RunRight
+from tenure.v1 import dedup_pb2, job_pb2
 
-__all__ = ["RunState", "has_active_runs", "owner_of"]
+__all__ = ["CallObserver", "RunState", "has_active_runs", "owner_of"]
 
-T = TypeVar("T")
 E = TypeVar("E", bound=BaseException)
 
-# Errors after which a request is sent to the cluster again.
-UNANSWERED = (errors.Indefinite, errors.Unavailable, errors.Overloaded)
-RETRY_DELAY_S = 0.2
 
 # The runs whose handlers have started and not ended, by connection and idempotency key.
 _active: dict[tuple[object, str], RunState] = {}
@@ -64,30 +61,25 @@ def owner_of(connection: Connection, key: str) -> RunState | None:
     return next(filter(None, (_active.get((connection, prefix)) for prefix in prefixes)), None)
 
 
-class RunState:
-    def __init__(self, connection: Connection, session: Session, message: job_pb2.Run) -> None:
-        self.connection = connection
-        self.session = session
-        self.message = message
-        self.run_id = message.run_id
-        self.job = message.job
-        self.token = message.token
-        self.checkpoint = message.checkpoint
-        self.received_at = session.clock()
-        # The deadline if the message took no time to arrive. The worker makes `deadline` earlier by its possible age.
-        self.deadline = self.latest_deadline = self.received_at + message.remaining_ms / 1000
-        self.confirmed_at = float("-inf")  # when the last request that confirmed this run was sent
-        self.started = False  # true once the handler has been called
-        self.stop: Callable[[], None] | None = None  # cancels the handler
-        self.interrupt_cause: str | None = None
-        self.interrupt_reason = ""
-        self.switch_id = ""
-        self._grace_until: float | None = None  # set once the sidecar has interrupted the run
-        self.interrupted_by_sidecar = False
-        # Handlers in threads cannot be cancelled, so they check or wait for this event.
-        self.cancel_event = threading.Event()
-        self.account = Account(connection, session, message)
+class CallObserver(Protocol):
+    """Follows the steps and effects of one run. The engine never reads anything back."""
+
+    def around_call(self, key: str) -> AbstractContextManager[None]:
+        """Enclose all the work of one call, including its replay."""
+
+    def note_replayed(self) -> None:
+        """A call is returning its stored outcome."""
+
+    def note_performed(self) -> None:
+        """A call has no stored outcome, so its function is about to run."""
+
+
+class RunState(RunRight):
+    def __init__(self, connection: Connection, session: Session, message: job_pb2.Run, observer: CallObserver) -> None:
         self.calls = CallLog(connection, session, message)
+        super().__init__(connection, session, message, on_cancel=self.calls.interrupt)
+        self.observer = observer
+        self.checkpoint = message.checkpoint
         list_effects = functools.partial(_list_effects, connection, session, message)
         self.path = Path(message, list_effects, connection.replay_quiet_s)
         pages = JournalPages(message, functools.partial(_ask_until_answered, connection, session, message))
@@ -105,9 +97,7 @@ class RunState:
         self.mutated: set[tuple[str, str]] = set()
         self.running_steps: dict[str, Future[None]] = {}
         self.saved_steps: set[str] = set()
-        self.running_commands: set[object] = set()
-        self.reporting = False  # true once the worker has stopped waiting for the handler's leftovers
-        self.unstored_turns: dict[str, list[Any]] = {}
+        self.unstored_results: dict[str, list[Any]] = {}  # by step key, for a caller that repeats such a step
         # The decisions about actions, and the requests that this attempt will file (approvals.py), by their keys.
         self.decisions = {each.key: each for each in message.decisions}
         self.requests: dict[str, job_pb2.ActionRequest] = {}
@@ -118,71 +108,6 @@ class RunState:
         self.stopping = Stopping()
         self.has_raised_wait = False  # true once the handler may have caught AwaitingApproval
         self.replayed_step = False
-        self.ended = False
-
-    # ---- the right to act ------------------------------------------------------------------------------------------
-
-    @property
-    def valid(self) -> bool:
-        # Every reservation checks this property, so read the clock only once.
-        session = self.session
-        switches = self.connection.switches
-        now = self.session.clock()
-        return (
-            not self.ended
-            and self.interrupt_cause is None
-            and self.connection.owner.is_current
-            and session.ended is None
-            and now < session.validity.safe_until
-            and now < self.deadline
-            and (switches.none_in_force(now) or switches.forbids_continuing(self.job) is None)
-        )
-
-    @property
-    def own_until(self) -> float:
-        """The deadline or, after an interrupt, the end of the grace period."""
-        return self.deadline if self._grace_until is None else self._grace_until
-
-    @property
-    def cancelled(self) -> bool:
-        return self.cancel_event.is_set()
-
-    def remaining(self) -> float:
-        return 0.0 if self.ended else max(self.own_until - self.session.clock(), 0.0)
-
-    def raise_if_cancelled(self) -> None:
-        if not self.valid:
-            # A handler's thread can find the run invalid before the I/O thread has set `interrupt_cause`. Work out a
-            # fallback cause for the error message.
-            unknown = self.session.clock() < self.deadline and self.connection.switches.stops()
-            noticed = causes.SWITCH_STATE_UNKNOWN if unknown else "its deadline has passed"
-            cause = self.interrupt_cause or self.session.ended or noticed
-            raise errors.RunEnded(f"run {self.run_id} of {self.job} must stop: {cause}", reason="RUN_INTERRUPTED")
-
-    def handle_interrupt(self, message: session_pb2.RunInterrupted, until: float = float("inf")) -> None:
-        """Handle an interrupt from the sidecar. The handler gets a grace period, which ends by ``until``."""
-        if self.ended or self.interrupted_by_sidecar:
-            return
-        self.interrupt_reason = message.reason
-        self.switch_id = message.switch_id
-        self.interrupted_by_sidecar = True
-        self._grace_until = min(until, self.session.clock() + message.grace_ms / 1000)
-        if self.interrupt_cause is None:
-            self.cancel(message.cause)
-        else:
-            self.interrupt_cause = message.cause
-
-    def cancel(self, cause: str) -> None:
-        if self.interrupt_cause is None:
-            self.interrupt_cause = cause
-            self.calls.interrupt()
-            self.cancel_event.set()
-            if self.stop is not None:
-                self.stop()
-
-    @property
-    def grace_over(self) -> bool:
-        return self._grace_until is not None and self.session.clock() >= self._grace_until
 
     def enter(self) -> None:
         """Record that the handler is about to start in the current context."""
@@ -195,26 +120,18 @@ class RunState:
             _active[self.connection, self.message.idempotency_key] = self
 
     def end(self) -> None:
-        self.ended = True
-        self.stop = None  # break the reference cycle, which would keep the payload and result in memory
+        super().end()
         key = (self.connection, self.message.idempotency_key)
         if _active.get(key) is self:
             del _active[key]
         self.unawaited.close()
         self.calls.close()
         self.changes.end()
-        for each in (self.callers, self.doubts, self.open_effects, self.root.rejections, self.unstored_turns):
+        for each in (self.callers, self.doubts, self.open_effects, self.root.rejections, self.unstored_results):
             each.clear()
-
-    # ---- steps and effects -----------------------------------------------------------------------------------------
 
     def key(self, suffix: str) -> str:
         return old_key(self.message, suffix) or f"{self.message.idempotency_key}-{file_name(str(suffix))}"
-
-    async def ask(self, kind: Kind[Any, Any], request: Any) -> Any:
-        """Send a request in the run's own session."""
-        connection = self.connection
-        return await connection.call(kind, lambda: request, timeout=connection.options.timeout, session=self.session)
 
     def reject(self, error: E) -> E:
         """Keep the run from succeeding because a call was not made. Return the error, for the caller to raise."""
@@ -250,7 +167,7 @@ class RunState:
             each.rejections.pop(call.key, None)
         try:
             shown = self.calls.recording(kind, call.name, call.detail, call.key, arguments) if kind else nullcontext()
-            with shown, self.account.saving(call.key):
+            with shown, self.observer.around_call(call.key):
                 self.raise_if_cancelled()
                 yield
         except BaseException as error:
@@ -291,19 +208,6 @@ class RunState:
         """Return the remaining seconds. Raise if the run must stop."""
         self.raise_if_cancelled()
         return self.remaining()
-
-
-async def persist(message: job_pb2.Run, has_time: Callable[[], object], request: Callable[[], Awaitable[T]]) -> T:
-    """Repeat a request of a run until the cluster responds or the run has no time left."""
-    while True:
-        try:
-            return await request()
-        except (errors.SessionLost, errors.ClientClosed) as error:
-            raise errors.RunEnded(f"run {message.run_id}: {error.message}", reason=error.reason) from None
-        except UNANSWERED:
-            if not has_time():
-                raise
-        await asyncio.sleep(RETRY_DELAY_S)
 
 
 async def _ask_until_answered(

@@ -19,15 +19,17 @@ from typing import Any, TypeVar
 from tenure import errors
 from tenure._base.codec import codec
 from tenure._base.serialization import return_hint
+from tenure._base.text import shorten
 from tenure._replay.calls import Call
 from tenure._replay.changes.stored import detach
 from tenure._replay.drivers import Driver
 from tenure._replay.hand_overs import check_may_start, wait_for_cancellation
-from tenure._replay.identity.arguments import NAME_BYTES_MAX, shorten
+from tenure._replay.identity.arguments import NAME_BYTES_MAX
 from tenure._replay.older_steps import load_from_record, save_as_record
 from tenure._replay.restoring.call_arguments import CallArguments
-from tenure._replay.state import RETRY_DELAY_S, UNANSWERED, RunState, persist
+from tenure._replay.state import RunState
 from tenure._replay.turns import Turn
+from tenure._session.connection.resending import RETRY_DELAY_S, UNANSWERED, persist
 from tenure._session.connection.session import GET_STEP, SAVE_STEP, Kind
 from tenure._session.older_sidecars import Feature
 from tenure._session.records.attempts import RESULT_BYTES_MAX
@@ -139,7 +141,7 @@ class Step:
         state = self._state
         state.saved_steps.add(self._key)
         state.replayed_step = True
-        state.account.has_replayed = True
+        state.observer.note_replayed()
         state.path.note_replay(self._key)
         if self.turn is not None:
             self.turn.note_stored(step.saved_ms, step.position)
@@ -156,7 +158,7 @@ class Step:
             self._state.check_not_stopped(self._call)
         if self.turn is not None and self.turn.may_be_confused:
             await self._state.replay.save(driver)
-        self._state.account.has_performed = True
+        self._state.observer.note_performed()
         started = time.monotonic()
         arguments = CallArguments(self._state, self._call, self._function)
         function = self._function if self.turn is None else self.turn.changes.watch(self._function)

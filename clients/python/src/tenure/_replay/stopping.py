@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from typing import Any
 from weakref import WeakSet
 
-from tenure._base.runtime.host_process import waits_for_tasks
+from tenure._base.runtime.host_process.waits import waits_for_tasks
 from tenure._replay.calls import Call
 
 __all__ = ["Stopping"]

@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from tenure import errors
-from tenure._replay.identity.arguments import shorten
+from tenure._base.text import shorten
 
 __all__ = ["describe_error", "format_traceback", "identify_error", "list_causes"]
 

@@ -19,10 +19,10 @@ from tenure._replay.drivers import IN_THREAD, Driver
 from tenure._replay.journal.journal import Entry, Outcome, Owed
 from tenure._replay.journal.trails import current_trail, find_trail
 from tenure._replay.order import Position, Rank
+from tenure._replay.records import hold_path
 from tenure._replay.restoring.call_changes import CallChanges
 from tenure._replay.state import RunState
 from tenure._replay.tracebacks import identify_error, list_causes
-from tenure._session.records.records import hold_path
 
 __all__ = ["Turn"]
 

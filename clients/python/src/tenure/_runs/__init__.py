@@ -1,1 +1,1 @@
-"""Serves jobs: starts handlers, stops them, and reports their outcomes."""
+"""The runs layer: starts handlers, stops them, and reports their outcomes. Extensions attach in active_run.py."""

@@ -24,7 +24,7 @@ import logging
 import grpc.aio
 
 from tenure import errors
-from tenure._replay.state import RunState
+from tenure._runs.active_run import ActiveRun
 from tenure._session.connection import causes
 from tenure.v1 import job_pb2, job_pb2_grpc, session_pb2
 
@@ -40,12 +40,12 @@ CONFIRM_TIMEOUT_S = 2.0
 CONFIRM_RETRY_S = 0.1
 
 
-def set_deadline(run: RunState) -> None:
+def set_deadline(run: ActiveRun) -> None:
     """Set the deadline of a run whose handler has not started."""
     run.deadline = min(run.latest_deadline, _to_local(run, run.message.deadline_ms, run.message.remaining_ms))
 
 
-def interrupt(run: RunState, message: session_pb2.RunInterrupted) -> None:
+def interrupt(run: ActiveRun, message: session_pb2.RunInterrupted) -> None:
     """Interrupt a run. Its grace period ends no later than it does in the cluster."""
     until = _to_local(run, message.deadline_ms, message.grace_ms)
     if message.cause == causes.TIMEOUT:  # the grace period of a timeout cannot start before the run's deadline
@@ -64,7 +64,7 @@ def interrupt_of(message: job_pb2.Run) -> session_pb2.RunInterrupted:
     )
 
 
-def _to_local(run: RunState, deadline_ms: int, remaining_ms: int) -> float:
+def _to_local(run: ActiveRun, deadline_ms: int, remaining_ms: int) -> float:
     """Return the earliest time at which a message's deadline can pass. ``deadline_ms`` is 0 if the message has none."""
     session = run.session
     if deadline_ms and session.cluster_clock.known:
@@ -73,25 +73,25 @@ def _to_local(run: RunState, deadline_ms: int, remaining_ms: int) -> float:
     return (session.confirmed_at if paused else session.clock()) + remaining_ms / 1000
 
 
-def needs_confirmation(run: RunState) -> bool:
+def needs_confirmation(run: ActiveRun) -> bool:
     """Return whether the handler must wait for `confirm`. Any thread may call this."""
     if run.cancelled or run.session.ended is not None:
         return False
     return _is_imprecise(run) or _slept_since_confirmation(run) or run.connection.switches.stops()
 
 
-def _is_imprecise(run: RunState) -> bool:
+def _is_imprecise(run: ActiveRun) -> bool:
     if run.confirmed_at >= run.received_at:
         return False
     tolerance = min(max(run.message.remaining_ms / 1000 * TOLERANCE_FRACTION, TOLERANCE_MIN_S), TOLERANCE_MAX_S)
     return run.latest_deadline - run.deadline > tolerance
 
 
-def _slept_since_confirmation(run: RunState) -> bool:
+def _slept_since_confirmation(run: ActiveRun) -> bool:
     return max(run.confirmed_at, run.session.confirmed_at) < run.connection.woke_at
 
 
-async def confirm(run: RunState) -> None:
+async def confirm(run: ActiveRun) -> None:
     """Wait until the cluster has confirmed the run, or the run is cancelled. Runs on the I/O thread."""
     session = run.session
     # Until the overdue timer is replaced, a pause seems to last, and no confirmation would be recent enough.
@@ -117,7 +117,7 @@ async def confirm(run: RunState) -> None:
         await asyncio.sleep(CONFIRM_RETRY_S)
 
 
-async def _fetch_run(run: RunState) -> None:
+async def _fetch_run(run: ActiveRun) -> None:
     """Read the run's state from the cluster, and apply it."""
     connection = run.connection
     session = run.session
@@ -143,12 +143,12 @@ async def _fetch_run(run: RunState) -> None:
         run.deadline = min(run.latest_deadline, sent_at + found.remaining_ms / 1000)
 
 
-def _record_confirmation(run: RunState, sent_at: float) -> None:
+def _record_confirmation(run: ActiveRun, sent_at: float) -> None:
     run.confirmed_at = sent_at
     if run.message.deadline_ms and not run.started:
         set_deadline(run)
 
 
-def check_start(run: RunState) -> None:
+def check_start(run: ActiveRun) -> None:
     """Raise RunEnded unless the run is valid. Call this immediately before the handler."""
     run.raise_if_cancelled()

@@ -17,19 +17,18 @@ from tenure import errors
 from tenure._replay.calls import Call, call_id
 from tenure._replay.drivers import IN_LOOP
 from tenure._replay.journal.journal import Entry, Owed
-from tenure._replay.path import Admission
+from tenure._replay.records import hold_path
 from tenure._replay.replay import Replay
-from tenure._replay.state import RunState
 from tenure._replay.tracebacks import identify_error
-from tenure._runs.handler_errors import is_deferred, unwrap
+from tenure._runs.active_run import ActiveRun
 from tenure._runs.rehearsals import needs_rehearsal
-from tenure._session.records.records import begin_record, hold_path
+from tenure._session.records.records import Admission, begin_record
 from tenure.v1 import dedup_pb2, job_pb2
 
 __all__ = ["check_success", "close_journal"]
 
 
-async def check_success(run: RunState) -> BaseException | None:
+async def check_success(run: ActiveRun) -> BaseException | None:
     """Return the error that keeps a handler's return from being a success, or None."""
     if not run.message.has_path:
         return None
@@ -44,7 +43,7 @@ async def check_success(run: RunState) -> BaseException | None:
     return None
 
 
-async def _hold_unfinished(run: RunState) -> None:
+async def _hold_unfinished(run: ActiveRun) -> None:
     if missing := run.path.find_missing() or _find_dropped(run):
         record, why = missing
         raise await hold_path(run, IN_LOOP, Call(record.key, record.name, record.detail), why)
@@ -56,7 +55,7 @@ async def _hold_unfinished(run: RunState) -> None:
             await begin_record(run.connection, record.key, name=record.name, detail=record.detail, admission=admission)
 
 
-def _find_dropped(run: RunState) -> tuple[dedup_pb2.Record, str] | None:
+def _find_dropped(run: ActiveRun) -> tuple[dedup_pb2.Record, str] | None:
     """Return the last effect of an item that a live work list may have dropped after a hand-over, and the reason."""
     for stopped in run.replay.journal.stopped_before.values():
         if skipped := [each for each in run.path.list_skipped() if each.run_token <= stopped.token]:
@@ -69,7 +68,7 @@ def _find_dropped(run: RunState) -> tuple[dedup_pb2.Record, str] | None:
     return None
 
 
-async def close_journal(run: RunState, error: BaseException | None) -> bool:
+async def close_journal(run: ActiveRun, error: BaseException | None) -> bool:
     """Save the journal for the next attempt. Return True if that should start at once, and this one not count."""
     replay = run.replay
     if not replay.is_on:
@@ -86,7 +85,7 @@ async def close_journal(run: RunState, error: BaseException | None) -> bool:
         return False  # The saved pages still cover every effect, as they do after a crash.
 
 
-def _release_inside_doubts(run: RunState) -> None:
+def _release_inside_doubts(run: ActiveRun) -> None:
     """Release the errors with which an effect's function has failed again. A person decides whether it runs again."""
     doubts = set(map(call_id, run.doubts))
     inside = {each for each in run.replay.replayed if each.has_failed and doubts & set(each.inside.split("/"))}
@@ -94,7 +93,7 @@ def _release_inside_doubts(run: RunState) -> None:
         run.replay.journal.release(inside - run.replay.overcome, Owed.CALL)
 
 
-def _release_errors(run: RunState, error: BaseException) -> bool:
+def _release_errors(run: ActiveRun, error: BaseException) -> bool:
     replay = run.replay
     journal = replay.journal
     if not run.valid or run.requests or run.stopping.stopped_before:
@@ -114,7 +113,7 @@ def _release_errors(run: RunState, error: BaseException) -> bool:
     is_from_a_call |= _is_raised_again(replay, ending)
     is_own_failure = not (is_from_a_call or run.doubts or _is_stop(run, error, ending))
     caught = replayed - uncaught - (set(overcome) - ending)
-    if not caught and run.message.retries and not is_deferred(error):
+    if not caught and run.message.retries and not run.is_deferred(error):
         # A batch whose items start with the same step looks like a retry loop. It needs an operator's retry.
         caught = {each for each in replayed - uncaught if each.bare}
     # New effects can shrink the work list, so only an attempt without progress shows which calls are owed.
@@ -126,7 +125,7 @@ def _release_errors(run: RunState, error: BaseException) -> bool:
     if journal.last_page.uncounted and new_errors:
         return False  # Calls that keep failing must use up the attempts.
     # A batch may have recovered from its last failures, which no effect had followed, and not yet tried the others.
-    has_tried_a_part = is_own_failure and bool(caught) and replay.has_retried and not is_deferred(error)
+    has_tried_a_part = is_own_failure and bool(caught) and replay.has_retried and not run.is_deferred(error)
     return bool(released or replayed & ending) or (has_tried_a_part and not journal.last_page.uncounted)
 
 
@@ -176,7 +175,7 @@ def _is_raised_again(replay: Replay, ending: set[Entry]) -> bool:
     return before_block in ending and before_block is not own[-1]
 
 
-def _choose_released(run: RunState, caught: set[Entry], ending: set[Entry], new_errors: set[Entry]) -> set[Entry]:
+def _choose_released(run: ActiveRun, caught: set[Entry], ending: set[Entry], new_errors: set[Entry]) -> set[Entry]:
     """Return the errors to try again. A handler that raises one of them has said which function it is about."""
     replay = run.replay
     names = {replay.replayed[each] for each in caught & ending}
@@ -189,16 +188,16 @@ def _choose_released(run: RunState, caught: set[Entry], ending: set[Entry], new_
     return caught & others if others and not run.message.retries else caught
 
 
-def _is_stop(run: RunState, error: BaseException, ending: set[Entry]) -> bool:
+def _is_stop(run: ActiveRun, error: BaseException, ending: set[Entry]) -> bool:
     """Return whether Tenure has ended the attempt, and not the handler."""
     if run.root.rejection is not None or not isinstance(error, Exception):
         return True
     if any(each.has_failed for each in ending):
         return False
-    return any(isinstance(unwrap(each), errors.TenureError) for each in errors.flatten_group(error))
+    return any(isinstance(run.extensions.unwrap(each), errors.TenureError) for each in errors.flatten_group(error))
 
 
-def _has_progressed(run: RunState) -> bool:
+def _has_progressed(run: ActiveRun) -> bool:
     replay = run.replay
     if replay.has_new_effect or run.checkpoint != run.message.checkpoint:
         return True

@@ -23,8 +23,8 @@ from typing import Any
 from tenure import errors
 from tenure._base.runtime.mailbox import CallbackThread, Dispatcher
 from tenure._runs.handlers import is_async
+from tenure._runs.views import RunView, state_of
 from tenure._session.connection.connection import Connection
-from tenure.run import SyncRun
 from tenure.values import EventKind
 from tenure.watching import Watch
 
@@ -64,11 +64,12 @@ class EveryReplica:
         self._calls[job] = call
         self._connection.io_thread.post(self._include, job)
 
-    def handle(self, run: SyncRun) -> None:
+    def handle(self, run: RunView) -> None:
         """Handle a run of one of the jobs, by calling the function on this replica."""
+        message = state_of(run).message
         # An empty context keeps the function from counting as part of the run.
         post = self._connection.io_thread.post
-        contextvars.Context().run(post, self._call_once, run.job, run.due_wall_ms, run.sequence)
+        contextvars.Context().run(post, self._call_once, message.job, message.due_wall_ms, message.sequence)
 
     def _call_once(self, job: str, due_wall_ms: int, sequence: int) -> None:
         occurrence = (job, due_wall_ms, sequence)

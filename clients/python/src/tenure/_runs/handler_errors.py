@@ -1,32 +1,107 @@
-"""Tells the deferrals among a handler's exceptions from its failures."""
+"""The exceptions with which a handler chooses its outcome, and the difference between a deferral and a failure.
+
+The classes name ``tenure.run`` as their module, because stored errors and pickles refer to them by that path.
+"""
 
 from __future__ import annotations
 
-from tenure import errors
-from tenure._base.marks import Mark, Suspension
-from tenure._extensions.metering.rejections import rejection_in
-from tenure._extensions.providers.errors import WITHHELD, classify
-from tenure.run import NotNow, Permanent, Retry
+from collections.abc import Callable
+from datetime import timedelta
+from types import EllipsisType
 
-__all__ = ["is_deferral", "is_deferred", "unwrap"]
+from tenure import durations, errors
+from tenure._base.library_errors.provider_errors import (
+    Verdict,
+    find_delay,
+    has_left_limit,
+    mark_left_limit,
+)
+from tenure._base.library_errors.retry_after import Answer
+from tenure._base.marks import Suspension
+from tenure.durations import Seconds
 
-
-def unwrap(error: BaseException) -> BaseException:
-    """Return the Tenure error that an SDK or a framework has wrapped, unless the handler has chosen the outcome."""
-    return error if isinstance(error, (Retry, Permanent)) else rejection_in(error) or _defer_withheld(error) or error
-
-
-def _defer_withheld(error: BaseException) -> NotNow | None:
-    """A run that has not been allowed to try the model uses up no attempt, even without `patient`."""
-    verdict = classify(error)
-    if verdict is None or verdict.withheld != WITHHELD:
-        return None
-    deferral = NotNow(verdict.reason)
-    Mark.PROVIDER_FAILED.put_on(deferral)
-    return deferral
+__all__ = ["NotNow", "Permanent", "Retry", "check_limit", "is_deferral", "is_deferred", "verdict_of"]
 
 
-def is_deferred(error: BaseException) -> bool:
+class Retry(Exception):
+    """Raise this in a handler to fail the attempt. The job is retried if it has attempts left.
+
+    ``after`` is the minimum delay in seconds. The job's backoff applies if it is longer. ``after`` can also be a
+    provider's response or exception. If that names a retry time, the run is deferred as with `NotNow`, which uses up no
+    attempt. A billing error or a request that can never fit stays a failure.
+    """
+
+    __module__ = "tenure.run"
+
+    def __init__(self, message: str = "", *, after: Seconds | Answer | None = 0.0) -> None:
+        super().__init__(message)
+        self.not_now = False
+        self.nothing_done = False
+        self.limit: str | EllipsisType | None = ...
+        self._verdict: Verdict | None = None
+        if after is not None and not isinstance(after, (int, float, str, timedelta)):
+            if isinstance(after, BaseException) and has_left_limit(after):
+                mark_left_limit(self)
+            delay, self._verdict = find_delay(after)
+            after = None if delay is None else delay.seconds
+            self.not_now = delay is not None and not (self._verdict is not None and self._verdict.permanent)
+        self.after = durations.seconds(after or 0, "after")
+        """The minimum delay before the next attempt, in seconds."""
+
+
+class NotNow(Retry):
+    """Raise this in a handler to defer the run without using up an attempt, for example after an HTTP 429.
+
+    The run ends, and starts again on any agent after ``after`` seconds. Without ``after``, the job's retry backoff
+    applies. The occurrence is missed if it cannot start within the job's ``starting_deadline``; time spent running does
+    not count toward that deadline. ``tenure explain`` shows ``reason``. `tenure.providers.patient` raises this for you.
+
+    Consecutive deferrals back off until the run saves a new step or checkpoint. A number of at least 5 seconds is
+    taken for polling, and does not grow.
+
+    ``limit`` names a shared limit to hold on all replicas for the same time, and None holds none. By default, only a
+    provider's error holds a limit: the one among the job's ``limits`` that is named after that provider.
+
+    An ``at_most_once`` job starts again only with ``nothing_done=True``, which states that this attempt has had no
+    effect yet. Otherwise the occurrence is held for an operator.
+    """
+
+    __module__ = "tenure.run"
+
+    def __init__(
+        self,
+        reason: str = "",
+        *,
+        after: Seconds | Answer | None = None,
+        nothing_done: bool = False,
+        limit: str | EllipsisType | None = ...,
+    ) -> None:
+        super().__init__(reason, after=after)
+        self.limit = check_limit(limit)
+        self.not_now = True
+        self.nothing_done = nothing_done
+
+
+class Permanent(Exception):
+    """Raise this in a handler to fail the occurrence without further attempts."""
+
+    __module__ = "tenure.run"
+
+
+def check_limit(limit: str | EllipsisType | None) -> str | EllipsisType | None:
+    """Return the argument ``limit`` of a deferral. Raises InvalidArgument if it cannot be the name of a limit."""
+    if limit is None or limit is ... or (isinstance(limit, str) and limit):
+        return limit
+    message = f"limit must be the name of a shared limit, or None to hold no limit, not {limit!r}"
+    raise errors.InvalidArgument(message, facts={"field": "limit"})
+
+
+def verdict_of(retry: Retry) -> Verdict | None:
+    """Return the meaning of the provider's answer that was passed as ``after``, if any."""
+    return retry._verdict
+
+
+def is_deferred(error: BaseException, unwrap: Callable[[BaseException], BaseException]) -> bool:
     """Return whether a handler that raises ``error`` is deferred. At the job's own cap, the cluster fails the run."""
     found = [unwrap(each) for each in errors.flatten_group(error)]
     budgets = {each.budget for each in found if isinstance(each, errors.OverBudget)}

@@ -19,12 +19,11 @@ from tenure._base.runtime import forks
 from tenure._base.runtime.mailbox import Mailbox
 from tenure._base.runtime.spawned import SpawnTracker
 from tenure._base.serialization import yields
-from tenure._extensions.loops.sharing import note_older_objects
-from tenure._replay.state import RunState
 from tenure._runs import deadlines
-from tenure._runs.handler_errors import is_deferred
+from tenure._runs.active_run import ActiveRun
+from tenure._runs.handler_errors import Permanent
 from tenure._runs.tracing import in_span
-from tenure.run import Permanent, Run, SyncRun, enter, make_asynchronous, state_of
+from tenure._runs.views import RunView, as_synchronous, enter, make_asynchronous, state_of
 
 __all__ = ["Handler", "Handlers", "check_handler", "is_async", "job_name", "returns_awaitable"]
 
@@ -143,7 +142,7 @@ class Handlers:
         self._by_name: dict[str, Handler] = {}
         # The threads of running synchronous handlers. They are daemons, so a stuck one does not block process exit.
         self._threads: set[threading.Thread] = set()
-        self._unstarted: deque[tuple[threading.Thread, RunState, HandlerCall]] = deque()
+        self._unstarted: deque[tuple[threading.Thread, ActiveRun, HandlerCall]] = deque()
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -163,16 +162,17 @@ class Handlers:
         matching = [name for name in self._by_name if name.endswith("*") and job.startswith(name[:-1])]
         return self._by_name[max(matching, key=len)] if matching else None
 
-    def start(self, handler: Handler, run: Run, caller: CallerContext) -> HandlerCall:
+    def start(self, handler: Handler, run: RunView, caller: CallerContext) -> HandlerCall:
         call = HandlerCall(asyncio.get_running_loop().create_future(), caller)
-        state_of(run).calls.is_deferred = is_deferred
+        state = state_of(run)
+        state.calls.is_deferred = state.is_deferred
         if not is_async(handler):
-            self._start_in_thread(handler, SyncRun.of(run), call)
+            self._start_in_thread(handler, as_synchronous(run), call)
         elif caller.mailbox is None or not caller.mailbox.post(_start_in_loop, handler, run, call):
             call.settle(None, RuntimeError("the event loop of this handler is closed"))
         return call
 
-    def _start_in_thread(self, handler: Handler, run: SyncRun, call: HandlerCall) -> None:
+    def _start_in_thread(self, handler: Handler, run: RunView, call: HandlerCall) -> None:
         context = call.context
         mailbox = call.caller.mailbox
 
@@ -195,15 +195,15 @@ class Handlers:
             with suppress(errors.ClientClosed):  # the process is exiting, so the result is not needed
                 state_of(run).connection.io_thread.post(call.settle, value, failure)
 
-        thread = threading.Thread(target=work, name=f"tenure-run-{run.run_id}", daemon=True)
+        thread = threading.Thread(target=work, name=f"tenure-run-{state_of(run).run_id}", daemon=True)
         self._queue_thread(thread, state_of(run), call)
 
-    def _queue_thread(self, thread: threading.Thread, run: RunState, call: HandlerCall) -> None:
+    def _queue_thread(self, thread: threading.Thread, run: ActiveRun, call: HandlerCall) -> None:
         if not self._unstarted:
             asyncio.get_running_loop().call_soon(self._start_threads)
         self._unstarted.append((thread, run, call))
 
-    async def _queue_confirmed(self, thread: threading.Thread, run: RunState, call: HandlerCall) -> None:
+    async def _queue_confirmed(self, thread: threading.Thread, run: ActiveRun, call: HandlerCall) -> None:
         """Confirm a run before its thread exists. Hundreds of waiting threads would starve the I/O thread."""
         try:
             await deadlines.confirm(run)
@@ -253,12 +253,12 @@ def is_redefinition(old: Handler, new: Handler) -> bool:
     return new.__name__ != "<lambda>" and (old.__module__, old.__qualname__) == (new.__module__, new.__qualname__)
 
 
-async def _run_async(handler: Callable[[Run], Awaitable[Any]], run: Run) -> Any:
+async def _run_async(handler: Callable[[RunView], Awaitable[Any]], run: RunView) -> Any:
     state = state_of(run)
     try:
         enter(run)
         if not state.started:  # A plain function may have returned the coroutine.
-            note_older_objects(state, handler)
+            state.extensions.before_handler(state, handler)
         while deadlines.needs_confirmation(state):
             await state.connection.io_thread.run_async(lambda: deadlines.confirm(state))
         with in_span(run):
@@ -278,11 +278,11 @@ async def _run_async(handler: Callable[[Run], Awaitable[Any]], run: Run) -> Any:
         raise RuntimeError(f"the handler called sys.exit({end.code!r})") from None
 
 
-def _run_sync(handler: Handler, run: SyncRun) -> Any:
+def _run_sync(handler: Handler, run: RunView) -> Any:
     state = state_of(run)
     try:
         enter(run)
-        note_older_objects(state, handler)
+        state.extensions.before_handler(state, handler)
         while deadlines.needs_confirmation(state):
             state.connection.io_thread.run(lambda: deadlines.confirm(state))
         with in_span(run):
@@ -301,13 +301,13 @@ def _reject_awaitable(value: object) -> Permanent:
     return Permanent("the handler returned something to be awaited: that needs the asynchronous client")
 
 
-def _start_in_loop(handler: Handler, run: Run, call: HandlerCall, awaitable: object = None) -> None:
+def _start_in_loop(handler: Handler, run: RunView, call: HandlerCall, awaitable: object = None) -> None:
     """Start a handler as a task. Runs in the event loop that called `work`.
 
     ``awaitable`` is the object that ``handler`` returns, if that already exists.
     """
     loop = asyncio.get_running_loop()
-    task = loop.create_task(_run_async(handler, run), name=f"tenure-run-{run.run_id}", context=call.context)
+    task = loop.create_task(_run_async(handler, run), name=f"tenure-run-{state_of(run).run_id}", context=call.context)
     forks.keep_from_child(task=task)
 
     mailbox = call.caller.mailbox

@@ -20,8 +20,8 @@ from contextlib import suppress
 
 from tenure import errors
 from tenure._replay.state import RunState
+from tenure._runs.handler_errors import Permanent
 from tenure._runs.handlers import HandlerCall
-from tenure.run import Permanent
 
 __all__ = ["Leftovers"]
 

@@ -17,7 +17,7 @@ Rules:
   at-most-once occurrence starts again. Only a kill or another deliberate interrupt cancels it.
 * A deferral (`NotNow`) is not a failure and does not count as an attempt. If the handler raises an exception group with
   both a deferral and a real failure, the run is retried as an ordinary failure.
-* A deferral holds a shared limit before it is reported (deferrals.py), so that no other run takes its slot first.
+* A deferral holds a shared limit before it is reported (`Extensions`), so that no other run takes its slot first.
 * An exhausted budget or a full shared limit also defers the run, even if an SDK has wrapped the error.
 * A run that has requested approvals waits for them, whatever its handler has returned or raised.
 * Otherwise, the same holds for a run that was handed over before one of its calls.
@@ -37,19 +37,17 @@ from typing import Any
 from tenure import errors
 from tenure._base.marks import HandedOver, Mark
 from tenure._base.notices import warn_once
-from tenure._extensions.providers.deferrals import delay_source, find_hold
-from tenure._replay.identity.arguments import shorten
-from tenure._replay.state import RunState
+from tenure._base.serialization import encode_value
+from tenure._base.text import shorten
 from tenure._replay.unawaited import CHECKPOINT_CALL
+from tenure._runs.active_run import ActiveRun
 from tenure._runs.endings import check_success, close_journal
-from tenure._runs.handler_errors import is_deferral, unwrap
+from tenure._runs.handler_errors import Permanent, Retry, is_deferral
 from tenure._runs.rehearsals import choose_requests, explain_withheld
 from tenure._session.connection import causes
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import ACKNOWLEDGE, COMPLETE_RUN, FAIL_RUN, Kind
 from tenure._session.older_sidecars import Feature
-from tenure.limits import limit_of, try_hold
-from tenure.run import Permanent, Retry, encode_value
 from tenure.v1 import job_pb2
 
 __all__ = ["Reports"]
@@ -85,7 +83,7 @@ class Reports:
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
 
-    async def report_outcome(self, run: RunState, outcome: asyncio.Future[Any], left: Sequence[str] = ()) -> None:
+    async def report_outcome(self, run: ActiveRun, outcome: asyncio.Future[Any], left: Sequence[str] = ()) -> None:
         """Report a finished handler. ``left`` names the tasks and calls that it has left running."""
         suffix = f"; still at work: {', '.join(left)}" if left else ""
         await self._wait_for_effects(run)
@@ -118,7 +116,7 @@ class Reports:
         if error is None:
             await self._report_success(run, outcome.result())
             return
-        found = [unwrap(each) for each in errors.flatten_group(error)]
+        found = [run.extensions.unwrap(each) for each in errors.flatten_group(error)]
         retries = [each for each in found if isinstance(each, Retry)]
         # RunEnded means that the handler noticed the end of its run and stopped correctly, so it is not logged.
         stopped_itself = all(isinstance(each, errors.RunEnded) for each in found)
@@ -144,8 +142,8 @@ class Reports:
             source = job_pb2.DELAY_SOURCE_UNSPECIFIED
             provider_failed = not_now and needed is None and any(map(Mark.PROVIDER_FAILED.is_on, retries))
             if not_now and retries:
-                source = delay_source(max(retries, key=lambda each: each.after))
-                await self._hold_limits(run, retries)
+                source = run.extensions.delay_source(max(retries, key=lambda each: each.after))
+                await run.extensions.before_deferral(run, retries)
                 if run.replayed_step and not (run.account.has_performed or provider_failed):
                     warn_once(ONLY_REPLAYED, run.job)
             await self.report_failure(
@@ -164,7 +162,7 @@ class Reports:
                 log.error("the handler of run %s of %s failed", run.run_id, run.job, exc_info=error)
             await self.report_failure(run, errors.format_error(error) + suffix, disturbed=disturbed)
 
-    async def _report_requests(self, run: RunState) -> None:
+    async def _report_requests(self, run: ActiveRun) -> None:
         requests = choose_requests(run)
         is_rehearsed_next = await close_journal(run, errors.AwaitingApproval())
         if requests:
@@ -175,37 +173,31 @@ class Reports:
             log.error("run %s of %s: %s", run.run_id, run.job, explain_withheld(run))
             await self.report_failure(run, explain_withheld(run))
 
-    async def _report_waiting(self, run: RunState, actions: list[job_pb2.ActionRequest]) -> None:
+    async def _report_waiting(self, run: ActiveRun, actions: list[job_pb2.ActionRequest]) -> None:
         text = f"waits for the approval of {', '.join(dict.fromkeys(each.function for each in actions))}"
         request = job_pb2.FailRunRequest(run_id=run.run_id, token=run.token, retryable=True, actions=actions)
         request.error = shorten(text, ERROR_BYTES_MAX)
         await self._send(run, FAIL_RUN, request)
 
-    async def _report_handed_over(self, run: RunState) -> None:
+    async def _report_handed_over(self, run: ActiveRun) -> None:
         request = job_pb2.FailRunRequest(run_id=run.run_id, token=run.token, retryable=True, worker_stopped=True)
         request.handed_over = True
         request.error = shorten(f"before {run.stopping.stopped_before}", ERROR_BYTES_MAX)
         await self._send(run, FAIL_RUN, request)
 
-    async def _report_replayed(self, run: RunState, text: str) -> None:
+    async def _report_replayed(self, run: ActiveRun, text: str) -> None:
         text = shorten(text, ERROR_BYTES_MAX)
         request = job_pb2.FailRunRequest(run_id=run.run_id, token=run.token, error=text, retryable=True)
         request.replayed_errors = True
         await self._send(run, FAIL_RUN, request)
 
-    async def _hold_limits(self, run: RunState, deferrals: Sequence[Retry]) -> None:
-        found = [(*hold, str(each)) for each in deferrals if (hold := find_hold(each, run.message.limits))]
-        longest = {name: (after, reason) for name, after, reason in sorted(found)}
-        for name, (after, reason) in longest.items():
-            await try_hold(limit_of(self._connection, name), after, reason)
-
-    async def _wait_for_effects(self, run: RunState) -> None:
+    async def _wait_for_effects(self, run: ActiveRun) -> None:
         while any(effect in self._connection.attempts and effect.at_work for effect in list(run.open_effects)):
             if run.remaining() < EFFECTS_MARGIN_S or run.session.ended is not None:
                 return
             await asyncio.sleep(EFFECTS_POLL_S)
 
-    async def report_not_started(self, run: RunState) -> None:
+    async def report_not_started(self, run: ActiveRun) -> None:
         """Report a run that was interrupted, or became invalid, before its handler started."""
         if run.interrupted_by_sidecar and run.interrupt_cause != causes.TIMEOUT:
             await self._acknowledge(run, "not started")
@@ -215,7 +207,7 @@ class Reports:
 
     async def report_failure(
         self,
-        run: RunState,
+        run: ActiveRun,
         text: str,
         *,
         after: float = 0.0,
@@ -244,13 +236,13 @@ class Reports:
             request.delay_source = source
         await self._send(run, FAIL_RUN, request)
 
-    async def _report_stopped(self, run: RunState, acknowledgement: str, failure: str) -> None:
+    async def _report_stopped(self, run: ActiveRun, acknowledgement: str, failure: str) -> None:
         if run.interrupted_by_sidecar:
             await self._acknowledge(run, acknowledgement)
         else:
             await self.report_failure(run, failure, disturbed=run.interrupt_cause in EXTERNAL_CAUSES)
 
-    async def _report_success(self, run: RunState, value: object) -> None:
+    async def _report_success(self, run: ActiveRun, value: object) -> None:
         result = b""
         problem = ""
         try:
@@ -274,13 +266,13 @@ class Reports:
         request.not_kept = shorten(problem, NOT_KEPT_BYTES_MAX)
         await self._send(run, COMPLETE_RUN, request)
 
-    async def _acknowledge(self, run: RunState, detail: str) -> None:
+    async def _acknowledge(self, run: ActiveRun, detail: str) -> None:
         request = job_pb2.AcknowledgeInterruptRequest(
             run_id=run.run_id, token=run.token, detail=shorten(detail, ERROR_BYTES_MAX)
         )
         await self._send(run, ACKNOWLEDGE, request)
 
-    async def _send(self, run: RunState, kind: Kind[Any, Any], request: Any) -> None:
+    async def _send(self, run: ActiveRun, kind: Kind[Any, Any], request: Any) -> None:
         run.account.close(request)
         uncertain = False
 

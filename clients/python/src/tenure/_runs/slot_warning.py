@@ -15,9 +15,9 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from tenure import errors
-from tenure._api.jobs.listing import OccurrenceFilter, fetch_jobs, iterate_occurrences
 from tenure._session.connection.connection import Connection
-from tenure._session.connection.unary import call_unary
+from tenure._session.connection.unary import call_unary, iterate_pages
+from tenure._session.job_pages import fetch_jobs
 from tenure.v1 import job_pb2, job_pb2_grpc
 
 __all__ = ["Load", "SlotWarning"]
@@ -126,12 +126,22 @@ class SlotWarning:
         (self._serial_jobs.add if jobs and jobs[0].spec.concurrent_max <= 1 else self._serial_jobs.discard)(name)
         return jobs
 
+    async def _find_oldest_queued(self, job: str) -> int:
+        """Return the due time of the job's oldest queued occurrence, or 0 if it has none."""
+        options = self._connection.options
+        pending = job_pb2.OCCURRENCE_STATE_PENDING
+        request = job_pb2.ListOccurrencesRequest(tenant=options.tenant, job=job, state=pending, page_size=1_000)
+        due_times: list[int] = []
+        async for page in iterate_pages(self._connection, job_pb2_grpc.JobServiceStub, request, options.timeout):
+            # Older sidecars ignore some filters.
+            due_times += [each.due_wall_ms for each in page.occurrences if each.job == job and each.state == pending]
+        return min(due_times, default=0)
+
     async def _waits_for_slot(self, job: str) -> bool:
         """Return whether the job's oldest queued occurrence waits for a slot."""
         connection = self._connection
         timeout = self._connection.options.timeout
-        queued = iterate_occurrences(connection, OccurrenceFilter(job, ("pending",)), 1_000, timeout)
-        due_ms = min([each.due_wall_ms async for each in queued], default=0)
+        due_ms = await self._find_oldest_queued(job)
         request = job_pb2.ExplainOccurrenceRequest(tenant=connection.options.tenant, job=job, due_wall_ms=due_ms)
         response = await call_unary(connection, job_pb2_grpc.JobServiceStub, request, timeout)
         return WAITS_FOR_SLOT in response.explanation

@@ -10,8 +10,9 @@ from typing import Any
 
 from tenure import errors
 from tenure._replay.call_log import Entry
-from tenure._runs.handler_errors import is_deferred
-from tenure.run import Retry, Run, state_of
+from tenure._runs.active_run import ActiveRun
+from tenure._runs.handler_errors import Retry
+from tenure._runs.views import RunView, state_of
 from tenure.switches import enum_name
 from tenure.v1 import job_pb2
 from tenure.version import __version__
@@ -28,20 +29,20 @@ def current_traceparent() -> str:
     return f"00-{context.trace_id:032x}-{context.span_id:016x}-{context.trace_flags:02x}"
 
 
-def _parent(trace: Any, run: Run, name: str, attributes: dict[str, Any]) -> Any:
+def _parent(trace: Any, run: ActiveRun, name: str, attributes: dict[str, Any]) -> Any:
     """Return the parent context for a run's span.
 
     If no parent span is exported to the tracing backend, the run's span becomes a root span. A reference to a span that
     the backend never receives would leave a gap in the trace.
     """
     no_parent = trace.set_span_in_context(trace.INVALID_SPAN)
-    if not run.parent_traceparent:
+    if not run.message.parent_traceparent:
         return no_parent
-    _, trace_id, span_id, flags = (int(part, 16) for part in run.parent_traceparent.split("-"))
+    _, trace_id, span_id, flags = (int(part, 16) for part in run.message.parent_traceparent.split("-"))
     # A parent-based sampler would follow the sidecars, and never apply its own ratio. So if no caller has decided, ask
     # it as for a new trace. Ratio samplers decide by the trace id, so all attempts and all agents agree.
     sampler = getattr(trace.get_tracer_provider(), "sampler", None)
-    if sampler is not None and state_of(run).message.sidecar_started_trace:
+    if sampler is not None and run.message.sidecar_started_trace:
         result = sampler.should_sample(no_parent, trace_id, name, trace.SpanKind.CONSUMER, attributes)
         if not result.decision.is_sampled():
             flags &= ~trace.TraceFlags.SAMPLED
@@ -49,10 +50,10 @@ def _parent(trace: Any, run: Run, name: str, attributes: dict[str, Any]) -> Any:
     return trace.set_span_in_context(trace.NonRecordingSpan(remote))
 
 
-def _outcome(run: Run, error: BaseException) -> str:
+def _outcome(run: ActiveRun, error: BaseException) -> str:
     if isinstance(error, SystemExit) and error.code in (None, 0):
         return "succeeded"
-    if is_deferred(error):
+    if run.is_deferred(error):
         return "deferred"
     if isinstance(error, Retry):
         return "retry"
@@ -60,26 +61,27 @@ def _outcome(run: Run, error: BaseException) -> str:
 
 
 @contextmanager
-def in_span(run: Run) -> Iterator[None]:
-    """Run the ``with`` block in a span for ``run``.
+def in_span(view: RunView) -> Iterator[None]:
+    """Run the ``with`` block in a span for a run.
 
     The parent is the span that triggered the run, or the span that the sidecars export for it. If there is neither, the
     span starts a new trace.
     """
+    run = state_of(view)
     trace: Any = sys.modules.get("opentelemetry.trace")
     # Many libraries import OpenTelemetry without configuring a tracer provider, and spans are then not recorded. In
     # that case, create a span only if the run has a parent context to pass on.
     if trace is None or (
-        not run.parent_traceparent and isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
+        not run.message.parent_traceparent and isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
     ):
         yield
         return
     attributes = {
-        "tenure.tenant": run.tenant,
+        "tenure.tenant": run.message.tenant,
         "tenure.job": run.job,
         "tenure.due": run.due.isoformat(),
         "tenure.run": run.run_id,
-        "tenure.attempt": run.attempt,
+        "tenure.attempt": run.message.attempt,
     }
     name = f"run {run.job}"
     with (tracer := trace.get_tracer("tenure", __version__)).start_as_current_span(
@@ -92,7 +94,7 @@ def in_span(run: Run) -> Iterator[None]:
     ) as span:
         outcome = "succeeded"
         if span.is_recording():
-            state_of(run).calls.in_span = functools.partial(_in_call_span, trace, tracer, span)
+            run.calls.in_span = functools.partial(_in_call_span, trace, tracer, span)
         try:
             yield
         except BaseException as error:
@@ -103,8 +105,9 @@ def in_span(run: Run) -> Iterator[None]:
             raise
         finally:
             span.set_attribute("tenure.outcome", outcome)
-            if any(run.spent):
-                span.set_attributes({"tenure.cost.usd": run.spent.usd, "tenure.cost.tokens": run.spent.tokens})
+            usd_micros, tokens = run.account.spent
+            if usd_micros or tokens:
+                span.set_attributes({"tenure.cost.usd": usd_micros / 1e6, "tenure.cost.tokens": tokens})
 
 
 @contextmanager

@@ -7,9 +7,9 @@ import logging
 from contextlib import suppress
 
 from tenure import errors
-from tenure._api.jobs.listing import fetch_jobs
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import GET_JOB
+from tenure._session.job_pages import fetch_jobs
 from tenure.v1 import job_pb2
 
 __all__ = ["log_unknown", "unknown"]

@@ -29,26 +29,26 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from tenure import errors
-from tenure._base.runtime import host_process
+from tenure._base.runtime.host_process import forced_exit, techniques
 from tenure._base.runtime.loop import wait
 from tenure._base.runtime.scopes import wait_uninterrupted
 from tenure._base.runtime.signals import Interrupted, handle_signals
-from tenure._extensions.commands.command import stop_commands
-from tenure._replay.state import RunState
 from tenure._runs import begun_effects, deadlines
+from tenure._runs.active_run import ActiveRun
+from tenure._runs.handler_errors import Permanent, Retry
 from tenure._runs.handlers import CallerContext, Handler, HandlerCall, Handlers
 from tenure._runs.leaders import Leaders
 from tenure._runs.leftovers import Leftovers
 from tenure._runs.reports import Reports
 from tenure._runs.slot_warning import Load, SlotWarning
 from tenure._runs.undefined_jobs import log_unknown
+from tenure._runs.views import CreateView, state_of
 from tenure._session.connection import causes
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import SERVE, Feed, Session
 from tenure._session.leases.leases import Leases
 from tenure._session.older_sidecars import Feature
 from tenure.durations import Seconds, seconds
-from tenure.run import Permanent, Retry, Run, state_of
 from tenure.switches import Guard
 from tenure.v1 import job_pb2, session_pb2
 
@@ -82,7 +82,7 @@ Define = Callable[[], Awaitable[None]]
 
 @dataclass(eq=False)
 class _Running:
-    run: RunState
+    run: ActiveRun
     call: HandlerCall
     leftovers: Leftovers
     # Waits for the handler and reports its outcome.
@@ -102,7 +102,8 @@ class _Running:
 class Worker(Feed):
     """Runs the job handlers of one client. The module docstring lists the rules."""
 
-    def __init__(self, connection: Connection, leases: Leases) -> None:
+    def __init__(self, connection: Connection, leases: Leases, create_view: CreateView) -> None:
+        self._create_view = create_view
         self._connection = connection
         self._switches = connection.switches
         self.handlers = Handlers()
@@ -286,7 +287,7 @@ class Worker(Feed):
             running.run.stopping.wants_hand_over |= self._hands_over  # It may have started during the signal.
             running.leftovers.wake(shutting_down=True)
         await self._finish(finish_timeout)
-        if self._signal is not None and host_process.enabled("exit"):
+        if self._signal is not None and techniques.enabled("exit"):
             left = max(self._exit_deadline - time.monotonic(), FORCE_EXIT_DELAY_S)
             if self.leaders.leading:  # Exit before `close` lets another replica lead beside this one.
                 left = FORCE_EXIT_DELAY_S
@@ -311,7 +312,7 @@ class Worker(Feed):
         what = f"the handlers of {', '.join(active)} are still running" if active else "the event loop is blocked"
         log.error("shutdown after signal %d timed out because %s; exiting now", self._signal, what)
         self._connection.io_thread.writer.flush(FLUSH_TIMEOUT_S)
-        host_process.exit_now(self._signal)
+        forced_exit.exit_now(self._signal)
 
     def stop(self) -> None:
         self._stop_pending = True
@@ -590,7 +591,7 @@ class Worker(Feed):
         self._start_run(session, message)
 
     def _start_run(self, session: Session, message: job_pb2.Run) -> None:
-        view = Run(self._connection, session, message)
+        view = self._create_view(self._connection, session, message)
         run = state_of(view)
         deadlines.set_deadline(run)
         handler = self.handlers.of(message.job)
@@ -605,7 +606,9 @@ class Worker(Feed):
             text = f"not started: this agent {why}"
             self._spawn(self._reports.report_failure(run, text, disturbed=handler is not None, nothing_done=True))
         else:
-            log.info("run %s of %s starts: attempt %d, due %s", run.run_id, run.job, view.attempt, view.due.isoformat())
+            log.info(
+                "run %s of %s starts: attempt %d, due %s", run.run_id, run.job, message.attempt, run.due.isoformat()
+            )
             run.stopping.spares_effects = True
             run.stopping.wants_hand_over = self._hands_over
             call = self.handlers.start(handler, view, self._caller)
@@ -631,7 +634,7 @@ class Worker(Feed):
             left = await running.leftovers.wait(lambda: running.lost)
             if running.sparing is not None:
                 await running.sparing
-            await stop_commands(run)
+            await run.extensions.after_handler(run)
             running.over.set()
             not_started = _never_started(run, call.outcome)
             if not_started:
@@ -706,12 +709,12 @@ class Worker(Feed):
             )  # fmt: skip
 
 
-def _never_started(run: RunState, outcome: asyncio.Future[Any]) -> bool:
+def _never_started(run: ActiveRun, outcome: asyncio.Future[Any]) -> bool:
     """Return whether the handler was never called, because its run was cancelled or invalid by then."""
     return not run.started and (outcome.cancelled() or isinstance(outcome.exception(), errors.TenureError))
 
 
-def _ran_out_of_time(run: RunState, outcome: asyncio.Future[Any]) -> bool:
+def _ran_out_of_time(run: ActiveRun, outcome: asyncio.Future[Any]) -> bool:
     """Return whether the handler failed after its deadline, without choosing an outcome itself."""
     error = None if outcome.cancelled() else outcome.exception() or run.root.rejection
     return error is not None and not isinstance(error, (Retry, Permanent)) and not run.cancelled and not run.remaining()

@@ -21,7 +21,7 @@ from tenure._extensions.loops.tools import Kind, Told
 from tenure._replay.drivers import IN_LOOP, IN_THREAD, Driver, bind_work, call_either, run_blocking
 from tenure._replay.identity.graph_arguments import list_configured, stabilize
 from tenure._replay.state import RunState
-from tenure.effects import find_run
+from tenure._runs.views import find_run
 
 try:
     from langchain.agents.middleware import AgentMiddleware, AgentState
@@ -86,7 +86,8 @@ class TenureMiddleware(AgentMiddleware):
         graph = find_graph()
         loop = graph.loop or self._start(run, graph, request)
         with _starting:  # Parallel tools come first if the graph resumes from a checkpoint.
-            graph.loop = graph.loop or loop
+            if graph.loop is None:
+                graph.loop = loop
         try:
             if isinstance(request, ModelRequest):
                 return await _call_model(graph.loop, graph, driver, request, handler, self._is_agent_new)
@@ -103,7 +104,8 @@ class TenureMiddleware(AgentMiddleware):
         given = inputs.get("messages") if isinstance(inputs, dict) else None
         # A summary may already have replaced the given messages.
         given = convert_to_messages(given if isinstance(given, list) else [])
-        texts = [*list_user_contents([*state["messages"], *given]), *(each.text for each in given if each.type == "ai")]
+        texts = list_user_contents([*state["messages"], *given])
+        texts += [each.text for each in given if each.type == "ai"]
         # A sub-agent inherits files whose names and times can be new in a replay. Its enclosing call identifies it.
         data = None if is_delegated() else _list_data(run, request, config)
         key = self._key(state, runtime) if callable(self._key) else self._key
@@ -118,7 +120,9 @@ class TenureMiddleware(AgentMiddleware):
 
 def _find_name(graph: Chain, config: Any) -> str:
     own = getattr(graph.agent, "name", "")  # Older versions do not put it into the metadata.
-    return str(config["metadata"].get("lc_agent_name", "" if own == "LangGraph" else own) or "")
+    if own == "LangGraph":  # the default of a graph without a name
+        own = ""
+    return str(config["metadata"].get("lc_agent_name", own) or "")
 
 
 def _list_data(run: RunState, request: Any, config: Any) -> dict[str, object]:
@@ -131,7 +135,7 @@ def _list_restored_calls(
     graph: Chain, request: Any, given: list[Any], response: Any
 ) -> list[tuple[int, str, object]] | None:
     """Return the finished calls of a turn that the user's own checkpointer has restored. A final answer is replayed."""
-    message = restore(response[0])[0]
+    message = _restore_first_message(response)
     messages = request.state["messages"]
     if not message.tool_calls or all(each.id != message.id for each in messages):
         return None
@@ -153,11 +157,7 @@ async def _call_model(
         return [store(response.result), response.structured_response]
 
     messages = request.state["messages"]
-    while graph.raised:  # An outer middleware has turned these errors into text, so a replay must tell the same.
-        index, call = graph.raised.popitem()
-        told = [each for each in messages if each.type == "tool" and each.tool_call_id == call["id"]]
-        answer = functools.partial(Told, store(told[-1]) if told else "The tool has failed.")
-        await loop.tool(driver, index, call["name"], call["args"], Kind.STEP, answer, repr)
+    await _record_raised_calls(loop, graph, driver, messages)
     await loop.enter(driver, await describe_prompt(loop, driver, request, graph.agent, is_agent_new=is_agent_new))
     stored, structured = await loop.turn(driver, bind_work(driver, ask), tokens=_count_tokens)
     # LangGraph would overwrite an older message with the same ID, and not append this one.
@@ -168,8 +168,22 @@ async def _call_model(
     return ModelResponse(result, structured)
 
 
+async def _record_raised_calls(loop: Loop, graph: Chain, driver: Driver, messages: list[BaseMessage]) -> None:
+    """Store the texts into which an outer middleware has turned the tools' errors, so that a replay gives the same."""
+    while graph.raised:
+        index, call = graph.raised.popitem()
+        replies = [each for each in messages if each.type == "tool" and each.tool_call_id == call["id"]]
+        reply = store(replies[-1]) if replies else "The tool has failed."
+        await loop.tool(driver, index, call["name"], call["args"], Kind.STEP, functools.partial(Told, reply), repr)
+
+
+def _restore_first_message(response: list[Any]) -> Any:
+    stored_messages = response[0]
+    return restore(stored_messages)[0]
+
+
 def _count_tokens(response: list[Any]) -> int:
-    return int(restore(response[0])[0].usage_metadata["total_tokens"])
+    return int(_restore_first_message(response).usage_metadata["total_tokens"])
 
 
 async def _call_tool(loop: Loop, graph: Chain, driver: Driver, request: ToolCallRequest, handler: Handler) -> Any:
@@ -179,7 +193,7 @@ async def _call_tool(loop: Loop, graph: Chain, driver: Driver, request: ToolCall
     watch = Watch(loop, call["id"], kind is Kind.EFFECT, is_delegation(request.tool))
     index = _find_index(call, messages)
     channels = Channels(request)
-    told = []
+    told = []  # the reply into which an error handler or an inner middleware has turned the tool's error
 
     async def invoke() -> Any:
         try:
@@ -206,8 +220,14 @@ async def _call_tool(loop: Loop, graph: Chain, driver: Driver, request: ToolCall
         work = bind_work(driver, invoke)
         value = await loop.tool(driver, index, call["name"], call["args"], kind, work, tell, state=channels.state)
     graph.raised.pop(index, None)
+    return _restore_reply(call, value, messages)
+
+
+def _restore_reply(call: Any, value: Any, messages: list[BaseMessage]) -> Any:
+    """Convert a tool's stored result to the messages or commands that LangChain expects."""
     result = restore(value.value if isinstance(value, Told) else value, messages)
-    if isinstance(result[0] if isinstance(result, list) and result else result, ToolMessage | Command):
+    first = result[0] if isinstance(result, list) and result else result
+    if isinstance(first, ToolMessage | Command):
         return result
     text = result if isinstance(result, str) else json.dumps(result, ensure_ascii=False)
     return _reply(call, text, "error" if isinstance(value, Told) else "success")
@@ -222,8 +242,11 @@ def _is_invalid_call(error: BaseException) -> bool:
 def _find_index(call: Any, messages: list[BaseMessage]) -> int | str:
     """Return the position of a call in the last response. IDs may repeat, and an outer middleware may edit the call."""
     calls: list[Any] = next((each.tool_calls for each in reversed(messages) if each.type == "ai"), [])
-    same = [(each is not call, each != call, index) for index, each in enumerate(calls) if each["id"] == call["id"]]
-    return min(same)[2] if same else str(call["id"])
+    with_same_id = [index for index, each in enumerate(calls) if each["id"] == call["id"]]
+    if not with_same_id:
+        return str(call["id"])
+    # Prefer the call itself, and then an equal one.
+    return min(with_same_id, key=lambda index: (calls[index] is not call, calls[index] != call))
 
 
 def _reply(call: Any, text: str, status: str = "success") -> ToolMessage:

@@ -18,10 +18,10 @@ from contextlib import aclosing, contextmanager, suppress
 from typing import Any
 
 from tenure import errors
-from tenure._extensions.loops.identity import plain_values
 from tenure._extensions.loops.loop import Framework, Loop
 from tenure._extensions.loops.tools import Kind, Told, kind_of, reraise
 from tenure._replay.drivers import IN_LOOP, IN_THREAD, call_either, run_blocking
+from tenure._replay.identity.plain_values import plain_values
 
 try:
     import agents
@@ -109,7 +109,8 @@ def _start(method: Any, args: Any, kwargs: Any, key: object) -> tuple[Loop | Non
     if not isinstance(context, agents.RunContextWrapper):
         context = agents.RunContextWrapper(context)
     key = key(context.context) if callable(key) else key
-    if (loop := _start_loop(agent, _list_messages(arguments), context, context.context, key)) is None:
+    loop = _start_loop(agent, _list_messages(arguments), context, context.context, key)
+    if loop is None:
         return None, arguments
     if isinstance(arguments["input"], agents.RunState):
         raise errors.UnsupportedType("the pending tool calls of a RunState cannot be recorded. Pass a list of messages")
@@ -133,9 +134,13 @@ def _list_messages(arguments: dict[str, Any]) -> list[Any]:
     messages: list[Any] = [items] if isinstance(items, str) else list_contents(items, "user")
     # Two customers who both answer "yes" differ only in what they were asked, or in where that is kept.
     for answer in list_contents(items, "assistant"):
-        messages.append(answer if isinstance(answer, str) else [part.get("text") for part in answer or ()])
+        if isinstance(answer, str):
+            messages.append(answer)
+        else:
+            messages.append([part.get("text") for part in answer or ()])
     messages += filter(None, map(arguments.get, ("conversation_id", "previous_response_id")))
-    if (session := arguments.get("session")) is not None and not isinstance(session, agents.OpenAIConversationsSession):
+    session = arguments.get("session")
+    if session is not None and not isinstance(session, agents.OpenAIConversationsSession):
         messages.append(session.session_id)
     return messages
 
@@ -216,14 +221,15 @@ class _Config(agents.RunConfig):
             self.agent = await self._hand_off(handoff, *args)
             return self.agent
 
-        (followed := copy.copy(handoff)).on_invoke_handoff = invoke
+        followed = copy.copy(handoff)
+        followed.on_invoke_handoff = invoke
         return followed
 
     async def _hand_off(self, handoff: Any, *args: Any) -> Any:
         """Return the next agent. What ``on_handoff`` puts into the context is stored, because it may vary."""
         target = internals.find_handoff_target(handoff)
         has_hook = any(internals.find_handoff_target(each) is target for each in self.agent.handoffs)
-        chosen = []
+        chosen = []  # the next agent, once the handoff's function has run in this attempt
 
         async def invoke() -> bool:
             chosen.append(await handoff.on_invoke_handoff(*args))
@@ -256,10 +262,11 @@ class _Model:
             await self._config.given.model_provider.aclose()
 
     async def get_response(self, *args: Any, **kwargs: Any) -> Any:
-        live = []
+        live = []  # the model's own response, unless the turn is replayed
 
         async def ask() -> dict[str, Any]:
-            live.append(response := await self._model.get_response(*args, **kwargs))
+            response = await self._model.get_response(*args, **kwargs)
+            live.append(response)
             return _store(response.response_id, response.output, response.usage)
 
         stored = await self._config.turn(ask, REQUEST.bind(self, *args, **kwargs).arguments)
@@ -273,7 +280,10 @@ class _Model:
         async def ask() -> dict[str, Any]:
             items = []
             async for event in self._model.stream_response(*args, **kwargs):
-                (completed.append if event.type == "response.completed" else events.put_nowait)(event)
+                if event.type == "response.completed":  # The SDK gets it only after the turn is stored.
+                    completed.append(event)
+                else:
+                    events.put_nowait(event)
                 if event.type == "response.output_item.done":
                     items.append(event.item)
             if not completed:
@@ -308,7 +318,9 @@ def _count_tokens(stored: dict[str, Any]) -> int:
 def _replay_events(response: Any) -> Iterator[Any]:
     """Yield each text in one piece, and then the response."""
     for at, item in enumerate(response.output):
-        for index, part in enumerate(item.content if item.type == "message" else ()):
+        if item.type != "message":
+            continue
+        for index, part in enumerate(item.content):
             if part.type == "output_text":
                 text = {"output_index": at, "item_id": item.id, "content_index": index, "delta": part.text}
                 yield responses.ResponseTextDeltaEvent.model_construct(type="response.output_text.delta", **text)
@@ -352,14 +364,17 @@ def _record(config: _Config, tool: Any) -> Any:
 
 def _raising(tool: Any, **fields: Any) -> Any:
     """Return a copy that raises its errors. The SDK would turn them into text, and thereby hide a doubt."""
-    vars(changed := copy.copy(tool)).update(fields, timeout_behavior="raise_exception")
+    changed = copy.copy(tool)
+    vars(changed).update(fields, timeout_behavior="raise_exception")
     return set_function_tool_failure_error_function(changed, None)
 
 
 async def _invoke(config: _Config, tool: Any, agent: Any, context: Any, text: str) -> Any:
     loop = None if agent is None else _start_loop(agent, [], context, None, config.key)
-    context.run_config = config.given if loop is None else _Config(loop, agent, config.given, config.key)
-    if loop is not None:
+    if loop is None:
+        context.run_config = config.given
+    else:
+        context.run_config = _Config(loop, agent, config.given, config.key)
         context.run_config.input_queue = None  # The SDK would build a new configuration to remove the outer queue.
     raising = _raising(tool)
     if not hasattr(tool.on_invoke_tool, BUILT_BY_SDK):  # A subclass's method must see the user's object.
@@ -368,8 +383,7 @@ async def _invoke(config: _Config, tool: Any, agent: Any, context: Any, text: st
         with _ending(loop):
             result = await invoke_function_tool(function_tool=raising, context=context, arguments=text)
     except Exception as error:
-        by_server = internals.is_mcp_tool(tool) and getattr(error, "code", None) == MCP_INVALID_PARAMS
-        if by_server or (isinstance(error, agents.AgentsException) and INVALID_ARGUMENTS.match(str(error))):
+        if _is_invalid_call(tool, error):
             raise _InvalidArguments(str(error)) from error
         raise
     if loop is not None:
@@ -377,11 +391,20 @@ async def _invoke(config: _Config, tool: Any, agent: Any, context: Any, text: st
     return result
 
 
+def _is_invalid_call(tool: Any, error: Exception) -> bool:
+    """Return whether an MCP server or the SDK has rejected the model's arguments."""
+    if internals.is_mcp_tool(tool) and getattr(error, "code", None) == MCP_INVALID_PARAMS:
+        return True
+    return isinstance(error, agents.AgentsException) and bool(INVALID_ARGUMENTS.match(str(error)))
+
+
 async def _tell(tool: Any, context: Any, error: Exception) -> Any:
+    """Return the text that the SDK would give the model for an error, or raise the error if there is none."""
     told = None
     if isinstance(error, agents.ToolTimeoutError) and error.tool_name == tool.name:
         if tool.timeout_behavior == "error_as_result":
-            told = await call_either(lambda: (tool.timeout_error_function or (lambda *_: str(error)))(context, error))
+            describe = tool.timeout_error_function or (lambda *_: str(error))
+            told = await call_either(lambda: describe(context, error))
     elif hasattr(tool.on_invoke_tool, BUILT_BY_SDK):
         told = await maybe_invoke_function_tool_failure_error_function(function_tool=tool, context=context, error=error)
     if told is None:

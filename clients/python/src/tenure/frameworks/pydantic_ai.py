@@ -20,13 +20,13 @@ from types import SimpleNamespace
 from typing import Any
 
 from tenure import errors
-from tenure._extensions.loops.identity import plain_values
 from tenure._extensions.loops.loop import Framework, Loop
 from tenure._extensions.loops.prompts import Prompt
 from tenure._extensions.loops.tools import Kind, Told, find_stop, kind_of, reraise
 from tenure._replay.call_log import current_entry
 from tenure._replay.drivers import IN_LOOP
-from tenure.effects import find_run
+from tenure._replay.identity.plain_values import plain_values
+from tenure._runs.views import find_run
 
 try:
     import pydantic_ai as ai
@@ -129,11 +129,13 @@ class _Operations(JournalCallableOperationBackend):
         return super().bind(replace(operation, cache_identity=SimpleNamespace(project=lambda params: (params,))))
 
     async def execute(self, *, name: str, body: Callable[[], Awaitable[Any]], cache_key: Any, **_: Any) -> Any:
-        ctx = cache_key[0].run_context
-        params = cache_key[0]
+        params = cache_key[0]  # `bind` has put them there.
+        ctx = params.run_context
         arguments = plain_values(params.call if hasattr(params, "call") else params.arguments)
         recorder = ctx.capabilities.get(RECORDER_ID)
-        return await (recorder.operate(ctx, name.rpartition("__")[2], arguments, body) if recorder else body())
+        if not recorder:
+            return await body()
+        return await recorder.operate(ctx, name.rpartition("__")[2], arguments, body)
 
 
 class _Recorder(capabilities.AbstractCapability):
@@ -158,7 +160,8 @@ class _Recorder(capabilities.AbstractCapability):
             return self
         # With ``tool_error_behavior="error"``, this exception stands for MCP's ``isError``.
         mcp = sys.modules.get("fastmcp.exceptions")
-        framework = Framework((*ANSWERS, *([mcp.ToolError] if mcp else [])), (ai.RunContext,))
+        answers = (*ANSWERS, mcp.ToolError) if mcp else tuple(ANSWERS)
+        framework = Framework(answers, (ai.RunContext,))
         texts = [*list_contents(ctx.messages, ai.UserPromptPart | ai.TextPart), ctx.prompt]
         texts.append(getattr(ctx, "user_id", None))
         key = self._key(ctx) if callable(self._key) else self._key
@@ -192,18 +195,21 @@ class _Recorder(capabilities.AbstractCapability):
             return await handler(args)
 
     def get_wrapper_model(self, model: models.Model) -> models.Model | None:
-        return self._loop and _Model(model, self._loop, self._read_prompt)
+        return None if self._loop is None else _Model(model, self._loop, self._read_prompt)
 
     def get_wrapper_toolset(self, toolset: ai.AbstractToolset) -> ai.AbstractToolset | None:
-        return self._loop and _Tools(toolset, self._loop)
+        return None if self._loop is None else _Tools(toolset, self._loop)
 
     async def operate(self, ctx: ai.RunContext, name: str, arguments: object, body: Callable[[], Any]) -> Any:
         """Record a capability's operation as a step."""
         # The first model call must be the one that identifies the loop, because only it knows the system prompt.
         has_turn = any(isinstance(each, ai.ModelResponse) and each.run_id == ctx.run_id for each in ctx.messages)
-        if (loop := self._loop if has_turn else self._setup) is None:
+        loop = self._loop if has_turn else self._setup
+        if loop is None:
             return await body()
-        self._operations[which := f"{name} {ctx.run_step} {_find_call(ctx)[0]} {arguments}"] += 1
+        position, _ = _find_call(ctx)
+        which = f"{name} {ctx.run_step} {position} {arguments}"
+        self._operations[which] += 1
         result = await loop.tool(IN_LOOP, f"{which} {self._operations[which]}", name, {}, Kind.STEP, body, reraise)
         if isinstance(result, Told):
             raise ai.ToolFailed(result.value)
@@ -234,9 +240,11 @@ class _Watched(WrapperModel):
         if isinstance(model, FallbackModel):
             model = copy.copy(model)
             model.models = [_Watched(each, self._loop) for each in model.models]
-        elif isinstance(model, WrapperModel) and (inner := self._watch_inside(model.wrapped)) is not model.wrapped:
-            model = copy.copy(model)
-            model.wrapped = inner
+        elif isinstance(model, WrapperModel):
+            inner = self._watch_inside(model.wrapped)
+            if inner is not model.wrapped:
+                model = copy.copy(model)
+                model.wrapped = inner
         return model
 
 
@@ -290,8 +298,9 @@ class _Model(_Watched):
                 answer.set_exception(error)
                 await turn
                 raise
+            response = live.get()
             # A stream that its reader has left is asked again. Tool calls are stored in any case, because they may run.
-            if (response := live.get()).state != "incomplete" or response.tool_calls:
+            if response.state != "incomplete" or response.tool_calls:
                 mode = live.model_request_parameters.output_mode
                 answer.set_result(RESPONSE.dump_python(response, mode="json") | {"output_mode": mode})
                 await turn
@@ -391,32 +400,50 @@ class _Tools(ai.WrapperToolset):
                     return with_notes({"result": result})
                 except (*ANSWERS, ValidationError) as answer:
                     error = answer
-            kind = next((each for each in ANSWERS if isinstance(error, each)), None)
-            values = {each: getattr(error, each) for each in ANSWERS.get(kind, ()) if hasattr(error, each)}
-            return with_notes({(kind or ai.ModelRetry).__name__: values or {"message": str(error)}})
+            return with_notes(_store_answer(error))
 
         index = f"{ctx.run_step} {position} {ctx.tool_call_approved}"
         state = find_capability_state(ctx)
         result = await self.loop.tool(IN_LOOP, index, name, call.args_as_dict(), _kind(tool), invoke, tell, state=state)
         value = result.value if isinstance(result, Told) else result
         if isinstance(value, dict) and NOTES in value:
-            for note in () if noting.notes else value[NOTES]:
-                ctx.enqueue(*note[0], **note[1]) if isinstance(note, list) else await ctx.emit(note)
+            if not noting.notes:  # The tool has not made these calls in this attempt.
+                await _replay_notes(ctx, value[NOTES])
             value = value["value"]
         if (stack := _until_counted.get()) is not None:
             stack.enter_context(self.loop.counting())
         if not isinstance(result, Told) or isinstance(value, str):
             return value
-        if kind := next((each for each in ANSWERS if each.__name__ in value), None):
-            raise kind(**value[kind.__name__])
+        for kind in ANSWERS:
+            if kind.__name__ in value:
+                raise kind(**value[kind.__name__])
         return value["result"]
+
+
+def _store_answer(error: Exception) -> dict[str, Any]:
+    """Return the name of an answer's class with its arguments. Any other error becomes a `ModelRetry`."""
+    for kind, names in ANSWERS.items():
+        if isinstance(error, kind):
+            values = {each: getattr(error, each) for each in names if hasattr(error, each)}
+            return {kind.__name__: values or {"message": str(error)}}
+    return {ai.ModelRetry.__name__: {"message": str(error)}}
+
+
+async def _replay_notes(ctx: ai.RunContext, notes: list[Any]) -> None:
+    for note in notes:
+        if isinstance(note, list):
+            content, options = note
+            ctx.enqueue(*content, **options)
+        else:
+            await ctx.emit(note)
 
 
 def _find_call(ctx: ai.RunContext) -> tuple[int | None, ai.ToolCallPart | None]:
     """Return the position of the present tool call in the last response, and the call, if exactly one matches."""
     responses = [each for each in ctx.messages if isinstance(each, ai.ModelResponse)]
     calls = responses[-1].tool_calls if responses else ()
-    found = [(n, c) for n, c in enumerate(calls) if (c.tool_call_id, c.tool_name) == (ctx.tool_call_id, ctx.tool_name)]
+    wanted = (ctx.tool_call_id, ctx.tool_name)
+    found = [(at, call) for at, call in enumerate(calls) if (call.tool_call_id, call.tool_name) == wanted]
     return found[0] if len(found) == 1 else (None, None)
 
 

@@ -9,7 +9,7 @@ from itertools import count
 from typing import Any, cast
 
 from tenure import errors
-from tenure._fencing import await_if_needed
+from tenure._replay.drivers import await_if_needed
 
 __all__ = ["Database", "sqlstate_of"]
 

@@ -11,15 +11,8 @@ from typing import Any, TypeVar, cast
 from tenure import errors
 from tenure._base.forwarding import forward_old_names
 from tenure._base.serialization import serializer_for
-from tenure._fencing import (
-    Right,
-    await_if_needed,
-    effect_key,
-    fence_name,
-    raise_if_over,
-    run_without_loop,
-    stale_token_error,
-)
+from tenure._fencing import Right, effect_key, fence_name, raise_if_over, run_without_loop, stale_token_error
+from tenure._replay.drivers import await_if_needed
 from tenure._session.records.older_formats import warn_of_old_schema
 from tenure.clock import now
 from tenure.postgres.drivers import Database, sqlstate_of
@@ -137,8 +130,10 @@ async def enter_fence(database: Database, right: Right, key: str | None, name: s
         rows = await database.rows(ENTER, name, pid, right.token, left_ms, key, trace)
     except Exception as error:
         state = sqlstate_of(error)
-        if state == STALE and (newest := re.search(r"is stale: (\d+) has been used", str(error))):
-            raise stale_token_error(name, right.token, int(newest[1])) from error
+        if state == STALE:
+            newest = re.search(r"is stale: (\d+) has been used", str(error))
+            if newest:
+                raise stale_token_error(name, right.token, int(newest[1])) from error
         if state in (NO_SCHEMA, NO_FUNCTION):
             raise errors.NotFound("the database has no schema for Tenure: tenure postgres install") from error
         raise

@@ -12,7 +12,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from tenure import errors
-from tenure._fencing import Right, await_if_needed, raise_if_over, run_without_loop
+from tenure._fencing import Right, raise_if_over, run_without_loop
+from tenure._replay.drivers import await_if_needed
 from tenure.postgres.drivers import Database, sqlstate_of
 from tenure.postgres.fence import NO_FUNCTION, SERIALIZATION_FAILURE, fenced_transaction
 from tenure.run import Retry
@@ -64,9 +65,9 @@ async def deliver(connection: Any, right: Right, send: Callable[[Message], Await
     """
     database = Database(connection)
     sent = 0
-    last = 0
+    last = 0  # the highest message ID so far
     failures: list[str] = []
-    stopped: set[str] = set()
+    stopped: set[str] = set()  # the lanes in which a message has failed
 
     async def execute_fenced(statement: str, *values: object) -> list[Any]:
         while True:
@@ -95,8 +96,7 @@ async def deliver(connection: Any, right: Right, send: Callable[[Message], Await
             try:
                 await await_if_needed(send(Message(key, topic, json.loads(body), json.loads(headers), lane)))
             except Exception as error:  # noqa: BLE001  stored with the message and reported at the end
-                text = errors.format_error(error).replace("\0", "?")[:ERROR_CHARACTERS_MAX]
-                text = text.encode(errors="replace").decode()
+                text = _format_for_storage(error)
                 await execute_fenced(FAILED, text, number)
                 if isinstance(error, Undeliverable) and await set_aside(number):
                     log.warning("message %r was moved to the table tenure.undeliverable: %s", key, text)
@@ -110,6 +110,12 @@ async def deliver(connection: Any, right: Right, send: Callable[[Message], Await
     if failures:
         raise Retry(f"{sent} messages were sent, {len(failures)} were not; the first: {failures[0]}")
     return sent
+
+
+def _format_for_storage(error: Exception) -> str:
+    """Return an error's text without NUL characters and lone surrogates, which Postgres cannot store."""
+    text = errors.format_error(error).replace("\0", "?")[:ERROR_CHARACTERS_MAX]
+    return text.encode(errors="replace").decode()
 
 
 def deliver_sync(connection: Any, right: Right, send: Callable[[Message], object]) -> int:

@@ -20,7 +20,8 @@ from typing import Any, ClassVar, Generic, Self, TypeVar, cast
 from redis.exceptions import LockError, LockNotOwnedError, RedisError
 
 from tenure import errors
-from tenure._fencing import await_if_needed, run_without_loop
+from tenure._fencing import run_without_loop
+from tenure._replay.drivers import await_if_needed
 from tenure.agent import Agent, borrow_client
 from tenure.client import Client
 from tenure.durations import seconds
@@ -87,7 +88,7 @@ class _Hold:
 
 
 class _Lock(Generic[L]):
-    _threads: ClassVar[bool]
+    _threads: ClassVar[bool]  # True for the blocking form
 
     def __init__(
         self,
@@ -108,7 +109,8 @@ class _Lock(Generic[L]):
         Pass a redis-py client as ``also`` for as long as old replicas still take this lock in Redis. A ``pattern`` such
         as ``order:*`` lets many lock names share one `ChangeOver` record.
         """
-        kind, other = (SyncClient, "AsyncLock") if self._threads else (Client, "Lock")
+        kind = SyncClient if self._threads else Client
+        other = "AsyncLock" if self._threads else "Lock"
         if not isinstance(client, (Agent, kind)):
             needs = f"a tenure.Agent or a tenure.{kind.__name__}, not {type(client).__name__}"
             raise TypeError(f"{type(self).__name__} needs {needs}; pass a Redis client as also=")
@@ -148,7 +150,8 @@ class _Lock(Generic[L]):
 
     async def _acquire(self, sleep: float, blocking: bool | None, wait: float | None, token: str | bytes) -> bool:
         wait = self.blocking_timeout if wait is None else wait
-        wait = seconds(wait, "blocking_timeout") if (self.blocking if blocking is None else blocking) else 0.0
+        blocking = self.blocking if blocking is None else blocking
+        wait = seconds(wait, "blocking_timeout") if blocking else 0.0
         deadline = time.monotonic() + wait
         while True:
             client = await self._client(max(deadline - time.monotonic(), 0.0))
@@ -192,7 +195,8 @@ class _Lock(Generic[L]):
                 await note(self.redis, "old_seen", self._pattern)
             if time.monotonic() + sleep > deadline:
                 break
-            await await_if_needed((time.sleep if self._threads else asyncio.sleep)(sleep))
+            pause = time.sleep if self._threads else asyncio.sleep
+            await await_if_needed(pause(sleep))
         return None
 
     async def _release(self) -> None:
@@ -204,11 +208,17 @@ class _Lock(Generic[L]):
     async def _locked(self) -> bool:
         if self.redis is not None and await await_if_needed(self.redis.exists(self.name)):
             return True
-        return bool((await await_if_needed((await self._client()).get_lease(self.name))).holder_count)
+        client = await self._client()
+        lease = await await_if_needed(client.get_lease(self.name))
+        return bool(lease.holder_count)
 
     async def _owned(self) -> bool:
-        hold = getattr(self._local, "hold", None)
-        return hold is not None and (hold.old is None or await await_if_needed(hold.old.owned())) and hold.valid
+        hold: _Hold | None = getattr(self._local, "hold", None)
+        if hold is None:
+            return False
+        if hold.old is not None and not await await_if_needed(hold.old.owned()):
+            return False
+        return hold.valid
 
     async def _extend(self, more: float | None, replace: bool) -> bool:
         hold = self._hold

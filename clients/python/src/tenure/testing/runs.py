@@ -16,13 +16,14 @@ from typing import Any, Literal, TypedDict, TypeVar, Unpack, overload
 
 from tenure import errors
 from tenure._api.jobs.calls import FINISH_TIMEOUT
+from tenure._base.serialization import encode_value
 from tenure._extensions.providers.outages import forget_models
 from tenure._runs.handler_specs import specs_of
 from tenure._runs.handlers import check_handler, is_async, returns_awaitable
 from tenure.client import Client, connect, state_of
 from tenure.durations import Seconds, seconds
 from tenure.jobs import job_spec, wall_ms
-from tenure.run import Run, SyncRun, encode_value
+from tenure.run import Run, SyncRun
 from tenure.testing._fake.checks import UNSUPPORTED, Rejected, check_job_name
 from tenure.testing._fake.history import History, first_run
 from tenure.testing._fake.lifecycle import CANCELLED, FAILED, RETRYING, SUCCEEDED

@@ -27,6 +27,7 @@ from tenure._api.jobs.listing import (
 )
 from tenure._api.jobs.messages import MISSING_JOB, ShortTraceback, log_warning_once
 from tenure._api.jobs.results import check_key, read_result, select_occurrence, wait_for_outcome
+from tenure._base.serialization import encode_value
 from tenure._runs.begun_effects import DefaultTimeout
 from tenure._runs.handler_specs import remember_spec
 from tenure._runs.handlers import job_name
@@ -48,7 +49,6 @@ from tenure.jobs import (
     occurrence_info,
     wall_ms,
 )
-from tenure.run import encode_value
 from tenure.switches import Guard, SwitchInfo, SwitchMode, SwitchState, switch_info
 from tenure.v1 import job_pb2, job_pb2_grpc, switch_pb2, switch_pb2_grpc
 

@@ -14,9 +14,10 @@ from urllib.parse import urlsplit
 
 from tenure import errors
 from tenure._api.jobs.cron import LEAP_YEAR, minutes_of_day
-from tenure._api.jobs.messages import format_duration, format_value, option_of, reword
+from tenure._api.jobs.messages import format_duration, option_of, reword
 from tenure._api.jobs.zones import describe_unknown_zone, is_surely_unknown_zone
 from tenure._base.marks import Mark
+from tenure._base.text import format_value
 from tenure.v1 import job_pb2
 from tenure.v1._job_ranges import INTERVAL_MS, RANGES, SELECTOR_VALUES_MAX, WALL_MAX_MS
 

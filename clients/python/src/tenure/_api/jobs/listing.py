@@ -14,7 +14,7 @@ from fnmatch import fnmatchcase
 
 from tenure import errors
 from tenure._session.connection.connection import Connection
-from tenure._session.connection.unary import call_unary, iterate_pages
+from tenure._session.connection.unary import iterate_pages
 from tenure.durations import Seconds, seconds
 from tenure.jobs import OccurrenceInfo, occurrence_info, wall_ms
 from tenure.v1 import job_pb2, job_pb2_grpc
@@ -22,7 +22,6 @@ from tenure.v1 import job_pb2, job_pb2_grpc
 __all__ = [
     "PAGE_SIZE_MAX",
     "OccurrenceFilter",
-    "fetch_jobs",
     "find_occurrence_to_retry",
     "iterate_jobs",
     "iterate_occurrences",
@@ -76,17 +75,6 @@ def _matches(name: str, pattern: str) -> bool:
 
 def _literal_prefix(pattern: str) -> str:
     return re.split(r"[*?\[]", pattern, maxsplit=1)[0]
-
-
-async def fetch_jobs(
-    connection: Connection, prefix: str, page_size: int, page_token: str, timeout: float
-) -> job_pb2.ListJobsResponse:
-    """Return one page of the jobs whose names start with ``prefix``."""
-    request = job_pb2.ListJobsRequest(
-        tenant=connection.options.tenant, prefix=prefix, page_size=page_size, page_token=page_token
-    )
-    page: job_pb2.ListJobsResponse = await call_unary(connection, job_pb2_grpc.JobServiceStub, request, timeout)
-    return page
 
 
 async def iterate_jobs(

@@ -10,21 +10,12 @@ from types import TracebackType
 from tenure import errors
 from tenure._base.marks import Mark
 
-__all__ = [
-    "MISSING_JOB",
-    "ShortTraceback",
-    "format_duration",
-    "format_value",
-    "log_warning_once",
-    "option_of",
-    "reword",
-]
+__all__ = ["MISSING_JOB", "ShortTraceback", "format_duration", "log_warning_once", "option_of", "reword"]
 
 log = logging.getLogger("tenure")
 
 WARNINGS_REMEMBERED = 10_000
 MISSING_JOB = re.compile(r": there is no job (.+) yet$")
-VALUE_SHOWN_MAX = 80
 _RENAMED = {
     "timeout_ms": "run_timeout",
     "schedule.cron": "schedule",
@@ -53,11 +44,6 @@ def reword(message: str, field: str, option: str) -> str:
 def log_warning_once(tenant: str, job: str, warning: str) -> None:
     """Log a sidecar's warning about a job, with the keyword in place of the field that it starts with."""
     log.warning("job %r: %s", job, re.sub(r"^[\w.]+(?=: )", lambda field: option_of(field[0]), warning))
-
-
-def format_value(value: object) -> str:
-    text = " ".join(repr(value).splitlines())
-    return text if len(text) <= VALUE_SHOWN_MAX else f"{text[:VALUE_SHOWN_MAX]}..."
 
 
 def format_duration(milliseconds: int) -> str:

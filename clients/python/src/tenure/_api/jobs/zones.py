@@ -6,7 +6,7 @@ import difflib
 import functools
 import zoneinfo
 
-from tenure._api.jobs.messages import format_value
+from tenure._base.text import format_value
 
 __all__ = ["describe_unknown_zone", "is_known_zone", "is_surely_unknown_zone", "zone_names"]
 

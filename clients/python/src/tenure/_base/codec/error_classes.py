@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any
 
 from tenure._base.codec.loaded_classes import Reference, find_loaded, reference_to
-from tenure._base.runtime.host_process import find_in_callers, list_instances
+from tenure._base.runtime.host_process.inspection import find_in_callers, list_instances
 
 __all__ = ["find_error_class", "import_library", "is_library", "reference_to_error"]
 
@@ -18,7 +18,7 @@ _LIBRARIES = {
     "litellm", "mcp", "mcp_types", "multidict", "openai", "psycopg", "pydantic_core", "requests", "resend", "slack_sdk",
     "smtplib", "sqlite3", "stripe", "tenacity", "tenure", "urllib", "urllib3", "yarl",
 }  # fmt: skip
-_COMBINED = "_tenure_combined"
+_COMBINED = "_tenure_combined"  # the attribute in which a class from `_combine` has the reference that it stands for
 
 
 def is_library(module: str) -> bool:
@@ -34,7 +34,8 @@ def import_library(module: str) -> None:
 def reference_to_error(cls: type) -> Reference:
     """Name a class. One that has taken the name of a base class, as those of pydantic-ai do, also lists its bases."""
     reference = reference_to(cls)
-    if reference not in map(reference_to, cls.__mro__[1:]) or reference == vars(cls).get(_COMBINED):
+    shares_name_with_base = reference in map(reference_to, cls.__mro__[1:])
+    if not shares_name_with_base or reference == vars(cls).get(_COMBINED):
         return reference
     return (*reference, *map(reference_to_error, cls.__bases__))
 

@@ -14,8 +14,8 @@ from tenure._base.codec.error_state import create_error, write_state
 from tenure._base.codec.library_objects import find_form
 from tenure._base.codec.loaded_classes import Reference
 from tenure._base.codec.stand_in import Stored
-from tenure._extensions.providers.errors import restore_origin
-from tenure._replay.outcomes.error_outcomes import restore_outcomes
+from tenure._base.library_errors.error_outcomes import restore_outcomes
+from tenure._base.library_errors.provider_errors import restore_origin
 
 __all__ = ["ErrorDecoder", "Omitted"]
 

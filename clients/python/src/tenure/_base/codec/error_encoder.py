@@ -18,8 +18,8 @@ from tenure._base.codec.error_state import read_parts, read_state
 from tenure._base.codec.library_objects import find_form
 from tenure._base.codec.loaded_classes import Reference, reference_to
 from tenure._base.codec.standard_types import base_of
-from tenure._extensions.providers.errors import framework_origin
-from tenure._replay.outcomes.error_outcomes import list_outcomes
+from tenure._base.library_errors.error_outcomes import list_outcomes
+from tenure._base.library_errors.provider_errors import framework_origin
 from tenure._stored_response import summarize_response
 
 __all__ = ["ErrorEncoder"]
@@ -51,11 +51,11 @@ class ErrorEncoder(Encoder):
         self.error_classes: dict[Reference, type] = {}
         self._limit = text_limit
         self._secrets = secrets
-        self._errors: list[BaseException] = []
-        self._numbers: dict[int, int] = {}
-        self._content = _Content.OWN
-        self._may_omit = False
-        self._message = ""
+        self._errors: list[BaseException] = []  # in the order of their records
+        self._numbers: dict[int, int] = {}  # each error's position in that list, by its id
+        self._content = _Content.OWN  # of the current part
+        self._may_omit = False  # whether the current part is left out if it cannot be stored
+        self._message = ""  # of the current error
 
     def encode_error(self, first: BaseException) -> list[dict[str, Any]]:
         self._number(first)
@@ -83,8 +83,9 @@ class ErrorEncoder(Encoder):
         reference = reference_to_error(type(error))
         self.error_classes[reference] = type(error)
         self._message = str(error)
-        self._may_omit = is_cause or is_library(reference[0])
-        self._content = _Content.ANSWER if is_library(reference[0]) else _Content.OWN
+        is_from_library = is_library(reference[0])
+        self._may_omit = is_cause or is_from_library
+        self._content = _Content.ANSWER if is_from_library else _Content.OWN
         record = {
             "class": self._index(reference),
             "parts": self._encode(read_parts(error), "", None),
@@ -99,6 +100,7 @@ class ErrorEncoder(Encoder):
         return record
 
     def _encode(self, value: Any, form: str, key: object) -> Any:
+        # A dict's key is passed as its own key, and must not be masked as if it were the credential that it names.
         name = key if isinstance(key, str) and key is not value else ""
         if _is_client(name, value):
             return self._omit(value)
@@ -141,7 +143,8 @@ class ErrorEncoder(Encoder):
             return ["library", self._index(reference_to(base)), self._encode(form.split(value), "", None)]
         if response := summarize_response(value):
             return self._encode(response, "", None)
-        if cls in (list, tuple) and (name := name_of_pair(value)) and self._content_of(name) is _Content.SECRET:
+        name = name_of_pair(value) if cls in (list, tuple) else ""
+        if name and self._content_of(name) is _Content.SECRET:
             return [cls.__name__, self._encode(value[0], "", None), self._encode(value[1], "", name)]
         if isinstance(value, tuple):
             self._find_secrets(dict(zip(getattr(cls, "_fields", ()), value, strict=False)))

@@ -9,6 +9,8 @@ from functools import cached_property, reduce
 from types import GenericAlias, NoneType, UnionType
 from typing import Any, TypeAlias, TypeGuard, TypeVar, Union, get_args, get_origin
 
+from tenure._base.stored_modules import CURRENT_MODULES, STORED_MODULES
+
 # Identifies a class by its module, its qualified name, and one Reference for each of its type arguments.
 Reference: TypeAlias = tuple[Any, ...]
 
@@ -42,10 +44,11 @@ def as_reference(stored: list[Any]) -> Reference:
 
 def find_loaded(module: str, name: str) -> Any:
     """Return a module's attribute or None. This reads namespaces directly, since getattr can trigger a lazy import."""
-    found: Any = sys.modules.get(module)
+    found: Any = sys.modules.get(CURRENT_MODULES.get(module, module))
     for part in name.split("."):
         try:
-            found = (vars(found) if _is_class(found) else object.__getattribute__(found, "__dict__")).get(part)
+            namespace = vars(found) if _is_class(found) else object.__getattribute__(found, "__dict__")
+            found = namespace.get(part)
         except AttributeError:
             return None
     return found
@@ -64,9 +67,23 @@ def _name_of(cls: type) -> tuple[str, str]:
         module = str(type.__getattribute__(cls, "__module__"))
     except AttributeError:
         module = ""
+    module = STORED_MODULES.get(module, module)
     # A multiprocessing child calls the main script "__mp_main__". Use "__main__", so that parent and child give a class
     # the same name.
     return ("__main__" if module == "__mp_main__" else module, type.__getattribute__(cls, "__qualname__"))
+
+
+def _list_own_hints(cls: type) -> list[Any]:
+    """Return the types that a class itself mentions, as its generic origin, its type arguments and its fields."""
+    namespace = vars(cls)
+    generics = namespace.get(_GENERICS) or {}
+    hints = [generics.get("origin"), *generics.get("args", ())]
+    annotations = namespace.get("__annotations__")
+    if isinstance(annotations, dict):
+        hints += annotations.values()
+    hints += [field.annotation for field in namespace.get("__pydantic_fields__", {}).values()]
+    hints += [field.type for field in namespace.get("__dataclass_fields__", {}).values()]
+    return hints
 
 
 class ClassFinder:
@@ -83,34 +100,38 @@ class ClassFinder:
         return self._found[reference]
 
     def _resolve(self, reference: Reference) -> Any:
-        cls = self._find_by_name(*reference[:2])
-        if cls is None or len(reference) == 2 or _GENERICS not in vars(cls):
+        module, name, *arguments = reference
+        cls = self._find_by_name(module, name)
+        if cls is None or not arguments or _GENERICS not in vars(cls):
             return cls
         for each in self._hinted:
             if reference_to(each) == reference and issubclass(each, cls):
                 return each
         # If this fails, use the class without type arguments. pydantic ignores them when it compares instances.
         with suppress(Exception):
-            return cls[tuple(map(self._argument, reference[2:]))]
+            return cls[tuple(map(self._argument, arguments))]
         return next((each for each in type.__subclasses__(cls) if reference_to(each) == reference), cls)
 
     def _argument(self, reference: Reference) -> Any:
-        if reference[:2] == _UNION:
-            return reduce(operator.or_, map(self._argument, reference[2:]))
-        if type(variable := find_loaded(*reference[:2])) is TypeVar:
+        module, name, *arguments = reference
+        if (module, name) == _UNION:
+            return reduce(operator.or_, map(self._argument, arguments))
+        variable = find_loaded(module, name)
+        if type(variable) is TypeVar:
             return variable
         cls = self.find(reference)
         if cls is None:
             raise LookupError(reference)
-        if len(reference) == 2 or _GENERICS in vars(cls):
+        if not arguments or _GENERICS in vars(cls):
             return cls
-        return GenericAlias(cls, tuple(map(self._argument, reference[2:])))
+        return GenericAlias(cls, tuple(map(self._argument, arguments)))
 
     def _find_by_name(self, module: str, name: str) -> Any:
         for each in self._hinted:
             if _name_of(each) == (module, name):
                 return each
-        if _is_class(cls := find_loaded(module, name)):
+        cls = find_loaded(module, name)
+        if _is_class(cls):
             return cls
         # No class was found under the stored module name, so search by class name alone. The class may have moved, or
         # its module may have run as a script in one process and been imported in the other.
@@ -128,14 +149,9 @@ class ClassFinder:
                 continue
             seen[id(hint)] = hint
             pending += [get_origin(hint), *get_args(hint)]
-            for each in hint.__mro__ if _is_class(hint) else ():
-                namespace = vars(each)
-                generics = namespace.get(_GENERICS) or {}
-                pending += [generics.get("origin"), *generics.get("args", ())]
-                if isinstance(annotations := namespace.get("__annotations__"), dict):
-                    pending += annotations.values()
-                pending += [field.annotation for field in namespace.get("__pydantic_fields__", {}).values()]
-                pending += [field.type for field in namespace.get("__dataclass_fields__", {}).values()]
+            if _is_class(hint):
+                for each in hint.__mro__:
+                    pending += _list_own_hints(each)
         return [hint for hint in seen.values() if _is_class(hint)]
 
     @cached_property

@@ -33,7 +33,7 @@ from typing import Final
 
 import grpc
 
-from tenure._base.runtime.host_process import close_connections, detach_from_parent, endpoint_of
+from tenure._base.runtime.host_process.forked_child import close_connections, detach_from_parent, endpoint_of
 from tenure.errors import ClientForkedError, ConnectError
 
 __all__ = ["Owner", "clients", "close_in_child", "keep_from_child", "mark_used"]

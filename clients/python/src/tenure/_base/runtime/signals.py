@@ -25,7 +25,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from tenure._base.runtime import host_process
+from tenure._base.runtime.host_process import inspection
 
 __all__ = ["Interrupted", "handle_signals"]
 
@@ -116,5 +116,5 @@ def _in_main_task() -> bool:
     except RuntimeError:
         return True
     # asyncio installs no handler if Ctrl-C is ignored, as in a background process, or if the application handles it.
-    main = _main_task_of(signal.getsignal(signal.SIGINT)) or host_process.find_main_task()
+    main = _main_task_of(signal.getsignal(signal.SIGINT)) or inspection.find_main_task()
     return task is not None and main is task

@@ -7,7 +7,7 @@ Rules:
 * A cancelled ``await asyncio.to_thread(f)`` returns at once while ``f`` continues, so a coroutine can finish before its
   work does. Agent frameworks run synchronous tools and nodes this way.
 * Tasks and anyio calls are found by the context that they inherit. Executor calls inherit no context, so they are
-  recorded when they are submitted (host_process.py).
+  recorded when they are submitted (host_process/executors.py).
 * Plain threads and child processes are not tracked. Libraries start some that never finish, and those look the same as
   unfinished work.
 """
@@ -25,7 +25,9 @@ from contextvars import Context, ContextVar
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from tenure._base.runtime.host_process import anyio_calls, task_context, waits_for_tasks, watch_executors
+from tenure._base.runtime.host_process.executors import watch_executors
+from tenure._base.runtime.host_process.inspection import anyio_calls, task_context
+from tenure._base.runtime.host_process.waits import waits_for_tasks
 
 __all__ = ["SpawnTracker", "count_running_calls", "has_runnable_task", "runs_alone"]
 

@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import Callable
 
-from tenure._base.runtime.host_process import current_line
+from tenure._base.runtime.host_process.inspection import current_line
 
 __all__ = ["StallDetector"]
 

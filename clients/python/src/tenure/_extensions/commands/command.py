@@ -30,7 +30,7 @@ from tenure._base.runtime.scopes import wait_uninterrupted
 from tenure._base.runtime.spawned import SpawnTracker
 from tenure._extensions.commands.run_deadline import RunDeadline
 from tenure._replay.calls import Call, current_call
-from tenure._replay.state import RunState
+from tenure._runs.active_run import ActiveRun
 
 __all__ = ["Command", "StrPath", "stop_commands"]
 
@@ -42,7 +42,7 @@ POLL_S = 0.05
 SIGTERM_SHARE = 0.4
 
 
-async def stop_commands(run: RunState) -> None:
+async def stop_commands(run: ActiveRun) -> None:
     """Stop the commands that a finished handler has left running, and wait until they are gone."""
     run.reporting = True
     while run.running_commands:  # noqa: ASYNC110  Other threads change the set.
@@ -70,7 +70,7 @@ class _DaemonThreads(Executor):
 class Command:
     """One call of `Run.command`. ``tracker`` is the handler's, which a plain thread does not find by its context."""
 
-    run: RunState
+    run: ActiveRun
     tracker: SpawnTracker | None
     args: Sequence[StrPath]
     cwd: StrPath | None

@@ -40,8 +40,8 @@ from tenure._replay.state import RunState
 from tenure._replay.steps import MISSING, Step
 from tenure._replay.tracebacks import identify_error
 from tenure._replay.turns import Turn
+from tenure._runs.views import find_run
 from tenure._session.records.records import begin_record
-from tenure.effects import find_run
 from tenure.v1 import job_pb2
 
 __all__ = ["Framework", "Loop"]
@@ -191,8 +191,8 @@ class Loop:
         run = self._run
 
         async def decide() -> list[Any]:
-            if call.key in run.unstored_turns:
-                return run.unstored_turns[call.key]
+            if call.key in run.unstored_results:
+                return run.unstored_results[call.key]
             await self._hold_if_lost(driver, call, step.lost_ms)
             response = await call_either(ask)
             entry = run.calls.current()
@@ -215,7 +215,7 @@ class Loop:
                 self._pending = None
                 self._branch = int(call_id(call.key), 16)  # Any number that no run has as its token will do.
         if step.is_dropped:  # The handler may try the loop again in this attempt.
-            run.unstored_turns[call.key] = recorded
+            run.unstored_results[call.key] = recorded
         self._turn += 1
         return response
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from tenure._extensions.loops.identity import plain_values
 from tenure._replay.calls import Call, current_call
 from tenure._replay.changes.tracker import Root
+from tenure._replay.identity.plain_values import plain_values
 from tenure._replay.state import RunState
 
 __all__ = ["identify_data"]

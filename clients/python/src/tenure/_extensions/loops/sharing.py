@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from types import CodeType, FrameType, FunctionType, ModuleType
 from typing import Any
 
-from tenure._base.runtime import host_process
+from tenure._base.runtime.host_process import inspection
 from tenure._replay.changes.objects import SCALARS
 from tenure._replay.state import RunState
 
@@ -55,7 +55,7 @@ def _list_reachable(value: Any) -> list[Any]:
         return []
     if str(cls.__module__).partition(".")[0] in _HUBS and not callable(value):
         return []
-    return host_process.list_referents(value)
+    return inspection.list_referents(value)
 
 
 def _list_used(function: FunctionType) -> list[Any]:

@@ -17,22 +17,26 @@ from typing import Any
 
 from tenure import errors
 from tenure._base.marks import Suspension
+from tenure._base.serialization import ResultSerializer
+from tenure._extensions.providers.wrapped_errors import unwrap
 from tenure._replay.calls import Call, current_call
 from tenure._replay.changes.tracker import Root
 from tenure._replay.definitions import Caller
 from tenure._replay.drivers import Driver, bind_work, call_either
 from tenure._replay.effects import FINGERPRINT_DIGITS, Effect
-from tenure._replay.idempotency import TOOL_OPTIONS
+from tenure._replay.error_policy import ProofPolicy
+from tenure._replay.idempotency import EffectOptions
 from tenure._replay.identity.arguments import summarize
 from tenure._replay.state import RunState
 from tenure._replay.steps import Step
 from tenure._replay.turns import Turn
-from tenure._runs.handler_errors import unwrap
+from tenure._runs.handler_errors import Permanent, Retry
 from tenure._session.older_sidecars import Feature, effects_not_enabled
-from tenure.run import Permanent, Retry
 from tenure.v1 import job_pb2
 
 __all__ = ["Kind", "Told", "ToolCall", "find_stop", "kind_of", "may_repeat", "reraise", "tool_key"]
+
+TOOL_OPTIONS = EffectOptions(ResultSerializer(object, exact=True), "unknown", ProofPolicy(is_tool=True))
 
 # The key under which a `Told` is stored. A plain result is stored as it is, so that an operator can supply one.
 TOLD = "$told"

@@ -29,13 +29,15 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 from tenure import errors
+from tenure._base.amounts import AMOUNT_MAX
 from tenure._extensions.metering.fees import warn_unpriced
 from tenure._extensions.providers.outages import RunRequests
+from tenure._replay.state import RunState
 from tenure._session.connection.connection import Connection
 from tenure._session.connection.session import EXTEND_SHARE, Session
 from tenure._session.connection.unary import call_unary
 from tenure._session.older_sidecars import Feature, drop_new_fields
-from tenure.usage import AMOUNT_MAX, Cost
+from tenure.usage import Cost
 from tenure.v1 import budget_pb2, budget_pb2_grpc, job_pb2
 
 log = logging.getLogger("tenure")
@@ -79,7 +81,7 @@ class Account:
         self._rejection: budget_pb2.ExtendShareResponse | None = None  # set if the last report found a budget exhausted
         self._rejected_total = Cost()  # the total in that report, including open reservations
         self._answered = Cost()  # the total without failed calls, which the next attempt need not repeat
-        self._saved = Cost()  # the part of that which it need not repeat either: see `checkpointed` and `saving`
+        self._saved = Cost()  # the part that it need not repeat either: see `checkpointed` and `around_call`
         self._failed_tries: dict[str, Cost] = {}  # by the key of their step or effect
         self.has_metered = False  # whether a metered client has charged this run
         self.requests = RunRequests()
@@ -121,8 +123,14 @@ class Account:
                 return
         callback(self)
 
+    def note_replayed(self) -> None:
+        self.has_replayed = True
+
+    def note_performed(self) -> None:
+        self.has_performed = True
+
     @contextmanager
-    def saving(self, key: str) -> Iterator[None]:
+    def around_call(self, key: str) -> Iterator[None]:
         """Enclose a step or an effect. The next attempt repeats only its last try, and only if that try failed."""
         self._save(self._failed_tries.pop(key, Cost()))
         before = self._answered
@@ -438,6 +446,12 @@ class Account:
             except errors.TenureError as error:
                 self.fall_back(request, error)
                 log.info("the cost of the lost run %s of %s is not settled: %s", run.run_id, run.job, error)
+
+
+def account_of(run: RunState) -> Account:
+    """Return a run's account, which the lower layers know only by their interfaces."""
+    assert isinstance(run.observer, Account)
+    return run.observer
 
 
 def _bounds(share: job_pb2.Share) -> tuple[float, float]:

@@ -12,7 +12,7 @@ from enum import Enum, auto
 from typing import Any
 
 from tenure._base.notices import warn_once
-from tenure._extensions.metering.account import Account
+from tenure._extensions.metering.account import Account, account_of
 from tenure._extensions.metering.meter import Call, Meter
 from tenure._replay.state import RunState
 
@@ -37,7 +37,7 @@ def expect(key: Key, call: Call) -> None:
     """Keep the reservation of ``call`` open for the response that it has started."""
     with _lock:
         _store(key, call)
-    call.run.account.before_close(_give_up_all)
+    account_of(call.run).before_close(_give_up_all)
 
 
 def count(key: Key, answer: dict[str, Any], meter: Meter, run: RunState | None, url: str) -> None:
@@ -64,7 +64,7 @@ def count(key: Key, answer: dict[str, Any], meter: Meter, run: RunState | None, 
 def _give_up_all(account: Account) -> None:
     with _lock:
         for key, known in list(_responses.items()):
-            if isinstance(known, Call) and known.run.account is account:
+            if isinstance(known, Call) and account_of(known.run) is account:
                 _responses[key] = State.UNCOUNTED
                 _give_up(known)
 

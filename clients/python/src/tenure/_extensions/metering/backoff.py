@@ -1,4 +1,4 @@
-"""Withholds metered requests while their model backs off (_extensions/providers/outages.py), together with the other replicas.
+"""Withholds metered requests while their model backs off (providers/outages.py), together with the other replicas.
 
 Replicas share a pause as a hold on a shared limit that is named after the model. Only a replica that has itself seen a
 failure asks for that limit, so a healthy model costs no call to the cluster.
@@ -14,7 +14,8 @@ from contextlib import suppress
 from typing import Any
 
 from tenure import errors
-from tenure._extensions.providers.errors import LEFT_LIMIT, RETRY_WITHHELD, WITHHELD
+from tenure._base.library_errors.provider_errors import LEFT_LIMIT, RETRY_WITHHELD, WITHHELD
+from tenure._extensions.metering.account import account_of
 from tenure._extensions.providers.outages import model_of
 from tenure._replay.drivers import Driver
 from tenure._replay.state import RunState
@@ -31,7 +32,7 @@ class Try:
 
     def __init__(self, run: RunState, url: str, model: str, content: bytes) -> None:
         self._run = run
-        self._requests = run.account.requests
+        self._requests = account_of(run).requests
         self._limit = limit_of(run.connection, limit_name(url, model))
         self._model = model_of(run.connection, self._limit.name)
         self._request = hash((run.message.idempotency_key, url, content))

@@ -13,20 +13,22 @@ from decimal import Decimal
 from typing import Any
 
 from tenure import errors
+from tenure._base.amounts import AMOUNT_MAX
+from tenure._base.library_errors.provider_errors import classify_response
+from tenure._base.text import shorten
 from tenure._extensions.metering import prices
-from tenure._extensions.metering.account import Account
+from tenure._extensions.metering.account import Account, account_of
 from tenure._extensions.metering.request_log import cause_of, current_logs
 from tenure._extensions.metering.requests import Assumptions, ModelRequest, as_object, read_request
 from tenure._extensions.metering.responses import stored_sizes
-from tenure._extensions.providers.errors import classify_response
 from tenure._replay.drivers import Driver
-from tenure._replay.identity.arguments import NAME_BYTES_MAX, shorten
+from tenure._replay.identity.arguments import NAME_BYTES_MAX
 from tenure._replay.state import RunState
+from tenure._runs.views import current_run
 from tenure.budgets import ANSWERED, Reservation, leave_unconfirmed, open_for_request
 from tenure.durations import Seconds, seconds
 from tenure.limits import Limit, limit_of, take_for_run, try_hold
-from tenure.run import current, state_of
-from tenure.usage import AMOUNT_MAX, Price, max_cost, read_usage
+from tenure.usage import Price, max_cost, read_usage
 from tenure.v1 import job_pb2
 
 __all__ = ["Call", "LimitUse", "Meter", "notice_websocket"]
@@ -75,7 +77,7 @@ class Meter:
 
     def prepare(self, url: str, path: str, content: bytes) -> Call | None:
         """Return the call to account for, or None if the request is allowed to go uncounted."""
-        run = current.get(None)
+        run = current_run()
         if run is not None:
             if any(each.is_open for each in current_logs.get()):
                 raise errors.InvalidArgument(
@@ -83,7 +85,7 @@ class Meter:
                     "so the request was not sent. Remove the reservation, or move this call out of its block"
                 )
             request = read_request(path, content, self._assumed, self._sizes.get, self._models)
-            return Call(self, state_of(run), request, url)
+            return Call(self, run, request, url)
         if self._strict:
             raise errors.InvalidArgument(
                 f"a metered client was asked to call {path} outside a run, so no budget could be charged and the "
@@ -161,10 +163,10 @@ class Meter:
 
     def charge(self, run: RunState, answer: dict[str, Any], url: str) -> None:
         """Charge a response that has no reservation."""
-        usd, tokens = self.read(answer, url, run.account)
+        usd, tokens = self.read(answer, url, account_of(run))
         self.remember(answer, tokens)
-        run.account.has_metered = True
-        run.account.charge(usd, tokens)
+        account_of(run).has_metered = True
+        account_of(run).charge(usd, tokens)
         run.calls.current().charge(usd, tokens)
 
     def stop_asking_for_usage(self, url: str) -> None:
@@ -196,7 +198,7 @@ class Call:
             self._entry = run.calls.start(job_pb2.CALL_KIND_MODEL, model)
         with self._entry.entered():
             self._reservation = Reservation(run, _dollars(self._usd), self._tokens, None, meter.wait)
-        run.account.has_metered = True
+        account_of(run).has_metered = True
         self._ended = threading.Lock()
         self.cause = "no_usage"  # why the cost is unconfirmed, if it ends that way
         self._limit: Limit | None = None
@@ -232,7 +234,7 @@ class Call:
 
     def _require_price(self) -> None:
         """Reject a request that a cap in dollars could not bound. Only an admitted run knows which units are capped."""
-        if self._usd is None and self.run.account.caps_dollars:
+        if self._usd is None and account_of(self.run).caps_dollars:
             self.free()
             raise errors.InvalidArgument(
                 f"job {self.run.job} has a cap in dollars, but the price of model {self.request.model!r} is unknown, "
@@ -274,9 +276,9 @@ class Call:
             return
         self.report()
         if answer is None:
-            self.run.account.warn_unpriced(self.request.unpriced)
+            account_of(self.run).warn_unpriced(self.request.unpriced)
         usd, tokens = (
-            (None, 0) if answer is None else self._meter.read(answer, self._url, self.run.account, self.request)
+            (None, 0) if answer is None else self._meter.read(answer, self._url, account_of(self.run), self.request)
         )
         if usd is not None and self._bound is not None:
             self._meter.learn_fee(self._kind, usd - self._bound)
@@ -288,7 +290,7 @@ class Call:
         more_usd = None if usd is None else max(usd - (self._usd or 0), 0)
         if more_usd or tokens > self._tokens:
             more_tokens = max(tokens - self._tokens, 0)
-            self.run.account.charge(more_usd, more_tokens, in_doubt=True, failed=self.cause not in ANSWERED)
+            account_of(self.run).charge(more_usd, more_tokens, in_doubt=True, failed=self.cause not in ANSWERED)
             self._entry.charge(more_usd, more_tokens)
 
     def abandon(self, answer: dict[str, Any] | None, *, complete: bool) -> None:
@@ -300,8 +302,8 @@ class Call:
 
 def notice_websocket(path: str) -> None:
     """Warn about a WebSocket to a model. The SDKs open those without their HTTP client, so nothing can meter them."""
-    if (run := current.get(None)) is not None and (found := MODEL_SOCKETS.search(path.partition("?")[0])):
-        state_of(run).account.warn_unpriced([f"the WebSocket to {found[0].rstrip('/')}"])
+    if (run := current_run()) is not None and (found := MODEL_SOCKETS.search(path.partition("?")[0])):
+        account_of(run).warn_unpriced([f"the WebSocket to {found[0].rstrip('/')}"])
 
 
 def _names_tier(answer: dict[str, Any]) -> bool:

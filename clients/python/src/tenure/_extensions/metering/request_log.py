@@ -9,20 +9,21 @@ from __future__ import annotations
 from contextvars import ContextVar
 
 from tenure import errors
-from tenure._base.marks import Suspension
-from tenure._base.retry_after import attribute, headers_of, status_of
-from tenure._base.runtime.host_process import OnRequestEnd, pass_to_thread_pools, watch_requests
-from tenure._base.runtime.sent_requests import SentRequest
-from tenure._extensions.metering.rejections import rejection_in
-from tenure._extensions.providers.errors import classify, is_own_error
-from tenure._extensions.providers.names import is_model_request
-from tenure._replay.outcomes.error_outcomes import (
+from tenure._base.library_errors.error_outcomes import (
     IN_DOUBT,
     NOT_DONE,
     outcome_of,
     outcome_of_response,
     outcome_of_status,
 )
+from tenure._base.library_errors.provider_errors import classify, is_own_error
+from tenure._base.library_errors.provider_names import is_model_request
+from tenure._base.library_errors.retry_after import attribute, headers_of, status_of
+from tenure._base.marks import Suspension
+from tenure._base.runtime.host_process.executors import pass_to_thread_pools
+from tenure._base.runtime.host_process.requests import OnRequestEnd, watch_requests
+from tenure._base.runtime.sent_requests import SentRequest
+from tenure._extensions.providers.rejections import rejection_in
 
 __all__ = ["RequestLog", "cause_of", "current_logs", "was_rejected"]
 

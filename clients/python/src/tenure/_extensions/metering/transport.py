@@ -13,17 +13,17 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractContextManager
 from typing import Any, Self
 
+from tenure._base.library_errors.error_outcomes import NOT_DONE, RETRY_HEADER, Outcome, outcome_of, outcome_of_status
+from tenure._base.library_errors.provider_errors import LEFT_LIMIT, is_own_error
 from tenure._extensions.metering import background
+from tenure._extensions.metering.account import account_of
 from tenure._extensions.metering.backoff import Try
 from tenure._extensions.metering.meter import Call, Meter
-from tenure._extensions.metering.rejections import carried
 from tenure._extensions.metering.requests import fetched_id, kind_of, parse_json
 from tenure._extensions.metering.responses import COST_HEADER, ResponseReader
-from tenure._extensions.providers.errors import LEFT_LIMIT, is_own_error
-from tenure._fencing import await_if_needed
-from tenure._replay.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
-from tenure._replay.outcomes.error_outcomes import NOT_DONE, RETRY_HEADER, Outcome, outcome_of, outcome_of_status
-from tenure.run import current, state_of
+from tenure._extensions.providers.rejections import carried
+from tenure._replay.drivers import IN_LOOP, IN_THREAD, Driver, await_if_needed, run_blocking
+from tenure._runs.views import current_run
 
 __all__ = ["METERED", "AsyncTransport", "Transport", "bind", "guard_for"]
 
@@ -57,7 +57,7 @@ class Exchange:
         self._asked_for_usage = False
         self._reader: ResponseReader | None = None
         self._call: Call | None = None
-        self._run = None if (run := current.get(None)) is None else state_of(run)
+        self._run = current_run()
         self._stored: background.Key | None = None  # set if the response's cost may arrive with another request
 
     def prepare(self, content: bytes) -> Call | None:
@@ -185,7 +185,7 @@ class Exchange:
             call.report("the response is an error" if error is None and reader.failed else error)
         if self._stored is not None:
             if call is None and self._run is not None and reader.background:
-                self._run.account.charge(0, 0)  # a run that only polls has reported its cost, so no estimate counts
+                account_of(self._run).charge(0, 0)  # a run that only polls has reported its cost, so no estimate counts
             if reader.complete and reader.answer is not None:
                 background.count(self._stored, reader.answer, self._meter, self._run, self._url)
         elif call is not None:

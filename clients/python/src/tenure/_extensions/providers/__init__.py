@@ -1,1 +1,1 @@
-"""The meaning of other libraries' errors and responses."""
+"""Turns the errors of model providers into deferrals and backoff. _base/library_errors reads those errors."""

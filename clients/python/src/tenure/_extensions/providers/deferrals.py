@@ -5,7 +5,7 @@ The first rule that applies selects the limit:
 1. The handler has named a limit, or None, with ``limit=``.
 2. The error has left a block of ``agent.limit(name)``. The innermost such block holds its own limit, and no other.
    A metered client with a limit counts as such a block for error responses.
-3. The error is a provider's, and exactly one of the job's limits is named after that provider (_extensions/providers/names.py).
+3. The error is a provider's, and exactly one of the job's limits is named after that provider (provider_names.py).
 
 Otherwise no limit is held.
 """
@@ -14,8 +14,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from tenure._extensions.providers.errors import Verdict, classify, has_left_limit
-from tenure.run import Retry, verdict_of
+from tenure._base.library_errors.provider_errors import Verdict, classify, has_left_limit
+from tenure._runs.handler_errors import Retry, verdict_of
 from tenure.v1 import job_pb2
 
 __all__ = ["belongs_to_block", "delay_source", "find_hold"]

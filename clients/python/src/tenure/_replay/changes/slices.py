@@ -11,7 +11,8 @@ from collections.abc import Callable, Coroutine, Generator
 from contextvars import ContextVar
 from typing import Any
 
-from tenure._base.runtime.host_process import enabled, pass_to_thread_pools
+from tenure._base.runtime.host_process.executors import pass_to_thread_pools
+from tenure._base.runtime.host_process.techniques import enabled
 from tenure._base.runtime.spawned import SpawnTracker
 from tenure._replay.changes.tracker import Tracker, Watch
 
@@ -22,7 +23,8 @@ COMPARISONS_MAX = 20_000
 
 
 def _note_thread(slices: _Slices, _: object) -> _Slices:
-    slices.watch.in_threads |= not slices.has_ended
+    if not slices.has_ended:
+        slices.watch.in_threads = True
     return slices
 
 
@@ -51,6 +53,7 @@ def watch_function(tracker: Tracker, watch: Watch, function: Callable[[], Any]) 
 def _switch(
     tracker: Tracker, watch: Watch, *, in_slice: bool = False, in_tasks: bool = False, in_threads: bool = False
 ) -> None:
+    """Assign the changes so far to their owners, and then record where the call's code can run from now on."""
     with tracker.lock:
         tracker.collect(watch)
         watch.in_slice = in_slice
@@ -76,6 +79,8 @@ class _Transparent(Generator[Any, Any, Any]):
 
 
 class _Slices:
+    """Awaits a coroutine, and compares the state at both ends of each slice while the budget lasts."""
+
     def __init__(self, tracker: Tracker, watch: Watch, coroutine: Coroutine[Any, Any, Any]) -> None:
         self._tracker = tracker
         self.watch = watch

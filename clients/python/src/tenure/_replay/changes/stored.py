@@ -1,6 +1,6 @@
 """The stored form of a call's changes.
 
-They are the last entry in the class table of the result (_base/codec/codec.py), where nothing refers to them. A client that
+They are the last entry in the class table of the result (codec.py), where nothing refers to them. A client that
 knows no changes thus still reads the result. Otherwise it would tell the model that a finished effect has failed.
 """
 
@@ -65,7 +65,8 @@ class Stored:
 def list_changes(watch: Watch) -> list[StoredChange]:
     """Return what a call has to store, in order."""
     listed: list[StoredChange] = []
-    later: dict[str, Footprint] = {}
+    later: dict[str, Footprint] = {}  # of the needed changes after the current one, by the root's name
+    # The latest comes first, because another call's change is needed only if a later one depends on it.
     for change in sorted(watch.changes, key=lambda each: -each.number):
         root = watch.find_root(change)
         assert root is not None
@@ -73,8 +74,8 @@ def list_changes(watch: Watch) -> list[StoredChange]:
         stored = StoredChange(change.label, change.number, root.name, change.edits[root], change.links[root])
         if not root.is_counter:
             stored.others = [_list_keys(each, watch) for each in change.owners if not watch.encloses(each)]
-        if is_own:
-            change.keeper = change.keeper or watch
+        if is_own and change.keeper is None:
+            change.keeper = watch
         is_keeper = change.keeper is not None and watch.encloses(change.keeper)
         stored.values = change.values if is_keeper or not stored.others else None
         footprint = later.setdefault(root.name, Footprint())
@@ -107,7 +108,8 @@ def detach(data: bytes) -> tuple[bytes, Stored | None]:
     if not classes or classes[-1][0] not in (PLAIN, TAGGED):
         return data, None
     form, changes = classes[-1]
-    return _dump(codec.decode(data)) if form == PLAIN else data, Stored.decode(changes)
+    result = _dump(codec.decode(data)) if form == PLAIN else data
+    return result, Stored.decode(changes)
 
 
 def _tag_lists(value: object) -> object:

@@ -18,6 +18,7 @@ from typing import Any
 
 from tenure import errors
 from tenure._base.codec.credentials import MASK, is_credential, mask_text, name_of_pair
+from tenure._base.text import shorten
 from tenure.fingerprint import canonical_text, dump_canonical, fingerprint, hash_text
 
 __all__ = [
@@ -31,7 +32,6 @@ __all__ = [
     "exactly",
     "fields_of",
     "serialize",
-    "shorten",
     "summarize",
 ]
 
@@ -50,11 +50,6 @@ MASK_MARGIN = 2_048
 @functools.lru_cache
 def _is_secret(name: str) -> bool:
     return bool(_SECRET.search(name)) or is_credential(name)
-
-
-def shorten(text: str, size: int) -> str:
-    """Truncate a text to at most ``size`` bytes of UTF-8."""
-    return text[:size].encode("utf-8", "replace")[:size].decode("utf-8", "ignore")
 
 
 def summarize(arguments: object, key: object = None) -> str:

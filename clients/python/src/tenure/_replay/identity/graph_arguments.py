@@ -18,10 +18,10 @@ from typing import Any
 from tenure._base.codec import codec
 from tenure._base.codec.loaded_classes import derives, find_loaded
 from tenure._base.codec.object_state import holds_access
-from tenure._extensions.loops.identity import plain_values
 from tenure._replay.identity.arguments import digest, fields_of
 from tenure._replay.identity.instances import plain_data, public_attributes
 from tenure._replay.identity.parts import DESCEND, replace_parts
+from tenure._replay.identity.plain_values import plain_values
 
 __all__ = [
     "SEND",

@@ -7,7 +7,8 @@ import re
 from collections.abc import Mapping
 from itertools import islice
 
-from tenure._replay.identity.arguments import comparable_fields, digest, fields_of, shorten
+from tenure._base.text import shorten
+from tenure._replay.identity.arguments import comparable_fields, digest, fields_of
 
 __all__ = ["released_action_key"]
 

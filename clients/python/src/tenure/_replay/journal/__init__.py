@@ -1,1 +1,1 @@
-"""The journal of an occurrence, and the order in which a replay follows it."""
+"""The journal of an occurrence: its entries, its pages, and the trails that tell identical calls apart."""

@@ -18,7 +18,8 @@ from itertools import islice
 from uuid import UUID
 from weakref import ref
 
-from tenure._base.runtime.host_process import pass_to_thread_pools, task_arguments
+from tenure._base.runtime.host_process.executors import pass_to_thread_pools
+from tenure._base.runtime.host_process.inspection import task_arguments
 from tenure._replay.calls import call_id
 from tenure._replay.identity.arguments import fields_of
 

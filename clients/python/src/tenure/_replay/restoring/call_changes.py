@@ -23,10 +23,10 @@ from tenure._replay.changes.stored import Stored, StoredChange, attach, list_cha
 from tenure._replay.changes.tracker import Root, Watch
 from tenure._replay.changes.values import decode_values
 from tenure._replay.drivers import Driver
+from tenure._replay.records import hold_path
 from tenure._replay.restoring.overlaps import Overlaps, describe_place
 from tenure._replay.state import RunState
 from tenure._session.records.attempts import RESULT_BYTES_MAX
-from tenure._session.records.records import hold_path
 from tenure.v1 import job_pb2
 
 __all__ = ["CallChanges"]

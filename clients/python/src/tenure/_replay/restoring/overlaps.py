@@ -14,7 +14,8 @@ from tenure._replay.calls import call_id
 from tenure._replay.changes.edits import Edit
 from tenure._replay.changes.stored import Stored, StoredChange, detach
 from tenure._replay.drivers import Driver
-from tenure._replay.state import RunState, persist
+from tenure._replay.state import RunState
+from tenure._session.connection.resending import persist
 from tenure._session.connection.session import GET_RECORD, GET_STEP
 from tenure.v1 import dedup_pb2, job_pb2
 

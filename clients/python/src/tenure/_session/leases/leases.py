@@ -11,13 +11,12 @@ from collections.abc import Callable
 from typing import Any
 
 from tenure import errors
-from tenure._session.connection.connection import Connection
+from tenure._session.connection.connection import WAIT_MAX, Connection
 from tenure._session.connection.session import ACQUIRE, Session
 from tenure._session.leases.local_queue import LocalQueue
 from tenure._session.leases.state import LeaseState
 from tenure._session.leases.unclaimed import UnclaimedLeases
 from tenure._session.leases.waits import Waits
-from tenure._session.records.records import WAIT_MAX
 from tenure.durations import LONGEST
 from tenure.v1 import lease_pb2
 

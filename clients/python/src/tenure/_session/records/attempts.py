@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from tenure import errors
-from tenure._replay.identity.arguments import shorten
-from tenure._replay.state import RETRY_DELAY_S, UNANSWERED
+from tenure._base.text import shorten
 from tenure._session.connection.connection import Connection
+from tenure._session.connection.resending import RETRY_DELAY_S, UNANSWERED
 from tenure._session.connection.session import COMPLETE, FAIL, Kind, Session
 from tenure._session.older_sidecars import drop_new_fields
 from tenure._session.records.late_outcomes import report_late, send_in_any_session

@@ -9,12 +9,11 @@ from contextlib import suppress
 from typing import Any
 
 from tenure import errors
-from tenure._replay.state import RETRY_DELAY_S, UNANSWERED, RunState
 from tenure._session.connection.connection import Connection
-from tenure._session.connection.session import FAIL, GET_RECORD, Kind
-from tenure.v1 import dedup_pb2
+from tenure._session.connection.resending import RETRY_DELAY_S, UNANSWERED
+from tenure._session.connection.session import Kind
 
-__all__ = ["report_late", "report_never_started", "send_in_any_session"]
+__all__ = ["report_late", "send_in_any_session"]
 
 log = logging.getLogger("tenure")
 
@@ -37,18 +36,3 @@ async def send_in_any_session(connection: Connection, kind: Kind[Any, Any], requ
         with suppress(errors.SessionLost, *UNANSWERED):
             return await connection.call(kind, lambda: request, timeout=connection.options.timeout)
         await asyncio.sleep(RETRY_DELAY_S)
-
-
-def report_never_started(run: RunState, key: str) -> None:
-    """Free a record that the cluster may have begun for a run, although its response has never arrived."""
-
-    async def send() -> None:
-        with suppress(errors.NotFound):
-            found = await send_in_any_session(run.connection, GET_RECORD, dedup_pb2.GetRecordRequest(key=key))
-            # The request may as well have waited for a try that another call has really started.
-            if found.record.run_token == run.token and found.record.attempt != run.last_tries.get(key):
-                request = dedup_pb2.FailRecordRequest(key=key, retryable=True, lost_session_id=run.session.id)
-                request.error = "its agent lost the session before the effect started"
-                await send_in_any_session(run.connection, FAIL, request)
-
-    report_late(run.connection, key, send())

@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-import functools
-import shlex
 import threading
 import time
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
 from tenure import errors
 from tenure._base.names import normalize_name
 from tenure._base.runtime.loop import IOThread
-from tenure._replay.calls import Call
-from tenure._replay.drivers import IN_LOOP, Driver
-from tenure._replay.path import Admission
-from tenure._replay.state import RunState, owner_of
-from tenure._session.connection.connection import Connection
+from tenure._session.connection.connection import WAIT_MAX, Connection
 from tenure._session.connection.session import BEGIN, Session
 from tenure._session.records.attempts import AttemptState, Owner, current_owner
 from tenure.dedup import (
@@ -37,12 +32,20 @@ from tenure.fingerprint import fingerprint as fingerprint_of
 from tenure.lease import Lease
 from tenure.v1 import dedup_pb2
 
-__all__ = ["WAIT_MAX", "begin_in_thread", "begin_record", "give_up", "hold_path"]
+__all__ = ["Admission", "begin_in_thread", "begin_record", "give_up"]
 
 OWNER_LOSS = {"retry": dedup_pb2.OWNER_LOSS_POLICY_RETRY, "unknown": dedup_pb2.OWNER_LOSS_POLICY_UNKNOWN}
-# The longest wait, in seconds, that the cluster accepts in one request.
-WAIT_MAX = 86_400.0
 RETENTION_MAX_MS = 90 * 86_400_000
+
+
+@dataclass(frozen=True, slots=True)
+class Admission:
+    """The record that a call may begin."""
+
+    key: str
+    placement: dedup_pb2.Placement | None = None
+    # If set, the record is put in doubt with this explanation, and the effect is not tried.
+    hold: str = ""
 
 
 def begin_result(
@@ -81,6 +84,7 @@ async def begin_record(
     name: str = "",
     detail: str = "",
     admission: Admission | None = None,
+    admit: Callable[[Connection, str], Awaitable[Admission]] | None = None,
     peek: bool = False,
     on_record: Callable[[dedup_pb2.Record], None] = lambda _: None,
     session: Session | None = None,
@@ -89,8 +93,9 @@ async def begin_record(
 ) -> BeginResult:
     """Implement `Client.begin`. ``name`` and ``detail`` describe an effect of a run to operators.
 
-    A key that belongs to a run is an effect of that run. It needs the ``admission`` of the run's path, and gets it here
-    if the caller has none. ``on_unanswered`` gets the key if ``session`` is lost before the response arrives.
+    An effect of a run needs the ``admission`` of the run's path. A caller that has none passes ``admit``, which is
+    called once the arguments are known to be valid. ``on_unanswered`` gets the key if ``session`` is lost before the
+    response arrives.
     """
     if connection.closing:
         raise errors.ClientClosed("the client is being closed", reason="CLIENT_CLOSED")
@@ -107,8 +112,8 @@ async def begin_record(
     if retention_ms is not None:
         kept_ms = parse_milliseconds(retention_ms, "retention_ms", RETENTION_MAX_MS)
 
-    if admission is None and (run := owner_of(connection, key)) is not None:
-        admission = await run.admit(IN_LOOP, Call(key))
+    if admit is not None:
+        admission = await admit(connection, key)
     admitted = admission or Admission(key)
     key = normalize_name(admitted.key, "key")
 
@@ -162,20 +167,6 @@ async def begin_record(
             await attempt.hold(admitted.hold)
             return UnknownOutcome(key, attempt.number, admitted.hold)
     return result
-
-
-async def hold_path(run: RunState, driver: Driver, about: Call, why: str) -> errors.RecordUnknown:
-    """Hold the occurrence until a person lets it leave its recorded path. Return the error for the handler."""
-    is_first = run.path.claim_hold(why)
-    run.stop_effects(why)
-    if is_first:
-        key = run.key(f"path-{run.token}")
-        admission = Admission(key, dedup_pb2.Placement(decorated=True, stands_for=about.key, whole_path=True), why)
-        begin = functools.partial(begin_record, run.connection, key, name=about.name, detail=about.detail)
-        await driver.io(run.connection.io_thread, lambda: begin(admission=admission))
-    job = shlex.quote(f"{run.message.tenant}/{run.job}")
-    message = f"{why}. `tenure explain {job}` shows how to settle that"
-    return run.reject(errors.RecordUnknown(message, reason="RECORD_UNKNOWN"))
 
 
 def give_up(result: BeginResult | None) -> None:

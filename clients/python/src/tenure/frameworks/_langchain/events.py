@@ -19,13 +19,13 @@ from langgraph.errors import GraphBubbleUp, GraphInterrupt, ParentCommand
 from langgraph.pregel import Pregel
 
 from tenure import errors
+from tenure._base.library_errors.error_outcomes import IN_DOUBT, outcome_of
 from tenure._extensions.loops.loop import Loop
 from tenure._extensions.loops.tools import find_stop, may_repeat
-from tenure._extensions.metering.rejections import add_base
+from tenure._extensions.providers.rejections import add_base
 from tenure._replay.calls import current_call
 from tenure._replay.drivers import IN_THREAD, call_either, run_blocking
-from tenure._replay.outcomes.error_outcomes import IN_DOUBT, outcome_of
-from tenure.effects import find_run
+from tenure._runs.views import find_run
 
 __all__ = ["Answer", "Chain", "Watch", "find_graph", "is_delegated", "let_stop_pass"]
 
@@ -55,7 +55,8 @@ class Chain:
 
 def find_graph() -> Chain:
     """Return the graph of the present node."""
-    return _chains[_chains[get_config()["callbacks"].parent_run_id].parent]
+    node = _chains[get_config()["callbacks"].parent_run_id]
+    return _chains[node.parent]
 
 
 def is_delegated() -> bool:
@@ -80,9 +81,15 @@ def let_stop_pass(error: BaseException) -> None:
 
 def _unwrap(error: BaseException) -> BaseException:
     """Return the stop, the timeout or the failure of MCP that a ToolException wraps, or else ``error``."""
-    cause = (error.__cause__ or error.__context__) if isinstance(error, ToolException) else None
+    if not isinstance(error, ToolException):
+        return error
+    cause = error.__cause__ or error.__context__
+    if not cause:
+        return error
     by_mcp = type(error).__module__.startswith("langchain.mcp") and error.__cause__
-    return cause if cause and (by_mcp or find_stop(cause) or outcome_of(cause) == IN_DOUBT) else error
+    if by_mcp or find_stop(cause) or outcome_of(cause) == IN_DOUBT:
+        return cause
+    return error
 
 
 class _Answers(type):
@@ -122,9 +129,12 @@ class Watch:
     def start_tool(self, node: UUID | None) -> None:
         if self.error is not None and find_stop(self.error):  # Older versions retry after any error.
             raise self.error
-        if self.is_effect and self.has_started and not (self.error and may_repeat(self.error)):
-            message = "a middleware has called a finished tool again. Put TenureMiddleware last in the list"
-            raise self.error or errors.InvalidArgument(message)
+        if self.is_effect and self.has_started:
+            if not self.error:
+                message = "a middleware has called a finished tool again. Put TenureMiddleware last in the list"
+                raise errors.InvalidArgument(message)
+            if not may_repeat(self.error):
+                raise self.error
         self.has_started = True
         self.error = None
         self.node = node
@@ -141,7 +151,8 @@ class Watch:
 
             return handle
 
-        handlers = {name: noting(name, flag) for name in HANDLERS if (flag := getattr(tool, name, None))}
+        flags = {name: getattr(tool, name, None) for name in HANDLERS}
+        handlers = {name: noting(name, flag) for name, flag in flags.items() if flag}
         return tool.model_copy(update=handlers) if tool and handlers else tool
 
 
@@ -157,7 +168,8 @@ class _Observer(BaseCallbackHandler):
             _chains[run_id] = Chain(parent_run_id, inputs, _find_starting_graph())
 
     def on_chain_end(self, _: Any, *, run_id: UUID, **__: Any) -> None:
-        if (chain := _chains.pop(run_id, None)) and chain.loop:
+        chain = _chains.pop(run_id, None)
+        if chain and chain.loop:
             chain.loop.check()
             if not chain.is_interrupted:
                 run_blocking(chain.loop.finish(IN_THREAD))
@@ -175,16 +187,19 @@ class _Observer(BaseCallbackHandler):
             chain.loop.fail(error)
 
     def on_llm_error(self, error: BaseException, **_: Any) -> None:
-        if (watch := _watch.get()) and watch.call_id is None and find_stop(error):
+        watch = _watch.get()
+        if watch and watch.call_id is None and find_stop(error):
             let_stop_pass(error)
             watch.loop.fail(error)
 
     def on_tool_start(self, *_: Any, **event: Any) -> None:
-        if (watch := _watch.get()) and watch.owns(event):
+        watch = _watch.get()
+        if watch and watch.owns(event):
             watch.start_tool(event.get("parent_run_id"))
 
     def on_tool_error(self, error: BaseException, **event: Any) -> None:
-        if (watch := _watch.get()) and watch.owns(event):
+        watch = _watch.get()
+        if watch and watch.owns(event):
             let_stop_pass(error)
             watch.error = _unwrap(error)
 

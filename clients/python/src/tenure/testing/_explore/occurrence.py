@@ -24,8 +24,9 @@ from tenure._replay.definitions import Caller
 from tenure._replay.state import RunState
 from tenure._runs.handlers import is_async
 from tenure._runs.reports import Reports
+from tenure._runs.views import enter, make_asynchronous
 from tenure._session.connection import causes
-from tenure.run import Run, SyncRun, current, enter, make_asynchronous, state_of
+from tenure.run import Run, SyncRun, current, state_of
 from tenure.testing._explore import wall_clock
 from tenure.testing._explore.connection import MemoryConnection
 from tenure.testing._explore.loop import SimulationLoop

@@ -12,7 +12,8 @@ from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from datetime import UTC, date, datetime
 
-from tenure._base.runtime.host_process import pass_to_thread_pools, replace_builtin_method
+from tenure._base.runtime.host_process.builtin_classes import replace_builtin_method
+from tenure._base.runtime.host_process.executors import pass_to_thread_pools
 from tenure.testing._explore.tripwire import is_user_file
 
 BETWEEN_ATTEMPTS_S = 86_400 + 3_600 + 60 + 1

@@ -17,15 +17,16 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from tenure import errors
-from tenure._extensions.metering.account import Account
+from tenure._extensions.metering.account import Account, account_of
 from tenure._extensions.metering.recording.identity import Identity
 from tenure._extensions.metering.recording.tape import Stored
 from tenure._replay.calls import Call, call_id
 from tenure._replay.drivers import Driver, bind_work
 from tenure._replay.journal.journal import Outcome
-from tenure._replay.state import RunState, persist
+from tenure._replay.state import RunState
 from tenure._replay.steps import MISSING, Step
 from tenure._replay.turns import Turn
+from tenure._session.connection.resending import persist
 from tenure._session.connection.session import GET_STEP
 from tenure.v1 import job_pb2
 
@@ -53,8 +54,8 @@ _memories: dict[Account, Memory] = {}
 
 def memory_of(run: RunState) -> Memory:
     with _lock:
-        memory = _memories.setdefault(run.account, Memory())
-    run.account.before_close(_forget)
+        memory = _memories.setdefault(account_of(run), Memory())
+    account_of(run).before_close(_forget)
     return memory
 
 
@@ -121,7 +122,7 @@ class RequestStep:
 
     def _note_replay(self, stored: Stored) -> None:
         self.reach()
-        self.run.account.charge(0, 0)  # A run that reports no cost would be charged its allowance.
+        account_of(self.run).charge(0, 0)  # A run that reports no cost would be charged its allowance.
         if stored["dates"] != self.identity.dates:
             self.run.calls.notice(job_pb2.CALL_NOTICE_OTHER_PROMPT, NAME, "", f"{NAME}-{stored['dates']}")
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections import deque
 from typing import Any, Self
 
+from tenure._extensions.metering.account import account_of
 from tenure._extensions.metering.recording.steps import RequestStep
 from tenure._extensions.metering.recording.tape import Stored, Tape, split_body
-from tenure._fencing import await_if_needed
-from tenure._replay.drivers import IN_THREAD, Driver, run_blocking
+from tenure._replay.drivers import IN_THREAD, Driver, await_if_needed, run_blocking
 from tenure._session.records.attempts import current_owner
 
 __all__ = ["AsyncStream", "LiveStream", "StoredStream", "SyncStream", "close_response"]
@@ -51,7 +51,7 @@ class LiveStream:
         tape = self._tape
         step = self._step
         passed = b""
-        with step.run.account.saving(step.key):  # The cost arrives with the last chunk.
+        with account_of(step.run).around_call(step.key):  # The cost arrives with the last chunk.
             while not tape.is_over:
                 if passed:
                     return passed

@@ -6,6 +6,7 @@ import functools
 from collections.abc import Callable
 from typing import Any
 
+from tenure._extensions.metering.account import account_of
 from tenure._extensions.metering.recording.identity import identify
 from tenure._extensions.metering.recording.steps import RequestStep, memory_of
 from tenure._extensions.metering.recording.streams import (
@@ -18,11 +19,10 @@ from tenure._extensions.metering.recording.streams import (
 from tenure._extensions.metering.recording.tape import Stored, Tape, split_body
 from tenure._extensions.metering.requests import kind_of
 from tenure._extensions.metering.transport import METERED, AsyncTransport, Transport, bind, guard_for
-from tenure._fencing import await_if_needed
 from tenure._replay.calls import current_call
-from tenure._replay.drivers import IN_LOOP, IN_THREAD, Driver, run_blocking
+from tenure._replay.drivers import IN_LOOP, IN_THREAD, Driver, await_if_needed, run_blocking
 from tenure._replay.state import RunState
-from tenure.effects import find_run
+from tenure._runs.views import find_run
 
 __all__ = ["AsyncRecordingTransport", "RecordingTransport"]
 
@@ -120,7 +120,7 @@ class Recording:
     async def _poll(self, step: RequestStep) -> Any:
         background = step.memory.background
         try:
-            with step.run.account.saving(step.key):
+            with account_of(step.run).around_call(step.key):
                 tape = await self._fetch(self._request)
         except RequestFailed as error:
             if self._response.status_code in EXPIRED and background.pop(self._url, False):

@@ -12,10 +12,10 @@ import hashlib
 import re
 from enum import Enum, auto
 
-from tenure._base.retry_after import status_of
-from tenure._base.runtime.host_process import OnRequestEnd
+from tenure._base.library_errors.error_outcomes import NOT_DONE, outcome_of, outcome_of_response
+from tenure._base.library_errors.retry_after import status_of
+from tenure._base.runtime.host_process.requests import OnRequestEnd
 from tenure._base.runtime.sent_requests import SentRequest
-from tenure._replay.outcomes.error_outcomes import NOT_DONE, outcome_of, outcome_of_response
 
 __all__ = ["ObservedRequests"]
 

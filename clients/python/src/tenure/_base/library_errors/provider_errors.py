@@ -23,8 +23,16 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from tenure import errors
-from tenure._base.retry_after import OVERLOAD_STATUSES, Answer, Delay, attribute, headers_of, read_delay, status_of
-from tenure._extensions.providers.names import Provider, identify_provider, is_model_request
+from tenure._base.library_errors.provider_names import Provider, identify_provider, is_model_request
+from tenure._base.library_errors.retry_after import (
+    OVERLOAD_STATUSES,
+    Answer,
+    Delay,
+    attribute,
+    headers_of,
+    read_delay,
+    status_of,
+)
 
 __all__ = [
     "LEFT_LIMIT",

@@ -18,8 +18,8 @@ from typing import Any
 import grpc
 import pytest
 from tenure import errors
+from tenure._base.library_errors.error_outcomes import ERRORS_MAX, outcome_of, outcome_of_response
 from tenure._base.marks import Mark
-from tenure._replay.outcomes.error_outcomes import ERRORS_MAX, outcome_of, outcome_of_response
 from tenure._stored_response import ErrorResponse, StoredResponse
 
 from sidecar.tls.issue import write_development_certificates
@@ -126,7 +126,7 @@ def test_a_rejection_by_an_unknown_library_is_not_trusted(status: int, expected:
 def test_classifying_imports_nothing() -> None:
     program = """
 import sys
-from tenure._replay.outcomes.error_outcomes import outcome_of
+from tenure._base.library_errors.error_outcomes import outcome_of
 assert outcome_of(TimeoutError()) == "in_doubt"
 print(*sorted({"aiohttp", "httpx", "requests", "smtplib", "urllib3"} & set(sys.modules)))
 """

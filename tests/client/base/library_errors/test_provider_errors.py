@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import tenure
 from tenure import providers
-from tenure._extensions.providers.errors import classify, classify_response
+from tenure._base.library_errors.provider_errors import classify, classify_response
 
 from tests.client.test_providers import StatusError
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from tenure._extensions.providers.names import identify_provider
+from tenure._base.library_errors.provider_names import identify_provider
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,89 @@
+"""The job calls of `Agent`. Each connects if necessary, and calls the method of `Client` that has the same name."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from typing import Any, Concatenate, ParamSpec, TypeVar
+
+from tenure.client import Client
+from tenure.sync import SyncClient
+
+__all__ = ["AgentCalls"]
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+def _forward(
+    method: Callable[Concatenate[Client, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[AgentCalls, P], Coroutine[Any, Any, T]]:
+    async def call(self: AgentCalls, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        async with self._borrow() as client:
+            bound: Callable[P, Coroutine[Any, Any, T]] = getattr(client, method.__name__)
+            return await bound(*args, **kwargs)
+
+    _describe(call, method, method.__name__)
+    return call
+
+
+def _forward_iterator(
+    method: Callable[Concatenate[Client, P], AsyncIterator[T]],
+) -> Callable[Concatenate[AgentCalls, P], AsyncIterator[T]]:
+    async def call(self: AgentCalls, /, *args: P.args, **kwargs: P.kwargs) -> AsyncIterator[T]:
+        async with self._borrow() as client:
+            bound: Callable[P, AsyncIterator[T]] = getattr(client, method.__name__)
+            async for item in bound(*args, **kwargs):
+                yield item
+
+    _describe(call, method, method.__name__)
+    return call
+
+
+def _blocking(
+    method: Callable[Concatenate[Client, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[AgentCalls, P], T]:
+    name = method.__name__
+
+    def call(self: AgentCalls, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        # The blocked loop may be the one that has to run the awaited job.
+        if asyncio._get_running_loop() is not None:
+            raise TypeError(f"{name}_sync would block this event loop: await agent.{name}(...)")
+        with self._borrow_sync() as client:
+            bound: Callable[P, T] = getattr(client, name)
+            return bound(*args, **kwargs)
+
+    _describe(call, method, f"{name}_sync")
+    return call
+
+
+def _describe(wrapper: Callable[..., object], method: Callable[..., object], name: str) -> None:
+    """Give a wrapper its name, and the method's signature and docstring, for ``help`` and for warnings."""
+    wrapper.__name__ = name
+    wrapper.__qualname__ = f"Agent.{name}"
+    wrapper.__doc__ = method.__doc__
+    vars(wrapper)["__signature__"] = inspect.signature(method)
+
+
+class AgentCalls:
+    def _borrow(self) -> AbstractAsyncContextManager[Client]:
+        """Lend the connected client of this event loop for one call."""
+        raise NotImplementedError
+
+    def _borrow_sync(self) -> AbstractContextManager[SyncClient]:
+        """Lend the connected client of all threads for one call."""
+        raise NotImplementedError
+
+    trigger_job = _forward(Client.trigger_job)
+    wait_for_result = _forward(Client.wait_for_result)
+    trigger_job_sync = _blocking(Client.trigger_job)
+    wait_for_result_sync = _blocking(Client.wait_for_result)
+    apply_job = _forward(Client.apply_job)
+    retry_job = _forward(Client.retry_job)
+    delete_job = _forward(Client.delete_job)
+    list_jobs = _forward_iterator(Client.list_jobs)
+    occurrences = _forward(Client.occurrences)
+    list_approvals = _forward(Client.list_approvals)
+    decide_approval = _forward(Client.decide_approval)

@@ -1,0 +1,1 @@
+"""Reads the errors and responses of other libraries, without importing them. Nothing here acts, or knows a run."""

@@ -1,0 +1,21 @@
+"""Everything that the client does to its host process beyond Python's public interfaces.
+
+No other package patches a class, reads another thread's stack, calls ctypes or exits the process. Each technique here
+serves a tested guarantee, and ``TENURE_DISABLE_PATCHES`` turns it off by name (comma-separated, or ``all``):
+
+* ``executors``: wraps ``submit`` of the standard executors, to find calls that outlive a cancelled ``await``, and
+  to give the calls of a thread pool the run that submitted them.
+* ``requests``: wraps the methods of HTTP libraries that send a request, to learn whether a reservation was billed,
+  and whether an effect that raised may have happened. A metered client also wraps the handshake of ``websockets``, to
+  warn about model calls that bypass it.
+* ``inspection``: reads the stacks of anyio's worker threads and of a blocked event loop, and on Python 3.11 the context
+  of a task. A replay also reads the arguments of a handler's tasks, and whether its tasks and threads only wait.
+  To find the class of a caught error, it reads the variables of its callers, and looks for botocore's clients.
+  With an adapter, a replay follows the references from its handler, to find the objects that other runs share.
+  `work` may look on its own stack for the main task of ``asyncio.run``.
+* ``forks``: in a forked child, closes inherited connections to sidecars, detaches inherited event loops, and keeps
+  inherited gRPC objects from being finalized.
+* ``exit``: exits the process when a signal requested a shutdown and the shutdown has run out of time.
+
+``_extensions/commands/guard.py`` also calls ctypes and exits, but in a process of its own, or on behalf of the CLI.
+"""

@@ -1,0 +1,14 @@
+"""Replaces a method of a built-in class. Only `tenure.testing.explore` does that."""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+
+__all__ = ["replace_builtin_method"]
+
+
+def replace_builtin_method(kind: type, name: str, method: object) -> None:
+    """Change a built-in class. A subclass would miss the modules that have imported it, and break checks of types."""
+    gc.get_referents(vars(kind))[0][name] = method
+    ctypes.pythonapi.PyType_Modified(ctypes.py_object(kind))

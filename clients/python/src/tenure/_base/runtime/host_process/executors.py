@@ -1,0 +1,70 @@
+"""The technique ``executors``: wraps ``submit``, to track the calls of a pool and to pass them their run."""
+
+from __future__ import annotations
+
+import functools
+import sys
+import threading
+from collections.abc import Callable, Mapping
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from contextvars import ContextVar
+from typing import Any
+
+from tenure._base.runtime.host_process.techniques import enabled
+
+__all__ = ["Derive", "OnSubmit", "pass_to_thread_pools", "watch_executors"]
+
+OnSubmit = Callable[[Future[Any], Callable[..., Any]], None]
+# Returns the value for a call in a pool, given that of its submitter, and the function with its arguments.
+Derive = Callable[[Any, tuple[object, ...]], object]
+
+_wrapping = threading.Lock()
+_wrapped: set[type] = set()
+# The variables that calls in thread pools inherit from their submitter.
+_passed: Mapping[ContextVar[Any], Derive] = {}
+
+
+def watch_executors(on_submit: OnSubmit) -> None:
+    """Call ``on_submit`` after each ``submit`` of the executor classes that are loaded. Each is wrapped only once."""
+    processes = getattr(sys.modules.get("concurrent.futures.process"), "ProcessPoolExecutor", None)
+    for executor in filter(None, (ThreadPoolExecutor, processes)):
+        if executor not in _wrapped and enabled("executors"):
+            with _wrapping:
+                if executor not in _wrapped:
+                    _wrap_submit(executor, on_submit)
+                    _wrapped.add(executor)
+
+
+def _wrap_submit(executor: Any, on_submit: OnSubmit) -> None:
+    original: Callable[..., Future[Any]] = executor.submit
+
+    @functools.wraps(original)
+    def submit(self: Executor, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        # The pool of interpreters is a subclass of the thread pool, but cannot share objects with its calls.
+        in_thread = executor is ThreadPoolExecutor and type(self).__name__ != "InterpreterPoolExecutor"
+        values = _derive_values((fn, *args, *kwargs.values())) if in_thread else {}
+        call = original(self, functools.partial(_call_with, fn, values) if values else fn, *args, **kwargs)
+        on_submit(call, fn)
+        return call
+
+    executor.submit = submit
+
+
+def _derive_values(submitted: tuple[object, ...]) -> dict[ContextVar[Any], object]:
+    return {variable: derive(value, submitted) for variable, derive in _passed.items() if (value := variable.get(None))}
+
+
+def pass_to_thread_pools(variable: ContextVar[Any], derive: Derive = lambda value, _: value) -> None:
+    """Set ``variable`` in the calls of thread pools, which inherit no context, to its value in their submitter."""
+    global _passed
+    with _wrapping:
+        _passed = {**_passed, variable: derive}
+
+
+def _call_with(function: Callable[..., Any], values: dict[Any, Any], /, *args: Any, **kwargs: Any) -> Any:
+    tokens = [variable.set(value) for variable, value in values.items()]
+    try:
+        return function(*args, **kwargs)
+    finally:
+        for token in tokens:
+            token.var.reset(token)

@@ -1,0 +1,114 @@
+"""The technique ``inspection``: reads stacks, tasks and the references between objects. It changes nothing."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import inspect
+import queue
+import sys
+import threading
+from collections.abc import Iterator
+from contextvars import Context
+from types import FrameType
+from typing import Any
+
+from tenure._base.runtime.host_process.techniques import enabled
+
+__all__ = [
+    "anyio_calls",
+    "current_line",
+    "find_in_callers",
+    "find_main_task",
+    "list_instances",
+    "list_referents",
+    "task_arguments",
+    "task_context",
+]
+
+
+def anyio_calls() -> Iterator[tuple[str, Context]]:
+    """Yield the thread name and the context of each running ``anyio.to_thread`` call. anyio uses no executor."""
+    if "anyio" not in sys.modules or not enabled("inspection"):
+        return
+    workers = [thread for thread in threading.enumerate() if type(thread).__module__.startswith("anyio.")]
+    frames = sys._current_frames() if workers else {}
+    for worker in workers:
+        if worker is not threading.current_thread():
+            yield from ((worker.name, context) for context in _call_contexts(worker, frames.get(worker.ident or 0)))
+
+
+def _call_contexts(worker: threading.Thread, frame: FrameType | None) -> list[Context]:
+    """Return the contexts among the local variables of an anyio worker thread's ``run`` method.
+
+    The local variables of the application's function, which ``run`` calls, are never read.
+    """
+    called = None
+    while frame is not None and frame.f_code is not type(worker).run.__code__:
+        called = frame.f_code
+        frame = frame.f_back
+    # Ignore a worker thread that is idle (waiting in `Queue.get`). Its variables may still hold the context of a
+    # finished call.
+    if frame is None or called is queue.Queue.get.__code__:
+        return []
+    return [value for value in list(frame.f_locals.values()) if type(value) is Context]
+
+
+def list_referents(value: object) -> list[Any]:
+    """Return the objects that an object refers to, without running any of its code."""
+    return gc.get_referents(value) if enabled("inspection") else []
+
+
+def task_context(task: asyncio.Task[Any]) -> Context | None:
+    if sys.version_info >= (3, 12):
+        return task.get_context()
+    return next((each for each in list_referents(task) if type(each) is Context), None)
+
+
+def task_arguments(task: asyncio.Task[Any]) -> list[object]:
+    """Return the arguments of the coroutine that a task runs, or else the texts that it has captured."""
+    frame = getattr(task.get_coro(), "cr_frame", None) if enabled("inspection") else None
+    if frame is None:
+        return []
+    found = inspect.getargvalues(frame)
+    arguments = [found.locals.get(name) for name in (*found.args, found.varargs, found.keywords) if name]
+    captured = [found.locals.get(name) for name in frame.f_code.co_freevars]
+    return arguments or [each for each in captured if isinstance(each, str)]
+
+
+def find_in_callers(candidates: list[type]) -> type | None:
+    """Return the candidate that the nearest function of the application on this stack has in a variable."""
+    frame = inspect.currentframe() if enabled("inspection") else None
+    while frame is not None:
+        if not frame.f_globals.get("__name__", "").startswith("tenure."):
+            for each in candidates:
+                variable: object = frame.f_locals.get(each.__name__)
+                if variable is each:
+                    return each
+        frame = frame.f_back
+    return None
+
+
+def find_main_task() -> object:
+    """Return the task that ``asyncio.run`` waits for in this thread, if any."""
+    frame = inspect.currentframe() if enabled("inspection") else None
+    while frame is not None and frame.f_globals is not vars(asyncio.runners):
+        frame = frame.f_back
+    return None if frame is None else frame.f_locals.get("task")
+
+
+def list_instances(cls: type | None) -> list[Any]:
+    if cls is None or not enabled("inspection"):
+        return []
+    return [each for each in gc.get_objects() if issubclass(type(each), cls)]
+
+
+def current_line(thread_id: int) -> str:
+    """Return the innermost line of application code that a thread is running, or "" if it is not known."""
+    frame = sys._current_frames().get(thread_id) if enabled("inspection") else None
+    while frame is not None:
+        path = frame.f_code.co_filename
+        if not path.startswith(("<frozen", sys.prefix, sys.base_prefix)) and "site-packages" not in path:
+            return f"{frame.f_code.co_name} ({path}:{frame.f_lineno})"
+        frame = frame.f_back
+    return ""

@@ -1,0 +1,141 @@
+"""The technique ``requests``: wraps the methods with which HTTP libraries send a request."""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import inspect
+import sys
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+from tenure._base.runtime.host_process.techniques import enabled
+from tenure._base.runtime.sent_requests import SentRequest, describe_request, note_body, note_bytes
+
+__all__ = ["OnRequest", "OnRequestEnd", "watch_requests", "watch_websockets"]
+
+# Receives a request's response, or the error that ended the request.
+OnRequestEnd = Callable[[object], None]
+OnRequest = Callable[[SentRequest], OnRequestEnd | None]
+
+_wrapping = threading.Lock()
+_request_observers: frozenset[OnRequest] = frozenset()
+# For each HTTP library that is not wrapped yet: the classes and methods that wait for the response to one request.
+# urllib and requests use http.client. So does boto3, but its retries of a refused connection never get that far.
+_unwrapped_senders = {
+    "httpx": (("Client", "send"), ("AsyncClient", "send")),
+    "httpx2": (("Client", "send"), ("AsyncClient", "send")),
+    "http.client": (("HTTPConnection", "getresponse"),),
+    "botocore.httpsession": (("URLLib3Session", "send"),),
+    "aiohttp": (("ClientResponse", "start"),),
+}
+
+
+def watch_requests(on_request: OnRequest) -> None:
+    """Call ``on_request`` for each request of the HTTP libraries that are loaded. Each is wrapped only once."""
+    global _request_observers
+    if on_request not in _request_observers:
+        with _wrapping:
+            _request_observers |= {on_request}
+    if sys.modules.keys().isdisjoint(_unwrapped_senders) or not enabled("requests"):
+        return
+    with _wrapping:
+        for library, methods in list(_unwrapped_senders.items()):
+            classes = [_find_class(library, name) for name, _ in methods]
+            if all(classes):  # Another thread may still be importing the library.
+                del _unwrapped_senders[library]
+                for sender, (_, method) in zip(classes, methods, strict=True):
+                    setattr(sender, method, _wrap_sender(getattr(sender, method)))
+                if library == "http.client":
+                    _wrap_connection(classes[0])
+                elif library == "aiohttp":
+                    _wrap_aiohttp_request(_find_class(library, "ClientRequest"))
+
+
+def _find_class(library: str, name: str) -> Any:
+    found = getattr(sys.modules.get(library), name, None)
+    if found is None or library != "http.client":
+        return found
+    # While a cassette of vcrpy is in use, the module's attribute is a temporary class.
+    classes = [each for each in object.__subclasses__() if each.__name__ == name and each.__module__ == library]
+    return classes[0] if classes and found not in classes else found
+
+
+def _wrap_connection(connection: Any) -> None:
+    original = connection.send
+
+    @functools.wraps(original)
+    def send(self: object, data: object) -> Any:
+        note_bytes(self, data)
+        return original(self, data)
+
+    connection.send = send
+
+
+def _wrap_aiohttp_request(request: Any) -> None:
+    original: Any = getattr(request, "send", None)
+
+    async def send(self: object, *args: Any, **kwargs: Any) -> Any:
+        response = await original(self, *args, **kwargs)
+        note_body(response, self)
+        return response
+
+    if inspect.iscoroutinefunction(original):
+        request.send = functools.wraps(original)(send)
+
+
+def _wrap_sender(original: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(original)
+    def send(*args: Any, **kwargs: Any) -> Any:
+        finish = _start_request(*args, *kwargs.values())
+        try:
+            response = original(*args, **kwargs)
+        except BaseException as error:
+            finish(error)
+            raise
+        finish(response)
+        return response
+
+    @functools.wraps(original)
+    async def send_async(*args: Any, **kwargs: Any) -> Any:
+        finish = _start_request(*args, *kwargs.values())
+        try:
+            response = await original(*args, **kwargs)
+        except BaseException as error:
+            finish(error)
+            raise
+        finish(response)
+        return response
+
+    return send_async if inspect.iscoroutinefunction(original) else send
+
+
+def _start_request(*args: object) -> OnRequestEnd:
+    request = describe_request(*args[:2])
+    ends = [end for observer in _request_observers if (end := observer(request)) is not None]
+
+    def finish(result: object) -> None:
+        for end in ends:
+            end(result)
+
+    return finish
+
+
+@functools.cache
+def watch_websockets(on_connect: Callable[[str], None]) -> None:
+    """Call ``on_connect`` with the path of each connection that the package websockets opens, if it is installed."""
+    if not enabled("requests"):
+        return
+    with suppress(ImportError, AttributeError):
+        # The SDKs import the package only when they connect, which would be too late.
+        protocol = importlib.import_module("websockets.client").ClientProtocol
+        original = protocol.send_request
+
+        @functools.wraps(original)
+        def send_request(self: object, request: Any) -> Any:
+            on_connect(request.path)
+            return original(self, request)
+
+        protocol.send_request = send_request

@@ -1,0 +1,90 @@
+"""A part of the technique ``inspection``: reads from their stacks whether tasks and threads only wait."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+import traceback
+from collections.abc import Mapping
+from enum import Enum, auto
+from types import FrameType
+from typing import Any
+
+from tenure._base.runtime.host_process.techniques import enabled
+
+__all__ = ["ThreadState", "thread_states", "waits_for_tasks"]
+
+_OWN_WAITS = "tenure._replay.drivers"
+_SYNCHRONIZING = {f"asyncio.{name}" for name in ("locks", "queues", "taskgroups", "tasks", "threads")}
+
+
+def waits_for_tasks(task: asyncio.Task[Any]) -> bool:
+    """Return whether only another task or thread can wake a task, as opposed to a timer or a socket."""
+    waiter = getattr(task, "_fut_waiter", None) if enabled("inspection") else None
+    if waiter is None or waiter.done():
+        return False
+    if isinstance(waiter, asyncio.Task) or type(waiter).__name__ == "_GatheringFuture":
+        return True
+    awaited: Any = task.get_coro()
+    module = ""
+    function = ""
+    while (frame := getattr(awaited, "cr_frame", None)) is not None:
+        module = frame.f_globals.get("__name__", "")
+        function = frame.f_code.co_name
+        if module == _OWN_WAITS and function == "wait":
+            return True
+        if module == "asyncio.tasks" and function == "wait" and frame.f_locals.get("timeout") is not None:
+            return False
+        if module.startswith("anyio.") and function != "__aexit__":
+            return False  # anyio waits for sockets with events.
+        awaited = awaited.cr_await
+    return module in _SYNCHRONIZING and function != "sleep"
+
+
+class ThreadState(Enum):
+    RUNNING = auto()
+    WAITING = auto()  # for another thread
+    TIMED = auto()  # It waits for a result, but continues without it after a timeout.
+    FREE = auto()  # It has ended, or is idle in its pool.
+
+
+def thread_states(thread_ids: set[int]) -> dict[int, ThreadState]:
+    frames = sys._current_frames() if thread_ids and enabled("inspection") else {}
+    frames.pop(threading.get_ident(), None)  # This frame would refer to itself.
+    return {each: _thread_state(frames.get(each), frames) for each in thread_ids}
+
+
+def _thread_state(frame: FrameType | None, frames: Mapping[int, FrameType]) -> ThreadState:
+    if frame is None:
+        return ThreadState.FREE
+    module = frame.f_globals.get("__name__")
+    function = frame.f_code.co_name
+    if module == "concurrent.futures.thread" and function == "_worker":
+        return ThreadState.FREE
+    if module != "threading" or function not in ("wait", "join", "_wait_for_tstate_lock"):
+        return ThreadState.RUNNING
+    if _is_waking(frame, frames):
+        return ThreadState.RUNNING
+    if frame.f_locals.get("timeout") is not None and _is_users_wait_for_futures(frame):
+        return ThreadState.TIMED
+    # `Thread.start` waits too, but continues by itself.
+    caller = frame.f_back and frame.f_back.f_back
+    is_starting = caller is not None and caller.f_code.co_qualname == "Thread.start"
+    return ThreadState.RUNNING if is_starting else ThreadState.WAITING
+
+
+def _is_users_wait_for_futures(frame: FrameType) -> bool:
+    modules = (str(each.f_globals.get("__name__")) for each, _ in traceback.walk_stack(frame))
+    callers = (each for each in modules if each != "threading")
+    return next(callers, "") == "concurrent.futures._base" and not next(callers, "").startswith("tenure.")
+
+
+def _is_waking(frame: FrameType, frames: Mapping[int, FrameType]) -> bool:
+    """Return whether a thread's wait is over or about to be, although the thread has not run since."""
+    awaited = frame.f_locals.get("self")
+    if isinstance(awaited, threading.Thread):
+        other = frames.get(awaited.ident or 0)
+        is_ending = other is None or other.f_code.co_name in ("_worker", "run", "_bootstrap_inner", "_delete")
+        return is_ending and awaited is not threading.current_thread()
+    return frame.f_locals.get("waiter") not in list(getattr(awaited, "_waiters", ()))

@@ -1,0 +1,41 @@
+"""Decides whether a provider's error defers the run. That depends on what the run's failed requests may have cost."""
+
+from __future__ import annotations
+
+from tenure._base.library_errors.provider_errors import classify, is_unanswered
+from tenure._base.marks import Mark
+from tenure._extensions.metering.account import account_of
+from tenure._extensions.providers.rejections import rejection_in
+from tenure._runs.handler_errors import NotNow, Permanent, Retry
+from tenure._runs.views import current_run
+
+__all__ = ["not_now"]
+
+
+def not_now(error: BaseException) -> NotNow | None:
+    """Convert a provider's rate limit, overload or outage to `tenure.NotNow`. Return None for any other error.
+
+    A billing error or a request that can never fit also returns None, because waiting does not help. If a framework has
+    wrapped the provider's error, it is found among the causes.
+    """
+    # The handler has chosen the outcome by raising one of these, so do not examine the error's cause.
+    if isinstance(error, (Retry, Permanent)):
+        return error if isinstance(error, NotNow) else None
+    verdict = classify(error)
+    if verdict is not None and verdict.defer and not (verdict.failed or verdict.withheld):
+        return NotNow(verdict.reason, after=error)
+    run = current_run()
+    failed = {} if run is None else account_of(run).requests.failed.copy()
+    if any(failed.values()) or rejection_in(error) or (verdict is not None and verdict.permanent):
+        return None
+    # If each try may be billed, only the backoff of a metered client makes it safe to keep trying.
+    if not failed and run is not None and account_of(run).has_paid_for_failure:
+        return None
+    if verdict is not None and verdict.defer:
+        deferral = NotNow(verdict.reason, after=error if verdict.failed else None)
+    elif failed and is_unanswered(error):
+        deferral = NotNow(verdict.reason if verdict else f"the model has not answered: {type(error).__name__}")
+    else:
+        return None
+    Mark.PROVIDER_FAILED.put_on(deferral)
+    return deferral

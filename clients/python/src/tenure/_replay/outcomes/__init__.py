@@ -1,1 +1,0 @@
-"""Decides whether an effect that has raised an error may have happened."""
