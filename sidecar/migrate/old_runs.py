@@ -174,7 +174,8 @@ def _blank_comment(line: str) -> str:
 
 def _split_line(line: str, separators: str) -> tuple[str, Sequence[str]]:
     for separator in separators:
-        name, time, following, *_ = *_split(line, separator), "", "", ""
+        padded = [*_split(line, separator), "", "", ""]
+        name, time, following = padded[:3]
         if _IS_TIME.fullmatch(time):
             return name, _join_time(time, following)
     found = _LINE.fullmatch(line) if len(line) <= LINE_MAX else None

@@ -92,9 +92,12 @@ class HealthCheck:
     def assess(self, job: Job, holds: list[JobHealth]) -> list[JobHealth]:
         """Return all problems of the job, or else its condition. The first entry stands for the job as a whole."""
         waiting = self._machine.first_waiting(job.tenant, job.name)
-        first, *rest = *holds, *self._check_all(job, waiting)
+        by_urgency = [*holds, *self._check_all(job, waiting)]
+        first, *rest = by_urgency
         is_deferred = waiting is not None and waiting.is_deferred and not waiting.wait
-        return [first._replace(postponed=waiting) if is_deferred else first, *(each for each in rest if each.troubled)]
+        if is_deferred:
+            first = first._replace(postponed=waiting)
+        return [first, *(each for each in rest if each.troubled)]
 
     def _check_all(self, job: Job, waiting: Occurrence | None) -> list[JobHealth]:
         stopped = self._check_switch(job, waiting) or self._check_budget_exists(job, waiting)
@@ -125,7 +128,9 @@ class HealthCheck:
 
     def _check_budget_exists(self, job: Job, waiting: Occurrence | None) -> JobHealth | None:
         name = job.spec.budget
-        if not name or self._machine.budgets.keys_for_name(job.tenant, name) or (job.is_over and waiting is None):
+        if not name or self._machine.budgets.keys_for_name(job.tenant, name):
+            return None
+        if job.is_over and waiting is None:
             return None
         return JobHealth(job, _LATE, JobCause.JOB_CAUSE_BUDGET_MISSING, waiting, job.changed_wall_ms, name)
 
@@ -138,7 +143,11 @@ class HealthCheck:
         triggers = self._find_failed_triggers(job)
         since_ms = min(row.ended_wall_ms for row in (*streak, *triggers.examples))
         start_ms = self._failed_triggers_start_ms()
-        others = sum(row.count for row in streak if not (row.is_undone_trigger and row.ended_ms >= start_ms))
+        others = 0
+        for row in streak:
+            counts_as_trigger = row.is_undone_trigger and row.ended_ms >= start_ms
+            if not counts_as_trigger:
+                others += row.count
         return _describe_failure(job, streak[0], since_ms, triggers, others)
 
     def _failed_triggers_start_ms(self) -> int:
@@ -193,7 +202,8 @@ class HealthCheck:
         return blocked or JobHealth(job, healthy)
 
     def _check_start(self, job: Job, waiting: Occurrence | None, workers: int) -> JobHealth | None:
-        if not workers and (waiting is not None or job.next_due_ms > 0):
+        needs_worker = waiting is not None or job.next_due_ms > 0
+        if needs_worker and not workers:
             unserved = JobCondition.JOB_CONDITION_UNSERVED
             since_ms = 0 if waiting is None else waiting.due_ms
             selector = ", ".join(f"{key}={'|'.join(values)}" for key, values in job.spec.selector)
@@ -207,7 +217,8 @@ class HealthCheck:
         requeued = waiting.is_deferred or waiting.retries or waiting.asked or waiting.origin is Origin.BACKFILL
         waits_ms = ready_for_ms if requeued else self._views.wall_ms() - waiting.due_ms
         is_late = waits_ms > LATE_MS + job.spec.jitter_ms
-        if cause is WaitCause.FREE_SLOT and (is_late or ready_for_ms > job.spec.starting_deadline_ms // 2):
+        is_at_risk = is_late or ready_for_ms > job.spec.starting_deadline_ms // 2
+        if cause is WaitCause.FREE_SLOT and is_at_risk:
             return JobHealth(job, _LATE, JobCause.JOB_CAUSE_NO_FREE_SLOT, waiting, waiting.due_ms)
         if not is_late:
             return None
@@ -217,7 +228,8 @@ class HealthCheck:
     def _list_finished(self, job: Job) -> Iterator[Occurrence]:
         """Yield a job's recent finished occurrences, newest first, except for held, skipped and cancelled ones."""
         rows = islice(self._machine.walk_occurrences(job.tenant, job.name), RECENT_SCAN_MAX + PASSED_OVER_MAX)
-        newest = islice((row for row in rows if not row.held and row.state not in _NEUTRAL_STATES), RECENT_SCAN_MAX)
+        relevant = (row for row in rows if not row.held and row.state not in _NEUTRAL_STATES)
+        newest = islice(relevant, RECENT_SCAN_MAX)
         return (row for row in newest if row.state in ENDED)
 
 
