@@ -19,12 +19,15 @@ def setting(name: str, default: str, arguments: list[str]) -> str:
     """Look up a setting with the same precedence as ``sidecar.config``, which is too slow to import here."""
     flag = "--" + name.replace("_", "-")
     for argument, following in zip(arguments, [*arguments[1:], ""], strict=True):
-        if argument == flag or argument.startswith(f"{flag}="):
-            return following if argument == flag else argument.partition("=")[2]
+        if argument == flag:
+            return following
+        if argument.startswith(f"{flag}="):
+            return argument.partition("=")[2]
     variable = f"TENURE_{name.upper()}"
     if variable in os.environ:
         return os.environ[variable]
-    if name != "config" and (file := setting("config", "", arguments)):
+    file = "" if name == "config" else setting("config", "", arguments)
+    if file:
         import tomllib
 
         with open(file, "rb") as opened:

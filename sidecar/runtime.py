@@ -78,10 +78,10 @@ class Runtime:
         """
         if self.draining:
             return "draining"
-        found = (reason for check in self.readiness_checks if (reason := check()))
-        return (
-            next(found, "") or self._lost_majority.describe() or self.node.status().reason or self._check_schedule_lag()
-        )
+        for check in self.readiness_checks:
+            if reason := check():
+                return reason
+        return self._lost_majority.describe() or self.node.status().reason or self._check_schedule_lag()
 
     def _check_schedule_lag(self) -> str:
         """Return a reason if due jobs start too late, or "" otherwise.

@@ -36,11 +36,11 @@ class WatchFilter(msgspec.Struct, frozen=True, kw_only=True):
     subject_prefix: str = ""
 
     def matches(self, event: Event) -> bool:
-        return (
-            (not self.tenants or event.tenant in self.tenants)
-            and (not self.kinds or event.kind in self.kinds)
-            and event.subject.startswith(self.subject_prefix)
-        )
+        if self.tenants and event.tenant not in self.tenants:
+            return False
+        if self.kinds and event.kind not in self.kinds:
+            return False
+        return event.subject.startswith(self.subject_prefix)
 
 
 class Delivery(NamedTuple):
@@ -177,7 +177,7 @@ class WatchHub:
                 events = self._scan(watcher)
                 revision = watcher.next_revision - 1
                 progress_s = sent_s + self._progress_s if revision > sent_revision else None
-                if events or (progress_s is not None and self._now_s() >= progress_s):
+                if events or self._has_passed(progress_s):
                     sent_revision = revision
                     sent_s = self._now_s()
                     watcher.busy_since_s = sent_s
@@ -189,6 +189,9 @@ class WatchHub:
                     await self._wait(watcher, progress_s)
         finally:
             self._remove(watcher)
+
+    def _has_passed(self, time_s: float | None) -> bool:
+        return time_s is not None and self._now_s() >= time_s
 
     def close(self) -> None:
         """End all watches. Each one stops after its current delivery."""

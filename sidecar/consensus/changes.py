@@ -58,8 +58,11 @@ def find_objection(roster: Roster, change: Change) -> str:
         )
     if change.action is Action.REMOVE and roster.voters == (node,):
         return f"{node} is the only voter. Add and promote another node first"
-    owners = [other for other, taken in roster.addresses.items() if address and taken == address and other != node]
-    return f"{owners[0]} has the address {address}. Remove or move that member first" if owners else ""
+    if address:
+        for other, taken in roster.addresses.items():
+            if taken == address and other != node:
+                return f"{other} has the address {address}. Remove or move that member first"
+    return ""
 
 
 def apply_change(roster: Roster, change: Change, index: int) -> Roster:

@@ -85,18 +85,21 @@ class Compaction:
         self._wanted.append(done)
 
     def start_if_due(self) -> None:
-        if self._writing or not (self._wanted or self._log_is_long()):
+        if self._writing:
+            return
+        if not self._wanted and not self._log_is_long():
             return
         raft = self._raft
         snapshot = self._store.snapshot
         index = raft.applied_index()
         self._waiters = self._wanted
         self._wanted = []
-        if index < 2 or (snapshot is not None and snapshot.index >= index):
-            size_bytes = snapshot.size_bytes if snapshot else 0
-            self._end(
-                snapshot.index if snapshot else 0, size_bytes, None if snapshot else "there is no state to snapshot yet"
-            )
+        is_covered = snapshot is not None and snapshot.index >= index
+        if index < 2 or is_covered:
+            if snapshot is None:
+                self._end(0, 0, "there is no state to snapshot yet")
+            else:
+                self._end(snapshot.index, snapshot.size_bytes, None)
             return
         term = raft.term_at(index)
         previous_term = raft.term_at(index - 1)
@@ -109,7 +112,8 @@ class Compaction:
         Do nothing if a snapshot at ``index`` or later exists, or if another snapshot is being written.
         """
         snapshot = self._store.snapshot
-        if not self._writing and (snapshot is None or snapshot.index < index):
+        is_newer = snapshot is None or snapshot.index < index
+        if is_newer and not self._writing:
             self._waiters.append(done)
             self._write(index, terms, captured)
 
@@ -142,7 +146,8 @@ class Compaction:
         times_too_long = max(len(self._store) / self._settings.entries, self._store.size_bytes / bytes_max)
         held = self._raft.transfers() or now_s < self._cooldown_until_s or self.held()
         fresh = snapshot is not None and snapshot.index >= self._raft.applied_index()
-        return times_too_long > (HELD_FACTOR if held else 1) and not fresh and now_s >= self._retry_s
+        times_allowed = HELD_FACTOR if held else 1
+        return times_too_long > times_allowed and not fresh and now_s >= self._retry_s
 
     def _on_written(self, result: object | BaseException, replacements: int) -> None:
         self._writing = False

@@ -90,7 +90,8 @@ class Digests:
         self._open: _Comparison | None = None  # this node's latest comparison, until it is closed
         self._wrong: _Comparison | None = None  # the comparison in which this node's digest differs from the majority's
         # The leader that this node last asked for a correct state, and the time of that request.
-        self._asked: tuple[str | None, float] = (None, 0.0)
+        self._asked_leader: str | None = None
+        self._asked_s = 0.0
         self._replacements = 0  # value of ``Raft.replacements`` when the state was last checked
         self.differs = ""  # human-readable description of the divergence; empty if there is none
 
@@ -179,7 +180,8 @@ class Digests:
             self._agree(comparison)
         elif self._wrong is not comparison:
             self._wrong = comparison
-            self._asked = (None, 0.0)
+            self._asked_leader = None
+            self._asked_s = 0.0
             self._raft.state_is_wrong = True
             self._report(
                 f"the state of this node differs from the majority's (found at entry {comparison.index}); it is being "
@@ -208,7 +210,8 @@ class Digests:
         """
         reported = len(comparison.digests)
         late = self._clock.monotonic_s() - comparison.began_s > DIGEST_TIMEOUT_S and reported * 2 > self._voters
-        if not comparison.is_unanimous() and (late or reported == self._voters):
+        is_final = late or reported == self._voters
+        if not comparison.is_unanimous() and is_final:
             self._forget_wrong()
             # Without a majority, this node's state may be the correct one, so allow other nodes to copy it.
             self._raft.state_is_wrong = False
@@ -258,23 +261,25 @@ class Digests:
         raft = self._raft
         now_s = self._clock.monotonic_s()
         leader = raft.leader()
-        due = leader != self._asked[0] or now_s - self._asked[1] > REPAIR_RETRY_S
+        due = leader != self._asked_leader or now_s - self._asked_s > REPAIR_RETRY_S
         if leader is None or self._computing or not due or comparison.repairs == REPAIRS_MAX:
             return
         majority_digest = comparison.majority_digest(self._voters)
         if raft.leads():
-            self._asked = (leader, now_s)
-            fit = [
+            self._asked_leader = leader
+            self._asked_s = now_s
+            candidates = [
                 (progress.match, peer)
                 for peer, progress in raft.progress.items()
                 if comparison.digests.get(peer) == majority_digest and may_lead(raft, peer)
             ]
-            if fit:
-                successor = max(fit)[1]
+            if candidates:
+                _, successor = max(candidates)
                 logger.warning("transferring leadership to %s, because this leader's state has diverged", successor)
                 self._handover.start(successor, lambda _: None)
         elif majority_digest is not None and leader in raft.connected_peers:
-            self._asked = (leader, now_s)
+            self._asked_leader = leader
+            self._asked_s = now_s
             raft.wanted_state = (comparison.index, comparison.terms[0])
             raft.outbox.append(Outgoing(leader, raft.term(), 0, StateRequest(comparison.index, majority_digest)))
 

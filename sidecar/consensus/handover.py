@@ -89,15 +89,16 @@ class Handover:
             return f"a leadership transfer to {self._request.to} is already in progress"
         if to == raft.settings.node_id:
             return f"{to} is already the leader"
-        fit = [
+        candidates = [
             (progress.match, peer)
             for peer, progress in sorted(raft.progress.items())
             if to in (None, peer) and may_lead(raft, peer)
         ]
-        if not fit:
+        if not candidates:
             return f"{to} cannot be reached, or cannot lead" if to else "no other node is connected and able to lead"
         deadline_s = self._clock.monotonic_s() + 2 * raft.settings.election_max_s
-        self._request = _Request(raft.settings.node_id, raft.term(), deadline_s, done, to=max(fit)[1])
+        _, successor = max(candidates)
+        self._request = _Request(raft.settings.node_id, raft.term(), deadline_s, done, to=successor)
         raft.take_entries = False
         return None
 
@@ -170,17 +171,17 @@ class Handover:
         own_s = raft.writes.usual_s or 0.0
         if not is_slow(own_s, raft) or now < self._cooldown_until_s:
             return
-        faster = [
+        faster = []
+        for peer, progress in sorted(raft.progress.items()):
             # Judge the peer by its slowest write, not by its median, because its disk may have just become slow too.
-            (progress.writes.slowest_s, peer)
-            for peer, progress in sorted(raft.progress.items())
-            if may_lead(raft, peer)
-            and progress.writes.slowest_s is not None
-            and progress.writes.slowest_s < FASTER * own_s
+            slowest_s = progress.writes.slowest_s
+            if not may_lead(raft, peer) or slowest_s is None:
+                continue
             # Choose only a peer that responded recently. The limit scales with this leader's write time, because the
             # leader processes no responses during a write.
-            and now - (progress.answered_s or -math.inf) < 3 * own_s
-        ]
+            silent_s = now - progress.answered_s if progress.answered_s else math.inf
+            if slowest_s < FASTER * own_s and silent_s < 3 * own_s:
+                faster.append((slowest_s, peer))
         if faster and self._request is None:
             self._cooldown_until_s = now + COOLDOWN * raft.settings.election_max_s
             took_s, to = min(faster)

@@ -266,7 +266,7 @@ class Handshake:
 
         A running process locks its data directory, so a second incarnation of the same store must be a copy.
         """
-        if current is None or not (connection.store and current.store):
+        if current is None or not connection.store or not current.store:
             return False
         return (connection.store, connection.incarnation) != (current.store, current.incarnation)
 
@@ -299,11 +299,15 @@ class Handshake:
                 f"it has this node's id {ours.node_id!r}: a peer address points to this node, or two nodes share an id"
             )
         impostor = self._authenticate(connection, hello)
-        if impostor is None and (reason := self._owner.peer_introduced(hello.node_id, hello.about)):
-            return "history", reason
+        if impostor is None:
+            reason = self._owner.peer_introduced(hello.node_id, hello.about)
+            if reason:
+                return "history", reason
         if not self._owner.contacts.admits(hello.node_id, hello.about):
             return "unknown", f"node {hello.node_id!r} is not in our list of peers"
-        one_joins = (hello.joins and self._owner.contacts.index) or (self._joins() and hello.about.roster_index)
+        peer_joins = hello.joins and self._owner.contacts.index
+        this_node_joins = self._joins() and hello.about.roster_index
+        one_joins = peer_joins or this_node_joins
         if hello.voters not in ((), self._owner.contacts.founders) and not one_joins:
             theirs = ", ".join(hello.voters)
             known = ", ".join(self._owner.contacts.founders)
@@ -403,8 +407,9 @@ class Handshake:
             self._owner.warn("displaced", link.peer, detail)
         self._owner.count_rejection("displaced")
         self._owner.drop(connection, "displaced", reset=False)
-        useless = not self._ever_accepted and now - link.displaced_since >= self._owner.settings.displaced_after_s
-        if rejection.outdated or (useless and not rejection.no_member):
+        waited_enough = now - link.displaced_since >= self._owner.settings.displaced_after_s
+        gives_up = not self._ever_accepted and waited_enough and not rejection.no_member
+        if rejection.outdated or gives_up:
             self._owner.on_displaced(self.describe_rejection())
 
 
@@ -417,11 +422,13 @@ def _decode_rejection(frame: bytes) -> _Rejected | None:
 
 
 def _describe_version_mismatch(node_id: str, about: Introduction, hello: _Hello) -> str:
-    ours = about.protocols
-    theirs = hello.protocols()
-    older = node_id if ours[1] < theirs[0] else hello.node_id
+    our_min, our_max = about.protocols
+    their_min, their_max = hello.protocols()
+    our_release = about.release or FIRST_RELEASE
+    their_release = hello.about.release or FIRST_RELEASE
+    older = node_id if our_max < their_min else hello.node_id
     return (
-        f"{hello.node_id} runs release {hello.about.release or FIRST_RELEASE}, which supports peer protocol versions "
-        f"{theirs[0]} to {theirs[1]}; {node_id} runs {about.release or FIRST_RELEASE}, which supports {ours[0]} to "
-        f"{ours[1]}. What to do: upgrade {older}, one release at a time if the release notes require it"
+        f"{hello.node_id} runs release {their_release}, which supports peer protocol versions "
+        f"{their_min} to {their_max}; {node_id} runs {our_release}, which supports {our_min} to "
+        f"{our_max}. What to do: upgrade {older}, one release at a time if the release notes require it"
     )

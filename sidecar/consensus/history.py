@@ -65,7 +65,8 @@ class ListenPeriod:
 
     def on_call(self, peer: str, about: Introduction) -> None:
         # The nodes in the settings may be bootstrapping together with this one. bootstrap.py asks them for their logs.
-        if about.roster_index > 0 or (has_history(about) and peer not in self._peers):
+        is_unlisted_member = has_history(about) and peer not in self._peers
+        if about.roster_index > 0 or is_unlisted_member:
             self.called_by = peer
 
     def allows_bootstrap(self) -> bool:

@@ -279,10 +279,11 @@ class SqliteLogStore:
                 f"to format {FORMAT}. What to do: run the newer version on this node. The store was not changed"
             )
         rows = connection.execute("SELECT checksum, body FROM state").fetchall()
-        if len(rows) != 1 or not isinstance(rows[0][1], bytes) or zlib.crc32(rows[0][1]) != rows[0][0]:
+        checksum, body = rows[0] if len(rows) == 1 else (None, None)
+        if not isinstance(body, bytes) or zlib.crc32(body) != checksum:
             raise corruption_error(self._path, "the checksum of its state is wrong")
         try:
-            state = msgspec.msgpack.decode(rows[0][1], type=_State)
+            state = msgspec.msgpack.decode(body, type=_State)
         except msgspec.DecodeError as error:
             raise corruption_error(self._path, f"its state cannot be read: {error}") from error
         if state.format != version:
@@ -618,7 +619,8 @@ class SqliteLogStore:
         code = getattr(error, "sqlite_errorcode", None)
         primary = code & 0xFF if isinstance(code, int) else None
         free_bytes = disk_space(self._folder).free_bytes
-        if primary == sqlite3.SQLITE_FULL or (primary == sqlite3.SQLITE_IOERR and free_bytes < _PAGE_BYTES):
+        failed_for_space = primary == sqlite3.SQLITE_IOERR and free_bytes < _PAGE_BYTES
+        if primary == sqlite3.SQLITE_FULL or failed_for_space:
             return disk_full_error(self._path)
         if primary in (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_PERM, sqlite3.SQLITE_READONLY):
             return StoreError(
@@ -660,7 +662,8 @@ class SqliteLogStore:
 def _has_history(state: _State) -> bool:
     """Return True if the node may have voted, or has replicated entries. Every log starts with entry 1."""
     is_voter = state.amnesiac_term != 0
-    return state.last_index > (0 if is_voter else 1) or state.snapshot is not None
+    unused_last_index = 0 if is_voter else 1
+    return state.last_index > unused_last_index or state.snapshot is not None
 
 
 def _voters_mismatch_error(path: Path, found: tuple[str, ...], wanted: tuple[str, ...]) -> StoreError:

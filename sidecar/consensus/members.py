@@ -78,13 +78,11 @@ class Rosters:
 
     def contacts(self, node_id: str, commit_index: int, identity: str = "") -> Contacts:
         committed = self.at(commit_index)
-        addresses = {
-            node: address
-            for roster in self._all
-            if roster.index >= committed.index
-            for node, address in roster.addresses.items()
-            if node != node_id
-        }
+        addresses: dict[str, str] = {}
+        for roster in self._all:
+            if roster.index >= committed.index:
+                addresses.update(roster.addresses)
+        addresses.pop(node_id, None)
         return Contacts(addresses, self.last.founders, self.last.index, committed.index, identity)
 
 

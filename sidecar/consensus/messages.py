@@ -329,10 +329,11 @@ def check_command(command: bytes, index: int) -> None:
 
     pysyncobj's other entry types contain pickles and must never enter the log.
     """
-    if command and command[0] == TYPE_ROSTER:
+    kind = command[0] if command else None
+    if kind == TYPE_ROSTER:
         if roster_in(command).index != index:
             raise MalformedFrame(f"entry {index} holds the roster of another entry")
-    elif not command or (command[0] != TYPE_PAYLOAD and command != NO_OP):
+    elif kind != TYPE_PAYLOAD and command != NO_OP:
         raise MalformedFrame(f"log entry of unknown kind {command[:1].hex() or 'none'}")
 
 

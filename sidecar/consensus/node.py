@@ -630,7 +630,8 @@ class Node:
             not self._inbox
             and term == self._raft.term()
             and self._raft.is_redundant_ack(peer, answer)
-            and not (self._reads.needs_acks() or self._handover.in_progress())
+            and not self._reads.needs_acks()
+            and not self._handover.in_progress()
         )
 
     # ---- status ----------------------------------------------------------------------------------------------------
@@ -671,7 +672,9 @@ class Node:
     def may_bootstrap(self) -> bool:
         """Return True if this node is empty or restored, and no leader has shown it which cluster it belongs to."""
         raft = self._raft
-        return raft.last_index() <= 1 or not (raft.is_voter() or raft.leader())
+        if raft.last_index() <= 1:
+            return True
+        return not raft.is_voter() and not raft.leader()
 
     def has_other_voters(self) -> bool:
         return bool(self._raft.members)
@@ -682,10 +685,10 @@ class Node:
         peers = {}
         for peer in raft.peers():
             progress = raft.progress.get(peer)
-            answered = (
-                -1 if progress is None or progress.answered_s is None else int((now - progress.answered_s) * 1000)
-            )
-            peers[peer] = (peer in raft.connected_peers, progress.match if progress else 0, answered)
+            match = progress.match if progress else 0
+            answered_s = progress.answered_s if progress else None
+            silent_ms = -1 if answered_s is None else int((now - answered_s) * 1000)
+            peers[peer] = (peer in raft.connected_peers, match, silent_ms)
         reason = self._reason_not_ready(now)
         current_s = raft.quorum_contact_s() if raft.leads() else self._current_s
         return NodeStatus(
@@ -713,17 +716,8 @@ class Node:
         raft = self._raft
         if trouble := self.other_clusters.second_cluster or self._digests.differs:
             return trouble
-        if raft.leader() is None and raft.incoming is None and (waiting := raft.restored.describe_wait()):
-            return (
-                waiting if self.settings.peers or self._listening.called_by else f"restored from a backup: {LISTENING}"
-            )
         if raft.leader() is None:
-            if not raft.is_voter():
-                if raft.last_index() > 1:
-                    return "no leader is known, and this node cannot vote until it has caught up with one"
-                hint = self._listening.describe(bootstrap=self.settings.bootstrap)
-                return f"the store is empty and no leader is known: {hint}"
-            return "no leader is known"
+            return self._describe_missing_leader()
         if raft.incoming is not None:
             size_bytes = raft.incoming.meta.size_bytes
             return f"catching up: {raft.incoming.missing_bytes} of {size_bytes} bytes of the leader's snapshot remain"
@@ -734,7 +728,8 @@ class Node:
         if raft.leads():
             if self.is_leader():
                 return ""
-            writes_s = now - self._writes_since_s if self._turn is not None else raft.writes.usual_s or 0.0
+            usual_s = raft.writes.usual_s or 0.0
+            writes_s = usual_s if self._turn is None else now - self._writes_since_s
             slow = is_slow(writes_s, raft)
             return f"a disk write takes {writes_s:.1f} s" if slow else "a quorum has not responded recently"
         seen_s = raft.leader_seen_s()
@@ -746,6 +741,19 @@ class Node:
         # A node that started with an empty store serves agents before it can vote. Report it as not ready until then,
         # so that a rolling restart waits for it.
         return "" if raft.is_voter() else "not a voter yet: it lost its store (or is new) and is catching up"
+
+    def _describe_missing_leader(self) -> str:
+        raft = self._raft
+        restored_wait = raft.restored.describe_wait() if raft.incoming is None else ""
+        if restored_wait:
+            knows_others = self.settings.peers or self._listening.called_by
+            return restored_wait if knows_others else f"restored from a backup: {LISTENING}"
+        if raft.is_voter():
+            return "no leader is known"
+        if raft.last_index() > 1:
+            return "no leader is known, and this node cannot vote until it has caught up with one"
+        hint = self._listening.describe(bootstrap=self.settings.bootstrap)
+        return f"the store is empty and no leader is known: {hint}"
 
     def is_leader(self) -> bool:
         """Return True if this node is the leader and a quorum has responded within the minimum election timeout.

@@ -139,7 +139,8 @@ class Progress:
         longer count.
         """
         emptied = standing is VotingStatus.EMPTY and self.standing is not VotingStatus.EMPTY
-        if emptied or (standing is VotingStatus.ASKING and self.standing is VotingStatus.VOTER):
+        lost_vote = standing is VotingStatus.ASKING and self.standing is VotingStatus.VOTER
+        if emptied or lost_vote:
             self._forget_store()
         self.standing = standing
 
@@ -149,7 +150,8 @@ class Progress:
 
     def is_caught_up(self, last_index: int) -> bool:
         """Return True if the follower is a voter and needs nothing from the leader."""
-        return self.match == last_index and self.standing is VotingStatus.VOTER and not (self.probing or self.repair)
+        needs_more = self.match != last_index or self.probing or self.repair
+        return self.standing is VotingStatus.VOTER and not needs_more
 
     def has_capacity(self, bytes_max: int) -> bool:
         if self.probing:

@@ -688,9 +688,8 @@ class Raft(Library):
         return others is not None and len({self.settings.node_id, *others}.intersection(voters)) * 2 > len(voters)
 
     def _on_pre_vote_request(self, peer: str, request: PreVoteRequest) -> None:
-        if request.candidate_term < self.term() or (
-            request.candidate_term == self.term() and self.voted_for not in (None, peer)
-        ):
+        vote_is_taken = request.candidate_term == self.term() and self.voted_for not in (None, peer)
+        if request.candidate_term < self.term() or vote_is_taken:
             self._send(peer, StaleTerm())
             return
         if self.leads() or not self._bootstrap.may_vote_in(request.candidate_term) or self._sticks_to_leader(peer):
@@ -879,7 +878,10 @@ class Raft(Library):
         self.is_idle = self.commit_index() == last and all(
             progress.is_caught_up(last) and self.allows_idle_interval(peer) for peer, progress in self.progress.items()
         )
-        self.heartbeat_due_s = (now // rest_s + 1) * rest_s if self.is_idle else now + self.settings.heartbeat_s
+        if self.is_idle:
+            self.heartbeat_due_s = (now // rest_s + 1) * rest_s
+        else:
+            self.heartbeat_due_s = now + self.settings.heartbeat_s
 
     def want_round(self) -> int:
         """Request a round of messages to all followers in this turn, and return the round's number.
@@ -904,8 +906,8 @@ class Raft(Library):
         sent = everyone
         last = self.last_index()
         for peer, progress in self.progress.items():
-            lacks = progress.next_index <= last or progress.transfer or progress.repair
-            if (everyone or lacks) and peer in self.connected_peers:
+            needs_message = everyone or progress.next_index <= last or progress.transfer or progress.repair
+            if needs_message and peer in self.connected_peers:
                 sent |= self._replicate_to(peer, progress, everyone, shared)
         self._send_commit_index()
         if sent:
@@ -1149,7 +1151,11 @@ class Raft(Library):
 
     def transfers(self) -> bool:
         """Return True if a snapshot is being sent to a connected follower."""
-        return any((p.transfer or p.repair) and peer in self.connected_peers for peer, p in self.progress.items())
+        for peer, progress in self.progress.items():
+            gets_snapshot = progress.transfer or progress.repair
+            if gets_snapshot and peer in self.connected_peers:
+                return True
+        return False
 
     # ---- receiving snapshots ---------------------------------------------------------------------------------------
 
@@ -1212,7 +1218,8 @@ class Raft(Library):
             self._repair(meta, swap)
             return True
         replaces_backup = self.restored.is_waiting()
-        if self.leads() or (meta.index <= self.commit_index() and not replaces_backup):
+        is_outdated = meta.index <= self.commit_index() and not replaces_backup
+        if self.leads() or is_outdated:
             return False
         swap()
         self.store.set_snapshot(meta)

@@ -96,8 +96,10 @@ class Reads:
             return
         raft = self._raft
         now = self._clock.monotonic_s()
-        leader = (raft.leader(), raft.term())
-        if leader != self._asked_leader and self._asked:
+        leader = raft.leader()
+        term = raft.term()
+        leader_changed = (leader, term) != self._asked_leader
+        if leader_changed and self._asked:
             for number in sorted(self._asked, reverse=True):
                 self._new = self._asked.pop(number) + self._new
         if not self._new:
@@ -107,12 +109,14 @@ class Reads:
                 reads = self._new
                 self._new = []
                 self._confirming.append((raft.want_round(), raft.commit_index(), reads))
-        elif leader[0] in raft.connected_peers and (leader != self._asked_leader or now >= self._ask_again_s):
-            self._asked_leader = leader
+            return
+        may_ask = leader_changed or now >= self._ask_again_s
+        if leader in raft.connected_peers and may_ask:
+            self._asked_leader = (leader, term)
             self._number += 1
             self._asked[self._number] = self._new
             self._new = []
-            raft.outbox.append(Outgoing(str(leader[0]), leader[1], 0, ReadRequest(self._number)))
+            raft.outbox.append(Outgoing(str(leader), term, 0, ReadRequest(self._number)))
 
     def finish(self) -> None:
         """Complete confirmed reads and fail expired ones. Call this after the tick."""

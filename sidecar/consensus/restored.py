@@ -95,7 +95,8 @@ class PeerStartStates:
                 "for a leader to admit this node. What to do: start the other voters. If a majority has lost its "
                 "data, see docs/operate/runbook-sidecars.md, 'A majority is lost for good'"
             )
-        missing = ", ".join(peer for peer in self._peers if peer not in self._reports) or "the other nodes"
+        unconfirmed = [peer for peer in self._peers if peer not in self._reports]
+        missing = ", ".join(unconfirmed) or "the other nodes"
         return f"restored from a backup: waiting for {missing} to confirm the same backup, or for a leader"
 
     def _index(self) -> int:

@@ -194,7 +194,8 @@ class FileSnapshotStore:
             spared = newer | self._temporary | {keep.file}
         try:
             for path in self._folder.iterdir():
-                if path.name not in spared and (_TEMPORARY_NAME.fullmatch(path.name) or _NAME.fullmatch(path.name)):
+                is_ours = _TEMPORARY_NAME.fullmatch(path.name) or _NAME.fullmatch(path.name)
+                if is_ours and path.name not in spared:
                     _delete(path)
         except OSError as error:
             raise _access_error(self._folder, error) from error

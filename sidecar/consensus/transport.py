@@ -121,7 +121,8 @@ class TcpPeerTransport:
         host, port = self.settings.listen
         try:
             found = socket.getaddrinfo(host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-            for family, address in dict.fromkeys((entry[0], str(entry[4][0])) for entry in found):
+            addresses = [(family, str(socket_address[0])) for family, *_, socket_address in found]
+            for family, address in dict.fromkeys(addresses):
                 self._check_plaintext_allowed(address)
                 port = self._listen(family, address, port)
         except (OSError, UnicodeError) as error:
@@ -263,14 +264,16 @@ class TcpPeerTransport:
             if link.addresses[:1] != [address]:
                 self.set_address(peer, address)
                 link.addresses.append(self.settings.peers.get(peer, address))
-            link.dialing = link.dialing or self._spawn(self._dial_forever(link))
+            if link.dialing is None:
+                link.dialing = self._spawn(self._dial_forever(link))
         for link in self.links.values():
             if link.peer not in addresses and link.dialing is not None:
                 link.dialing.cancel()
                 link.dialing = None
         for connection in list(self._connections):
-            known = connection.link if connection.introduced else None
-            if known is not None and (undone or not contacts.admits(known.peer, connection.about)):
+            if not connection.introduced or connection.link is None:
+                continue
+            if undone or not contacts.admits(connection.link.peer, connection.about):
                 self.drop(connection, "removed", reset=False)
 
     # -- dialling and accepting ----------------------------------------------------------------------------------------

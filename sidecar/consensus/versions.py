@@ -84,9 +84,10 @@ class Versions:
         # date.
         self._known_since.clear()
         self._common_since_s = min(known_since_s, *reported, math.inf)
-        remembered = (common, self._clock.wall_ms() - self.common_for_ms())
-        if remembered[0] != self._store.common[0] or remembered[1] < self._store.common[1] - REMEMBERED_WITHIN_MS:
-            self._store.set_common(*remembered)
+        since_wall_ms = self._clock.wall_ms() - self.common_for_ms()
+        stored_level, stored_since_wall_ms = self._store.common
+        if common != stored_level or since_wall_ms < stored_since_wall_ms - REMEMBERED_WITHIN_MS:
+            self._store.set_common(common, since_wall_ms)
 
     def common_for_ms(self) -> int:
         """Return how long every member has been known to support the common level."""

@@ -29,7 +29,9 @@ def add_facts(machine: Machine, notification: Notification, page_url: str) -> tu
     facts = machine.approval_facts(row)
     trusted = not is_job(notification.target) and notification.target == machine.trusted_approval_target(row)
     # A target job gets the notification as its payload, whose size is limited.
-    changed_by = facts.changed_by if trusted else facts.changed_by[:1] + facts.changed_by[1:][-1:]
+    changed_by = facts.changed_by
+    if not trusted and len(changed_by) > 2:
+        changed_by = (changed_by[0], changed_by[-1])
     data: dict[str, object] = {
         "warnings": facts.warnings,
         "triggered_by": facts.triggered_by._asdict() if facts.triggered_by else None,
@@ -44,7 +46,8 @@ def add_facts(machine: Machine, notification: Notification, page_url: str) -> tu
     }
     if row.awaits_actions:
         data |= {"function": facts.function, "open_actions": machine.count_open_actions(row)}
-        data |= {"arguments": facts.arguments} if trusted else {}
+        if trusted:
+            data["arguments"] = facts.arguments
     if trusted:
         data["payload_text"] = format_payload(facts.payload)
     reasons = [why_no_link(notification.target, page_url)]
@@ -52,7 +55,8 @@ def add_facts(machine: Machine, notification: Notification, page_url: str) -> tu
         reasons.insert(0, _why_untrusted(machine, row, job, notification.target))
     if no_link := ", and ".join(filter(None, reasons)):
         data["no_link_reason"] = no_link
-    if row.approval_request()[1].cause is ApprovalCause.CHANGE:
+    _, question = row.approval_request()
+    if question.cause is ApprovalCause.CHANGE:
         notification = replace(notification, reason=describe_change(job))
     return replace(notification, facts=msgspec.json.encode(data)), not no_link
 

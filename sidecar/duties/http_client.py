@@ -62,7 +62,9 @@ class HttpClient:
         self, url: SplitResult, headers: Sequence[tuple[str, str]], body: bytes, proxy: Proxy | None
     ) -> Response:
         """Send a request and return the final response. Raise HttpError if there is none."""
-        target = (url.path or "/") + (f"?{url.query}" if url.query else "")
+        target = url.path or "/"
+        if url.query:
+            target += f"?{url.query}"
         framing = [("Host", url.netloc), ("Connection", "close"), ("Content-Length", str(len(body)))]
         request = h11.Request(method="POST", target=target, headers=[*framing, *headers])
         connection = None

@@ -46,7 +46,11 @@ class LostMajority:
         suspects = self._find_suspects()
         own = self._node_id
         self._suspects = {name: self._suspects.get(name, self._reports.get(name)) for name in suspects}
-        confirmed = [name for name in suspects if name == own or self._reports[name] is not self._suspects[name]]
+
+        def has_reported_again(name: str) -> bool:
+            return self._reports[name] is not self._suspects[name]
+
+        confirmed = [name for name in suspects if name == own or has_reported_again(name)]
         self._lost = self._if_blocking(confirmed)
         return self._lost
 
@@ -69,8 +73,12 @@ class LostMajority:
         node = self._node
         peers = self._connected_peers()
         roster = node.latest_roster()
-        if not node.has_had_leader() or any(not v.not_ready or v.roster_index > roster.index for v in peers.values()):
+        if not node.has_had_leader():
             return ()
+        for vitals in peers.values():
+            is_ready = not vitals.not_ready
+            if is_ready or vitals.roster_index > roster.index:
+                return ()
         waits = {peer: vitals.awaits_admission for peer, vitals in peers.items()}
         waits[self._node_id] = node.awaits_admission()
         return self._if_blocking([name for name in sorted(roster.voters) if waits.get(name)])

@@ -221,7 +221,8 @@ class Notifier:
         if not rows:
             record_attempt(Attempt())
         elif is_job(row.target):
-            self._trigger(add_facts(self._machine, row, self._page_url)[0], record_attempt, release_queue)
+            with_facts, _ = add_facts(self._machine, row, self._page_url)
+            self._trigger(with_facts, record_attempt, release_queue)
         elif receiver in PAGERS or not row.approval:
             self._post(rows, record_attempt)
         else:
@@ -255,8 +256,10 @@ class Notifier:
             )
             self._propose(command, done)
             return
-        if attempt.gone or not trouble:
-            tenant.outbox.abandoned.update([row.number for row in rows] if trouble else batch.overtakes)
+        if not trouble:
+            tenant.outbox.abandoned.update(batch.overtakes)
+        elif attempt.gone:
+            tenant.outbox.abandoned.update(row.number for row in rows)
         outcomes: list[Outcome] = []
 
         def on_recorded(outcome: Outcome) -> None:
@@ -372,9 +375,11 @@ class Notifier:
 
 def _collides(batch: Batch, in_flight: Iterable[Batch]) -> bool:
     """Return whether a message overtakes one that is on its way, or is being overtaken by one."""
-    return any(
-        not {row.number for row in first.rows}.isdisjoint(second.overtakes)
-        for other in in_flight
-        for first, second in ((batch, other), (other, batch))
-        if second.overtakes
-    )
+    return any(_overtakes(other, batch) or _overtakes(batch, other) for other in in_flight)
+
+
+def _overtakes(batch: Batch, other: Batch) -> bool:
+    if not batch.overtakes:
+        return False
+    numbers = {row.number for row in other.rows}
+    return not numbers.isdisjoint(batch.overtakes)

@@ -136,16 +136,22 @@ class Outbox:
         """Return the notifications of a stream's next message, or none if it must wait."""
         is_repeat = {row.number: _news(row) in self._delivered_ms for row in rows}
         due = [row for row in rows if row.next_ms <= now_ms]
-        # Once a job has recovered, a late report of its failures would mislead a chat.
-        can_wait = all(is_repeat[row.number] and (row.takes_repeats or receiver in PAGERS) for row in rows)
-        if not due or (can_wait and not urgent):
+        if not due:
             return []
-        is_paced = not rows[0].approval if receiver in CHATS else bool(rows[0].shared_ms) and not rows[0].is_ending
-        if is_paced or receiver is Receiver.ALERTMANAGER:
+        only_repeats = all(is_repeat.values())
+        # Once a job has recovered, a late report of its failures would mislead a chat.
+        may_come_late = receiver in PAGERS or all(row.takes_repeats for row in rows)
+        if only_repeats and may_come_late and not urgent:
+            return []
+        if _is_paced(rows[0], receiver):
             pace = None if urgent else self._paces.get(_stream(rows[0], receiver))
-            if now_ms < max(due[0].created_ms + GATHER_MS, pace.next_ms if pace else 0):
+            gathered_ms = due[0].created_ms + GATHER_MS
+            paced_ms = pace.next_ms if pace else 0
+            if now_ms < max(gathered_ms, paced_ms):
                 return []
-        return (rows if receiver in CHATS else list(_one_state_each(rows, is_repeat)))[:GROUP_MAX]
+        if receiver not in CHATS:
+            rows = list(_one_state_each(rows, is_repeat))
+        return rows[:GROUP_MAX]
 
 
 def _news(row: Notification) -> tuple[str, Subject, str, int]:
@@ -170,15 +176,24 @@ def _one_state_each(rows: list[Notification], is_repeat: Mapping[int, bool]) -> 
     for row in rows:
         key = None if is_pagerduty else row.alert
         before = latest.get(key)
-        if before is not None and (
-            (is_pagerduty and row.budget) or (before.is_ending != row.is_ending and key in unseen)
-        ):
-            closed.add(key)
+        if before is not None:
+            needs_own_message = is_pagerduty and row.budget
+            would_hide_news = before.is_ending != row.is_ending and key in unseen
+            if needs_own_message or would_hide_news:
+                closed.add(key)
         if key not in closed:
             latest[key] = row
             if not is_repeat[row.number]:
                 unseen.add(key)
             yield row
+
+
+def _is_paced(first: Notification, receiver: Receiver) -> bool:
+    if receiver is Receiver.ALERTMANAGER:
+        return True
+    if receiver in CHATS:
+        return not first.approval
+    return bool(first.shared_ms) and not first.is_ending
 
 
 def _order_across_targets(

@@ -71,8 +71,12 @@ class Presence:
 
     def _find_away(self, members: Mapping[str, tuple[bool, int, int]]) -> tuple[str, ...]:
         """Return the sorted names of the peers that were removed, are disconnected, or have been silent too long."""
-        peers = sorted({**dict.fromkeys(self._member_s, (False, 0, -1)), **members}.items())
-        return tuple(peer for peer, (connected, _, ms) in peers if not connected or not 0 <= ms <= AWAY_MS)
+        away = [peer for peer in self._member_s if peer not in members]
+        for peer, (connected, _, silent_ms) in members.items():
+            responds = connected and 0 <= silent_ms <= AWAY_MS
+            if not responds:
+                away.append(peer)
+        return tuple(sorted(away))
 
     def _propose(self, away: tuple[str, ...]) -> None:
         def on_outcome(outcome: Outcome) -> None:

@@ -264,7 +264,13 @@ class Scheduler:
             return False
         settlements: list[Settlement] = []
         capacity = DUE_TIMES_MAX
-        for job in few[:JOBS_MAX] or jobs[: TURN_JOBS if in_turns else JOBS_MAX]:
+        if few:
+            batch = few[:JOBS_MAX]
+        elif in_turns:
+            batch = jobs[:TURN_JOBS]
+        else:
+            batch = jobs[:JOBS_MAX]
+        for job in batch:
             if capacity <= 0:
                 break
             settlement = _build_settlement(job, wall_ms, capacity, self._machine.level)

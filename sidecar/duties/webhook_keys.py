@@ -70,25 +70,36 @@ def _parse_key(line: str, where: str) -> Key:
 
 
 def _parse_credentials(line: str, where: str) -> Key:
-    found = re.fullmatch(r"\s*(?:basic\s+([^:]*:.*?)|bearer\s+([!-~]+))\s+(\S+)\s*", line, re.IGNORECASE)
-    if found is None or check_url(found[3]):
+    found = re.fullmatch(
+        r"\s*(?:basic\s+(?P<login>[^:]*:.*?)|bearer\s+(?P<token>[!-~]+))\s+(?P<url>\S+)\s*", line, re.IGNORECASE
+    )
+    if found is None or check_url(found["url"]):
         raise ValueError(f"{where} must be 'Basic USER:PASSWORD URL' or 'Bearer TOKEN URL', where URL is a prefix")
-    header = f"Basic {base64.b64encode(found[1].encode()).decode()}" if found[1] else f"Bearer {found[2]}"
-    return Key(header.encode(), found[3], is_credential=True)
+    if found["login"]:
+        encoded = base64.b64encode(found["login"].encode()).decode()
+        header = f"Basic {encoded}"
+    else:
+        header = f"Bearer {found['token']}"
+    return Key(header.encode(), found["url"], is_credential=True)
 
 
 def keys_for(file: Path | None, url: str) -> list[Key]:
     """Return the keys that sign a message to a URL. Raise ValueError if there are none."""
     if file is None:
         raise ValueError("the generic format is signed, and the setting hooks_key is not set")
-    if not (keys := _best_matches((key for key in read_keys(file) if not key.is_credential), url)):
+    signing_keys = [key for key in read_keys(file) if not key.is_credential]
+    keys = _best_matches(signing_keys, url)
+    if not keys:
         raise ValueError("hooks_key has no key for this URL; add one with its prefix, or one without a prefix")
     return keys
 
 
 def authorization_for(file: Path | None, url: str) -> str:
     """Return the value of the header Authorization, or "" for none. Raise ValueError if the file is unusable."""
-    found = _best_matches((key for key in read_keys(file) if key.is_credential), url) if file else []
+    if file is None:
+        return ""
+    credentials = [key for key in read_keys(file) if key.is_credential]
+    found = _best_matches(credentials, url)
     return found[-1].secret.decode() if found else ""
 
 

@@ -67,8 +67,11 @@ def interpret(response: Response, now_wall_ms: int) -> Attempt:
         cause = "redirects are not followed"
     elif status == 401 and "www-authenticate" in response.headers and not cause:
         cause = "check the credentials for this URL in the file hooks_key"
+    error = f"the answer was {describe_status(status)}"
+    if cause:
+        error += f": {cause}"
     return Attempt(
-        error=f"the answer was {describe_status(status)}" + (f": {cause}" if cause else ""),
+        error=error,
         retry_after_ms=_retry_after_ms(response, fields, now_wall_ms),
         gone=status == 410 or (status, code) == (404, _DISCORD_DELETED),
         rejected=400 <= status <= 500 and status not in (408, 429),

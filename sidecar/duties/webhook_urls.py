@@ -40,7 +40,8 @@ def covers(prefix: str, target: str) -> bool:
 def _split_url(url: str) -> SplitResult:
     """Split a webhook URL. Raise ValueError unless it is a plain HTTP or HTTPS URL."""
     parts = urlsplit(url)
-    if parts.scheme not in PORTS or not parts.hostname or not url.isascii() or not url.isprintable() or " " in url:
+    is_plain_text = url.isascii() and url.isprintable() and " " not in url
+    if parts.scheme not in PORTS or not parts.hostname or not is_plain_text:
         raise ValueError("it is not an http or https URL")
     if parts.username is not None:
         raise ValueError(

@@ -399,13 +399,17 @@ class Proposer:
         """Return the failure that ``submit`` would report for ``command`` regardless of load, or None."""
         tenant = _tenant_of(command)
         is_barred = type(command) not in STOPS and self.machine.share(tenant, REQUESTS) == 0
-        return self._check_enabled(command) or (self._check_quota(tenant) if is_barred else None)
+        if failure := self._check_enabled(command):
+            return failure
+        return self._check_quota(tenant) if is_barred else None
 
     def _check_enabled(self, command: Command) -> Failed | None:
         if self.halted:
             return self._make_halt_failure(definite=True)
-        if self.machine.level < LEVEL and (level := level_of(command)) > self.machine.level:
-            return Failed(failure=Failure.NOT_ENABLED, definite=True, message=self.why_not_enabled(level))
+        if self.machine.level < LEVEL:
+            level = level_of(command)
+            if level > self.machine.level:
+                return Failed(failure=Failure.NOT_ENABLED, definite=True, message=self.why_not_enabled(level))
         return None
 
     def _check_admission(self, command: Command, timeout_ms: int) -> Failed | None:
@@ -421,7 +425,11 @@ class Proposer:
         # A tenant with few proposals is admitted even if another tenant has filled the node.
         own = self._pending_of.get(tenant, 0)
         reserve = limit // SMALL_TENANT_PART
-        if len(self._pending) >= limit + (reserve + STOPS_HEADROOM if stops else reserve if own < reserve else 0):
+        if stops:
+            limit += reserve + STOPS_HEADROOM
+        elif own < reserve:
+            limit += reserve
+        if len(self._pending) >= limit:
             return self._shed("in_flight")
         if self._queue.full() and not stops and own >= self.queued // SMALL_TENANT_PART:
             return self._shed("queue")
@@ -628,11 +636,12 @@ class Proposer:
         since_s = self._leaderless_since_s
         if since_s is None or now_s < since_s + LEADER_GRACE_S:
             return
-        for pending in [
-            p
-            for p in self._pending.values()
-            if now_s >= p.submitted_s + LEADER_WAIT_S and p.sequence not in self._staged
-        ]:
+        overdue = [
+            each
+            for each in self._pending.values()
+            if now_s >= each.submitted_s + LEADER_WAIT_S and each.sequence not in self._staged
+        ]
+        for pending in overdue:
             definite = self._definite(pending)
             if definite or not pending.patient:
                 message = "no leader with a quorum is known to this node"
@@ -717,9 +726,10 @@ class Proposer:
         prevents a storm of ticks.
         """
         deadline_ms = self.machine.next_deadline_ms()
-        if deadline_ms is None or (deadline_ms <= self._stamped_ms and self._applied_stamp_ms < self._stamped_ms):
+        if deadline_ms is None:
             return NEVER
-        return deadline_ms
+        is_covered = deadline_ms <= self._stamped_ms and self._applied_stamp_ms < self._stamped_ms
+        return NEVER if is_covered else deadline_ms
 
     def _own_command_due_s(self, now_s: float) -> float:
         if self._limits_due() is not None:
@@ -949,7 +959,8 @@ class Proposer:
         self._time.note_received(self.machine.stamp.cluster_ms)
         self._restored = True
         self._restored_revision = self.machine.revision
-        for pending in [p for p in self._pending.values() if p.handed and p.sequence not in self._staged]:
+        skipped = [each for each in self._pending.values() if each.handed and each.sequence not in self._staged]
+        for pending in skipped:
             self._handle_skipped(pending)
 
     def _handle_skipped(self, pending: Pending) -> None:

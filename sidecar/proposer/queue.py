@@ -34,9 +34,8 @@ class Queue:
         return len(self._items)
 
     def full(self, *, forwarded: bool = False) -> bool:
-        return len(self._items) >= self._items_max * (FORWARDED_FACTOR if forwarded else 1) or (
-            self._bytes >= self._bytes_max
-        )
+        items_max = self._items_max * FORWARDED_FACTOR if forwarded else self._items_max
+        return len(self._items) >= items_max or self._bytes >= self._bytes_max
 
     def holds(self, origin: str, sequence: int) -> bool:
         return (origin, sequence) in self._held

@@ -70,8 +70,11 @@ class Deadlines:
 
     def due(self, now_s: float) -> Iterator[Waiter]:
         """Pop and yield the unfinished waiters whose deadline has passed."""
-        while self._heap and (self._heap[0][0] <= now_s or self._heap[0][2].finished):
-            waiter = heapq.heappop(self._heap)[2]
+        while self._heap:
+            deadline_s, _, waiter = self._heap[0]
+            if deadline_s > now_s and not waiter.finished:
+                return
+            heapq.heappop(self._heap)
             if not waiter.finished:
                 yield waiter
 

@@ -100,7 +100,8 @@ class Calls(grpc.GenericRpcHandler):
             if method in (_OPEN, _RENEW):
                 self.had_agents = True
                 self._mark_busy(UNARY_QUIET_S)
-            voter = await self._voters.wait_for_voter(min(VOTER_WAIT_S, (context.time_remaining() or math.inf) / 2))
+            remaining_s = context.time_remaining() or math.inf
+            voter = await self._voters.wait_for_voter(min(VOTER_WAIT_S, remaining_s / 2))
             call = voter.call(kind, method, request, context.time_remaining(), context)
             with contextlib.ExitStack() as cleanup:
                 cleanup.callback(call.cancel)  # Propagate the agent's cancellation to the voter.
@@ -114,7 +115,8 @@ class Calls(grpc.GenericRpcHandler):
                 self._voters.request_check()
             await rejections.abort(context, error)
         except asyncio.CancelledError:
-            if (task := asyncio.current_task()) is None or task.cancelling():
+            task = asyncio.current_task()
+            if task is None or task.cancelling():
                 raise
             # Send no error details, so the client treats the outcome as unknown, as after a broken connection.
             await context.abort(Code.UNAVAILABLE, "the relay switched to another voter during this call")

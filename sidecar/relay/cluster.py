@@ -70,4 +70,8 @@ class KnownCluster:
 
 def _may_bootstrap(status: GetStatusResponse) -> bool:
     """Return what ``Node.may_bootstrap`` returns on the voter, using only fields that release 0.2.0 reports too."""
-    return not status.ready and (status.last_index <= 1 or not (status.voter or status.leader_id))
+    if status.ready:
+        return False
+    if status.last_index <= 1:
+        return True
+    return not status.voter and not status.leader_id

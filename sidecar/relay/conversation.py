@@ -171,7 +171,8 @@ class StreamState:
         pushes = [*waiting, *response.pushes]
         if self._awaited is None and self._keepalive is not None and response.keep_alive_acks:
             self._awaited = self._keepalive[0]
-        confirmed = self._keepalive is None or any(ack.id >= (self._awaited or 0) for ack in response.keep_alive_acks)
+        awaited_id = self._awaited or 0
+        confirmed = self._keepalive is None or any(ack.id >= awaited_id for ack in response.keep_alive_acks)
         # If a run was interrupted or lost, release the held run assignments now. The agent must get that notice without
         # delay, and must get the run's assignment first.
         urgent = any(push.WhichOneof("kind") in ("run_interrupted", "run_lost") for push in pushes)

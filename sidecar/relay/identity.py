@@ -32,7 +32,8 @@ class Identity:
         self.cluster = KnownCluster(settings.cluster_id)
         self.credentials: grpc.ChannelCredentials | None = None
         names = ("join_tls_cert", "join_tls_key", "join_tls_ca")
-        self._files: dict[str, Path] = {name: file for name in names if (file := getattr(settings, name))}
+        configured = {name: getattr(settings, name) for name in names}
+        self._files: dict[str, Path] = {name: file for name, file in configured.items() if file}
         self.renewal = CertReload("join", self._files, self._read)
         if self._files:
             self._read()
@@ -43,7 +44,10 @@ class Identity:
         uris = [uri for uri in client_uris(certificate, key, ca) if uri.startswith("tenure:")]
         # Agents may be able to read the relay's key, so the certificate must grant no more than the agent role.
         found = _AGENT_URI.fullmatch(" ".join(uris))
-        if not found or self._configured_cluster_id not in ("", found[1]) or self.tenant not in ("", found[2]):
+        named_cluster, named_tenant = found.group(1, 2) if found else ("", "")
+        cluster_fits = self._configured_cluster_id in ("", named_cluster)
+        tenant_fits = self.tenant in ("", named_tenant)
+        if not (found and cluster_fits and tenant_fits):
             cluster = self.cluster_id or "CLUSTER"
             tenant = self.tenant or "TENANT"
             raise CertificateError(
@@ -55,8 +59,8 @@ class Identity:
             contents = (ca.read_bytes(), key.read_bytes(), certificate.read_bytes())
         except OSError as error:
             raise CertificateError(f"{error.filename}: {error.strerror or error}") from error
-        if found[1] != self.cluster_id:
-            self.cluster = KnownCluster(found[1])
+        if named_cluster != self.cluster_id:
+            self.cluster = KnownCluster(named_cluster)
         self.credentials = grpc.ssl_channel_credentials(*contents)
-        self.tenant = found[2]
-        self.cluster_id = found[1]
+        self.tenant = named_tenant
+        self.cluster_id = named_cluster

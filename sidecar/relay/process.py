@@ -73,7 +73,9 @@ class Relay:
                 agent_socket=settings.agent_socket,
                 pid=os.getpid(),
             )
-            while self._now() < self._stop_at_s and not (calls.draining and calls.idle_for(0)):
+            while self._now() < self._stop_at_s:
+                if calls.draining and calls.idle_for(0):
+                    break
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(self._wakeup.wait(), POLL_DRAINING_S if calls.draining else POLL_S)
                 self._wakeup.clear()

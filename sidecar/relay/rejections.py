@@ -34,7 +34,8 @@ def draining() -> ApiError:
 
 def details_of(error: Rejection) -> tuple[tuple[str, str | bytes], ...]:
     """Return the error's details as trailing metadata. A connection failure has none."""
-    return tuple((key, value) for key, value in error.trailing_metadata() or () if key == DETAILS_KEY)
+    metadata = error.trailing_metadata() or ()
+    return tuple((key, value) for key, value in metadata if key == DETAILS_KEY)
 
 
 async def abort(context: Context, error: Rejection) -> NoReturn:

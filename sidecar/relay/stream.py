@@ -118,20 +118,24 @@ class RelayedStream:
     async def _shut_down(self, relaying: asyncio.Task[None], tasks: tuple[asyncio.Task[None], ...]) -> list[Exception]:
         silent = self._now() - self._last_request_s > SILENCE_MAX_S
         agent_knows = self._agent_left and self._agreed and self._adopted
-        if agent_knows and self._attached and not (self._stopping.is_set() or silent or self._to_voter.full()):
+        must_abort = self._stopping.is_set() or silent or self._to_voter.full()
+        if agent_knows and self._attached and not must_abort:
             self._to_voter.put_nowait(None)
             self._delivered.set()
             await asyncio.wait([relaying], timeout=CLOSE_TIMEOUT_S)
         for task in tasks:
             task.cancel()
-        return [each for each in await asyncio.gather(*tasks, return_exceptions=True) if isinstance(each, Exception)]
+        outcomes = await asyncio.gather(*tasks, return_exceptions=True)
+        return [each for each in outcomes if isinstance(each, Exception)]
 
     def push(self, push: Push) -> None:
         if self.session:
             self._to_agent.put_nowait(ConnectResponse(pushes=[push]))
 
     def warn(self, cause: str) -> None:
-        if self.session and (warning := self.conversation.jeopardy_warning(cause, self._now())):
+        if not self.session:
+            return
+        if warning := self.conversation.jeopardy_warning(cause, self._now()):
             self.push(warning)
 
     async def _read_agent(self) -> None:
@@ -178,7 +182,9 @@ class RelayedStream:
             # only if the agent numbers its streams. Otherwise the relay could take the session from a newer stream of
             # the agent.
             return not self._first.attach.generation
-        return error.code() in _FINAL_CODES or (self._attached and error.code() is Code.RESOURCE_EXHAUSTED)
+        if error.code() in _FINAL_CODES:
+            return True
+        return self._attached and error.code() is Code.RESOURCE_EXHAUSTED
 
     async def _relay_through(self, voter: Voter) -> bool:
         """Relay the stream through ``voter``. Return True if the voter ended it normally, or False on a failover."""
@@ -222,7 +228,10 @@ class RelayedStream:
     def _backlog(self) -> list[ConnectRequest]:
         """Return the pending requests, followed by the requests that the agent sent while no voter was connected."""
         requests = list(self.conversation.replay_pending(self._now()))
-        while not self._to_voter.empty() and (waiting := self._to_voter.get_nowait()) is not None:
+        while not self._to_voter.empty():
+            waiting = self._to_voter.get_nowait()
+            if waiting is None:
+                break
             self.conversation.record_request(*waiting, self._now())
             requests.append(waiting[0])
         return requests

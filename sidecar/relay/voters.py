@@ -85,16 +85,16 @@ class Voter:
         ``kind`` names a method of the channel, such as "unary_stream". Only the access token is forwarded from the
         metadata in ``agent_context``.
         """
-        metadata = [
-            (key, value)
-            for key, value in (agent_context and agent_context.invocation_metadata()) or ()
-            if key == "authorization"
-        ]
+        metadata = []
+        if agent_context is not None:
+            received = agent_context.invocation_metadata() or ()
+            metadata = [(key, value) for key, value in received if key == "authorization"]
         metadata += [(RELAYED_TENANT, self._identity.tenant), (RELAY_CHECKS_SOCKET, "1")]
         if agent_context is not None and self.cluster.identity:
             metadata.append((RELAYED_CLUSTER, self.cluster.identity))
         metadata += self.cluster.describe_history()
-        call = getattr(self._channel, kind)(f"/{RELAYED}{method[1:]}")(request, timeout=timeout_s, metadata=metadata)
+        start_call = getattr(self._channel, kind)(f"/{RELAYED}{method[1:]}")
+        call = start_call(request, timeout=timeout_s, metadata=metadata)
         self._calls.add(call)
         call.add_done_callback(self._calls.discard)
         return call
@@ -244,12 +244,13 @@ class Voters:
             if trouble and trouble != self.trouble:
                 log.warning("no voter is ready", why=trouble)
             self.trouble = trouble
-            self._switch_to(found or next((each for each in probed if each.status is not None), None))
+            if found is None:
+                found = next((each for each in probed if each.status is not None), None)
+            self._switch_to(found)
             self.finds_only_foreign = self.current is None and any(each.is_foreign for each in probed)
         finally:
-            await asyncio.gather(
-                *(each.close() for each in probed if each is not self.current and not each.left.done())
-            )
+            unused = [each for each in probed if each is not self.current and not each.left.done()]
+            await asyncio.gather(*(each.close() for each in unused))
 
     async def _first_ready(self, probed: list[Voter]) -> Voter | None:
         """Probe voters and return the first that is ready, or None. Append each probed voter to ``probed``.
@@ -259,20 +260,25 @@ class Voters:
         """
         current = self.current
         addresses = random.sample(self._join, len(self._join))
-        addresses += [
-            each for each in random.sample(self._peer_addresses, len(self._peer_addresses)) if each not in addresses
-        ]
+        learned = random.sample(self._peer_addresses, len(self._peer_addresses))
+        addresses += [each for each in learned if each not in addresses]
         addresses.sort(key=lambda each: current is not None and each == current.address)
         probes: set[asyncio.Task[Voter]] = set()
         try:
             while addresses or probes:
                 if addresses:
-                    probed.append(current if current and not probed else Voter(addresses.pop(0), self._identity))
+                    if current and not probed:
+                        probed.append(current)
+                    else:
+                        probed.append(Voter(addresses.pop(0), self._identity))
                     probes.add(asyncio.create_task(probed[-1].probe()))
-                # Once any voter has responded, wait at most CHECK_TIMEOUT_S for the remaining probes. Otherwise a
-                # silent voter would delay the next search.
-                answered = any(each.status is not None for each in probed)
-                timeout_s = PROBE_INTERVAL_S if addresses else CHECK_TIMEOUT_S if answered else None
+                timeout_s: float | None = None
+                if addresses:
+                    timeout_s = PROBE_INTERVAL_S
+                elif any(each.status is not None for each in probed):
+                    # Once any voter has responded, wait at most CHECK_TIMEOUT_S for the remaining probes. Otherwise a
+                    # silent voter would delay the next search.
+                    timeout_s = CHECK_TIMEOUT_S
                 done, probes = await asyncio.wait(probes, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
                 if ready := [task.result() for task in done if not task.result().trouble]:
                     return min(ready, key=probed.index)

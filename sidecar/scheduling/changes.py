@@ -73,16 +73,22 @@ class OffsetRange(msgspec.Struct, frozen=True):
             return self.start_ms
         start = max(self.start_ms, from_ms)
         end = min(self.end_ms, until_ms)
-        times = [found - o for o in self.offsets if (found := pattern.next(start + o)) is not None and found - o < end]
+        times = []
+        for offset in self.offsets:
+            local = pattern.next(start + offset)
+            if local is not None and local - offset < end:
+                times.append(local - offset)
         return min(times, default=None)
 
     def last(self, pattern: LocalTimePattern, from_ms: int, until_ms: int) -> int | None:
         """Return the piece's last due time with from_ms <= t < until_ms."""
         start = max(self.start_ms, from_ms)
         end = min(self.end_ms, until_ms)
-        times = [
-            found - o for o in self.offsets if (found := pattern.previous(end + o)) is not None and found - o >= start
-        ]
+        times = []
+        for offset in self.offsets:
+            local = pattern.previous(end + offset)
+            if local is not None and local - offset >= start:
+                times.append(local - offset)
         if not times and from_ms <= self.start_ms < until_ms and self._gap_is_due(pattern):
             return self.start_ms
         return max(times, default=None)
@@ -183,12 +189,17 @@ class ZonedPattern:
 
     def _origin_in_gap(self, change: Change, due_ms: int) -> int | None:
         """Return the local time that ``change`` skipped and that was moved to ``due_ms``, or None if there is none."""
+        gap_start = change.at_ms + change.old_ms
+        gap_end = change.at_ms + change.new_ms
         if self.rule is Rule.GAP_END and due_ms == change.at_ms:
-            found = self.pattern.next(change.at_ms + change.old_ms)
-            return found if found is not None and found < change.at_ms + change.new_ms else None
-        moved = due_ms + change.old_ms
-        in_gap = change.at_ms + change.old_ms <= moved < change.at_ms + change.new_ms
-        return moved if self.rule is Rule.SHIFT and in_gap and self.pattern.matches(moved) else None
+            found = self.pattern.next(gap_start)
+            if found is not None and found < gap_end:
+                return found
+        elif self.rule is Rule.SHIFT:
+            moved = due_ms + change.old_ms
+            if gap_start <= moved < gap_end and self.pattern.matches(moved):
+                return moved
+        return None
 
 
 def _format_clock(local_ms: int) -> str:
@@ -215,13 +226,15 @@ def _pieces_after(change: Change, end: int, rule: Rule) -> Iterator[OffsetRange]
     size = change.new_ms - change.old_ms
     dst = abs(change.new_ms - change.old_ms) < CORRECTION_MS
     new = (change.new_ms,)
-    if size > 0 and dst and rule is Rule.GAP_END:
+    uses_gap_end = dst and rule is Rule.GAP_END
+    skips_repeated_times = uses_gap_end or rule in (Rule.FIRST, Rule.SHIFT)
+    if size > 0 and uses_gap_end:
         yield OffsetRange(at, end, new, (at + change.old_ms, at + change.new_ms))
     elif size > 0 and dst and rule is Rule.SHIFT:
         middle = min(at + size, end)
         yield OffsetRange(at, middle, (change.new_ms, change.old_ms))
         yield OffsetRange(middle, end, new)
-    elif size < 0 and (rule in (Rule.FIRST, Rule.SHIFT) or (dst and rule is Rule.GAP_END)):
+    elif size < 0 and skips_repeated_times:
         middle = min(at - size, end)
         yield OffsetRange(at, middle, ())
         yield OffsetRange(middle, end, new)

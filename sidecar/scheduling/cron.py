@@ -104,10 +104,9 @@ class Days:
         table = self._tables.get(kind)
         if table is None:
             dates = (date.fromordinal(first.toordinal() + day) for day in range(length))
-            matches = (
-                d.timetuple().tm_yday - 1 for d in dates if d.month in self._sim.months and self._sim.match_day(d)
-            )
-            table = self._tables[kind] = tuple(matches)
+            matches = (day for day in dates if day.month in self._sim.months and self._sim.match_day(day))
+            table = tuple(day.timetuple().tm_yday - 1 for day in matches)
+            self._tables[kind] = table
         return table
 
     def next(self, day: int) -> int | None:
@@ -266,7 +265,10 @@ def misread_terms(expression: str) -> list[CronError]:
         for term in field.split(","):
             value, _, step = term.partition("/")
             ends = [_number(index, end.lstrip("0") or "0") for end in value.split("-")]
-            if step and len(ends) == 2 and ends[0] is not None and ends[0] == ends[1]:
+            if not step or len(ends) != 2:
+                continue
+            low, high = ends
+            if low is not None and low == high:
                 found.append(CronError(f"cron {FIELDS[index]}", term, f"{ALLOWED[index]}; {FORMS}", ONE_VALUE))
     return found
 
@@ -304,7 +306,8 @@ def _errors_of_field(index: int, field: str, readable: bool) -> list[CronError]:
     found = []
     for term in field.split(","):
         why = _check_term(index, term)
-        if why or not (readable or _is_readable(index, term)):
+        is_valid = not why and (readable or _is_readable(index, term))
+        if not is_valid:
             found.append(CronError(f"cron {FIELDS[index]}", term, f"{ALLOWED[index]}; {FORMS}", why))
     return found
 
@@ -325,13 +328,15 @@ def _check_term(index: int, term: str) -> str:
     This covers terms that cronsim would misread, and common mistakes that deserve a more specific message.
     """
     value, _, step = term.partition("/")
+    is_day_of_month = index == 2
+    is_day_of_week = index == 4
     if "?" in term:
         return "? is not supported, write *"
-    if "W" in term and index == 2 and value != "LW":
+    if "W" in term and is_day_of_month and value != "LW":
         return "W is not supported, only LW is"
     if step.isdecimal() and int(step) > SIZES[index]:
         return f"a step larger than the field's {SIZES[index]} values matches only the first; use an interval instead"
-    if step and ("L" in value and index == 2):
+    if step and "L" in value and is_day_of_month:
         return "a last day (L) cannot have a step"
     if step and "-" in value and len(set(value.split("-"))) == 1:
         # Reject a term such as 5-5/10, because cronsim would read it as 5/10, whereas cron reads it as 5.
@@ -339,7 +344,7 @@ def _check_term(index: int, term: str) -> str:
     backward = _rewrite_backward_range(index, value)
     if backward:
         return f"the range runs backwards; write {backward}{'' if not step else ' without a step'}"
-    if index == 4 and re.fullmatch(r"(SUN|MON|TUE|WED|THU|FRI|SAT)L", term):
+    if is_day_of_week and re.fullmatch(r"(SUN|MON|TUE|WED|THU|FRI|SAT)L", term):
         return "the last weekday of a month is written with a number"
     return ""
 

@@ -57,7 +57,9 @@ class Problem(msgspec.Struct, frozen=True):
     @property
     def explanation(self) -> str:
         """The part of the error message that follows the field and its value."""
-        return (f": {self.why}" if self.why else "") + (f"; allowed: {self.allowed}" if self.allowed else "")
+        why = f": {self.why}" if self.why else ""
+        allowed = f"; allowed: {self.allowed}" if self.allowed else ""
+        return why + allowed
 
     def __str__(self) -> str:
         return f"{self.field} {self.value!r}{self.explanation}"
@@ -132,7 +134,10 @@ class Compiled:
         """Return the first ``limit`` due times in (after_ms, until_ms], oldest first."""
         start, end = self._clip(after_ms, until_ms)
         found: list[int] = []
-        while len(found) < limit and (at := self.times.first(start, end)) is not None:
+        while len(found) < limit:
+            at = self.times.first(start, end)
+            if at is None:
+                break
             found.append(at)
             start = at + 1
         return found
@@ -141,7 +146,10 @@ class Compiled:
         """Return the last ``limit`` due times in (after_ms, until_ms], oldest first."""
         start, end = self._clip(after_ms, until_ms)
         found: list[int] = []
-        while len(found) < limit and (at := self.times.last(start, end)) is not None:
+        while len(found) < limit:
+            at = self.times.last(start, end)
+            if at is None:
+                break
             found.append(at)
             end = at
         return found[::-1]
@@ -176,12 +184,14 @@ class Compiled:
             return f"Once at {self._local(spec.at_ms)}"
         if spec.kind is ScheduleKind.CRON:
             pattern = cron.pattern(spec.cron)
-            words = pattern.words + ("" if at.name == "UTC" and set(pattern.fields[1:]) == {"*"} else f", {at.name}")
+            omits_zone = at.name == "UTC" and set(pattern.fields[1:]) == {"*"}
+            words = pattern.words if omits_zone else f"{pattern.words}, {at.name}"
         elif rest_ms:
             words = f"Every {exact_duration(spec.interval_ms)}"
         else:
             clock = at.clock(self.whole.first(RECENT_MS, WALL_MAX_MS) or spec.anchor_ms)
-            words = f"{'Daily' if days == 1 else f'Every {days} days'} at {clock:%H:%M}, {at.name}"
+            how_often = "Daily" if days == 1 else f"Every {days} days"
+            words = f"{how_often} at {clock:%H:%M}, {at.name}"
         return words + (", with exceptions" if spec.exclude else "")
 
     def describe(self) -> str:
@@ -262,7 +272,8 @@ def problems(spec: Schedule) -> list[Problem]:
         return []
     if spec.kind is ScheduleKind.CRON and cron.pattern(spec.cron).days.empty:
         return [_from_cron_error(cron.never_fires_error(spec.cron))]
-    if spec.exclude and compiled.whole.first(RECENT_MS if forever else 0, WALL_MAX_MS) is not None:
+    from_ms = RECENT_MS if forever else 0
+    if spec.exclude and compiled.whole.first(from_ms, WALL_MAX_MS) is not None:
         return [Problem("exclude", ", ".join(spec.exclude), "", "it never fires: all its times are excluded")]
     if spec.end_ms or spec.kind is not ScheduleKind.CRON:
         name, value = ("end_ms", spec.end_ms) if spec.end_ms else ("start_ms", spec.start_ms)
@@ -299,16 +310,16 @@ def _validate_window(spec: Schedule) -> list[Problem]:
 
 
 def _validate_kind(spec: Schedule) -> list[Problem]:
-    found = [
-        Problem(name, str(value), f"empty, as the schedule is of kind {spec.kind.name.lower()}")
-        for name, value, kind in (
-            ("cron", spec.cron, ScheduleKind.CRON),
-            ("interval_ms", spec.interval_ms, ScheduleKind.INTERVAL),
-            ("anchor_ms", spec.anchor_ms, ScheduleKind.INTERVAL),
-            ("at_ms", spec.at_ms, ScheduleKind.ONCE),
-        )
-        if value and spec.kind is not kind
-    ]
+    fields = (
+        ("cron", spec.cron, ScheduleKind.CRON),
+        ("interval_ms", spec.interval_ms, ScheduleKind.INTERVAL),
+        ("anchor_ms", spec.anchor_ms, ScheduleKind.INTERVAL),
+        ("at_ms", spec.at_ms, ScheduleKind.ONCE),
+    )
+    found = []
+    for name, value, kind in fields:
+        if value and spec.kind is not kind:
+            found.append(Problem(name, str(value), f"empty, as the schedule is of kind {spec.kind.name.lower()}"))
     if spec.kind is ScheduleKind.CRON:
         found += [_from_cron_error(error) for error in cron.errors(spec.cron)]
     if spec.kind is ScheduleKind.INTERVAL:
@@ -318,7 +329,8 @@ def _validate_kind(spec: Schedule) -> list[Problem]:
             found.append(Problem("interval_ms", str(spec.interval_ms), allowed, why))
         if not 0 <= spec.anchor_ms <= WALL_MAX_MS:
             found.append(Problem("anchor_ms", str(spec.anchor_ms), f"0 to {WALL_MAX_MS}, in milliseconds since 1970"))
-    if spec.after_ms >= 0 and (spec.kind is not ScheduleKind.ONCE or spec.at_ms or spec.after_ms > AFTER_MAX_MS):
+    delay_is_allowed = spec.kind is ScheduleKind.ONCE and not spec.at_ms and spec.after_ms <= AFTER_MAX_MS
+    if spec.after_ms >= 0 and not delay_is_allowed:
         allowed = f"0 to {AFTER_MAX_MS} milliseconds, for a schedule that is due once and has no other time"
         found.append(Problem("after_ms", str(spec.after_ms), allowed))
     elif spec.kind is ScheduleKind.ONCE and spec.after_ms < 0 and not 0 < spec.at_ms <= WALL_MAX_MS:

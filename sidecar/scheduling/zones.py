@@ -105,7 +105,12 @@ class Zone:
     def changes(self, from_ms: int, until_ms: int) -> list[Change]:
         """Return the clock changes with from_ms <= at_ms < until_ms, oldest first."""
         blocks = range(from_ms // BLOCK_MS, (until_ms - 1) // BLOCK_MS + 1)
-        return [c for block in blocks for c in _changes_of_block(self, block) if from_ms <= c.at_ms < until_ms]
+        found = []
+        for block in blocks:
+            for change in _changes_of_block(self, block):
+                if from_ms <= change.at_ms < until_ms:
+                    found.append(change)
+        return found
 
 
 def zone(name: str) -> Zone:
@@ -121,7 +126,8 @@ def _load(name: str) -> Zone:
     # The name becomes a file path below, so accept only names that tzdata lists.
     if name not in names():
         near = _suggest_names(name)
-        hint = _explain_offset(name) or (f"did you mean {' or '.join(near)}?" if near else "such as Europe/Berlin")
+        suggestion = f"did you mean {' or '.join(near)}?" if near else "such as Europe/Berlin"
+        hint = _explain_offset(name) or suggestion
         raise UnknownZoneError(name, f"an IANA name of tzdata {tzdata_version()}; {hint}")
     with _TZDATA_DIR.joinpath("zoneinfo", *name.split("/")).open("rb") as file:
         return Zone(name, ZoneInfo.from_file(file, key=name))
@@ -138,10 +144,12 @@ def _explain_offset(name: str) -> str:
     sign = found[1]
     hours = int(found[2])
     minutes = int(found[3] or 0)
-    other = f"Etc/GMT{'-' if sign == '+' else '+'}{hours}" if hours else "UTC"
+    opposite_sign = "-" if sign == "+" else "+"
+    other = f"Etc/GMT{opposite_sign}{hours}" if hours else "UTC"
     if minutes or other not in names():
         return "an offset is not a zone; name a city, such as Asia/Kolkata"
-    ahead = f"{hours} h {'ahead of' if sign == '+' else 'behind'} UTC" if hours else "UTC"
+    direction = "ahead of" if sign == "+" else "behind"
+    ahead = f"{hours} h {direction} UTC" if hours else "UTC"
     return f"name a city, such as Europe/Berlin, whose clocks change; or {other}, which is always {ahead}"
 
 

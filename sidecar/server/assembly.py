@@ -143,7 +143,8 @@ class Assembly:
         """
         settings = self.settings
         waits = not self.node.status().voter
-        if not self._has_tls and (settings.bootstrap or not settings.peers_plaintext):
+        may_use_plaintext = settings.peers_plaintext and not settings.bootstrap
+        if not self._has_tls and not may_use_plaintext:
             return  # A node that is meant to run alone opens no unauthenticated port.
         try:
             self._listen()

@@ -47,7 +47,8 @@ class CertReload:
     def warnings(self) -> list[str]:
         """Return a warning for each certificate in use that expires soon."""
         now = self._now()
-        return [warning for validity in self.validities.values() if (warning := validity.warning(now))]
+        warnings = (validity.warning(now) for validity in self.validities.values())
+        return [warning for warning in warnings if warning]
 
     def check(self) -> None:
         """Reload the files if any of them changed.
@@ -58,7 +59,8 @@ class CertReload:
         self._renew()
         now = self._now()
         warnings = self.warnings()
-        if warnings and (self._logged is None or now - self._logged >= LOGGED_EVERY):
+        is_log_due = self._logged is None or now - self._logged >= LOGGED_EVERY
+        if warnings and is_log_due:
             self._logged = now
             for warning in warnings:
                 log.warning("a certificate expires soon or has expired", of=self._of, what=warning)

@@ -95,7 +95,9 @@ def _attempts(row: Occurrence) -> Iterator[tuple[TimelineEntry, TimelineEntry]]:
     """Yield each attempt's first and last recorded step."""
     begun = [at for at, step in enumerate(row.steps) if step.what == "assigned" and step.run]
     for at, after in pairwise([*begun, len(row.steps)]):
-        yield row.steps[at], [step for step in row.steps[at:after] if step.run == row.steps[at].run][-1]
+        first = row.steps[at]
+        same_run = [step for step in row.steps[at:after] if step.run == first.run]
+        yield first, same_run[-1]
 
 
 def _attempt_outcome(last: TimelineEntry) -> str:

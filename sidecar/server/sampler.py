@@ -271,4 +271,6 @@ class Sampler:
 def metric_label(stored: str) -> str:
     """Return the keyword as a label. An unknown one becomes "other", to keep the cardinality low."""
     why = parse(stored).why
-    return why.replace(" ", "_") if why and why not in (Why.OVER_CAP, Why.RESOLVED) else "other" if stored else ""
+    if why and why not in (Why.OVER_CAP, Why.RESOLVED):
+        return why.replace(" ", "_")
+    return "other" if stored else ""

@@ -58,11 +58,12 @@ class ScheduledBackups:
         # A wrong clock can have dated a backup far in the future. It would pass for the newest one until that date.
         limit = f"{self._start}{self._now() + self._every:{_TIME}}"
         identity = self._runtime.node.cluster_identity()
-        return await asyncio.to_thread(
-            lambda: sorted(
-                path for path in self._directory.iterdir() if path.name < limit and self._is_own(path, identity)
-            )
-        )
+
+        def scan() -> list[Path]:
+            plausible = (path for path in self._directory.iterdir() if path.name < limit)
+            return sorted(path for path in plausible if self._is_own(path, identity))
+
+        return await asyncio.to_thread(scan)
 
     def _is_own(self, path: Path, identity: str) -> bool:
         if not re.fullmatch(self._name, path.name) or not path.is_file():

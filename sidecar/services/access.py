@@ -52,7 +52,10 @@ class AccessControl(Resource):
             return f"it needs the role {needed.name.lower()}"
         if access.from_link and name in roles.CREATES_CREDENTIAL:
             return "a dashboard link cannot create access tokens or approval links"
-        if access.tenant and (needed is Role.ADMIN or (tenant != access.tenant and (tenant or needed > Role.AGENT))):
+        names_other_tenant = tenant not in ("", access.tenant)
+        acts_on_fleet = not tenant and needed > Role.AGENT
+        exceeds_tenant = needed is Role.ADMIN or names_other_tenant or acts_on_fleet
+        if access.tenant and exceeds_tenant:
             return f"the role applies only to tenant {access.tenant}"
         if name.startswith("SwitchService.") and needed is Role.AGENT:
             if not job and access.role < Role.OPERATOR:
@@ -62,7 +65,8 @@ class AccessControl(Resource):
 
     def _explain_protection(self, access: Access, tenant: str, job: str) -> str:
         """Describe the job's active switch if the given ``access`` may not clear that switch. Otherwise return ""."""
-        row = next((row for row in self._machine.switches_concerning(tenant) if row.job == job and row.tenant), None)
+        switches = self._machine.switches_concerning(tenant)
+        row = next((each for each in switches if each.job == job and each.tenant), None)
         if row is None or row.may_be_ended_by(access.identity, access.role):
             return ""
         return f"switch {row.switch} is active and was set by {row.identity or row.actor}"

@@ -26,12 +26,13 @@ class Audit(Resource):
         seen = caller.tenants if caller.tenant else (FLEET, *caller.tenants)
 
         def fits(row: AuditEntry) -> bool:
+            # Below feature level 3, a rejected ApplyJobs is recorded without a tenant, but names a tenant's jobs.
+            if row.tenant == FLEET and row.call == "ApplyJobs" and caller.peer.access.tenant:
+                return False
             return (
                 row.tenant in seen
                 # The log is not sorted by wall time, because a leader's clock can be set back.
                 and row.wall_ms >= since_ms
-                # Below feature level 3, a rejected ApplyJobs is recorded without a tenant, but names a tenant's jobs.
-                and not (row.tenant == FLEET and row.call == "ApplyJobs" and caller.peer.access.tenant)
                 and wanted["object"] in ("", *row.objects)
                 and wanted["call"] in ("", row.call)
                 and wanted["person"] in ("", row.identity, row.note)

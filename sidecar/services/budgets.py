@@ -30,7 +30,8 @@ class Budgets(Resource):
             budget_views.add_unconfirmed(self._machine, found, caller.tenants)
             for each in found:
                 each.warnings.extend(self._warnings(each.tenant, each.name, each.spec.notify))
-            budget_views.hide_targets(each for each in found if caller.peer.access.tenant and not each.tenant)
+            if caller.peer.access.tenant:
+                budget_views.hide_targets(each for each in found if not each.tenant)
             return budget_pb2.ListBudgetsResponse(budgets=found, read=info)
 
         self._read(request, caller, answer, produce)
@@ -83,10 +84,12 @@ class Budgets(Resource):
             # The result of a repeated request may date from before a change of the budgets, so prefer the run's row.
             run = self._machine.run(command.run)
             cap = result.granted if run is None else run.share.cap  # a run that has ended since may spend no more
+            if run is not None and run.change.version:
+                allowance = budget_views.run_allowance(self._machine, run)
+            else:
+                allowance = budget_views.allowance(self._machine, result.budgets, result.granted, cap)
             return budget_pb2.ExtendShareResponse(
-                share=budget_views.run_allowance(self._machine, run)
-                if run is not None and run.change.version
-                else budget_views.allowance(self._machine, result.budgets, result.granted, cap),
+                share=allowance,
                 refused_by=result.refused_by,
                 explanation=result.explanation,
                 new_window_wall_ms=result.new_window_wall_ms,

@@ -164,13 +164,13 @@ class Cluster(Resource):
 
     def _old_flags(self, wall_ms: int) -> list[str]:
         """Warn about jobs that have been in shadow mode or had a canary for a long time."""
-        found = [
-            f"job {row.tenant}/{row.name}: {warning}"
-            for row in self._jobs()
-            if (warning := job_specs.flag_warning(row.spec, wall_ms, row.flag_since_ms))
-        ]
-        surplus = [f"and {len(found) - FLAGS_SHOWN_MAX} more jobs"] if len(found) > FLAGS_SHOWN_MAX else []
-        return found[:FLAGS_SHOWN_MAX] + surplus
+        found = []
+        for row in self._jobs():
+            if warning := job_specs.flag_warning(row.spec, wall_ms, row.flag_since_ms):
+                found.append(f"job {row.tenant}/{row.name}: {warning}")
+        if len(found) <= FLAGS_SHOWN_MAX:
+            return found
+        return [*found[:FLAGS_SHOWN_MAX], f"and {len(found) - FLAGS_SHOWN_MAX} more jobs"]
 
     def _jobs(self) -> Iterator[Job]:
         machine = self._runtime.proposer.machine

@@ -244,10 +244,10 @@ class Explainer:
     def _overlap(self, job: Job, row: Occurrence) -> str:
         """Describe the unfinished occurrence of the same job that ``row`` is waiting for."""
         others = [other for other in self._others(row) if other.state not in ENDED and not other.awaits_actions]
-        first = next((other for other in others if other.state is OccurrenceState.RUNNING), None)
-        first = first or next(reversed(others), None)
-        if first is None:
+        if not others:
             return "it waits for another occurrence of the job to finish"
+        running = [other for other in others if other.state is OccurrenceState.RUNNING]
+        first = running[0] if running else others[-1]
         return f"it waits for the occurrence of {utc(first.due_ms)} ({self._summarize_state(job, first)})"
 
     def _describe_blocker(self, job: Job | None, row: Occurrence) -> str:
@@ -300,20 +300,19 @@ class Explainer:
         serving = self._machine.workers_serving(job)
         if not serving:
             return "no session serves the job"
-        shown = [
-            f"session {session.session} ({session.agent}): {why}"
-            for worker in serving[:WORKERS_SHOWN_MAX]
-            if (session := self._machine.session(worker.session))
-            and (why := explain_ineligible(job.spec, session, worker))
-        ]
-        shown += [f"and {len(serving) - WORKERS_SHOWN_MAX} more"] if len(serving) > WORKERS_SHOWN_MAX else []
-        many = len(serving) > 1
-        serve = (
-            f"{len(serving)} sessions serve the job but none is eligible"
-            if many
-            else "1 session serves the job but is not eligible"
-        )
-        return f"{serve}: {'; '.join(shown)}"
+        shown = []
+        for worker in serving[:WORKERS_SHOWN_MAX]:
+            session = self._machine.session(worker.session)
+            if session is None:
+                continue
+            if why := explain_ineligible(job.spec, session, worker):
+                shown.append(f"session {session.session} ({session.agent}): {why}")
+        if len(serving) > WORKERS_SHOWN_MAX:
+            shown.append(f"and {len(serving) - WORKERS_SHOWN_MAX} more")
+        details = "; ".join(shown)
+        if len(serving) == 1:
+            return f"1 session serves the job but is not eligible: {details}"
+        return f"{len(serving)} sessions serve the job but none is eligible: {details}"
 
 
 def explain_ineligible(spec: JobSpec, session: Session, worker: Worker) -> str:

@@ -118,7 +118,8 @@ class Occurrences(Resource):
 
             def build_response(result: results.Backfilled) -> Message:
                 response = job_pb2.BackfillJobResponse(revision=result.revision)
-                for due_ms, why in (planned | {due_ms: why for due_ms, _, why in result.due}).items():
+                decided = {due_ms: why for due_ms, _, why in result.due}
+                for due_ms, why in (planned | decided).items():
                     lost = "" if why else describe_loss(self._machine, (caller.tenant, name, due_ms, 0))
                     response.due.add(due_wall_ms=due_ms, what=why or "created", lost_steps=lost)
                 return response
@@ -161,11 +162,15 @@ class Occurrences(Resource):
         def build_response(result: results.Done) -> Message:
             occurrence = self._occurrence_message(caller.tenant, command.job, command.due_ms, command.sequence)
             response = job_pb2.RetryOccurrenceResponse(occurrence=occurrence, revision=result.revision)
+            if not request.dry_run:
+                return response
             row = self._machine.occurrence(caller.tenant, command.job, command.due_ms, command.sequence)
-            if row is not None and request.dry_run and (key := command.drop_from_step):
-                response.from_step.CopyFrom(preview_drop(self._machine, row, key, self._views.now_ms()))
+            if row is not None and command.drop_from_step:
+                preview = preview_drop(self._machine, row, command.drop_from_step, self._views.now_ms())
+                response.from_step.CopyFrom(preview)
                 response.notes.append(" ".join(cautions.drop_lines(response.from_step)))
-            if request.dry_run and (job := self._machine.job(caller.tenant, command.job)) is not None:
+            job = self._machine.job(caller.tenant, command.job)
+            if job is not None:
                 response.warnings.extend(cautions.list_warnings(response.occurrence, self._views.job(job, listed=True)))
                 notes = cautions.list_notes([response.occurrence])
                 response.notes.extend(each for each in notes if each not in response.warnings)
@@ -188,7 +193,7 @@ class Occurrences(Resource):
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(until_s):
-                    while (row := self._machine.occurrence(*key)) is not None and row.state in UNFINISHED:
+                    while self._is_unfinished(key):
                         ended.clear()
                         await ended.wait()
         finally:
@@ -197,6 +202,10 @@ class Occurrences(Resource):
         if (row := self._machine.recent_occurrence(key)) is not None:
             explanation = reveal(self._explainer.explain_occurrence(self._machine.job(row.tenant, row.job), row))
         return job_pb2.GetOccurrenceResponse(occurrence=self._occurrence_message(*key), explanation=explanation)
+
+    def _is_unfinished(self, key: OccurrenceKey) -> bool:
+        row = self._machine.occurrence(*key)
+        return row is not None and row.state in UNFINISHED
 
     def _select(self, request: job_pb2.GetOccurrenceRequest, tenant: str) -> OccurrenceKey:
         job = check.job_name(request.job, "job")
@@ -236,12 +245,15 @@ class Occurrences(Resource):
             response.explanation = self._explainer.explain_occurrence(job, first)
         elif job is not None:
             response.explanation = self._explainer.explain_absence(job, due_ms)
-        if job is not None and (late := self._explainer.describe_lateness(job)):
+        late = "" if job is None else self._explainer.describe_lateness(job)
+        if late:
             response.explanation = f"{response.explanation}. The job is late: {late}"
         if undelivered := webhooks.list_undelivered(self._machine, tenant, name):
             response.explanation = f"{response.explanation}. {webhooks.describe_failure(undelivered[-1])}"
         if job is not None:
-            at_ms = due_ms or (rows[0].due_ms if rows else self._views.wall_ms())
+            at_ms = due_ms
+            if not at_ms:
+                at_ms = rows[0].due_ms if rows else self._views.wall_ms()
             response.previous_due_wall_ms, response.next_due_wall_ms = _find_adjacent_due_times(job, at_ms)
         return response
 

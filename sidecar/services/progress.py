@@ -138,6 +138,7 @@ def _effect_entry(record: Record, now_ms: int, earlier: Record | None = None) ->
     assert effect is not None, f"{record.key} is listed as an effect"
     # An effect with a late outcome kept running after its session had ended.
     stopped_ms = 0 if record.late and not record.resolved else effect.stopped_ms
+    until_ms = stopped_ms or record.ended_ms or now_ms
     return job_pb2.ProgressEntry(
         kind=job_pb2.PROGRESS_KIND_EFFECT,
         state=_EFFECT_STATES[record.state],
@@ -146,7 +147,7 @@ def _effect_entry(record: Record, now_ms: int, earlier: Record | None = None) ->
         key=record.key,
         record_attempt=record.attempt,
         started_wall_ms=effect.begun_wall_ms,
-        duration_ms=max(0, (stopped_ms or record.ended_ms or now_ms) - record.begun_ms),
+        duration_ms=max(0, until_ms - record.begun_ms),
         error=shorten(record.error),
         lacks_result=record.lacks_result,
         whole_path=record.holds_whole_path,

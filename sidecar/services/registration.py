@@ -96,12 +96,11 @@ class Api:
         resources: list[Any] = [kind(runtime, self.notices, reads) for kind in RESOURCES]
         resources.append(Files(runtime, resources[RESOURCES.index(Jobs)], self._admit_part))
         self.services = [service for file in API for service in file.DESCRIPTOR.services_by_name.values()]
-        self.operations = {
-            method.name: Operation(method, _find_operation(method, resources))
-            for service in self.services
-            for method in service.methods
-            if not method.client_streaming
-        }
+        self.operations: dict[str, Operation] = {}
+        for service in self.services:
+            for method in service.methods:
+                if not method.client_streaming:
+                    self.operations[method.name] = Operation(method, _find_operation(method, resources))
         connect = Streams(runtime, self.notices, self.admission, self.operations.values()).operation
         self.operations[connect.name] = connect
         self._runtime = runtime

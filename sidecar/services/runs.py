@@ -267,7 +267,8 @@ def _actions(request: job_pb2.FailRunRequest) -> tuple[commands.ActionRequest, .
         )
         for at, each in enumerate(request.actions)
     )
-    if (size := sum(each.size for each in actions)) > field_bounds.ACTIONS_BYTES_MAX:
+    size = sum(each.size for each in actions)
+    if size > field_bounds.ACTIONS_BYTES_MAX:
         raise check.too_large("actions", size, field_bounds.ACTIONS_BYTES_MAX)
     return actions
 
@@ -347,7 +348,8 @@ class ClaimCall(WaitingCall[ClaimRun]):
                 self._timer = self._loop.call_later(POLL_S, poll)
 
         def on_event(event: Event | None) -> None:
-            if (event is None or self._concerns(event)) and self._is_something_pending():
+            is_relevant = event is None or self._concerns(event)
+            if is_relevant and self._is_something_pending():
                 self._stop_waiting()
                 self._retry()
 
@@ -364,12 +366,15 @@ class ClaimCall(WaitingCall[ClaimRun]):
         return not event.due_ms or any(fits(event.subject, job) for job in self._command.jobs)
 
     def _is_something_pending(self) -> bool:
+        return any(map(self._has_pending, self._command.jobs))
+
+    def _has_pending(self, job: str) -> bool:
         machine = self._proposer.machine
         tenant = self._command.tenant
-        return any(
-            machine.has_ready(tenant, job[:-1]) if job.endswith("*") else machine.job_counts(tenant, job)[0]
-            for job in self._command.jobs
-        )
+        if job.endswith("*"):
+            return machine.has_ready(tenant, job.removesuffix("*"))
+        waiting, *_ = machine.job_counts(tenant, job)
+        return bool(waiting)
 
     # ---- undelivered runs -------------------------------------------------------------------------------------------
 

@@ -98,16 +98,16 @@ class StoryReader:
         story = build_story(
             occurrence,
             shown or job_pb2.Job(),
-            [views.occurrence(each, listed=True) for each in machine.sharing_progress(row)],
-            views.wall_ms(),
-            [(each.attempt, _write_call(each.call)) for each in machine.calls_of(row)],
-            {each.key for each in machine.effects_of(row) if each.resolved},
-            self.results(row),
-            "" if job is None else unconfirmed_costs.blocking_command(machine, row, job),
-            self._list_rejected(row),
-            find_later_effects(machine, row) if row.attempt and may_continue else None,
-            lambda key: machine.can_drop_step(row, key),
-            self._list_past_doubts(row),
+            same_time=[views.occurrence(each, listed=True) for each in machine.sharing_progress(row)],
+            now_ms=views.wall_ms(),
+            reported=[(each.attempt, _write_call(each.call)) for each in machine.calls_of(row)],
+            settled={each.key for each in machine.effects_of(row) if each.resolved},
+            with_result=self.results(row),
+            settle_command="" if job is None else unconfirmed_costs.blocking_command(machine, row, job),
+            rejected=self._list_rejected(row),
+            later_effects=find_later_effects(machine, row) if row.attempt and may_continue else None,
+            can_drop=lambda key: machine.can_drop_step(row, key),
+            past_doubts=self._list_past_doubts(row),
         )
         if facts.count_not_done(occurrence):
             unused = [each.function for each in machine.unused_approvals(row)]
@@ -146,7 +146,8 @@ class StoryReader:
     def payload(self, row: Occurrence) -> bytes | None:
         """Return the occurrence's payload. A success drops a trigger's own, so the job's must not stand in for it."""
         is_kept = row.state not in ENDED or row.resumable or row.state is OccurrenceState.UNKNOWN
-        if row.payload is not None or (row.origin is Origin.TRIGGER and not is_kept):
+        was_dropped = row.origin is Origin.TRIGGER and not is_kept
+        if row.payload is not None or was_dropped:
             return row.payload
         spec = self._views.spec_of(row.tenant, row.job, row.job_revision)
         return None if spec is None else spec.payload
@@ -168,5 +169,13 @@ def _read_call(call: job_pb2.Call, at: str) -> commands.Call:
         cost=cost_of(call.cost, f"{at}.cost") if call.HasField("cost") else None,
         fatal=call.fatal,
         notice=check.number(call.notice, f"{at}.notice", 0, max(job_pb2.CallNotice.values())),
-        **{name: check.text(text, f"{at}.{name}", most) for name, most in TEXTS if (text := getattr(call, name))},
+        **_read_texts(call, at),
     )
+
+
+def _read_texts(call: job_pb2.Call, at: str) -> dict[str, str]:
+    texts = {}
+    for name, most in TEXTS:
+        if text := getattr(call, name):
+            texts[name] = check.text(text, f"{at}.{name}", most)
+    return texts

@@ -112,7 +112,8 @@ class Tenants(Resource):
         else:  # the recent events, and as many older ones
             yield tenant_pb2.Use(kind=EVENTS, used=len(history), most=2 * events_max)
         for streams in (self._runtime.hub.watches, self._runtime.hub.observers):
-            used, most = (streams.used(tenant), streams.most(tenant)) if tenant else (streams.total, streams.limit)
+            used = streams.used(tenant) if tenant else streams.total
+            most = streams.most(tenant) if tenant else streams.limit
             yield tenant_pb2.Use(kind=streams.kind, used=used, most=most)
         yield from self._retained(tenant)
 

@@ -55,16 +55,19 @@ class TestMessages(Resource):
 
     def _configured_targets(self, tenant: str, name: str) -> dict[str, list[str]]:
         """Return the targets of a job, or else a tenant's defaults, each with the options that name it."""
-        scopes = [scope.hooks for owner in (tenant, "") if (scope := self._machine.default_webhooks.get(owner))]
+        defaults = [self._machine.default_webhooks.get(owner) for owner in (tenant, "")]
+        scopes = [each.hooks for each in defaults if each]
         approvers = []
         if name:
             if (job := self._machine.job(tenant, name)) is None:
                 raise job_gone(tenant, name)
             scopes.insert(0, job.spec.hooks)
             approvers = [("approval.notify", each) for each in dict.fromkeys((notify_of(job.spec), job.trusted_notify))]
-        named = [
-            (key, next(filter(None, (getattr(each, key) for each in scopes)), "")) for key in WebhookTargets._fields
-        ]
+        named = []
+        for option in WebhookTargets._fields:
+            candidates = [getattr(scope, option) for scope in scopes]
+            most_specific = next(filter(None, candidates), "")
+            named.append((option, most_specific))
         targets: dict[str, list[str]] = {}
         for option, target in (*named, *approvers):
             if target:

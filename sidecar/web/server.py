@@ -156,7 +156,8 @@ class DashboardServer(HttpServer):
         from google.protobuf.json_format import MessageToDict, ParseDict
 
         try:
-            if not isinstance(fields := json.loads(body or b"{}"), dict):
+            fields = json.loads(body or b"{}")
+            if not isinstance(fields, dict):
                 raise ValueError("the body is not a JSON object")
             request = ParseDict(fields, GetMessageClass(operation.method.input_type)())
         except Exception as error:  # noqa: BLE001 - bad input makes protobuf raise many types, even SystemError

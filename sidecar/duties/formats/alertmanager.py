@@ -70,10 +70,14 @@ def _alert(row: Notification, sender: Sender) -> dict[str, object]:
     description = "\n".join([cause_of(row), *advice_lines([row])])
     # Alertmanager's templates copy annotations into chats without escaping them.
     texts = {"summary": headline([row]), "description": description, "owner": shorten(row.owner, NAME_MAX)}
-    annotations = {key: escape_slack(text) for key, text in texts.items()} | {"runbook_url": found.get("Runbook", "")}
+    annotations = {key: escape_slack(text) for key, text in texts.items()}
+    annotations["runbook_url"] = found.get("Runbook", "")
     annotations["description"] = "\n".join([annotations["description"], *decision_lines([row], escape_slack)]).strip()
-    alert: dict[str, object] = {
-        "labels": {key: value for key, value in labels.items() if value},
-        "annotations": {key: value for key, value in annotations.items() if value},
-    }
-    return alert | ({"generatorURL": found["Dashboard"]} if "Dashboard" in found else {})
+    alert: dict[str, object] = {"labels": _without_empty(labels), "annotations": _without_empty(annotations)}
+    if "Dashboard" in found:
+        alert["generatorURL"] = found["Dashboard"]
+    return alert
+
+
+def _without_empty(fields: dict[str, str]) -> dict[str, str]:
+    return {key: value for key, value in fields.items() if value}

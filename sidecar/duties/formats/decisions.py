@@ -24,7 +24,12 @@ def decision_lines(rows: Sequence[Notification], escape: Callable[[str], str], c
     row = next((each for each in reversed(rows) if each.what == NEEDS_APPROVAL), None)
     if row is None:
         return []
-    return [escape(label) + (text if escape(text) == text else code + text + code) for label, text in _steps(row)]
+    lines = []
+    for label, text in _steps(row):
+        if escape(text) != text:
+            text = code + text + code
+        lines.append(escape(label) + text)
+    return lines
 
 
 def _steps(row: Notification) -> Iterator[tuple[str, str]]:

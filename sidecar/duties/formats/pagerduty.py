@@ -26,11 +26,16 @@ def body(rows: Sequence[Notification], sender: Sender) -> object:
     if last.is_ending:
         return event | {"event_action": "resolve"}
     lines = describe(rows, break_links, DETAILS_MAX, code="")
-    # An incident keeps its first title, so the title must also fit the jobs that join later.
-    summary = f"Many jobs of tenant {break_links(last.tenant)} need attention. " * bool(last.shared_ms) + lines[0]
+    summary = lines[0]
+    if last.shared_ms:
+        # An incident keeps its first title, so the title must also fit the jobs that join later.
+        summary = f"Many jobs of tenant {break_links(last.tenant)} need attention. {summary}"
+        source = "tenure"
+    else:
+        source = break_links(name_of(last)) or "tenure"
     payload = {
         "summary": summary.encode()[:SUMMARY_MAX].decode(errors="ignore"),
-        "source": "tenure" if last.shared_ms else break_links(name_of(last)) or "tenure",
+        "source": source,
         "severity": severity(rows),
         "timestamp": iso(last.wall_ms),
         "class": last.event,

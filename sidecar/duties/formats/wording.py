@@ -56,7 +56,8 @@ def iso(wall_ms: int) -> str:
 
 def shorten(text: str, most: int) -> str:
     """Return the text as one line of at most ``most`` characters, without control characters."""
-    line = " ".join("".join(each if each.isprintable() else " " for each in text).split())
+    printable = "".join(each if each.isprintable() else " " for each in text)
+    line = " ".join(printable.split())
     return line if len(line) <= most else f"{line[: most - 1]}…"
 
 
@@ -65,10 +66,14 @@ def cause_of(row: Notification) -> str:
         return f"no success by {_EPOCH + timedelta(milliseconds=row.due_ms):%Y-%m-%d %H:%M} UTC"
     if row.what == kinds.RECOVERED:
         return ""
-    reason, error = map(without_advice, (row.reason, row.error))
-    reason = in_words(reason) if row.event in (kinds.FAILED, kinds.MISSED) else reason
-    if row.what == kinds.HELD and (parsed := parse(reason)).why is Why.KEY_FORMAT:
-        reason = parsed.detail  # The other causes of a blocked job are ordinary words.
+    reason = without_advice(row.reason)
+    error = without_advice(row.error)
+    if row.event in (kinds.FAILED, kinds.MISSED):
+        reason = in_words(reason)
+    if row.what == kinds.HELD:
+        parsed = parse(reason)
+        if parsed.why is Why.KEY_FORMAT:
+            reason = parsed.detail  # The other causes of a blocked job are ordinary words.
     # Each part is shortened by itself, so that a long reason cannot push out the error.
     parts = [part for part in (reason, error) if part]
     if len(parts) == 2 and error in reason[:CAUSE_MAX]:
@@ -87,9 +92,16 @@ def headline(rows: Sequence[Notification]) -> str:
         line = "Test message from Tenure" + (f" for {name_of(last)}" if last.job else "")
     else:
         line = f"{_noun(last).capitalize()} {name_of(last)} {_story(rows)}"
-    cause = next(filter(None, map(cause_of, reversed(rows))), "").rstrip(".")
-    line += "." if not cause else f": {cause}." if cause_of(last) else f". The cause was: {cause}."
-    line += f" Owner: {shorten(last.owner, NAME_MAX)}." if last.owner else ""
+    causes = filter(None, map(cause_of, reversed(rows)))
+    latest_cause = next(causes, "").rstrip(".")
+    if not latest_cause:
+        line += "."
+    elif cause_of(last):
+        line += f": {latest_cause}."
+    else:
+        line += f". The cause was: {latest_cause}."
+    if last.owner:
+        line += f" Owner: {shorten(last.owner, NAME_MAX)}."
     return line + _time(last.wall_ms) + advise_settling([last])
 
 
@@ -150,9 +162,12 @@ def length(text: str) -> int:
 
 def _fit(line: str, escape: Callable[[str], str], most: int) -> str:
     kept = most
-    while (size := length(escaped := escape(shorten(line, kept)))) > most and kept > 1:
+    while True:
+        escaped = escape(shorten(line, kept))
+        size = length(escaped)
+        if size <= most or kept <= 1:
+            return escaped
         kept = max(1, min(kept, len(line)) * most // size)
-    return escaped
 
 
 def _summarize(subjects: Sequence[Sequence[Notification]]) -> list[str]:
@@ -203,7 +218,8 @@ def _approval_facts(row: Notification) -> list[str]:
 def _describe_arguments(arguments: str) -> str:
     """Return a line with JSON's escapes for the characters that ``shorten`` would drop."""
     start = arguments[:ARGUMENTS_MAX]
-    text = "".join(each if each.isprintable() else json.dumps(each)[1:-1] for each in start).replace("  ", r" \u0020")
+    text = "".join(each if each.isprintable() else json.dumps(each)[1:-1] for each in start)
+    text = text.replace("  ", r" \u0020")
     part = "" if start == arguments else f" (only the first {len(start)} of {len(arguments):,} characters)"
     return f"Arguments{part}: {text}"
 
@@ -216,7 +232,9 @@ def links(rows: Sequence[Notification], sender: Sender) -> dict[str, str]:
     if page and last.link:
         found["Approve or reject"] = f"{page}/approve.html#{last.link}"
     if runbooks := Counter(row.runbook_url for row in rows if row.runbook_url):
-        found["Runbook" if len(runbooks) == 1 else "Runbook (one of several)"] = runbooks.most_common(1)[0][0]
+        label = "Runbook" if len(runbooks) == 1 else "Runbook (one of several)"
+        commonest_url, _ = runbooks.most_common(1)[0]
+        found[label] = commonest_url
     if page:
         found["Dashboard"] = dashboard_url(rows, page)
     return {label: _encode_url(url) for label, url in found.items()}

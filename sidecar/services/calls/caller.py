@@ -320,20 +320,20 @@ class Admission:
         everywhere = needs is Role.ADMIN
         if operation.names_tenant:
             stated = request.tenant
-            if operation.allows_empty_tenant and not (stated or tenant):
-                if operation.needs_for_fleet is not None:
-                    needs = operation.needs_for_fleet
-                    everywhere = True
-            else:
+            if stated or tenant or not operation.allows_empty_tenant:
                 tenant = self._resolve_tenant(operation, peer, stated, tenant)
                 tenants = (tenant,)
+            elif operation.needs_for_fleet is not None:
+                needs = operation.needs_for_fleet
+                everywhere = True
         elif operation.names_by_item:
             items = getattr(request, operation.names_by_item)[:ITEMS_MAX]
             tenants = tuple(
                 self._resolve_tenant(operation, peer, item.tenant, tenant, f"{operation.names_by_item}[{index}].tenant")
                 for index, item in enumerate(items)
             )
-            tenant = tenant or next(iter(tenants), "")
+            if tenants and not tenant:
+                tenant = tenants[0]
         if operation.names:
             self._normalizer.normalize(request, tenant, operation.names)
         caller = Caller(
@@ -384,7 +384,8 @@ class Admission:
     ) -> str:
         if stream_tenant and stated in ("", stream_tenant):
             return stream_tenant
-        if (only := peer.access.tenant) and stated not in ("", only):
+        only = peer.access.tenant
+        if only and stated not in ("", only):
             # A nonexistent tenant gets the same error, so the caller cannot discover which tenants exist.
             message = f"{peer.access.identity} may act for tenant {only} only, not for {stated!r}"
             raise reject_caller(peer, operation.name, message, field=field, value=stated, tenant=only)

@@ -208,7 +208,8 @@ def choice(value: int, field: str, names: Mapping[int, str]) -> int:
 def enum(message: Any, field: str, *, required: bool = True) -> int:
     """Validate and return an enum field. A required field must not have the value 0."""
     values = message.DESCRIPTOR.fields_by_name[field].enum_type.values
-    return choice(getattr(message, field), field, {v.number: v.name for v in values if v.number or not required})
+    allowed = {value.number: value.name for value in values if value.number or not required}
+    return choice(getattr(message, field), field, allowed)
 
 
 def labels(value: Mapping[str, str]) -> tuple[tuple[str, str], ...]:

@@ -97,7 +97,8 @@ class Page:
     def take(self, name: str, item: Message) -> bool:
         """Count the item toward the page, or return False if it does not fit. The first item always fits."""
         size = item.ByteSize()
-        if self._count == self._size or (self._count and self._bytes + size > ITEM_BYTES_MAX):
+        is_too_large = self._count > 0 and self._bytes + size > ITEM_BYTES_MAX
+        if self._count == self._size or is_too_large:
             return False
         self._count += 1
         self._bytes += size

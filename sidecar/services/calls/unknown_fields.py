@@ -59,8 +59,10 @@ def _first_in(message: Any, at: str, deep: bool = True) -> tuple[str, int, str] 
             for index, item in enumerate(islice(getattr(message, name), ITEMS_MAX)):
                 if found := _first_in(item, f"{start}{name}[{index}]"):
                     return found
-        elif message.HasField(name) and (found := _first_in(getattr(message, name), f"{start}{name}")):
-            return found
+        elif message.HasField(name):
+            found = _first_in(getattr(message, name), f"{start}{name}")
+            if found:
+                return found
     return None
 
 

@@ -27,7 +27,8 @@ def list_attention(
     exhausted = {(each.tenant, each.name) for each in budgets if any(map(_is_used_up, each.uses))}
     for problem in problems:
         occurrences[problem.cause] += problem.occurrences
-        blocked += not problem.occurrences
+        if not problem.occurrences:
+            blocked += 1
         if problem.shortage is not None:
             exhausted.add(problem.shortage.budget.key)
     budget_names = ["/".join(filter(None, key)) for key in sorted(exhausted)]

@@ -85,9 +85,11 @@ class Group(NamedTuple):
             message.doubt.cause = first.doubt.cause
             message.question.CopyFrom(ask_group(first.doubt.cause, first.doubt.function))
         can_retry = example.can_retry or first.cause != JobCause.JOB_CAUSE_HELD
-        if can_retry and (state := _retry_state(first)) is not None:
+        state = _retry_state(first)
+        if can_retry and state is not None:
             message.retry_state = job_pb2.OccurrenceState.ValueType(state)
-            states = sorted({state, *(row.state for health in self.members for row in health.failed_triggers.examples)})
+            trigger_states = {row.state for health in self.members for row in health.failed_triggers.examples}
+            states = sorted({state, *trigger_states})
             message.retry_states.extend(job_pb2.OccurrenceState.ValueType(each) for each in states)
             message.prefix_is_exact = all(_is_exact(message.job_prefix, set(names), each, scan) for each in states)
         if first.shortage is not None or first.cause == JobCause.JOB_CAUSE_BUDGET_MISSING:
@@ -151,7 +153,9 @@ def _keys(health: JobHealth) -> list[tuple[object, ...]]:
 
 
 def _retry_state(health: JobHealth) -> OccurrenceState | None:
-    return health.about.state if health.about is not None and health.cause in _RETRYABLE and not health.killed else None
+    if health.about is None or health.cause not in _RETRYABLE or health.killed:
+        return None
+    return health.about.state
 
 
 def _is_exact(prefix: str, names: set[str], state: OccurrenceState, scan: Sequence[JobHealth]) -> bool:

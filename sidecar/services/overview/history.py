@@ -61,12 +61,15 @@ class OccurrenceCounts:
 
     def forget(self, first: int) -> None:
         """Drop the counts of deleted jobs and of time buckets before ``first``."""
-        for key in [key for key in self._by_job if self._machine.job(*key) is None]:
-            _, counts = self._by_job.pop(key)
-            self._by_tenant[key[0]].subtract(counts)
+        deleted = [key for key in self._by_job if self._machine.job(*key) is None]
+        for tenant, name in deleted:
+            _, counts = self._by_job.pop((tenant, name))
+            self._by_tenant[tenant].subtract(counts)
         for total in self._by_tenant.values():
-            for old in [key for key, count in total.items() if key[0] < first or not count]:
-                del total[old]
+            for key, count in list(total.items()):
+                bucket = key[0]
+                if bucket < first or not count:
+                    del total[key]
 
     def summarize(self, tenant: str, first: int) -> overview_pb2.Lately:
         total = self._by_tenant.get(tenant, Counts())

@@ -38,15 +38,21 @@ class JobHolds:
     def describe(self) -> Iterator[JobHealth]:
         """Yield one problem for each kind, longest held first."""
         for kind, row in sorted(self._oldest.items(), key=lambda item: item[1].ended_ms):
+            if isinstance(kind, str):
+                doubt = None
+                detail = kind
+            else:
+                doubt = kind
+                detail = f"{kind.function or 'an effect'}: {describe_cause(kind.cause)}"
             yield JobHealth(
                 self._job,
                 JobCondition.JOB_CONDITION_HELD,
                 JobCause.JOB_CAUSE_HELD,
                 row,
                 row.ended_wall_ms,
-                kind if isinstance(kind, str) else f"{kind.function or 'an effect'}: {describe_cause(kind.cause)}",
+                detail,
                 occurrences=self._counts[kind],
-                doubt=None if isinstance(kind, str) else kind,
+                doubt=doubt,
                 error=self._find_error(row, kind),
             )
 

@@ -35,7 +35,9 @@ class Nodes:
         for node in sorted({own, *status.peers}):
             report = heard.get(node, PeerReport(Vitals(), 0))
             vitals = report.vitals
-            connected = node == own or status.peers[node][0]
+            connected = True
+            if node != own:
+                connected, _, _ = status.peers[node]
             yield overview_pb2.NodeSummary(
                 node_id=node,
                 release=status.versions[node].release,

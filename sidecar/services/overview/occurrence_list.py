@@ -85,7 +85,9 @@ class _Query:
             self.scope += [self._key_hash, str(self._by_time), *map(str, self._doubt or ())]
 
     def matches(self, row: Occurrence) -> bool:
-        if self._state not in (None, row.state) or row.ended_wall_ms < self._since_ms or (self._held and not row.held):
+        if self._state not in (None, row.state) or row.ended_wall_ms < self._since_ms:
+            return False
+        if self._held and not row.held:
             return False
         if self._words not in row.key_words and row_key(row) != self._find_by_whole_key(row.tenant, row.job):
             return False
@@ -109,12 +111,17 @@ class _Query:
         """Yield the occurrences after a page position, newest first. Ties are ordered by tenant and job."""
         reached, before = _parse_position(after)
         last = tuple(reached.split("/", 1))
-        including = before and (before[0], before[1] + 1)
-        walks = (
-            self._walk(tenant, name, including if (tenant, name) > last else before)
-            for tenant in tenants
-            for name in ([self._job] if self._job else self._list_jobs(tenant, ""))
-        )
+        including = None
+        if before is not None:
+            due_ms, sequence = before
+            including = (due_ms, sequence + 1)
+        walks = []
+        for tenant in tenants:
+            names = [self._job] if self._job else self._list_jobs(tenant, "")
+            for name in names:
+                # A job that sorts after the page's last one has not yet listed its occurrence at the same position.
+                start = including if (tenant, name) > last else before
+                walks.append(self._walk(tenant, name, start))
         return iter(heapq.merge(*walks, key=lambda row: (-row.due_ms, -row.sequence)))
 
     def _list_jobs(self, tenant: str, after: str) -> Iterator[str]:
@@ -125,7 +132,10 @@ class _Query:
             return self._machine.walk_occurrences(tenant, job, before, held=self._held)
         triggered = self._find_by_whole_key(tenant, job)
         row = self._machine.occurrence(*triggered) if triggered else None
-        return iter([row] if row and (before is None or (row.due_ms, row.sequence) < before) else [])
+        if row is None:
+            return iter([])
+        is_in_range = before is None or (row.due_ms, row.sequence) < before
+        return iter([row] if is_in_range else [])
 
     def _find_by_whole_key(self, tenant: str, job: str) -> OccurrenceKey | None:
         record = self._machine.record(tenant, trigger_record_key(job, self._key_hash))

@@ -17,7 +17,7 @@ from itertools import chain, islice
 from tenure.v1 import cluster_pb2, job_pb2, overview_pb2
 from tenure.v1.overview_pb2 import JobCause, JobCondition
 
-from sidecar.core.jobs.occurrence_rows import ENDED, OccurrenceState
+from sidecar.core.jobs.occurrence_rows import ENDED, Occurrence, OccurrenceState
 from sidecar.core.jobs.specification import Delivery
 from sidecar.services.calls import fields as check
 from sidecar.services.calls.caller import Caller, allows_empty_tenant
@@ -175,18 +175,21 @@ class Overviews(Resource):
         scan = [health for tenant in tenants for health in self._scans[tenant].jobs]
         troubled = sorted((health for health in scan if health.troubled), key=lambda health: -health.condition)
         groups = [group for tenant in tenants for group in self._scans[tenant].groups]
-        selected = next((group.members for group in groups if group.group_id == request.group_id), [])
-        wanted = list(
-            _matching(selected if request.group_id else scan, request.search.casefold(), set(request.conditions))
-        )
+        selected = scan
+        if request.group_id:
+            selected = next((group.members for group in groups if group.group_id == request.group_id), [])
+        wanted = list(_matching(selected, request.search.casefold(), set(request.conditions)))
         scope = ("overview", caller.tenant, request.search, request.group_id, *map(str, sorted(request.conditions)))
         page = Page(scope, request.page_size, request.page_token)
-        after = tuple(page.after.split("/", 1))
-        rest = [health for health in wanted if (health.job.tenant, health.job.name) > after] if page.after else wanted
+        rest = wanted
+        if page.after:
+            after = tuple(page.after.split("/", 1))
+            rest = [health for health in wanted if (health.job.tenant, health.job.name) > after]
         switches = [row for row in self._machine.switches(None, False, "", sys.maxsize) if row.tenant in ("", *tenants)]
         postponed = [health for health in scan if health.postponed]
         problems = [health for group in groups for health in group.members]
-        causes = Counter(cause for cause, _ in {(health.cause, health.name) for health in problems})
+        distinct_problems = {(health.cause, health.name) for health in problems}
+        causes = Counter(cause for cause, _ in distinct_problems)
         held = sum(self._scans[tenant].held for tenant in tenants)
         nodes = list(self._nodes.all(warnings=not caller.peer.access.tenant))
         approvals_total = self._machine.count_approvals(tenants)
@@ -195,8 +198,9 @@ class Overviews(Resource):
         shared = [each for each in self._machine.shared_limits(None) if each[0].tenant in (FLEET, *tenants)]
         approvals = islice(self._machine.approvals(tenants), SHOWN_MAX)
         leases = self._leases.select_notable(tenants, LEASES_MAX + 1)
+        shown_troubled = [] if request.omit_troubled else troubled[:SHOWN_MAX]
         return overview_pb2.GetOverviewResponse(
-            troubled=[self._summary(health) for health in troubled[: 0 if request.omit_troubled else SHOWN_MAX]],
+            troubled=[self._summary(health) for health in shown_troubled],
             troubled_total=len(troubled),
             switches=[self._views.switch(row) for row in switches[:SHOWN_MAX]],
             switches_total=len(switches),
@@ -237,8 +241,13 @@ class Overviews(Resource):
 
     def _costliest(self, scan: Iterable[JobHealth]) -> list[JobHealth]:
         costs = self._machine.estimates.costs
-        rows = ((costs.get((health.job.tenant, health.job.name)), health) for health in scan if costs)
-        totals = ((row.total.usd_micros, row.total.tokens, health) for row, health in rows if row and row.total)
+        if not costs:
+            return []
+        totals = []
+        for health in scan:
+            row = costs.get((health.job.tenant, health.job.name))
+            if row and row.total:
+                totals.append((row.total.usd_micros, row.total.tokens, health))
         return [health for _, _, health in heapq.nlargest(COSTLIEST_MAX, totals, key=lambda each: each[:2])]
 
     def _teams(self, tenants: Iterable[str]) -> Iterator[overview_pb2.Team]:
@@ -290,11 +299,8 @@ class Overviews(Resource):
         if health.troubled:
             summary.since_wall_ms = health.since_ms
             summary.otherwise = self._describe_default_outcome(health)
-            summary.explanation = "; ".join(
-                filter(
-                    None, (self._explainer.describe_lateness(job), _describe_triggers(health), self._explain(health))
-                )
-            )
+            parts = (self._explainer.describe_lateness(job), _describe_triggers(health), self._explain(health))
+            summary.explanation = "; ".join(filter(None, parts))
         if about is not None:
             summary.due_wall_ms = about.due_ms
             summary.sequence = about.sequence
@@ -320,11 +326,7 @@ class Overviews(Resource):
         job = health.job
         about = health.about
         if health.condition == JobCondition.JOB_CONDITION_HELD:
-            if about is not None and (doubts := self._machine.effect_counts(about)[1]):
-                if doubts == self._machine.count_path_holds(about):
-                    return "it stays held until an operator accepts the new path or gives it up"
-                return "it stays held until its effects in doubt are settled; later occurrences still run"
-            return "it stays held until an operator retries or resolves it"
+            return self._describe_end_of_hold(about)
         if health.failed_triggers.total:
             return "the work of these triggers stays undone, even if later occurrences succeed"
         if health.cause == JobCause.JOB_CAUSE_AUTOMATIC_PAUSE:
@@ -348,6 +350,15 @@ class Overviews(Resource):
         return (
             f"it is due again at {utc(job.next_due_ms)}" if job.next_due_ms > 0 else "it is not scheduled to run again"
         )
+
+    def _describe_end_of_hold(self, row: Occurrence | None) -> str:
+        if row is not None:
+            doubts = self._machine.effect_counts(row)[1]
+            if doubts and doubts == self._machine.count_path_holds(row):
+                return "it stays held until an operator accepts the new path or gives it up"
+            if doubts:
+                return "it stays held until its effects in doubt are settled; later occurrences still run"
+        return "it stays held until an operator retries or resolves it"
 
 
 def _describe_triggers(health: JobHealth) -> str:

@@ -54,7 +54,12 @@ class Notifications:
         held = machine.events_from(first, machine.limits.events_max)
         self._by_session: dict[str, deque[Event]] = {}
         # The cluster time from which this node has every event. It is 0 if the whole history is retained.
-        self._since_ms = 0 if first == 1 else held[0].cluster_ms if held else machine.stamp.cluster_ms
+        if first == 1:
+            self._since_ms = 0
+        elif held:
+            self._since_ms = held[0].cluster_ms
+        else:
+            self._since_ms = machine.stamp.cluster_ms
         self._revision = 0
         self.on_events(held)
 
@@ -79,24 +84,17 @@ class Notifications:
         if not events:
             self._by_session.pop(session.session, None)
         held = {(lease.name, token): lease for lease, token in machine.session_leases(session.session)}
+        delivered = [run for run in machine.session_runs(session.session) if not run.undelivered]
+        has_every_event = session.opened_ms >= self._since_ms or self._since_ms + repeat_ms < now_ms
         response = session_pb2.RenewSessionResponse(
             ttl_ms=session.ttl_ms,
-            interrupted_runs=[
-                build_run_interrupted(run, now_ms)
-                for run in machine.session_runs(session.session)
-                if run.interrupt_cause and not run.undelivered
-            ],
-            changed_shares=[
-                build_allowance_changed(machine, run)
-                for run in machine.session_runs(session.session)
-                if run.change.version and not run.undelivered
-            ],
-            lost_leases=[
-                build_lease_killed(*each) for each, lease in held.items() if is_killed(machine, lease, each[1])
-            ],
-            told_all=len(events) < NOTIFICATIONS_MAX
-            and (session.opened_ms >= self._since_ms or self._since_ms + repeat_ms < now_ms),
+            interrupted_runs=[build_run_interrupted(run, now_ms) for run in delivered if run.interrupt_cause],
+            changed_shares=[build_allowance_changed(machine, run) for run in delivered if run.change.version],
+            told_all=has_every_event and len(events) < NOTIFICATIONS_MAX,
         )
+        for (name, token), lease in held.items():
+            if is_killed(machine, lease, token):
+                response.lost_leases.append(build_lease_killed(name, token))
         for event in events:
             if event.kind is Kind.RUN_ENDED:
                 response.lost_runs.add(run_id=event.run, cause=event.cause)

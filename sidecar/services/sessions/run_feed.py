@@ -84,7 +84,8 @@ class RunFeed:
                 continue
             run = self._views.run(row)
             size += run.ByteSize()
-            if row.undelivered or (runs and size > ATTACHED_BYTES_MAX):
+            fits = not runs or size <= ATTACHED_BYTES_MAX
+            if row.undelivered or not fits:
                 run = job_pb2.Run(run_id=row.run, token=row.token)
                 self._queue_assignment(row)
             else:
@@ -130,7 +131,8 @@ class RunFeed:
 
     def _queue_allowance(self, row: Run) -> None:
         """Queue a changed allowance, once. A run that has not been sent yet will carry its allowance itself."""
-        if row.change.version and (row.claimed or row.run in self._known) and row.run not in self._allowance_waiting:
+        was_sent = row.claimed or row.run in self._known
+        if row.change.version and was_sent and row.run not in self._allowance_waiting:
             self._allowance_waiting.add(row.run)
             self._waiting.append((_ALLOWANCE, row.run, ""))
 

@@ -92,12 +92,11 @@ class Streams:
         method = session_pb2.DESCRIPTOR.services_by_name["SessionService"].methods_by_name["Connect"]
         self.operation = Operation(method, self.connect, session_pb2.Attach.DESCRIPTOR)
         # Keyed by the field name in the ``Operation.body`` oneof.
-        self.operations = {
-            body.name: operation
-            for body in session_pb2.Operation.DESCRIPTOR.oneofs_by_name["body"].fields
-            for operation in operations
-            if operation.method.input_type == body.message_type
-        }
+        self.operations: dict[str, Operation] = {}
+        for body in session_pb2.Operation.DESCRIPTOR.oneofs_by_name["body"].fields:
+            for operation in operations:
+                if operation.method.input_type == body.message_type:
+                    self.operations[body.name] = operation
         self._switch_pushes: dict[tuple[str, int, int], session_pb2.Push] = {}
         runtime.proposer.on_halt.append(self._on_halt)
         runtime.proposer.on_level.append(self._on_level)
@@ -518,7 +517,8 @@ class AgentStream:
         self._end_if_unread()
 
     def _end_if_unread(self) -> None:
-        if self._outbox.overfull or (self._feed is not None and self._feed.overfull):
+        feed_is_overfull = self._feed is not None and self._feed.overfull
+        if self._outbox.overfull or feed_is_overfull:
             self._end_error = problem(Problem.SLOW_READER, "the agent did not read its responses in time")
             self._over.set()
 

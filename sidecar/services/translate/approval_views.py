@@ -70,7 +70,8 @@ def _warn_of_twin(machine: Machine, row: Occurrence) -> list[str]:
         if progress_key(other) == progress_key(row) or 0 < other.ended_ms < row.created_ms:
             continue
         effect = machine.idempotency_key(other) + suffix
-        if any(each.effect == effect and (each.question or each.approved) for each in machine.actions_of(other)):
+        twins = (each for each in machine.actions_of(other) if each.effect == effect)
+        if any(each.question or each.approved for each in twins):
             return [
                 f"The occurrence due {utc(other.due_ms)} has asked for the same effect. If both are approved, it "
                 'happens twice. With key= and scope="job", it happens once.'

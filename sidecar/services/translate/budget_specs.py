@@ -50,10 +50,14 @@ def doubt_of(request: Any, level: int) -> Cost:
 def causes_of(request: Any, level: int) -> Causes:
     """Return why a report's cost is unconfirmed. A cause that is not understood must not get the report rejected."""
     in_doubt = request.in_doubt
-    if level < Feature.COST_CAUSES or not (in_doubt.usd_micros or in_doubt.tokens):
+    has_amount = in_doubt.usd_micros or in_doubt.tokens
+    if level < Feature.COST_CAUSES or not has_amount:
         return ()
-    stated = (each for each in in_doubt.causes[:REPORTED_CAUSES_MAX] if each.count > 0)
-    known = ((each.code if unconfirmed.is_code(each.code) else unconfirmed.UNKNOWN, each.count) for each in stated)
+    known = []
+    for cause in in_doubt.causes[:REPORTED_CAUSES_MAX]:
+        if cause.count > 0:
+            code = cause.code if unconfirmed.is_code(cause.code) else unconfirmed.UNKNOWN
+            known.append((code, cause.count))
     return unconfirmed.combine(known) or ((unconfirmed.UNKNOWN, 1),)
 
 

@@ -114,6 +114,8 @@ def _budget(machine: Machine, row: Budget, tenants: Collection[str], lost: Itera
     spenders = machine.budgets.spenders[row.key].values() if row.account(first).spent else ()
     seen = (each for each in spenders if each.job[0] in tenants)
     counted = [each for each in lost if each.revision > opened]
+    latest_unsettled = heapq.nlargest(UNSETTLED_SHOWN_MAX, counted, key=lambda each: each.revision)
+    top_spenders = heapq.nlargest(SPENDERS_SHOWN_MAX, seen, key=lambda each: each.spent.of(first.unit))
     return budget_pb2.Budget(
         tenant=row.tenant,
         name=row.name,
@@ -125,12 +127,9 @@ def _budget(machine: Machine, row: Budget, tenants: Collection[str], lost: Itera
         raised_reason=row.raised.reason,
         waiting=machine.count_budget_waiters(row.key),
         skipped_total=row.skipped,
-        unsettled=map(unsettled_message, heapq.nlargest(UNSETTLED_SHOWN_MAX, counted, key=lambda each: each.revision)),
+        unsettled=map(unsettled_message, latest_unsettled),
         unsettled_total=len(counted),
-        spenders=[
-            _spender(machine, row, each)
-            for each in heapq.nlargest(SPENDERS_SHOWN_MAX, seen, key=lambda each: each.spent.of(first.unit))
-        ],
+        spenders=[_spender(machine, row, each) for each in top_spenders],
     )
 
 
@@ -146,11 +145,12 @@ def _spender(machine: Machine, row: Budget, spender: Spender) -> budget_pb2.Budg
 
 
 def _shortfall(machine: Machine, row: Budget, cap: Cap, tenants: Collection[str]) -> int:
-    needs = [each for each in machine.list_budget_needs(row.key) if each[0] in tenants]
+    needs = [(tenant, need, count) for tenant, need, count in machine.list_budget_needs(row.key) if tenant in tenants]
     needed = sum(need.of(cap.unit) * count for _, need, count in needs)
     if not needed:
         return 0
-    spent = max(row.account(cap).seen_by(tenant).spent.of(cap.unit) for tenant in {each[0] for each in needs})
+    waiting_tenants = {tenant for tenant, _, _ in needs}
+    spent = max(row.account(cap).seen_by(tenant).spent.of(cap.unit) for tenant in waiting_tenants)
     missing = spent + machine.budgets.reserved(row.key).of(cap.unit) + needed - row.most(cap)
     return min(max(0, missing), SUM_MAX)
 
@@ -197,13 +197,13 @@ def allowance(machine: Machine, keys: Collection[Key], granted: Cost, cap: Cost)
 def run_allowance(machine: Machine, run: Run) -> job_pb2.Share | None:
     """Build the message for a run's current allowance. A changed allowance has one even if no budget is left."""
     message = allowance(machine, run.share.budgets, run.allowance, run.share.cap)
-    if message is not None and (fallback := _fallback(machine, run)):
-        message.MergeFrom(job_pb2.Share(fallback=cost_message(fallback)))
-        if not run.share.granted:
-            # Limit both units, so that the cluster learns of the run's first paid call, whichever unit it reserves.
-            message.usd_micros = 0
-            message.tokens = 0
     if message is not None:
+        if fallback := _fallback(machine, run):
+            message.MergeFrom(job_pb2.Share(fallback=cost_message(fallback)))
+            if not run.share.granted:
+                # Limit both units, so that the cluster learns of the run's first paid call, whichever unit it reserves.
+                message.usd_micros = 0
+                message.tokens = 0
         message.free = machine.estimates.is_free((run.tenant, run.job))
     if run.change.version:
         message = message or job_pb2.Share()

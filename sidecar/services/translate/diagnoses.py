@@ -29,7 +29,8 @@ def diagnose(
         # A request for approval has its own lines for the decision.
         if occurrence is not None and not row.approval and len(rows) <= STORIES_MAX:
             facts["diagnosis"] = _summarize(tell(occurrence).story)
-        if (found := _find_unconfirmed(machine, row, occurrence)) and found.causes:
+        found = _find_unconfirmed(machine, row, occurrence)
+        if found and found.causes:
             facts["unconfirmed"] = {"tenant": found.tenant, "causes": dict(found.causes)}
         diagnosed.append(replace(row, facts=json.dumps(facts).encode()) if facts else row)
     return diagnosed
@@ -60,7 +61,8 @@ def _find_occurrence(machine: Machine, row: Notification) -> Occurrence | None:
 
 
 def _find_unconfirmed(machine: Machine, row: Notification, occurrence: Occurrence | None) -> Settlement | None:
-    if occurrence is not None and (job := machine.job(row.tenant, row.job)) is not None:
+    job = machine.job(row.tenant, row.job)
+    if occurrence is not None and job is not None:
         return find_blocking(machine, occurrence, job)
     budget = machine.budgets.table.get((row.tenant, row.budget))
     if budget is None or row.is_ending:

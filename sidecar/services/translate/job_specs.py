@@ -88,8 +88,11 @@ def _plain_reader(field: Any, holds: type, bound: field_bounds.Bound | None) -> 
         return lambda value, _: value
     if holds is int:
         return lambda value, at: check.number(value, at, bound.low, bound.high)
-    sized = check.payload if holds is bytes else check.required_text if bound.low else check.text
-    return lambda value, at: sized(value, at, bound.high)
+    if holds is bytes:
+        return lambda value, at: check.payload(value, at, bound.high)
+    if bound.low:
+        return lambda value, at: check.required_text(value, at, bound.high)
+    return lambda value, at: check.text(value, at, bound.high)
 
 
 def _choice(value: int, at: str, enum: Any) -> int:
@@ -264,7 +267,7 @@ _OWN_READERS: dict[tuple[type, str], Reader] = {
     (JobSpec, "canary"): lambda message, at: _read(s.Canary, message, at),
     (JobSpec, "expected_by"): _expected_by,
     (JobSpec, "limits"): _limits,
-    (JobSpec, "budget"): lambda name, at: name and check.job_name(name, at),
+    (JobSpec, "budget"): lambda name, at: check.job_name(name, at) if name else "",
     (JobSpec, "approval"): budget_specs.approval_of,
     **{(JobSpec, name): webhooks.target for name in s.WebhookTargets._fields},
     (s.Canary, "label"): lambda label, at: check.identifier(label, at, LABEL_BYTES_MAX),
@@ -398,7 +401,9 @@ def warnings_of(spec: JobSpec, wall_ms: int, flag_since_ms: int = 0, *, applied:
 
     Set ``applied`` if the specification is being applied now. That adds a check for a schedule that lies in the past.
     """
-    found = [f"schedule.zone: {warning}"] if (warning := zones.warning(spec.schedule.zone)) else []
+    found = []
+    if warning := zones.warning(spec.schedule.zone):
+        found.append(f"schedule.zone: {warning}")
     if applied and spec.schedule.kind is not ScheduleKind.MANUAL and not _has_next(spec, wall_ms):
         found.append("schedule: all its due times are in the past; the job runs only when triggered")
     if spec.starting_deadline_ms < LEADER_CHANGE_MS:

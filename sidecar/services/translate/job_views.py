@@ -163,6 +163,9 @@ class Views:
         all_done = row.state is OccurrenceState.SUCCEEDED and not row.succeeded_token
         left_work = row.state in ENDED and not all_done
         no_retry = self._machine.why_no_retry(row) if left_work else None
+        result_type = job_pb2.ResultType.ValueType(row.result_type)
+        if _lacks_result(row):
+            result_type = job_pb2.RESULT_TYPE_NOT_KEPT
         return job_pb2.Occurrence(
             tenant=row.tenant,
             job=row.job,
@@ -176,9 +179,7 @@ class Views:
             session_id=run.session if run is not None else "",
             error=row.error,
             result=b"" if listed else row.result,
-            result_type=job_pb2.RESULT_TYPE_NOT_KEPT
-            if _lacks_result(row)
-            else job_pb2.ResultType.ValueType(row.result_type),
+            result_type=result_type,
             ended_wall_ms=row.ended_wall_ms,
             first_due_wall_ms=row.first_due_ms or row.due_ms,
             count=row.count,
@@ -220,7 +221,7 @@ class Views:
         if self._spans is not None:
             own = self._spans.sample(own, trigger)
         has_stored = bool(self._machine.steps_of(row) or self._machine.journal_of(row))
-        return job_pb2.Run(
+        message = job_pb2.Run(
             run_id=row.run,
             tenant=row.tenant,
             job=row.job,
@@ -244,27 +245,14 @@ class Views:
             interrupted=bool(row.interrupt_cause),
             interrupt_cause=row.interrupt_cause,
             interrupt_reason=row.interrupt_reason,
-            agent=session.agent if session is not None else "",
-            host=session.host if session is not None else "",
-            estimated_cost_micros=spec.estimated_cost_micros if spec is not None else 0,
-            session_remaining_ms=max(0, session.deadline_ms - now_ms) if session is not None else 0,
-            due_local=zones.iso(row.due_ms, spec.schedule.zone) if spec is not None else "",
-            zone=spec.schedule.zone if spec is not None else "",
-            slash_keys=occurrence is not None and occurrence.slash_keys,
-            may_overlap=spec is not None and spec.overlap is Overlap.ALLOW,
-            at_most_once=spec is not None and spec.delivery is Delivery.AT_MOST_ONCE,
             share=budget_views.run_allowance(self._machine, row),
             spent=cost_message(row.share.spent),
             in_doubt=unconfirmed_message([booked_by(row)]),
             feature_level=self._machine.level,
             limits=row.limits,
-            retries=occurrence.retries if occurrence is not None else 0,
             may_have_steps=row.attempt > 1 or row.origin is Origin.BACKFILL or has_stored,
-            restored=occurrence is not None and self._machine.is_restored(occurrence),
             has_effects=self._machine.has_records(row),
             has_path=self._machine.has_path(row),
-            checkpoint_revision=occurrence.checkpoint_revision if occurrence is not None else 0,
-            succeeded_token=occurrence.succeeded_token if occurrence is not None else 0,
             decisions=[
                 job_pb2.ActionDecision(
                     key=each.key, approved=each.approved, actor=each.actor, reason=each.reason, effect=each.effect
@@ -272,6 +260,23 @@ class Views:
                 for each in (() if listed else self._machine.decisions(row))
             ],
         )
+        if session is not None:
+            message.agent = session.agent
+            message.host = session.host
+            message.session_remaining_ms = max(0, session.deadline_ms - now_ms)
+        if spec is not None:
+            message.estimated_cost_micros = spec.estimated_cost_micros
+            message.due_local = zones.iso(row.due_ms, spec.schedule.zone)
+            message.zone = spec.schedule.zone
+            message.may_overlap = spec.overlap is Overlap.ALLOW
+            message.at_most_once = spec.delivery is Delivery.AT_MOST_ONCE
+        if occurrence is not None:
+            message.slash_keys = occurrence.slash_keys
+            message.retries = occurrence.retries
+            message.restored = self._machine.is_restored(occurrence)
+            message.checkpoint_revision = occurrence.checkpoint_revision
+            message.succeeded_token = occurrence.succeeded_token
+        return message
 
     # ---- switches ---------------------------------------------------------------------------------------------------
 
@@ -299,10 +304,15 @@ class Views:
 
     def switch(self, row: Switch, *, counted: bool = True) -> switch_pb2.Switch:
         """Build a switch's message. With ``counted``, include the number of runs still in progress."""
-        scope = switch_pb2.SWITCH_SCOPE_JOB if row.job else switch_pb2.SWITCH_SCOPE_TENANT
+        if not row.tenant:
+            scope = switch_pb2.SWITCH_SCOPE_FLEET
+        elif row.job:
+            scope = switch_pb2.SWITCH_SCOPE_JOB
+        else:
+            scope = switch_pb2.SWITCH_SCOPE_TENANT
         return switch_pb2.Switch(
             switch_id=row.switch,
-            scope=scope if row.tenant else switch_pb2.SWITCH_SCOPE_FLEET,
+            scope=scope,
             tenant=row.tenant,
             job=row.job,
             mode=switch_pb2.SwitchMode.ValueType(row.mode),

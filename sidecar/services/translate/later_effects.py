@@ -33,7 +33,8 @@ def find_later_effects(machine: Machine, row: Occurrence) -> EffectList | None:
     found: dict[str, ListedEffect] = {}
     for key, record, effect in later:
         is_related = row.payload is None or effect.occurrence in sharing
-        if is_related and key not in found and (key in own or effect.placement.key_definition):
+        may_recur = key in own or effect.placement.key_definition
+        if is_related and may_recur and key not in found:
             found[key] = ListedEffect(name=effect.name, detail=effect.detail, note=_note(record, effect, own.get(key)))
     if not found:
         return None
@@ -66,5 +67,10 @@ def _list_later(machine: Machine, row: Occurrence) -> list[tuple[Record, Effect]
 def _note(record: Record, effect: Effect, own: Record | None) -> str:
     _, _, due_ms, _ = effect.occurrence
     there = "done" if record.state is RecordState.COMPLETED else "begun"
-    here = "not begun" if own is None else "also done" if own.state is RecordState.COMPLETED else "also begun"
+    if own is None:
+        here = "not begun"
+    elif own.state is RecordState.COMPLETED:
+        here = "also done"
+    else:
+        here = "also begun"
     return f"{there} by the occurrence due {utc(due_ms)}, {here} by this one"

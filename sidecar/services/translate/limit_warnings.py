@@ -15,7 +15,11 @@ def unset(name: str) -> str:
 
 def warnings(machine: Machine, tenant: str, spec: JobSpec) -> list[str]:
     """Return a warning for each limit that the job names but that has no maximum in either the tenant or the fleet."""
-    return [unset(name) for name in spec.limits if not any(_has_bound(machine, each, name) for each in (tenant, ""))]
+    found = []
+    for name in spec.limits:
+        if not _has_bound(machine, tenant, name) and not _has_bound(machine, "", name):
+            found.append(unset(name))
+    return found
 
 
 def _has_bound(machine: Machine, tenant: str, name: str) -> bool:

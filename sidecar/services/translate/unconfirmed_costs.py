@@ -92,7 +92,12 @@ def add_to_story(machine: Machine, row: Occurrence, story: story_pb2.Story) -> N
         if ended is not None and ended.correction is not None:
             period.cost.usd_micros = ended.reported.usd_micros
             period.cost.tokens = ended.reported.tokens
-        booked = ended.booked if ended else booked_by(active) if active else Booked()
+        if ended:
+            booked = ended.booked
+        elif active:
+            booked = booked_by(active)
+        else:
+            booked = Booked()
         if (message := unconfirmed_message([booked])) is not None:
             period.in_doubt.CopyFrom(message)
 

@@ -107,12 +107,11 @@ def list_undelivered(machine: Machine, tenant: str = "", job: str = "") -> list[
     found = machine.job(tenant, job) if job else None
     budgets = () if found is None else machine.budgets.covering(tenant, found.spec.budget)
     outboxes = [machine.outboxes.get(each, {}) for each in {tenant, ""}] if job else [machine.notifications]
-    rows = [
-        row
-        for outbox in outboxes
-        for row in outbox.values()
-        if row.trouble and (not job or (row.tenant, row.job) == (tenant, job) or (row.tenant, row.budget) in budgets)
-    ]
+    rows = []
+    for outbox in outboxes:
+        rows += [row for row in outbox.values() if row.trouble]
+    if job:
+        rows = [row for row in rows if (row.tenant, row.job) == (tenant, job) or (row.tenant, row.budget) in budgets]
     return sorted(rows, key=lambda row: row.number)
 
 

@@ -64,4 +64,7 @@ def object_of(machine: Machine, command: Any) -> str:
         return row.job if row is not None and row.tenant == command.tenant else command.approval
     if isinstance(command, ApplyJobs):
         return shorten(", ".join(job.name for job in command.jobs), OBJECT_BYTES_MAX)
-    return next((found for name in ("job", "name", "key", "run") if (found := getattr(command, name, ""))), "")
+    for field in ("job", "name", "key", "run"):
+        if found := getattr(command, field, ""):
+            return found
+    return ""

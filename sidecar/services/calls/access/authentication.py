@@ -85,14 +85,15 @@ class CertificateAuthenticator(Authenticator):
 
         ``name`` is the certificate's subject name, or empty if the client presented no certificate.
         """
-        found = [match for uri in uris if (match := self._role.fullmatch(uri))]
+        found = [match for match in map(self._role.fullmatch, uris) if match]
         if not found:
             return Access(name, self._default_role) if name else self._access
-        tenant = unquote(found[0][1])
-        role = found[0][2].upper()
-        # A certificate with several role URIs is ambiguous, so it gets no role.
-        known = role in Role.__members__ and len(found) == 1
-        return Access(name, Role[role] if known else Role.NOBODY, "" if tenant == ALL_TENANTS else tenant)
+        quoted_tenant, role_name = found[0].group(1, 2)
+        tenant = unquote(quoted_tenant)
+        role = Role.__members__.get(role_name.upper(), Role.NOBODY)
+        if len(found) > 1:
+            role = Role.NOBODY  # A certificate with several role URIs is ambiguous.
+        return Access(name, role, "" if tenant == ALL_TENANTS else tenant)
 
 
 class VoterHistory(Protocol):

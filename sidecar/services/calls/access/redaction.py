@@ -77,8 +77,10 @@ def _hide(message: Message, field: FieldDescriptor, value: Any) -> Any:
         return conceal(value)
     if visibility is Visibility.WEBHOOK:
         return hide_url(value)
-    if visibility is Visibility.STORED_REASON and not (field.name == "reason" and _is_agent_report(message)):
-        return conceal(mark_stored(value))
+    if visibility is Visibility.STORED_REASON:
+        is_from_agent = field.name == "reason" and _is_agent_report(message)
+        if not is_from_agent:
+            return conceal(mark_stored(value))
     return HIDDEN.encode() if isinstance(value, bytes) else HIDDEN
 
 

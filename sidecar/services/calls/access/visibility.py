@@ -151,12 +151,19 @@ _TABLE: Mapping[Visibility, str] = {
         VoterVersion node_id release
     """,
 }
-CLASSIFIED: Mapping[str, Visibility] = {
-    f"tenure.v1.{message}.{field}": visibility
-    for visibility, lines in _TABLE.items()
-    for message, *fields in map(str.split, lines.strip().splitlines())
-    for field in fields
-}
+
+
+def _parse_table() -> dict[str, Visibility]:
+    classified = {}
+    for visibility, lines in _TABLE.items():
+        for line in lines.strip().splitlines():
+            message, *fields = line.split()
+            for field in fields:
+                classified[f"tenure.v1.{message}.{field}"] = visibility
+    return classified
+
+
+CLASSIFIED: Mapping[str, Visibility] = _parse_table()
 
 
 def visibility_of(field: FieldDescriptor) -> Visibility:
