@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable
 
 from sidecar.core.apply_file import Files
 from sidecar.core.coordination.leases import Leases
+from sidecar.core.coordination.records import Records
 from sidecar.core.coordination.requests import Requests
 from sidecar.core.coordination.sessions import Session, SessionCallbacks, Sessions
 from sidecar.core.coordination.steps import Steps
@@ -61,8 +62,9 @@ from sidecar.core.jobs.tombstones import Tombstones
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.events import Kind
 from sidecar.core.kernel.part import EndedSession, Part
-from sidecar.core.legacy.level_1 import Level1Occurrences, Level1RunStarts
-from sidecar.core.legacy.level_2 import Level2Records
+from sidecar.core.legacy.level_1 import Level1History, Level1Keys
+from sidecar.core.legacy.level_2 import Level2Doubts
+from sidecar.core.legacy.level_3 import Level3Evidence
 
 # The actor that is recorded for changes that the cluster makes on its own.
 CLUSTER_ACTOR = "tenure"
@@ -75,14 +77,13 @@ def with_callbacks(kind: Callable[[Context, Wiring], Part]) -> PartFactory:
     return lambda context: kind(context, context.part(Wiring))
 
 
-# All parts, in order of construction, which is also the order in which their hooks and listeners are called. A class
-# from legacy/ stands for the part that it extends.
+# All parts, in order of construction, which is also the order in which their hooks and listeners are called.
 PARTS: tuple[PartFactory, ...] = (
     # coordination
-    Tenants, with_callbacks(Sessions), Requests, with_callbacks(Switches), Leases, Level2Records, Steps,
+    Tenants, with_callbacks(Sessions), Requests, with_callbacks(Switches), Leases, Records, Steps,
     # jobs
     StartRate, with_callbacks(SharedLimits), with_callbacks(Jobs), Restoration, Repeats,
-    with_callbacks(Level1Occurrences), Holds, Retries, Runs, ScopeIndex, JobScope, Workers, RunEnds, Level1RunStarts,
+    with_callbacks(Occurrences), Holds, Retries, Runs, ScopeIndex, JobScope, Workers, RunEnds, RunStarts,
     Progress, LateOutcomes, Tombstones, Definitions, LimitQueues, CallLog,
     # budgets
     Budgets, Estimates, RunCosts, Corrections, Spending, Coverage,
@@ -92,6 +93,14 @@ PARTS: tuple[PartFactory, ...] = (
 )  # fmt: skip
 
 
+def _add_seams(context: Context) -> None:
+    """Add the rules of older releases (legacy/). They have no state, and look up a part only when they are called."""
+    context.add(Level1Keys(context))
+    context.add(Level1History(context))
+    context.add(Level2Doubts())
+    context.add(Level3Evidence(context))
+
+
 class Wiring(SessionCallbacks, SwitchCallbacks, SharedLimitCallbacks, JobCallbacks, OccurrenceCallbacks):
     """Creates the parts and routes their callbacks. A part must not use a callback in its constructor."""
 
@@ -99,6 +108,7 @@ class Wiring(SessionCallbacks, SwitchCallbacks, SharedLimitCallbacks, JobCallbac
         self._context = context
         self.parts: list[Part] = []
         context.add(self)
+        _add_seams(context)
         for factory in factories:
             part = factory(context)
             context.add(part)

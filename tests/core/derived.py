@@ -1,9 +1,10 @@
-"""What a machine derives from its tables must equal what a fresh machine derives from the same tables."""
+"""A machine's derived state must equal that of a fresh machine with the same tables."""
 
 from __future__ import annotations
 
 from sidecar.core.jobs.runs.scope_index import ScopeIndex
 from sidecar.core.machine import Machine
+from tests.core.invariants import check_occurrences
 
 
 def restored(machine: Machine) -> Machine:
@@ -13,6 +14,7 @@ def restored(machine: Machine) -> Machine:
 
 
 def check_derived(machine: Machine) -> None:
+    check_occurrences(machine)
     again = restored(machine)
     assert derived(machine) == derived(again)
     assert again.digest() == machine.digest()
@@ -103,7 +105,7 @@ def derived_of_jobs(machine: Machine) -> dict[str, object]:
         "held": (list(occurrences.held_order), {key: index.held for key, index in occurrences.by_job.items()}),
         "approval order": {scope: list(order) for scope, order in occurrences.approval_order.items()},
         "audit numbers": machine._audit._numbers,
-        "pending": (occurrences.pending, occurrences._history),
+        "pending": (occurrences.pending, occurrences.history_rows),
         "expiries": sorted(occurrences.expiries._armed),
         "expiries of tenants": sorted(key for each in occurrences._expiries_of.values() for key in each._armed),
         "runs of sessions": dict(sorted(runs.by_session.items())),

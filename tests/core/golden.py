@@ -134,7 +134,7 @@ class Scenario:
         return c.RequestKey(tenant, self.id(stream[1]), "", int(stream[2]), int(stream[3] or 0))
 
     def restore(self) -> list[str]:
-        """What the lines before have derived is what a restore derives."""
+        """Check that a restore derives the same state as the earlier lines did."""
         check_derived(self.machine)
         self.machine = restored(self.machine)
         return []

@@ -108,7 +108,7 @@ class _Writer:
         return self.chance.choice(writers)()
 
     def slip(self) -> c.Command:
-        """What a client does that is confused, late, or somebody else's."""
+        """Return a command of a client that is confused, late, or not the owner."""
         name = self.chance.choice(NAMES)
         session = self.session()
         key = self.chance.choice(KEYS)

@@ -345,7 +345,7 @@ class World:
         return c.AcknowledgeInterrupt(tenant=run.tenant, session=session, run=name, token=token, detail="stopped")
 
     def disturb(self) -> c.Command:
-        """What came with level 2; before the raise it may not be proposed."""
+        """Return a command of level 2, which must not be proposed before the level is raised."""
         if self.machine.level < 2:
             return c.SetLevel(level=2, release="0.2.0", actor="ann") if self.one_in(3) else c.Tick()
         rows = [run for run in self.machine.runs("t", "", 0, ALL) if run.undelivered]
@@ -386,7 +386,7 @@ class World:
         )
 
     def record(self) -> c.Command:
-        """Of the effect of an occurrence, by somebody who did it beside the schedule."""
+        """Return a command for the record of an occurrence's effect, made outside the schedule."""
         tenant, name = self.pick(JOBS)
         rows = self.machine.occurrences(tenant, name, None, 5)
         if not rows:
@@ -418,7 +418,7 @@ def next_due(schedule: s.Schedule, after_ms: int) -> int:
 
 
 def live(world: World, steps: int, tell: Callable[[str], object] = print) -> None:
-    """What was done is told when it fails: the sequence is the report."""
+    """Run the steps, and report their sequence if one fails."""
     try:
         for _ in range(steps):
             world.step()

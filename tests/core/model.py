@@ -1,4 +1,4 @@
-"""What the machine should do, written again in the plainest way: lists, loops, and no regard for speed.
+"""A plain model of the machine, with lists and loops, and no regard for speed.
 
 It knows nothing of the machine's code. Outcomes are short tuples: a word, then what matters of the result.
 """

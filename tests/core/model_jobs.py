@@ -1,4 +1,4 @@
-"""What must hold of jobs, occurrences, runs and switches, judged from outside: by commands, results, events and reads.
+"""The invariants of jobs, occurrences, runs and switches, checked only through commands, results, events and reads.
 
 The simulator's checker keeps the account of what was announced. This judge adds what needs the machine at hand after
 every command: its tables, its next deadline, and a twin that is restored now and then.
@@ -181,7 +181,7 @@ class Judge:
         return bool(session.connection) and session.node not in self.away
 
     def check_not_suppressed(self, event: Event, key: Key) -> None:
-        """What was due under a switch does not start, also when it was settled after the clear.
+        """Check that an occurrence that was due under a switch does not start, even if settled after the clear.
 
         A clock that steps back comes by the same times again.
         """

@@ -1,4 +1,4 @@
-"""Who gets an occurrence goes by the specification at the time of the attempt, whenever that has come."""
+"""The specification at the time of an attempt decides which agent gets the occurrence."""
 
 from __future__ import annotations
 

@@ -447,7 +447,7 @@ class AgainstModel(RuleBasedStateMachine):
 
 
 def holders_by_events(events: list[Event]) -> dict[str, list[int]]:
-    """Who holds what, from nothing but the change stream: never more than the capacity allows."""
+    """Derive each lease's holders from the events alone, and check that they fit its capacity."""
     held: dict[str, list[int]] = {}
     for event in events:
         if event.kind is Kind.LEASE_GRANTED:

@@ -15,6 +15,7 @@ from sidecar.core.kernel.levels import Since
 from sidecar.core.kernel.snapshot import Table
 from sidecar.core.machine import Machine
 from tests.core.derived import check_derived
+from tests.core.invariants import check_occurrences
 from tests.core.scenarios import Scenario, find_difference, read_scenarios, restore
 
 # Earlier releases have only the logs of history.py.
@@ -29,6 +30,14 @@ def read(release: str) -> list[Scenario]:
 
 def test_scenarios_replay_to_recorded_digests(release: str) -> None:
     assert [found for each in read(release) if (found := find_difference(each))] == []
+
+
+def test_occurrences_keep_their_invariants_after_every_entry(release: str) -> None:
+    for scenario in read(release):
+        machine = restore(scenario.before)
+        for entry in scenario.entries:
+            machine.apply(entry.stamp, entry.request)
+            check_occurrences(machine)
 
 
 def test_snapshots_restore_to_recorded_digests(release: str) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import sidecar.core
-from sidecar.core import machine
+from sidecar.core import machine, wiring
 from sidecar.core.coordination.sessions import Sessions
 from sidecar.core.coordination.switches import Switches
 from sidecar.core.extensions.approvals.approvals import Approvals
@@ -54,6 +54,14 @@ def test_machine_missing_required_component_cannot_be_constructed(
     others = [factory for factory, part in zip(PARTS, parts, strict=True) if not isinstance(part, missing)]
     monkeypatch.setattr(machine, "PARTS", others)
     with pytest.raises(KeyError, match="StartChecks" if missing is Gates else missing.__name__):
+        Machine()
+
+
+@pytest.mark.parametrize("rule", ["Level1Keys", "Level1History", "Level2Doubts", "Level3Evidence"])
+def test_machine_missing_a_seam_cannot_be_constructed(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    (seam,) = getattr(wiring, rule).__bases__
+    monkeypatch.setattr(wiring, rule, lambda *_: object())
+    with pytest.raises(KeyError, match=seam.__name__):
         Machine()
 
 

@@ -22,7 +22,7 @@ from sidecar.core.jobs.runs.progress import Progress
 from sidecar.core.jobs.runs.starts import RunStarts
 from sidecar.core.kernel.results import Rejected
 from sidecar.core.kernel.snapshot import Stored
-from sidecar.core.legacy.level_1 import Level1Occurrences, Level1RunStarts
+from sidecar.core.legacy.level_1 import Level1Keys
 from sidecar.duties.scheduler import Scheduler
 
 # ---- jobs: due times -------------------------------------------------------------------------------------------------
@@ -76,7 +76,7 @@ def stamp_a_wrong_time() -> Patches:
 @register_mutant("jobs", breaks="effect-never effect-partial")
 def key_an_occurrence_without_its_due_time() -> Patches:
     """Give all occurrences of a job the same idempotency key, so that later occurrences skip their work."""
-    yield Level1Occurrences, "key_of", lambda self, row: f"job/{row.job}"
+    yield Occurrences, "key_of", lambda self, row: f"job/{row.job}"
 
 
 # ---- jobs: runs ------------------------------------------------------------------------------------------------------
@@ -195,13 +195,13 @@ def drop_steps_at_a_retry() -> Patches:
 @register_mutant("jobs-effects", breaks="key-changed")
 def give_any_client_a_later_attempt() -> Patches:
     """Give a retry to a 0.1.0 client, although an earlier attempt used the newer format of idempotency keys."""
-    yield Level1RunStarts, "_began_with_plain_keys", lambda self, row: False
+    yield Level1Keys, "_began_with_plain_keys", lambda self, row: False
 
 
 @register_mutant("jobs-effects", breaks="path-ignored")
 def give_any_client_a_recorded_path() -> Patches:
     """Give an occurrence with a decorated effect to a client that does not follow its recorded path."""
-    yield RunStarts, "_needs_newer_client", lambda self, row, session, claimed: None
+    yield RunStarts, "_would_ignore_path", lambda self, row, session: False
 
 
 @register_mutant("jobs-effects", "jobs-agents", breaks="attempts")

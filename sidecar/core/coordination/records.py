@@ -33,6 +33,7 @@ Rules
 from __future__ import annotations
 
 import heapq
+from abc import ABC, abstractmethod
 from collections.abc import Container
 from enum import IntEnum, unique
 from itertools import islice
@@ -211,6 +212,18 @@ class RecordFollower(Protocol):
     def needs(self, record: Record) -> bool: ...
 
 
+class OldDoubts(ABC):
+    """The seam for older clients, which report an effect in doubt as a final failure. legacy/ implements it."""
+
+    @abstractmethod
+    def is_reported(self, command: FailRecord, record: Record) -> bool:
+        """Return whether this report of a failure means a doubt."""
+
+    @abstractmethod
+    def is_stored(self, record: Record) -> bool:
+        """Return whether such a report was stored as a failure, before the record was known to be an effect."""
+
+
 class Records(Part):
     """The table of records. Its commands arrive through progress.py and late_outcomes.py."""
 
@@ -219,6 +232,7 @@ class Records(Part):
         self._sessions = context.part(Sessions)
         self._leases = context.part(Leases)
         self._switches = context.part(Switches)
+        self._old_doubts = context.seam(OldDoubts)
         self.table = {(row.tenant, row.key): row for row in context.stored.rows(RECORDS)}
         # The remaining attributes are derived from the table.
         usages = context.part(Tenants).usage
@@ -352,6 +366,10 @@ class Records(Part):
     def link(self, tenant: str, key: str, effect: Effect, begun: RecordBegun) -> RecordBegun:
         """Mark a record as an effect of an occurrence. ``begun`` is the result of ``begin``, and is returned."""
         record = self.table[(tenant, key)]
+        if self._old_doubts.is_stored(record):
+            record = self._with_outcome(replace(record, effect=effect), RecordState.UNKNOWN, error=record.error)
+            self._put(record)
+            return self.answer_from(record)
         if record.effect is not None and begun.outcome is not BeginOutcome.NEW:
             if record.state not in _AWAITING_OUTCOME:
                 return begun
@@ -402,7 +420,7 @@ class Records(Part):
         if command.took_effect:
             ended = self._with_outcome(record, RecordState.COMPLETED, error=command.error or NOT_KEPT)
             return Done(revision=self._store_report(ended, command, "result not kept"))
-        if command.in_doubt:
+        if command.in_doubt or self._old_doubts.is_reported(command, record):
             ended = self._with_outcome(record, RecordState.UNKNOWN, error=command.error)
             return Done(revision=self._store_report(ended, command, "in doubt"))
         state = RecordState.RETRYABLE if command.retryable else RecordState.FAILED

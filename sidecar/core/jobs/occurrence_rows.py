@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from enum import IntEnum, unique
 from hashlib import blake2b
-from typing import Annotated, Protocol
+from typing import TYPE_CHECKING, Annotated, Protocol
 
 import msgspec
 
@@ -89,124 +89,191 @@ class TimelineEntry(msgspec.Struct, frozen=True, kw_only=True, array_like=True, 
     identity: Annotated[str, Since(Feature.AUTHORS)] = ""  # authenticated, unlike ``actor``
 
 
-class Occurrence(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
+# The order in which snapshots store the fields of ``Occurrence``. A new field goes last, and none is moved or removed.
+STORED_ORDER = (
+    "tenant", "job", "due_ms", "sequence", "origin", "state", "job_revision", "created_ms", "created_wall_ms",
+    "ready_ms", "start_by_ms", "priority", "reason", "attempt", "run", "checkpoint", "payload", "result", "error",
+    "ended_ms", "ended_wall_ms", "expires_ms", "first_due_ms", "count", "held", "canary", "shadow", "steps",
+    "disturbed", "awaits_report", "despite_pause", "postponed", "traceparent", "slash_keys", "cost",
+    "approved_revision", "wait", "waited", "needed", "may_exceed", "doubted", "cancelled_for", "needs_plain_keys",
+    "disturbed_before_progress", "parked", "resumable", "retries", "attempts_before_retry", "nothing_since_backup",
+    "one_shot", "lost_allowance", "deferrals_in_a_row", "triggered_by", "by_operator", "reports_costs",
+    "checkpoint_revision", "needs_paths", "asked", "forgotten", "spared", "result_type", "restarts", "restart_series",
+    "succeeded_token", "handed_over", "outage_since_ms", "key_words", "capped_by_unconfirmed",
+)  # fmt: skip
+
+# A field keeps the position that a base class has given it. So ``Occurrence`` can declare its fields in any order.
+if TYPE_CHECKING:
+    _InStoredOrder = msgspec.Struct
+else:
+    _InStoredOrder = msgspec.defstruct("_InStoredOrder", STORED_ORDER, frozen=True, kw_only=True, gc=False)
+
+
+class Occurrence(_InStoredOrder, frozen=True, kw_only=True, array_like=True, gc=False):
     """One due time of a job and its outcome.
 
-    The key is (tenant, job, due_ms, sequence). ``sequence`` is 0 for a scheduled occurrence. For a trigger or a
-    backfill it is the revision that created the occurrence.
+    Each group of fields starts with its invariants, which hold between applies. tests/core/invariants.py checks them.
     """
+
+    # ---- identity: which due time this is ----------------------------------------------------------------------------
+    # * The key is (tenant, job, due_ms, sequence).
+    # * Triggers and backfills have a ``sequence``, and no other rows do.
+    # * ``first_due_ms`` is at most ``due_ms``. Only a MISSED row stands for several due times.
 
     tenant: str
     job: str
-    due_ms: int
-    sequence: int
+    due_ms: int  # wall time
+    sequence: int  # the revision that created the trigger or the backfill
     origin: Origin
-    state: OccurrenceState
-    job_revision: int
-    created_ms: int
-    created_wall_ms: int
-    # The earliest start and the starting deadline, in cluster milliseconds.
-    ready_ms: int
-    start_by_ms: int
-    priority: int = 0
-    reason: str = ""  # see reasons.py
-    attempt: int = 0
-    run: str = ""  # id of the current run, if any
-    checkpoint: bytes = b""
-    payload: bytes | None = None  # overrides the job's payload
-    result: bytes = b""
-    error: str = ""
-    ended_ms: int = 0
-    ended_wall_ms: int = 0
-    expires_ms: int = 0  # cluster time at which the row leaves the history
     # A row can stand for a range of missed due times: ``count`` of them, from ``first_due_ms`` to ``due_ms``.
     first_due_ms: int = 0
     count: int = 1
-    held: bool = False
+
+    # ---- request: who asked for the work, and on which terms ---------------------------------------------------------
+    # * Only a trigger has ``despite_pause``, ``traceparent`` or ``key_words``.
+    # * Only a trigger or a backfill has an author, and neither is ever ``one_shot``.
+
+    job_revision: int
+    created_ms: int
+    created_wall_ms: int
+    priority: int = 0
     canary: bool = False
     shadow: bool = False
-    steps: tuple[TimelineEntry, ...] = ()
-    # The number of attempts that ended because their worker was stopped or lost.
-    disturbed: Annotated[int, Since(Feature.LOST_WORKERS)] = 0
-    # True while the occurrence briefly waits for the job's previous run to report its end. If no report arrives, the
-    # two overlap, and the overlap policy skips this occurrence.
-    awaits_report: Annotated[bool, Since(Feature.OVERLAP_WAITS)] = False
+    # True if the job was a one-shot job when the occurrence was created. Such an occurrence is queued instead of
+    # skipped, even if the job later gets a recurring schedule ("Accepted work" in occurrences.py).
+    one_shot: Annotated[bool, Since(Feature.ACCEPTED_WORK)] = False
+    # The authenticated author, and whether that author is an operator.
+    triggered_by: Annotated[str, Since(Feature.AUTHORS)] = ""
+    by_operator: Annotated[bool, Since(Feature.OPERATOR_RIGHTS)] = False
     # True if the occurrence was triggered manually while the job was paused.
     despite_pause: Annotated[bool, Since(Feature.JOB_POLICIES)] = False
-    # The number of attempts that ended with a deferral.
-    postponed: Annotated[int, Since(Feature.DEFERRALS)] = 0
     # The W3C trace context of the caller that triggered the occurrence.
     traceparent: Annotated[str, Since(Feature.TRACING)] = ""
-    # True if the attempts use the effect keys of older clients (legacy/level_1.py).
-    slash_keys: Annotated[bool, Since(Feature.UNIQUE_KEYS)] = False
-    # The total cost that the finished attempts have reported.
-    cost: Annotated[Cost, Since(Feature.BUDGETS)] = NOTHING
-    approved_revision: Annotated[int, Since(Feature.APPROVALS)] = 0
+    # The hashes of the words in the trigger's key, by which a person can search.
+    key_words: Annotated[bytes, Since(Feature.KEY_WORDS)] = b""
+
+    # ---- state: where the occurrence is in its life ------------------------------------------------------------------
+    # * A row has a ``run`` exactly while it is RUNNING. That run is active, and is the row's latest attempt.
+    # * The timeline has at most ``TIMELINE_MAX`` entries.
+
+    state: OccurrenceState
+    reason: str = ""  # see reasons.py
+    run: str = ""  # the run's id
+    steps: tuple[TimelineEntry, ...] = ()  # the timeline
+
+    # ---- waiting: when the next attempt may start --------------------------------------------------------------------
+    # * Only a PENDING row is ``parked``.
+    # * A row with a ``wait`` has ``waited``, and a row that has ``waited`` is PENDING or RETRYING.
+
+    # The earliest start and the starting deadline, in cluster milliseconds. See ``has_deadline``.
+    ready_ms: int
+    start_by_ms: int
+    # True while the occurrence waits for a pause or a drain to end. It has no starting deadline meanwhile.
+    parked: Annotated[bool, Since(Feature.ACCEPTED_WORK)] = False
+    # True if the occurrence was queued to wait briefly for the job's previous run to report its end. If no report
+    # arrives, the two overlap, and the overlap policy skips this occurrence. A start does not clear the field.
+    awaits_report: Annotated[bool, Since(Feature.OVERLAP_WAITS)] = False
     # ``wait`` is set while the occurrence waits for an approval or a budget (gates.py). ``waited`` records that there
     # was such a wait, and stays true until the next attempt starts.
     wait: Annotated[Wait | None, Since(Feature.BUDGETS)] = None
     waited: Annotated[bool, Since(Feature.BUDGETS)] = False
-    # ``needed`` is the smallest amount that the next attempt needs from its budgets. ``may_exceed`` lists the budgets
-    # that an approver has allowed that attempt to exceed.
-    needed: Annotated[Cost, Since(Feature.BUDGETS)] = NOTHING
-    may_exceed: Annotated[tuple[Key, ...], Since(Feature.BUDGETS)] = ()
-    # The number of attempts that ended with an effect in doubt.
-    doubted: Annotated[int, Since(Feature.EFFECTS)] = 0
-    # If the occurrence was cancelled while the outcome of one of its effects was unknown, the reason for the
-    # cancellation. The occurrence ends as cancelled once all such effects are resolved.
-    cancelled_for: Annotated[str, Since(Feature.EFFECTS)] = ""
-    # True while the occurrence waits for a client that forms today's effect keys (legacy/level_1.py).
-    needs_plain_keys: Annotated[bool, Since(Feature.STABLE_KEYS)] = False
-    # The value of ``disturbed`` when the occurrence last reached a new step or effect. The difference between the two
-    # is the number of workers that the occurrence has lost without making progress.
-    disturbed_before_progress: Annotated[int, Since(Feature.EFFECTS)] = 0
-    # True while a pending occurrence waits for a pause or a drain to end. It has no starting deadline meanwhile.
-    parked: Annotated[bool, Since(Feature.ACCEPTED_WORK)] = False
-    # True if the occurrence has ended and still has the payload and the checkpoint that a retry needs.
-    resumable: Annotated[bool, Since(Feature.ACCEPTED_WORK)] = False
+    # The revision of the job for which the occurrence was approved, or 0.
+    approved_revision: Annotated[int, Since(Feature.APPROVALS)] = 0
+
+    # ---- attempts: how many have started, and which do not count against ``attempts_max`` ----------------------------
+    # * No attempt is exempted twice, so ``attempts_counted`` is never negative.
+    # * Only a row with ``retries`` has ``attempts_before_retry``.
+
+    attempt: int = 0  # the number of the latest attempt, or 0 before the first
+    # The attempts that do not count, by how they ended (runs/ends.py).
+    disturbed: Annotated[int, Since(Feature.LOST_WORKERS)] = 0  # the worker was stopped or lost
+    handed_over: Annotated[int, Since(Feature.HAND_OVERS)] = 0  # a stopping worker handed it over
+    postponed: Annotated[int, Since(Feature.DEFERRALS)] = 0  # with a deferral
+    doubted: Annotated[int, Since(Feature.EFFECTS)] = 0  # with an effect in doubt
+    asked: Annotated[int, Since(Feature.ACTION_APPROVALS)] = 0  # by asking for the approval of actions
+    restarts: Annotated[int, Since(Feature.JOURNAL)] = 0  # with an immediate restart
     # How often a command has retried the ended occurrence (retries.py). Each such retry grants ``attempts_max`` new
     # attempts, so ``attempts_before_retry`` stores how many attempts were used before the latest retry.
     retries: Annotated[int, Since(Feature.ACCEPTED_WORK)] = 0
     attempts_before_retry: Annotated[int, Since(Feature.ACCEPTED_WORK)] = 0
-    # True if an operator has stated that no effect without a record happened before the last restore.
-    nothing_since_backup: Annotated[bool, Since(Feature.SAFE_RESTORE)] = False
-    # True if the job was a one-shot job when the occurrence was created. Such an occurrence is queued instead of
-    # skipped, even if the job later gets a recurring schedule ("Accepted work" in occurrences.py).
-    one_shot: Annotated[bool, Since(Feature.ACCEPTED_WORK)] = False
-    # The amount that lost attempts may have spent without reporting it. It counts against the job's cap (run_caps.py).
-    lost_allowance: Annotated[Cost, Since(Feature.RUN_CAPS)] = NOTHING
+
+    # ---- streaks: the counts that keep exempt attempts from repeating in a tight loop --------------------------------
+    # * No streak is longer than its total: ``disturbed``, ``postponed`` or ``restarts``.
+
+    # The value of ``disturbed`` when the occurrence last reached a new step or effect. The difference between the two
+    # is the number of workers that the occurrence has lost without making progress.
+    disturbed_before_progress: Annotated[int, Since(Feature.EFFECTS)] = 0
     # The number of deferrals since the occurrence last made progress (deferrals.py).
     deferrals_in_a_row: Annotated[int, Since(Feature.DEFERRAL_BACKOFF)] = 0
-    # The authenticated author of a trigger or a backfill, and whether that author is an operator.
-    triggered_by: Annotated[str, Since(Feature.AUTHORS)] = ""
-    by_operator: Annotated[bool, Since(Feature.OPERATOR_RIGHTS)] = False
-    # True if the worker of a finished attempt has reported a cost. Unlike ``cost``, it ignores corrections.
-    reports_costs: Annotated[bool, Since(Feature.COST_LEDGER)] = False
-    # The revision at which ``checkpoint`` got its content.
-    checkpoint_revision: Annotated[int, Since(Feature.RECORDED_PATHS)] = 0
-    # True while the occurrence waits for a client that follows its recorded path (runs/starts.py).
-    needs_paths: Annotated[bool, Since(Feature.RECORDED_PATHS)] = False
-    # The number of attempts that ended by asking for the approval of actions.
-    asked: Annotated[int, Since(Feature.ACTION_APPROVALS)] = 0
-    # The row's due times that another occurrence may have run before it left the history (repeats.py).
-    forgotten: Annotated[Spans, Since(Feature.SAFE_REPEATS)] = ()
-    # True if the outcome is unknown, and ``history_count`` spares the row as it spares a ``resumable`` one.
-    spared: Annotated[bool, Since(Feature.SAFE_REPEATS)] = False
-    result_type: Annotated[ResultType, Since(Feature.RESULT_TYPES)] = ResultType.INFERRED
-    # The number of attempts that were restarted at once and at no cost (runs/ends.py), and the first and the last
-    # attempt of the latest unbroken series of them.
-    restarts: Annotated[int, Since(Feature.JOURNAL)] = 0
-    restart_series: Annotated[tuple[int, int], Since(Feature.JOURNAL)] = (0, 0)
-    # The fencing token of the last run that succeeded with effects not done. A plain success clears it.
-    succeeded_token: Annotated[int, Since(Feature.RETRIED_SUCCESSES)] = 0
-    # The number of attempts that a stopping worker has handed over.
-    handed_over: Annotated[int, Since(Feature.HAND_OVERS)] = 0
     # When a provider first failed among ``deferrals_in_a_row``, or 0. It has no meaning while there are none.
     outage_since_ms: Annotated[int, Since(Feature.OUTAGES)] = 0
-    # The hashes of the words in the trigger's key, by which a person can search.
-    key_words: Annotated[bytes, Since(Feature.KEY_WORDS)] = b""
+    # The first and the last attempt of the latest unbroken series of restarts.
+    restart_series: Annotated[tuple[int, int], Since(Feature.JOURNAL)] = (0, 0)
+
+    # ---- inputs: the data that the next attempt starts from ----------------------------------------------------------
+    # * Only a row with a known outcome is ``resumable``. Without that, such a row has no payload and no checkpoint.
+    # * A success is ``resumable`` only if it has a ``succeeded_token``.
+
+    payload: bytes | None = None  # overrides the job's payload
+    checkpoint: bytes = b""
+    # The revision at which ``checkpoint`` got its content.
+    checkpoint_revision: Annotated[int, Since(Feature.RECORDED_PATHS)] = 0
+    # True if the occurrence has ended and still has the payload and the checkpoint that a retry needs.
+    resumable: Annotated[bool, Since(Feature.ACCEPTED_WORK)] = False
+    # True if the latest outcome was unknown. ``history_count`` spares such a row as it spares a ``resumable`` one.
+    spared: Annotated[bool, Since(Feature.SAFE_REPEATS)] = False
+    # The fencing token of the last run that succeeded with effects not done. A plain success clears it.
+    succeeded_token: Annotated[int, Since(Feature.RETRIED_SUCCESSES)] = 0
+
+    # ---- outcome: how and when the occurrence ended ------------------------------------------------------------------
+    # * The three times are 0 while the row is unfinished. Afterwards, ``expires_ms`` is later than ``ended_ms``.
+    # * Only an UNKNOWN row is ``held``, and only a held row has ``cancelled_for``.
+
+    result: bytes = b""
+    result_type: Annotated[ResultType, Since(Feature.RESULT_TYPES)] = ResultType.INFERRED
+    error: str = ""  # also that of the last attempt, while the occurrence is unfinished
+    ended_ms: int = 0
+    ended_wall_ms: int = 0
+    expires_ms: int = 0  # cluster time at which the row leaves the history
+    held: bool = False  # for review; the row does not expire meanwhile
+    # If the occurrence was cancelled while the outcome of one of its effects was unknown, the reason for the
+    # cancellation. The occurrence ends as cancelled once all such effects are resolved.
+    cancelled_for: Annotated[str, Since(Feature.EFFECTS)] = ""
+
+    # ---- costs: the amounts that were spent, and that the next attempt needs (extensions/budgets) --------------------
+    # * A start uses up ``needed`` and ``may_exceed``, so a RUNNING row has neither.
+    # * Only a row that has started has a ``cost`` or a ``lost_allowance``.
+
+    # The total cost that the finished attempts have reported.
+    cost: Annotated[Cost, Since(Feature.BUDGETS)] = NOTHING
+    # True if the worker of a finished attempt has reported a cost. Unlike ``cost``, it ignores corrections.
+    reports_costs: Annotated[bool, Since(Feature.COST_LEDGER)] = False
+    # The amount that lost attempts may have spent without reporting it. It counts against the job's cap (run_caps.py).
+    lost_allowance: Annotated[Cost, Since(Feature.RUN_CAPS)] = NOTHING
     # True if the job's cap has ended the occurrence, and would have sufficed without its unconfirmed cost.
     capped_by_unconfirmed: Annotated[bool, Since(Feature.CAP_CAUSES)] = False
+    # ``needed`` is the smallest amount that the next attempt needs from its budgets. ``may_exceed`` lists the budgets
+    # that an approver has allowed that attempt to exceed.
+    needed: Annotated[Cost, Since(Feature.BUDGETS)] = NOTHING
+    may_exceed: Annotated[tuple[Key, ...], Since(Feature.BUDGETS)] = ()
+
+    # ---- repeats: whether the work may have been done without a record -----------------------------------------------
+    # * ``forgotten`` lies within the row's own due times. A trigger has none, because no other row shares its work.
+
+    # The row's due times that another occurrence may have run before it left the history (repeats.py).
+    forgotten: Annotated[Spans, Since(Feature.SAFE_REPEATS)] = ()
+    # True if an operator has stated that no effect without a record happened before the last restore.
+    nothing_since_backup: Annotated[bool, Since(Feature.SAFE_RESTORE)] = False
+
+    # ---- older clients: which workers can safely continue the occurrence ---------------------------------------------
+    # * Only a PENDING or RETRYING row waits for a newer client.
+
+    # True if the attempts use the effect keys of older clients (legacy/level_1.py).
+    slash_keys: Annotated[bool, Since(Feature.UNIQUE_KEYS)] = False
+    # True while the occurrence waits for a client that forms today's effect keys (legacy/level_1.py).
+    needs_plain_keys: Annotated[bool, Since(Feature.STABLE_KEYS)] = False
+    # True while the occurrence waits for a client that follows its recorded path (runs/starts.py).
+    needs_paths: Annotated[bool, Since(Feature.RECORDED_PATHS)] = False
 
     @property
     def needs_newer_client(self) -> bool:
@@ -280,6 +347,8 @@ class Occurrence(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
         """True if the occurrence is waiting after a deferral. ``reason`` then names the agent that deferred it."""
         return self.state is OccurrenceState.RETRYING and reasons.parse(self.reason).why is Why.DEFERRED
 
+
+assert Occurrence.__struct_fields__ == STORED_ORDER, "a new field of Occurrence must also go last in STORED_ORDER"
 
 OccurrenceKey = tuple[str, str, int, int]
 

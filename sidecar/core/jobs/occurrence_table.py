@@ -40,6 +40,7 @@ from sidecar.core.jobs.occurrence_rows import (
     progress_key,
 )
 from sidecar.core.jobs.reasons import Why
+from sidecar.core.jobs.seams import OldHistory
 from sidecar.core.jobs.specification import JobSpec
 from sidecar.core.jobs.trimmed import Trimmed
 from sidecar.core.jobs.waits import Wait, Waiter
@@ -105,6 +106,7 @@ class OccurrenceTable(Part, ABC):
         self._jobs = context.part(Jobs)
         self._records = context.part(Records)
         self._steps = context.part(Steps)
+        self._old_history = context.seam(OldHistory)
         self._start_by = context.agenda.kind(Rank.OCCURRENCE_START, self._start_due_ms, self._on_start_deadline)
         self._becomes_ready = context.agenda.kind(Rank.OCCURRENCE_READY, self._ready_due_ms, self._become_ready)
         self.table: dict[OccurrenceKey, Occurrence] = {}
@@ -115,7 +117,7 @@ class OccurrenceTable(Part, ABC):
         self._rows = self._tenants.usage["occurrences"]
         self._bytes = self._tenants.usage["job_bytes"]
         self.pending = 0
-        self._history = 0  # number of history rows of all jobs
+        self.history_rows = 0  # number of history rows of all jobs
         self.by_job: dict[Key, JobIndex] = {}
         self.job_order = SortedKeys()
         self.ready_order = SortedKeys()  # jobs that have a ready occurrence
@@ -159,7 +161,7 @@ class OccurrenceTable(Part, ABC):
         """Handle an occurrence whose ``start_by_ms`` has passed."""
 
     @abstractmethod
-    def _on_removed(self, key: OccurrenceKey) -> None:
+    def _on_removed(self, row: Occurrence) -> None:
         """Handle an occurrence that has left the table."""
 
     def remove_expired(self, *, is_tick: bool = False) -> None:
@@ -169,7 +171,7 @@ class OccurrenceTable(Part, ABC):
             key = self.expiries.pop(now_ms)
             if key is None:
                 break
-            self._drop_oldest(key)
+            self.drop_oldest(key)
 
     def next_expiry_ms(self) -> int | None:
         return self.expiries.next_ms()
@@ -309,7 +311,7 @@ class OccurrenceTable(Part, ABC):
                 insort(index.held, key[2:])
                 insort(index.held_since, position)
             else:
-                self._history += 1
+                self.history_rows += 1
                 insort(index.history, position)
                 if row.is_undone_trigger:
                     insort(index.undone.setdefault(row.state, []), position)
@@ -351,7 +353,7 @@ class OccurrenceTable(Part, ABC):
                 if not index.held:
                     self.held_order.remove(index.key)
             else:
-                self._history -= 1
+                self.history_rows -= 1
                 del index.history[bisect_left(index.history, position)]
                 if row.is_undone_trigger:
                     del index.undone[row.state][bisect_left(index.undone[row.state], position)]
@@ -419,7 +421,7 @@ class OccurrenceTable(Part, ABC):
         if row.can_continue:
             self._retain(occurrence, -1)
         self._update_steps(occurrence)
-        self._on_removed(key)
+        self._on_removed(row)
 
     def _add_ready(self, index: JobIndex, row: Occurrence) -> None:
         if not index.ready:
@@ -445,6 +447,9 @@ class OccurrenceTable(Part, ABC):
 
     def trim_history(self, key: Key) -> None:
         """Remove the job's oldest history rows until at most ``history_count`` of each outcome remain."""
+        if not self._context.has(Feature.HISTORY_BY_OUTCOME):
+            self._old_history.trim(key)
+            return
         job = self._jobs.table.get(key)
         index = self.by_job.get(key)
         if job is None or index is None:
@@ -455,7 +460,8 @@ class OccurrenceTable(Part, ABC):
                 self._remove(row)
                 self.trimmed.add(row, self._context.now_ms)
 
-    def _drop_oldest(self, key: Key) -> None:
+    def drop_oldest(self, key: Key) -> None:
+        """Remove the job's history row that ended first."""
         _, due_ms, sequence = self.by_job[key].history[0]
         self._remove(self.table[(*key, due_ms, sequence)])
 
@@ -475,6 +481,8 @@ class OccurrenceTable(Part, ABC):
 
         Rows are taken first from the tenant that uses the most space, in the order in which they would expire.
         """
+        if not self._context.has(Feature.HISTORY_BY_OUTCOME):
+            return self._old_history.evict_for_one()
         self._drop_results(tenant, 0)
         for _ in range(EVICTIONS_MAX + count):
             largest_user = self._rows.tenant_to_evict(tenant, count) or self._bytes.tenant_to_evict(tenant, 0)
@@ -486,7 +494,7 @@ class OccurrenceTable(Part, ABC):
             oldest = oldest or self._next_to_expire(tenant)
             if oldest is None:
                 return False
-            self._drop_oldest(oldest)
+            self.drop_oldest(oldest)
         return False
 
     def _next_to_expire(self, tenant: str) -> Key | None:
@@ -496,8 +504,13 @@ class OccurrenceTable(Part, ABC):
 
     def _reserve(self, tenant: str, count: int, size: int) -> Rejected | None:
         """Free capacity for the rows and payloads of a trigger or a backfill. Return a rejection if they do not fit."""
-        refusal = self.free_bytes_for(tenant, size)
-        return refusal or (None if self._evict_for(tenant, count) else self._rows.refusal(tenant, count))
+        if not self._context.has(Feature.HISTORY_BY_OUTCOME):
+            return self._old_history.reserve(tenant, count, size)
+        if refusal := self.free_bytes_for(tenant, size):
+            return refusal
+        if self._evict_for(tenant, count):
+            return None
+        return self._rows.refusal(tenant, count)
 
     def _check_reserve(self, tenant: str, count: int) -> Rejected | None:
         """Return the rejection that ``_reserve`` would give for rows without payloads, but evict nothing."""
@@ -519,7 +532,7 @@ class OccurrenceTable(Part, ABC):
 
     def free_bytes_for(self, tenant: str, growth: int) -> Rejected | None:
         """Free ``growth`` bytes for a payload, a checkpoint or a result. Return a rejection if they do not fit."""
-        if growth > 0:
+        if growth > 0 and self._context.has(Feature.HISTORY_BY_OUTCOME):
             self._drop_results(tenant, growth)
         refusal = self._bytes.refusal(tenant, growth, "no room for what it carries")
         return refusal and replace(refusal, reason=Reason.OCCURRENCES_FULL)

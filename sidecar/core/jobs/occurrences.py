@@ -79,6 +79,7 @@ from sidecar.core.jobs.occurrence_rows import (
     is_canary,
     jitter,
     progress_key,
+    row_key,
     spread,
 )
 from sidecar.core.jobs.occurrence_table import JobIndex, OccurrenceTable, history_age_ms
@@ -86,6 +87,7 @@ from sidecar.core.jobs.reasons import SWITCHED, Waiting, Why
 from sidecar.core.jobs.repeats import OUTCOME_LOST, SUPERSEDED, Obstacle, Repeats, merged
 from sidecar.core.jobs.restored import Restoration
 from sidecar.core.jobs.runs.commands import FailRun
+from sidecar.core.jobs.seams import OldEvidence, OldKeys
 from sidecar.core.jobs.specification import STARTING_DEADLINE_MAX_MS, Mode, Overlap, ScheduleKind
 from sidecar.core.jobs.waits import Wait
 from sidecar.core.kernel.context import Context
@@ -154,6 +156,8 @@ class Occurrences(OccurrenceTable):
         self._switches = context.part(Switches)
         self._repeats = context.part(Repeats)
         self._restoration = context.part(Restoration)
+        self._old_keys = context.seam(OldKeys)
+        self._old_evidence = context.seam(OldEvidence)
         self.identity = context.stored.value(IDENTITY)
         # The jobs that have reached ``pause_after_failures``, each with its last error. At the end of each apply,
         # ``Machine`` pauses these jobs and clears the dict.
@@ -172,6 +176,9 @@ class Occurrences(OccurrenceTable):
 
     def key_of(self, row: OccurrenceRef) -> str:
         """Return the idempotency key of an occurrence or a run."""
+        predates_name = not self.identity.cluster or row.due_ms <= self.identity.since_ms
+        if predates_name:
+            return self._old_keys.key_of(row)
         return idempotency_key(row, self.identity)
 
     # ---- commands ------------------------------------------------------------------------------------------------
@@ -295,10 +302,13 @@ class Occurrences(OccurrenceTable):
 
     def _evidence(self, job: Job, due_ms: int) -> list[Occurrence]:
         """Return the rows that show what has happened to a due time."""
-        return [row for row in self.at(job.tenant, job.name, due_ms) if row.origin is not Origin.TRIGGER]
+        rows = [row for row in self.at(job.tenant, job.name, due_ms) if row.origin is not Origin.TRIGGER]
+        if not self._context.has(Feature.SAFE_REPEATS):
+            return [self._old_evidence.with_assumed_mark(row) for row in rows]
+        return rows
 
-    def _remove(self, row: Occurrence) -> None:
-        super()._remove(row)
+    def _mark_forgotten(self, row: Occurrence) -> None:
+        """Record that a removed row may have run its due time, so that a backfill does not run it again unnoticed."""
         may_have_run = row.attempt or row.state in (OccurrenceState.SUCCEEDED, OccurrenceState.UNKNOWN)
         if not may_have_run or row.origin is Origin.TRIGGER or not self._context.has(Feature.SAFE_REPEATS):
             return
@@ -426,6 +436,8 @@ class Occurrences(OccurrenceTable):
             shadow=spec.mode is Mode.SHADOW,
             steps=(self.new_timeline_entry("created", 0, cause=origin.name.lower(), actor=actor, reason=reason),),
         )
+        if origin is Origin.BACKFILL:
+            row = self._old_keys.mark_backfill(row)
         if row.one_shot:  # copy the payload, because the job may get a new time and payload while this occurrence waits
             row = replace(row, payload=spec.payload)
         return replace(row, start_by_ms=now_ms + STARTING_DEADLINE_MAX_MS) if self.is_accepted(row) else row
@@ -826,9 +838,11 @@ class Occurrences(OccurrenceTable):
             else:
                 self.end(row, OccurrenceState.CANCELLED, Why.JOB_DELETED)
 
-    def _on_removed(self, key: OccurrenceKey) -> None:
+    def _on_removed(self, row: Occurrence) -> None:
+        key = row_key(row)
         for listener in self._listeners:
             listener.on_occurrence_removed(key)
+        self._mark_forgotten(row)
 
     def job_gone(self, key: Key) -> None:
         """Reschedule the expiry of a deleted job's history. Each row now expires at its own ``expires_ms``."""

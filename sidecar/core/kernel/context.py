@@ -7,7 +7,8 @@ Events have contiguous revisions. The retained events are part of the replicated
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from collections.abc import Callable
+from typing import Any, TypeVar, cast
 
 from sidecar.core.kernel.agenda import Agenda
 from sidecar.core.kernel.commands import Limits, Stamp
@@ -70,6 +71,10 @@ class Context:
         """Return the part of the given class. Raise ``KeyError`` if it has not been constructed."""
         found: P = self._parts[kind][0]
         return found
+
+    def seam(self, kind: Callable[[], P]) -> P:
+        """Return the rule from legacy/ that implements an abstract class. Raise ``KeyError`` if there is none."""
+        return self.part(cast("type[P]", kind))  # mypy accepts no abstract class as a ``type``
 
     # ---- time ----------------------------------------------------------------------------------------------------
 

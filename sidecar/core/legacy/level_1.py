@@ -32,20 +32,21 @@ Keys, at every level
 
 from __future__ import annotations
 
-from typing import Any
+from functools import cached_property
 
 from msgspec.structs import replace
 
-from sidecar.core.coordination.records import Record
-from sidecar.core.coordination.sessions import Session
+from sidecar.core.coordination.tenants import Tenants
+from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceRef, Origin, progress_key
 from sidecar.core.jobs.occurrence_table import EVICTIONS_MAX
-from sidecar.core.jobs.runs.rows import Run
-from sidecar.core.jobs.runs.starts import RunStarts
+from sidecar.core.jobs.occurrences import Occurrences
+from sidecar.core.jobs.runs.workers import Workers
+from sidecar.core.jobs.seams import OldHistory, OldKeys
+from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.levels import Feature
 from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.results import Rejected
-from sidecar.core.legacy.level_3 import Level3Occurrences
 
 
 def legacy_idempotency_key(row: OccurrenceRef) -> str:
@@ -54,72 +55,34 @@ def legacy_idempotency_key(row: OccurrenceRef) -> str:
     return f"job/{row.job}/{row.due_ms}{own}"
 
 
-class Level1Occurrences(Level3Occurrences):
+class Level1Keys(OldKeys):
+    def __init__(self, context: Context) -> None:
+        self._context = context
+
+    @cached_property
+    def _occurrences(self) -> Occurrences:
+        return self._context.part(Occurrences)
+
+    @cached_property
+    def _workers(self) -> Workers:
+        return self._context.part(Workers)
+
     def key_of(self, row: OccurrenceRef) -> str:
-        is_named = self.identity.cluster and row.due_ms > self.identity.since_ms
-        return super().key_of(row) if is_named else legacy_idempotency_key(row)
+        return legacy_idempotency_key(row)
 
-    def _new_row(self, *args: Any) -> Occurrence:
-        row = super()._new_row(*args)
-        earlier = self.at(row.tenant, row.job, row.due_ms) if row.origin is Origin.BACKFILL else ()
-        return replace(row, slash_keys=True) if any(each.slash_keys for each in earlier) else row
+    def mark_backfill(self, row: Occurrence) -> Occurrence:
+        earlier = self._occurrences.at(row.tenant, row.job, row.due_ms)
+        if any(each.slash_keys for each in earlier):
+            return replace(row, slash_keys=True)
+        return row
 
-    def trim_history(self, key: Key) -> None:
-        if self._context.has(Feature.HISTORY_BY_OUTCOME):
-            super().trim_history(key)
-        elif (job := self._jobs.table.get(key)) and (index := self.by_job.get(key)):
-            while len(index.history) > job.spec.history_count:
-                self._drop_oldest(key)
+    def mark_start(self, row: Occurrence, session: str, *, claimed: bool) -> Occurrence:
+        if self._gets_slash_keys(row, session, claimed=claimed):
+            return replace(row, slash_keys=True)
+        return row
 
-    def _drop_results(self, tenant: str, growth: int) -> None:
-        if self._context.has(Feature.HISTORY_BY_OUTCOME):
-            super()._drop_results(tenant, growth)
-
-    def _evict_for(self, tenant: str, count: int = 1) -> bool:
-        """Evict history rows of any tenant until one new row fits, and return whether it does."""
-        if self._context.has(Feature.HISTORY_BY_OUTCOME):
-            return super()._evict_for(tenant, count)
-        limits = self._context.limits
-        surplus = len(self.table) + 1 - limits.occurrences_max
-        if surplus > min(self._history, EVICTIONS_MAX):
-            return False
-        for _ in range(EVICTIONS_MAX):
-            oldest = self.expiries.first()
-            if len(self.table) < limits.occurrences_max and self._bytes.total <= limits.job_bytes_max:
-                return True
-            if oldest is None:
-                return False
-            self._drop_oldest(oldest)
-        return False
-
-    def _reserve(self, tenant: str, count: int, size: int) -> Rejected | None:
-        """Free capacity for a trigger or a backfill. Evict rows only if the whole request is accepted."""
-        if self._context.has(Feature.HISTORY_BY_OUTCOME):
-            return super()._reserve(tenant, count, size)
-        surplus = len(self.table) + count - self._context.limits.occurrences_max
-        if surplus > min(self._history, EVICTIONS_MAX + count):
-            return self._rows.refusal(tenant, count)
-        refusal = self.free_bytes_for(tenant, size)
-        for _ in range(0 if refusal is not None else surplus):
-            oldest = self.expiries.first()
-            assert oldest is not None, "there is history, and nothing of it expires"
-            self._drop_oldest(oldest)
-        return refusal
-
-
-class Level1RunStarts(RunStarts):
-    def _find_record(self, row: Occurrence) -> Record | None:
-        return super()._find_record(row) or self._records.find(row.tenant, legacy_idempotency_key(row))
-
-    def _needs_newer_client(self, row: Occurrence, session: Session, *, claimed: bool) -> Occurrence | None:
-        waiting = super()._needs_newer_client(row, session, claimed=claimed)
-        is_outdated = not claimed and session.session in self._workers.outdated
-        if waiting is None and is_outdated and self._began_with_plain_keys(row):
-            return replace(row, needs_plain_keys=True)
-        return waiting
-
-    def _as_running(self, row: Occurrence, run: Run) -> Occurrence:
-        return super()._as_running(replace(row, slash_keys=True) if self._gets_slash_keys(row, run) else row, run)
+    def would_change_keys(self, row: Occurrence, session: str) -> bool:
+        return session in self._workers.outdated and self._began_with_plain_keys(row)
 
     def _began_with_plain_keys(self, row: Occurrence) -> bool:
         if not self._context.has(Feature.STABLE_KEYS) or "/" in self._occurrences.key_of(row):
@@ -127,13 +90,60 @@ class Level1RunStarts(RunStarts):
         begun = [each for each in self._occurrences.sharing_progress(progress_key(row)) if each.attempt]
         return bool(begun) and not any(each.slash_keys for each in begun)
 
-    def _gets_slash_keys(self, row: Occurrence, run: Run) -> bool:
+    def _gets_slash_keys(self, row: Occurrence, session: str, *, claimed: bool) -> bool:
         outdated = self._workers.outdated
         if not outdated or not self._context.has(Feature.UNIQUE_KEYS):
             return False
-        if not run.claimed and run.session in outdated:
+        if not claimed and session in outdated:
             return True
         if not self._context.has(Feature.STABLE_KEYS) or self._began_with_plain_keys(row):
             return False
-        groups = self._assignment.groups.serving(row.tenant, row.job)
+        # Any worker that serves the job may get a later attempt.
+        groups = self._workers.assignment.groups.serving(row.tenant, row.job)
         return any(member in outdated for group in groups for member in group.members)
+
+
+class Level1History(OldHistory):
+    """Removes the oldest rows, whatever their outcome and their tenant."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+
+    def trim(self, key: Key) -> None:
+        occurrences = self._context.part(Occurrences)
+        job = self._context.part(Jobs).table.get(key)
+        index = occurrences.by_job.get(key)
+        if job is None or index is None:
+            return
+        while len(index.history) > job.spec.history_count:
+            occurrences.drop_oldest(key)
+
+    def evict_for_one(self) -> bool:
+        occurrences = self._context.part(Occurrences)
+        job_bytes = self._context.part(Tenants).usage["job_bytes"]
+        limits = self._context.limits
+        surplus = len(occurrences.table) + 1 - limits.occurrences_max
+        if surplus > min(occurrences.history_rows, EVICTIONS_MAX):
+            return False
+        for _ in range(EVICTIONS_MAX):
+            oldest = occurrences.expiries.first()
+            if len(occurrences.table) < limits.occurrences_max and job_bytes.total <= limits.job_bytes_max:
+                return True
+            if oldest is None:
+                return False
+            occurrences.drop_oldest(oldest)
+        return False
+
+    def reserve(self, tenant: str, count: int, size: int) -> Rejected | None:
+        """Evict rows only if the whole request is accepted."""
+        occurrences = self._context.part(Occurrences)
+        surplus = len(occurrences.table) + count - self._context.limits.occurrences_max
+        if surplus > min(occurrences.history_rows, EVICTIONS_MAX + count):
+            return self._context.part(Tenants).usage["occurrences"].refusal(tenant, count)
+        if refusal := occurrences.free_bytes_for(tenant, size):
+            return refusal
+        for _ in range(surplus):
+            oldest = occurrences.expiries.first()
+            assert oldest is not None, "there is history, and nothing of it expires"
+            occurrences.drop_oldest(oldest)
+        return None

@@ -41,14 +41,13 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from sidecar.core.coordination.commands import FailRecord
-from sidecar.core.coordination.records import Effect, Records, RecordState
+from sidecar.core.coordination.records import OldDoubts, Record, RecordState
 from sidecar.core.coordination.tenants import REQUESTS
 from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.jobs.occurrence_rows import UNFINISHED, OccurrenceState
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.specification import STARTING_DEADLINE_MAX_MS
 from sidecar.core.kernel.context import Context
-from sidecar.core.kernel.results import Done, RecordBegun, Rejected
 
 # A quota of any other kind needs TENANT_ISOLATION.
 LEVEL_2_KINDS = frozenset((
@@ -59,20 +58,13 @@ LEVEL_2_KINDS = frozenset((
 _IN_DOUBT_PREFIX = "interrupted ("
 
 
-class Level2Records(Records):
-    def link(self, tenant: str, key: str, effect: Effect, begun: RecordBegun) -> RecordBegun:
-        record = self.table[(tenant, key)]
-        if record.effect is None and record.state is RecordState.FAILED and record.error.startswith(_IN_DOUBT_PREFIX):
-            record = self._with_outcome(replace(record, effect=effect), RecordState.UNKNOWN, error=record.error)
-            self._put(record)
-            return self.answer_from(record)
-        return super().link(tenant, key, effect, begun)
+class Level2Doubts(OldDoubts):
+    def is_reported(self, command: FailRecord, record: Record) -> bool:
+        return record.effect is not None and not command.retryable and command.error.startswith(_IN_DOUBT_PREFIX)
 
-    def fail(self, command: FailRecord) -> Done | Rejected:
-        record = self.table.get((command.tenant, command.key))
-        if record and record.effect and not command.retryable and command.error.startswith(_IN_DOUBT_PREFIX):
-            command = replace(command, in_doubt=True)
-        return super().fail(command)
+    def is_stored(self, record: Record) -> bool:
+        is_unlinked_failure = record.effect is None and record.state is RecordState.FAILED
+        return is_unlinked_failure and record.error.startswith(_IN_DOUBT_PREFIX)
 
 
 def accept_queued_work(context: Context) -> None:
@@ -80,8 +72,10 @@ def accept_queued_work(context: Context) -> None:
     occurrences = context.part(Occurrences)
     for job in context.part(Jobs).table.values():
         row = occurrences.table.get((job.tenant, job.name, job.spec.schedule.at_ms, 0))
-        may_run = row is not None and (row.state in UNFINISHED or row.state is OccurrenceState.UNKNOWN)
-        if row is not None and may_run and occurrences.is_one_shot(job, row.due_ms):
+        if row is None:
+            continue
+        may_run = row.state in UNFINISHED or row.state is OccurrenceState.UNKNOWN
+        if may_run and occurrences.is_one_shot(job, row.due_ms):
             occurrences.put(replace(row, one_shot=True))
     start_by_ms = context.now_ms + STARTING_DEADLINE_MAX_MS
     for key in occurrences.jobs_with_unfinished("", ""):

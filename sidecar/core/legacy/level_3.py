@@ -24,44 +24,59 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from sidecar.core.jobs.jobs import Job, Jobs
+from sidecar.core.jobs.jobs import Jobs
 from sidecar.core.jobs.occurrence_rows import Occurrence, OccurrenceState, Origin
 from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.jobs.repeats import Repeats
+from sidecar.core.jobs.seams import OldEvidence
 from sidecar.core.kernel.context import Context
-from sidecar.core.kernel.levels import Feature
 
 _UNSUCCESSFUL = (OccurrenceState.FAILED, OccurrenceState.SKIPPED, OccurrenceState.MISSED, OccurrenceState.CANCELLED)
 
 
-class Level3Occurrences(Occurrences):
-    def _evidence(self, job: Job, due_ms: int) -> list[Occurrence]:
-        rows = super()._evidence(job, due_ms)
-        return rows if self._context.has(Feature.SAFE_REPEATS) else [self.with_assumed_mark(row) for row in rows]
+class Level3Evidence(OldEvidence):
+    def __init__(self, context: Context) -> None:
+        self._context = context
 
     def with_assumed_mark(self, row: Occurrence) -> Occurrence:
-        """Return the row, marked as forgotten unless it proves that a new start repeats no recorded work."""
-        if row.origin is Origin.TRIGGER or row.state not in _UNSUCCESSFUL:
+        if row.origin is Origin.TRIGGER or self._proves_outcome(row):
             return row
-        # A row that has started retains the effect records of its due time, unless it ended before level 3.
-        proves = row.resumable
-        if not row.attempt:
-            # A backfill may have succeeded since, unless the history still has all later successes.
-            job = self._jobs.table.get((row.tenant, row.job))
-            kept = self.by_job[(row.tenant, row.job)].counted.get(OccurrenceState.SUCCEEDED, [])
-            has_all = job is not None and job.created_wall_ms <= row.created_wall_ms and job.succeeded <= len(kept)
-            proves = has_all or (bool(kept) and kept[0][0] < row.ended_ms)
-        return row if proves else replace(row, forgotten=((row.first_due_ms, row.due_ms),))
+        return replace(row, forgotten=((row.first_due_ms, row.due_ms),))
+
+    def _proves_outcome(self, row: Occurrence) -> bool:
+        if row.state not in _UNSUCCESSFUL:
+            return True
+        if row.attempt:
+            # A row that has started retains the effect records of its due time, unless it ended before level 3.
+            return row.resumable
+        # A backfill may have succeeded since, and have left the history.
+        return self._keeps_successes_since(row)
+
+    def _keeps_successes_since(self, row: Occurrence) -> bool:
+        """Return whether the job's history still has every success that followed the end of this row."""
+        key = (row.tenant, row.job)
+        job = self._context.part(Jobs).table.get(key)
+        kept = self._context.part(Occurrences).by_job[key].counted.get(OccurrenceState.SUCCEEDED, [])
+        keeps_all = job is not None and job.created_wall_ms <= row.created_wall_ms and job.succeeded <= len(kept)
+        if keeps_all:
+            return True
+        if not kept:
+            return False
+        oldest_ended_ms, _, _ = kept[0]
+        return oldest_ended_ms < row.ended_ms
 
 
 def assume_forgotten(context: Context) -> None:
     """At the upgrade to level 4, count every past due time as forgotten unless a row proves its outcome."""
     jobs = context.part(Jobs).table
-    occurrences = context.part(Level3Occurrences)
+    occurrences = context.part(Occurrences)
+    evidence = context.seam(OldEvidence)
     for key in sorted(jobs | occurrences.by_job):
         job = jobs.get(key)
-        context.part(Repeats).forget(key, ((0, job.settled_ms if job else context.stamp.wall_ms),))
+        through_ms = job.settled_ms if job else context.stamp.wall_ms
+        context.part(Repeats).forget(key, ((0, through_ms),))
     for row in list(occurrences.table.values()):
-        if (marked := occurrences.with_assumed_mark(row)) is not row:
+        marked = evidence.with_assumed_mark(row)
+        if marked is not row:
             occurrences.put(marked)
     occurrences.withdraw_statements()

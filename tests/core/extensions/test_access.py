@@ -1,4 +1,4 @@
-"""Who may end a switch, what is recorded of a change, and tokens."""
+"""Permissions to end a switch, the audit of changes, and access tokens."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The last net under specifications and what the leader settles: each bound, from both sides."""
+"""The core's validation of job specifications and settled due times: each bound, from both sides."""
 
 from __future__ import annotations
 

@@ -42,6 +42,7 @@ from sidecar.core.jobs.runs.commands import ClaimRun, DeliverRun
 from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.jobs.runs.table import Runs
 from sidecar.core.jobs.runs.workers import Workers
+from sidecar.core.jobs.seams import OldKeys
 from sidecar.core.jobs.specification import Delivery, Mode
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.costs import NOTHING
@@ -68,6 +69,7 @@ class RunStarts(Part):
         self._runs = context.part(Runs)
         self._workers = context.part(Workers)
         self._tenants = context.part(Tenants)
+        self._old_keys = context.seam(OldKeys)
         self._assignment = self._workers.assignment
         # True if the start rate is keeping an occurrence from starting.
         self.held_back = False
@@ -171,8 +173,11 @@ class RunStarts(Part):
 
     def _start(self, row: Occurrence, job: Job, session: Session, *, claimed: bool) -> Run | None:
         """Start a run. Return None if the occurrence must wait or has ended instead."""
-        if (waiting := self._needs_newer_client(row, session, claimed=claimed)) is not None:
-            self._occurrences.put(replace(waiting, start_by_ms=self._context.now_ms + job.spec.starting_deadline_ms))
+        if self._would_ignore_path(row, session):
+            self._await_newer_client(replace(row, needs_paths=True), job)
+            return None
+        if not claimed and self._old_keys.would_change_keys(row, session.session):
+            self._await_newer_client(replace(row, needs_plain_keys=True), job)
             return None
         allowance = start_checks(self._context).admit(row, job)
         if allowance is None:
@@ -205,6 +210,7 @@ class RunStarts(Part):
             share=allowance,
         )
         self._shared_limits.record_start(run.tenant, run.limits)
+        row = self._old_keys.mark_start(row, session.session, claimed=claimed)
         row = self._as_running(row, run)
         self._occurrences.put(
             self._occurrences.with_timeline_entry(
@@ -244,10 +250,12 @@ class RunStarts(Part):
             return None
         return Waiting(WaitCause.LIMIT, self._shared_limits.describe_block(limit), limit.name)
 
-    def _needs_newer_client(self, row: Occurrence, session: Session, *, claimed: bool) -> Occurrence | None:
-        """Return the row, marked with what it needs, if the session's client cannot safely continue the occurrence."""
-        ignores_path = self.has_path(row) and not self._workers.follows_paths(session.session)
-        return replace(row, needs_paths=True) if ignores_path else None
+    def _would_ignore_path(self, row: Occurrence, session: Session) -> bool:
+        """Return whether the session's client could repeat an effect, because it does not check recorded paths."""
+        return self.has_path(row) and not self._workers.follows_paths(session.session)
+
+    def _await_newer_client(self, row: Occurrence, job: Job) -> None:
+        self._occurrences.put(replace(row, start_by_ms=self._context.now_ms + job.spec.starting_deadline_ms))
 
     def has_path(self, row: Occurrence) -> bool:
         """Return whether the occurrence has a decorated effect, or has asked for the approval of one."""
@@ -260,4 +268,7 @@ class RunStarts(Part):
         )
 
     def _find_record(self, row: Occurrence) -> Record | None:
-        return self._records.find(row.tenant, self._occurrences.key_of(row))
+        record = self._records.find(row.tenant, self._occurrences.key_of(row))
+        if record is None:
+            return self._records.find(row.tenant, self._old_keys.key_of(row))
+        return record
