@@ -199,7 +199,7 @@ class Run:
         self.at(self.rng.randrange(effect_us + 1, 2 * self.latency_us), end)
 
     def _life(self, client: str, life: int) -> Doing:
-        """What a client does, one thing after another, until it stops in the middle."""
+        """Yield a client's operations in sequence, until it stops during one."""
         rng = self.rng
         while True:
             subject = rng.choice(self.subjects)

@@ -1,4 +1,4 @@
-"""What every command has in common: global options, help, words, errors, names at TAB."""
+"""Behaviour that all commands share: global options, help, wording, errors and completion."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the commands make of answers that a quiet cluster does not give."""
+"""The display of responses that an idle cluster does not give."""
 
 from __future__ import annotations
 

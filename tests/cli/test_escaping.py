@@ -1,4 +1,4 @@
-"""What agents, programs and models wrote is shown as text: it neither moves the cursor nor looks like our advice."""
+"""Text from agents, programs and models is escaped: it neither moves the cursor nor looks like Tenure's advice."""
 
 from __future__ import annotations
 

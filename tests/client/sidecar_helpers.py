@@ -16,7 +16,7 @@ from tests.support.waiting import eventually
 
 
 def options(**more: Unpack[tenure.JobOptions]) -> tenure.JobOptions:
-    """Of a job that is only triggered, unless ``more`` says otherwise."""
+    """Return the options of a job that is only triggered, unless ``more`` overrides that."""
     return {"owner": "tests", "runbook_url": "https://runbooks.test/job", **more}
 
 

@@ -141,7 +141,7 @@ def test_client_of_closed_event_loop_raises_immediately(pretended: Cluster) -> N
 
 
 async def test_typical_usage_passes_type_checking(pretended: Cluster) -> None:
-    """What counts here is that mypy has read it."""
+    """The real check is that mypy accepts this function."""
     agent = tenure.Agent("shop")
 
     @agent.idempotent(key=str)

@@ -1,4 +1,4 @@
-"""What a run reserves and spends, as `tenure.testing` shows it. test_budgets_sidecar.py has a real cluster."""
+"""A run's reservations and costs in `tenure.testing`. test_budgets_sidecar.py uses a real cluster."""
 
 from __future__ import annotations
 

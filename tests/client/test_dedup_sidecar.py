@@ -267,7 +267,7 @@ async def test_non_json_result_is_replayed(client: tenure.Client, said: object, 
 
 
 class Context:
-    """What frameworks hand to tools."""
+    """A context like those that frameworks pass to tools."""
 
 
 async def test_uncomparable_parameters_are_rejected_at_decoration(

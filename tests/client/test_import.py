@@ -1,4 +1,4 @@
-"""What loading the package does to a process, and where gRPC cannot work."""
+"""The side effects of importing the package, and environments in which gRPC cannot work."""
 
 from __future__ import annotations
 

@@ -143,7 +143,7 @@ async def _open(address: str) -> tenure.Client:
 
 
 async def _tcp_port(server: Double) -> int:
-    """The same double, started again with a port."""
+    """Restart the double on a TCP port, and return the port."""
     make = grpc.aio.server
     ports = list[int]()
 

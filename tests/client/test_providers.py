@@ -1,4 +1,4 @@
-"""What model providers answer when they have no room, as `tenure.providers` reads it."""
+"""How `tenure.providers` reads the responses of model providers that have no capacity."""
 
 from __future__ import annotations
 

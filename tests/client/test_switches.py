@@ -1,4 +1,4 @@
-"""What a client knows of kill switches, how fresh that is, and what guarded bodies and killed leases make of it."""
+"""A client's switch state, its staleness, and its effect on guarded blocks and leases."""
 
 from __future__ import annotations
 

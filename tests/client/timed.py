@@ -49,7 +49,7 @@ async def working(client: tenure.Client, server: Double, **options: Any) -> Asyn
 
 
 async def settle(client: tenure.Client) -> None:
-    """What was pushed before has been seen when this returns, and what follows from it has been done."""
+    """Wait until the client has received and handled all earlier pushes."""
     for _ in range(2):
         await client.check("nothing", 1)
         await asyncio.sleep(0)

@@ -76,7 +76,7 @@ class MemoryStore(SimLogStore):
         return super().entries(start, stop)
 
     def reopen(self, keep: int = 0) -> MemoryStore:
-        """What the next life finds: all that was synced, and the first ``keep`` of the queued changes."""
+        """Return the store after a restart: all synced changes, and the first ``keep`` queued ones."""
         self.disk.volume.settle(keep)
         self.disk.volume.queued.clear()
         self.disk.full = False

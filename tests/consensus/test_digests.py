@@ -75,7 +75,7 @@ def cluster_has_applied_all(cluster: Cluster) -> bool:
 
 
 def right(cluster: Cluster) -> list[bytes]:
-    """What was proposed, in order."""
+    """Return the proposed commands, in order."""
     host = cluster.leader()
     log = host.store.image.entries
     return [entry.command[1:] for entry in log if entry.command[1:]]

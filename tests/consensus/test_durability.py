@@ -1,4 +1,4 @@
-"""What the stores ask of a real disk: a disk keeps only what was synced, and a name only once its folder was."""
+"""The stores' disk operations. Data is durable only after a sync, and a name only after its directory's sync."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ FULL = 2  # of PRAGMA synchronous: the write-ahead log is synced at every commit
 
 @pytest.fixture
 def asked(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[tuple[str, str]]:
-    """What was asked of the disk, in order: "sync" or "rename", and the name of the file or folder."""
+    """Record the disk operations in order: "sync" or "rename", and the name of the file or directory."""
     done: list[tuple[str, str]] = []
     fsync = os.fsync
     rename = os.rename

@@ -54,13 +54,13 @@ def everything(store: SqliteLogStore) -> list[Entry]:
 
 
 def crash_image(folder: Path, target: Path) -> Path:
-    """What a process killed now would leave: the files as they are, without a clean close."""
+    """Copy the files as a killed process would leave them, without a clean close."""
     shutil.copytree(folder, target)
     return target
 
 
 def hashes(folder: Path) -> dict[str, str]:
-    """Of the files that hold something: SQLite makes an empty WAL even to read, which changes nothing."""
+    """Hash the files that are not empty. SQLite creates an empty WAL even to read."""
     contents = {name: (folder / name).read_bytes() for name in FILES if (folder / name).exists()}
     return {name: hashlib.blake2b(content).hexdigest() for name, content in contents.items() if content}
 

@@ -74,7 +74,7 @@ def test_state_survives_restart_compaction_and_snapshot_transfer(tmp_path: Path)
 
 
 def held(folder: Path, name: str) -> list[bytes]:
-    """What a node that starts on a copy of this data folder comes to, without any other node."""
+    """Return the state of an isolated node that starts on a copy of this data directory."""
     identity = StoreIdentity("test", name)
     store = SqliteLogStore(folder / name, identity)
     meta = store.snapshot

@@ -1,4 +1,4 @@
-"""What happened to others who had Raft in their product (chaos/FOUND.md, R), with a clock that is moved by hand."""
+"""Known failure modes of Raft in other products (chaos/FOUND.md), tested with a manual clock."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a leader knows of a follower: each rule at the top of progress.py."""
+"""A leader's view of a follower: each rule at the top of progress.py."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ CHUNK = 100
 
 
 def probed(next_index: int = 10) -> Progress:
-    """Of a follower that has accepted one message."""
+    """Return the progress of a follower that has accepted one message."""
     progress = Progress(next_index)
     progress.on_sent(1, 0, 0)
     progress.on_accepted(1, next_index - 1)

@@ -58,6 +58,6 @@ def temporal_address():
 
 @pytest.fixture(scope="session")
 def address():
-    """Of a sidecar that tests share."""
+    """The address of a sidecar that tests share."""
     with testing.sidecar() as sidecar:
         yield sidecar.address

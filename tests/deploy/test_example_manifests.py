@@ -36,7 +36,7 @@ def folder() -> Iterator[Path]:
 def settings(
     environment: Mapping[str, str], mounts: Mapping[str, str], folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Settings:
-    """What a sidecar would run with: ``mounts`` says which volume is where; each is a folder of the test instead."""
+    """Return a sidecar's settings. ``mounts`` locates the volumes, and a test directory replaces each."""
     with monkeypatch.context() as patch:
         for name, value in environment.items():
             for path, volume in mounts.items():
@@ -113,7 +113,7 @@ def test_chaos_compose_file_matches_cluster_services() -> None:
 
 @pytest.mark.process
 def test_chaos_image_contains_all_needed_sources(tmp_path: Path) -> None:
-    """What is copied into it is all that it needs, beside the packages."""
+    """The image needs only the copied files and the packages."""
     (stage,) = re.findall(r"^FROM \w+ AS chaos$(.*?)^FROM ", dockerfile(), re.MULTILINE | re.DOTALL)
     (suite,) = re.findall(r"^ENV PYTHONPATH=(\S+)$", stage, re.MULTILINE)
     allowed = (ROOT / ".dockerignore").read_text().splitlines()

@@ -53,7 +53,7 @@ def environment(container, pod=""):
 
 
 def settings_of(objects, kind, pod="", secret=("ca.crt", "tls.crt", "tls.key")):
-    """What the container "tenure" runs with. Each volume becomes a folder with the volume's name."""
+    """Return the settings of the container "tenure". Each volume becomes a directory of the same name."""
     workload = one(objects, kind)
     spec = workload["template"]["spec"]
     (container,) = (each for each in spec.get("initContainers", []) + spec["containers"] if each["name"] == "tenure")

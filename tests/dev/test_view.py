@@ -1,4 +1,4 @@
-"""What the live view and the plain lines say about a cluster."""
+"""The description of a cluster in the live view and in plain output."""
 
 from __future__ import annotations
 

@@ -67,7 +67,7 @@ class Terminal:
 
     @property
     def output(self) -> str:
-        """Of the last block, as a person sees it."""
+        """Return the output of the last block, as a person sees it."""
         return CONTROL.sub("", self._said[self._from :])
 
     async def paste(self, text: str, *, stays: bool = False) -> None:

@@ -1,4 +1,4 @@
-"""What a tenant's share of requests must never hold back."""
+"""Requests that a tenant's quota must never delay."""
 
 from __future__ import annotations
 

@@ -179,7 +179,7 @@ def test_new_leader_measures_clocks_before_firing(cluster: SchedulingCluster, mo
 
 
 def test_scheduling_resumes_if_peer_clock_stays_unmeasured(cluster: SchedulingCluster) -> None:
-    """Of three nodes one is down and the two others disagree: nobody can tell who is right, and schedules go on."""
+    """One node is down and the other two disagree. No clock can be verified, so scheduling continues."""
     cluster.apply("report", every_minute())
     first_ms = cluster.next_minute()
     cluster.until_wall(first_ms - 40_000)

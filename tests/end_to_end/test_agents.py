@@ -60,7 +60,7 @@ def agent(options: argparse.Namespace) -> Iterator[DigestAgent]:
 
 
 class Audit:
-    """What is in the ledger."""
+    """The contents of the ledger."""
 
     def __init__(self, ledger: Path) -> None:
         self._ledger = ledger

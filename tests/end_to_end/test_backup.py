@@ -29,7 +29,7 @@ PATIENT = {"heartbeat_ms": 200, "election_min_ms": 3_000, "election_max_ms": 5_0
 
 
 async def command(*arguments: object, status: int = 0, **settings: object) -> str:
-    """What a command says."""
+    """Run a command, and return its output."""
     clean = {name: value for name, value in os.environ.items() if not name.startswith("TENURE_")}
     environment = clean | {f"TENURE_{name.upper()}": str(value) for name, value in settings.items()}
     typed = [sys.executable, "-m", "sidecar", *map(str, arguments)]
@@ -57,13 +57,13 @@ def connect(process: Process) -> Any:
 
 
 async def new_token(client: tenure.Client) -> int:
-    """Of a lease that is taken and given back."""
+    """Acquire and release a lease, and return its fencing token."""
     async with client.lease("ledger", wait=DEADLINE_S) as lease:
         return lease.token
 
 
 async def begin_run(process: Process, client: tenure.Client, job: str) -> None:
-    """Of a new job, which is never reported."""
+    """Start a run of a new job, and never report it."""
     async with process.channel() as channel:
         stub = job_pb2_grpc.JobServiceStub(channel)
         applied = job_pb2.ApplyJobsRequest(jobs=[definition(job)], actor="ann", reason="new")

@@ -25,7 +25,7 @@ Write = Callable[[str], Path]
 
 
 def failure_of(error: Exception) -> CliError:
-    """What the command line makes of it."""
+    """Return the error as the CLI reports it."""
     failure = explain(error)
     assert failure is not None
     return failure
@@ -44,7 +44,7 @@ def one(fields: str) -> job_pb2.JobDefinition:
 
 
 def wrong_with(fields: str) -> str:
-    """What is said of a job with these fields, each on a line of its own."""
+    """Return the error message for a job with these fields, one on each line."""
     lines = ["jobs:", "  - name: n", "    owner: a", "    runbook_url: https://example.org/r", *fields.split("\n")]
     _, wrong = read("\n".join("    " + line if n > 3 else line for n, line in enumerate(lines)))
     return "\n".join(wrong)
@@ -412,7 +412,7 @@ def test_parser_never_raises_on_arbitrary_text(text: str) -> None:
 
 
 def test_file_accepts_python_option_names() -> None:
-    """What stands beside the schedule in Python may do so here."""
+    """Options that Python accepts beside the schedule are accepted there in a file too."""
     options: JobOptions = {
         "owner": "team-a", "runbook_url": "https://example.org/r", "schedule": "0 9 * * *", "zone": "Europe/Berlin",
         "dst_policy": "shift", "exclude": ["12-25"], "run_timeout": "10m", "jitter": "30", "attempts_max": 9,

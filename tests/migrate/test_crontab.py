@@ -1,4 +1,4 @@
-"""What an imported line of a crontab really does: which command runs, by which shell, where, and with what input."""
+"""The behaviour of an imported crontab line: its command, shell, directory and input."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What becomes of due times that passed unserved."""
+"""The handling of due times that passed without a run."""
 
 from __future__ import annotations
 
@@ -255,7 +255,7 @@ def test_every_due_time_is_planned_once_despite_clock_jumps(spec: JobSpec, moves
 
 
 def check(compiled: Compiled, spec: JobSpec, result: Plan, settled: int, now: int, limit: int) -> None:
-    """What is true of each plan."""
+    """Check the invariants of every plan."""
     assert settled <= result.settled_ms <= max(settled, now)
     assert result.settled_ms == max(settled, now) or len(result.due) == limit
     assert result.next_due_ms == (compiled.next_after(result.settled_ms) or 0)

@@ -167,7 +167,7 @@ def test_past_window_is_accepted(schedule: Schedule) -> None:
 
 
 def test_never_firing_schedule_still_compiles() -> None:
-    """What never fires is refused when it is applied, but can be compiled: it may be stored already."""
+    """A schedule that never fires is rejected when applied. It must still compile, because it may be stored."""
     never = cron("30 2 * 3 7L", "Europe/Berlin", DstPolicy.TWICE)
     assert problems(never)
     assert compile_schedule(never).next_after(ms("2026-01-01")) is None

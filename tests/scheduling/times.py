@@ -18,7 +18,7 @@ S = DstPolicy.SHIFT
 
 
 def ms(text: str) -> int:
-    """Of an ISO time in UTC."""
+    """Convert an ISO time in UTC to milliseconds."""
     return int(datetime.fromisoformat(text).replace(tzinfo=UTC).timestamp()) * 1000
 
 

@@ -1,4 +1,4 @@
-"""What is due, found the slow way: each local time that matches, one by one, mapped to UTC by the policy.
+"""A slow search for due times: it maps each matching local time to UTC by the policy.
 
 Nothing of the scheduling package is used: the expressions are made here together with what they mean, and zones are
 read from the tables by zoneinfo. Works on changes of less than three hours.

@@ -1,4 +1,4 @@
-"""Who may do what, by the way in: calls to a sidecar as ``tenure serve`` puts it together."""
+"""Permissions by listener, on a sidecar that is assembled as in ``tenure serve``."""
 
 from __future__ import annotations
 
@@ -235,7 +235,6 @@ async def test_agent_cannot_clear_operator_switch(ways: Ways, way: str) -> None:
 
 
 async def test_operator_cannot_clear_admin_switch(ways: Ways) -> None:
-    """What was stopped at the socket that both share does not."""
     operator = ways.to("operator")
     admin = ways.to("admin")
     switch_id = await switch(admin)

@@ -1,4 +1,4 @@
-"""What a serving process must not import: each package would stay in the memory of every sidecar."""
+"""Packages that a serving process must not import, because each would stay in every sidecar's memory."""
 
 import re
 import subprocess

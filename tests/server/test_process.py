@@ -318,7 +318,7 @@ def test_socket_admits_only_its_group(folder: Path, uid: int, gid: int, came_to:
 
 
 def peer_counter(node: Process, name: str) -> float:
-    """What the node shows; 0 for a series that is not there (yet)."""
+    """Return the node's counter, or 0 if the series does not exist yet."""
     _, text = node.get("metrics")
     series = f"tenure_peer_{name} " if "_total" in name else f"tenure_peer_{name}_total "
     found = [line for line in text.splitlines() if line.startswith(series)]

@@ -1,4 +1,4 @@
-"""What a node needs for its limits, against what there is."""
+"""The resources that a node needs for its limits, compared with those available."""
 
 from __future__ import annotations
 

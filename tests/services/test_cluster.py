@@ -96,7 +96,7 @@ async def test_status_reports_scheduling_state(cluster: Cluster, monkeypatch: py
 
 @pytest.mark.asyncio(loop_scope="function")
 async def test_clock_that_ran_ahead_causes_warning(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What it has dealt with is not due again, and that is said: else the job would only seem to have stopped."""
+    """Settled due times do not recur. Without a warning, the job would seem to have stopped."""
     stubs = cluster.stubs()
     now_ms = wall_ms()
     minute_ms = 60_000

@@ -22,7 +22,7 @@ NEW = VoterVersion(level=2, release=RELEASES[2])
 
 
 class Voters:
-    """What the node has heard of others, in place of what it has."""
+    """A fake for the node's knowledge of the other voters."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.versions = {"n1": NEW, "n2": OLD}

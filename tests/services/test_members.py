@@ -1,4 +1,4 @@
-"""What ChangeMember refuses, and what it tells. tests/end_to_end/test_members.py has whole changes."""
+"""The rejections and responses of ChangeMember. tests/end_to_end/test_members.py tests complete changes."""
 
 import dataclasses
 

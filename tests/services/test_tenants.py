@@ -1,4 +1,4 @@
-"""What each tenant uses, and what it may have at most."""
+"""Each tenant's usage and quotas."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is over must be freed at once. A ring of references keeps payloads and results until Python searches all of the
+"""Finished work must be freed at once. A reference cycle keeps payloads and results until Python searches all of the
 program's memory, and makes it search more often."""
 
 import gc

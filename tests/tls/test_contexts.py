@@ -1,4 +1,4 @@
-"""What 'tenure config check' accepts is what a handshake accepts: certificates of authorities that are not our own."""
+"""``tenure config check`` and a handshake accept the same certificates from external certificate authorities."""
 
 from __future__ import annotations
 

@@ -35,7 +35,7 @@ def folder(tmp_path: Path) -> Path:
 
 
 def made(folder: Path, now: datetime.datetime = NOW) -> list[str]:
-    """What a repetition makes anew."""
+    """Return the files that a repeated call creates again."""
     return [issued.name for issued in write_certificates(folder, "prod", NODES, now=now) if issued.renewed]
 
 

@@ -1,4 +1,4 @@
-"""What sidecar.tls.pem reads from a certificate is what cryptography wrote into it."""
+"""sidecar.tls.pem reads the values that cryptography wrote into a certificate."""
 
 import datetime
 import ssl

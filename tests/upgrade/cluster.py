@@ -215,7 +215,7 @@ class Load:
 
 
 async def results(address: str, keys: Sequence[str]) -> dict[str, str]:
-    """What is stored under these idempotency keys."""
+    """Return the results stored under these idempotency keys."""
     async with grpc.aio.insecure_channel(address) as channel:
         stub = dedup_pb2_grpc.DedupServiceStub(channel)
 

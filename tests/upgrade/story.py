@@ -219,7 +219,7 @@ async def client(address: str) -> None:
 
 
 def command(*arguments: str) -> Any:
-    """What a command prints and how it ends, in this process: starting one for each would take longer than all."""
+    """Return a command's output and exit status. It runs in this process, because starting one is slow."""
     from sidecar.cli import main
 
     sys.argv = ["tenure", *arguments]

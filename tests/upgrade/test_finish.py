@@ -1,4 +1,4 @@
-"""What a release brings counts only when a person finishes the upgrade, or a day later. From then on an older node
+"""A release's features apply only when a person finishes the upgrade, or a day later. From then on an older node
 stops and harms nothing, and nodes repair each other's state."""
 
 from __future__ import annotations

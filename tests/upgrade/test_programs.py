@@ -50,7 +50,7 @@ def old(request: pytest.FixtureRequest) -> Release:
 
 @asynccontextmanager
 async def telling(release: Release, address: str, *what: str) -> AsyncIterator[Any]:
-    """What a part of the story says; its process lives as long as the body."""
+    """Yield the output of a part of the story. Its process lives until the block ends."""
     process = await asyncio.create_subprocess_exec(
         *tie_to_parent([sys.executable, STORY, *what, address]), env=os.environ | program_environment(release),
         stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE, limit=1 << 24,
@@ -109,7 +109,7 @@ def same(before: Any, after: Any, *, objects: bool = False) -> None:
 
 
 def differences(old: Any, new: Any, path: str = "", *, objects: bool = False) -> list[str]:
-    """What was said before and is not said now. New fields may come on top. ``objects``: of the very same objects, so
+    """List the old output that is missing now. New fields are allowed. ``objects``: of the very same objects, so
     that names and numbers must be equal, too."""
     name = path.rpartition(".")[2]
     if isinstance(old, dict) and isinstance(new, dict):

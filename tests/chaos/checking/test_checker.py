@@ -87,7 +87,7 @@ TWO_TERMS = [sample("n1", 5, role="leader", term=1), sample("n2", 6, role="leade
 
 
 def life(files: list[int], memory: list[int]) -> History:
-    """Of twenty minutes."""
+    """Return a history of twenty minutes."""
     length_us = 20 * MINUTE
     return history(
         processes=[Process(name="n1", kind="node", from_us=0, until_us=length_us)],
@@ -280,7 +280,7 @@ def test_outage_is_attributed_to_fault_only_if_no_other_overlaps(
 
 
 def test_verdict_counts_answered_requests_stalls_and_leaders() -> None:
-    """What nobody could decide is no answer; that a lease is held is one; who did not wait for one asked nobody."""
+    """An undecided request is unanswered, a held lease is an answer, and an abandoned request does not count."""
     found = history(
         """
         a acquire lease/x 0..10 token=1

@@ -1,4 +1,4 @@
-"""What faults need: disks that lose their power, and clocks, syncs and names that are tampered with."""
+"""The launcher's support for faults: power loss, and altered clocks, syncs and names."""
 
 from __future__ import annotations
 

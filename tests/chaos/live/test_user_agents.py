@@ -35,13 +35,13 @@ def program(folder: Path, command: str = "python report_agent.py", jobs: str = "
 
 
 class Noted:
-    """What the agents have noted so far."""
+    """The notes that the agents have written so far."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
 
     def parts(self, due_ms: int, token: int = 0) -> set[int]:
-        """Of an attempt, or of all."""
+        """Return the parts of one attempt, or of all attempts."""
         return {each["part"] for each in self._lines() if each["due_ms"] == due_ms and token in (0, each["token"])}
 
     def at_work(self) -> tuple[int, int]:

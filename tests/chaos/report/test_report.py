@@ -20,7 +20,7 @@ from tests.chaos import histories, sample_runs
 
 
 class Page(HTMLParser):
-    """What a browser would see: elements by name, ids, links, and the text."""
+    """A parsed page: its elements by name, ids, links and text."""
 
     def __init__(self, path: Path) -> None:
         super().__init__()
@@ -45,7 +45,7 @@ class Page(HTMLParser):
 
 
 def cases(folder: Path) -> dict[str, list[str]]:
-    """Of the test cases: how many of each result."""
+    """Return the results of the report's test cases."""
     found: dict[str, list[str]] = {"passed": []}
     for case in ElementTree.parse(folder / "junit.xml").iter("testcase"):
         result = next((child.tag for child in case), "passed")

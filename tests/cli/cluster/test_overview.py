@@ -1,4 +1,4 @@
-"""What ``tenure status --all`` says about nodes, agents and recent changes."""
+"""The output of ``tenure status --all`` about nodes, agents and recent changes."""
 
 from unittest.mock import AsyncMock
 

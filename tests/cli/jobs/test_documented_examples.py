@@ -1,4 +1,4 @@
-"""What the documentation shows is what the commands take."""
+"""The commands accept the examples in the documentation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a person on call pastes and reads: the page's commands, a suggested raise, and their own answers."""
+"""On-call work: the page's commands, a suggested raise, and the operator's own answers."""
 
 import re
 import shlex

@@ -235,7 +235,7 @@ async def test_active_runs_are_remembered_beyond_history_limit(server: Double, m
 
 
 async def test_reconnect_starts_new_runs_and_cancels_unlisted_ones(server: Double) -> None:
-    """What is new begins, what is left out is lost, and of what is named only, the rest follows."""
+    """New runs start, and omitted runs are lost. A run that is only named gets its details later."""
     async with connected(server) as client:
         handler = Handler(client)
         async with working(client, server, slots=9, finish_timeout=0.0):

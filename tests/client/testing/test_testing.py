@@ -102,7 +102,7 @@ def test_handler_receives_given_run_attributes() -> None:
 
 
 async def test_a_coroutine_function_may_have_other_decorators(tenure_cluster: testing.Cluster) -> None:
-    """Of tracing or logging, for example, which are plain functions."""
+    """Decorators for tracing or logging, for example, are plain functions."""
     agent = tenure.Agent("shop")
     paid: list[int] = []
 

@@ -1,4 +1,4 @@
-"""What Helm renders fits the schemas, the sidecar's settings, and the plain manifests: `make test-chart`."""
+"""Helm's output matches the schemas, the sidecar's settings and the plain manifests: `make test-chart`."""
 
 from __future__ import annotations
 

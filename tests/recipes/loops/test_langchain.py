@@ -1,4 +1,4 @@
-"""What is specific to the adapter for LangChain and LangGraph."""
+"""Behaviour specific to the adapter for LangChain and LangGraph."""
 
 import asyncio
 import contextlib

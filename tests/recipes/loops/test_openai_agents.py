@@ -1,4 +1,4 @@
-"""What is specific to the OpenAI Agents SDK. test_adapters.py has the guarantees that all adapters share."""
+"""Behaviour specific to the OpenAI Agents SDK. test_adapters.py has the guarantees that all adapters share."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""What a replay gives back to an agent of the OpenAI Agents SDK: its context, usage and session, and its own turns."""
+"""A replay restores the context, usage, session and own turns of an agent of the OpenAI Agents SDK."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""What is specific to the adapter for pydantic-ai."""
+"""Behaviour specific to the adapter for pydantic-ai."""
 
 import asyncio
 import importlib

@@ -1,4 +1,4 @@
-"""What a replay gives back to an agent of pydantic-ai: its dependencies, its usage, and only its own live turns."""
+"""A replay restores a pydantic-ai agent's dependencies, its usage, and only its own live turns."""
 
 import asyncio
 import contextlib

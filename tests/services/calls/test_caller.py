@@ -152,7 +152,7 @@ async def unseen(channel: grpc.aio.Channel, methods: Methods, seen: Asked) -> li
 
 
 async def test_no_method_bypasses_authorization(registered: Methods, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of all that ``tenure serve`` registers, health and reflection included."""
+    """This covers all methods that ``tenure serve`` registers, including health and reflection."""
     async with serving() as (sidecar, folder), grpc.aio.insecure_channel(f"unix:{folder / 't.sock'}") as channel:
         seen = Asked(monkeypatch)
         revision = sidecar.runtime.proposer.machine.revision

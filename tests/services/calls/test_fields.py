@@ -1,4 +1,4 @@
-"""What a request may say: properties of the checks, and of page tokens."""
+"""Properties of the checks of request fields, and of page tokens."""
 
 from __future__ import annotations
 

@@ -94,7 +94,7 @@ class Log:
 
 
 class Calls:
-    """What services make of a log: calls of one name or key, each with its answer."""
+    """A log as services use it: the calls for one name or key, each with its response."""
 
     def __init__(self, log: Any) -> None:
         self.log = log

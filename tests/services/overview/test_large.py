@@ -34,7 +34,7 @@ async def every(call: Any, request: Any, field: str) -> list[Any]:
 
 
 async def make_history(cluster: Cluster, one: Agent) -> None:
-    """Of the first jobs, some succeed, some fail, one runs on; then one is stopped."""
+    """Let some of the first jobs succeed, some fail and one keep running. Then stop one."""
     stubs = cluster.stubs(local=True)
     for number in range(WITH_HISTORY):
         await trigger(stubs, f"j{number:05}")

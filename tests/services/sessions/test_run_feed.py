@@ -1,4 +1,4 @@
-"""What a stream tells of runs when much is to be sent, or events were skipped; proposals that are repeated."""
+"""A stream's run updates under a backlog or after skipped events, and repeated proposals."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ class Feeding:
         self.feed.on_event(Event(revision=1, kind=kind, cluster_ms=1, wall_ms=1, **{**named, **fields}))
 
     def told(self) -> list[tuple[str, str]]:
-        """What was pushed since the last call."""
+        """Return the pushes since the last call."""
         found: list[tuple[str, str]] = []
         for push in self.pushes:
             kind = push.WhichOneof("kind")
