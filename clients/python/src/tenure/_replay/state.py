@@ -22,9 +22,11 @@ from typing import Any, Protocol, TypeVar
 
 from tenure import errors
 from tenure._base.names import file_name
+from tenure._replay import decisions
 from tenure._replay.call_log import CallLog
 from tenure._replay.calls import Call, call_id, current_call
 from tenure._replay.changes.tracker import Tracker
+from tenure._replay.decisions import Action
 from tenure._replay.definitions import Caller
 from tenure._replay.drivers import Driver
 from tenure._replay.journal.journal_pages import JournalPages
@@ -57,8 +59,14 @@ def has_active_runs() -> bool:
 
 def owner_of(connection: Connection, key: str) -> RunState | None:
     """Return the run that the cluster will link a record to. The key starts with that run's idempotency key."""
-    prefixes = (key[:end] for end in range(len(key) - 1, 0, -1) if key[end] in KEY_SEPARATORS) if _active else ()
-    return next(filter(None, (_active.get((connection, prefix)) for prefix in prefixes)), None)
+    if not _active:
+        return None
+    for end in range(len(key) - 1, 0, -1):
+        if key[end] in KEY_SEPARATORS:
+            run = _active.get((connection, key[:end]))
+            if run is not None:
+                return run
+    return None
 
 
 class CallObserver(Protocol):
@@ -82,13 +90,10 @@ class RunState(RunRight):
         self.checkpoint = message.checkpoint
         list_effects = functools.partial(_list_effects, connection, session, message)
         self.path = Path(message, list_effects, connection.replay_quiet_s)
+        self.facts = self.path.facts
         pages = JournalPages(message, functools.partial(_ask_until_answered, connection, session, message))
         self.replay = Replay(message, connection.io_thread, self.path, pages, connection.replay_quiet_s[1])
         self.changes = Tracker(message.token)
-        self.doubts: dict[str, Call] = {}  # the effects that this attempt has left in doubt, by key
-        self.has_repeated_step_since_doubt = False
-        self.finished_effects: set[str] = set()  # keys
-        self.why_no_effects = ""
         self.unawaited = Unawaited()
         self.root = Call("")  # stands for the handler, which encloses all calls
         # The first caller of each record and step, to detect a different call that would share it.
@@ -127,7 +132,7 @@ class RunState(RunRight):
         self.unawaited.close()
         self.calls.close()
         self.changes.end()
-        for each in (self.callers, self.doubts, self.open_effects, self.root.rejections, self.unstored_results):
+        for each in (self.callers, self.facts.doubts, self.open_effects, self.root.rejections, self.unstored_results):
             each.clear()
 
     def key(self, suffix: str) -> str:
@@ -141,18 +146,22 @@ class RunState(RunRight):
 
     def check_not_waiting(self, call: Call) -> None:
         """Keep a call from starting while the run waits for approvals. An effect that has begun may finish."""
-        if self.requests and not any(each.has_begun and not each.blocked for each in call.with_parents()):
+        is_in_effect = any(each.has_begun and not each.blocked for each in call.with_parents())
+        decision = decisions.decide_beside_requests(has_requests=bool(self.requests), is_in_effect=is_in_effect)
+        if decision.action is Action.WAIT:
             raise self.reject(errors.AwaitingApproval(f"{call.name} has not started, because the run waits"))
 
     def stop_effects(self, why: str) -> None:
         """Let no further effect start, because the handler gets an error that an undisturbed run would not get."""
-        self.why_no_effects = self.why_no_effects or why
+        self.facts.why_no_effects = self.facts.why_no_effects or why
         self.path.claim_hold(why)  # The handler now leaves its path for a known reason, which needs no second hold.
 
     def check_not_stopped(self, call: Call) -> None:
         """Raise after `stop_effects`. An effect that has begun may finish, with the calls inside it."""
-        if self.why_no_effects and not any(each.has_begun for each in call.with_parents()):
-            message = f"{call} has not started, because {self.why_no_effects}"
+        is_in_effect = any(each.has_begun for each in call.with_parents())
+        decision = decisions.decide_after_stop(self.facts, is_in_effect=is_in_effect)
+        if decision.action is Action.STOP:
+            message = f"{call} has not started, because {decision.why}"
             raise self.reject(errors.RecordUnknown(message, reason="RECORD_UNKNOWN"))
 
     def _enclosing(self, innermost: Call | None) -> list[Call]:
@@ -198,7 +207,7 @@ class RunState(RunRight):
         admission = await self.path.admit(driver, call, self.time_left)
         with self.replay.lock:
             self.replay.journal.note_effect(call_id(call.key))
-        record = self.path.find_record(admission.key)
+        record = self.facts.effects.get(admission.key)
         may_start = not admission.hold and (record is None or record.state != dedup_pb2.RECORD_STATE_COMPLETED)
         if may_start and not await self.replay.save(driver):
             return Admission(admission.key, self.path.place(call))

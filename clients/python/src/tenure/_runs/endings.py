@@ -5,8 +5,7 @@ Rules
   * So are all replayed errors, if the attempt made no progress and the handler failed or deferred by itself. That is
     how a batch that collects its failures recovers. Such an attempt has tried nothing, so it does not count.
   * A stop by Tenure and the uncaught error of a later call say nothing about the caught errors, which stay as they are.
-  * A handler that returns without an effect that it has to reach is held, because that work may be half done.
-  * So is one that skips an effect and also the call before which an earlier attempt was handed over.
+  * A handler that returns has succeeded, unless `decide_return` (_replay/decisions.py) holds it.
 """
 
 from __future__ import annotations
@@ -14,16 +13,17 @@ from __future__ import annotations
 from contextlib import suppress
 
 from tenure import errors
+from tenure._replay import decisions
 from tenure._replay.calls import Call, call_id
 from tenure._replay.drivers import IN_LOOP
-from tenure._replay.journal.journal import Entry, Owed
+from tenure._replay.journal.entries import Entry, Owed
 from tenure._replay.records import hold_path
 from tenure._replay.replay import Replay
 from tenure._replay.tracebacks import identify_error
 from tenure._runs.active_run import ActiveRun
 from tenure._runs.rehearsals import needs_rehearsal
 from tenure._session.records.records import Admission, begin_record
-from tenure.v1 import dedup_pb2, job_pb2
+from tenure.v1 import job_pb2
 
 __all__ = ["check_success", "close_journal"]
 
@@ -38,34 +38,20 @@ async def check_success(run: ActiveRun) -> BaseException | None:
             await _hold_unfinished(run)
     except errors.TenureError as error:
         return error
-    for record in run.path.list_skipped():
+    for record in decisions.list_skipped(run.facts):
         run.calls.notice(job_pb2.CALL_NOTICE_SKIPPED, record.name, record.detail, record.key)
     return None
 
 
 async def _hold_unfinished(run: ActiveRun) -> None:
-    if missing := run.path.find_missing() or _find_dropped(run):
-        record, why = missing
-        raise await hold_path(run, IN_LOOP, Call(record.key, record.name, record.detail), why)
-    for record in run.path.list_abandoned():
-        effect = Call(record.key, record.name, record.detail)
-        why = f"the last try of {effect} has an unknown outcome, and the handler has returned without calling it again"
-        admission = Admission(record.key, record.placement, why)
+    for hold in decisions.decide_return(run.facts, run.replay.journal.stopped_before.values()):
+        record = hold.about
+        assert record is not None
+        if hold.holds_path:
+            raise await hold_path(run, IN_LOOP, Call(record.key, record.name, record.detail), hold.why)
+        admission = Admission(record.key, record.placement, hold.why)
         with suppress(errors.RecordInProgress):  # Another occurrence has taken the effect over.
             await begin_record(run.connection, record.key, name=record.name, detail=record.detail, admission=admission)
-
-
-def _find_dropped(run: ActiveRun) -> tuple[dedup_pb2.Record, str] | None:
-    """Return the last effect of an item that a live work list may have dropped after a hand-over, and the reason."""
-    for stopped in run.replay.journal.stopped_before.values():
-        if skipped := [each for each in run.path.list_skipped() if each.run_token <= stopped.token]:
-            record = skipped[-1]
-            return record, (
-                f"an earlier attempt was handed over before {stopped.call}, and the handler has returned without "
-                f"reaching that call or the earlier effect {Call(record.key, record.name, record.detail)}. That item "
-                "may be half done. Make the work list a step"
-            )
-    return None
 
 
 async def close_journal(run: ActiveRun, error: BaseException | None) -> bool:
@@ -74,26 +60,32 @@ async def close_journal(run: ActiveRun, error: BaseException | None) -> bool:
     if not replay.is_on:
         return False
     with replay.lock:
-        is_uncounted = needs_rehearsal(run) or (error is not None and _release_errors(run, error))
+        is_uncounted = needs_rehearsal(run)
+        if error is not None and not is_uncounted:
+            is_uncounted = _release_errors(run, error)
         _release_inside_doubts(run)
         replay.journal.is_uncounted = is_uncounted
         replay.journal.needs_saving |= replay.has_pages
         may_continue = error is not None or any(each.has_failed for each in replay.journal.entries.values())
+    if not may_continue:
+        return False
     try:
-        return may_continue and await replay.save(IN_LOOP) and is_uncounted
+        is_saved = await replay.save(IN_LOOP)
     except errors.TenureError:
         return False  # The saved pages still cover every effect, as they do after a crash.
+    return is_saved and is_uncounted
 
 
 def _release_inside_doubts(run: ActiveRun) -> None:
     """Release the errors with which an effect's function has failed again. A person decides whether it runs again."""
-    doubts = set(map(call_id, run.doubts))
+    doubts = set(map(call_id, run.facts.doubts))
     inside = {each for each in run.replay.replayed if each.has_failed and doubts & set(each.inside.split("/"))}
     if inside and not _has_progressed(run):
         run.replay.journal.release(inside - run.replay.overcome, Owed.CALL)
 
 
 def _release_errors(run: ActiveRun, error: BaseException) -> bool:
+    """Mark the failed calls that the next attempt tries again. Return True if this attempt does not count."""
     replay = run.replay
     journal = replay.journal
     if not run.valid or run.requests or run.stopping.stopped_before:
@@ -107,26 +99,31 @@ def _release_errors(run: ActiveRun, error: BaseException) -> bool:
     uncaught = _list_uncaught(replay, ending)
     # A step that collects the failures of the calls inside it is like a handler that does.
     around_replayed = {call for each in replayed for call in each.inside.split("/")}
-    new_errors = {each for entries in replay.raised.values() for each in entries if each not in replayed}
-    new_errors = {each for each in new_errors if each.call not in around_replayed}
+    raised = {each for entries in replay.raised.values() for each in entries}
+    new_errors = {each for each in raised - replayed if each.call not in around_replayed}
     is_from_a_call = any(each.call not in around_replayed for each in ending & uncaught)
     is_from_a_call |= _is_raised_again(replay, ending)
-    is_own_failure = not (is_from_a_call or run.doubts or _is_stop(run, error, ending))
+    is_own_failure = not (is_from_a_call or run.facts.doubts or _is_stop(run, error, ending))
     caught = replayed - uncaught - (set(overcome) - ending)
     if not caught and run.message.retries and not run.is_deferred(error):
         # A batch whose items start with the same step looks like a retry loop. It needs an operator's retry.
         caught = {each for each in replayed - uncaught if each.bare}
     # New effects can shrink the work list, so only an attempt without progress shows which calls are owed.
-    released = set() if _has_progressed(run) else caught & ending
-    if is_own_failure and not _has_progressed(run):
+    if _has_progressed(run):
+        released = set()
+    elif is_own_failure:
         released = _choose_released(run, caught, ending, new_errors)
+    else:
+        released = caught & ending
     journal.release((each for each in uncaught if each.has_failed), Owed.BESIDE)
     journal.release(released, Owed.ARGUMENTS, run.path.with_other_arguments)
     if journal.last_page.uncounted and new_errors:
         return False  # Calls that keep failing must use up the attempts.
+    if released or replayed & ending:
+        return True
     # A batch may have recovered from its last failures, which no effect had followed, and not yet tried the others.
     has_tried_a_part = is_own_failure and bool(caught) and replay.has_retried and not run.is_deferred(error)
-    return bool(released or replayed & ending) or (has_tried_a_part and not journal.last_page.uncounted)
+    return has_tried_a_part and not journal.last_page.uncounted
 
 
 def _find_ending(replay: Replay, error: BaseException) -> set[Entry]:
