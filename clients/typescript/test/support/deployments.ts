@@ -10,6 +10,7 @@ import { text } from "node:stream/consumers";
 import type { TestContext } from "node:test";
 import { Agent, type JobOptions, type Occurrence } from "../../src/index.js";
 import { PATIENT } from "./connections.js";
+import { KEEP_CONNECTIONS } from "./http.js";
 import { JOB } from "./occurrences.js";
 import { eventually, type Sidecar, tieToThisProcess } from "./sidecar.js";
 
@@ -26,7 +27,7 @@ async function startReceiver(t: TestContext, slow: string[]) {
     gets: (name: string) => eventually(() => receiver.got.includes(name)),
     answer: (name: string, status = 200) => waiting.get(name)?.writeHead(status).end(`${name}!`),
   };
-  const server = createServer(async (request, response) => {
+  const server = createServer(KEEP_CONNECTIONS, async (request, response) => {
     if (request.method === "GET") return response.end(receiver.list);
     const name = await text(request);
     receiver.got.push(name);

@@ -5,6 +5,7 @@ import { once } from "node:events";
 import { createServer, type ServerResponse } from "node:http";
 import type { AddressInfo } from "node:net";
 import { json } from "node:stream/consumers";
+import { KEEP_CONNECTIONS } from "./http.js";
 
 /** Dollars per million tokens, as listed for claude-sonnet-4-5. */
 export const PRICE = { input: 3, output: 15, cacheRead: 0.3, cacheWrite: 3.75 };
@@ -149,7 +150,7 @@ export async function startModelServer(): Promise<ModelServer> {
     return fault === "stall" || response.end();
   }
 
-  const server = createServer((request, response) => {
+  const server = createServer(KEEP_CONNECTIONS, (request, response) => {
     const id = /\/responses\/(resp_[\w-]+)/.exec(request.url ?? "")?.[1];
     if (id) return answerStored(id, request.url ?? "", response);
     return json(request).then(

@@ -9,6 +9,7 @@ import type { TestContext } from "node:test";
 import { DedupService, RecordState, Resolution } from "../../src/base/generated/tenure/v1/dedup_pb.js";
 import { Agent, type Handler, type JobOptions, type Occurrence, type ServeOptions } from "../../src/index.js";
 import { connect, PATIENT } from "./connections.js";
+import { KEEP_CONNECTIONS } from "./http.js";
 import { eventually, type Sidecar } from "./sidecar.js";
 
 export const JOB = { owner: "team-a", runbookUrl: "https://wiki.example/a", retryInitial: "100ms" };
@@ -20,7 +21,7 @@ export type Answer = number | "503+" | "reset";
 /** `plan` lists the answers to the first requests with each body. All others get a 200. */
 export async function startMailServer(t: TestContext, plan: Record<string, Answer[]> = {}) {
   const accepted: string[] = [];
-  const server = createServer(async (request, response) => {
+  const server = createServer(KEEP_CONNECTIONS, async (request, response) => {
     const body = await text(request);
     const answer = plan[body]?.shift() ?? 200;
     if (!/^4|\+/.test(String(answer))) accepted.push(body);

@@ -11,6 +11,7 @@ import { createOpenAI } from "@ai-sdk/openai";
 import { stepCountIs, tool } from "ai";
 import { z } from "zod";
 import { effect, step } from "../../src/index.js";
+import { KEEP_CONNECTIONS } from "./http.js";
 
 export const Words = z.object({ words: z.string() });
 export type Words = z.infer<typeof Words>;
@@ -97,7 +98,7 @@ export async function startShop(t: TestContext, script = SCRIPT, faults: Record<
     return send(response, { jsonrpc: "2.0", id: body.id, ...outcome });
   }
 
-  const server = createServer(async (request, response) => {
+  const server = createServer(KEEP_CONNECTIONS, async (request, response) => {
     if (request.method !== "POST") return response.writeHead(405).end();
     const body = (await json(request).catch(() => undefined)) as never;
     const name = String(request.url).slice(1);
