@@ -28,6 +28,7 @@ import msgspec
 import sidecar.core
 from chaos.sim import releases
 from sidecar.consensus.messages import Change
+from sidecar.core.coordination.leases import Holder
 from sidecar.core.jobs.occurrence_rows import Occurrence
 from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.kernel.levels import LEVEL, RELEASES, omit_added_defaults
@@ -130,6 +131,11 @@ class _MachineProxy:
     def level(self) -> int:
         # Release 0.1.0 has no ``level`` attribute, and its rules are those of feature level 1.
         return getattr(self._target, "level", 1)
+
+    def holder_killed_by(self, tenant: str, name: str, holder: Holder) -> Any:
+        if self.level < 5:
+            return self._target.killed_by(tenant, holder.kill_epoch)
+        return self._target.holder_killed_by(tenant, name, self._from_current(holder))
 
     def steps_of(self, row: Occurrence | Run) -> Any:
         return self._target.steps_of(self._from_current(row)) if self.level >= 3 else {}
