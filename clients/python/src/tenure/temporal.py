@@ -116,7 +116,8 @@ async def execute(temporal: Any, run: Run, workflow: Any, *arguments: Any, key: 
     """
     name = effect_key(run, key)
     try:
-        return await (await start(temporal, run, workflow, *arguments, key=key, **options)).result()
+        handle = await start(temporal, run, workflow, *arguments, key=key, **options)
+        return await handle.result()
     except WorkflowFailureError as error:
         cause: BaseException = error
         while cause.__cause__ is not None:

@@ -100,10 +100,11 @@ def watch(redis: Any) -> Iterator[set[str]]:
     with redis.pubsub() as events:
         events.subscribe(space + probe)
         while True:
-            pause = time.monotonic() + ROUND_S
+            next_round_at = time.monotonic() + ROUND_S
             subscribed = {text(pattern).removeprefix(space) for pattern in events.patterns}
             locks = change_overs(redis)
-            if new := [space + each.name for each in locks if each.name not in subscribed or not each.watched_since]:
+            new = [space + each.name for each in locks if each.name not in subscribed or not each.watched_since]
+            if new:
                 events.psubscribe(*new)
             taken: set[str] = set()
             for kind, pattern in _until_probe(redis, events, probe):
@@ -115,7 +116,7 @@ def watch(redis: Any) -> Iterator[set[str]]:
             run_without_loop(note(redis, "old_seen", *taken))
             run_without_loop(note(redis, "watched_until", *subscribed))
             yield taken
-            time.sleep(max(pause - time.monotonic(), 0))
+            time.sleep(max(next_round_at - time.monotonic(), 0))
 
 
 def _until_probe(redis: Any, events: Any, probe: str) -> Iterator[tuple[str, str]]:

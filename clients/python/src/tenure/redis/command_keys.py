@@ -49,5 +49,6 @@ async def find_keys(redis: Any, fence: str, commands: Sequence[Sequence[object]]
             case []:
                 keys += [command[at] for at in await script(redis, KEYS_OF, [fence], *command)]
             case [first, last, step] if first:
-                keys += command[first : (last + 1) or None : step]  # a negative position counts from the end
+                end = None if last == -1 else last + 1  # a negative position counts from the end
+                keys += command[first:end:step]
     return keys

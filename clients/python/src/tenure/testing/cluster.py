@@ -114,7 +114,8 @@ async def _wait_for_delivery() -> None:
     Messages arrive in order, so it is enough to wait for the confirmation of a new keepalive.
     """
     sent_at = clock.now()
-    sessions = [session for client in _clients() if (session := client.connection.session).valid]
+    all_sessions = (client.connection.session for client in _clients())
+    sessions = [session for session in all_sessions if session.valid]
     for session in sessions:
         session.renew_now()
     with suppress(TimeoutError):  # a test may have muted the sidecar
@@ -144,7 +145,8 @@ def cluster() -> Iterator[Cluster]:
     with tempfile.TemporaryDirectory(prefix="tenure-") as directory:
         sidecar = PretendSidecar(Path(directory) / "t.sock")
         io_thread.run(sidecar.start)
-        fake_addresses = addresses.override = addresses.parse_addresses(sidecar.address)
+        fake_addresses = addresses.parse_addresses(sidecar.address)
+        addresses.override = fake_addresses
         _present = Cluster(sidecar)
         try:
             yield _present

@@ -26,7 +26,7 @@ from tenure.jobs import job_spec, wall_ms
 from tenure.run import Run, SyncRun
 from tenure.testing._fake.checks import UNSUPPORTED, Rejected, check_job_name
 from tenure.testing._fake.history import History, first_run
-from tenure.testing._fake.lifecycle import CANCELLED, FAILED, RETRYING, SUCCEEDED
+from tenure.testing._fake.lifecycle import CANCELLED, FAILED, RETRYING, SUCCEEDED, Attempt, Outcome
 from tenure.testing._fake.options import check_can_run, check_starting_deadline
 from tenure.testing._fake.specs import check_spec, time_zone
 from tenure.testing.cluster import cluster as new_cluster
@@ -147,7 +147,8 @@ def spec_of(handler: Callable[[Any], Any], given: Given) -> job_pb2.JobSpec:
     spec = job_pb2.JobSpec()
     check_job_name(job.rpartition("/")[2], "job")
     specs = specs_of(handler)
-    if not specs and (cluster := present()) is not None and job in cluster.sidecar.jobs:
+    cluster = present()
+    if not specs and cluster is not None and job in cluster.sidecar.jobs:
         specs = {job: cluster.sidecar.jobs[job]}
     found = [specs[job]] if job in specs else list(specs.values())
     kinds = {(each.schedule.zone, each.delivery, each.payload, each.max_cost_micros, each.max_tokens) for each in found}
@@ -326,9 +327,8 @@ class _Case:
         last = history.attempts[-1]
         outcome = history.outcome
         report = last.report or last.failure
-        state = "held" if outcome.held else "crashed" if last.report is None else _STATES.get(outcome.state, "crashed")
         return Ended(
-            state="not_now" if state == "retrying" and last.failure.not_now else state,
+            state=_name_state(outcome, last),
             result=getattr(report, "result", b""),
             error=outcome.error or last.failure.error or getattr(report, "detail", ""),
             attempts=run.attempt,
@@ -339,6 +339,16 @@ class _Case:
             in_doubt=tuple(each.name or each.key for each in history.store.effects_in_doubt(run.idempotency_key)),
             approval_requests=tuple(history.requests),
         )
+
+
+def _name_state(outcome: Outcome, last: Attempt) -> State:
+    if outcome.held:
+        return "held"
+    if last.report is None:
+        return "crashed"
+    if outcome.state == RETRYING and last.failure.not_now:
+        return "not_now"
+    return _STATES.get(outcome.state, "crashed")
 
 
 def call_in_thread(function: Callable[..., T], *arguments: Any) -> T:

@@ -40,7 +40,8 @@ def _serve_command() -> list[str]:
     # An IDE or a CI job often runs tests without the tools' directory on its PATH.
     tools = [os.environ.get(name) for name in ("PIPX_BIN_DIR", "UV_TOOL_BIN_DIR", "XDG_BIN_HOME")]
     for path in (str(Path(sys.executable).parent), os.environ.get("PATH"), *tools, os.path.expanduser("~/.local/bin")):
-        if path and (found := shutil.which("tenure", path=path)):
+        found = shutil.which("tenure", path=path) if path else None
+        if found:
             return [found, "serve"]
     raise RuntimeError(
         "a real sidecar needs the `tenure` command, which is not on the PATH or in ~/.local/bin. Install it with "

@@ -43,35 +43,48 @@ class Decoder:
         tag, *parts = [self.decode(each) for each in node]
         if tag in BY_TAG:
             return BY_TAG[tag].build(BY_TAG[tag].cls, *parts)
-        return self._builders[tag](Stored(tag, self._references[parts[0]], parts[1:]))
+        class_index = parts[0]
+        return self._builders[tag](Stored(tag, self._references[class_index], parts[1:]))
 
     def _instance(self, stored: Stored) -> Any:
         tag, parts, state, *names = stored.parts
         base = BY_TAG[tag]
         cls = self._finder.find(stored.reference)
-        if cls is not None and cls is find_loaded("pydantic_core", "ValidationError"):
+        if cls is None:
+            return self._substitute_instance(stored)
+        if cls is find_loaded("pydantic_core", "ValidationError"):
             return create_error(cls, parts)
-        if cls is not None and (form := find_result_form(cls)):
+        if form := find_result_form(cls):
             return form.build(cls, state)
-        if cls is not None and cls not in self._layouts:
+        if cls not in self._layouts:
             self._layouts[cls] = None if object_state.obstacle(cls) else object_state.Layout(cls)
-        layout = self._layouts.get(cls)
-        if layout is not None and layout.base is base and _same_kind(cls, state):
-            items = _in_field_order(cls, names, parts) if names else parts
-            if items is not None:
-                value = base.build(cls, *items)
-                object_state.add_defaults(cls, state)
-                layout.write(value, state)
-                return value
+        layout = self._layouts[cls]
+        if layout is None or layout.base is not base or not _same_kind(cls, state):
+            return self._substitute_instance(stored)
+        items = _in_field_order(cls, names, parts) if names else parts
+        if items is None:
+            return self._substitute_instance(stored)
+        value = base.build(cls, *items)
+        object_state.add_defaults(cls, state)
+        layout.write(value, state)
+        return value
+
+    def _substitute_instance(self, stored: Stored) -> Any:
+        """Return a replacement for an instance whose class is not loaded, or no longer fits the stored data."""
+        tag, parts, state, *names = stored.parts
+        base = BY_TAG[tag]
         fields = {**dict(zip(names, parts, strict=False)), **state}
         for name in _MODEL_INTERNALS:
             fields.update(fields.pop(name, None) or {})
-        content = fields.get("root") if set(state) == {"root", "__pydantic_fields_set__"} else None
+        is_root_model = set(state) == {"root", "__pydantic_fields_set__"}
+        content = fields.get("root") if is_root_model else None
         if base.cls is not object:
             content = base.build(base.cls, *parts)
-        stand_in = self._stand_in(stored, fields, content if isinstance(content, list | tuple | dict | set) else None)
+        if isinstance(content, list | tuple | dict | set):
+            return self._stand_in(stored, fields, content)
+        stand_in = self._stand_in(stored, fields)  # This also reports the missing class.
         # If the missing class derived from a string, number, date or exception, return a value of that base type.
-        return stand_in if base.cls is object or isinstance(content, list | tuple | dict | set) else content
+        return stand_in if base.cls is object else content
 
     def _enum(self, stored: Stored) -> Any:
         name, value = stored.parts

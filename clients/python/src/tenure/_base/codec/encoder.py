@@ -54,10 +54,11 @@ class Encoder:
         self.plain = True
         self.classes: dict[Reference, int] = {}
         self._layouts: dict[type, object_state.Layout] = {}
-        self._reported: set[str] = set()
-        self._open: set[int] = set()
+        self._reported: set[str] = set()  # the classes and attributes that a warning has named
+        self._open: set[int] = set()  # the ids of the objects that contain the current part, to detect a cycle
+        # The forms and keys that lead to the current part. A failure leaves them in place for its message.
         self._path: list[tuple[str, object]] = []
-        self._count = 0
+        self._count = 0  # of the values so far
 
     def encode_root(self, value: object) -> Any:
         try:
@@ -84,7 +85,9 @@ class Encoder:
         cls = type(value)
         if value is None or cls is str or cls is bool:
             return value
-        if (cls is int and value.bit_length() <= _INT_BITS_MAX) or (cls is float and math.isfinite(value)):
+        if cls is int and value.bit_length() <= _INT_BITS_MAX:
+            return value
+        if cls is float and math.isfinite(value):
             return value
         self._path.append((form, key))
         if id(value) in self._open:
@@ -102,9 +105,14 @@ class Encoder:
     def _compound(self, value: Any, cls: type) -> Any:
         if cls is dict and all(type(key) is str for key in value):
             return {key: self._encode(each, "[{!r}]", key) for key, each in value.items()}
-        self.plain = self.plain and cls is list
+        if cls is not list:
+            self.plain = False
         if cls is dict:
-            return ["dict", *[self._encode(each, "[{!r}]", pair[0]) for pair in value.items() for each in pair]]
+            node = ["dict"]
+            for key, each in value.items():
+                node.append(self._encode(key, "[{!r}]", key))
+                node.append(self._encode(each, "[{!r}]", key))
+            return node
         if cls in BY_CLASS:
             standard = BY_CLASS[cls]
             form = "[{}]" if cls in (list, tuple) else ""
@@ -154,12 +162,7 @@ class Encoder:
         if object_state.may_hold_credentials(cls, state):
             raise Unsupported(f"{_name(cls)} is a client or a request, which can hold credentials. Leave it out")
         if private := state.get("__pydantic_private__"):
-            # A paginated result from a provider's SDK holds the SDK's client and the request's options and headers.
-            # These can contain credentials, so they are stored as None.
-            paged = "_client" in private and "_options" in private
-            state["__pydantic_private__"] = (
-                dict.fromkeys(private) if paged else _Private(_without_default_code(cls, private))
-            )
+            state["__pydantic_private__"] = _select_private(cls, private)
         attributes = {}
         for name, each in state.items():
             if name in layout.cached:
@@ -201,6 +204,15 @@ class Encoder:
             raise _Omitted(error) from None
 
 
+def _select_private(model: Any, private: dict[str, Any]) -> dict[str, Any]:
+    """Return the private attributes of a pydantic model as they are to be stored."""
+    # A paginated result from a provider's SDK holds the SDK's client and the request's options and headers.
+    # These can contain credentials, so they are stored as None.
+    if "_client" in private and "_options" in private:
+        return dict.fromkeys(private)
+    return _Private(_without_default_code(model, private))
+
+
 def _without_default_code(model: Any, private: dict[str, Any]) -> dict[str, Any]:
     """Omit the private classes and functions that the decoder restores as defaults, as in a prompt template."""
     defaults = {name: each.default for name, each in model.__private_attributes__.items()}
@@ -216,7 +228,8 @@ def _split_special(value: Any, cls: type) -> Stored | None:
         return Stored("stripe", reference_to(cls), [data, value.stripe_account, value.stripe_version, filters])
     if derives(cls, "google.protobuf.message", "Message"):
         return Stored("protobuf", reference_to(cls), [value.SerializePartialToString()])
-    if (cls is find_loaded("numpy", "ndarray") or derives(cls, "numpy", "generic")) and value.dtype.kind in "biufcmMSU":
+    is_numpy = cls is find_loaded("numpy", "ndarray") or derives(cls, "numpy", "generic")
+    if is_numpy and value.dtype.kind in "biufcmMSU":  # booleans, numbers, times and fixed-width texts
         shape = list(value.shape) if cls.__name__ == "ndarray" else None
         array = value.__array__()
         return Stored("numpy", ("numpy", "ndarray"), [array.dtype.str, shape, array.tobytes()])
@@ -226,7 +239,8 @@ def _split_special(value: Any, cls: type) -> Stored | None:
         return Stored("instance", reference_to(cls), ["BaseException", read_parts(value), {}])
     if form := find_result_form(cls):
         (fields,) = form.split(value)
-        fields["headers"] = {name: each for name, each in (fields["headers"] or {}).items() if not is_credential(name)}
+        headers = fields["headers"] or {}
+        fields["headers"] = {name: each for name, each in headers.items() if not is_credential(name)}
         return Stored("instance", reference_to(cls), ["object", [], fields])
     return None
 

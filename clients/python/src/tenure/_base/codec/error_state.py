@@ -47,9 +47,8 @@ def create_error(cls: Any, parts: list[Any]) -> Any:
 def _validation_line(line: dict[str, Any]) -> dict[str, Any]:
     if "url" in line:  # Only pydantic's own kinds of errors have one.
         return line
-    return line | {
-        "type": find_loaded("pydantic_core", "PydanticCustomError")(line["type"], line["msg"], line.get("ctx"))
-    }
+    custom_error = find_loaded("pydantic_core", "PydanticCustomError")
+    return line | {"type": custom_error(line["type"], line["msg"], line.get("ctx"))}
 
 
 def read_state(error: BaseException) -> dict[str, Any]:
@@ -78,6 +77,8 @@ def write_state(error: BaseException, state: dict[str, Any]) -> None:
 
 
 def _list_slots(cls: type) -> dict[str, MemberDescriptorType]:
-    members = {name: member for each in reversed(cls.__mro__) for name, member in vars(each).items()}
+    members: dict[str, Any] = {}
+    for base in reversed(cls.__mro__):
+        members.update(vars(base))
     slots = {name: each for name, each in members.items() if type(each) is MemberDescriptorType}
     return {name: each for name, each in slots.items() if each not in _SKIPPED and name != "__weakref__"}

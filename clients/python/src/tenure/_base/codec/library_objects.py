@@ -111,7 +111,9 @@ def _build_request_info(cls: Any, method: str, url: Any) -> Any:
 
 def _split_future(future: Any) -> list[Any]:
     error = future.exception(0)
-    return [future.attempt_number, future.result(0) if error is None else error, error is not None]
+    if error is None:
+        return [future.attempt_number, future.result(0), False]
+    return [future.attempt_number, error, True]
 
 
 _ALIASES = {"httpx2": "httpx", "psycopg_binary": "psycopg", "psycopg_c": "psycopg"}

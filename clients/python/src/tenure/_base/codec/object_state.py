@@ -53,13 +53,17 @@ def obstacle(cls: type) -> str | None:
 
 
 def _is_resource(cls: type) -> bool:
-    manages = any(callable(vars(each).get(name)) for each in cls.__mro__ for name in _RESOURCE_METHODS)
-    return has(cls, "__del__") or has(cls, "__next__") or (manages and not declares_fields(cls))
+    if has(cls, "__del__") or has(cls, "__next__"):
+        return True
+    can_close = any(callable(vars(each).get(name)) for each in cls.__mro__ for name in _RESOURCE_METHODS)
+    return can_close and not declares_fields(cls)
 
 
 def may_hold_credentials(cls: type, state: dict[str, Any]) -> bool:
     """Return whether an object with these attributes is a client or a request."""
-    return not declares_fields(cls) and ("api_key" in state or {"method", "url", "headers"} <= state.keys())
+    if declares_fields(cls):
+        return False
+    return "api_key" in state or {"method", "url", "headers"} <= state.keys()
 
 
 def holds_access(value: object) -> bool:
@@ -76,7 +80,10 @@ def _own_classes(cls: type) -> list[type]:
 
 
 def _is_native(cls: Any) -> bool:
-    if cls in (Generic, SimpleNamespace) or (issubclass(cls, BaseException) and cls.__module__ == "builtins"):
+    """Return whether a class is compiled, and so may have state that no attribute shows."""
+    if cls in (Generic, SimpleNamespace):
+        return False
+    if issubclass(cls, BaseException) and cls.__module__ == "builtins":
         return False
     compiled = not cls.__flags__ & _HEAP_TYPE or cls.__flags__ & _IMMUTABLE_TYPE
     return bool(compiled) or isinstance(vars(cls).get("__new__"), BuiltinFunctionType)
@@ -86,9 +93,10 @@ class Layout:
     """Reads and writes the attributes of one class's instances, in ``__dict__`` and in slots."""
 
     def __init__(self, cls: type) -> None:
-        members = [
-            item for each in _own_classes(cls)[::-1] if each.__flags__ & _HEAP_TYPE for item in vars(each).items()
-        ]
+        members: list[tuple[str, Any]] = []
+        for each in reversed(_own_classes(cls)):
+            if each.__flags__ & _HEAP_TYPE:
+                members += vars(each).items()
         self.base = base_of(cls)
         self.is_model = is_model(cls)
         self.declares_fields = declares_fields(cls)
@@ -132,39 +140,56 @@ def _instance_dict(value: object) -> dict[str, Any] | None:
 def add_defaults(cls: Any, state: dict[str, Any]) -> None:
     """Add the defaults of the fields that a class has gained since the state was stored."""
     if is_model(cls):
-        version_2 = has(cls, "__pydantic_fields_set__")
-        for name, field in (cls.model_fields if version_2 else cls.__fields__).items():
-            if name in state or (field.is_required() if version_2 else field.required):
-                continue
-            if field.default_factory is None:
-                state[name] = field.get_default()
-            elif getattr(field, "default_factory_takes_validated_data", False):
-                state[name] = field.default_factory(state)
-            else:
-                state[name] = field.default_factory()
-        if version_2:
-            _add_private_defaults(cls, state)
+        _add_model_defaults(cls, state)
     elif dataclasses.is_dataclass(cls):
-        for field in dataclasses.fields(cls):
-            if field.name in state:
-                continue
-            if field.default_factory is not dataclasses.MISSING:
-                state[field.name] = field.default_factory()
-            elif field.default is not dataclasses.MISSING:
-                state[field.name] = field.default
+        _add_dataclass_defaults(cls, state)
     else:
-        for field in inspect.getattr_static(cls, "__attrs_attrs__", ()):
-            if field.name in state or type(field.default).__name__ == "_Nothing":
-                continue
-            if type(field.default).__name__ != "Factory":
-                state[field.name] = field.default
-            elif not field.default.takes_self:
-                state[field.name] = field.default.factory()
+        _add_attrs_defaults(cls, state)
+
+
+def _add_model_defaults(cls: Any, state: dict[str, Any]) -> None:
+    version_2 = has(cls, "__pydantic_fields_set__")
+    fields = cls.model_fields if version_2 else cls.__fields__
+    for name, field in fields.items():
+        if name in state:
+            continue
+        is_required = field.is_required() if version_2 else field.required
+        if is_required:
+            continue
+        if field.default_factory is None:
+            state[name] = field.get_default()
+        elif getattr(field, "default_factory_takes_validated_data", False):
+            state[name] = field.default_factory(state)
+        else:
+            state[name] = field.default_factory()
+    if version_2:
+        _add_private_defaults(cls, state)
+
+
+def _add_dataclass_defaults(cls: Any, state: dict[str, Any]) -> None:
+    for field in dataclasses.fields(cls):
+        if field.name in state:
+            continue
+        if field.default_factory is not dataclasses.MISSING:
+            state[field.name] = field.default_factory()
+        elif field.default is not dataclasses.MISSING:
+            state[field.name] = field.default
+
+
+def _add_attrs_defaults(cls: Any, state: dict[str, Any]) -> None:
+    for field in inspect.getattr_static(cls, "__attrs_attrs__", ()):
+        if field.name in state or type(field.default).__name__ == "_Nothing":
+            continue
+        if type(field.default).__name__ != "Factory":
+            state[field.name] = field.default
+        elif not field.default.takes_self:
+            state[field.name] = field.default.factory()
 
 
 def _add_private_defaults(cls: Any, state: dict[str, Any]) -> None:
     for name, attribute in cls.__private_attributes__.items():
-        private = state["__pydantic_private__"] = state.get("__pydantic_private__") or {}
+        private = state.get("__pydantic_private__") or {}
+        state["__pydantic_private__"] = private
         if name in private or getattr(attribute, "default_factory_takes_validated_data", False):
             continue
         if attribute.default_factory is not None:

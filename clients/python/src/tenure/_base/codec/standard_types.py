@@ -90,11 +90,21 @@ def _split_zone(value: datetime | time) -> list[object]:
     zone = value.tzinfo
     offset = value.utcoffset()
     key = getattr(zone, "key", None)
-    # A pytz time zone has its IANA key in `zone` instead of `key`.
-    if key is None and isinstance(value, datetime) and isinstance(name := getattr(zone, "zone", None), str):
-        standard = _build_zone(name, offset, None)
-        key = name if datetime.replace(value, tzinfo=standard).utcoffset() == offset else None
-    return [key if isinstance(key, str) else None, offset, None if offset is None else value.tzname()]
+    if key is None and isinstance(value, datetime):
+        key = _find_pytz_key(value, offset)
+    if not isinstance(key, str):
+        key = None
+    name = None if offset is None else value.tzname()
+    return [key, offset, name]
+
+
+def _find_pytz_key(value: datetime, offset: timedelta | None) -> str | None:
+    """Return the IANA key of a pytz time zone, if the standard zone of that name gives the same offset."""
+    key = getattr(value.tzinfo, "zone", None)
+    if not isinstance(key, str):
+        return None
+    standard = _build_zone(key, offset, None)
+    return key if datetime.replace(value, tzinfo=standard).utcoffset() == offset else None
 
 
 def _build_zone(key: str | None, offset: timedelta | None, name: str | None) -> tzinfo | None:
@@ -115,7 +125,7 @@ def _split_time(value: time | datetime) -> list[object]:
 
 
 def _build_with_zone(base: Any) -> Callable[..., Any]:
-    count = 7 if base is datetime else 4
+    count = 7 if base is datetime else 4  # the numbers from the year, or from the hour, to the microsecond
 
     def build(cls: Any, *parts: Any) -> Any:
         fold, *zone = parts[count:]

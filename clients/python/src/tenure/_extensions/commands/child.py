@@ -76,15 +76,15 @@ class GuardedChild:
         """
         self._loop = asyncio.get_running_loop()
         self._safe_until = safe_until
-        self.sent_deadline = float("nan")
+        self.sent_deadline = float("nan")  # It equals no deadline, so the first one is always sent.
         self._keep = keep_background
         self.pid = 0
         self.errno = 0  # Set if the fork or the exec has failed.
-        self._not_started = ""
+        self._not_started = ""  # The reason, if the guard could not start the program.
         self._status: asyncio.Future[int] = self._loop.create_future()
-        self._over: asyncio.Future[None] = self._loop.create_future()
-        self._gone: asyncio.Future[None] = self._loop.create_future()
-        self._all_ended = False
+        self._over: asyncio.Future[None] = self._loop.create_future()  # See `wait_descendants`.
+        self._gone: asyncio.Future[None] = self._loop.create_future()  # See `wait_until_gone`.
+        self._all_ended = False  # True once the guard has reported that no process is left.
         self._partial_line = b""
         self._ending: asyncio.Task[None] | None = None
         # True if the guard killed the program because this process did not stop it before the deadline.
@@ -96,7 +96,8 @@ class GuardedChild:
         self._reports, reports_write = os.pipe()
         os.set_blocking(self.commands, False)
         self._send_deadline()
-        options = ["tree"] * WHOLE_TREE + ["group"] * (not with_terminal) + ["keep"] * keep_background
+        flags = {"tree": WHOLE_TREE, "group": not with_terminal, "keep": keep_background}
+        options = [name for name, is_set in flags.items() if is_set]
         # Block signals while the guard starts, so that a signal meant for this process cannot kill it.
         before = signal.pthread_sigmask(signal.SIG_BLOCK, guard.BLOCKED_SIGNALS)
         try:
@@ -163,7 +164,8 @@ class GuardedChild:
     def abandon(self) -> None:
         """Stop waiting for processes that SIGKILL has not ended yet. The guard keeps trying."""
         if not self._over.done():
-            self.stuck = self.stuck or list(self.left) or ["processes that it started"]
+            if not self.stuck:
+                self.stuck = list(self.left) or ["processes that it started"]
             self._settle()
 
     async def __aenter__(self) -> GuardedChild:
@@ -260,10 +262,10 @@ class GuardedChild:
         while self._adopts and not self._keep:
             strays = guard.find_descendants(os.getpid(), self._guards)
             guard.kill_processes(strays, os.getpgrp())
-            going = {pid: each.command for pid, each in strays.items() if not each.ended}
-            if not going:
+            running = {pid: each.command for pid, each in strays.items() if not each.ended}
+            if not running:
                 return
             if time.monotonic() > give_up_at:
-                self.stuck += [guard.describe_process(*each) for each in going.items()]
+                self.stuck += [guard.describe_process(pid, command) for pid, command in running.items()]
                 return
             await asyncio.sleep(POLL_S)

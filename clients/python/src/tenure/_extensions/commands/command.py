@@ -79,8 +79,8 @@ class Command:
     capture_output: bool
     text: bool
     check: bool
-    _abandoned: threading.Event = field(default_factory=threading.Event)
-    _gone: Future[None] = field(default_factory=Future)
+    _abandoned: threading.Event = field(default_factory=threading.Event)  # set once the caller no longer waits
+    _gone: Future[None] = field(default_factory=Future)  # cancelled once the command is gone
     _started: bool = False
 
     async def run_in_loop(self) -> Completed:
@@ -116,7 +116,8 @@ class Command:
             if not self._started:
                 siblings.remove(self._gone)
                 Mark.STOPPED_A_REQUEST.put_on(error)
-            if (isinstance(error, errors.RunEnded) or self.run.cancelled) and not self.run.reporting:
+            has_run_stopped = isinstance(error, errors.RunEnded) or self.run.cancelled
+            if has_run_stopped and not self.run.reporting:
                 self.run.reject(self._stopped())
             raise
         finally:
@@ -130,11 +131,16 @@ class Command:
         if not isinstance(self.args, list | tuple) or not self.args:
             message = 'run.command uses no shell. Pass a list, such as ["git", "pull"] or ["sh", "-c", script]'
             raise errors.UnsupportedType(message, facts={"field": "args"})
-        if self.input is not None and not isinstance(self.input, str if self.text else bytes | bytearray | memoryview):
+        input_types = (str,) if self.text else (bytes, bytearray, memoryview)
+        if self.input is not None and not isinstance(self.input, input_types):
             message = f"input must be text with text=True, and bytes otherwise, not {type(self.input).__name__}"
             raise errors.UnsupportedType(message, facts={"field": "input"})
         if isinstance(self.input, str):
             self.input.encode(locale.getpreferredencoding(False))  # Fail before the command starts.
+
+    def _must_stop(self) -> bool:
+        run = self.run
+        return run.cancelled or run.reporting or run.ended or self._abandoned.is_set()
 
     def _stopped(self) -> errors.RunEnded:
         try:
@@ -172,9 +178,10 @@ class Command:
             ) as child:  # fmt: skip
                 self._started = True
                 streams = asyncio.wrap_future(_DaemonThreads().submit(child.communicate, self.input))
-                while not (streams.done() or run.cancelled or run.reporting or run.ended or self._abandoned.is_set()):
+                while not streams.done() and not self._must_stop():
                     await asyncio.wait({streams}, timeout=POLL_S)
-                if streams.cancel():
+                is_still_running = streams.cancel()
+                if is_still_running:
                     left_s = min(deadline.time_to_stop(), run.remaining() if run.reporting else math.inf)
                     child.stop(left_s * SIGTERM_SHARE)
                 await child.wait_until_gone()

@@ -94,9 +94,8 @@ def find_descendants(root: int, skip: Collection[int] = ()) -> dict[int, Process
             head, _, tail = file.read().rpartition(b")")
             state, parent, group, *_ = tail.split()
             children.setdefault(int(parent), []).append(int(name))
-            seen[int(name)] = ProcessInfo(
-                head.partition(b"(")[2].decode(errors="replace"), int(group), state in (b"Z", b"X")
-            )
+            command = head.partition(b"(")[2].decode(errors="replace")
+            seen[int(name)] = ProcessInfo(command, int(group), ended=state in (b"Z", b"X"))
     found = {}
     stack = [root]
     while stack:
@@ -119,9 +118,9 @@ def kill_processes(processes: dict[int, ProcessInfo], spared_group: int) -> None
 def describe_process(pid: int, command: str) -> str:
     """Format a process as "PID COMMAND", with its full command line if readable and without control characters."""
     with contextlib.suppress(OSError), open(f"/proc/{pid}/cmdline", "rb") as file:
-        command = (
-            file.read(4 * COMMAND_CHARS_MAX).rstrip(b"\0").replace(b"\0", b" ").decode(errors="replace") or command
-        )
+        line = file.read(4 * COMMAND_CHARS_MAX).rstrip(b"\0")
+        if line:
+            command = line.replace(b"\0", b" ").decode(errors="replace")
     shown = "".join(letter if letter.isprintable() else "?" for letter in command)
     return f"{pid} {shown[:COMMAND_CHARS_MAX]}"
 
@@ -137,7 +136,8 @@ class Guard:
         self._tree = "tree" in options and adopt_orphans()
         self._program = 0
         self._owners_group = os.getpgrp()
-        self._until = self._kill_at = float("inf")
+        self._until = float("inf")  # The owner's latest deadline.
+        self._kill_at = float("inf")  # When all remaining processes get SIGKILL.
         self._status: int | None = None  # The program's exit status, once it has exited.
         self._signalled: set[int] = set()  # The descendants that have received SIGTERM.
         self._stopping = False
@@ -204,9 +204,10 @@ class Guard:
 
     def _wait(self) -> None:
         next_s = min(self._until - MARGIN_S, self._kill_at) - now()
-        readable(
-            min(POLL_S, next_s) if next_s > 0 else POLL_S, self._ends, *() if self.ownerless else (self._commands,)
-        )
+        timeout_s = min(POLL_S, next_s) if next_s > 0 else POLL_S
+        # A closed pipe is always readable, and would end every wait at once.
+        pipes = [self._ends] if self.ownerless else [self._ends, self._commands]
+        readable(timeout_s, *pipes)
         with contextlib.suppress(BlockingIOError):
             os.read(self._ends, 4_096)
 
@@ -224,15 +225,17 @@ class Guard:
             elif command == "signal":
                 self._signal(int(value))
             elif command == "stop":
-                self._stopping = True
-                # The SIGTERM below reaches the program's whole process group. Record the group's members as signalled,
-                # so that they do not get a second SIGTERM later.
-                if self._tree and self._grouped and self._status is None:
-                    self._signalled |= {
-                        pid for pid, each in find_descendants(os.getpid()).items() if each.group == self._program
-                    }
-                self._signal(signal.SIGTERM)
-                self._kill_at = min(self._kill_at, now() + float(value))
+                self._stop(float(value))
+
+    def _stop(self, within_s: float) -> None:
+        self._stopping = True
+        # The SIGTERM below reaches the program's whole process group. Record the group's members as signalled,
+        # so that they do not get a second SIGTERM later.
+        if self._tree and self._grouped and self._status is None:
+            descendants = find_descendants(os.getpid())
+            self._signalled |= {pid for pid, each in descendants.items() if each.group == self._program}
+        self._signal(signal.SIGTERM)
+        self._kill_at = min(self._kill_at, now() + within_s)
 
     def _enforce_deadlines(self) -> None:
         moment = now()
@@ -258,7 +261,8 @@ class Guard:
         self._signalled |= targets
         for pid in targets:
             send(pid, signal.SIGTERM)
-        for pid in targets | others.keys() if first else targets:
+        to_resume = (targets | others.keys()) if first else targets
+        for pid in to_resume:
             # Resume the process in case it is suspended, because it cannot handle SIGTERM until it runs.
             send(pid, signal.SIGCONT)
 
@@ -301,7 +305,10 @@ class Guard:
 
         Never signal the pid of a program that has exited, because another process may have reused the pid.
         """
-        if self._program and (self._status is None or (self._grouped and not self._tree)):
+        if not self._program:
+            return
+        tracks_only_group = self._grouped and not self._tree
+        if self._status is None or tracks_only_group:
             send(-self._program if self._grouped else self._program, number)
 
     def _report_processes(self, report: str, processes: dict[int, str]) -> None:
@@ -353,8 +360,9 @@ def fork_program(program: str, arguments: list[str], report: Callable[[str], Non
             signal.signal(signal.SIGINT, signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, BLOCKED_SIGNALS)
         # A signal that the terminal sent before the fork, such as Ctrl-C, did not reach this process. Deliver it now.
-        for number in () if grouped else early:
-            os.kill(os.getpid(), number)
+        if not grouped:
+            for number in early:
+                os.kill(os.getpid(), number)
         execute(program, arguments)
     except OSError as error:
         report(f"errno {error.errno}")

@@ -81,7 +81,8 @@ class Loop:
         if (run := find_run()) is None:
             return None
         try:
-            subject = digest([digest_texts(messages), identify_data(run, data)] if key is None else ["key", key])
+            parts = [digest_texts(messages), identify_data(run, data)] if key is None else ["key", key]
+            subject = digest(parts)
         except (TypeError, ValueError, RecursionError) as error:
             message = f"the loop of agent {agent!r} cannot be identified ({error}). Pass a key= that returns plain data"
             raise run.reject(errors.UnsupportedType(message, facts={"field": "key"})) from None
@@ -102,19 +103,20 @@ class Loop:
         self._call = Call("", agent)
         self._call.is_open = False
         parent = self._call.parent
-        self._identity = digest([agent, subject, "" if parent is None else call_id(parent.key)])[:32]
-        self._numbering: Numbering = (parent or run.root).loops.setdefault(
-            self._identity, Numbering(self._identity, agent)
-        )
-        self._place: Place | None = None
-        self._turn = 0
-        self._branch = 0
-        self._has_asked = False
+        parent_id = "" if parent is None else call_id(parent.key)
+        self._identity = digest([agent, subject, parent_id])[:32]
+        caller = parent or run.root
+        self._numbering: Numbering = caller.loops.setdefault(self._identity, Numbering(self._identity, agent))
+        self._place: Place | None = None  # taken by the first call
+        self._turn = 0  # the number of finished turns
+        self._branch = 0  # the fencing token of the run that has asked the last turn. The next turn's key includes it.
+        self._has_asked = False  # True once a turn has gone to the model, so that no later one can be lost
         self._roots = self._call.loop.roots
         self._started_at = run.session.clock()
         self._pending: Call | None = None  # the first turn of a response that is not final yet
-        self._tools: set[Future[None]] = set()
+        self._tools: set[Future[None]] = set()  # the ends of the running tools
         self._stop: BaseException | None = None
+        # The end of the call that is taking the place. This is a dict because ``setdefault`` is atomic among threads.
         self._entering: dict[None, Future[None]] = {}
         # An adapter sets this if its framework has restored the conversation from a checkpoint. It gets a stored
         # response, and returns None if the conversation lacks it. Otherwise it returns the index, the name and the
@@ -132,7 +134,7 @@ class Loop:
         for name, value in (state or {}).items():
             if all(each.value is not value for each in roots):
                 roots.append(Root(f"{depth}:{name}", value, self._run.changes.identity, is_counter=is_counter))
-        return tuple(each for each in roots if each.first)
+        return tuple(each for each in roots if each.first)  # The others have no object that can change.
 
     def check(self) -> None:
         """Raise the error that has stopped the loop. An adapter calls this before the framework returns a result."""
@@ -149,7 +151,8 @@ class Loop:
     def fail(self, error: BaseException) -> None:
         """Note an error of the loop. An adapter calls this if the framework itself raises."""
         # A framework may cancel one call, for example after a timeout, and continue.
-        if isinstance(stop := find_stop(error), Exception | Suspension):
+        stop = find_stop(error)
+        if isinstance(stop, Exception | Suspension):
             self._stop = self._stop or stop
             with self._run.replay.lock:  # The handler gets the stop in place of the error that the journal has.
                 raised = self._run.replay.raised
@@ -197,7 +200,8 @@ class Loop:
             response = await call_either(ask)
             entry = run.calls.current()
             with suppress(Exception):  # A model need not state its usage.
-                entry.charge(0, 0 if entry.message.cost.tokens else max(tokens(response), 0))
+                uncounted = 0 if entry.message.cost.tokens else max(tokens(response), 0)
+                entry.charge(0, uncounted)
             return [run.token, response]
 
         await self._enter(driver, Prompt(prompt, built, is_agent_new))
@@ -208,9 +212,15 @@ class Loop:
             while True:
                 call = self._next_turn()
                 step = await self._make_step(driver, call, decide)
-                self._branch, response = recorded = await step.run(driver)
-                self._pending = (self._pending or call) if is_pending(response) else None
-                if self._pending is not call or not await self._was_discarded(driver, call):
+                recorded = await step.run(driver)
+                self._branch, response = recorded
+                if not is_pending(response):
+                    self._pending = None
+                    break
+                if self._pending is not None:  # This turn has only polled the response.
+                    break
+                self._pending = call
+                if not await self._was_discarded(driver, call):
                     break
                 self._pending = None
                 self._branch = int(call_id(call.key), 16)  # Any number that no run has as its token will do.
@@ -257,7 +267,8 @@ class Loop:
         run = self._run
         # The hold has its own key. Otherwise its record, once settled, would be loaded as the turn's response.
         call = Call(f"{call.key}-lost", call.name, call.detail)
-        if not self._has_asked and (admission := await run.path.find_lost_turn(driver, call, self._call, lost_ms)):
+        admission = None if self._has_asked else await run.path.find_lost_turn(driver, call, self._call, lost_ms)
+        if admission:
             await driver.io(
                 run.connection.io_thread,
                 lambda: begin_record(run.connection, call.key, name=call.name, detail=call.detail, admission=admission),
@@ -285,7 +296,8 @@ class Loop:
         can also return a `Told`. ``tell`` gets an exception, and returns what the framework tells the model. It raises
         if the framework would. Both return values that a step can store. ``state`` adds to the loop's, for this call.
         """
-        self._tools.add(done := Future[None]())
+        done = Future[None]()
+        self._tools.add(done)
         try:
             await self._enter(driver, Prompt())
             with self._inside(self._call):
@@ -294,12 +306,18 @@ class Loop:
                 return await call.run(driver, kind, self.fail, self._started_at)
         except (Exception, Suspension):
             self._tools.discard(done)
-            while (other := next(iter(list(self._tools)), None)) is not None and self._run.valid:
-                await driver.wait(other, POLL_S)
+            await self._wait_for_tools(driver)
             raise
         finally:
             self._tools.discard(done)
             done.set_result(None)
+
+    async def _wait_for_tools(self, driver: Driver) -> None:
+        while True:
+            running = list(self._tools)  # Other threads change the set.
+            if not running or not self._run.valid:
+                return
+            await driver.wait(running[0], POLL_S)
 
     @contextmanager
     def counting(self) -> Iterator[None]:
@@ -330,12 +348,17 @@ class Loop:
         self.check()
         # Parallel tools can come first, if the loop continues a conversation. Only one of them may take a place.
         while self._place is None:
-            if (first := self._entering.setdefault(None, mine := Future[None]())) is not mine:
+            mine = Future[None]()
+            first = self._entering.setdefault(None, mine)
+            if first is not mine:
                 await driver.wait(first, POLL_S)
                 continue
             try:
                 with self._inside(self._call.parent):
-                    self._place = self._place or await self._resume(driver) or await self._take(driver, prompt)
+                    if self._place is None:  # Another thread may have taken it since the check above.
+                        self._place = await self._resume(driver)
+                    if self._place is None:
+                        self._place = await self._take(driver, prompt)
             finally:
                 self._entering.clear()
                 mine.set_result(None)
@@ -344,7 +367,9 @@ class Loop:
         """Return whether a loop with this prompt is left to continue, and none of its identity has recorded input."""
         with self._inside(self._call.parent):
             free = await self._numbering.list_free(self._run, driver)
-        return not any(each.token for each in free) and any(each.prompt == prompt.digest_for_key() for each in free)
+        if any(each.token for each in free):
+            return False
+        return any(each.prompt == prompt.digest_for_key() for each in free)
 
     async def _take(self, driver: Driver, prompt: Prompt) -> Place:
         run = self._run
@@ -366,28 +391,41 @@ class Loop:
         self._branch = 0
         for place in await self._numbering.list_free(run, driver):
             self._name(place)
-            while (recorded := await Step(run, self._next_turn(), functools.partial(str)).load(driver)) is not MISSING:
-                if (calls := self.restored(recorded[1])) is None:
-                    break
-                self._branch = recorded[0]
-                self._turn = self._turn + 1
-                for index, name, arguments in calls:
-                    self._skip_tool(name, tool_key(run, digest([self._call.key, self._turn, index, name, arguments])))
+            await self._skip_restored_turns(driver)
             if self._turn:
                 place.is_taken = True
                 return place
         return None
 
+    async def _skip_restored_turns(self, driver: Driver) -> None:
+        assert self.restored is not None
+        run = self._run
+        while True:
+            step = Step(run, self._next_turn(), functools.partial(str))  # It is only loaded, so any function will do.
+            recorded = await step.load(driver)
+            if recorded is MISSING:
+                return
+            branch, response = recorded
+            calls = self.restored(response)
+            if calls is None:
+                return
+            self._branch = branch
+            self._turn += 1
+            for index, name, arguments in calls:
+                which = digest([self._call.key, self._turn, index, name, arguments])
+                self._skip_tool(name, tool_key(run, which))
+
     def _skip_tool(self, name: str, key: str) -> None:
         """Pass a call that a checkpoint has. That lacks whatever the call has changed in the loop's own state."""
         run = self._run
-        run.path.note_replay(key)
+        run.facts.note_replay(key)
         if any(not each.is_counter for each in self._roots):
             with run.calls.recording(job_pb2.CALL_KIND_STEP, name, "", key, None) as entry:
                 entry.mark_reused()
                 run.calls.notice(job_pb2.CALL_NOTICE_STATE_NOT_RESTORED, name, "", key)
 
     def _name(self, place: Place) -> None:
+        """Give the loop's call the key and the scope that follow from a place."""
         self._call.key = self._numbering.key_of(place)
         shown = {"loop": self._call.key[:FINGERPRINT_DIGITS], "key": self._key}
         self._call.loop = LoopScope(self._framework.answers, self._framework.contexts, shown, self._roots)

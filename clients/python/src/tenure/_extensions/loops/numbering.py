@@ -4,7 +4,7 @@ Rules
   * Loops with one identity are numbered. A loop that fails frees its number, so trying it again replays it.
   * A loop continues a recorded one whose prompt has the same input (prompts.py). Times are no input.
   * A loop with other input continues only the sole loop of its caller, and only while that is unfinished.
-  * Any other loop is new, and *replaces* a recorded one. path.py keeps it from repeating that loop's effects. If a
+  * Any other loop is new, and *replaces* a recorded one. decisions.py keeps it from repeating its effects. If a
     person settles such a hold as the same work, the replacement is withdrawn, and the recorded loop continues.
 """
 
@@ -79,6 +79,7 @@ class Numbering:
         digests = prompt.digest_parts()
         with self._lock:
             free = [each for each in self._list_free() if each.prompt == self._prompts[own]]
+            # Prefer a place with the same dates.
             recorded = min(free, key=lambda each: each.digests.dates != digests.dates, default=None)
             place = recorded or self._add(self._prompts[own])
             place.is_taken = True
@@ -89,7 +90,7 @@ class Numbering:
             place.is_taken = False
             raise
         if place.replaces is not None:
-            run.path.replaced_loops[place.token] = self._agent
+            run.facts.replaced_loops[place.token] = self._agent
         return place
 
     async def finish(self, run: RunState, driver: Driver, place: Place) -> None:
@@ -143,14 +144,24 @@ class Numbering:
         if at_other_time:
             return at_other_time[0]
         # Only the constant part has changed. If it alone tells two agents apart, neither can be recognized.
-        if len({each.prompt for each in alike}) == 1 and (is_only_prompt or prompt.built):
+        is_unambiguous = len({each.prompt for each in alike}) == 1
+        if is_unambiguous and (is_only_prompt or prompt.built):
             return alike[0]
-        withdrawn = sorted((each for each in self._places if each.is_withdrawn), key=lambda each: each.prompt != own)
-        confirmed = [place for each in withdrawn for place in unclaimed if place.number == each.replaces]
-        if confirmed:
-            return confirmed[0]
+        if confirmed := self._find_confirmed(own, unclaimed):
+            return confirmed
         is_only_loop = is_alone and is_only_prompt and len(self._places) == 1
-        return unclaimed[0] if is_only_loop and not unclaimed[0].is_finished else None
+        if is_only_loop and not unclaimed[0].is_finished:
+            return unclaimed[0]
+        return None
+
+    def _find_confirmed(self, own: str, unclaimed: list[Place]) -> Place | None:
+        """Return a recorded loop whose replacement was withdrawn. Prefer a replacement with this prompt."""
+        withdrawn = [each for each in self._places if each.is_withdrawn]
+        for replacement in sorted(withdrawn, key=lambda each: each.prompt != own):
+            for place in unclaimed:
+                if place.number == replacement.replaces:
+                    return place
+        return None
 
     # ---- storage -------------------------------------------------------------------------------------------------
 
@@ -169,9 +180,9 @@ class Numbering:
             mine = Future[None]()
             with self._lock:
                 other = self._loaded
-                self._loaded = other or mine
-            if other is None:
-                break
+                if other is None:
+                    self._loaded = mine
+                    break
             if other.done():
                 return
             await driver.wait(other, 1.0)
@@ -197,13 +208,13 @@ class Numbering:
         if stored is not MISSING:
             place.token, place.replaces, *digests = stored
             place.digests = PromptDigests(*digests)
-            place.is_withdrawn = place.replaces is not None and run.path.is_same_work_confirmed(place.token)
+            place.is_withdrawn = place.replaces is not None and run.facts.is_same_work_confirmed(place.token)
         if number == 0:  # Only a sole loop can continue with other input.
             place.is_finished = await self._has_finished(run, driver, place, start.saved_ms)
         return place
 
     async def _has_finished(self, run: RunState, driver: Driver, place: Place, started_ms: int) -> bool:
-        if run.path.has_effect_outside(call_id(self.key_of(place)), started_ms):
+        if run.facts.has_effect_outside(call_id(self.key_of(place)), started_ms):
             return True  # The handler has moved on, even if the loop has failed or has no record of its end.
         end = self._fact(run, place, "end")
         await end.load(driver)

@@ -51,8 +51,15 @@ class Prompt(NamedTuple):
         return digest(_TIMES_IN_KEYS.sub("", self.text))[:32]
 
     def digest_parts(self) -> PromptDigests:
-        parts = (_without_times(self.text), _without_times(self.built), " ".join(_DATES.findall(self.text)))
-        return PromptDigests(*(each and digest(each)[:32] for each in parts))
+        return PromptDigests(
+            whole=_digest_part(_without_times(self.text)),
+            built=_digest_part(_without_times(self.built)),
+            dates=_digest_part(" ".join(_DATES.findall(self.text))),
+        )
+
+
+def _digest_part(text: str) -> str:
+    return digest(text)[:32] if text else ""
 
 
 def _without_times(text: str) -> str:

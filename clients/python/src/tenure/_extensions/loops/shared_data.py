@@ -38,6 +38,10 @@ def _list_assigned(run: RunState, call: Call, root: Root) -> set[str]:
     with run.changes.lock:
         for watch in watches:
             run.changes.collect(watch)
-        changes = [change for watch in watches for change, is_own in watch.changes.items() if is_own]
-    edits = (edit for change in changes for edit in change.edits.get(root, ()))
-    return {str(edit.place[0]) if edit.place else "" for edit in edits if edit.operation not in ("append", "add")}
+        changes = [change for watch in watches for change in watch.list_own_changes()]
+    assigned = set()
+    for change in changes:
+        for edit in change.edits.get(root, ()):
+            if edit.operation not in ("append", "add"):
+                assigned.add(str(edit.place[0]) if edit.place else "")
+    return assigned

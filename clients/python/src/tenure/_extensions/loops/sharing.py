@@ -67,7 +67,7 @@ def _list_used(function: FunctionType) -> list[Any]:
     modules = [sys.modules[name] for name in names if name in sys.modules]  # It may import them itself.
     found = [*map(function.__globals__.get, names), *modules]
     searched: set[int] = set()
-    for each in found:
+    for each in found:  # The list grows while it is read, so that a chain such as ``app.db.client`` is followed.
         if type(each) is ModuleType and id(each) not in searched and each.__name__ not in sys.stdlib_module_names:
             searched.add(id(each))
             found += [vars(each)[name] for name in names if name in vars(each)]

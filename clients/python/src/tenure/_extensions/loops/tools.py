@@ -2,8 +2,8 @@
 
 Rules
   * A tool is an effect, unless it only reads or has a decorator of its own.
-  * An error that the model is told is stored as a step, so a replay tells the same without running the tool.
-  * The model is never told of an effect in doubt, even if the tool has caught the error. It would try the same work in
+  * An error that the model receives is stored as a step, so a replay gives the same without running the tool.
+  * The model never learns of an effect in doubt, even if the tool has caught the error. It would try the same work in
     other words. For the same reason, an effect that was settled as done never gives the model an empty result.
 """
 
@@ -53,7 +53,7 @@ class Kind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Told:
-    """What the model is told in place of a tool's result: the adapter's own value, or the text of a rejection."""
+    """The reply to the model in place of a tool's result: the adapter's own value, or the text of a rejection."""
 
     value: Any
 
@@ -69,9 +69,13 @@ def kind_of(function: object, *, read_only: bool = False) -> Kind:
 
 def find_stop(error: BaseException) -> BaseException | None:
     """Return the part of ``error`` that must end the loop, and that the model must not see."""
-    found = (unwrap(each) for each in errors.flatten_group(error) if not _is_refusal(each))
-    ours = (errors.TenureError, Retry, Permanent)
-    return next((each for each in found if isinstance(each, ours) or not isinstance(each, Exception)), None)
+    for each in errors.flatten_group(error):
+        if _is_refusal(each):
+            continue
+        found = unwrap(each)
+        if isinstance(found, (errors.TenureError, Retry, Permanent)) or not isinstance(found, Exception):
+            return found
+    return None
 
 
 def may_repeat(error: BaseException) -> bool:
@@ -80,7 +84,7 @@ def may_repeat(error: BaseException) -> bool:
 
 
 def reraise(error: Exception) -> None:
-    """The ``tell`` of a call whose errors no model is told."""
+    """The ``tell`` of a call whose errors reach no model."""
     raise error
 
 
@@ -126,15 +130,21 @@ class ToolCall:
         async def answer() -> Any:
             self._state.calls.current().is_wrapper = is_wrapper
             try:
-                value = await self._run_effect(driver, kind) if is_effect else _pack(await call_either(self._invoke))
+                if is_effect:
+                    value = await self._run_effect(driver, kind)
+                else:
+                    value = _pack(await call_either(self._invoke))
             except Exception as error:  # noqa: BLE001  `_explain` raises all that the model must not see
                 value = await self._explain(error)
             finally:  # A framework may cancel a tool after a timeout, and continue.
-                if (stop := self._find_stop()) is not None:
+                stop = self._find_stop()
+                if stop is not None:
                     on_stop(stop)
             if stop is not None:
                 raise stop
-            return SETTLED if is_wrapper and self._call.has_settled_effect and _is_empty(value) else value
+            if is_wrapper and self._call.has_settled_effect and _is_empty(value):
+                return SETTLED
+            return value
 
         step = Step(self._state, self._call, bind_work(driver, answer), keeps)
         step.kind = job_pb2.CALL_KIND_EFFECT if is_effect else job_pb2.CALL_KIND_STEP
@@ -152,7 +162,7 @@ class ToolCall:
         if not run.message.has_effects:
             return False
         effect = Call(run.key(f"{self._call.name}/{self._which}"))
-        return not await run.path.is_new(driver, effect) or run.path.find_record(effect.key) is not None
+        return not await run.path.is_new(driver, effect) or run.facts.effects.get(effect.key) is not None
 
     async def _run_effect(self, driver: Driver, kind: Kind) -> Any:
         run = self._state
@@ -167,8 +177,10 @@ class ToolCall:
             except Exception as error:
                 self._has_only_read = effect.requests.has_only_reads
                 # An answer cannot vouch for a request whose outcome is unknown.
-                is_unknown = effect.requests.has_unconfirmed_write
-                if is_unknown or not (isinstance(error, effect.loop.answers) or _is_refusal(error)):
+                if effect.requests.has_unconfirmed_write:
+                    raise
+                is_answer = isinstance(error, effect.loop.answers) or _is_refusal(error)
+                if not is_answer:
                     raise
                 return await self._explain(error)
 
@@ -184,14 +196,16 @@ class ToolCall:
         if running := self._state.path.find_open_effect(self._call, current_call.get()):
             message = f"the tool {self._call} has failed while {running.name} still runs, so its loop stops"
             raise self._state.reject(errors.RecordUnknown(message, reason="RECORD_UNKNOWN")) from error
-        refusal = error.message if isinstance(error, errors.TenureError) else None
-        return {TOLD: refusal or await call_either(functools.partial(self._tell, error))}
+        if isinstance(error, errors.TenureError) and error.message:  # Only a refusal gets this far.
+            return {TOLD: error.message}
+        return {TOLD: await call_either(functools.partial(self._tell, error))}
 
     def _find_stop(self) -> BaseException | None:
         """Return the error for a call inside this one that Tenure has rejected, or whose outcome is unknown."""
         if (error := self._call.rejection) is None:
             return None
-        if isinstance(stop := find_stop(error), Exception | Suspension):
+        stop = find_stop(error)
+        if isinstance(stop, Exception | Suspension):
             return stop
         message = f"the tool {self._call} may have acted, so its loop stops: {errors.format_error(error)}"
         if self._has_only_read:

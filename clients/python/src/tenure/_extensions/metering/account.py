@@ -26,7 +26,7 @@ import uuid
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 from tenure import errors
 from tenure._base.amounts import AMOUNT_MAX
@@ -53,6 +53,13 @@ REJECTED_PAUSE_S = 60.0
 CAUSES_MAX = 64
 
 
+class _Allowance(NamedTuple):
+    """A unit that no budget limits is infinite."""
+
+    usd: float
+    tokens: float
+
+
 class Account:
     """A run's allowance, spending and open reservations. Thread-safe. Money is in millionths of a dollar."""
 
@@ -65,16 +72,19 @@ class Account:
         self._allowance = _bounds(run.share)
         self._granted = run.share
         self._confirmed_version = 0  # the last version of the allowance that a report has confirmed
+        # The amounts that are spent, and those of the open reservations.
         self._usd = 0
         self._tokens = 0
         self._open_usd = 0
         self._open_tokens = 0
+        # Whether the handler has ever stated an amount in each unit, even 0.
         self._usd_named = False
         self._tokens_named = False
         self._closed = False
-        self._reporting = False
-        self._urgent = False
-        self._in_doubt = self._reported = Cost()  # `_reported` is the last total that the cluster has confirmed
+        self._reporting = False  # whether the reporting task has been started
+        self._urgent = False  # whether that task has been woken
+        self._in_doubt = Cost()  # the unconfirmed part of the total
+        self._reported = Cost()  # the last total that the cluster has confirmed
         self._causes = Counter[str]()
         self._wake = asyncio.Event()  # ends the delay before the first report
         self._sends_doubt = Feature.DETAILED_REPORTS.is_in(run)
@@ -98,7 +108,7 @@ class Account:
     @property
     def caps_dollars(self) -> bool:
         """True if a budget or the job's own cap limits dollars, and the job is not declared free."""
-        return self._allowance[0] < math.inf and not self._granted.free
+        return self._allowance.usd < math.inf and not self._granted.free
 
     @property
     def has_paid_for_failure(self) -> bool:
@@ -160,7 +170,7 @@ class Account:
                 self._tokens_named = True
             usd = self._open_usd + (usd or 0)
             tokens = self._open_tokens + (tokens or 0)
-            if self._usd + usd > self._allowance[0] or self._tokens + tokens > self._allowance[1]:
+            if self._usd + usd > self._allowance.usd or self._tokens + tokens > self._allowance.tokens:
                 return False
             self._open_usd = usd
             self._open_tokens = tokens
@@ -223,7 +233,7 @@ class Account:
             self._rejection = None  # the budget that was exhausted may be gone
             self._schedule_report()
 
-    def _unconfirmed(self) -> bool:
+    def _must_confirm_version(self) -> bool:
         return self._confirmed_version < self._granted.version and not self._closed
 
     def _confirm_allowance(self, request: budget_pb2.ExtendShareRequest) -> None:
@@ -238,11 +248,13 @@ class Account:
     def _schedule_report(self) -> None:
         """Start the reporting task if the cluster needs a report. Call this without holding the lock."""
         with self._lock:
-            urgent = self._overdrawn() or self._unconfirmed()
+            urgent = self._overdrawn() or self._must_confirm_version()
             start = not self._reporting and self._needs_report()
             wake = urgent and not self._urgent
-            self._reporting = self._reporting or start
-            self._urgent = self._urgent or urgent
+            if start:
+                self._reporting = True
+            if wake:
+                self._urgent = True
         # A cost that was already paid must be recorded without an error, even while the process exits.
         with suppress(errors.ClientClosed):
             if wake:
@@ -251,11 +263,15 @@ class Account:
                 self.connection.io_thread.post(self._start_reporting)
 
     def _needs_report(self) -> bool:
-        return self._overdrawn() or self._unconfirmed() or (self.spent != self._reported and not self._closed)
+        if self._closed:
+            return False
+        return self._overdrawn() or self._must_confirm_version() or self.spent != self._reported
 
     def _overdrawn(self) -> bool:
+        if self._closed:
+            return False
         usd, tokens = self._allowance
-        return (self._usd + self._open_usd > usd or self._tokens + self._open_tokens > tokens) and not self._closed
+        return self._usd + self._open_usd > usd or self._tokens + self._open_tokens > tokens
 
     def _total(self, usd: int = 0, tokens: int = 0) -> Cost:
         with self._lock:
@@ -289,11 +305,12 @@ class Account:
         pause = BACKOFF_FIRST_S
         async with self._asking:
             while not self.take(usd, tokens):
-                own = self._open_usd or self._open_tokens
+                has_open_reservations = self._open_usd or self._open_tokens
                 needed = self._total(usd or 0, tokens or 0)
                 answer = await self._ask(needed, extend=True)
                 if answer.refused_by:
-                    if not (own or answer.held_by_others) or self._session.clock() + pause > until:
+                    may_be_freed = has_open_reservations or answer.held_by_others
+                    if not may_be_freed or self._session.clock() + pause > until:
                         raise self._over_budget(answer, needed)
                     await asyncio.sleep(pause)
                     pause = min(2 * pause, BACKOFF_MAX_S)
@@ -372,7 +389,9 @@ class Account:
                 return
             overdrawn = self._overdrawn()
             total = self._total()
-            needed = Cost(*(amount + 1 if amount and overdrawn else amount for amount in total))
+            needed = total
+            if overdrawn:
+                needed = Cost(*(amount + 1 if amount else 0 for amount in total))
             answer = await self._ask(needed, extend=overdrawn)
         if answer.refused_by:
             self._rejected_total = total
@@ -383,8 +402,9 @@ class Account:
         request.ClearField("in_doubt")
         if any(in_doubt) and self._sends_doubt:
             request.in_doubt.CopyFrom(_message(*in_doubt))
-            for code, count in self._causes.most_common(CAUSES_MAX) if Feature.COST_CAUSES.is_in(self._run) else ():
-                request.in_doubt.causes.add(code=code, count=count)
+            if Feature.COST_CAUSES.is_in(self._run):
+                for code, count in self._causes.most_common(CAUSES_MAX):
+                    request.in_doubt.causes.add(code=code, count=count)
 
     def fall_back(self, request: Any, error: errors.TenureError) -> bool:
         """Simplify a report if the session has moved to an older sidecar. Return True to send the report again."""
@@ -405,25 +425,32 @@ class Account:
             total = [self._usd + self._open_usd, self._tokens + self._open_tokens]
             in_doubt = [self._in_doubt.usd_micros + self._open_usd, self._in_doubt.tokens + self._open_tokens]
             if self._open_usd or self._open_tokens:
-                self._causes["unsettled"] += first
+                self._causes["unsettled"] += 1 if first else 0
             named = (self._usd_named, self._tokens_named)
-            share = self._allowance
-            # The amounts that may stand in for a unit that the handler has not reported.
-            guesses = (self._granted.reserved, self._granted.fallback, self._run.share.fallback)
-        guess = (max(each.usd_micros for each in guesses), max(each.tokens for each in guesses))
+            estimates = self._estimate_unreported()
         for unit, (what, remedy) in enumerate((("money", "usd= or price="), ("tokens", "tokens= or the usage"))):
-            if any(total) and not named[unit] and 0 < (assumed := max(share[unit], guess[unit])) < math.inf:
-                total[unit] = in_doubt[unit] = int(assumed)
+            is_unreported = any(total) and not named[unit]
+            if is_unreported and 0 < estimates[unit] < math.inf:
+                total[unit] = int(estimates[unit])
+                in_doubt[unit] = total[unit]
                 if first:
                     self.count_cause("unreported")
                     text = "job %s has a budget of %s and reports none, so its estimate counts as spent. Give %s"
                     log.warning(text, self._run.job, what, remedy)
         only_replayed = self.has_replayed and not self.has_performed
-        is_known = any(named) or (only_replayed and not isinstance(request, job_pb2.CompleteRunRequest))
+        is_free = only_replayed and not isinstance(request, job_pb2.CompleteRunRequest)
+        is_known = any(named) or is_free
         if is_known:
             with self._lock:
                 self._write(request, Cost(*total), Cost(*in_doubt))
         return is_known
+
+    def _estimate_unreported(self) -> tuple[float, float]:
+        """Return the dollars and the model tokens that stand in for a unit that the handler has not reported."""
+        guesses = (self._granted.reserved, self._granted.fallback, self._run.share.fallback)
+        usd = max(self._allowance.usd, *(each.usd_micros for each in guesses))
+        tokens = max(self._allowance.tokens, *(each.tokens for each in guesses))
+        return usd, tokens
 
     def settle_lost(self) -> None:
         """Report the real cost of a lost run in the background. Otherwise its whole allowance counts as spent."""
@@ -431,7 +458,9 @@ class Account:
         if self.has_replayed and not (self._usd_named or self._tokens_named):
             self.charge(0, 0)  # Like a hand-over, the loss only splits the work, and must not add another estimate.
         request = budget_pb2.SettleRunRequest(tenant=run.tenant, run_id=run.run_id, session_id=self._session.id)
-        if self.close(request) and (run.HasField("share") or self._granted.ListFields()):
+        if not self.close(request):
+            return
+        if run.HasField("share") or self._granted.ListFields():
             self.connection.spawn(self._settle(request))
 
     async def _settle(self, request: budget_pb2.SettleRunRequest) -> None:
@@ -454,9 +483,10 @@ def account_of(run: RunState) -> Account:
     return run.observer
 
 
-def _bounds(share: job_pb2.Share) -> tuple[float, float]:
+def _bounds(share: job_pb2.Share) -> _Allowance:
     usd = share.usd_micros if share.HasField("usd_micros") else math.inf
-    return usd, share.tokens if share.HasField("tokens") else math.inf
+    tokens = share.tokens if share.HasField("tokens") else math.inf
+    return _Allowance(usd, tokens)
 
 
 def _message(usd: int, tokens: int) -> job_pb2.Cost:

@@ -84,4 +84,5 @@ def _store(key: Key, value: Call | State) -> None:
     _give_up(_responses.pop(key, None))
     _responses[key] = value
     if len(_responses) > RESPONSES_MAX:
-        _give_up(_responses.popitem(last=False)[1])
+        _, oldest = _responses.popitem(last=False)
+        _give_up(oldest)

@@ -36,13 +36,17 @@ class Try:
         self._limit = limit_of(run.connection, limit_name(url, model))
         self._model = model_of(run.connection, self._limit.name)
         self._request = hash((run.message.idempotency_key, url, content))
+        # The numbers of answers before this try.
         self._model_answers = self._model.answers
         self._run_answers = self._requests.answers
+        # The backoffs that this try probes. None if it is withheld, or has had its outcome.
         self._probed = self._model.admit(self._request, run.session.clock())
 
     async def is_admitted(self, driver: Driver) -> bool:
-        if self._probed is None or not self._model.follows_replicas(self._request):
-            return self._probed is not None
+        if self._probed is None:
+            return False
+        if not self._model.follows_replicas(self._request):
+            return True
         try:
             await driver.io(self._run.connection.io_thread, lambda: self._limit.take(wait=0))
         except errors.TenureError as error:

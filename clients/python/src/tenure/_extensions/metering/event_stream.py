@@ -23,7 +23,7 @@ class EventStream:
 
     def __init__(self) -> None:
         self._buffer = bytearray()
-        self._skip = 0
+        self._skip = 0  # the bytes of the last frame that have yet to be dropped
         self._broken = False
 
     def feed(self, chunk: bytes) -> Iterator[dict[str, Any]]:
@@ -48,8 +48,10 @@ class EventStream:
 
 def _parse(payload: bytearray) -> dict[str, Any]:
     event = as_object(parse_json(payload))
+    inner = event.get("bytes")  # InvokeModel wraps the model's own event.
+    if not isinstance(inner, str):
+        return event
     try:
-        # InvokeModel wraps the model's own event.
-        return as_object(parse_json(base64.b64decode(inner))) if isinstance(inner := event.get("bytes"), str) else event
+        return as_object(parse_json(base64.b64decode(inner)))
     except ValueError:
         return {}

@@ -58,21 +58,30 @@ def unpriced_in_request(path: str, body: dict[str, Any]) -> Iterator[str]:
     for plugin in _objects(body.get("plugins")):
         if plugin.get("enabled") is not False:
             yield f"the plugin {plugin.get('id')}"
-    if (variant := VARIANT.fullmatch(str(body.get("model")))) and variant[2] not in (":free", ":latest"):
+    model = str(body.get("model"))
+    variant = VARIANT.fullmatch(model)
+    if variant and variant[2] not in (":free", ":latest"):
         yield f"the model variant {variant[2]}"
-    if path.endswith("/completions") and "web_search_options" not in body and "-search" in str(body.get("model")):
-        yield f"the search of model {body['model']}"
+    is_completion = path.endswith("/completions")
+    if is_completion and "web_search_options" not in body and "-search" in model:
+        yield f"the search of model {model}"
     for name in _tool_names(body):
-        if not (FREE_TOOLS.fullmatch(name) or (PRICED_TOOLS.fullmatch(name) and not path.endswith("/completions"))):
+        is_priced = PRICED_TOOLS.fullmatch(name) and not is_completion
+        if not is_priced and not FREE_TOOLS.fullmatch(name):
             yield f"the tool {name}"
 
 
 def _tool_names(body: dict[str, Any]) -> Iterator[str]:
     for tool in _objects(body.get("tools")):
-        if isinstance(kind := tool.get("type"), str):
-            names = [] if kind == "shell" and _is_local(tool.get("environment")) else [kind]
-        else:  # Anthropic's functions have only a name, and Gemini has a key for each tool
-            names = [] if "name" in tool else [_snake(key) for key, value in tool.items() if value is not None]
+        kind = tool.get("type")
+        if kind == "shell" and _is_local(tool.get("environment")):
+            continue
+        if isinstance(kind, str):
+            names = [kind]
+        elif "name" in tool:  # Anthropic's functions have only a name.
+            continue
+        else:  # Gemini has a key for each tool.
+            names = [_snake(key) for key, value in tool.items() if value is not None]
         # Gemini runs code for the price of its tokens. Anthropic's tool has a version in its name, and a fee.
         yield from (VERSION.sub("", name) for name in names if name != "code_execution")
     for config in _objects([body.get("toolConfig")]):  # Bedrock
@@ -88,9 +97,9 @@ def unpriced_item(kind: object, name: object, environment: object) -> str | None
         tool = kind.removesuffix("_call")
     else:
         return None
-    is_known = (
-        FREE_TOOLS.fullmatch(tool) or PRICED_TOOLS.fullmatch(tool) or (tool == "shell" and _is_local(environment))
-    )
+    if tool == "shell" and _is_local(environment):
+        return None
+    is_known = FREE_TOOLS.fullmatch(tool) or PRICED_TOOLS.fullmatch(tool)
     return None if is_known else f"the tool {tool}"
 
 
@@ -99,15 +108,15 @@ def unpriced_counters(counters: object, path: str) -> Iterator[str]:
     for name, value in _items(counters):
         if name == "server_tool_use" and path == "usage":
             yield from unpriced_counters(value, f"{path}.{name}")
-        elif value and not _is_known_counter(name) and _counts(value, DEPTH_MAX):
+        elif value and not _is_known_counter(name) and _has_positive_number(value, DEPTH_MAX):
             yield f"the counter {path}.{name}"
 
 
-def _counts(value: object, depth: int) -> bool:
+def _has_positive_number(value: object, depth: int) -> bool:
     if isinstance(value, (int, float)):
         return value > 0 and value is not True
     inner = value if isinstance(value, list) else (each for _, each in _items(value))
-    return depth > 0 and any(_counts(each, depth - 1) for each in inner)
+    return depth > 0 and any(_has_positive_number(each, depth - 1) for each in inner)
 
 
 def _items(value: object) -> Iterable[tuple[object, object]]:

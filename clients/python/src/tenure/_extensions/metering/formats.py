@@ -35,6 +35,7 @@ LANGCHAIN_DROPS = (
     "cost_in_usd_ticks",
 )
 
+# Returns the field of a name, or None. It reads JSON and the objects of SDKs alike.
 Fields = Callable[[str], Any]
 
 
@@ -88,10 +89,12 @@ def read_calls(value: object, depth: int = 0) -> list[Call]:
         return _pydantic_ai_result(get, depth)
     if (inner := _inner(get)) is not None:
         calls = read_calls(inner, depth + 1)
-        if type(value).__name__ == "ModelResponse" and isinstance(hidden := getattr(value, "_hidden_params", 0), dict):
+        hidden = getattr(value, "_hidden_params", None) if type(value).__name__ == "ModelResponse" else None
+        if isinstance(hidden, dict):
             _describe(calls, provider=hidden.get("custom_llm_provider"))  # LiteLLM strips it from the model's name
         return _add_response(calls, get, depth)
-    if (total := get("total_tokens")) is not None and get("output_tokens") is None:
+    total = get("total_tokens")
+    if total is not None and get("output_tokens") is None:
         return [_reconcile(Call(reported=_reported(get)), total)]
     if reported := _reported(get):
         return [Call(reported=reported)]
@@ -111,12 +114,14 @@ def _inner(get: Fields) -> object:
         return get("response")
     if kind == "message_stop":
         return get("message")
-    if isinstance(payload := _fields(get("chunk"))("bytes"), bytes):  # Bedrock's InvokeModelWithResponseStream
+    payload = _get_nested(get, "chunk", "bytes")
+    if isinstance(payload, bytes):  # Bedrock's InvokeModelWithResponseStream
         return json.loads(payload)
-    if (converse := _fields(get("metadata")))("usage") is not None:  # the last event of Bedrock's ConverseStream
+    converse = _fields(get("metadata"))
+    if converse("usage") is not None:  # the last event of Bedrock's ConverseStream
         return {"usage": converse("usage"), "serviceTier": converse("serviceTier")}
     # boto3 returns the body of InvokeModel as a stream that only its caller may read. The headers have the counts.
-    header = _fields(_fields(get("ResponseMetadata"))("HTTPHeaders"))
+    header = _fields(_get_nested(get, "ResponseMetadata", "HTTPHeaders"))
     if header("x-amzn-bedrock-input-token-count") is None:
         return None
     return {
@@ -130,11 +135,7 @@ def _inner(get: Fields) -> object:
 def _add_response(calls: list[Call], get: Fields, depth: int) -> list[Call]:
     """Add what a response reports outside of its usage: the model, the provider, the service tier and hosted tools."""
     metadata = _fields(get("response_metadata") or get("provider_details"))  # LangChain, pydantic-ai
-    original = metadata("usage") or metadata("token_usage")
-    if original and any(map(_fields(original), LANGCHAIN_DROPS)):
-        detailed = read_calls(original, depth + 1) if _has_input(original) else []
-        if detailed and sum(call.tokens for call in detailed) >= sum(call.tokens for call in calls):
-            calls = detailed
+    calls = _prefer_original_usage(calls, metadata, depth)
     model = get("model") or get("model_name") or get("modelVersion") or get("model_version")
     tier = get("service_tier") or metadata("service_tier") or get("serviceTier") or metadata("serviceTier")
     _describe(
@@ -144,35 +145,51 @@ def _add_response(calls: list[Call], get: Fields, depth: int) -> list[Call]:
         tier=_tier(tier),
         speed=metadata("speed"),
     )
+    first = calls[0]
     if not any(call.units.get("web_searches") for call in calls):
-        _add_searches(calls[0], get, metadata)
-    is_delta = get("type") == "message_delta" or (get("type") == "AIMessageChunk" and calls[0].provider == "anthropic")
-    # LangChain reads only the last event of an Anthropic stream, in which some servers omit the input.
-    if metadata("model_provider") == "anthropic" and calls[0].output and not calls[0].input:
-        raise UnreadableUsage("has the output of a stream without its input")
-    if is_delta and calls[0].cache_write and not calls[0].long_write:
-        warn_once("the end of an Anthropic stream omits one-hour cache writes, so they count as five-minute ones")
-    if (
-        get("provider_name") == "openai"
-        and "grok" in (calls[0].model or "")
-        and ".x.ai" not in str(get("provider_url"))
-    ):
-        _add_grok_reasoning(calls[0], _fields(get("usage")))
-    if calls[0].reported is None:
-        calls[0].reported = _reported(metadata)
+        _add_searches(first, get, metadata)
+    _check_anthropic_stream(first, get, metadata)
+    is_grok_as_openai = get("provider_name") == "openai" and "grok" in (first.model or "")
+    if is_grok_as_openai and ".x.ai" not in str(get("provider_url")):
+        _add_grok_reasoning(first, _fields(get("usage")))
+    if first.reported is None:
+        first.reported = _reported(metadata)
     for response in (get, *_entries(get("raw_responses"))):
-        calls += _hosted_tools(calls[0], response)
+        calls += _hosted_tools(first, response)
     return calls
+
+
+def _prefer_original_usage(calls: list[Call], metadata: Fields, depth: int) -> list[Call]:
+    """Return the provider's own usage if it has fields that LangChain drops, and covers as many tokens."""
+    original = metadata("usage") or metadata("token_usage")
+    has_dropped_fields = original and any(map(_fields(original), LANGCHAIN_DROPS))
+    if not has_dropped_fields or not _has_input(original):
+        return calls
+    detailed = read_calls(original, depth + 1)
+    covers_all = sum(call.tokens for call in detailed) >= sum(call.tokens for call in calls)
+    return detailed if detailed and covers_all else calls
+
+
+def _check_anthropic_stream(call: Call, get: Fields, metadata: Fields) -> None:
+    # LangChain reads only the last event of an Anthropic stream, in which some servers omit the input.
+    if metadata("model_provider") == "anthropic" and call.output and not call.input:
+        raise UnreadableUsage("has the output of a stream without its input")
+    kind = get("type")
+    is_delta = kind == "message_delta" or (kind == "AIMessageChunk" and call.provider == "anthropic")
+    if is_delta and call.cache_write and not call.long_write:
+        warn_once("the end of an Anthropic stream omits one-hour cache writes, so they count as five-minute ones")
 
 
 def _hosted_tools(call: Call, get: Fields) -> list[Call]:
     """Return the usage of the image tool, which runs another model. Note the tools that cannot be priced."""
     items = list(_entries(get("output") or get("content")))
-    call.unpriced += tuple(filter(None, (unpriced_item(it("type"), it("name"), it("environment")) for it in items)))
+    for item in items:
+        if name := unpriced_item(item("type"), item("name"), item("environment")):
+            call.unpriced += (name,)
     call.unpriced += tuple(unpriced_counters(get("tool_usage"), "tool_usage"))
     if any(item("svg_usage") for item in items):
         call.unpriced += ("the counter svg_usage",)
-    usage = _fields(_fields(get("tool_usage"))("image_gen"))
+    usage = _fields(_get_nested(get, "tool_usage", "image_gen"))
     image = Call(_count(usage("input_tokens")), _count(usage("output_tokens")), is_part=True)
     if not image.tokens:
         if any(item("type") == "image_generation_call" for item in items):
@@ -182,10 +199,9 @@ def _hosted_tools(call: Call, get: Fields) -> list[Call]:
     image.image_model = next((model for model in models if isinstance(model, str)), "")
     image.cache_read = _count(usage("cached_tokens"))
     _add_modalities(image, "input_{}_tokens", _fields(usage("input_tokens_details")))
-    _add_unit(image, "cache_image_read_tokens", _fields(usage("cached_tokens_details"))("cached_image_tokens"))
-    _add_unit(
-        image, "output_image_tokens", image.output - _count(_fields(usage("output_tokens_details"))("text_tokens"))
-    )
+    _add_unit(image, "cache_image_read_tokens", _get_nested(usage, "cached_tokens_details", "cached_image_tokens"))
+    text_tokens = _count(_get_nested(usage, "output_tokens_details", "text_tokens"))
+    _add_unit(image, "output_image_tokens", image.output - text_tokens)
     return [_reconcile(image, usage("total_tokens"))]
 
 
@@ -202,6 +218,7 @@ def _has_input(usage: object) -> bool:
 
 
 def _describe(calls: list[Call], **facts: object) -> None:
+    """Give each call the facts that it lacks."""
     for name, value in facts.items():
         if value and isinstance(value, str):
             for call in calls:
@@ -213,17 +230,21 @@ def _add_searches(call: Call, get: Fields, metadata: Fields) -> None:
     web = 0
     files = 0
     # OpenAI's responses list their searches, also in a LangChain message and in a result of the Agents SDK.
-    responses = (get, *_entries(get("raw_responses")))
-    for item in (item for response in responses for item in _entries(response("output") or response("content"))):
-        if (kind := item("type")) == "web_search_call":
-            web += _fields(item("action"))("type") in (None, "search")  # opening a page is free
-        files += kind == "file_search_call"
+    for response in (get, *_entries(get("raw_responses"))):
+        for item in _entries(response("output") or response("content")):
+            kind = item("type")
+            if kind == "web_search_call" and _get_nested(item, "action", "type") in (None, "search"):
+                web += 1  # Other actions, such as opening a page, are free.
+            elif kind == "file_search_call":
+                files += 1
     for candidate in (*_entries(get("candidates")), metadata):
         grounding = _fields(candidate("groundingMetadata") or candidate("grounding_metadata"))
         queries = len(grounding("webSearchQueries") or grounding("web_search_queries") or ())
-        web = web + queries
-        call.is_grounded = call.is_grounded or queries > 0
-    web = max(web, _count(_fields(_fields(get("tool_usage"))("web_search"))("num_requests")))
+        if queries:
+            web += queries
+            call.is_grounded = True
+    search_usage = _fields(_get_nested(get, "tool_usage", "web_search"))
+    web = max(web, _count(search_usage("num_requests")))
     _add_unit(call, "web_searches", web)
     _add_unit(call, "storage_searches", files)
 
@@ -235,17 +256,19 @@ def _pydantic_ai_result(get: Fields, depth: int) -> list[Call]:
     whole = read_calls(usage, depth + 1)[0]
     calls = []
     for message in get("new_messages")():
-        if _count(_fields(_fields(message)("usage"))("total_tokens")):
+        if _count(_get_nested(_fields(message), "usage", "total_tokens")):
             calls += read_calls(message, depth + 1)
     own = [call for call in calls if call.advisor is None and call.image_model is None]
     # The rest was used by agents that tools have called, and by attempts that a fallback model replaced.
     names = ("input", "output", "cache_read", "cache_write", "long_write")
     rest = Call()
     for name in names:
-        setattr(rest, name, max(0, getattr(whole, name) - sum(getattr(call, name) for call in own)))
+        counted = sum(getattr(call, name) for call in own)
+        setattr(rest, name, max(0, getattr(whole, name) - counted))
     if rest.tokens:
-        if whole.estimated and (cost := whole.estimated - sum(call.estimated or 0 for call in own)) > 0:
-            rest.billed = cost
+        own_cost = sum(call.estimated or 0 for call in own)
+        if whole.estimated and whole.estimated > own_cost:
+            rest.billed = whole.estimated - own_cost
         elif own:
             rest.model = own[-1].model
             rest.provider = own[-1].provider
@@ -262,7 +285,9 @@ def _chat(get: Fields) -> list[Call]:
     _add_details(call, get, get("prompt_tokens_details"), get("completion_tokens_details"))
     _reconcile(call, get("total_tokens"))
     # LiteLLM's counts already include all of Anthropic's iterations.
-    return _split(call, list(map(_iteration, _entries(iterations)))) if (iterations := get("iterations")) else [call]
+    if iterations := get("iterations"):
+        return _split(call, list(map(_iteration, _entries(iterations))))
+    return [call]
 
 
 def _messages(get: Fields) -> list[Call]:
@@ -277,8 +302,10 @@ def _messages(get: Fields) -> list[Call]:
         inside = list[Call]()
         beside = list[Call]()
         for entry in _entries(iterations):
-            is_inside = entry("type") in ("message", "fallback_message")
-            (inside if is_inside else beside).append(_iteration(entry))
+            if entry("type") in ("message", "fallback_message"):
+                inside.append(_iteration(entry))
+            else:
+                beside.append(_iteration(entry))
         _describe(beside, tier=call.tier, speed=call.speed, region=call.region)
         return _split(call, inside) + beside
     if get("requests") and not call.tokens:  # the OpenAI Agents SDK fills in zeros
@@ -291,8 +318,11 @@ def _messages(get: Fields) -> list[Call]:
 def _iteration(get: Fields) -> Call:
     call = Call(_count(get("input_tokens")), _count(get("output_tokens")), is_part=True)
     _add_details(call, get, None, None)
-    model = name if isinstance(name := get("model"), str) else None
-    call.model, call.advisor = (None, model or "") if get("type") == "advisor_message" else (model, None)
+    model = _text(get("model"))
+    if get("type") == "advisor_message":
+        call.advisor = model or ""
+    else:
+        call.model = model
     return _reconcile(call, None)
 
 
@@ -301,6 +331,7 @@ def _split(whole: Call, parts: list[Call]) -> list[Call]:
     tokens = sum(part.tokens for part in parts)
     if len(parts) < 2 or tokens < whole.tokens:
         return [whole]
+    # Only the sum may state the long cache writes. Spread them over the parts that have written.
     missing = whole.long_write - sum(part.long_write for part in parts)
     for part in parts:
         moved = max(0, min(missing, part.cache_write - part.long_write))
@@ -317,7 +348,7 @@ def _add_details(call: Call, get: Fields, input_details: object, output_details:
     read = _count(get("cache_read_input_tokens"))
     written = _count(get("cache_creation_input_tokens"))
     retention = get("cache_creation")
-    searches = _fields(get("server_tool_use"))("web_search_requests")
+    searches = _get_nested(get, "server_tool_use", "web_search_requests")
     call.tier = _tier(get("service_tier"))
     prefix = ""
     if input_details is None:
@@ -349,8 +380,9 @@ def _add_details(call: Call, get: Fields, input_details: object, output_details:
         _add_modalities(call, "output_{}_tokens", outputs)
     call.reasoning = call.reasoning or _count(get("reasoning_tokens"))
     _add_unit(call, "web_searches", searches)
-    call.speed = speed if isinstance(speed := get("speed"), str) else None
-    call.region = None if (region := _name(get("inference_geo"))) in ("", "global", "not_available") else region
+    call.speed = _text(get("speed"))
+    region = _name(get("inference_geo"))
+    call.region = None if region in ("", "global", "not_available") else region
     call.reported = _reported(get)
 
 
@@ -360,12 +392,14 @@ def _reported(get: Fields) -> float | None:
     money = _money(get("cost_in_usd_ticks"), 1 / TICKS_PER_MICRO) or _money(cost, 1e6)
     money = money or _money(_fields(cost)("total_cost"), 1e6)
     # With the caller's own key, OpenRouter's cost is only its fee. Otherwise it includes the upstream cost.
-    upstream = _fields(get("cost_details"))("upstream_inference_cost") or get("upstream_inference_cost")
+    upstream = _get_nested(get, "cost_details", "upstream_inference_cost") or get("upstream_inference_cost")
     if get("is_byok") is False:
         return 0.0 if cost == 0 else money
     if (paid_upstream := _money(upstream, 1e6)) is None:
         return money
-    return (money or 0) + paid_upstream if get("is_byok") or paid_upstream > (money or 0) else money
+    fee = money or 0
+    has_own_key = get("is_byok") or paid_upstream > fee
+    return fee + paid_upstream if has_own_key else money
 
 
 def _add_modalities(call: Call, key: str, details: Fields) -> None:
@@ -375,9 +409,15 @@ def _add_modalities(call: Call, key: str, details: Fields) -> None:
 
 
 def _pydantic_ai(get: Fields) -> list[Call]:
-    names = ("input", "output", "cache_read", "cache_write", "cache_write_1h", "output_reasoning")
-    given, made, read, written, long, reasoning = (_count(get(f"{name}_tokens")) for name in names)
-    call = Call(given, made, read, written, min(long, written), reasoning)
+    call = Call(
+        input=_count(get("input_tokens")),
+        output=_count(get("output_tokens")),
+        cache_read=_count(get("cache_read_tokens")),
+        cache_write=_count(get("cache_write_tokens")),
+        long_write=_count(get("cache_write_1h_tokens")),
+        reasoning=_count(get("output_reasoning_tokens")),
+    )
+    call.long_write = min(call.long_write, call.cache_write)
     details = _fields(get("details"))
     if get("unmeasured_requests"):
         if not call.tokens:
@@ -456,11 +496,18 @@ def _bedrock(get: Fields) -> list[Call]:
     """Read Bedrock's Converse, the metrics of InvokeModel, and the bodies of Amazon's own models."""
     read = _first(get, "cacheReadInputTokens", "cacheReadInputTokenCount")
     written = _first(get, "cacheWriteInputTokens", "cacheWriteInputTokenCount")
-    given = _first(get, "inputTokens", "inputTokenCount", "inputTextTokenCount")
-    made = _first(get, "outputTokens", "outputTokenCount", "totalOutputTextTokenCount")
-    made += sum(_count(result("tokenCount")) for result in _entries(get("results")))
+    uncached = _first(get, "inputTokens", "inputTokenCount", "inputTextTokenCount")
+    output = _first(get, "outputTokens", "outputTokenCount", "totalOutputTextTokenCount")
+    output += sum(_count(result("tokenCount")) for result in _entries(get("results")))
     long = sum(_count(entry("inputTokens")) for entry in _entries(get("cacheDetails")) if entry("ttl") == "1h")
-    call = Call(given + read + written, made, read, written, min(long, written), provider="aws")
+    call = Call(
+        input=uncached + read + written,
+        output=output,
+        cache_read=read,
+        cache_write=written,
+        long_write=min(long, written),
+        provider="aws",
+    )
     return [_reconcile(call, get("totalTokens"))]
 
 
@@ -484,7 +531,8 @@ def _reconcile(call: Call, reported_total: object) -> Call:
     total = _count(reported_total)
     cached = call.cache_read + call.cache_write
     missing = total - call.tokens
-    if call.reasoning > call.output or call.reasoning == missing or (call.reasoning < missing != cached):
+    may_be_among_missing = call.reasoning < missing and missing != cached  # unless the cache explains them all
+    if call.reasoning > call.output or call.reasoning == missing or may_be_among_missing:
         call.output += call.reasoning
     missing = total - call.tokens
     if missing > 0 and missing in (cached, call.cache_write) and cached <= call.input + missing:
@@ -511,9 +559,15 @@ def _fields(value: Any) -> Fields:
         return value.get
     if _is_plain_model(type(value)):  # type: ignore[arg-type]
         # Asking a pydantic model for a missing attribute takes ten times as long as this.
-        fields: dict[str, Any] = {**vars(value), **extra} if (extra := value.__pydantic_extra__) else vars(value)
+        extra = value.__pydantic_extra__
+        fields: dict[str, Any] = {**vars(value), **extra} if extra else vars(value)
         return fields.get
     return value.get if isinstance(value, Mapping) else lambda name: getattr(value, name, None)
+
+
+def _get_nested(get: Fields, outer: str, inner: str) -> Any:
+    holder = get(outer)
+    return None if holder is None else _fields(holder)(inner)
 
 
 @lru_cache(maxsize=256)
@@ -565,7 +619,12 @@ def _money(value: object, micros_per_unit: float) -> float | None:
     return round(amount, 4) if math.isfinite(amount) and 0 < amount <= COUNT_MAX else None
 
 
+def _text(value: object) -> str | None:
+    return value if isinstance(value, str) else None
+
+
 def _name(value: object) -> str | None:
+    """Return a text or the value of an enum member, in lower case."""
     value = getattr(value, "value", value)
     return value.lower() if isinstance(value, str) else None
 
@@ -574,6 +633,8 @@ def _tier(value: object) -> str | None:
     """Return the name of a service tier, or None for the standard one."""
     if value is None:
         return None
-    name = _name(value.get("type") if isinstance(value, dict) else value) or ""
+    if isinstance(value, dict):
+        value = value.get("type")
+    name = _name(value) or ""
     name = name.removeprefix("on_demand").removeprefix("service_tier").lstrip("_")
     return None if name in ("", "default", "standard", "auto") or name.endswith("unspecified") else name

@@ -124,42 +124,55 @@ class Meter:
     def provider_of(self, url: str, mapped: str | None) -> str | None:
         """Return the provider whose prices apply. A mapping may use the maker's name for a resold model."""
         provider = self._provider or url
-        return None if mapped and prices.find(None, mapped, provider, None) is None else provider
+        if mapped and prices.find(None, mapped, provider, None) is None:
+            return None
+        return provider
 
     def read(
         self, answer: dict[str, Any], url: str, account: Account, request: ModelRequest | None = None
     ) -> tuple[int | None, int]:
         """Return the dollars and the model tokens of a response. Warn about the fees that they leave out."""
-        model = answer.get("model")
+        answered = answer.get("model")
         unpriced = list[str]()
+        # ``mapped`` is the model behind an alias. It replaces the response's model only if that is the alias itself.
         if request is None:
-            model = mapped = self._models.get(str(model))
+            model = self._models.get(str(answered))
+            mapped = model
+            names_alias = True
         else:
-            mapped = request.alias and (request.model if model == request.alias else None)
             model = request.model
+            mapped = model if request.alias else None
+            names_alias = answered == request.alias
             unpriced = list(request.unpriced)
             tools = answer.get("tools")
-            answer = {**answer, "tools": [*(tools if isinstance(tools, list) else ()), *request.hosted]}
+            stated_tools = tools if isinstance(tools, list) else []
+            answer = {**answer, "tools": [*stated_tools, *request.hosted]}
             if request.tier and self.price is None and not _names_tier(answer):
                 unpriced.append(f"the service tier {request.tier}")
+        if mapped and names_alias:
+            answer = {**answer, "model": mapped}
         try:
             usd, tokens = read_usage(
-                {**answer, "model": mapped} if mapped else answer,
+                answer,
                 self.price,
                 model=model,
-                provider=self.provider_of(url, model if request is None or request.alias else None),
+                provider=self.provider_of(url, mapped),
                 unpriced=lambda more: account.warn_unpriced([*unpriced, *more]),
             )
         except Exception as error:  # noqa: BLE001  the call is paid, so the caller must get its response
             self.warn_once(f"could not read the usage of a response, so its reservation counts: {error}")
             return None, 0
-        return None if usd is None else min(usd, AMOUNT_MAX), min(tokens, AMOUNT_MAX)
+        if usd is not None:
+            usd = min(usd, AMOUNT_MAX)
+        return usd, min(tokens, AMOUNT_MAX)
 
     def may_be_background(self, answer: dict[str, Any]) -> bool:
         """Return whether a fetched response may have run in the background. Gemini does not say so."""
-        return bool(answer.get("background", answer.get("object") != "response")) and (
-            str(answer.get("id")) not in self._sizes
-        )
+        if str(answer.get("id")) in self._sizes:  # This client has counted it.
+            return False
+        if "background" in answer:
+            return bool(answer["background"])
+        return answer.get("object") != "response"
 
     def charge(self, run: RunState, answer: dict[str, Any], url: str) -> None:
         """Charge a response that has no reservation."""
@@ -183,7 +196,7 @@ class Call:
         self.io_thread = run.connection.io_thread
         self._meter = meter
         self._url = url
-        provider = meter.provider_of(url, request.alias and request.model)
+        provider = meter.provider_of(url, request.model if request.alias else None)
         self._bound = max_cost(request.model, request.input, request.output, meter.price, provider=provider)
         self._kind = hash((url, request.alias, request.model, repr(request.hosted), request.unpriced))
         self._usd = None if self._bound is None else min(self._bound + meter.fee_of(self._kind), AMOUNT_MAX)
@@ -193,13 +206,14 @@ class Call:
         model = shorten(request.alias or request.model or "model", NAME_BYTES_MAX)
         self._is_turn = self._entry.message.kind == job_pb2.CALL_KIND_MODEL
         if self._is_turn:
-            self._entry.message.detail = f"{self._entry.message.detail.partition(',')[0]}, {model}"
+            turn = self._entry.message.detail.partition(",")[0]  # without the model of an earlier try
+            self._entry.message.detail = f"{turn}, {model}"
         else:
             self._entry = run.calls.start(job_pb2.CALL_KIND_MODEL, model)
         with self._entry.entered():
             self._reservation = Reservation(run, _dollars(self._usd), self._tokens, None, meter.wait)
         account_of(run).has_metered = True
-        self._ended = threading.Lock()
+        self._ended = threading.Lock()  # acquired by the call that ends the request, and never released
         self.cause = "no_usage"  # why the cost is unconfirmed, if it ends that way
         self._limit: Limit | None = None
         if meter.limit is not None:
@@ -277,19 +291,24 @@ class Call:
         self.report()
         if answer is None:
             account_of(self.run).warn_unpriced(self.request.unpriced)
-        usd, tokens = (
-            (None, 0) if answer is None else self._meter.read(answer, self._url, account_of(self.run), self.request)
-        )
+            leave_unconfirmed(self._reservation, self.cause)
+            return
+        usd, tokens = self._meter.read(answer, self._url, account_of(self.run), self.request)
         if usd is not None and self._bound is not None:
             self._meter.learn_fee(self._kind, usd - self._bound)
-        if complete and answer is not None and (tokens or usd):
+        if complete and (tokens or usd):
             self._meter.remember(answer, tokens)
             self._reservation.settle(usd=_dollars(usd), tokens=tokens or None)
             return
         leave_unconfirmed(self._reservation, self.cause)
-        more_usd = None if usd is None else max(usd - (self._usd or 0), 0)
-        if more_usd or tokens > self._tokens:
-            more_tokens = max(tokens - self._tokens, 0)
+        self._charge_excess(usd, tokens)
+
+    def _charge_excess(self, usd: int | None, tokens: int) -> None:
+        """Charge the part of an incomplete usage that exceeds the reservation."""
+        reserved_usd = self._usd or 0
+        more_usd = None if usd is None else max(usd - reserved_usd, 0)
+        more_tokens = max(tokens - self._tokens, 0)
+        if more_usd or more_tokens:
             account_of(self.run).charge(more_usd, more_tokens, in_doubt=True, failed=self.cause not in ANSWERED)
             self._entry.charge(more_usd, more_tokens)
 
@@ -302,7 +321,10 @@ class Call:
 
 def notice_websocket(path: str) -> None:
     """Warn about a WebSocket to a model. The SDKs open those without their HTTP client, so nothing can meter them."""
-    if (run := current_run()) is not None and (found := MODEL_SOCKETS.search(path.partition("?")[0])):
+    run = current_run()
+    if run is None:
+        return
+    if found := MODEL_SOCKETS.search(path.partition("?")[0]):
         account_of(run).warn_unpriced([f"the WebSocket to {found[0].rstrip('/')}"])
 
 

@@ -26,7 +26,9 @@ def not_now(error: BaseException) -> NotNow | None:
         return NotNow(verdict.reason, after=error)
     run = current_run()
     failed = {} if run is None else account_of(run).requests.failed.copy()
-    if any(failed.values()) or rejection_in(error) or (verdict is not None and verdict.permanent):
+    is_request_at_fault = any(failed.values())
+    is_permanent = verdict is not None and verdict.permanent
+    if is_request_at_fault or rejection_in(error) or is_permanent:
         return None
     # If each try may be billed, only the backoff of a metered client makes it safe to keep trying.
     if not failed and run is not None and account_of(run).has_paid_for_failure:

@@ -55,10 +55,13 @@ def cost_of(call: Call, model: str | None, provider: str | None) -> float | None
 def image_cost(call: Call) -> float | None:
     """Return the cost of the image tool's tokens, or None if there is no price list."""
     listing = find(call.image_model, None, None, None)
-    if listing is None and (listing := find(IMAGE_MODEL, None, None, None)) is not None:
+    if listing is None:
+        listing = find(IMAGE_MODEL, None, None, None)
+        if listing is None:
+            return None
         text = "the tool image_generation uses %s, whose price is unknown, so the price of %s counts"
         warn_once(text, call.image_model or "its default model", IMAGE_MODEL)
-    return None if listing is None else listed_cost(call, listing)
+    return listed_cost(call, listing)
 
 
 def listed_cost(call: Call, listing: Listing) -> float:
@@ -84,14 +87,16 @@ def listed_cost(call: Call, listing: Listing) -> float:
         if prices.cache_write_1h_mtok is None and prices.cache_write_mtok is not None:
             money += call.long_write * (_long_write(prices, call.input) - _rate(prices.cache_write_mtok, call.input))
     highest = max(_rate(prices.input_mtok, call.input), _rate(prices.output_mtok, call.input))
-    return (money + call.unexplained * highest) * REGION_FACTORS.get(call.region or "", 1) + search_fees(call, listing)
+    money += call.unexplained * highest
+    money *= REGION_FACTORS.get(call.region or "", 1)
+    return money + search_fees(call, listing)
 
 
 def search_fees(call: Call, listing: Listing | None) -> float:
     money = 0.0
     for key in SEARCHES:
         if count := call.units.get(key):
-            fee = listing and getattr(listing.model.get_prices(datetime.now(UTC)), f"{key}_kcount")
+            fee = None if listing is None else getattr(listing.model.get_prices(datetime.now(UTC)), f"{key}_kcount")
             if fee is None and call.reported is None:
                 text = "the fee for searches by model %s is unknown and not counted. Add it with run.spend(usd=...)"
                 warn_once(text, listing.model.id if listing else call.model)
@@ -124,8 +129,10 @@ def highest_rates(model: str | None, provider: str | None, input_tokens: int) ->
 
 def _prices_for(call: Call, listing: Listing) -> Any:
     context = {}
-    if call.tier is not None:
-        context["processing" if call.tier == "batch" else "service_tier"] = call.tier
+    if call.tier == "batch":
+        context["processing"] = call.tier
+    elif call.tier is not None:
+        context["service_tier"] = call.tier
     if call.speed not in (None, "standard"):
         context["speed"] = str(call.speed)
     variants = listing.variants() if context else []
@@ -142,7 +149,10 @@ def _rate(price: Any, input_tokens: int) -> float:
     """Return a price as a number. A tier for long prompts applies to all tokens of a request."""
     if not hasattr(price, "tiers"):
         return float(price or 0)
-    return float(next((tier.price for tier in reversed(price.tiers) if input_tokens > tier.start), price.base))
+    for tier in reversed(price.tiers):
+        if input_tokens > tier.start:
+            return float(tier.price)
+    return float(price.base)
 
 
 def _long_write(prices: Any, input_tokens: int) -> float:
@@ -156,7 +166,8 @@ def _dearest(prices: Any, input_tokens: int) -> tuple[float, float]:
     outputs = [0.0]
     for key, price in vars(prices).items():
         if key.endswith("_mtok"):
-            (outputs if key.startswith("output") else inputs).append(max(_rate(price, 0), _rate(price, input_tokens)))
+            rates = outputs if key.startswith("output") else inputs
+            rates.append(max(_rate(price, 0), _rate(price, input_tokens)))
     if prices.cache_write_1h_mtok is None and prices.cache_write_mtok is not None:
         inputs.append(_long_write(prices, input_tokens))
     return max(inputs), max(outputs)
@@ -197,10 +208,15 @@ def _find(
     names = [name.lower() for name in (answered, requested) if name]
     # Bedrock relays Anthropic's name for a model, but bills by its own ID.
     names.sort(key=lambda name: BEDROCK_ID.search(name) is None)
-    names += [variant[1] for name in names if (variant := VARIANT.fullmatch(name)) and ":free" not in variant[2]]
+    for name in list(names):
+        if variant := VARIANT.fullmatch(name):
+            base_model, options = variant.groups()
+            if ":free" not in options:
+                names.append(base_model)
     providers = library().get_snapshot().providers
     for seller, name in _candidates(names, _provider(provider) or _provider(hint)):
-        if seller is not None and (model := seller.find_model(name, all_providers=providers)) is not None:
+        model = None if seller is None else seller.find_model(name, all_providers=providers)
+        if model is not None:
             prices = model.get_prices(datetime.now(UTC))
             # An entry without token prices is billed by another unit, or only has a free trial.
             return Listing(seller, model) if any(key.endswith("_mtok") for key in vars(prices)) else None
@@ -209,7 +225,11 @@ def _find(
 
 def _candidates(names: list[str], seller: Any) -> Iterator[tuple[Any, str]]:
     """Yield providers and model names to try, the most specific first."""
-    prefixed = [(_provider(match[1]), match[2]) for name in names if (match := PREFIXED.fullmatch(name))]
+    prefixed = []
+    for name in names:
+        if match := PREFIXED.fullmatch(name):
+            prefix, rest = match.groups()
+            prefixed.append((_provider(prefix), rest))
     bare = [*names, *(rest for _, rest in prefixed), *(name.rpartition("/")[2] for name in names)]
     # The clients of OpenAI and Anthropic are also used for other providers, so their names prove nothing.
     is_reseller = seller is not None and seller.id not in ("openai", "anthropic")
@@ -240,17 +260,25 @@ def _provider(name: str | None) -> Any:
 
 def extract(response: object, provider: str | None) -> Call | None:
     """Read a response in a format that only genai-prices knows, such as Cohere's."""
-    if not isinstance(response, dict) or not provider or library() is None or (seller := _provider(provider)) is None:
+    if not isinstance(response, dict) or not provider or library() is None:
+        return None
+    seller = _provider(provider)
+    if seller is None:
         return None
     for extractor in seller.extractors or ():
         try:
             model, usage = extractor.extract(response)
         except ValueError:
             continue
-        keys = ("input_tokens", "output_tokens", "cache_read_tokens", "cache_write_tokens")
-        given, made, read, written = (int(usage.reported_value(key)) for key in keys)
-        if given:
-            return Call(given, made, read, written, model=model)
+        call = Call(
+            input=int(usage.reported_value("input_tokens")),
+            output=int(usage.reported_value("output_tokens")),
+            cache_read=int(usage.reported_value("cache_read_tokens")),
+            cache_write=int(usage.reported_value("cache_write_tokens")),
+            model=model,
+        )
+        if call.input:
+            return call
     return None
 
 

@@ -76,7 +76,8 @@ def cause_of(error: BaseException | str | None) -> str:
         return f"http_{error[5:8]}" if error.startswith("HTTP ") else "error"
     if not isinstance(error, Exception):
         return "unsettled"
-    if (status := status_of(error) or 0) >= 400:
+    status = status_of(error) or 0
+    if status >= 400:
         return f"http_{status}"
     if any("Timeout" in kind.__name__ for kind in type(error).__mro__):
         return "timeout"
@@ -87,7 +88,8 @@ def was_rejected(error: BaseException, *, retries_known: bool = False) -> bool:
     """Return whether the call that raised ``error`` never reached the provider, or was rejected by it."""
     if isinstance(error, Suspension | errors.ApprovalRejected):
         return True
-    if retries_known and (verdict := classify(error)) is not None and verdict.failed:
+    verdict = classify(error) if retries_known else None
+    if verdict is not None and verdict.failed:
         return True
     outcome = outcome_of(error, retries_known=retries_known)
     if outcome is not None:

@@ -112,7 +112,11 @@ def kind_of(method: str, path: str) -> Kind:
 def fetched_id(method: str, path: str) -> str | None:
     """Return the ID of the stored response that a request retrieves or cancels, or None."""
     found = STORED_RESPONSE.search(path)
-    return found[1] if found and method == ("POST" if found[2] else "GET") else None
+    if not found:
+        return None
+    response_id, cancel = found.groups()
+    expected_method = "POST" if cancel else "GET"
+    return response_id if method == expected_method else None
 
 
 def read_request(
@@ -125,39 +129,14 @@ def read_request(
     """Bound a model request. ``size_of`` returns the model tokens that an ID stands for, if they are known."""
     path = path.rstrip("/")
     body = as_object(parse_json(content))
-    in_path = MODEL_IN_PATH.search(path)
-    names = (body.get("model"), in_path and in_path[in_path.lastindex or 0])
-    named = [name.removeprefix("models/") for name in names if isinstance(name, str)]
-    models = models or {}
-    # Azure ignores the body's model if the URL names a deployment.
-    alias = next((name for name in reversed(named) if name in models), None)
-    model = next(iter(named), "") if alias is None else models[alias]
-
-    size = len(content)
-    images = 0
-    stored = 0
-    unseen = assumed.input * _has_unseen_context(body)
-    for kind, part in _attachments(body):
-        if kind == "item":  # the output of an earlier response
-            known = size_of(str(part.get("id")))
-            stored = stored + (known or 0)
-            unseen = unseen + (0 if known else assumed.output)
-            continue
-        size -= sum(len(each) for each in _strings(part))
-        images += kind == "image"
-        unseen += assumed.input * (kind == "file")
-    if isinstance(previous := body.get("previous_response_id") or body.get("previous_interaction_id"), str):
-        known = size_of(previous)
-        stored = stored + (known or 0)
-        unseen = unseen + (0 if known else assumed.input)
-    size = max(size, 0)
-    most = size + stored + unseen
-    most += images * (MINI_IMAGE_TOKENS if "gpt-4o-mini" in model else IMAGE_TOKENS)
-    typical = size // TYPICAL_BYTES_PER_TOKEN + stored + images * TYPICAL_IMAGE_TOKENS
+    model, alias = _find_model(path, body, models or {})
+    most, typical = _measure_input(body, len(content), model, assumed, size_of)
     if EMBEDDING_PATHS.search(path):
-        return ModelRequest(model, most, 0, typical, 0, None, alias)
+        return ModelRequest(model, input=most, output=0, typical=typical, choices=0, body_with_usage=None, alias=alias)
 
-    most += TEMPLATE_TOKENS + (TOOLS_TOKENS if any(map(body.get, ("tools", "functions", "toolConfig"))) else 0)
+    most += TEMPLATE_TOKENS
+    if any(map(body.get, ("tools", "functions", "toolConfig"))):
+        most += TOOLS_TOKENS
     config = _object(body, *CONFIG_KEYS)
     choices = count_choices(body)
     generated = min(max(choices, _number(body, "best_of") * _prompts(body)), NUMBER_MAX)
@@ -170,17 +149,67 @@ def read_request(
     tier = str(body.get("service_tier") or body.get("serviceTier")).lower()
     return ModelRequest(
         model,
-        most,
-        output,
-        typical + generated * stated,
-        choices,
-        _ask_for_usage(path, body),
-        alias,
-        hosted=tuple({key: str(tool[key]) for key in ("type", "model") if tool.get(key)} for tool in _hosted(body)),
+        input=most,
+        output=output,
+        typical=typical + generated * stated,
+        choices=choices,
+        body_with_usage=_ask_for_usage(path, body),
+        alias=alias,
+        hosted=tuple(map(_summarize_tool, _hosted(body))),
         unpriced=tuple(unpriced_in_request(path, body)),
         tier=None if PLAIN_TIERS.search(tier) else tier,
         background=body.get("background") is True,
     )
+
+
+def _find_model(path: str, body: dict[str, Any], models: Mapping[str, str]) -> tuple[str, str | None]:
+    """Return a request's model, and its alias if ``models`` maps one to that model."""
+    candidates = [body.get("model")]
+    if in_path := MODEL_IN_PATH.search(path):
+        candidates += in_path.groups()  # Only one of them is not None.
+    names = [name.removeprefix("models/") for name in candidates if isinstance(name, str)]
+    # Azure ignores the body's model if the URL names a deployment.
+    for name in reversed(names):
+        if name in models:
+            return models[name], name
+    model = names[0] if names else ""
+    return model, None
+
+
+def _measure_input(
+    body: dict[str, Any], size: int, model: str, assumed: Assumptions, size_of: Callable[[str], int | None]
+) -> tuple[int, int]:
+    """Return the highest and the typical number of input tokens for a body of ``size`` bytes."""
+    images = 0
+    stored = 0  # the tokens of earlier responses whose size is known
+    unseen = assumed.input if _has_unseen_context(body) else 0
+    for kind, part in _attachments(body):
+        if kind == "item":  # the output of an earlier response
+            if known := size_of(str(part.get("id"))):
+                stored += known
+            else:
+                unseen += assumed.output
+            continue
+        size -= sum(len(each) for each in _strings(part))
+        if kind == "image":
+            images += 1
+        else:
+            unseen += assumed.input
+    previous = body.get("previous_response_id") or body.get("previous_interaction_id")
+    if isinstance(previous, str):
+        if known := size_of(previous):
+            stored += known
+        else:
+            unseen += assumed.input
+    size = max(size, 0)
+    tokens_per_image = MINI_IMAGE_TOKENS if "gpt-4o-mini" in model else IMAGE_TOKENS
+    most = size + stored + unseen + images * tokens_per_image
+    typical = size // TYPICAL_BYTES_PER_TOKEN + stored + images * TYPICAL_IMAGE_TOKENS
+    return most, typical
+
+
+def _summarize_tool(tool: dict[str, Any]) -> dict[str, str]:
+    return {key: str(tool[key]) for key in ("type", "model") if tool.get(key)}
 
 
 def count_choices(body: dict[str, Any]) -> int:
@@ -206,14 +235,15 @@ def _object(holder: dict[str, Any], *names: str) -> dict[str, Any]:
 
 def _number(holder: dict[str, Any], *names: str) -> int:
     """Return the largest positive number among the fields, or 0."""
-    values = [value for name in names if isinstance(value := holder.get(name), (int, float)) and value > 0]
+    values = [value for value in map(holder.get, names) if isinstance(value, (int, float)) and value > 0]
     return int(min(max(values, default=0), NUMBER_MAX))
 
 
 def _prompts(body: dict[str, Any]) -> int:
     """Return the number of prompts of a text completion. A list of numbers is one prompt, given as tokens."""
     prompt = body.get("prompt")
-    return len(prompt) if isinstance(prompt, list) and prompt and not isinstance(prompt[0], int) else 1
+    has_several = isinstance(prompt, list) and prompt and not isinstance(prompt[0], int)
+    return len(body["prompt"]) if has_several else 1
 
 
 def _has_unseen_context(body: dict[str, Any]) -> bool:
@@ -226,11 +256,14 @@ def _has_unseen_context(body: dict[str, Any]) -> bool:
 
 def _hosted(body: dict[str, Any]) -> list[dict[str, Any]]:
     tools = body.get("tools")
-    return [tool for tool in tools if isinstance(tool, dict) and _is_hosted(tool)] if isinstance(tools, list) else []
+    if not isinstance(tools, list):
+        return []
+    return [tool for tool in tools if isinstance(tool, dict) and _is_hosted(tool)]
 
 
 def _is_hosted(tool: dict[str, Any]) -> bool:
-    if isinstance(kind := tool.get("type"), str):
+    kind = tool.get("type")
+    if isinstance(kind, str):
         return not CALLER_TOOLS.match(kind)
     return "name" not in tool and not tool.keys() <= FUNCTION_KEYS
 
@@ -245,13 +278,14 @@ def _attachments(body: dict[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
         elif isinstance(value, dict):
             kind = value.get("type")
             media = _object(value, *MEDIA_KEYS)
+            bedrock_media = _object(value, *BEDROCK_MEDIA_KEYS)
             is_text = _object(value, "source").get("type") in ("text", "content")
             if media:
                 mime = str(media.get("mimeType") or media.get("mime_type"))
                 if not (mime.startswith("text/") and "data" in media):
                     yield ("image" if mime.startswith("image/") else "file"), media
-            elif "source" in (block := _object(value, *BEDROCK_MEDIA_KEYS)):
-                yield ("image" if "image" in value else "file"), block
+            elif "source" in bedrock_media:
+                yield ("image" if "image" in value else "file"), bedrock_media
             elif kind == "item_reference" or (kind == "reasoning" and not value.get("encrypted_content")):
                 yield "item", value
             elif kind in IMAGE_TYPES:

@@ -40,9 +40,9 @@ class Document:
 
     def __init__(self) -> None:
         self._text = bytearray()
-        self._pruning = False
-        self._broken = False
-        self._escaped = False
+        self._pruning = False  # True once the document is too large to keep whole
+        self._broken = False  # True if it is too large even without its long strings and arrays
+        self._escaped = False  # True after a backslash in a string
         # The offsets of the open string and of the outermost open array, and whether each has grown too long.
         self._string: int | None = None
         self._array = 0
@@ -78,7 +78,8 @@ class Document:
                 self._escaped = False
                 at = at + 1
                 continue
-            found = (STRUCTURE if self._string is None else IN_STRING).search(data, at)
+            signs = STRUCTURE if self._string is None else IN_STRING
+            found = signs.search(data, at)
             end = len(data) if found is None else found.end()
             self._keep(data[at : min(end, at + DOCUMENT_BYTES_MAX + 1)])
             at = end
@@ -102,7 +103,8 @@ class Document:
         if sign == b"\\":
             self._escaped = True
         elif sign == b"[":
-            self._array = self._array if self._depth else len(self._text)
+            if not self._depth:
+                self._array = len(self._text)
             self._depth += 1
         elif sign == b"]":
             self._depth = max(self._depth - 1, 0)
@@ -140,7 +142,7 @@ class ResponseReader:
         # The ID under which the provider stores the response, and whether it has said that it works in the background.
         self.id: str | None = None
         self.background = False
-        self._unfinished = choices
+        self._unfinished = choices  # the answers that have no finish reason yet
         self._hide_usage = hide_usage
         self._cost = cost
         # The first byte shows whether the body has events, because not every server sends the right content type.
@@ -149,9 +151,9 @@ class ResponseReader:
         self._document = Document()
         self._field = b""  # the first bytes of the current line
         self._after_cr = False
-        self._hidden = False
-        self._passing = False
-        self._withheld = bytearray()
+        self._hidden = False  # True if the last event only reports usage
+        self._passing = False  # True while an event passes that is too large to withhold
+        self._withheld = bytearray()  # the current event, until its end shows whether the caller gets it
 
     def feed(self, chunk: bytes) -> bytes:
         """Read a chunk of the body. Return the bytes for the caller, which include every event that has ended."""
@@ -163,13 +165,17 @@ class ResponseReader:
                 self._read_frame(event)
             return chunk
         if self._events is None:
-            if not (rest := chunk.lstrip(PADDING)):
+            rest = chunk.lstrip(PADDING)
+            if not rest:
                 return chunk
             self._events = not rest.startswith((b"{", b"["))
             return chunk[: -len(rest)] + self.feed(rest)
         if not self._events:
             self._document.add(chunk)
             return chunk
+        return self._feed_events(chunk)
+
+    def _feed_events(self, chunk: bytes) -> bytes:
         passed = bytearray()
         for line in LINE.findall(chunk):
             # A chunk can end between the two bytes of a line break.
@@ -179,9 +185,11 @@ class ResponseReader:
             if not self._hide_usage:
                 continue
             self._withheld += line
-            between_events = ended or (rest_of_break and len(self._withheld) == 1 and not self._passing)
+            completes_blank_line = rest_of_break and len(self._withheld) == 1 and not self._passing
+            between_events = ended or completes_blank_line
             if between_events or self._passing or len(self._withheld) > WITHHELD_BYTES_MAX:
-                if self._passing or not (between_events and self._hidden):
+                is_dropped = between_events and self._hidden and not self._passing
+                if not is_dropped:
                     passed += self._withheld
                 self._withheld.clear()
                 self._passing = not between_events
@@ -193,9 +201,10 @@ class ResponseReader:
         A stream also ends cleanly if a proxy cuts it, so its end alone does not complete the usage.
         """
         self._hidden = False
+        value = self._document.parse()
         if self._events:
-            self._read_event(self._document.parse())
-        elif isinstance(value := self._document.parse(), list):  # Gemini's stream without `alt=sse`
+            self._read_event(value)
+        elif isinstance(value, list):  # Gemini's stream without `alt=sse`
             for event in value:
                 self._read_event(event)
         elif isinstance(value, dict):
@@ -241,11 +250,15 @@ class ResponseReader:
         if event == "[DONE]":
             self.ended = True
             self.closed = True
-            self.complete = self.final = self.answer is not None and (self.complete or not self.failed)
+            has_failed_early = self.failed and not self.complete
+            self.complete = self.answer is not None and not has_failed_early
+            self.final = self.complete
         if not isinstance(event, dict):
             return
         kind = event.get("type")
-        self.failed = self.failed or bool(event.get("error")) or kind in ("error", "response.failed")
+        inner = event.get("response") or event.get("interaction")
+        if event.get("error") or kind in ("error", "response.failed"):
+            self.failed = True
         if kind in ("message_stop", "response.completed", "response.incomplete"):
             self.ended = True
             self.closed = True
@@ -258,7 +271,7 @@ class ResponseReader:
             self.complete = self._take({**answer, "usage": usage}) and "input_tokens" in usage
         elif kind == "message_stop":
             self.final = self.complete
-        elif isinstance(inner := event.get("response") or event.get("interaction"), dict):  # OpenAI's responses
+        elif isinstance(inner, dict):  # OpenAI's responses
             self._identify(inner, ("queued",))
             if inner.get("status") not in UNFINISHED and self._take(inner):
                 self.complete = True
@@ -270,12 +283,15 @@ class ResponseReader:
         """Read a chunk of OpenAI's chat or of Gemini. Some servers report a running total in each one."""
         choices = event.get("choices") or event.get("candidates")
         self._note_failed_choice(choices)
-        for choice in choices if isinstance(choices, list) else ():
-            if isinstance(choice, dict) and (choice.get("finish_reason") or choice.get("finishReason")):
-                self._unfinished -= 1
-        if isinstance(feedback := event.get("promptFeedback"), dict) and feedback.get("blockReason"):
+        if isinstance(choices, list):
+            for choice in choices:
+                if isinstance(choice, dict) and (choice.get("finish_reason") or choice.get("finishReason")):
+                    self._unfinished -= 1
+        feedback = event.get("promptFeedback")
+        if isinstance(feedback, dict) and feedback.get("blockReason"):
             self._unfinished = 0
-        self.ended = self.ended or self._unfinished <= 0
+        if self._unfinished <= 0:
+            self.ended = True
         if self._take(event):
             self._hidden = "usage" in event and not choices and not event.get("error")
             self.complete = self._unfinished <= 0 or (self._hidden and "choices" in event)
@@ -285,15 +301,20 @@ class ResponseReader:
             self.status = "failed"
 
     def _identify(self, response: dict[str, Any], waiting: tuple[str, ...]) -> None:
-        if isinstance(name := response.get("id"), str) and len(name) <= ID_LENGTH_MAX:
+        """Note a response's ID and status. A status in ``waiting`` shows that it runs in the background."""
+        name = response.get("id")
+        if isinstance(name, str) and len(name) <= ID_LENGTH_MAX:
             self.id = name
         self.status = response.get("status")
-        self.background = self.background or response.get("background") is True or response.get("status") in waiting
+        if response.get("background") is True or self.status in waiting:
+            self.background = True
 
     def _take(self, answer: dict[str, Any]) -> bool:
+        """Keep an object as the latest answer if it has a usage. Return whether it has one."""
         if not any(isinstance(answer.get(key), dict) and answer[key] for key in USAGE_KEYS):
             return False
-        if self._cost and isinstance(usage := answer.get("usage"), dict) and not usage.get("cost"):
+        usage = answer.get("usage")
+        if self._cost and isinstance(usage, dict) and not usage.get("cost"):
             answer = {**answer, "usage": {**usage, "cost": self._cost}}
         self.answer = answer
         return True
@@ -305,7 +326,9 @@ def stored_sizes(answer: dict[str, Any], tokens: int) -> Iterator[tuple[str, int
     items = answer.get("output")
     sizes = [(answer, tokens)]
     if isinstance(items, list):
-        sizes += [(as_object(item), output if isinstance(output, int) and output > 0 else tokens) for item in items]
+        item_size = output if isinstance(output, int) and output > 0 else tokens
+        sizes += [(as_object(item), item_size) for item in items]
     for holder, size in sizes:
-        if isinstance(name := holder.get("id"), str) and len(name) <= ID_LENGTH_MAX:
+        name = holder.get("id")
+        if isinstance(name, str) and len(name) <= ID_LENGTH_MAX:
             yield name, size

@@ -125,7 +125,9 @@ class Exchange:
             self._try.fail(is_free=is_own)
         else:
             self._try.skip()
-        return (self._asked_for_usage and status in (400, 422)) or (self._meter.limit is not None and status >= 429)
+        may_reject_usage = self._asked_for_usage and status in (400, 422)
+        may_ask_for_pause = self._meter.limit is not None and status >= 429
+        return may_reject_usage or may_ask_for_pause
 
     def watch(self, stored_id: str) -> None:
         """Read a stored response that the caller has fetched, in case it has finished in the background."""
@@ -170,7 +172,10 @@ class Exchange:
     def _notice_background(self) -> None:
         call = self._call
         reader = self._reader
-        if call and reader and reader.id and not self._stored and (call.request.background or reader.background):
+        if call is None or reader is None or self._stored:
+            return
+        is_background = call.request.background or reader.background
+        if is_background and reader.id:
             self._stored = (self._request.url.netloc.decode(), reader.id)
             background.expect(self._stored, call)
 
@@ -181,8 +186,12 @@ class Exchange:
             return
         if call is not None:
             self._note_end(reader, error)
-        if call is not None and (error is not None or reader.failed or self._stored is not None):
-            call.report("the response is an error" if error is None and reader.failed else error)
+            if error is not None:
+                call.report(error)
+            elif reader.failed:
+                call.report("the response is an error")
+            elif self._stored is not None:  # The request has ended, although its reservation stays open.
+                call.report()
         if self._stored is not None:
             if call is None and self._run is not None and reader.background:
                 account_of(self._run).charge(0, 0)  # a run that only polls has reported its cost, so no estimate counts
@@ -206,7 +215,10 @@ class Exchange:
 
 def _end(call: Call, outcome: Outcome | None) -> None:
     """End a call that has no usage. Only a clear rejection frees its reservation."""
-    (call.free if outcome == NOT_DONE else call.finish)()
+    if outcome == NOT_DONE:
+        call.free()
+    else:
+        call.finish()
 
 
 def guard_for(request: Any) -> AbstractContextManager[None]:
@@ -222,7 +234,8 @@ def _is_from_anthropic(request: Any) -> bool:
 
 def _parse_error(body: bytes) -> dict[str, Any] | None:
     value = parse_json(body)
-    value = value[0] if isinstance(value, list) and value else value  # Gemini wraps the error of a stream in a list
+    if isinstance(value, list) and value:  # Gemini wraps the error of a stream in a list
+        value = value[0]
     return value if isinstance(value, dict) else None
 
 
@@ -256,7 +269,10 @@ class SyncBody(Body):
 
     def read_ahead(self) -> bytes:
         try:
-            while len(self._ahead) < ERROR_BYTES_MAX and (chunk := next(self._chunks, None)) is not None:
+            while len(self._ahead) < ERROR_BYTES_MAX:
+                chunk = next(self._chunks, None)
+                if chunk is None:
+                    break
                 self._ahead += chunk
         except Exception as error:  # noqa: BLE001  raised when the caller reads this far
             self._failure.append(error)
@@ -291,7 +307,10 @@ class AsyncBody(Body):
 
     async def read_ahead(self) -> bytes:
         try:
-            while len(self._ahead) < ERROR_BYTES_MAX and (chunk := await anext(self._chunks, None)) is not None:
+            while len(self._ahead) < ERROR_BYTES_MAX:
+                chunk = await anext(self._chunks, None)
+                if chunk is None:
+                    break
                 self._ahead += chunk
         except Exception as error:  # noqa: BLE001  raised when the caller reads this far
             self._failure.append(error)
@@ -335,7 +354,8 @@ class BaseTransport:
 
     def _watch(self, request: Any, response: Any, make_body: Any) -> Any:
         """Return the response to a free request. If it is a stored response, read its usage on the way."""
-        if (stored_id := fetched_id(request.method, request.url.path)) is None or not response.is_success:
+        stored_id = fetched_id(request.method, request.url.path)
+        if stored_id is None or not response.is_success:
             return response
         exchange = Exchange(self._library, self._meter, request)
         exchange.watch(stored_id)
@@ -350,7 +370,8 @@ class BaseTransport:
         if exchange is not None:
             with guard_for(request):
                 call = exchange.prepare(await await_if_needed(read()))
-                if call is not None and (withheld := await exchange.admit(call, driver)) is not None:
+                withheld = None if call is None else await exchange.admit(call, driver)
+                if withheld is not None:
                     return withheld
         if exchange is None or call is None:
             return self._watch(request, await await_if_needed(send(request)), make_body)

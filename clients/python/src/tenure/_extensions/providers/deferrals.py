@@ -46,7 +46,10 @@ def find_hold(deferral: Retry, limits: Sequence[str]) -> tuple[str, float] | Non
     if isinstance(deferral.limit, str):
         return deferral.limit, deferral.after
     verdict = None if belongs_to_block(deferral) else _verdict(deferral)
-    if verdict is None or (name := verdict.provider.find_limit(limits)) is None:
+    if verdict is None:
+        return None
+    name = verdict.provider.find_limit(limits)
+    if name is None:
         return None
     # A handler may choose to wait longer than the provider asks. That does not apply to other jobs.
     return name, min(deferral.after, verdict.after or deferral.after)
@@ -54,7 +57,9 @@ def find_hold(deferral: Retry, limits: Sequence[str]) -> tuple[str, float] | Non
 
 def _handled_error(deferral: Retry) -> BaseException | None:
     """Return the error that the handler was handling, unless it has passed a provider's answer as ``after``."""
-    return deferral.__cause__ or deferral.__context__ if verdict_of(deferral) is None else None
+    if verdict_of(deferral) is not None:
+        return None
+    return deferral.__cause__ or deferral.__context__
 
 
 def _verdict(deferral: Retry) -> Verdict | None:

@@ -1,4 +1,4 @@
-"""What an agent knows about the failures of models, from which it decides when to send a request again.
+"""An agent's record of the failures of models, from which it decides when to send a request again.
 
 Rules
   * A model backs off once ``FAILURES_MAX`` different requests have had unconfirmed failures since its last answer. A
@@ -77,7 +77,8 @@ class Model:
         """Return the backoffs that the request probes, or None if it must wait."""
         with _lock:
             failed = self._failed.get(request)
-            backoffs = [each for each in (self._backoff, failed.backoff if failed else None) if each is not None]
+            own_backoff = failed.backoff if failed else None
+            backoffs = [each for each in (self._backoff, own_backoff) if each is not None]
             if any(now < each.until for each in backoffs):
                 return None
             for each in backoffs:

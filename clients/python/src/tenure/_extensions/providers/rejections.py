@@ -51,9 +51,12 @@ def rejection_in(error: BaseException) -> errors.TenureError | None:
     """
     seen: BaseException | None = error
     for _ in range(WRAPPERS_MAX):
-        if seen is None or isinstance(seen, errors.TenureError):
-            return seen if seen is not None and Mark.STOPPED_A_REQUEST.is_on(seen) else None
+        if seen is None:
+            return None
+        if isinstance(seen, errors.TenureError):
+            return seen if Mark.STOPPED_A_REQUEST.is_on(seen) else None
         # LiteLLM wraps errors without `from`. Elsewhere, a context is an earlier error that was already handled.
         by_litellm = type(seen).__module__.startswith("litellm.")
-        seen = seen.__cause__ or (seen.__context__ if by_litellm else None)
+        context = seen.__context__ if by_litellm else None
+        seen = seen.__cause__ or context
     return None

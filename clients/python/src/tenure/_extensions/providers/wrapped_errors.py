@@ -12,7 +12,9 @@ __all__ = ["unwrap"]
 
 def unwrap(error: BaseException) -> BaseException:
     """Return the Tenure error that an SDK or a framework has wrapped, unless the handler has chosen the outcome."""
-    return error if isinstance(error, (Retry, Permanent)) else rejection_in(error) or _defer_withheld(error) or error
+    if isinstance(error, (Retry, Permanent)):
+        return error
+    return rejection_in(error) or _defer_withheld(error) or error
 
 
 def _defer_withheld(error: BaseException) -> NotNow | None:

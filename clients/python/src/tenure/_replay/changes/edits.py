@@ -48,14 +48,18 @@ class Footprint:
 
     def __init__(self) -> None:
         self._operations: dict[Path, set[str]] = {}
-        self._above: set[Path] = set()
+        self._above: set[Path] = set()  # the places that contain one of those
 
     def add(self, edits: Iterable[Edit], links: Iterable[Path] = ()) -> None:
-        uses = [*((each.place, each.operation) for each in edits), *((each, "link") for each in links)]
-        for place, operation in uses:
-            if operation not in ("count", "omit"):
-                self._operations.setdefault(place, set()).add(operation)
-                self._above.update(place[:end] for end in range(len(place)))
+        for edit in edits:
+            if edit.operation not in ("count", "omit"):
+                self._add_use(edit.place, edit.operation)
+        for link in links:
+            self._add_use(link, "link")
+
+    def _add_use(self, place: Path, operation: str) -> None:
+        self._operations.setdefault(place, set()).add(operation)
+        self._above.update(place[:end] for end in range(len(place)))
 
     def meets(self, edit: Edit) -> bool:
         """Return whether the outcome depends on whether ``edit`` came first, apart from the order of added items."""
@@ -63,9 +67,13 @@ class Footprint:
         if edit.operation in ("count", "omit"):
             return False
         harmless = {"link", edit.operation} if edit.operation in ("append", "add") else set()
-        if place in self._above or self._operations.get(place, set()) - harmless:
+        if place in self._above or self._has_other_use(place, harmless):
             return True
-        return any(self._operations.get(place[:end], set()) - {"append", "link"} for end in range(len(place)))
+        outer_places = (place[:end] for end in range(len(place)))
+        return any(self._has_other_use(each, {"append", "link"}) for each in outer_places)
+
+    def _has_other_use(self, place: Path, harmless: set[str]) -> bool:
+        return not harmless.issuperset(self._operations.get(place, ()))
 
 
 # ---- finding edits ---------------------------------------------------------------------------------------------------
@@ -73,7 +81,8 @@ class Footprint:
 
 def compare(target: object, before: Any, now: Any, changed: Container[int], *, is_root: bool) -> Iterator[Found]:
     """Compare two results of `read_parts`. ``changed`` has the ids of all objects that have changed meanwhile."""
-    if type(before) is not type(now) or type(now) is int:
+    is_checksum = type(now) is int
+    if type(before) is not type(now) or is_checksum:
         yield "lost", f"a change inside this {type(target).__name__} cannot be stored", None
     elif type(now) is set:
         if before - now:
@@ -92,7 +101,9 @@ def count(before: Any, now: Any) -> Iterator[Found]:
     """Compare the parts of a counter."""
     if type(now) is list and len(now) > len(before):
         yield "append", len(before), now[len(before) :]
-    for key, value in now.items() if type(now) is dict else ():
+    if type(now) is not dict:
+        return
+    for key, value in now.items():
         old = before.get(key)
         if is_same(old, value):
             continue
@@ -103,6 +114,7 @@ def count(before: Any, now: Any) -> Iterator[Found]:
 
 
 def _count_same(before: Iterable[object], now: Iterable[object]) -> int:
+    """Return the length of the common prefix."""
     return sum(itertools.takewhile(bool, map(is_same, before, now)))
 
 
@@ -123,15 +135,21 @@ def _compare_fields(
             yield "delete", key, None
     for key, value in now.items():
         old = before.get(key)
-        if (key in before and is_same(old, value)) or is_client(old if value is None else value):
+        if key in before and is_same(old, value):
+            continue
+        if is_client(old if value is None else value):
             continue
         if is_secret(key, value):
             if not (has_named_fields and isinstance(value, str | bytes)):  # It may be data with an unlucky name.
                 yield "omit", None, None
-        elif id(old) not in changed and (addition := _find_addition(old, value)):
+            continue
+        addition = None if id(old) in changed else _find_addition(old, value)
+        if addition:
             yield "grow", key, [len(before[key]), addition]
+        elif key in before:
+            yield "set", key, value
         else:
-            yield "set" if key in before else "put", key, value
+            yield "put", key, value
 
 
 def _find_addition(old: Any, new: Any) -> Any:
@@ -148,6 +166,8 @@ def _find_addition(old: Any, new: Any) -> Any:
 
 
 def _compare_orders(before: dict[Any, Any], now: dict[Any, Any]) -> Iterator[Found]:
+    """Yield the moves that give a dict its new order of keys."""
+    # ``in`` consumes the iterator, so this drops the leading keys that are already in the right order.
     unmoved = iter(before | now)
     for key in itertools.dropwhile(lambda each: each in unmoved, now):
         yield "move", key, None
@@ -174,7 +194,8 @@ def apply(target: Any, edit: Edit, value: Any) -> None:
         case "grow" if not is_present(target, edit, value):
             length, addition = value
             _check_length(parts[key], length)
-            _assign(target, key, parts[key] | addition if type(addition) is dict else parts[key] + addition)
+            grown = parts[key] | addition if type(addition) is dict else parts[key] + addition
+            _assign(target, key, grown)
         case "count":
             write_part(target, key, (parts.get(key) or 0) + value)
         case "append":
@@ -213,8 +234,9 @@ def is_present(target: object, edit: Edit, value: Any) -> bool:
                 return key not in parts
             case "grow":
                 length, addition = value
-                is_dict = type(addition) is dict
-                return bool(addition.items() <= parts[key].items() if is_dict else parts[key][length:] == addition)
+                if type(addition) is dict:
+                    return bool(addition.items() <= parts[key].items())
+                return bool(parts[key][length:] == addition)
             case "append":
                 return bool(parts[key : key + len(value)] == value)
             case "splice":

@@ -78,7 +78,8 @@ def _reader_for(cls: type) -> Callable[[Any], Any]:
     if derives(cls, "google.protobuf.message", "Message"):
         return lambda value: hash(value.SerializePartialToString(deterministic=True))
     is_code = has(cls, "__call__") and not declares_fields(cls)
-    if is_code or base is not object or (cls in BY_CLASS and cls is not SimpleNamespace):
+    is_standard_value = cls in BY_CLASS and cls is not SimpleNamespace
+    if is_code or base is not object or is_standard_value:
         return lambda _: None
     return functools.partial(_read_attributes, layout_of(cls))
 
@@ -110,7 +111,9 @@ def list_parts(parts: Any) -> Iterable[tuple[Any, Any]]:
 
 
 def is_same(before: object, now: object) -> bool:
-    return before is now or (type(before) in SCALARS and type(before) is type(now) and before == now)
+    if before is now:
+        return True
+    return type(before) in SCALARS and type(before) is type(now) and before == now
 
 
 def has_same_parts(before: Any, now: Any) -> bool:
@@ -129,12 +132,13 @@ def is_client(value: object) -> bool:
     cls: type = type(value)
     if cls in SCALARS or cls is list or cls is dict:
         return False
-    verdict = _judge_class(cls)
+    verdict = _is_client_class(cls)
     return holds_access(value) if verdict is None else verdict
 
 
 @functools.lru_cache(maxsize=1_024)
-def _judge_class(cls: type) -> bool | None:
+def _is_client_class(cls: type) -> bool | None:
+    """Return None if the answer depends on the instance."""
     if str(cls.__module__).partition(".")[0] in _MACHINERY or cls.__module__ == "tenure.run":
         return True
     if cls in BY_CLASS or declares_fields(cls):
@@ -167,7 +171,9 @@ def delete_part(target: Any, key: Any) -> None:
         base.pop(target, key, None)
         return
     cls: type = type(target)
-    (layout_of(cls).read(target).get(_EXTRA) or {}).pop(key, None)
+    extra = layout_of(cls).read(target).get(_EXTRA)
+    if extra:
+        extra.pop(key, None)
     with suppress(AttributeError):
         object.__delattr__(target, key)
 
@@ -178,7 +184,8 @@ def follow(root: object, path: Path) -> list[Any]:
     with suppress(LookupError, TypeError):
         for key in path:
             last = found[-1]
-            found.append((last if type(last) in (list, dict) else read_parts(last))[key])
+            parts = last if type(last) in (list, dict) else read_parts(last)
+            found.append(parts[key])
     return found
 
 
@@ -192,9 +199,10 @@ def walk(root: object, limit: int, read: Callable[[Any], Any] = read_parts) -> W
     """Find up to ``limit`` objects that can change. Large collections come last, so a catalog hides no cart."""
     found: dict[int, tuple[Any, Path, Any]] = {}
     order = itertools.count()
+    # An entry's fan-out is the product of the sizes of the collections on its path. Only the root has no path above it.
     pending: list[tuple[int, int, Path | None, Any]] = [(1, next(order), None, [root])]
     while pending:
-        crowd, _, above, siblings = heapq.heappop(pending)
+        fan_out, _, above, siblings = heapq.heappop(pending)
         for key, value in list_parts(siblings):
             if type(value) in SCALARS or id(value) in found:
                 continue
@@ -207,5 +215,5 @@ def walk(root: object, limit: int, read: Callable[[Any], Any] = read_parts) -> W
             path = () if above is None else (*above, key)
             found[id(value)] = (value, path, parts)
             if type(parts) in (list, dict):
-                heapq.heappush(pending, (crowd * len(parts), next(order), path, parts))
+                heapq.heappush(pending, (fan_out * len(parts), next(order), path, parts))
     return Walk(found, True)

@@ -51,15 +51,18 @@ class Root:
         self.first, self.is_complete = walk(value, OBJECTS_MAX)
         self.first_digest = hash(tuple((path, _sample(parts)) for _, path, parts in self.first.values()))
         # The remaining fields are set only while a call is open.
-        self.paths: dict[int, Path] = {}
-        self.watches: dict[Watch, None] = {}
-        self.cost = 0
+        self.paths: dict[int, Path] = {}  # of its objects, by their ids
+        self.watches: dict[Watch, None] = {}  # the open calls, as an ordered set
+        self.cost = 0  # of one comparison, in objects
         _roots.add(ref(self, _roots.discard))
 
 
 def _sample(parts: Any) -> object:
-    if type(parts) in (set, int):
-        return frozenset(parts) if type(parts) is set else parts
+    """Return a hashable form of a result of `read_parts`."""
+    if type(parts) is set:
+        return frozenset(parts)
+    if type(parts) is int:
+        return parts
     # Immutable objects such as a Decimal count by their identity, which needs none of their code.
     return tuple((key, each if type(each) in SCALARS else _identify(each)) for key, each in list_parts(parts))
 
@@ -117,7 +120,14 @@ class Watch:
         return other not in self.with_parents() and self not in other.with_parents()
 
     def list_ended_changes(self) -> list[Change]:
-        return [change for each in self.with_parents() for changes in each.ended_tools.values() for change in changes]
+        ended: list[Change] = []
+        for call in self.with_parents():
+            for changes in call.ended_tools.values():
+                ended += changes
+        return ended
+
+    def list_own_changes(self) -> list[Change]:
+        return [change for change, is_own in self.changes.items() if is_own]
 
     def find_root(self, change: Change) -> Root | None:
         return next((each for each in self.roots if each in change.edits), None)
@@ -125,6 +135,8 @@ class Watch:
 
 @dataclass(eq=False, slots=True)
 class _Node:
+    """A watched object, with its parts at the last comparison."""
+
     value: Any
     parts: Any
     roots: set[Root]
@@ -140,7 +152,7 @@ class Mark(NamedTuple):
 
 
 class Tracker:
-    """Callers hold ``lock``."""
+    """The watched objects of one run. Callers hold ``lock``."""
 
     def __init__(self, token: int) -> None:
         self.token = token
@@ -150,8 +162,8 @@ class Tracker:
         self.first_values: dict[int, tuple[object, object]] = {}
         self.older: dict[int, object] = {}  # see sharing.py
         self.loaded: dict[str, Any] = {}  # the stored changes of other calls, by their keys (overlaps.py)
-        self._nodes: dict[int, _Node] = {}
-        self._marks: dict[str, list[Mark]] = {}
+        self._nodes: dict[int, _Node] = {}  # by the ids of their objects
+        self._marks: dict[str, list[Mark]] = {}  # by the labels of their changes
 
     def end(self) -> None:
         self.older = {}
@@ -165,8 +177,15 @@ class Tracker:
     def is_shared(self, values: Iterable[object]) -> bool:
         """Return whether another run may use one of these objects."""
         ids = set(map(id, values))
-        others = (root.first.keys() for each in _roots.copy() if (root := each()) and root.run is not self.identity)
-        return not self.older.keys().isdisjoint(ids) or any(not each.isdisjoint(ids) for each in others)
+        if not self.older.keys().isdisjoint(ids):
+            return True
+        for reference in _roots.copy():
+            root = reference()
+            if root is None or root.run is self.identity:
+                continue
+            if not root.first.keys().isdisjoint(ids):
+                return True
+        return False
 
     def mark(self, label: str, roots: Sequence[Root], targets: list[object]) -> None:
         mark = Mark(_tick(), [each.first_digest for each in roots], [each.value for each in roots], targets)
@@ -191,12 +210,20 @@ class Tracker:
             root.watches[watch] = None
         if watch.parent is not None:
             watch.parent.open_children += 1
-        watch.changes.update(dict.fromkeys(filter(watch.find_root, watch.ended_tools.pop(watch.key, ())), True))
+        # A tool that runs again still owns the changes of its earlier try.
+        for change in watch.ended_tools.pop(watch.key, ()):
+            if watch.find_root(change):
+                watch.changes[change] = True
 
     def note_ended_tool(self, watch: Watch) -> None:
-        own = [change for change, is_own in watch.changes.items() if is_own]
+        own = watch.list_own_changes()
         watch.ended_tools[watch.key] = own
-        others = {other for change in own for root in change.edits for other in root.watches if watch.has_failed}
+        if not watch.has_failed:
+            return
+        others: set[Watch] = set()
+        for change in own:
+            for root in change.edits:
+                others.update(root.watches)
         for other in filter(watch.is_beside, others):
             if other.ended_tools is not watch.ended_tools:  # Another loop may use the same state.
                 other.ended_tools[watch.key] = own
@@ -224,9 +251,12 @@ class Tracker:
         root.is_complete &= is_complete
         if not is_complete:
             warn_once(TOO_LARGE, root.name.partition(":")[2])
-        root.cost = sum(1 if type(parts) is int else 1 + len(parts) // PARTS_PER_OBJECT for *_, parts in found.values())
+        root.cost = len(found)
         for which, (value, _, parts) in found.items():
-            self._nodes.setdefault(which, _Node(value, parts, set())).roots.add(root)
+            if type(parts) is not int:  # A checksum has no parts to compare.
+                root.cost += len(parts) // PARTS_PER_OBJECT
+            node = self._nodes.setdefault(which, _Node(value, parts, set()))
+            node.roots.add(root)
         self._set_paths(root, {which: path for which, (_, path, _) in found.items()})
 
     def _set_paths(self, root: Root, paths: dict[int, Path]) -> None:
@@ -248,8 +278,9 @@ class Tracker:
         self._collect(watch, (id(each) for each in targets if self.is_watching(each)), label)
 
     def _collect(self, watch: Watch, ids: Iterable[int], restored: str) -> None:
-        before: dict[int, Any] = {}
-        groups: dict[frozenset[Root], list[_Node]] = {}
+        """Compare the objects with these ids. ``restored`` is the label of a change that a replay has made, or ""."""
+        before: dict[int, Any] = {}  # the old parts of the changed objects, by their ids
+        groups: dict[frozenset[Root], list[_Node]] = {}  # the changed objects, by their roots
         for which in dict.fromkeys(ids):
             node = self._nodes[which]
             parts = read_parts(node.value)
@@ -263,8 +294,9 @@ class Tracker:
         # Inner objects come first, because an edit further out may move them.
         for roots in sorted(groups, key=len, reverse=True):
             watches = list({each: None for root in roots for each in root.watches})
-            owners = [] if restored else _find_owners(watches, is_counter=all(each.is_counter for each in roots))
-            if not (owners or restored):
+            is_counter = all(each.is_counter for each in roots)
+            owners = [watch] if restored else _find_owners(watches, is_counter=is_counter)
+            if not owners:
                 continue
             change = self._describe(groups[roots], before, {root: old_paths[root] for root in roots}, owners)
             if change is None:
@@ -274,9 +306,10 @@ class Tracker:
                 change.is_restored = True
                 change.owners = [watch] if watch.has_failed else []
             self.mark(change.label, list(roots), [each.value for each in groups[roots]])
-            for owner in (each for each in owners or [watch] if each.find_root(change)):
-                _note_changes_beside(owner, watches)
-                owner.changes[change] = True
+            for owner in owners:
+                if owner.find_root(change):
+                    _note_changes_beside(owner, watches)
+                    owner.changes[change] = True
 
     def _describe(
         self, nodes: list[_Node], before: dict[int, Any], paths: dict[Root, dict[int, Path]], owners: list[Watch]
@@ -289,14 +322,16 @@ class Tracker:
             values = encoder.encode([each.value for each in found])
         except Exception as error:  # noqa: BLE001  an undisturbed run must not fail for this
             why = _explain_unstored(found, error)
-            found = [_Found(target, "lost", why, None) for target in dict.fromkeys(each.target for each in found)]
+            targets = dict.fromkeys(each.target for each in found)
+            found = [_Found(target, "lost", why, None) for target in targets]
             values = "[]"
         if encoder.has_omitted:
             found.append(_Found(found[0].target, "omit", None, None))
-        edits = {
-            root: [Edit(at[each.target], each.operation, each.key) for each in found] for root, at in paths.items()
-        }
-        links = {root: [at[id(each)] for each in encoder.links] for root, at in paths.items()}
+        edits = {}
+        links = {}
+        for root, path_by_id in paths.items():
+            edits[root] = [Edit(path_by_id[each.target], each.operation, each.key) for each in found]
+            links[root] = [path_by_id[id(each)] for each in encoder.links]
         number = _tick()
         return Change(f"{self.token}.{number}", number, owners, edits, links, values)
 
@@ -310,10 +345,12 @@ class _Found(NamedTuple):
 
 def _explain_unstored(found: list[_Found], error: Exception) -> str:
     """Name the value to blame. The codec only knows it as an item of a result."""
-    if not (match := re.match(r"result\[(\d+)\].* cannot be stored: (.*?)\.(?: |$)", str(error))):
+    match = re.match(r"result\[(\d+)\].* cannot be stored: (.*?)\.(?: |$)", str(error))
+    if not match:
         return errors.format_error(error)
-    edit = found[int(match[1])]
-    return f"in the {type(edit.value).__name__} {edit.key!r}, {match[2]}" if type(edit.key) is str else match[2]
+    index, why = match.groups()
+    edit = found[int(index)]
+    return f"in the {type(edit.value).__name__} {edit.key!r}, {why}" if type(edit.key) is str else why
 
 
 def _list_edits(node: _Node, before: dict[int, Any], roots: list[Root]) -> Iterator[_Found]:
@@ -327,27 +364,38 @@ def _list_edits(node: _Node, before: dict[int, Any], roots: list[Root]) -> Itera
 
 
 def _find_owners(watches: list[Watch], *, is_counter: bool) -> list[Watch]:
-    # No task can run during a slice of another.
-    can_tasks_run = not any(each.in_slice for each in watches)
-    running = [each for each in watches if each.in_slice or each.in_threads or (each.in_tasks and can_tasks_run)]
-    if is_counter:  # A framework counts the end of one tool while the others still run.
-        running = [
-            each for each in running if each.has_loop or each.in_slice or each.in_tasks or not each.has_overlapped
-        ]
-    # A call that only waits for an inner one comes second.
-    best = min(((each.is_wrapper, each.open_children > 0) for each in running), default=None)
-    likely = [each for each in running if (each.is_wrapper, each.open_children > 0) == best]
+    """Return the innermost calls whose code can have made a change."""
+    if any(each.in_slice for each in watches):  # No task can run during a slice of another.
+        running = [each for each in watches if each.in_slice or each.in_threads]
+    else:
+        running = [each for each in watches if each.in_tasks or each.in_threads]
+    if is_counter:
+        running = list(filter(_may_own_count, running))
+    best = min(map(_rank_as_owner, running), default=None)
+    likely = [each for each in running if _rank_as_owner(each) == best]
     enclosing = {outer for each in likely for outer in each.with_parents() if outer is not each}
     return [each for each in likely if each not in enclosing]
 
 
+def _may_own_count(watch: Watch) -> bool:
+    # A framework counts the end of one tool while the others still run.
+    return watch.has_loop or watch.in_slice or watch.in_tasks or not watch.has_overlapped
+
+
+def _rank_as_owner(watch: Watch) -> tuple[bool, bool]:
+    """Return a sort key. A call that only waits for an inner one comes second."""
+    return watch.is_wrapper, watch.open_children > 0
+
+
 def _note_changes_beside(owner: Watch, watches: list[Watch]) -> None:
-    enclosing = list(owner.with_parents())
-    beside = [each for other in filter(owner.is_beside, watches) for each, is_own in other.changes.items() if is_own]
-    listed_outside = [each.changes for each in enclosing]
+    beside: list[Change] = []
+    for other in filter(owner.is_beside, watches):
+        beside += other.list_own_changes()
+    listed_outside = [each.changes for each in owner.with_parents()]
     for change in dict.fromkeys(beside + owner.list_ended_changes()):
         # An earlier call of a sub-agent has put a stored change in order. Listing it in each would be quadratic.
-        if all(each.is_stored for each in change.owners) and any(each.get(change) is False for each in listed_outside):
+        is_stored = all(each.is_stored for each in change.owners)
+        if is_stored and any(each.get(change) is False for each in listed_outside):
             continue
         root = owner.find_root(change)
         if root and not root.is_counter and not any(each.is_wrapper for each in change.owners):

@@ -45,14 +45,18 @@ class ValueEncoder:
         if path and (is_secret(path[-1], value) or is_client(value)):
             self.has_omitted = True
             return None
-        if type(value) in SCALARS or (parts := self._read(value)) is None:
+        if type(value) in SCALARS:
+            return value
+        parts = self._read(value)
+        if parts is None:
             return value
         if not isinstance(value, tuple):
             if self._was_in_state(value):
                 self.links.append(value)
                 return {LINK: len(self.links) - 1}
-            if self._seen.setdefault(id(value), path) is not path:
-                return {SAME: self._seen[id(value)]}
+            first_path = self._seen.setdefault(id(value), path)
+            if first_path is not path:
+                return {SAME: first_path}
         if type(parts) is list:
             return _with_parts(value, [self._convert(each, (*path, at)) for at, each in enumerate(parts)])
         if type(parts) is dict:

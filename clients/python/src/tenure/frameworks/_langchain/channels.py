@@ -40,7 +40,7 @@ class Channels:
             message = "this version of LangGraph hides the writes of tools, so a replay would lose them"
             raise errors.UnsupportedType(f"{message}. Upgrade Tenure, or install an older langgraph")
         self._writes: list[Any] = []
-        self._sent: set[int] = set()
+        self._sent: set[int] = set()  # the ids of the writes that the graph has. A replay has added the others.
         self._lock = threading.RLock()
 
     @property

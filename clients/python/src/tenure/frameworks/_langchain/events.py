@@ -81,10 +81,9 @@ def let_stop_pass(error: BaseException) -> None:
 
 def _unwrap(error: BaseException) -> BaseException:
     """Return the stop, the timeout or the failure of MCP that a ToolException wraps, or else ``error``."""
-    if not isinstance(error, ToolException):
-        return error
+    is_wrapper = isinstance(error, ToolException)
     cause = error.__cause__ or error.__context__
-    if not cause:
+    if not is_wrapper or not cause:
         return error
     by_mcp = type(error).__module__.startswith("langchain.mcp") and error.__cause__
     if by_mcp or find_stop(cause) or outcome_of(cause) == IN_DOUBT:

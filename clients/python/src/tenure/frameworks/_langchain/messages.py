@@ -32,9 +32,18 @@ def restore(value: Any, conversation: Sequence[BaseMessage] = ()) -> Any:
 def _store_message(value: Any, conversation: Sequence[BaseMessage]) -> Any:
     if not isinstance(value, BaseMessage):
         return DESCEND
-    at = next((at for at, each in enumerate(conversation) if each is value or (each.id and each.id == value.id)), None)
+    at = _find_position(value, conversation)
+    if at is not None and conversation[at] == value:
+        return {MESSAGE: at, "fields": None}
     fields = {name: each for name, each in value if each is not None}
-    return {MESSAGE: at, "fields": None if at is not None and conversation[at] == value else fields}
+    return {MESSAGE: at, "fields": fields}
+
+
+def _find_position(message: BaseMessage, conversation: Sequence[BaseMessage]) -> int | None:
+    for at, each in enumerate(conversation):
+        if each is message or (each.id and each.id == message.id):
+            return at
+    return None
 
 
 def _restore_message(value: Any, conversation: Sequence[BaseMessage]) -> Any:

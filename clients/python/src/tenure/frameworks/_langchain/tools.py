@@ -19,10 +19,18 @@ FILE_WRITERS = ("write_file", "edit_file", "delete")
 
 
 def find_kind(tool: Any, arguments: dict[str, Any], driver: Driver) -> Kind:
-    names = ("coroutine", "func", "_arun", "_run") if driver is IN_LOOP else ("func", "_run")
-    found = (getattr(tool, name, None) for name in names)
-    function = next((each for each in found if each and inspect.getmodule(each) != inspect.getmodule(BaseTool)), None)
+    function = _find_function(tool, driver)
     return kind_of(function, read_only=_is_declared_safe(tool) or _is_known_safe(tool, function, arguments))
+
+
+def _find_function(tool: Any, driver: Driver) -> Any:
+    """Return the function that does a tool's work, skipping the defaults that it inherits from `BaseTool`."""
+    names = ("coroutine", "func", "_arun", "_run") if driver is IN_LOOP else ("func", "_run")
+    for name in names:
+        function = getattr(tool, name, None)
+        if function and inspect.getmodule(function) != inspect.getmodule(BaseTool):
+            return function
+    return None
 
 
 def is_delegation(tool: Any) -> bool:

@@ -1,4 +1,4 @@
-"""What the SDK has no public way to tell. Each answer falls back to the safe one if a version lacks the attribute."""
+"""Reads facts that the SDK does not publish. Each answer is the safe one if a version lacks the attribute."""
 
 from __future__ import annotations
 

@@ -42,7 +42,7 @@ class RecordedSession:
         self._is_in_memory = str(getattr(session, "db_path", "")) == ":memory:"
         self._history: list[Any] | None = None  # the first read, with the writes since
         self._limit: int | None = None  # of that read
-        self._is_behind = False
+        self._is_behind = False  # True once the session has lacked a replayed write, and so lacks the later ones too
 
     async def get_items(self, limit: int | None = None) -> Any:
         items = await self._record("get_items", Kind.STEP, limit, functools.partial(self._session.get_items, limit))
@@ -81,7 +81,8 @@ class RecordedSession:
     async def _lacks_next_write(self) -> bool:
         if not self._is_behind and self._limit != 0:
             present = list(await self._session.get_items(self._limit))
-            self._is_behind = not present or present == (self._history or [])[-len(present) :]
+            history = self._history or []
+            self._is_behind = not present or present == history[-len(present) :]
         return self._is_behind
 
     async def _record(self, method: str, kind: Kind, shown: object, invoke: Callable[[], Any]) -> Any:

@@ -65,13 +65,14 @@ class Expectation:
         self._runs = runs
         self._example = runs[0]
         self.fixed_count = len({len(events) for events in runs}) == 1
-        self._paths: list[str] | None = None
+        self._paths: list[str] | None = None  # of the identifying fields. None means all fields.
         if key is None and self.fixed_count:
             same_count = [each.events[name] for each in others if len(each.events[name]) == len(self._example)]
             self._paths = self._identifying_paths(runs, same_count)
         counts = [Counter(map(self._identify, events)) for events in runs]
-        self._most = functools.reduce(operator.or_, counts)
-        self._required = counts[0] if all(each == counts[0] for each in counts) else Counter()
+        self._most = functools.reduce(operator.or_, counts)  # each instance's highest count in any run
+        runs_agree = all(each == counts[0] for each in counts)
+        self._required = counts[0] if runs_agree else Counter()
 
     def _identifying_paths(self, runs: list[list[Event]], same_count: list[list[Event]]) -> list[str]:
         def values(events: list[Event], paths: Sequence[str]) -> Counter[object]:
@@ -79,17 +80,20 @@ class Expectation:
 
         def is_stable(paths: list[str]) -> bool:
             expected = values(self._example, paths)
+            if any(values(events, paths) != expected for events in runs):
+                return False
             # Do not identify instances by fields that get new values after an interruption. Such values come from the
             # attempt number, the clock or a scripted model.
-            return all(values(events, paths) == expected for events in runs) and all(
-                values(events, paths).keys() <= expected.keys() for events in same_count
-            )
+            return all(values(events, paths).keys() <= expected.keys() for events in same_count)
+
+        def count_instances(paths: list[str]) -> int:
+            return len(values(self._example, paths))
 
         candidates = dict.fromkeys(path for event in self._example for path in self._fields_of(event))
         chosen: list[str] = []
-        for path in sorted(candidates, key=lambda path: -len(values(self._example, [path]))):
+        for path in sorted(candidates, key=lambda path: -count_instances([path])):
             wider = [*chosen, path]
-            if len(values(self._example, wider)) > len(values(self._example, chosen)) and is_stable(wider):
+            if count_instances(wider) > count_instances(chosen) and is_stable(wider):
                 chosen = wider
         return chosen
 
@@ -113,12 +117,19 @@ class Expectation:
     def _identify_fully(self, event: Event) -> object:
         if self._key is not None or not self.fixed_count:
             return self._identify(event)
-        return tuple(field for field in self._fields_of(event).items() if field[0] not in self._varying_paths)
+        fields = self._fields_of(event)
+        return tuple((path, text) for path, text in fields.items() if path not in self._varying_paths)
 
     @functools.cached_property
     def _varying_paths(self) -> set[str]:
-        seen = [{field for event in events for field in self._fields_of(event).items()} for events in self._runs]
-        return {path for fields in seen for path, _ in fields ^ seen[0]}
+        first, *others = map(self._collect_fields, self._runs)
+        varying: set[str] = set()
+        for fields in others:
+            varying.update(path for path, _ in fields ^ first)
+        return varying
+
+    def _collect_fields(self, events: list[Event]) -> set[tuple[str, str]]:
+        return {field for event in events for field in self._fields_of(event).items()}
 
     @functools.cached_property
     def _most_by_full_identity(self) -> Counter[object]:
@@ -126,27 +137,40 @@ class Expectation:
 
     def check(self, scenario: Scenario) -> Iterator[Finding]:
         events = scenario.events[self.name]
-        total = len(self._example)
         groups: dict[object, list[Event]] = {}
         for event in events:
             groups.setdefault(self._identify(event), []).append(event)
-        miscount = f"{self.name} happened {_times(len(events))} instead of {_times(total)}."
-        repeated = next((key for key, group in groups.items() if len(group) > max(self._most[key], 1)), None)
-        if repeated is not None and self._most[repeated] <= 1:
-            group = groups[repeated]
-            yield Finding("twice", self.name, f"{group[0]} happened {_times(len(group))}.", group)
-        elif repeated is not None:
-            group = groups[repeated]
-            most = self._most[repeated]
-            yield Finding("twice", self.name, f"{self.name} happened {len(group)} times instead of {most}.", group)
-        elif self.fixed_count and len(events) > total:
-            yield Finding("twice", self.name, miscount, events)
-        missing = next((key for key, count in self._required.items() if len(groups.get(key, ())) < count), None)
-        if missing is not None and self._required[missing] == 1:
-            example = next(event for event in self._example if self._identify(event) == missing)
-            yield Finding("never", self.name, f"{example} never happened.")
-        elif missing is not None or (self.fixed_count and len(events) < total):
-            yield Finding("never", self.name, miscount, events)
+        if excess := self._find_excess(events, groups):
+            yield excess
+        if loss := self._find_loss(events, groups):
+            yield loss
+
+    def _find_excess(self, events: list[Event], groups: dict[object, list[Event]]) -> Finding | None:
+        for instance, group in groups.items():
+            most = max(self._most[instance], 1)
+            if len(group) <= most:
+                continue
+            if most == 1:
+                return Finding("twice", self.name, f"{group[0]} happened {_times(len(group))}.", group)
+            return Finding("twice", self.name, f"{self.name} happened {len(group)} times instead of {most}.", group)
+        if self.fixed_count and len(events) > len(self._example):
+            return Finding("twice", self.name, self._describe_miscount(events), events)
+        return None
+
+    def _find_loss(self, events: list[Event], groups: dict[object, list[Event]]) -> Finding | None:
+        for instance, required in self._required.items():
+            if len(groups.get(instance, ())) >= required:
+                continue
+            if required == 1:
+                example = next(event for event in self._example if self._identify(event) == instance)
+                return Finding("never", self.name, f"{example} never happened.")
+            return Finding("never", self.name, self._describe_miscount(events), events)
+        if self.fixed_count and len(events) < len(self._example):
+            return Finding("never", self.name, self._describe_miscount(events), events)
+        return None
+
+    def _describe_miscount(self, events: list[Event]) -> str:
+        return f"{self.name} happened {_times(len(events))} instead of {_times(len(self._example))}."
 
 
 def _times(count: int) -> str:
@@ -186,8 +210,11 @@ class Checker:
         if self._references.has_own_fallback(scenario) or self._references.has_changed_answer(scenario):
             differences = self._find_repeats(scenario, candidates[0])
         else:
-            differences = min((self._compare(scenario, each) for each in candidates), key=bool)
-        if len(self._expectations) > 1:
+            # It is enough to match one candidate. Otherwise, report the differences from the closest one.
+            comparisons = [self._compare(scenario, each) for each in candidates]
+            differences = comparisons[0] if all(comparisons) else []
+        has_fallbacks = len(self._expectations) > 1
+        if has_fallbacks:
             differences = [
                 each._replace(hint=FALL_BACK_WITH_CARE) if each.kind == "twice" else each for each in differences
             ]
@@ -200,10 +227,14 @@ class Checker:
         # Report missing effects only if the scenario should have completed. After a kill, missing effects are normal.
         # After a partial effect or a hold, reporting them would duplicate that finding.
         complete = scenario.ending != "stopped" and not scenario.findings
+
+        def is_problem(finding: Finding) -> bool:
+            if finding.kind == "never":
+                return complete
+            return finding.effect not in self._may_repeat
+
         findings = itertools.chain.from_iterable(each.check(scenario) for each in expectations)
-        return [
-            each for each in findings if (complete if each.kind == "never" else each.effect not in self._may_repeat)
-        ]
+        return list(filter(is_problem, findings))
 
     def _find_repeats(self, scenario: Scenario, expectations: Sequence[Expectation]) -> list[Finding]:
         repeats = (each.find_repeat(scenario) for each in expectations if each.name not in self._may_repeat)
@@ -218,7 +249,7 @@ class Checker:
     def problems(self) -> tuple[Problem, ...]:
         problems = []
         for cases in self._found.values():
-            scenario, finding = min(cases, key=lambda case: (len(case[0].plan), _length(*case)))
+            scenario, finding = min(cases, key=_rank_by_length)
             story = format_story(scenario, finding.events)
             problems.append(Problem(finding.kind, finding.effect, finding.summary, story, len(cases), finding.hint))
         return tuple(sorted(problems, key=lambda problem: len(problem.story)))
@@ -237,9 +268,11 @@ class Checker:
         return (*notices.values(), *unchecked)
 
 
-def _length(scenario: Scenario, finding: Finding) -> tuple[int, int, int]:
+def _rank_by_length(case: tuple[Scenario, Finding]) -> tuple[int, ...]:
+    """Return a sort key that prefers fewer interruptions, and then the shorter story."""
+    scenario, finding = case
     essential = sum(line.essential for line in scenario.story)
-    return len(format_story(scenario, finding.events)), essential, len(scenario.story)
+    return len(scenario.plan), len(format_story(scenario, finding.events)), essential, len(scenario.story)
 
 
 def format_story(scenario: Scenario, events: Collection[Event] = ()) -> tuple[str, ...]:

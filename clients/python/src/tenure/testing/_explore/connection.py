@@ -16,7 +16,7 @@ from tenure import clock
 from tenure._base.runtime import forks
 from tenure._replay.calls import current_call
 from tenure._session.connection.session import Kind
-from tenure.testing._explore.scenario import CallId, Crash, Finding, Scenario, shorten
+from tenure.testing._explore.scenario import CallId, Crash, Finding, PathHold, Scenario, shorten
 from tenure.testing._fake.checks import Rejected
 from tenure.testing._fake.lifecycle import Report
 from tenure.testing._fake.run_caps import RunCap
@@ -106,7 +106,7 @@ class MemoryConnection:
         # Only one thread runs an effect at a time. When a list that the test watches grows, it is then clear which
         # effect added the entry.
         self._turn = threading.RLock()
-        self._holding_turn: dict[str, int] = {}
+        self._holding_turn: dict[str, int] = {}  # the thread of each running effect, by the record's key
 
     def too_late(self) -> bool:
         return self._scenario.crashed
@@ -165,6 +165,7 @@ class MemoryConnection:
         return job_pb2.SaveStepResponse()
 
     def _apply_in_turn(self, operation: str, request: Any) -> Any:
+        """Apply a thread's operation. The thread keeps its turn from the start of an effect to its end."""
         has_turn = self._turn.acquire(timeout=THREAD_TURN_S)
         thread = threading.get_ident()
         if operation in ("complete_record", "fail_record") and self._holding_turn.get(request.key) == thread:
@@ -255,7 +256,7 @@ class MemoryConnection:
         earlier = self._scenario.latest_calls[request.placement.stands_for]
         summary = f"{label} is held, because the attempt has not reached the earlier {earlier.label}."
         self._scenario.report(Finding("held", request.name, summary, earlier.events))
-        self._scenario.path_hold = (request.name, self.io_thread.blocking)
+        self._scenario.path_hold = PathHold(request.name, in_thread=self.io_thread.blocking)
 
     def _report_whole_path_hold(self, hold: dedup_pb2.Record) -> None:
         about = self._store.find(hold.placement.stands_for)
@@ -264,7 +265,7 @@ class MemoryConnection:
         hint = FALLBACK_LIMIT if has_happened and not follows_loss else STORE_ANSWERS
         self._scenario.report(Finding("held", hold.name, f"The occurrence is held: {hold.error}.", hint=hint))
         self._scenario.add_sentence("Tenure holds the occurrence for review.", essential=True)
-        self._scenario.path_hold = (hold.name, False)
+        self._scenario.path_hold = PathHold(hold.name, in_thread=False)
 
     def _complete_record(self, request: dedup_pb2.CompleteRecordRequest) -> dedup_pb2.CompleteRecordResponse:
         self._scenario.poll()
@@ -291,7 +292,7 @@ class MemoryConnection:
             return dedup_pb2.FailRecordResponse()
         effect = self._scenario.latest_calls[request.key]
         effect.running = False
-        rejected = effect.rejected and not (effect.events or self._scenario.stopped_by)
+        rejected = effect.rejected and not effect.events and not self._scenario.stopped_by
         if record.state == dedup_pb2.RECORD_STATE_UNKNOWN and record.placement.decorated and rejected:
             summary = f"{effect.label} is in doubt, although the service has clearly rejected it."
             self._scenario.report(Finding("held", effect.name, summary, hint=LET_REJECTIONS_PASS))

@@ -52,9 +52,11 @@ def explain(suspects: Sequence[Suspect]) -> str:
 
 def choose_plans(scenarios: Sequence[Scenario]) -> list[Plan]:
     """Return the crashes between calls. One inside a call would take another answer from a scripted fake."""
-    crashes = [each.plan for each in scenarios if len(each.plan) == 1 and each.plan[0].fault == "crash"]
-    plans = [each for each in crashes if each[0].site in ("after step", "after effect")]
-    return [(), *plans[:: len(plans) // PLANS_MAX + 1]]
+    interrupted_once = [each.plan for each in scenarios if len(each.plan) == 1]
+    crashes = [point for (point,) in interrupted_once if point.fault == "crash"]
+    plans = [(point,) for point in crashes if point.site in ("after step", "after effect")]
+    stride = len(plans) // PLANS_MAX + 1
+    return [(), *plans[::stride]]
 
 
 class LostState:
@@ -96,7 +98,7 @@ class LostState:
         reference = self._references[0].sent
         arrived = [each.facts for each in outcome.sent.values()]
         concerned = (event for event, sent in reference.items() if not missing.isdisjoint(sent.facts))
-        lost = min(concerned, key=lambda event: reference[event].facts in arrived)
+        lost = min(concerned, key=lambda event: reference[event].facts in arrived)  # Prefer one that has not arrived.
         summary = f"{reference[lost].text} never happened, because a replay has lost data."
         story = outcome.scenario.story
         for at, line in enumerate(story):
@@ -126,7 +128,16 @@ class LostState:
 
     def _collect(self, scenario: Scenario, sent: dict[Event, _Sent]) -> None:
         for name, events in scenario.events.items():
-            for event in () if name in self._may_repeat else events:
-                fields = [("", None), *list_fields(event.value)]
-                facts = {(name, path, each): None for path, value in fields for each in (value, None)}
-                sent.setdefault(event, _Sent(str(event), list(facts)))
+            if name in self._may_repeat:
+                continue
+            for event in events:
+                facts = _list_facts(name, event)
+                sent.setdefault(event, _Sent(str(event), facts))
+
+
+def _list_facts(name: str, event: Event) -> list[Fact]:
+    facts: list[Fact] = [(name, "", None)]  # The effect has happened at all.
+    for path, value in list_fields(event.value):
+        facts.append((name, path, value))
+        facts.append((name, path, None))
+    return list(dict.fromkeys(facts))

@@ -49,11 +49,15 @@ class Suspect:
 
     @property
     def may_be_fake(self) -> bool:
-        is_service = self.initial.has_methods or any(each.acts_outside and adds for each, adds in self.writers.items())
-        return (is_service or self.is_of_stand_in) and not self.is_local
+        if self.is_local:
+            return False
+        if self.initial.has_methods or self.is_of_stand_in:
+            return True
+        return any(each.acts_outside and adds for each, adds in self.writers.items())
 
     def __str__(self) -> str:
-        return f'"{next(each.call for each in self.writers if each.call)}" changes the variable {self.variable.name}'
+        call = next(each.call for each in self.writers if each.call)
+        return f'"{call}" changes the variable {self.variable.name}'
 
 
 class MemoryWatch:
@@ -82,7 +86,10 @@ class MemoryWatch:
 
     def list_suspects(self) -> list[Suspect]:
         """Call this before the world is reset, which replaces the contents of its containers."""
-        durable = {key for each in self._world.containers for key in (id(each), *self._list_parts(each))}
+        durable: set[int] = set()
+        for container in self._world.containers:
+            durable.add(id(container))
+            durable.update(self._list_parts(container))
         with self._lock:
             passing = filter(self._passes_data, self._watched.values())
             return [each for each in passing if durable.isdisjoint(each.initial.containers)]
@@ -113,7 +120,8 @@ class MemoryWatch:
         users = {*self._users[suspect.variable.name], *suspect.writers}
         if self._has_durable_user(suspect) or not any(each.call for each in suspect.writers):
             return False
-        return len({suspect.writers.get(each) for each in users}) > 1
+        kinds_of_use = {suspect.writers.get(each) for each in users}  # None reads, False only removes, True adds
+        return len(kinds_of_use) > 1
 
     def _profile(self, frame: FrameType, event: str, _: object) -> None:
         if self._is_over:
@@ -123,8 +131,15 @@ class MemoryWatch:
                 stack = self._stacks[threading.get_ident()]
                 if event == "call":
                     self._enter(frame, stack)
-                elif stack and stack[-1][0] is frame:  # This includes a coroutine that is suspended.
-                    self._attribute_changes(stack.pop()[1])
+                elif stack:
+                    self._leave(frame, stack)
+
+    def _leave(self, frame: FrameType, stack: list[tuple[FrameType, _Actor]]) -> None:
+        """Handle a function that returns, or a coroutine that is suspended."""
+        first_frame, actor = stack[-1]
+        if first_frame is frame:
+            stack.pop()
+            self._attribute_changes(actor)
 
     def _enter(self, frame: FrameType, stack: list[tuple[FrameType, _Actor]]) -> None:
         code = frame.f_code
@@ -133,12 +148,13 @@ class MemoryWatch:
         if is_generated or frame.f_back is None or current.get(None) is None:
             return
         if not stack or not is_user_file(frame.f_back.f_code.co_filename):
-            self._attribute_changes(stack[-1][1] if stack else _Actor(""))
+            outer_actor = stack[-1][1] if stack else _Actor("")
+            self._attribute_changes(outer_actor)
             stack.append((frame, _identify_actor(code, frame.f_back)))
-        actor = stack[-1][1]
+        first_frame, actor = stack[-1]
         if (code, actor) not in self._seen:
             self._seen.add((code, actor))
-            self._discover(frame, actor, is_stand_in=_is_in_test(frame) and not _is_in_test(stack[-1][0]))
+            self._discover(frame, actor, is_stand_in=_is_in_test(frame) and not _is_in_test(first_frame))
 
     def _discover(self, frame: FrameType, actor: _Actor, *, is_stand_in: bool) -> None:
         code = frame.f_code

@@ -68,6 +68,8 @@ class Trial:
 
 
 class _Approvals(dict[str, job_pb2.ActionDecision]):
+    """Decisions that approve every call."""
+
     def get(self, key: str, _: object = None) -> job_pb2.ActionDecision:
         return job_pb2.ActionDecision(key=key, approved=True)
 
@@ -129,7 +131,8 @@ class Occurrence:
             if scenario.path_hold is not None:
                 return "held"
             doubts = self._store.effects_in_doubt(history.run.idempotency_key)
-            if (doubts or last.waits) and not scenario.pending and scenario.first_wait is None:
+            needs_person = bool(doubts) or last.waits
+            if needs_person and not scenario.pending and scenario.first_wait is None:
                 scenario.first_wait = (len(scenario.effects), *map(len, scenario.events.values()))
                 if runs_next:
                     self._run_next_occurrence("The occurrence waits for a person, and the job's next one is due.")
@@ -145,7 +148,7 @@ class Occurrence:
         scenario = self._scenario
         history = self._history
         check_starting_deadline(history.spec, history.attempts)
-        if self.trial is not None and all(each.report is None or each.waits for each in history.attempts[-1:]):
+        if self.trial is not None and self._starts_in_new_process():
             self.trial.start_process(scenario)
         history.cap.start_attempt(history.spec)
         scenario.add_sentence(f"Attempt {len(history.attempts) + 1} starts.", essential=True)
@@ -155,10 +158,18 @@ class Occurrence:
             self._store.lose_owner(record)
         last = history.end_attempt(report)
         last.exempt = scenario.rejected
-        scenario.failures += not (last.waits or isinstance(report, job_pb2.CompleteRunRequest))
+        if not last.waits and not isinstance(report, job_pb2.CompleteRunRequest):
+            scenario.failures += 1
         scenario.end_attempt()
         self._narrate_report(last)
         return last
+
+    def _starts_in_new_process(self) -> bool:
+        """Return whether the next attempt is the first, or follows a crash or a request for approval."""
+        if not self._history.attempts:
+            return True
+        last = self._history.attempts[-1]
+        return last.report is None or last.waits
 
     def _end(self) -> str:
         """Return the ending. After "stopped", missing effects are what an operator or the job's options asked for."""
@@ -171,7 +182,8 @@ class Occurrence:
             return "succeeded"
         defaults = job_pb2.JobSpec(retry=job_pb2.RetryPolicy(attempts_max=history.spec.retry.attempts_max))
         could_continue = decide_outcome(defaults, history.attempts).state == RETRYING
-        if outcome.state != RETRYING and (could_continue or last.over_cap or last.cap_error):
+        is_stopped_by_options = could_continue or last.over_cap or last.cap_error
+        if outcome.state != RETRYING and is_stopped_by_options:
             sentence = f"The job's options allow no further attempt ({outcome.reason})."
             self._scenario.add_sentence(sentence, essential=True)
             return "stopped"
@@ -197,7 +209,8 @@ class Occurrence:
         effect = next((each for each in reversed(tries) if each.events), tries[-1])
         record.resolved = True
         similar = [each for each in self._job.reference if each.key == effect.key]
-        similar = similar or [each for each in self._job.reference if each.name == effect.name]
+        if not similar:
+            similar = [each for each in self._job.reference if each.name == effect.name]
         expected = min((len(each.events) for each in similar), default=0)
         if effect.result is None and not effect.events:
             self._store.finish(record, dedup_pb2.RECORD_STATE_RETRYABLE)

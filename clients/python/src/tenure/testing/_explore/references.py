@@ -42,8 +42,9 @@ class References:
 
     def has_changed_answer(self, scenario: Scenario) -> bool:
         """Return whether a call that the undisturbed runs give up was tried again before anything depended on that."""
-        repeated = (call for call, tries in scenario.tries.items() if len(tries) > 1 and tries[0] == tries[-1])
-        for call in repeated:
+        for call, effects_before in scenario.tries.items():
+            if len(effects_before) <= 1 or effects_before[0] != effects_before[-1]:
+                continue
             has_acted = any(each.key == call.key and each.events for each in scenario.effects)
             is_given_up = all(call in each.tries and call not in each.finished for each in self.baselines)
             if is_given_up and (has_acted or call in scenario.finished):

@@ -35,7 +35,9 @@ class Problem:
     def __str__(self) -> str:
         lines = [f"{self.kind.upper()}: {self.summary}"]
         lines += [f"  {number:2}. {sentence}" for number, sentence in enumerate(self.story, 1)]
-        return "\n".join([*lines, f"  Hint: {self.hint or _ADVICE[self.kind]}"] if self.effect else lines)
+        if self.effect:
+            lines.append(f"  Hint: {self.hint or _ADVICE[self.kind]}")
+        return "\n".join(lines)
 
 
 @dataclass(frozen=True, repr=False)
@@ -51,7 +53,7 @@ class Exploration:
     seed: int | None
     """The seed used to sample scenarios, or None if every interruption point was tried."""
     notes: tuple[str, ...] = ()
-    """What only you can judge, such as merged calls, changed prompts and unrestored data, and the omitted checks."""
+    """Findings that only you can judge, such as merged calls, changed prompts, unrestored data and omitted checks."""
 
     @property
     def twice(self) -> list[str]:
@@ -89,7 +91,9 @@ class Exploration:
         return str(self)
 
     def __str__(self) -> str:
-        scope = f"{self.scenarios} scenarios" + ("" if self.seed is None else f" (a sample with seed={self.seed})")
+        scope = f"{self.scenarios} scenarios"
+        if self.seed is not None:
+            scope += f" (a sample with seed={self.seed})"
         if self.problems:
             headline = f"{self.failing} of {scope} went wrong."
         else:

@@ -51,8 +51,20 @@ class Point(NamedTuple):
     site: str
     visit: int
 
+    @property
+    def source(self) -> str:
+        """The real-world effect in a site such as "after:email", or ""."""
+        return self.site.partition(":")[2]
+
 
 Plan = tuple[Point, ...]
+
+
+class PathHold(NamedTuple):
+    """The hold of an attempt that has left the recorded path."""
+
+    effect: str
+    in_thread: bool  # True if the effect has waited in a thread
 
 
 class CallId(NamedTuple):
@@ -137,16 +149,15 @@ class Scenario:
         timeout_error: Callable[[], BaseException],
     ) -> None:
         self.plan = plan
-        self.pending = list(plan)
-        self.further: list[Point] = []
+        self.pending = list(plan)  # the interruptions that have not happened yet
+        self.further: list[Point] = []  # the points after the last of them, which can extend the plan
         self.story: list[Line] = []
         self.events: dict[str, list[Event]] = {name: [] for name in world.names}
         self.effects: list[EffectCall] = []
         self.latest_calls: dict[str, EffectCall] = {}  # by record key
         # The problems that show while the scenario runs, by kind and effect. The checker finds the others afterwards.
         self.findings: dict[tuple[str, str], Finding] = {}
-        # If an attempt has left the recorded path: the effect that was held, and whether it waited in a thread.
-        self.path_hold: tuple[str, bool] | None = None
+        self.path_hold: PathHold | None = None
         self.answers: list[bool] = []  # for each injected fault: whether a handler may answer it with a fallback
         # For each try of a step or an effect: how many real-world effects that must not repeat had happened by then.
         self.tries: dict[CallId, list[int]] = {}
@@ -196,7 +207,8 @@ class Scenario:
 
     def begin_effect(self, key: str, name: str, label: str) -> EffectCall:
         """Attribute the caller's next real-world effects to a call."""
-        effect = self.latest_calls[key] = EffectCall(key, name, label, running_effect())
+        effect = EffectCall(key, name, label, running_effect())
+        self.latest_calls[key] = effect
         self.effects.append(effect)
         _current_effect.set(effect)
         return effect
@@ -221,6 +233,7 @@ class Scenario:
             self._inject(site, self._visits[site], where, faults)
 
     def _offer(self, site: str, visit: int, faults: tuple[Fault, ...]) -> None:
+        """Note the faults that a longer plan could inject here."""
         if not self.pending:
             possible = [fault for fault in faults if self.stopped_by is None or fault == "crash"]
             self.further += [Point(fault, site, visit) for fault in possible]
@@ -228,10 +241,14 @@ class Scenario:
     def _inject(self, site: str, visit: int, where: str, faults: Collection[Fault]) -> None:
         if self.crashed:
             raise Crash
-        if not self.pending or self.pending[0][1:] != (site, visit) or self.pending[0].fault not in faults:
+        if not self.pending:
             return
-        fault = self.pending.pop(0).fault
-        is_harmless = fault in ("timeout", "unreadable") and site.partition(":")[2] in self._may_repeat
+        point = self.pending[0]
+        fault = point.fault
+        if point.site != site or point.visit != visit or fault not in faults:
+            return
+        del self.pending[0]
+        is_harmless = fault in ("timeout", "unreadable") and point.source in self._may_repeat
         self.answers.append(is_harmless or fault in ("rejection", "deferral"))
         self._arm()
         self.add_sentence(_SENTENCES[fault].format(where), essential=True)
@@ -246,7 +263,8 @@ class Scenario:
             raise ErrorResponse(StoredResponse(429, b""))
         if fault == "deferral":
             deferral = NotNow("simulated deferral")
-            if site != "after checkpoint" and (call := current_call.get()) is not None:
+            call = current_call.get()
+            if site != "after checkpoint" and call is not None:
                 call.own_error = deferral  # A real one comes from the call's function, so a replay raises it again.
             raise deferral
         self.stopped_by = fault
@@ -257,7 +275,7 @@ class Scenario:
             raise Crash
 
     def _arm(self) -> None:
-        self.tripwire.armed = bool(self.pending) and self.pending[0].site.partition(":")[2] in self._world.polled
+        self.tripwire.armed = bool(self.pending) and self.pending[0].source in self._world.polled
 
     # ---- real-world effects ------------------------------------------------------------------------------------
 
@@ -299,8 +317,10 @@ class Scenario:
         self.story.append(Line(event))
         effect = running_effect()
         visit = len(self.events[source])
+        can_stop_before = isinstance(value, Call) or source in self._world.lists.values()  # a mock or a list
         # A rejection after an effect's first real-world effect would only show again that the effect can be partial.
-        if (isinstance(value, Call) or source in self._world.lists.values()) and not (effect and effect.events):
+        is_first = effect is None or not effect.events
+        if can_stop_before and is_first:
             self._offer(f"before:{source}", visit, ("rejection",) if effect else ("crash", "rejection"))
         if effect is not None and source not in self._may_repeat:
             effect.events.append(event)

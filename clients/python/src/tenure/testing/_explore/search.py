@@ -152,6 +152,10 @@ def _mute_client_log() -> Iterator[None]:
         log.disabled = before
 
 
+def _has_events(scenario: Scenario) -> bool:
+    return any(scenario.events.values())
+
+
 @dataclass
 class _Search:
     job: Job
@@ -177,7 +181,7 @@ class _Search:
             suspects = memory.list_suspects()
             with _mute_client_log():
                 self._add_baselines(BASELINES - 1)
-                if not any(events for each in self.baselines for events in each.events.values()):
+                if not any(map(_has_events, self.baselines)):
                     names = ", ".join(self.world.names)
                     raise AssertionError(f"none of the effects ({names}) happened. Does the handler use these objects?")
                 scenarios, sampled = self._interrupt(interruptions, limit, random.Random(seed))
@@ -196,20 +200,29 @@ class _Search:
         if not checker.failing:
             return checker
         self._add_baselines(CONFIRMING_BASELINES)
-        plans = dict.fromkeys(plan for each in checker.failing for plan in self.references.list_plans(each) if plan)
+        plans = dict.fromkeys(plan for each in checker.failing for plan in self.references.list_plans(each))
         for plan in plans:
-            self._repeat_fallback(plan, CONFIRMING_BASELINES)
+            if plan:  # The baselines have the empty plan.
+                self._repeat_fallback(plan, CONFIRMING_BASELINES)
         return Checker(self.references, scenarios, self.keys, self.may_repeat)
 
     def _check_variables(self, checker: Checker, scenarios: list[Scenario], suspects: list[Suspect]) -> None:
         failing = set(checker.failing)
         plans = choose_plans([each for each in scenarios if each not in failing])
         certain = [each for each in suspects if not each.may_be_fake]
-        if certain and (found := LostState(certain, self._try, self.may_repeat).find(plans)):
-            checker.add(found[0], [found[1]])
-        elif len(suspects) > len(certain) and (found := LostState(suspects, self._try, self.may_repeat).find(plans)):
-            self.notes.append(f"Note: in a new process, {found[1].summary} {found[1].hint}")
-        elif certain and failing:
+        if certain:
+            found = LostState(certain, self._try, self.may_repeat).find(plans)
+            if found:
+                scenario, finding = found
+                checker.add(scenario, [finding])
+                return
+        if len(suspects) > len(certain):  # The others may be the test's fakes, so they only cause a note.
+            found = LostState(suspects, self._try, self.may_repeat).find(plans)
+            if found:
+                _, finding = found
+                self.notes.append(f"Note: in a new process, {finding.summary} {finding.hint}")
+                return
+        if certain and failing:
             self.notes.append(f"Note: {explain(certain)}")
 
     @contextmanager
@@ -239,7 +252,8 @@ class _Search:
         plans: dict[object, Plan] = {}
         for each in (self.baselines[0], *scenarios):
             has_other_answers = any(each.answers) or self.references.has_changed_answer(each)
-            if each.first_wait and each.ending == "succeeded" and not has_other_answers and each not in failing:
+            is_correct = each.ending == "succeeded" and each not in failing
+            if each.first_wait and is_correct and not has_other_answers:
                 plans.setdefault(each.first_wait, each.plan)
         if "next_occurrence" not in self.faults or not plans:
             return 0
@@ -276,7 +290,7 @@ class _Search:
             if scenario.ending != "succeeded":
                 story = "\n".join(format_story(scenario))
                 raise AssertionError(f"the handler fails without any interruption:\n{story}") from scenario.error
-            if self.baselines and any(self.baselines[0].events.values()) and len(self.baselines) < BASELINES:
+            if 0 < len(self.baselines) < BASELINES and _has_events(self.baselines[0]):
                 self._check_reset(scenario)
             self.baselines.append(scenario)
             self.job.reference.extend(effect for effect in scenario.effects if effect.result is not None)
@@ -287,7 +301,7 @@ class _Search:
         Such a handler would pass every scenario by doing nothing.
         """
         later = (self._play(()) for _ in range(CONFIRMING_BASELINES))
-        if not any(second.events.values()) and not any(any(each.events.values()) for each in later):
+        if not _has_events(second) and not any(map(_has_events, later)):
             raise AssertionError(
                 "the handler has effects only in its first run, so it keeps state that explore does not reset. "
                 "Pass that state in state=[...], or reset it in setup="
@@ -298,7 +312,8 @@ class _Search:
         scenarios: list[Scenario] = []
         previous = self.baselines
         sampled = False
-        for level in range(1, max(interruptions, 2) + 1):
+        last_level = max(interruptions, 2)  # Fallbacks need a second level in any case.
+        for level in range(1, last_level + 1):
             extended = ((*each.plan, point) for each in previous for point in each.further)
             plans = list(dict.fromkeys(plan for plan in extended if plan[-1].fault in self.faults))
             if len(plans) > limit:
@@ -309,7 +324,7 @@ class _Search:
             # reach the planned point.
             previous = [scenario for scenario in played if not scenario.pending]
             scenarios += previous
-            if level < max(interruptions, 2):
+            if level < last_level:
                 fallbacks = [each for each in previous if self.references.add_if_fallback(each)]
                 for each in fallbacks:
                     self._repeat_fallback(each.plan, BASELINES - 1)
@@ -319,16 +334,18 @@ class _Search:
 
     def _play(self, plan: Plan, next_occurrence: NextOccurrence = "never") -> Scenario:
         scenario = self._play_once(plan, HURRIED_S, next_occurrence)
-        if scenario.path_hold is not None and scenario.path_hold[0] not in self.confirmed_holds:
-            quiet_s = IN_THREAD_S if scenario.path_hold[1] else Connection.replay_quiet_s
+        hold = scenario.path_hold
+        if hold is not None and hold.effect not in self.confirmed_holds:
+            quiet_s = IN_THREAD_S if hold.in_thread else Connection.replay_quiet_s
             scenario = self._play_once(plan, quiet_s, next_occurrence)
             if scenario.path_hold is not None:
-                self.confirmed_holds.add(scenario.path_hold[0])
+                self.confirmed_holds.add(scenario.path_hold.effect)
         return scenario
 
     def _start_scenario(self, plan: Plan) -> Scenario:
         self.world.reset()
-        scenario = self.world.observer = Scenario(self.world, plan, self.may_repeat, self.timeout_error)
+        scenario = Scenario(self.world, plan, self.may_repeat, self.timeout_error)
+        self.world.observer = scenario
         return scenario
 
     def _play_once(self, plan: Plan, quiet_s: tuple[float, float], next_occurrence: NextOccurrence) -> Scenario:

@@ -19,7 +19,7 @@ from typing import Any
 
 _LIBRARIES = (
     "<frozen",
-    str(Path(__file__).parents[2] / "_")[:-1],
+    str(Path(__file__).parents[2] / "_")[:-1],  # Tenure's own directory, with a trailing separator
     *(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")),
 )
 _RETURNS = {code for name, code in dis.opmap.items() if name in ("RETURN_VALUE", "RETURN_CONST")}

@@ -85,7 +85,8 @@ def list_variables(frame: FrameType) -> Iterator[Variable]:
     """Yield the variables that a function names, other than its locals."""
     code = frame.f_code
     named = (frame.f_globals.get(name) for name in code.co_names)
-    for scope in (frame.f_globals, *(vars(each) for each in named if _is_user_module(each))):
+    module_scopes = [vars(each) for each in named if _is_user_module(each)]
+    for scope in (frame.f_globals, *module_scopes):
         for name in scope.keys() & code.co_names:
             yield Variable(name, scope, functools.partial(scope.get, name), functools.partial(scope.__setitem__, name))
     for name in code.co_freevars:

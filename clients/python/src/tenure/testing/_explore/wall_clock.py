@@ -49,8 +49,11 @@ _METHODS: list[tuple[type, str, Callable[..., object]]] = [
 @contextmanager
 def movable() -> Iterator[None]:
     """Make the functions that tell the time follow ``ahead_s`` during the block."""
-    files = [(module, getattr(module, "__dict__", {}).get("__file__")) for module in list(sys.modules.values())]
-    modules = [time, *(module for module, file in files if isinstance(file, str) and is_user_file(file))]
+    modules = [time]
+    for module in list(sys.modules.values()):
+        file = getattr(module, "__dict__", {}).get("__file__")
+        if isinstance(file, str) and is_user_file(file):
+            modules.append(module)
     with ExitStack() as stack:
         for module in modules:
             for name, value in list(vars(module).items()):

@@ -130,7 +130,7 @@ class World:
                 self._scripts[name], mock.side_effect = itertools.tee(self._scripts[name])
         if self._setup is not None:
             self._setup()
-        self.restore([])
+        self.restore([])  # Discard the effects that the reset and the setup have caused.
 
     @contextmanager
     def intercept_mocks(self) -> Iterator[None]:

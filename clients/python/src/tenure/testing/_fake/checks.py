@@ -66,7 +66,8 @@ def check_sizes(request: Any, prefix: str = "", /, **maximums: int) -> None:
     for name, maximum in maximums.items():
         value = getattr(request, name)
         field = prefix + name
-        if (size := len(value.encode() if isinstance(value, str) else value)) > maximum:
+        size = len(value.encode() if isinstance(value, str) else value)
+        if size > maximum:
             message = f"{field} has {size} bytes; allowed: at most {maximum}"
             raise Rejected(refusal(Code.INVALID_ARGUMENT, "FIELD_TOO_LARGE", message=message, field=field))
 

@@ -60,8 +60,10 @@ class History:
         return decide_outcome(self.spec, self.attempts)
 
     def start_attempt(self, token: int, session_id: str = "") -> job_pb2.Run:
-        run = self.run = copy.deepcopy(self.run)
-        run.attempt += bool(run.token)  # the first run has its number already
+        run = copy.deepcopy(self.run)
+        self.run = run
+        if run.token:  # the first run has its number already
+            run.attempt += 1
         run.run_id = f"r{token}"
         run.token = token
         run.session_id = session_id
@@ -89,20 +91,23 @@ class History:
         last.may_restart = sum(each.only_replayed for each in recent) < RESTARTS_MAX
         last.not_done = self._count_not_done()
         last.progress = (self.run.checkpoint_revision, len(self.store.steps.get(key, ())), len(effects))
-        may_ask = last.waits and self.spec.delivery != job_pb2.DELIVERY_AT_MOST_ONCE
-        for action in last.failure.actions if may_ask else ():
-            self.requests.append((action.function, json.loads(action.arguments)))
-            approved = bool(self.approve(*self.requests[-1]))
-            self.run.decisions.add(
-                key=action.key, approved=approved, actor="" if approved else "test", effect=action.effect
-            )
-            if action.job_scope:
-                self.store.scope.requested.add(action.effect)
+        if last.waits and self.spec.delivery != job_pb2.DELIVERY_AT_MOST_ONCE:
+            self._decide_requests(last.failure)
         outcome = self.outcome
         standing = self.store.scope.occurrences[key]
         standing.is_open = outcome.state == RETRYING or outcome.held
         standing.can_continue = outcome.state != SUCCEEDED or last.not_done > 0
         return last
+
+    def _decide_requests(self, report: job_pb2.FailRunRequest) -> None:
+        for action in report.actions:
+            arguments = json.loads(action.arguments)
+            self.requests.append((action.function, arguments))
+            approved = bool(self.approve(action.function, arguments))
+            actor = "" if approved else "test"
+            self.run.decisions.add(key=action.key, approved=approved, actor=actor, effect=action.effect)
+            if action.job_scope:
+                self.store.scope.requested.add(action.effect)
 
     def _count_not_done(self) -> int:
         effects = self.store.effects(self.run.idempotency_key)
@@ -121,7 +126,8 @@ class History:
 
     def continue_if_resolved(self) -> bool:
         """End a hold for effects in doubt if none is left. Return True if that has changed the outcome."""
-        if resolved := self.outcome.awaits_effects and not self.store.effects_in_doubt(self.run.idempotency_key):
-            self.attempts[-1].in_doubt = False
-            self.attempts[-1].skipped_effect = True
-        return resolved
+        if not self.outcome.awaits_effects or self.store.effects_in_doubt(self.run.idempotency_key):
+            return False
+        self.attempts[-1].in_doubt = False
+        self.attempts[-1].skipped_effect = True
+        return True

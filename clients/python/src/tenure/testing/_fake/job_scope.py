@@ -52,7 +52,8 @@ class JobScope:
             decision = next((each for each in reversed(other.run.decisions) if each.effect == other_key), None)
             if decision is None:
                 continue
-            if other.is_open or (not decision.approved and other_key in self.requested):
+            is_rejected_for_job = not decision.approved and other_key in self.requested
+            if other.is_open or is_rejected_for_job:
                 return _claimed("approval" if decision.approved else "rejection")
         return None
 
@@ -69,8 +70,14 @@ class JobScope:
 
     def list_records(self, run: job_pb2.Run, key: str) -> list[Record]:
         """Return the other occurrences' records of an effect. A deploy may add job scope to one that can continue."""
-        found = ((other, self._records.get(other_key)) for other, other_key in self._list_others(run, key))
-        return [record for other, record in found if record and (record.placement.job_scope or other.can_continue)]
+        records = []
+        for other, other_key in self._list_others(run, key):
+            record = self._records.get(other_key)
+            if record is None:
+                continue
+            if record.placement.job_scope or other.can_continue:
+                records.append(record)
+        return records
 
     def _list_others(self, run: job_pb2.Run, key: str) -> list[tuple[Standing, str]]:
         """Return the job's other occurrences, each with its key for the same effect."""

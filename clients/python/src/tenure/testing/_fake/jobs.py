@@ -90,10 +90,14 @@ class FakeJobs(FakeRuns):
         change = job_pb2.JOB_CHANGE_UNCHANGED
         if known != wanted.spec:
             change = job_pb2.JOB_CHANGE_CREATED if known is None else job_pb2.JOB_CHANGE_CHANGED
-            revision = self._revisions[name] = revision + 1
+            revision += 1
+            self._revisions[name] = revision
             self.jobs[name] = wanted.spec
             self._applied_at[name] = (self.wall_ms(), self.advanced_ms)
-            (self._from_code.add if request.from_code else self._from_code.discard)(name)
+            if request.from_code:
+                self._from_code.add(name)
+            else:
+                self._from_code.discard(name)
         return job_pb2.ApplyJobsResponse(jobs=[job_pb2.AppliedJob(name=name, change=change, revision=revision)])
 
     def _get_job(self, session: Session, number: int, request: job_pb2.GetJobRequest) -> Any:
@@ -164,12 +168,14 @@ class FakeJobs(FakeRuns):
     def _workers(self, job: str) -> dict[str, int]:
         """Return the number of free slots of each session that serves the job."""
         latest = {session_id: (jobs, slots) for session_id, jobs, slots in self.served}
-        return {
-            session_id: max(0, slots - sum(run.session_id == session_id for run in self.runs.values()))
-            for session_id, (jobs, slots) in latest.items()
-            if session_id in self.sessions and session_id not in self.manual_sessions
-            if any(job.startswith(name[:-1]) if name.endswith("*") else job == name for name in jobs)
-        }
+        free_slots = {}
+        for session_id, (patterns, slots) in latest.items():
+            if session_id not in self.sessions or session_id in self.manual_sessions:
+                continue
+            if any(_matches(job, pattern) for pattern in patterns):
+                running = sum(run.session_id == session_id for run in self.runs.values())
+                free_slots[session_id] = max(0, slots - running)
+        return free_slots
 
     # ---- occurrences -------------------------------------------------------------------------------------------
 
@@ -241,7 +247,8 @@ class FakeJobs(FakeRuns):
         check_key(request.key)
         key = (request.tenant, request.name, request.key)
         payload = request.payload if request.HasField("payload") else None
-        if not (repeated := key in self._keys):
+        repeated = key in self._keys
+        if not repeated:
             request.payload = self._spec(request.name).payload if payload is None else payload
             self._keys[key] = (payload, self._trigger(request.tenant, request))
         first_payload, occurrence = self._keys[key]
@@ -254,7 +261,8 @@ class FakeJobs(FakeRuns):
         if request.HasField("key"):
             if (known := self._keys.get((request.tenant, request.job, request.key))) is None:
                 raise not_found("RECORD_NOT_FOUND", f"job {request.job} has no trigger with this key")
-            wanted = (known[1].due_wall_ms, known[1].sequence)
+            _, occurrence = known
+            wanted = (occurrence.due_wall_ms, occurrence.sequence)
         rows = (each for each in self._occurrences(request.job) if (each.due_wall_ms, each.sequence) == wanted)
         found = next(rows, job_pb2.Occurrence(job=request.job, reason="it is not in the history"))
         with suppress(TimeoutError):
@@ -287,6 +295,7 @@ class FakeJobs(FakeRuns):
     def _dispatch(self) -> None:
         """Start every queued occurrence that can start."""
         unfinished: dict[str, int] = {}
+        # Occurrences that have started come first, because they keep their slots between attempts.
         for each in sorted(self._triggered, key=lambda each: each.occurrence.state == PENDING):
             occurrence = each.occurrence
             job = each.occurrence.job
@@ -297,7 +306,8 @@ class FakeJobs(FakeRuns):
             if occurrence.state not in _QUEUED or each.backing_off or self._strongest_switch(job) is not None:
                 continue
             free = [session_id for session_id, slots in self._workers(job).items() if slots]
-            if free and unfinished[job] <= (history.spec.concurrent_max or 1):
+            concurrent_max = history.spec.concurrent_max or 1
+            if free and unfinished[job] <= concurrent_max:
                 history.cap.start_attempt(self.jobs.get(job, history.spec))
                 if history.cap.error:
                     self._apply_outcome(each, Outcome(FAILED, OVER_CAP, error=history.cap.error))
@@ -366,6 +376,10 @@ class FakeJobs(FakeRuns):
     def _replace_switches(self, active: list[Any]) -> None:
         super()._replace_switches(active)
         self._dispatch()
+
+
+def _matches(job: str, pattern: str) -> bool:
+    return job.startswith(pattern[:-1]) if pattern.endswith("*") else job == pattern
 
 
 def _not_retryable(cause: str, message: str) -> Exception:

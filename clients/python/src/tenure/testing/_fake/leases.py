@@ -107,7 +107,8 @@ class FakeLeases(FakeSwitches):
 
     def _held_error(self, name: str) -> error_pb2.OperationError:
         error = refusal(Code.ALREADY_EXISTS, "LEASE_HELD", retry_delay_ms=500)
-        for held in self.holders(name)[-1:]:
+        if holders := self.holders(name):
+            held = holders[-1]
             error.message = f"held by {held.session_id} with token {held.token}"
             error.detail.facts.update(holder=held.session_id, token=str(held.token))
         return error

@@ -59,7 +59,9 @@ class Attempt:
         failure = self.failure
         if self.cause:
             return self.cause == TIMEOUT and failure.worker_stopped and failure.nothing_done
-        return not self.over_cap if failure.not_now else failure.worker_stopped or self.report is None
+        if failure.not_now:
+            return not self.over_cap
+        return failure.worker_stopped or self.report is None
 
     @property
     def waits(self) -> bool:
@@ -109,8 +111,21 @@ def decide_outcome(spec: job_pb2.JobSpec, attempts: Sequence[Attempt]) -> Outcom
     if last.only_replayed:
         return Outcome(RETRYING)
     if isinstance(last.report, job_pb2.CompleteRunRequest):
-        notes = (last.cause and f"after_interrupt:{last.cause}", last.not_done and f"effects_not_done: {last.not_done}")
-        return Outcome(SUCCEEDED, "; ".join(note for note in notes if note))
+        return _after_success(last)
+    return _after_failure(spec, attempts)
+
+
+def _after_success(last: Attempt) -> Outcome:
+    notes = []
+    if last.cause:
+        notes.append(f"after_interrupt:{last.cause}")
+    if last.not_done:
+        notes.append(f"effects_not_done: {last.not_done}")
+    return Outcome(SUCCEEDED, "; ".join(notes))
+
+
+def _after_failure(spec: job_pb2.JobSpec, attempts: Sequence[Attempt]) -> Outcome:
+    last = attempts[-1]
     failures = sum(each.is_counted for each in attempts)
     reason = _why_no_retry(spec, last, failures)
     if not reason:
@@ -120,13 +135,16 @@ def decide_outcome(spec: job_pb2.JobSpec, attempts: Sequence[Attempt]) -> Outcom
         return Outcome(UNKNOWN, f"{last.cause}: no acknowledgement", held)
     if last.cause:
         return Outcome(FAILED if last.cause == TIMEOUT else CANCELLED, last.cause)
-    return Outcome(FAILED, reason, error=last.cap_error if reason == OVER_CAP and not last.over_cap else "")
+    if reason == OVER_CAP and not last.over_cap:
+        return Outcome(FAILED, reason, error=last.cap_error)
+    return Outcome(FAILED, reason)
 
 
 def _after_doubts(spec: job_pb2.JobSpec, last: Attempt) -> Outcome:
     cancelled = last.cause not in ("", TIMEOUT)
     if last.in_doubt:
-        return Outcome(UNKNOWN, f"effect_in_doubt{': cancelled' if cancelled else ''}", held=True, awaits_effects=True)
+        reason = "effect_in_doubt: cancelled" if cancelled else "effect_in_doubt"
+        return Outcome(UNKNOWN, reason, held=True, awaits_effects=True)
     if cancelled:
         return Outcome(CANCELLED, last.cause)
     return Outcome(UNKNOWN, "effects_settled: at most once", held=True) if _at_most_once(spec) else Outcome(RETRYING)
@@ -137,7 +155,8 @@ def _after_disturbance(spec: job_pb2.JobSpec, attempts: Sequence[Attempt]) -> Ou
     last = attempts[-1]
     failure = attempts[-1].failure
     held = last.in_doubt or spec.on_holder_loss != _SKIP
-    if last.report is None and (_at_most_once(spec) or spec.on_holder_loss in (_SKIP, _HOLD)):
+    may_rerun_after_loss = not _at_most_once(spec) and spec.on_holder_loss not in (_SKIP, _HOLD)
+    if last.report is None and not may_rerun_after_loss:
         return Outcome(UNKNOWN, "holder_lost", held)
     if _at_most_once(spec) and not failure.nothing_done:
         return Outcome(UNKNOWN, f"at most once: {'deferred' if failure.not_now else 'stopped'}", held)
@@ -154,7 +173,8 @@ def _after_disturbance(spec: job_pb2.JobSpec, attempts: Sequence[Attempt]) -> Ou
 def _why_no_retry(spec: job_pb2.JobSpec, last: Attempt, failures: int) -> str:
     retry = spec.retry
     if last.cause:
-        if last.cause != TIMEOUT or (retry.HasField("on_timeout") and not retry.on_timeout):
+        retries_timeouts = retry.on_timeout if retry.HasField("on_timeout") else True
+        if last.cause != TIMEOUT or not retries_timeouts:
             return last.cause
     elif last.failure.not_now:  # the cap stopped the attempt
         return OVER_CAP
@@ -180,7 +200,8 @@ def _longest_ms(retry: job_pb2.RetryPolicy) -> int:
 def _backoff_ms(retry: job_pb2.RetryPolicy, step: int) -> float:
     initial_ms = retry.initial_ms if retry.HasField("initial_ms") else 1_000
     power = min(max(step - 1, 0), DOUBLINGS_MAX)
-    return min(initial_ms * ((retry.multiplier_percent or 200) / 100) ** power, _longest_ms(retry))
+    multiplier = (retry.multiplier_percent or 200) / 100
+    return min(initial_ms * multiplier**power, _longest_ms(retry))
 
 
 def _deferral_ms(retry: job_pb2.RetryPolicy, report: job_pb2.FailRunRequest, in_a_row: int) -> float:

@@ -25,7 +25,8 @@ from tenure.v1.dedup_pb2 import RECORD_STATE_COMPLETED, RECORD_STATE_IN_PROGRESS
 class FakeRecords(FakeLeases):
     def __init__(self, path: Path) -> None:
         super().__init__(path)
-        self.store = store = Store(self.wall_ms, on_finished=self._wake_waiters)
+        store = Store(self.wall_ms, on_finished=self._wake_waiters)
+        self.store = store
         self.records = store.records
         self.steps = store.steps
         self.lose_owner = store.lose_owner
@@ -83,8 +84,9 @@ class FakeRecords(FakeLeases):
 
     def end_session(self, session_id: str) -> None:
         super().end_session(session_id)
-        for waiter in [waiter for waiter in self._waiting_begins if waiter[0].session_id == session_id]:
-            del self._waiting_begins[waiter]
+        for session, number in list(self._waiting_begins):
+            if session.session_id == session_id:
+                del self._waiting_begins[session, number]
         for record in [record for record in self.records.values() if record.owner_session_id == session_id]:
             self.lose_owner(record)
 

@@ -31,7 +31,10 @@ class RunCap:
     @property
     def error(self) -> str:
         """The error for the occurrence if nothing of the cap is left, or ""."""
-        return next((_describe(_OPTIONS[unit]) for unit, left in self.left.items() if left <= self._current[unit]), "")
+        for unit, left in self.left.items():
+            if left <= self._current[unit]:
+                return _describe(_OPTIONS[unit])
+        return ""
 
     def share(self) -> job_pb2.Share | None:
         """Return the attempt's first allowance.
@@ -45,10 +48,13 @@ class RunCap:
         """Count a report, and extend ``share``. Return who has denied that and why, or two empty strings."""
         needed = {unit: getattr(request.needed, unit) for unit in _OPTIONS}
         self.count(request.spent)
-        if option := next((_OPTIONS[unit] for unit, left in self.left.items() if needed[unit] > left), ""):
-            self.reached = True
-            return option, _describe(option)
-        self.reached = self.reached and all(needed[unit] <= amount for unit, amount in amounts_of(share).items())
+        for unit, left in self.left.items():
+            if needed[unit] > left:
+                self.reached = True
+                return _OPTIONS[unit], _describe(_OPTIONS[unit])
+        asks_for_more = any(needed[unit] > amount for unit, amount in amounts_of(share).items())
+        if asks_for_more:
+            self.reached = False
         if any(needed[unit] > amount for unit, amount in self.budget.items()):
             return "test", "the budget of this test is exhausted"
         self.count(request.needed)

@@ -156,7 +156,8 @@ class FakeRuns(FakeRecords):
             "token": self.last_token, "attempt": 1, "due_wall_ms": 1_700_000_000_000, "remaining_ms": 3_600_000,
             "idempotency_key": f"job/{job}/1700000000000", "feature_level": FEATURE_LEVEL, **fields,
         }  # fmt: skip
-        run = self.runs[values["run_id"]] = job_pb2.Run(**values)
+        run = job_pb2.Run(**values)
+        self.runs[values["run_id"]] = run
         self.store.announce_progress(run)
         if push:
             self.tell(session_id, run_assigned=session_pb2.RunAssigned(run=run))

@@ -144,7 +144,8 @@ class FakeSessions:
         if self.mute or not self.acknowledge:
             await asyncio.Event().wait()
         session = await self._attach(first.attach, context)
-        link = session.stream = Link(context)
+        link = Link(context)
+        session.stream = link
         session_message = session_pb2.Session(
             session_id=session.session_id, ttl_ms=session.ttl_ms, disconnect_grace_ms=session.grace_ms
         )
@@ -227,7 +228,8 @@ class FakeSessions:
         except Rejected as rejected:
             outcome = rejected.error
         if outcome is not None:
-            fields: dict[str, Any] = {"error" if isinstance(outcome, error_pb2.OperationError) else body: outcome}
+            name = "error" if isinstance(outcome, error_pb2.OperationError) else body
+            fields: dict[str, Any] = {name: outcome}
             self._respond(session, session_pb2.OperationResult(id=number, **fields))
 
     def _respond(self, session: Session, result: session_pb2.OperationResult) -> None:

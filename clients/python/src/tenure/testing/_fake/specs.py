@@ -43,4 +43,5 @@ def shortest_gap_ms(schedule: job_pb2.Schedule) -> int | None:
     if not schedule.HasField("cron"):
         return None
     minutes = minutes_of_day(schedule.cron)
-    return min(later - earlier for earlier, later in pairwise([*minutes, minutes[0] + 24 * 60])) * 60_000
+    first_of_next_day = minutes[0] + 24 * 60
+    return min(later - earlier for earlier, later in pairwise([*minutes, first_of_next_day])) * 60_000

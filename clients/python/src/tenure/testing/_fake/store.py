@@ -77,7 +77,7 @@ class Store:
         if request.peek:
             raise not_found("RECORD_NOT_FOUND", "no occurrence of the job has an outcome for this effect")
         before = record or Record()
-        record = self.records[request.key] = Record(
+        record = Record(
             tenant=tenant,
             key=request.key,
             state=RECORD_STATE_IN_PROGRESS,
@@ -92,6 +92,7 @@ class Store:
             detail=request.detail,
             cleared=before.cleared and not request.placement.stands_for,
         )
+        self.records[request.key] = record
         if run is not None:
             if request.placement.ListFields():
                 record.placement.CopyFrom(request.placement)
@@ -138,8 +139,9 @@ class Store:
             return
         earlier = self.records.get(record.placement.stands_for)
         if request.result or earlier is None or earlier.state != RECORD_STATE_COMPLETED:
-            earlier = Record(result=request.result)
-        self.finish(record, state, result=earlier.result, error=earlier.error)
+            self.finish(record, state, result=request.result)
+        else:
+            self.finish(record, state, result=earlier.result, error=earlier.error)
 
     def lose_owner(self, record: Record) -> None:
         """Apply the ``on_owner_loss`` policy to a record, if it is in progress."""
@@ -194,7 +196,8 @@ class Store:
     def _require_effects_after(self, occurrence: str, lost_revision: int) -> None:
         for record in self.effects(occurrence):
             may_be_inside_step = bool(record.placement.inside and self.steps.get(occurrence))
-            after_loss = may_be_inside_step or not 0 < record.ended_revision < lost_revision
+            has_ended_before = 0 < record.ended_revision < lost_revision
+            after_loss = may_be_inside_step or not has_ended_before
             if after_loss or not record.placement.key_definition:
                 _require_on_path(record, after_loss=after_loss)
 

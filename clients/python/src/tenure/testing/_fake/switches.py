@@ -43,8 +43,13 @@ class FakeSwitches(FakeSessions):
 
     def _find_kill(self, lease: str = "") -> switch_pb2.Switch | None:
         """Return a kill of the tenant or of a lease. The kill of a job does not cover a lease with its name."""
-        kills = (each for each in self._active_switches() if each.mode == KILL)
-        return next((each for each in kills if not each.job or (each.of_lease and each.job == lease)), None)
+        for switch in self._active_switches():
+            if switch.mode != KILL:
+                continue
+            covers_lease = switch.of_lease and switch.job == lease
+            if not switch.job or covers_lease:
+                return switch
+        return None
 
     def _check_not_killed(self, lease: str = "") -> None:
         if (switch := self._find_kill(lease)) is not None:

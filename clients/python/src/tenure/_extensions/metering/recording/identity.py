@@ -33,7 +33,8 @@ class Identity(NamedTuple):
 
 def identify(url: str, content: bytes) -> Identity:
     body = as_object(parse_json(content))
-    is_stream = body.get("stream") is True or "stream" in url.rpartition("/")[2].rpartition(":")[2]
+    operation = url.rpartition("/")[2].rpartition(":")[2]  # such as converse-stream or streamGenerateContent
+    is_stream = body.get("stream") is True or "stream" in operation
     if not body:
         return Identity(_digest([url, content.hex()]), "", is_stream)
     for key in LABELS:
@@ -46,16 +47,17 @@ def identify(url: str, content: bytes) -> Identity:
     for holder, key in prompts:
         holder[key] = _without_times(holder.get(key), dates)
     return Identity(
-        _digest([url, body]),
-        _digest(dates) if any(dates) else "",
-        is_stream,
-        body.get("background") is True,
-        count_choices(body),
+        digest=_digest([url, body]),
+        dates=_digest(dates) if any(dates) else "",
+        is_stream=is_stream,
+        is_background=body.get("background") is True,
+        choices=count_choices(body),
     )
 
 
 def _objects(value: object) -> Iterator[dict[str, Any]]:
-    return (each for each in (value if isinstance(value, list) else [value]) if isinstance(each, dict))
+    values = value if isinstance(value, list) else [value]
+    return (each for each in values if isinstance(each, dict))
 
 
 def _number_ids(parts: list[dict[str, Any]], numbers: dict[str, int]) -> None:

@@ -22,7 +22,7 @@ from tenure._extensions.metering.recording.identity import Identity
 from tenure._extensions.metering.recording.tape import Stored
 from tenure._replay.calls import Call, call_id
 from tenure._replay.drivers import Driver, bind_work
-from tenure._replay.journal.journal import Outcome
+from tenure._replay.journal.entries import Outcome
 from tenure._replay.state import RunState
 from tenure._replay.steps import MISSING, Step
 from tenure._replay.turns import Turn
@@ -38,7 +38,7 @@ NAME = "model"
 
 
 class Memory:
-    """What the recorded requests of one attempt share, whichever clients make them."""
+    """The state that the recorded requests of one attempt share, whichever clients make them."""
 
     def __init__(self) -> None:
         self.count = itertools.count(1)
@@ -69,7 +69,7 @@ class RequestStep:
         self.identity = identity
         self.memory = memory_of(run)
         self._detail = f"request {next(self.memory.count)}"
-        self._tickets = 0
+        self._tickets = 0  # A ticket is a step with the ID of a background response that this request has started.
         self._is_reached = False
 
     async def begin(self, driver: Driver, send: Callable[[], Coroutine[Any, Any, Stored | None]]) -> Stored | None:
@@ -85,7 +85,8 @@ class RequestStep:
         async def perform() -> Stored | None:
             nonlocal was_sent
             # A framework may have caught a tool's hold, and would pay the model to look for a way around it.
-            if isinstance(stop := run.root.rejection, errors.RecordUnknown):
+            stop = run.root.rejection
+            if isinstance(stop, errors.RecordUnknown):
                 raise stop
             await run.replay.save(driver)  # After a crash, only the journal shows that a request has changed.
             was_sent = True
@@ -128,7 +129,7 @@ class RequestStep:
 
     def _notice_changed_request(self) -> None:
         run = self.run
-        missed = run.path.unreached_requests.of_last_attempt - {call_id(self.key)}
+        missed = run.facts.unreached_requests.of_last_attempt - {call_id(self.key)}
         if not missed or run.message.checkpoint_revision or self.memory.has_warned:
             return
         self.memory.has_warned = True
@@ -149,10 +150,13 @@ class RequestStep:
         dated = f"{undated}-{dates}"
         is_first = self.memory.first_dates.setdefault(digest, dates) == dates
         if dates and self.run.message.may_have_steps:
-            if (await self._peek(driver, dated)).saved_ms:
+            dated_step = await self._peek(driver, dated)
+            if dated_step.saved_ms:
                 return dated
-            if not is_first and (result := (await self._peek(driver, undated)).result):
-                is_first = json.loads(result)["dates"] == dates
+            if not is_first:
+                undated_step = await self._peek(driver, undated)
+                if undated_step.result:
+                    is_first = json.loads(undated_step.result)["dates"] == dates
         return undated if is_first else dated
 
     async def _peek(self, driver: Driver, group: str) -> Any:

@@ -55,7 +55,8 @@ class LiveStream:
             while not tape.is_over:
                 if passed:
                     return passed
-                if not (chunk := await self._receive()):
+                chunk = await self._receive()
+                if not chunk:
                     tape.reader.end()
                     break
                 passed = tape.feed(chunk)

@@ -55,8 +55,11 @@ class Recording:
                 if kind_of(request.method, request.url.path) == "model" and current_call.get() is None:
                     return await self._record(run)
                 is_fetch = request.method == "GET" and request.url.params.get("stream") != "true"
-                if is_fetch and (known := memory_of(run).background.get(self._url)):
-                    return await self._poll(known) if isinstance(known, RequestStep) else self._rebuild(known)
+                known = memory_of(run).background.get(self._url) if is_fetch else None
+                if isinstance(known, RequestStep):
+                    return await self._poll(known)
+                if known:
+                    return self._rebuild(known)
         return await await_if_needed(self._send(request))
 
     async def _record(self, run: RunState) -> Any:
@@ -85,8 +88,10 @@ class Recording:
             await self._open(self._request)
             return None
         resumed = await self._resume(step) if step.identity.is_background else None
-        tape = resumed or await self._fetch(self._request)
-        response_id = (step.identity.is_background and tape.reader.id) or ""
+        tape = await self._fetch(self._request) if resumed is None else resumed
+        response_id = ""
+        if step.identity.is_background and tape.reader.id:
+            response_id = tape.reader.id
         if tape.is_success:
             return tape.pack(step.identity.dates, response_id)
         if not (tape.is_pending and response_id):
@@ -100,7 +105,8 @@ class Recording:
 
     async def _resume(self, step: RequestStep) -> Tape | None:
         """Fetch the response that an earlier try has started. Return None if the model must be asked."""
-        if not (response_id := await step.load_ticket(self._driver)):
+        response_id = await step.load_ticket(self._driver)
+        if not response_id:
             return None
         request = self._request
         url = request.url.copy_with(path=f"{request.url.path.rstrip('/')}/{response_id}")
