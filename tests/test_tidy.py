@@ -401,11 +401,12 @@ def test_architecture_doc_names_every_directory() -> None:
     assert {name for name in named if "/" in name and not (ROOT / name).exists()} == set()
 
 
-def test_reading_order_has_at_most_twelve_existing_files() -> None:
+@pytest.mark.parametrize(("heading", "files_max"), [("## Reading order", 12), ("## The clients", 6)])
+def test_reading_order_has_few_existing_files(heading: str, files_max: int) -> None:
     page = ROOT / "docs/design/architecture.md"
-    section = page.read_text().partition("## Reading order")[2].partition("\n## ")[0]
+    section = page.read_text().partition(heading)[2].partition("\n## ")[0]
     links = re.findall(r"^\d+\. \[.*?\]\((.*?)\)", section, re.MULTILINE)
-    assert 0 < len(links) <= 12 and all((page.parent / link).is_file() for link in links)
+    assert 0 < len(links) <= files_max and all((page.parent / link).is_file() for link in links)
 
 
 def product_files() -> list[Path]:
@@ -566,6 +567,18 @@ def test_the_core_is_pure() -> None:
         if fits(name, "sidecar.core"):
             outside = {used.split(".")[0] for used in imports(path)} - {"sidecar"} - PURE
             assert not outside, f"{name} imports {sorted(outside)}"
+
+
+def test_the_decisions_of_replay_are_pure() -> None:
+    pure = [f"tenure._replay.{name}" for name in ("decisions", "facts", "journal.entries", "journal.requests")]
+    allowed = [*pure, *PURE, "dataclasses", "math", "tenure.v1.dedup_pb2", "tenure.v1.job_pb2"]
+    paths = dict(modules())
+    for name in pure:
+        for used in imports(paths[name]) - {"tenure.v1"}:
+            assert any(fits(used, each) for each in allowed), f"{name} imports {used}"
+        for node in nodes_of(paths[name]):
+            assert not isinstance(node, ast.AsyncFunctionDef | ast.With | ast.Global), f"{name}:{node.lineno}"
+            assert not (isinstance(node, ast.Name) and node.id in ("open", "print")), f"{name}:{node.lineno}"
 
 
 def test_only_consensus_imports_pysyncobj() -> None:

@@ -8,15 +8,14 @@ from typing import Any
 from unittest import mock
 
 from tenure._extensions.loops.numbering import Place
-from tenure._replay import approvals
+from tenure._replay import approvals, decisions
 from tenure._replay.order import Order
-from tenure._replay.path import Path
 from tenure._replay.restoring.call_changes import CallChanges
 from tenure._replay.turns import Turn
 
 
 def forget_caught_errors() -> AbstractContextManager[object]:
-    return mock.patch.object(Turn, "_must_try_again", lambda _: True)
+    return mock.patch.object(decisions, "must_try_again", lambda *_: True)
 
 
 @contextmanager
@@ -34,11 +33,11 @@ def number_identical_steps_by_arrival() -> AbstractContextManager[object]:
 
 
 def let_keys_excuse_lost_steps() -> AbstractContextManager[object]:
-    return mock.patch.object(Path, "_follows_loss", lambda *_: False)
+    return mock.patch.object(decisions, "_follows_loss", lambda *_: False)
 
 
 def forget_decisions_about_other_arguments() -> AbstractContextManager[object]:
-    return mock.patch.object(approvals.Approval, "_answers", lambda _: [])
+    return mock.patch.object(decisions, "is_from_a_person", lambda _: False)
 
 
 def approve_without_self() -> AbstractContextManager[object]:

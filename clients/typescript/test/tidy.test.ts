@@ -77,6 +77,18 @@ test("files and directories form no import cycle", () => {
   assert.deepEqual(listCycles(readImports()), []);
 });
 
+test("the decisions of replay are pure", () => {
+  const pure = ["decisions", "facts", "journal/entries", "journal/requests"].map((name) => `replay/${name}.ts`);
+  const impure =
+    /(from|import) "[^.]|\b(async|await|Promise|Date|performance|process|globalThis|console|fetch|random|require|set(Timeout|Interval|Immediate))\b/;
+  for (const file of pure) {
+    const code = readFileSync(resolve(SOURCE, file), "utf8").replace(/\/\*[\s\S]*?\*\/|\/\/.*/g, "");
+    const others = listImports(file, code).filter((each) => !pure.includes(each) && !each.endsWith("_pb.ts"));
+    assert.deepEqual(others, [], file);
+    assert.equal(code.match(impure)?.[0], undefined, file);
+  }
+});
+
 test("the checks see every form of import", () => {
   const forms = ['import type { A } from "X"', 'export * from "X"', 'import "X"', 'import("X")', 'require("X")'];
   for (const form of forms) {

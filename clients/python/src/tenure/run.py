@@ -311,7 +311,7 @@ class Run:
     @property
     def last_checkpoint(self) -> bytes | None:
         """The last state that this or an earlier attempt stored with `checkpoint`, or None."""
-        self._state.path.note_checkpoint_loaded()
+        self._state.facts.note_checkpoint_loaded()
         return self._state.checkpoint or None
 
     @_must_be_awaited

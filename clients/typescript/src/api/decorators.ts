@@ -11,7 +11,7 @@ import { warnOnce } from "../base/log.js";
 import { toolContexts } from "../extensions/loops/marks.js";
 import type { Call, Maker } from "../replay/calls.js";
 import { activeRuns, currentRun } from "../replay/current.js";
-import { performEffect } from "../replay/once.js";
+import { performEffect } from "../replay/effects.js";
 import { addDefinition } from "../replay/path.js";
 import { captureSite } from "../replay/reporting/stacks.js";
 import type { RunState } from "../replay/state.js";
@@ -67,14 +67,11 @@ export function step<A extends unknown[], T, This = unknown>(
   options: NoInference<KeyOptions<A, This>> = {},
 ): (this: This, ...args: A) => Promise<Awaited<T>> {
   checkOptions(options, "step", { key: "any" });
-  return wrap("step", name, fn, options, (state, call, { key, values }) =>
-    performNumberedStep(
-      state,
-      call,
-      key === undefined ? ["arguments", values] : ["key", key],
-      key === undefined && values.every((each) => each === RUN),
-    ),
-  );
+  return wrap("step", name, fn, options, (state, call, { key, values }) => {
+    if (key !== undefined) return performNumberedStep(state, call, ["key", key], false);
+    const isBare = values.every((each) => each === RUN);
+    return performNumberedStep(state, call, ["arguments", values], isBare);
+  });
 }
 
 /**
@@ -99,26 +96,20 @@ export function effect<A extends unknown[], T, This = unknown>(
   const inDoubt = checkInDoubt(options.inDoubt);
   const source = typeof options.key === "function" ? String(options.key) : [options.key].flat();
   const definition = options.key === undefined ? "" : fingerprint(source).toString("hex", 0, 8);
-  const wrapped = wrap("effect", name, fn, options, (state, call, { key, values, shown, self, args }) =>
-    performEffect(state, call, decoratedEffectSuffix(name, values, key), {
+  const wrapped = wrap("effect", name, fn, options, (state, call, { key, values, shown, self, args }) => {
+    const isNeeded = () => (typeof approval === "boolean" ? approval : approval.apply(self, args));
+    // A rejection still counts after a deploy has removed the option.
+    const checksApproval = approval !== false || state.context.message.decisions.length > 0;
+    return performEffect(state, call, decoratedEffectSuffix(name, values, key), {
       policy: { decorated: true, repeat: inDoubt !== "throw" },
       lookup: typeof inDoubt === "function" ? () => inDoubt.apply(self, args) : undefined,
-      // A rejection still counts after a deploy has removed the option.
-      approval:
-        approval || state.context.message.decisions.length
-          ? {
-              isNeeded: () => (typeof approval === "boolean" ? approval : approval.apply(self, args)),
-              values,
-              shown,
-              self,
-            }
-          : undefined,
+      approval: checksApproval ? { isNeeded, values, shown, self } : undefined,
       arguments: key === undefined ? "" : looseFingerprint(values),
       keyDefinition: definition + shapeOf(key),
       digests: digestArguments(values, self),
       hasJobScope: options.scope === "job",
-    }),
-  );
+    });
+  });
   if (definition) addDefinition(`${definition}/${name}`);
   return wrapped;
 }
@@ -152,11 +143,13 @@ function wrap<A extends unknown[], T, This>(
   const keyOf = keyFunction(label, options.key);
   // `map` and agent frameworks pass further arguments. Those that the function cannot see do not identify a call.
   const source = Function.prototype.toString.call(fn);
-  const visible = FIXED_PARAMETERS.test(source) && !/\barguments\b|\[native code]/.test(source) ? fn.length : undefined;
+  const hasFixedParameters = FIXED_PARAMETERS.test(source) && !/\barguments\b|\[native code]/.test(source);
+  const visible = hasFixedParameters ? fn.length : undefined;
   const secrets = findSecretParameters(source);
 
   async function start(state: RunState, self: This, args: A): Promise<Awaited<T>> {
-    const seen = args.slice(0, args.slice(0, visible).findLastIndex((each) => each !== undefined) + 1);
+    const lastGiven = args.slice(0, visible).findLastIndex((each) => each !== undefined);
+    const seen = args.slice(0, lastGiven + 1);
     const values = seen.map(standIn);
     const list = (all: unknown[]): unknown => {
       const listed = all.filter((_, index) => !toolContexts.has(seen[index] as object));
@@ -183,7 +176,9 @@ function wrap<A extends unknown[], T, This>(
       state.reject(Symbol(), error);
       throw error;
     };
-    const check = () => void (current() === identity || reject("have changed since the call"));
+    const check = (): void => {
+      if (current() !== identity) reject("have changed since the call");
+    };
     if (state.mutated.has(identity)) reject("an earlier call has changed them to these, so it may be the same call");
     const work = async (): Promise<Awaited<T>> => {
       if (kind === "step") check();
@@ -243,13 +238,14 @@ function standIn(argument: unknown): unknown {
 function keyFunction<A extends unknown[], This>(label: string, key: KeyOptions<A, This>["key"]) {
   if (key === undefined) return undefined;
   const names = [key].flat();
-  if (typeof key !== "function" && !(names.length && names.every((each) => typeof each === "string"))) {
+  const namesProperties = names.length > 0 && names.every((each) => typeof each === "string");
+  if (typeof key !== "function" && !namesProperties) {
     throw invalid("key", `the key of ${label} must be a function, or the names of properties, not ${typeName(key)}`);
   }
   return (self: This, args: A): unknown => {
     const parts = typeof key === "function" ? [key.apply(self, args)] : names.map((each) => Object(args[0])[each]);
-    if (parts.length === 1 ? parts[0] != null : !parts.includes(undefined))
-      return parts.length === 1 ? parts[0] : parts;
+    if (parts.length === 1 && parts[0] != null) return parts[0];
+    if (parts.length > 1 && !parts.includes(undefined)) return parts;
     const remedy = "Pass a function that returns a value, or name properties that the first argument has";
     throw invalid("key", `the key of ${label} has no value in this call. ${remedy}`);
   };

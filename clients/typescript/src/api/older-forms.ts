@@ -4,7 +4,7 @@ import { checkOptions, invalid } from "../base/arguments.js";
 import { effectSuffix, looseFingerprint, runKey, stepSuffix } from "../base/codec/keys.js";
 import { describeCall, quoted } from "../base/descriptions.js";
 import { warnOnce } from "../base/log.js";
-import { performEffect } from "../replay/once.js";
+import { performEffect } from "../replay/effects.js";
 import { captureSite } from "../replay/reporting/stacks.js";
 import type { RunState } from "../replay/state.js";
 import { performStep } from "../replay/steps.js";
@@ -42,9 +42,11 @@ export async function runStep<I, T>(
     maker: [fn],
     work: () => fn(input),
   } as const;
-  return performStep(state, call, key, ([first] = [undefined]) => {
-    if (!first) return;
-    if (first !== fn && input === undefined && (options.key ?? null) === null) {
+  return performStep(state, call, key, (firstMaker) => {
+    const firstFunction = firstMaker?.[0];
+    if (!firstFunction) return;
+    const hasOnlyName = input === undefined && options.key == null;
+    if (firstFunction !== fn && hasOnlyName) {
       const problem = `step ${quoted(name)} was called again with another function, and would return the first result`;
       throw invalid("key", `${problem}. Pass the values that it uses as input, ${STEP_USAGE}, or pass { key }`);
     }

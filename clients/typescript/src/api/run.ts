@@ -116,7 +116,7 @@ export class Run<Payload = unknown> {
 
   /** The last state that this or an earlier attempt has stored with `checkpoint`, or undefined. */
   get lastCheckpoint(): unknown {
-    this.#state.path.checkpointLoaded = true;
+    this.#state.facts.noteCheckpointLoaded();
     return this.#checkpoint.length ? decodeValue(this.#checkpoint) : undefined;
   }
 
@@ -150,7 +150,9 @@ export class Run<Payload = unknown> {
    * When `signal` aborts, the group gets SIGTERM, and SIGKILL before the run is reported. The call then rejects.
    */
   command(argv: readonly string[], options: CommandOptions = {}): Promise<CommandResult> {
-    const signal = this.#attempt.effects.encloses(this.#state.scope.inside) ? this.signal : this.#attempt.signal;
+    // Stopping a command inside an effect would leave that effect in doubt, so it gets the signal that aborts later.
+    const isInsideEffect = this.#attempt.effects.encloses(this.#state.scope.inside);
+    const signal = isInsideEffect ? this.signal : this.#attempt.signal;
     const work = () =>
       runCommand(this.#attempt, signal, argv, options).catch((error) => {
         if (error instanceof RunEnded) this.#state.reject(error, error); // The handler may catch it and return.

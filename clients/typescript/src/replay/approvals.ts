@@ -17,6 +17,7 @@ import { WAITING } from "../base/suspensions.js";
 import { supports } from "../session/older-sidecars.js";
 import type { RequestLog } from "../session/records/observed-requests.js";
 import type { RunContext } from "./context.js";
+import { decideApproval, decideBesideRequests, needsApproval } from "./decisions.js";
 import type { Path } from "./path.js";
 
 /** The limits of one report. A later attempt files the requests beyond them. */
@@ -59,22 +60,25 @@ export class Approvals {
   ) {}
 
   /** Returns whether a new effect must not start in this attempt. One that has begun may finish, with all its parts. */
-  async mustWait(site: Site, approval: Approval | undefined, isLate: boolean): Promise<boolean> {
+  async mustWait(site: Site, approval: Approval | undefined, isAfterRequest: boolean): Promise<boolean> {
     if (approval && (await this.#ask(site, approval))) return true;
-    return isLate && this.requests.size > 0 && !site.inside.some((id) => this.#isActing(id));
+    if (!isAfterRequest) return false;
+    const isInEffect = site.inside.some((id) => this.#isActing(id));
+    return decideBesideRequests({ hasRequests: this.requests.size > 0, isInEffect }).action === "wait";
   }
 
   /** Throws if exactly this call was rejected, even if other arguments were approved later. */
   throwIfRejected(site: Site, approval: Approval): void {
     if (this.context.message.decisions.every((each) => each.approved)) return;
-    let decision: ActionDecision | undefined;
+    let verdict: ActionDecision | undefined;
     try {
-      decision = this.#findDecision(describe(site, approval));
+      verdict = this.#findVerdict(describe(site, approval));
     } catch {} // Nobody can have seen these arguments.
-    if (decision && !decision.approved) throw rejection(site.name, decision);
+    const { action } = decideApproval(verdict, { isNeeded: false });
+    if (verdict && action === "replay") throw rejection(site.name, verdict);
   }
 
-  #findDecision({ action, argumentsKey }: Described): ActionDecision | undefined {
+  #findVerdict({ action, argumentsKey }: Described): ActionDecision | undefined {
     // A decision without its effect is from release 0.4.0, which bound only the arguments.
     const isOlder = (each: ActionDecision) => !each.effect && each.key === argumentsKey;
     return this.context.message.decisions.find((each) => each.key === action.key || isOlder(each));
@@ -114,43 +118,55 @@ export class Approvals {
 
   /** Returns true if the call needs a decision, and notes its request. Throws if it was rejected. */
   async #ask(site: Site, approval: Approval): Promise<boolean> {
-    const { name, key, inside } = site;
     const { decisions } = this.context.message;
     const answer = await approval.isNeeded();
     if (typeof answer !== "boolean") throw wrongValue("the result of the approval function", "true or false", answer);
-    // Otherwise a smaller amount in the next attempt would get around a person's decision.
-    const needed = answer || decisions.some((each) => each.effect === key && (each.approved || each.actor));
+    const isNeeded = needsApproval(site.key, decisions, { isRequired: answer });
     let described: Described;
     try {
       described = describe(site, approval);
     } catch (error) {
-      if (needed) throw error;
+      if (isNeeded) throw error;
       return false;
     }
-    const { action } = described;
-    const decision = this.#findDecision(described);
-    if (decision && !decision.approved) throw rejection(name, decision);
-    if (decision || !needed) return false;
-    if (decisions.filter((each) => each.key.startsWith(described.fieldsKey)).length >= CHANGES_MAX) {
+    const verdict = this.#findVerdict(described);
+    const { action } = decideApproval(verdict, { isNeeded });
+    if (verdict && action === "replay") throw rejection(site.name, verdict);
+    if (action === "run") return false;
+    this.#checkMayAsk(site, described);
+    this.#addRequest(site, described.action);
+    return true;
+  }
+
+  /** Throws if waiting for an approval would never end, or would repeat an action. */
+  #checkMayAsk({ name, inside }: Site, { fieldsKey }: Described): void {
+    const earlierVerdicts = this.context.message.decisions.filter((each) => each.key.startsWith(fieldsKey));
+    if (earlierVerdicts.length >= CHANGES_MAX) {
       const problem = `${quoted(name)} needs a new approval in every attempt, because the fields of its object change`;
       throw invalid("approval", `${problem}. Compute them in a step, or make them private`);
     }
-    if (supports(this.context.message, "jobScope")) Object.assign(action, { effect: key, jobScope: site.hasJobScope });
     const acted = inside.map((id) => this.#begun.get(id)).find((each) => each?.log.hasWritten);
     if (acted) {
       const problem = `${quoted(name)} needs an approval, but ${quoted(acted.name)} has already acted, and would repeat that`;
       throw invalid("approval", `${problem}. Put its request or command into an effect or a step of its own`);
+    }
+  }
+
+  #addRequest({ name, key, hasJobScope }: Site, action: Action): void {
+    if (supports(this.context.message, "jobScope")) {
+      action.effect = key;
+      action.jobScope = hasJobScope;
     }
     const bytes = Buffer.byteLength(Object.values(action).join("")) + 24; // with the framing of the fields
     if (bytes > BYTES_MAX) {
       const problem = `the arguments of ${quoted(name)} have ${bytes} bytes, and an approver can be shown ${BYTES_MAX}`;
       throw invalid("approval", `${problem}. Pass a reference to the data`);
     }
-    if (!this.requests.has(action.key) && this.requests.size < REQUESTS_MAX && this.#bytes + bytes <= BYTES_MAX) {
+    const fits = this.requests.size < REQUESTS_MAX && this.#bytes + bytes <= BYTES_MAX;
+    if (fits && !this.requests.has(action.key)) {
       this.requests.set(action.key, action);
       this.#bytes += bytes;
     }
-    return true;
   }
 }
 
@@ -184,7 +200,11 @@ function asJson(value: unknown): unknown {
 }
 
 function rejection(name: string, { actor, reason }: ActionDecision): ApprovalRejected {
-  const why = actor ? `${actor} rejected it${reason && `: ${reason}`}` : "nobody approved it in time";
-  const details = { reason: actor ? "APPROVAL_REJECTED" : "APPROVAL_EXPIRED", facts: { actor, explanation: reason } };
-  return new ApprovalRejected(`${name} was not performed, because ${why}`, details);
+  const facts = { actor, explanation: reason };
+  if (!actor) {
+    const message = `${name} was not performed, because nobody approved it in time`;
+    return new ApprovalRejected(message, { reason: "APPROVAL_EXPIRED", facts });
+  }
+  const message = `${name} was not performed, because ${actor} rejected it`;
+  return new ApprovalRejected(reason ? `${message}: ${reason}` : message, { reason: "APPROVAL_REJECTED", facts });
 }

@@ -15,8 +15,8 @@ import type { Changes, Patch } from "./changes/patches.js";
 import type { ChangingCall, LoopState } from "./changes/restorer.js";
 import { observe } from "./changes/slices.js";
 import { routeTo, Snapshot } from "./changes/snapshots.js";
+import { show } from "./facts.js";
 import { holdPath } from "./holds.js";
-import { show } from "./path.js";
 import type { Entry } from "./reporting/call-log.js";
 import type { RunState } from "./state.js";
 
@@ -75,10 +75,8 @@ export class Recording implements ChangingCall {
   /** Returns the result to store. Without changes, that is `result` itself. */
   attachTo(result: Uint8Array): Uint8Array {
     this.#hasResult = true;
-    return attachChanges(
-      result,
-      this.encode((text) => attachChanges(result, text).length),
-    );
+    const changes = this.encode((text) => attachChanges(result, text).length);
+    return attachChanges(result, changes);
   }
 
   /** Returns the changes as text, or "". `measure` returns the bytes that their record would have. */
@@ -106,7 +104,8 @@ export class Recording implements ChangingCall {
   async load(text: string): Promise<void> {
     const { context, restorer } = this.state;
     // Identical calls of an effect are one, so only the first loop gets its changes.
-    if (!text || (restorer.loops.get(this.about.key) ?? this.loop.key) !== this.loop.key) return;
+    const firstLoop = restorer.loops.get(this.about.key) ?? this.loop.key;
+    if (!text || firstLoop !== this.loop.key) return;
     restorer.loops.set(this.about.key, this.loop.key);
     const { occurrence, token, patches, lost = "", shared }: Changes = JSON.parse(text);
     if (occurrence !== callId(context.message.idempotencyKey)) return this.notice();
@@ -128,7 +127,7 @@ export class Recording implements ChangingCall {
   async giveUp(token: number, cause: string): Promise<void> {
     const { state } = this;
     this.notice();
-    if (token === state.restorer.token || state.path.isCleared(BigInt(token))) return;
+    if (token === state.restorer.token || state.facts.isCleared(BigInt(token))) return;
     const why = `the changes of ${show(this.about)} to its context cannot be restored (${cause})`;
     if (!state.replay.isOn) throw new ResultNotKept(why, { reason: "RESULT_NOT_KEPT" });
     throw await holdPath(state, this.about, `${why}. Accept the new path to continue without them`);
@@ -151,9 +150,13 @@ export class Recording implements ChangingCall {
   #refresh(): void {
     const { context, restorer } = this.state;
     const { parent, loop } = this;
-    const inherited = parent?.loop === loop && !parent.whyLost && parent.#snapshot;
-    if (inherited) this.#snapshot = inherited;
-    if (inherited || this.#snapshot?.listChanged().length === 0) return;
+    // An enclosing call of the same loop has just refreshed its snapshot.
+    if (parent?.loop === loop && !parent.whyLost && parent.#snapshot) {
+      this.#snapshot = parent.#snapshot;
+      return;
+    }
+    const isUpToDate = this.#snapshot?.listChanged().length === 0;
+    if (isUpToDate) return;
     this.#snapshot = new Snapshot(loop.roots);
     restorer.claim([...this.#snapshot.visits.values()].map((each) => each.container));
     if (!this.#snapshot.isPartial) return;
@@ -171,8 +174,11 @@ export class Recording implements ChangingCall {
     for (const visit of this.#snapshot.listChanged()) {
       const route = routeTo(visit).map((each) => each.container);
       const isShared = restorer.claim(route);
-      this.#hasChangedShared ||= isShared;
-      const edits = isShared ? [] : differences.list(visit);
+      if (isShared) {
+        this.#hasChangedShared = true;
+        continue;
+      }
+      const edits = differences.list(visit);
       if (!edits.length) continue;
       restorer.noteEdits(writer, route, edits);
       patch.targets.push({ path: pathTo(visit), edits });

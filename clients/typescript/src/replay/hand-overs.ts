@@ -13,9 +13,10 @@ import { HANDED_OVER } from "../base/suspensions.js";
 import type { Approvals } from "./approvals.js";
 import type { Call, OpenCall } from "./calls.js";
 import type { RunContext } from "./context.js";
+import { type Facts, show } from "./facts.js";
 import { type Entry, hasFailed } from "./journal/entries.js";
 import type { Path } from "./path.js";
-import { show, TOGETHER_MS } from "./path.js";
+import { TOGETHER_MS } from "./path.js";
 import type { Replay } from "./replay.js";
 import type { Calls } from "./unawaited.js";
 
@@ -36,7 +37,7 @@ interface StoppingRun {
   readonly replay: Replay;
   readonly approvals: Approvals;
   readonly scope: { readonly inside: readonly string[] };
-  readonly inDoubt: ReadonlyMap<string, unknown>;
+  readonly facts: Facts;
   readonly hasStoppedEffects: boolean;
 }
 
@@ -76,9 +77,9 @@ export class HandOver {
     if (this.before && !key) context.throwIfEnded();
     if (!this.#deciding || context.effects.encloses(scope.inside)) return;
     const own = key ? [callId(key)] : [];
-    if (this.#waiting.some((each) => own.every((id) => each.inside.includes(id)))) {
-      await this.#waitForDecision([...scope.inside, ...own]);
-    }
+    // A checkpoint has no id, and so encloses every call.
+    const isEnclosed = (call: Waiting) => own.every((id) => call.inside.includes(id));
+    if (this.#waiting.some(isEnclosed)) await this.#waitForDecision([...scope.inside, ...own]);
   }
 
   async #waitForDecision(ids: string[]): Promise<void> {
@@ -88,12 +89,17 @@ export class HandOver {
   }
 
   #isPossible(): boolean {
-    const { context, replay, approvals, inDoubt, hasStoppedEffects } = this.state;
+    const { context, replay, approvals, facts, hasStoppedEffects } = this.state;
     if (!context.shouldHandOver || !(this.isExpected || context.message.hasPath)) return false;
     if (replay.whyUnreplayable || this.hasUnstoredChanges) return false;
-    if (inDoubt.size || hasStoppedEffects || approvals.requests.size) return false;
+    if (facts.doubts.size || hasStoppedEffects || approvals.requests.size) return false;
+    return this.#canReplayErrors();
+  }
+
+  /** The handler may have acted on an error that a replay would not throw. */
+  #canReplayErrors(): boolean {
+    const { context, replay } = this.state;
     const overcome = replay.journal.findOvercome();
-    // The handler may have acted on an error that a replay would not throw.
     const isReplayed = (each: Entry) =>
       each.request ? overcome.has(each) : decodeError(each.error, this.state, (part) => new Error(part));
     const hasUnrecorded = context.valid && [...replay.thrown.values()].flat().some((each) => each.outcome === "open");
@@ -106,7 +112,8 @@ export class HandOver {
     const isBusy = () => context.effects.size > 0 || calls.hasCommand;
     await path.waitUntilQuiet(journal.isConcurrent ? OTHER_TASKS_MS : TOGETHER_MS, isBusy);
     const isStillOurs = context.valid || context.cause === "stopped";
-    if (isStillOurs && this.#isPossible() && !this.unfinished.size && (await this.#record())) {
+    const canStop = isStillOurs && this.#isPossible() && !this.unfinished.size;
+    if (canStop && (await this.#record())) {
       this.before = this.#waiting[0]?.description.name;
       context.abort(HANDED_OVER);
     } else {

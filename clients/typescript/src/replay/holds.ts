@@ -19,7 +19,7 @@ interface Subject {
 export async function holdPath(state: RunState, about: Subject, why: string): Promise<RecordUnknown> {
   const { context } = state;
   const error = holdError(why);
-  const isFirst = state.path.claimHold(why);
+  const isFirst = state.facts.claimHold(why);
   state.stopEffects(why);
   state.reject(Symbol(), error);
   if (isFirst) {

@@ -4,7 +4,7 @@ import { quoted } from "../base/descriptions.js";
 import { CallKind, CallNotice, CallState } from "../base/generated/tenure/v1/job_pb.js";
 import { supports } from "../session/older-sidecars.js";
 import type { RunContext } from "./context.js";
-import { show } from "./path.js";
+import { show } from "./facts.js";
 
 const TEXTS = {
   [CallNotice.MERGED]:

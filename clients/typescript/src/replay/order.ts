@@ -24,7 +24,7 @@ export enum Rank {
   NEW,
 }
 
-export type Position = readonly [Rank, number?, number?];
+export type Position = readonly [rank: Rank, major?: number, minor?: number];
 
 interface Waiter {
   position: Position;
@@ -96,7 +96,11 @@ export class Order {
 
   /** Waits for those reads, and for the reads that follow them at once. */
   async waitForReads(): Promise<void> {
-    for (await turn(); this.#reads.size; await turn()) await Promise.allSettled(this.#reads);
+    await turn();
+    while (this.#reads.size) {
+      await Promise.allSettled(this.#reads);
+      await turn();
+    }
   }
 
   /** Resolves when the turn of this position has come. */
@@ -133,12 +137,15 @@ export class Order {
   #choose(): Waiter | undefined {
     const first = this.#queue[0];
     if (!first || !this.context.valid) return first;
-    if (this.#reads.size && (first.position[0] !== Rank.NEW || this.journal.recorded.size)) return undefined;
+    const [rank] = first.position;
+    const mayFollowARead = rank !== Rank.NEW || this.journal.recorded.size > 0;
+    if (this.#reads.size && mayFollowARead) return undefined;
     for (; ; this.#expected.pop()) {
       const next = this.#expected.at(-1);
       if (!next || compare(next.position, first.position) >= 0) return first;
       const { entry, isStart } = next;
-      if (this.#forgotten.has(entry) || (isStart && !this.journal.isUnclaimed(entry))) continue;
+      const hasCome = isStart && !this.journal.isUnclaimed(entry);
+      if (hasCome || this.#forgotten.has(entry)) continue;
       const patienceMs = Math.min(this.#patienceMs(entry), this.context.remainingMs() / 3);
       if (this.#quietMs < patienceMs) return undefined;
       this.#hasMissed = true;
@@ -149,6 +156,7 @@ export class Order {
     }
   }
 
+  /** Returns how long the later outcomes wait for a recorded call while nothing moves. */
   #patienceMs(entry: Entry): number {
     const { quietMs } = this.path;
     const missing = this.#listMissing(entry).at(-1);
@@ -156,11 +164,12 @@ export class Order {
     if (!missing) return this.path.isWorking() ? quietMs : 0;
     const previous = this.journal.entries.get(missing.task);
     if (previous && this.journal.isUnclaimed(previous)) return 0;
+    const momentMs = Math.min(TOGETHER_MS, quietMs / 2);
     const followsRetry = compare(positionOf(missing, "started"), this.#firstRetry) > 0;
     if (missing.late_ms && !followsRetry) return missing.late_ms + quietMs;
-    if (missing.late_ms) return missing.late_ms + Math.min(TOGETHER_MS, quietMs / 2);
+    if (missing.late_ms) return missing.late_ms + momentMs;
     // An `await` that a cache had answered at once can take a moment in a new process.
-    return this.#hasMissed || followsRetry ? 0 : Math.min(TOGETHER_MS, quietMs / 2);
+    return this.#hasMissed || followsRetry ? 0 : momentMs;
   }
 
   /** Returns a call that may still come, and those that would have to start before it. */

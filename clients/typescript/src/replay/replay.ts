@@ -71,14 +71,17 @@ export class Replay {
 
   async #load(): Promise<void> {
     const { journal, path } = this;
+    const { facts } = path;
     const { mayHaveSteps, hasPath } = this.context.message;
     const pages = this.isOn && mayHaveSteps ? await this.#pages.load() : [];
-    journal.restore(pages, pages.length || hasPath ? await path.listHappened() : new Map());
+    const needsEffects = pages.length > 0 || hasPath;
+    const happened = needsEffects ? await path.listHappened() : new Map();
+    journal.restore(pages, happened);
     for (const { call, owed } of journal.recorded.keys()) {
-      if (owed) path.owed.set(call, Math.max(owed, path.owed.get(call) ?? Owed.NO));
+      if (owed) facts.owed.set(call, Math.max(owed, facts.owed.get(call) ?? Owed.NO));
     }
-    for (const { call } of journal.leftOut) path.leftOut.add(call);
-    path.unreachedRequests.expect(journal);
+    for (const { call } of journal.leftOut) facts.leftOut.add(call);
+    facts.unreachedRequests.expect(journal.recorded.values(), journal.lastPage?.token);
     this.expected = journal.listExpected();
     this.overcome = journal.findOvercome();
     if (journal.isConcurrent) this.order.expect(this.expected);

@@ -14,9 +14,11 @@ import type { Call, Maker, OpenCall, Own } from "./calls.js";
 import type { LoopState } from "./changes/restorer.js";
 import { Restorer } from "./changes/restorer.js";
 import type { RunContext } from "./context.js";
+import { decideAfterStop } from "./decisions.js";
+import type { Facts } from "./facts.js";
 import { HandOver } from "./hand-overs.js";
 import { Notices } from "./notices.js";
-import { type Effect, Path } from "./path.js";
+import { Path } from "./path.js";
 import { Replay } from "./replay.js";
 import type { Calls } from "./unawaited.js";
 
@@ -55,16 +57,12 @@ const scopes = new AsyncLocalStorage<Scope>();
 
 export class RunState {
   readonly path: Path;
+  readonly facts: Facts;
   readonly approvals: Approvals;
   readonly handOver: HandOver = new HandOver(this);
   readonly replay: Replay;
   readonly notices: Notices;
   readonly restorer: Restorer;
-  /** The effects that this attempt has put in doubt, by their keys. */
-  readonly inDoubt = new Map<string, Effect>();
-  hasRepeatedStepSinceDoubt = false;
-  /** The keys of the effects that have returned. */
-  readonly finished = new Set<string>();
   /** The ids of the tool calls whose errors the model was told. It may try their work again. */
   readonly abandoned = new Set<string>();
   /** The ids of the calls directly around an effect that an operator has settled as done. */
@@ -77,7 +75,6 @@ export class RunState {
   readonly arguments = new Map<string, string>();
   /** The identities that effects have given their own arguments by changing them. */
   readonly mutated = new Set<string>();
-  #whyNoEffects = "";
   readonly #root: Scope = { state: this, inside: [], taken: new Map() };
   readonly #makers = new Map<string, Maker>();
   readonly #rejected = new Map<unknown, Failure>();
@@ -88,6 +85,7 @@ export class RunState {
     readonly observer: CallObserver,
   ) {
     this.path = new Path(context);
+    this.facts = this.path.facts;
     this.approvals = new Approvals(context, this.path);
     this.replay = new Replay(context, this.path);
     this.notices = new Notices(context);
@@ -200,17 +198,19 @@ export class RunState {
 
   /** Lets no further effect start, because the handler gets an error that an undisturbed run would not get. */
   stopEffects(why: string): void {
-    this.#whyNoEffects ||= why;
-    this.path.claimHold(why); // The handler now leaves its path for a known reason, which needs no second hold.
+    this.facts.whyNoEffects ||= why;
+    this.facts.claimHold(why); // The handler now leaves its path for a known reason, which needs no second hold.
   }
 
   get hasStoppedEffects(): boolean {
-    return Boolean(this.#whyNoEffects);
+    return Boolean(this.facts.whyNoEffects);
   }
 
   /** Throws after `stopEffects`. An effect that has begun may finish, with the calls inside it. */
   throwIfStopped(what: string): void {
-    if (!this.#whyNoEffects || this.approvals.hasBegun(this.scope.inside)) return;
-    throw new RecordUnknown(`${what} has not started, because ${this.#whyNoEffects}`, { reason: "RECORD_UNKNOWN" });
+    const isInEffect = this.approvals.hasBegun(this.scope.inside);
+    const { action, why } = decideAfterStop(this.facts, { isInEffect });
+    if (action === "run") return;
+    throw new RecordUnknown(`${what} has not started, because ${why}`, { reason: "RECORD_UNKNOWN" });
   }
 }

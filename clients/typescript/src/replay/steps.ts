@@ -1,6 +1,6 @@
 /** Steps: work that is expensive but safe to repeat, and whose result later attempts reuse. See docs/reference/steps-and-effects.md. */
 
-import { callId, numberedStepSuffix, runKey } from "../base/codec/keys.js";
+import { numberedStepSuffix, runKey } from "../base/codec/keys.js";
 import { readChanges, readResult, storeResult } from "../base/codec/results.js";
 import { errorText, NOT_STORED_BYTES_MAX, quoted, shorten } from "../base/descriptions.js";
 import { RunEnded } from "../base/errors.js";
@@ -12,8 +12,9 @@ import type { Call, Maker, Own } from "./calls.js";
 import { watchArguments } from "./changes/arguments.js";
 import type { RunContext } from "./context.js";
 import { persistInRun } from "./context.js";
+import { decideStep } from "./decisions.js";
+import { show } from "./facts.js";
 import { loadFromRecord, saveAsRecord } from "./older-steps.js";
-import { show } from "./path.js";
 import type { RunState } from "./state.js";
 import { Turn } from "./turns.js";
 
@@ -51,26 +52,31 @@ export async function performStep<T>(state: RunState, call: Call<T>, key: string
 }
 
 export function performInTurn<T>(state: RunState, call: Call<T>, key: string, turn?: Turn, check?: Check): Promise<T> {
-  const { context, path, steps, replay, handOver } = state;
+  const { context, facts, path, steps, replay, handOver } = state;
   const { log } = context;
   const name = quoted(call.name);
   const step = steps.get(key) ?? { ended: Promise.resolve() };
   steps.set(key, step);
 
-  async function loadOrCall(own: Own): Promise<T> {
+  async function loadOrPerform(own: Own): Promise<T> {
     check?.(step.first);
     const { result, savedMs = 0n, position = 0n } = await loadStep(state, key);
     const found = result && read(result);
-    if (found) {
-      path.replayed.add(callId(key));
+    const decision = decideStep({ wasSaved: savedMs > 0n, isUsable: found !== undefined });
+    if (decision.action === "replay") {
+      facts.noteReplay(key);
       turn?.noteStored(savedMs, position);
       state.observer.hasReplayed = true;
       if (call.shown) context.callLog.current.state = CallState.REUSED;
       await turn?.changes?.load(readChanges(result));
-      return remember(found.value);
+      return remember(found?.value as T);
     }
-    if (savedMs) path.noteStepLost(savedMs);
+    if (decision.isLoss) facts.noteStepLost(savedMs);
     await call.onMissing?.(savedMs);
+    return await perform(own, !decision.isLoss);
+  }
+
+  async function perform(own: Own, isNew: boolean): Promise<T> {
     if (replay.outdated.size) state.throwIfStopped(name);
     if (turn?.mayBeConfused) await replay.save();
     if (!call.isWrapper) await turn?.changes?.catchUp();
@@ -78,16 +84,16 @@ export function performInTurn<T>(state: RunState, call: Call<T>, key: string, tu
     context.throwIfEnded();
     const started = performance.now();
     const hasChanged = call.given && watchArguments(call.given);
-    const value = await own(() =>
-      new RequestLog().observe(() => (turn ? turn.invoke(call.work) : state.enter(key, call.work))),
-    );
+    const invoke = () => (turn ? turn.invoke(call.work) : state.enter(key, call.work));
+    const value = await own(() => new RequestLog().observe(invoke));
     if (hasChanged?.(value, state.scope.loop?.roots)) {
       state.notices.add(CallNotice.STATE_NOT_RESTORED, { ...call.description, key });
       handOver.hasUnstoredChanges = true;
     }
     await handOver.beforeSaving(key);
     state.throwIfRejected(key); // A replay of this step would skip the call that was rejected.
-    return call.keeps?.(value) === false ? value : keep(value, performance.now() - started, !savedMs);
+    if (call.keeps?.(value) === false) return value;
+    return keep(value, performance.now() - started, isNew);
   }
 
   function read(result: Uint8Array): { value: T } | undefined {
@@ -107,7 +113,8 @@ export function performInTurn<T>(state: RunState, call: Call<T>, key: string, tu
       const result = turn?.changes?.attachTo(stored.bytes) ?? stored.bytes;
       // A tool that ran again could act, although the model was told that it had failed.
       const whyLost = !call.isWrapper && turn?.changes?.whyLost;
-      whyNot = whyLost ? `its changes to the context are lost: ${whyLost}` : await save(context, { ...fields, result });
+      if (whyLost) whyNot = `its changes to the context are lost: ${whyLost}`;
+      else whyNot = await save(context, { ...fields, result });
       replay.hasNewStep ||= !whyNot && isNew;
       if (!whyNot) return remember(stored.value);
     }
@@ -125,7 +132,8 @@ export function performInTurn<T>(state: RunState, call: Call<T>, key: string, tu
   }
 
   return state.watch(call, CallKind.STEP, key, turn, (own) => {
-    const result = step.ended.then(() => loadOrCall(own));
+    // Concurrent calls with one key take turns, so that the later ones get the first one's result.
+    const result = step.ended.then(() => loadOrPerform(own));
     step.ended = result.then(
       () => {},
       () => {},

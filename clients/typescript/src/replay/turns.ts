@@ -6,12 +6,14 @@ import { callId } from "../base/codec/keys.js";
 import { ApprovalRejected, RecordFailed, RecordUnknown } from "../base/errors.js";
 import { Recording } from "./call-changes.js";
 import type { Call, OpenCall } from "./calls.js";
+import { decideFailedCall, isOutdated, isStillInDoubt } from "./decisions.js";
+import { show } from "./facts.js";
 import { holdPath } from "./holds.js";
-import { type Entry, hasFailed, holdsNumber, isNewWork, type Outcome, Owed } from "./journal/entries.js";
+import { type Entry, hasFailed, holdsNumber, isNewWork, type Outcome } from "./journal/entries.js";
 import type { Journal } from "./journal/journal.js";
 import { Trail } from "./journal/trails.js";
 import { type Position, positionOf, Rank } from "./order.js";
-import { holdError, show } from "./path.js";
+import { holdError } from "./path.js";
 import type { Replay } from "./replay.js";
 import { digestSite, listCauses } from "./reporting/stacks.js";
 import type { RunState, Scope } from "./state.js";
@@ -37,6 +39,7 @@ export class Turn implements OpenCall {
   #key: string;
   #position: Position = [Rank.NEW];
   #children: Entry[] = [];
+  /** The recorded error, if the call is to throw it again. A failed call without one is held. */
   #rebuilt: Rebuilt | undefined;
   #started = 0;
   #lastInnerStart = 0;
@@ -76,7 +79,7 @@ export class Turn implements OpenCall {
     }
     this.#claim(exact ?? journal.guess(this.#group, this.trail));
     this.#open();
-    if (hasFailed(this.entry)) this.#rebuildError();
+    if (hasFailed(this.entry)) this.#decideAboutError();
     this.entry.bare = numbering?.isBare ?? false;
     // The claim has ended the number's reservation, so no other call may come in between. A replayed error needs none.
     if (numbering && !hasFailed(this.entry)) this.#takeNumber(numbering.taken);
@@ -115,41 +118,44 @@ export class Turn implements OpenCall {
     }
     this.#journal.needsSaving ||= this.#journal.isConcurrent;
     this.#replay.open.set(entry, now());
-    entry.late_ms = trail.isLate ? entry.late_ms || overlapMs || 1 : 0;
+    if (!trail.isLate) entry.late_ms = 0;
+    else if (!entry.late_ms) entry.late_ms = overlapMs || 1;
     entry.inside = this.#scope.inside.join("/");
     for (const each of this.#ancestors) each.#lastInnerStart = this.#started;
   }
 
-  /** Decides whether the recorded error is thrown again, or the call is made after all. */
-  #rebuildError(): void {
+  #decideAboutError(): void {
     const { entry, state } = this;
     if (this.#isStillInDoubt) return;
-    this.#rebuilt = decodeError(entry.error, state, (part) => {
-      const why = `the handler uses ${part} of an earlier attempt's error of ${show(this.call.description)}, which is not stored`;
-      void state.context.track(holdPath(state, { ...this.call.description, key: this.#key }, why));
-      return holdError(why);
+    const rebuilt = decodeError(entry.error, state, (part) => this.#holdForMissingPart(part));
+    const { action } = decideFailedCall(state.facts, entry, {
+      isRebuilt: rebuilt !== undefined,
+      lacksParts: !rebuilt?.isComplete,
+      isRejection: rebuilt?.error instanceof ApprovalRejected,
+      isOvercome: this.#replay.overcome.has(entry),
+      isInEffect: state.approvals.hasBegun(this.#scope.inside),
     });
-    const isAllowed = this.#isOutdated || state.path.isCleared(BigInt(entry.failed_token));
-    // An attempt that throws an outdated error is stopped, which would leave an enclosing effect in doubt.
-    const wouldStopEffect = this.#isOutdated && state.approvals.hasBegun(this.#scope.inside);
-    // A retry may have changed the arguments. If not, the decision still rejects the call.
-    const mayAskAgain = this.#rebuilt?.error instanceof ApprovalRejected && entry.owed >= Owed.CALL;
-    if (!wouldStopEffect && !mayAskAgain && !(isAllowed && !this.#rebuilt?.isComplete)) return;
+    if (action === "replay") this.#rebuilt = rebuilt;
+    if (action === "run") this.#tryAgain();
+  }
+
+  #holdForMissingPart(part: string): RecordUnknown {
+    const { state, call } = this;
+    const why = `the handler uses ${part} of an earlier attempt's error of ${show(call.description)}, which is not stored`;
+    void state.context.track(holdPath(state, { ...call.description, key: this.#key }, why));
+    return holdError(why);
+  }
+
+  #tryAgain(): void {
+    const { entry } = this;
     this.#replay.order.forget(entry);
     this.#position = this.#newPosition;
     this.#isRecorded = false;
     entry.outcome = "open";
   }
 
-  /** Such a call is made, because the cluster must learn that this run has skipped the effect. */
   get #isStillInDoubt(): boolean {
-    return this.entry.doubt && this.state.path.isInDoubt(this.#key);
-  }
-
-  /** True if an operator has settled the recorded error since, or has retried the success that had it. */
-  get #isOutdated(): boolean {
-    const wasRetried = this.entry.failed_token <= this.state.context.message.succeededToken;
-    return this.entry.doubt || (wasRetried && !this.#replay.overcome.has(this.entry));
+    return isStillInDoubt(this.state.facts, this.entry, this.#key);
   }
 
   /** Numbers the call among the identical calls of its step. */
@@ -161,7 +167,7 @@ export class Turn implements OpenCall {
       while (!isFree(entry.number)) entry.number++;
     }
     taken.add(entry.number);
-    this.state.hasRepeatedStepSinceDoubt ||= entry.number > 0 && this.state.inDoubt.size > 0;
+    this.state.facts.hasRepeatedStepSinceDoubt ||= entry.number > 0 && this.state.facts.doubts.size > 0;
     this.#journal.needsSaving ||= entry.number > 0;
     this.hasNumber = true;
   }
@@ -180,16 +186,23 @@ export class Turn implements OpenCall {
     const { loop } = this.#scope;
     const [parent] = this.#ancestors;
     this.changes = loop && new Recording(state, { ...this.call.description, key }, loop, parent?.changes);
-    const working = hasFailed(entry) && !this.#isStillInDoubt ? this.#failAgain() : work();
+    const failsAgain = hasFailed(entry) && !this.#isStillInDoubt;
+    const working = failsAgain ? this.#failAgain() : work();
     const ending: Ending<T> = await working.then(
       (value) => ({ value }),
       (error) => ({ error }),
     );
     const outcome = this.#replaysError ? entry.outcome : this.#classify(ending);
     const isNewError = outcome === "error" && !this.#replaysError && this.#replay.isOn;
-    const encoded = isNewError && "error" in ending ? await encodeError(ending.error) : "";
-    if (isNewError) entry.patches = this.changes?.encode((text) => Buffer.byteLength(encoded + text)) ?? "";
-    if (!this.#replaysError) for (const child of this.#journal.listChildren(entry)) order.forget(child);
+    let encoded = "";
+    if (isNewError && "error" in ending) {
+      encoded = await encodeError(ending.error);
+      entry.patches = this.changes?.encode((text) => Buffer.byteLength(encoded + text)) ?? "";
+    }
+    if (!this.#replaysError) {
+      // The recorded calls inside this one can no longer come, so no outcome may wait for them.
+      for (const child of this.#journal.listChildren(entry)) order.forget(child);
+    }
     await state.path.blocked([...this.#scope.inside, entry.call], order.turn(this.#position));
     // A recorded outcome stays if this attempt was cut short.
     if (!this.#isRecorded || outcome !== "open") this.#record(ending, outcome, encoded);
@@ -237,9 +250,10 @@ export class Turn implements OpenCall {
     if (this.changes) await this.changes.load(entry.patches);
     this.#passChildren();
     this.#replaysError = true;
-    state.path.noteFailure([entry, ...this.#children].map((each) => each.call));
+    state.facts.noteFailure([entry, ...this.#children].map((each) => each.call));
     this.#replay.replayed.add(entry);
-    if (this.#isOutdated) this.#replay.outdated.add(entry);
+    const isOvercome = this.#replay.overcome.has(entry);
+    if (isOutdated(state.facts, entry, { isOvercome })) this.#replay.outdated.add(entry);
     this.ownErrors.add(this.#rebuilt.error);
     throw this.#rebuilt.error;
   }
@@ -250,7 +264,8 @@ export class Turn implements OpenCall {
     const isStoredAnswer = error instanceof RecordFailed || error instanceof ApprovalRejected;
     if (!this.ownErrors.has(error)) return isStoredAnswer ? "result" : "open";
     const isKept = this.call.keepsError?.(error) ?? this.call.isWrapped;
-    return isKept && this.state.context.valid && !this.state.findRejection(this.#key) ? "error" : "open";
+    const wasCutShort = !this.state.context.valid || this.state.findRejection(this.#key) !== undefined;
+    return isKept && !wasCutShort ? "error" : "open";
   }
 
   #record(ending: Ending<unknown>, outcome: Outcome, encoded: string): void {
@@ -267,9 +282,14 @@ export class Turn implements OpenCall {
     const { owed } = entry;
     this.#journal.end(entry, this.#started);
     if (state.hasStoppedEffects) entry.owed = owed; // A stopped attempt takes branches that the next one does not.
-    if (!("error" in ending)) return;
-    if (outcome === "error") this.#absorbInnerErrors(ending.error);
-    this.#replay.thrown.set(ending.error, [...(this.#replay.thrown.get(ending.error) ?? []), entry]);
+    if ("error" in ending) this.#noteThrown(ending.error, outcome);
+  }
+
+  #noteThrown(error: unknown, outcome: Outcome): void {
+    const { entry, state } = this;
+    if (outcome === "error") this.#absorbInnerErrors(error);
+    const earlierCalls = this.#replay.thrown.get(error) ?? [];
+    this.#replay.thrown.set(error, [...earlierCalls, entry]);
     if (!this.#replay.outdated.has(entry)) return;
     // This attempt only finds out which calls follow the error. The next one gets the call's real outcome.
     const why = `the next attempt continues after ${show(this.call.description)}`;

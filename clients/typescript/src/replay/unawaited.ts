@@ -41,9 +41,10 @@ export class Calls {
 
   /** True while a success would drop work: a call that nothing has awaited, or one of a wrapped function. */
   get unfinished(): boolean {
-    return [...this.running].some((call) =>
-      call.kind === "method" ? this.unawaited.has(call) : call.kind !== "checkpoint",
-    );
+    return [...this.running].some((call) => {
+      if (call.kind === "method") return this.unawaited.has(call);
+      return call.kind !== "checkpoint";
+    });
   }
 
   get hasCommand(): boolean {
@@ -72,7 +73,8 @@ export class Calls {
     this.running.add(call);
     void this.attempt.track(settled.then(() => this.running.delete(call)));
     this.unawaited.add(call);
-    if (!(this.#returned && kind === "effect")) watched.onUse = () => void this.unawaited.delete(call);
+    const isEffectAfterReturn = this.#returned && kind === "effect";
+    if (!isEffectAfterReturn) watched.onUse = () => void this.unawaited.delete(call);
     return watched;
   }
 }

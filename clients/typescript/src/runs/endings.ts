@@ -9,9 +9,9 @@
 import { callId } from "../base/codec/keys.js";
 import { RecordInProgress, TenureError } from "../base/errors.js";
 import { CallNotice } from "../base/generated/tenure/v1/job_pb.js";
+import { decideReturn, listSkipped } from "../replay/decisions.js";
 import { holdPath, putInDoubt } from "../replay/holds.js";
 import { type Entry, hasFailed, isNewWork, Owed } from "../replay/journal/entries.js";
-import { show } from "../replay/path.js";
 import type { Replay } from "../replay/replay.js";
 import { listCauses } from "../replay/reporting/stacks.js";
 import type { RunState } from "../replay/state.js";
@@ -21,18 +21,17 @@ import { needsRehearsal } from "./rehearsals.js";
 
 /** Throws if the handler has returned without an effect that it has to reach, because that work may be half done. */
 export async function checkSuccess(state: RunState): Promise<void> {
-  const { context, path, replay } = state;
+  const { context, facts, replay } = state;
   if (!context.message.hasPath || state.approvals.requests.size) return;
   await replay.load();
-  const missing = replay.isOn && (path.findMissing() ?? path.findHalfDone(replay.journal.stops.values()));
-  if (missing) throw await holdPath(state, missing.record, missing.why);
-  for (const record of replay.isOn ? path.listAbandoned() : []) {
-    const why = `the last try of ${show(record)} has an unknown outcome, and the handler has returned without calling it again`;
-    await putInDoubt(context, record, why).catch((error) => {
+  const holds = replay.isOn ? decideReturn(facts, replay.journal.stops.values()) : [];
+  for (const { about, why, holdsPath } of holds) {
+    if (holdsPath) throw await holdPath(state, about, why);
+    await putInDoubt(context, about, why).catch((error) => {
       if (!(error instanceof RecordInProgress)) throw error; // Another occurrence has taken the effect over.
     });
   }
-  for (const record of path.listSkipped()) state.notices.add(CallNotice.SKIPPED, record);
+  for (const record of listSkipped(facts)) state.notices.add(CallNotice.SKIPPED, record);
 }
 
 /** Saves the journal for the next attempt. Returns true if that should start at once, and this one not count. */
@@ -44,15 +43,35 @@ export async function closeJournal(
   const { replay } = state;
   const { journal } = replay;
   if (!replay.isOn || state.context.remainingMs() <= 0) return false;
-  journal.isUncounted =
-    needsRehearsal(state) || (failure !== undefined && releaseErrors(state, failure.error, providers));
+  let isUncounted = needsRehearsal(state);
+  if (failure && !isUncounted) isUncounted = releaseErrors(state, failure.error, providers);
+  journal.isUncounted = isUncounted;
   releaseInsideDoubts(state);
   journal.needsSaving ||= replay.hasPages && journal.entries.size > 0;
-  if (!failure && !state.approvals.requests.size && ![...journal.entries.values()].some(hasFailed)) return false;
+  const mayContinue = failure || state.approvals.requests.size > 0 || [...journal.entries.values()].some(hasFailed);
+  if (!mayContinue) return false;
   // If this fails, the saved pages still cover every effect, as they do after a crash.
-  return (await replay.save().catch(() => false)) && journal.isUncounted;
+  const isSaved = await replay.save().catch(() => false);
+  return isSaved && journal.isUncounted;
 }
 
+/** The calls that have thrown in an attempt whose handler has failed. One call can be in several lists. */
+interface Failures {
+  /** The handler has let their errors through, or has thrown its own with them as its cause. */
+  ending: Entry[];
+  /** Those of them that have not just collected the replayed errors of the calls inside them. */
+  passedOn: Entry[];
+  /** No call can have depended on their errors. */
+  uncaught: Set<Entry>;
+  /** Their errors were replayed, and the handler has continued without their results. */
+  caught: Entry[];
+  /** True if a call was really tried in this attempt, and has failed. */
+  hasNew: boolean;
+  /** True if the handler has failed by itself, and not through a call or Tenure. */
+  isOwnFailure: boolean;
+}
+
+/** Marks the failed calls that the next attempt tries again. Returns true if this attempt does not count. */
 function releaseErrors(state: RunState, error: unknown, providers: ProviderErrors): boolean {
   const { replay, path } = state;
   const { journal } = replay;
@@ -61,38 +80,46 @@ function releaseErrors(state: RunState, error: unknown, providers: ProviderError
     journal.release(replay.outdated, Owed.ARGUMENTS, path.withOtherArguments);
     return true;
   }
-  const ending = listCauses(error).flatMap((each) => replay.thrown.get(each) ?? []);
-  const uncaught = listUncaught(replay, ending);
-  const overcome = journal.findOvercome();
-  // A step that collects the failures of the calls inside it is like a handler that does.
-  const aroundReplayed = new Set([...replay.replayed].flatMap((each) => each.inside.split("/")));
-  const isNew = (each: Entry) => !replay.replayed.has(each) && !aroundReplayed.has(each.call);
-  const passedOn = ending.filter((each) => !aroundReplayed.has(each.call));
-  const isFromACall = passedOn.some((each) => uncaught.has(each));
-  const isOwnFailure = !isFromACall && !state.inDoubt.size && !isStop(state, error, ending, providers);
-  const replayed = [...replay.replayed].filter((each) => !uncaught.has(each));
-  let caught = replayed.filter((each) => !overcome.has(each) || ending.includes(each));
-  // A batch whose items start with the same step looks like a retry loop. It needs an operator's retry.
-  if (!caught.length && state.context.message.retries && !isDeferred(error, providers))
-    caught = replayed.filter((each) => each.bare);
+  const failures = classifyFailures(state, error, providers);
   // New effects can shrink the work list, so only an attempt without progress shows which calls are owed.
-  const chosen = isOwnFailure
-    ? chooseReleased(replay, caught, passedOn)
-    : caught.filter((each) => ending.includes(each));
-  const released = hasProgressed(replay) ? [] : chosen;
-  journal.release([...uncaught].filter(hasFailed), Owed.BESIDE);
+  const released = hasProgressed(replay) ? [] : chooseReleased(replay, failures);
+  journal.release([...failures.uncaught].filter(hasFailed), Owed.BESIDE);
   journal.release(released, Owed.ARGUMENTS, path.withOtherArguments);
   const followsUncounted = journal.lastPage?.uncounted ?? false;
-  // Calls that keep failing must use up the attempts.
-  if (followsUncounted && [...replay.thrown.values()].flat().some(isNew)) return false;
-  if (released.length || ending.some((each) => replay.replayed.has(each))) return true;
+  if (followsUncounted && failures.hasNew) return false; // Calls that keep failing must use up the attempts.
+  if (released.length || failures.ending.some((each) => replay.replayed.has(each))) return true;
   // A batch may have recovered from its last failures, which no effect had followed, and not yet tried the others.
-  return isOwnFailure && caught.length > 0 && replay.hasRetried && !isDeferred(error, providers) && !followsUncounted;
+  const hasTriedAPart = failures.isOwnFailure && failures.caught.length > 0 && replay.hasRetried;
+  return hasTriedAPart && !isDeferred(error, providers) && !followsUncounted;
+}
+
+function classifyFailures(state: RunState, error: unknown, providers: ProviderErrors): Failures {
+  const { replay } = state;
+  const ending = listCauses(error).flatMap((each) => replay.thrown.get(each) ?? []);
+  const uncaught = listUncaught(replay, ending);
+
+  // A step that collects the failures of the calls inside it is like a handler that does, so its error is left out.
+  const collectors = new Set([...replay.replayed].flatMap((each) => each.inside.split("/")));
+  const thrown = [...replay.thrown.values()].flat();
+  const hasNew = thrown.some((each) => !replay.replayed.has(each) && !collectors.has(each.call));
+  const passedOn = ending.filter((each) => !collectors.has(each.call));
+  const isFromACall = passedOn.some((each) => uncaught.has(each));
+  const isOwnFailure = !isFromACall && !state.facts.doubts.size && !isStop(state, error, ending, providers);
+
+  const overcome = replay.journal.findOvercome();
+  const replayed = [...replay.replayed].filter((each) => !uncaught.has(each));
+  let caught = replayed.filter((each) => !overcome.has(each) || ending.includes(each));
+  if (!caught.length && state.context.message.retries && !isDeferred(error, providers)) {
+    // A batch whose items start with the same step looks like a retry loop. It needs an operator's retry.
+    caught = replayed.filter((each) => each.bare);
+  }
+  return { ending, passedOn, uncaught, caught, hasNew, isOwnFailure };
 }
 
 /** Returns the errors to try again. A handler that throws a call's error has said which place it is about. */
-function chooseReleased(replay: Replay, caught: Entry[], ending: Entry[]): Entry[] {
-  const thrown = ending.filter(hasFailed);
+function chooseReleased(replay: Replay, { caught, ending, passedOn, isOwnFailure }: Failures): Entry[] {
+  if (!isOwnFailure) return caught.filter((each) => ending.includes(each));
+  const thrown = passedOn.filter(hasFailed);
   return thrown.length ? listAlike(replay, caught, thrown) : caught;
 }
 
@@ -107,8 +134,8 @@ function listAlike(replay: Replay, errors: Entry[], thrown: Entry[]): Entry[] {
 }
 
 /** Releases the errors with which an effect's function has failed again. A person decides whether it runs again. */
-function releaseInsideDoubts({ replay, inDoubt }: RunState): void {
-  const doubts = new Set([...inDoubt.keys()].map(callId));
+function releaseInsideDoubts({ replay, facts }: RunState): void {
+  const doubts = new Set([...facts.doubts.keys()].map(callId));
   const inside = [...replay.replayed].filter((each) => each.inside.split("/").some((id) => doubts.has(id)));
   const errors = inside.filter((each) => hasFailed(each) && !replay.overcome.has(each));
   if (errors.length && !hasProgressed(replay)) replay.journal.release(errors, Owed.CALL);

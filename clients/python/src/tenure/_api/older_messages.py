@@ -47,7 +47,8 @@ async def choose_effect(run: RunState, driver: Driver, present: Definition, argu
         return present
     released = present.with_generated_ids()
     is_readable = present.has_key and type(identity.which) in (str, int)
-    key = run.key(f"{present.name}/{identity.which if is_readable else identity.digest[:FINGERPRINT_DIGITS]}")
+    which = identity.which if is_readable else identity.digest[:FINGERPRINT_DIGITS]
+    key = run.key(f"{present.name}/{which}")
     if _is_decided(run, key, released, arguments):
         return released
     if identity.digest == present.identify(*arguments).digest:
@@ -56,7 +57,7 @@ async def choose_effect(run: RunState, driver: Driver, present: Definition, argu
         is_new = await run.path.is_new(driver, Call(key))
     except errors.TenureError as error:
         raise run.reject(error) from None
-    return present if is_new and run.path.find_record(key) is None else released
+    return present if is_new and run.facts.effects.get(key) is None else released
 
 
 def _identify(present: Definition, arguments: Arguments) -> Identity | None:

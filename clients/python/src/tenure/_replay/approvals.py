@@ -1,10 +1,9 @@
 """The approval of one call of an effect.
 
 Rules (requirement 18 of docs/reference/protocol.md)
-  * A decision is about one effect with exactly the arguments that the approver saw. Every later attempt gets it.
+  * A verdict is about one effect with exactly the arguments that the approver saw. Every later attempt gets it.
     The public plain data of ``self`` counts as an argument.
-  * Once a person has decided about an effect, other arguments always ask, even below the effect's threshold.
-  * A call without a decision makes its run *wait*: no new effect starts, and the run's report files all requests,
+  * A call without a verdict makes its run *wait*: no new effect starts, and the run's report files all requests,
     whatever the handler returns or raises.
   * A waiting call raises only once the run's other calls have finished, because the exception may cancel them.
     After that, no step starts and no checkpoint is saved, because it might rest on the missing result.
@@ -19,7 +18,9 @@ from typing import NamedTuple
 
 from tenure import errors
 from tenure._base.notices import warn_once
+from tenure._replay import decisions
 from tenure._replay.calls import Call
+from tenure._replay.decisions import Action
 from tenure._replay.drivers import Driver
 from tenure._replay.identity.arguments import digest, exactly
 from tenure._replay.identity.instances import plain_data, public_attributes
@@ -39,10 +40,12 @@ CHANGES_OF_SELF_MAX = 3
 KEY_PART_DIGITS = 32
 
 
-class _Action(NamedTuple):
+class _Subject(NamedTuple):
+    """A call with exactly the arguments that an approver sees."""
+
     key: str
     arguments: Mapping[str, object]
-    decision: job_pb2.ActionDecision | None
+    verdict: job_pb2.ActionDecision | None
 
 
 class Approval:
@@ -63,64 +66,67 @@ class Approval:
     async def check(self, driver: Driver) -> None:
         """Return if the call may start with its present arguments. Raises ApprovalRejected or AwaitingApproval."""
         run = self._state
-        is_needed = await self._apply_option(driver) or any(each.effect == self._call.key for each in self._answers())
-        if not is_needed:
+        is_required = await self._apply_option(driver)
+        if not decisions.needs_approval(self._call.key, run.decisions.values(), is_required=is_required):
             self.check_not_rejected()
             return
         try:
-            action = self._find_action()
-            shown = json.dumps(exactly(action.arguments), ensure_ascii=False)
+            subject = self._find_subject()
+            shown = json.dumps(exactly(subject.arguments), ensure_ascii=False)
         except (TypeError, ValueError, RecursionError) as error:
             message = f"the arguments of {self._call.name} cannot be shown to an approver ({error})"
             raise run.reject(errors.UnsupportedType(f"{message}. Pass only plain data")) from None
-        if action.decision is None:
-            self._check_self_is_stable(action.key)
-            self._request(action.key, shown.encode(errors="backslashreplace").decode())
-        elif not action.decision.approved:
-            raise _rejection(self._call, action.decision)
+        action = decisions.decide_approval(subject.verdict, is_needed=True).action
+        if action is Action.WAIT:
+            self._check_self_is_stable(subject.key)
+            self._request(subject.key, shown.encode(errors="backslashreplace").decode())
+        elif action is Action.REPLAY:
+            assert subject.verdict is not None
+            raise _rejection(self._call, subject.verdict)
 
     def check_not_rejected(self) -> None:
         """Raise ApprovalRejected if exactly this call was rejected, even if other arguments were approved later."""
         if all(each.approved for each in self._state.decisions.values()):
             return
         try:
-            decision = self._find_action().decision
+            verdict = self._find_subject().verdict
         except (TypeError, ValueError, RecursionError):
             return  # Nobody can have seen these arguments.
-        if decision is not None and not decision.approved:
-            raise _rejection(self._call, decision)
+        if decisions.decide_approval(verdict, is_needed=False).action is Action.REPLAY:
+            assert verdict is not None
+            raise _rejection(self._call, verdict)
 
     async def _apply_option(self, driver: Driver) -> bool:
         if not callable(self._is_needed):
             return self._is_needed
         answer, error, cancelled = await driver.call(self._is_needed)
-        if failure := cancelled or error:
+        failure = cancelled or error
+        if failure:
             raise failure
         if answer is None:
             message = "the approval function of %s has returned None, so nobody is asked. Return True or False"
             warn_once(message, self._call.name)
         return bool(answer)
 
-    def _answers(self) -> list[job_pb2.ActionDecision]:
-        """Return the decisions that a person has made, as opposed to expiries."""
-        return [each for each in self._state.decisions.values() if each.approved or each.actor]
-
-    def _find_action(self) -> _Action:
+    def _find_subject(self) -> _Subject:
         effect = self._call.key
-        decisions = self._state.decisions
+        verdicts = self._state.decisions
         named, instance = self._arguments()
         data = plain_data(public_attributes(instance))
         key = digest([effect, named])
         if data:
             key = digest([key, sorted(data)])[:KEY_PART_DIGITS] + digest(data)[:KEY_PART_DIGITS]
-        decision = decisions.get(key)
-        if decision is None and instance is not None:
-            released = decisions.get(released_action_key(effect, named, instance))
-            decision = None if released is None or released.effect else released
-        return _Action(key, {"self": data, **named} if data else named, decision)
+        verdict = verdicts.get(key)
+        if verdict is None and instance is not None:
+            released = verdicts.get(released_action_key(effect, named, instance))
+            if released is not None and not released.effect:  # Only an older release has left the effect out.
+                verdict = released
+        shown = {"self": data, **named} if data else named
+        return _Subject(key, shown, verdict)
 
     def _check_self_is_stable(self, key: str) -> None:
-        count = sum(each.key.startswith(key[:KEY_PART_DIGITS]) for each in self._answers())
+        answers = filter(decisions.is_from_a_person, self._state.decisions.values())
+        count = sum(each.key.startswith(key[:KEY_PART_DIGITS]) for each in answers)
         if count >= CHANGES_OF_SELF_MAX:
             message = (
                 f"{self._call.name} was decided {count} times, but the public attributes of its object differ again. "
@@ -132,7 +138,8 @@ class Approval:
     def _request(self, key: str, arguments: str) -> None:
         run = self._state
         call = self._call
-        if acted := next((each for each in call.with_parents() if each.has_written), None):
+        acted = next((each for each in call.with_parents() if each.has_written), None)
+        if acted:
             message = f"{call.name} needs an approval, but {acted.name} has already acted, and would repeat that"
             raise run.reject(
                 errors.InvalidArgument(f"{message}. Put its request or command into an effect or a step of its own")
@@ -151,12 +158,12 @@ class Approval:
         raise run.reject(errors.AwaitingApproval(f"{call.name} waits for an approval"))
 
 
-def _rejection(call: Call, decision: job_pb2.ActionDecision) -> errors.ApprovalRejected:
-    facts = {"actor": decision.actor, "explanation": decision.reason}
-    if not decision.actor:
+def _rejection(call: Call, verdict: job_pb2.ActionDecision) -> errors.ApprovalRejected:
+    facts = {"actor": verdict.actor, "explanation": verdict.reason}
+    if not verdict.actor:
         message = f"{call.name} was not performed, because nobody approved it in time"
         return errors.ApprovalRejected(message, reason="APPROVAL_EXPIRED", facts=facts)
-    message = f"{call.name} was not performed, because {decision.actor} rejected it"
+    message = f"{call.name} was not performed, because {verdict.actor} rejected it"
     return errors.ApprovalRejected(
-        f"{message}: {decision.reason}" if decision.reason else message, reason="APPROVAL_REJECTED", facts=facts
+        f"{message}: {verdict.reason}" if verdict.reason else message, reason="APPROVAL_REJECTED", facts=facts
     )

@@ -14,6 +14,7 @@ from tenure._base.runtime.host_process.executors import pass_to_thread_pools
 from tenure._base.runtime.host_process.requests import OnRequestEnd, watch_requests
 from tenure._base.runtime.sent_requests import SentRequest
 from tenure._replay.changes.tracker import Change, Root, Watch
+from tenure._replay.facts import show
 from tenure._replay.observed_requests import ObservedRequests
 
 __all__ = ["Call", "LoopScope", "Numbers", "call_id", "current_call"]
@@ -57,7 +58,7 @@ class Numbers:
 
 
 class LoopScope(NamedTuple):
-    """What the calls inside an agent loop need to know about it. `Framework` describes the first two fields."""
+    """The facts about an agent loop that the calls inside it need. `Framework` describes the first two fields."""
 
     answers: tuple[type[Exception], ...] = ()
     contexts: tuple[type, ...] = ()
@@ -85,24 +86,22 @@ class Call:
         self.commands: set[object] = set()  # those that this call has started, or is about to start
         self.loop: LoopScope = LoopScope() if self.parent is None else self.parent.loop
         self.loops: dict[str, Any] = {}  # the numbering of the agent loops directly inside this call
-        # True for a tool call of a loop, and for an effect whose function was called.
-        self.is_tool = False
-        self.has_begun = False
+        self.is_tool = False  # True for a tool call of a loop
+        self.has_begun = False  # True for an effect whose function was called
         self.is_model = False  # True for a model call of a loop
         self.is_wrapper = False  # True for a tool call whose work is an inner step or effect
         self.has_settled_effect = False  # True if an operator has settled an effect directly inside it as done
         self.watch: Watch | None = None
         # As in `Watch`. A loop starts a new one in each turn.
         self.ended_tools: dict[str, list[Change]] = {} if self.parent is None else self.parent.ended_tools
-        self.is_abandoned = False  # True for a tool call whose failure the model is told
+        self.is_abandoned = False  # True for a tool call whose failure the model receives
         # The exception that the user's own function has raised, as opposed to an error of Tenure about this call.
         self.own_error: BaseException | None = None
         # The errors with which Tenure has rejected calls inside this one, by their keys.
         self.rejections: dict[str, BaseException] = {}
-        # ``blocked`` counts the effects at or below it that wait in path.py
         self.is_open = True
-        self.blocked = 0
-        self.is_observed = False
+        self.blocked = 0  # the number of effects at or below it that wait in path.py
+        self.is_observed = False  # True once its HTTP requests are recorded
         self.requests = ObservedRequests()
 
     def with_parents(self) -> Iterator[Call]:
@@ -114,14 +113,16 @@ class Call:
     @property
     def inside(self) -> str:
         """The ids of the enclosing calls, outermost first."""
-        return "/".join(call_id(each.key) for each in list(self.with_parents())[:0:-1][:DEPTH_MAX])
+        _, *parents = self.with_parents()
+        parents.reverse()
+        return "/".join(call_id(each.key) for each in parents[:DEPTH_MAX])
 
     @property
     def rejection(self) -> BaseException | None:
         return next(iter(list(self.rejections.values())), None)
 
     def __str__(self) -> str:
-        return f"{self.name or self.key} ({self.detail})" if self.detail else self.name or self.key
+        return show(self)
 
     # ---- HTTP requests -------------------------------------------------------------------------------------------
 

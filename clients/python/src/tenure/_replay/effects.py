@@ -1,12 +1,11 @@
 """The protocol of an effect: an action that happens once across all attempts at an occurrence.
 
 Rules
-  * An effect starts only if path.py admits it, and only if the run is still valid at the last moment.
+  * An effect starts only if decisions.py lets it, and only if the run is still valid at the last moment.
+  * Its record is committed as running before its function starts, so a crash after that leaves it in doubt.
   * A completed effect is recorded with its result, which every later call receives.
   * An effect that is known not to have happened can be tried again. error_policy.py decides what proves that.
   * Any other effect is in doubt. By default it is not repeated until someone records its real outcome.
-  * An undisturbed run never gets the doubt of an earlier attempt. A handler that catches it may turn to a fallback, so
-    no further effect starts in that attempt.
   * A lookup is called before each try that may not be the first, which includes every try after a restore.
 """
 
@@ -18,16 +17,19 @@ import shlex
 from collections.abc import Callable, Sized
 from contextlib import nullcontext
 from dataclasses import replace
-from typing import Any, cast
+from typing import Any
 
 from tenure import errors
 from tenure._base.notices import warn_once
 from tenure._base.text import shorten
+from tenure._replay import decisions
 from tenure._replay.approvals import Approval
 from tenure._replay.calls import Call, call_id, current_call
 from tenure._replay.changes.stored import detach
+from tenure._replay.decisions import Action
 from tenure._replay.definitions import Caller
 from tenure._replay.drivers import Driver
+from tenure._replay.facts import Lookup
 from tenure._replay.hand_overs import check_may_start, wait_for_cancellation
 from tenure._replay.idempotency import EffectOptions, keep, perform
 from tenure._replay.identity.arguments import NAME_BYTES_MAX
@@ -100,13 +102,13 @@ class Effect:
             value = await self._replay_or_perform(driver, check)
         except errors.ApprovalRejected as error:
             # A fallback may rest on it, even if a replay comes with other arguments. A stopped attempt starts none.
-            if error.actor and not state.why_no_effects:
+            if error.actor and not state.facts.why_no_effects:
                 call.own_error = error
             raise
         finally:
             if call.is_in_doubt:
-                state.doubts[call.key] = call
-        state.finished_effects.add(call.key)
+                state.facts.doubts[call.key] = call
+        state.facts.finished_effects.add(call.key)
         state.replay.has_new_effect |= call.has_begun
         self._turn.bind_earlier_errors()
         return value
@@ -117,58 +119,77 @@ class Effect:
         if self._approval is not None:
             self._approval.check_not_rejected()
         await self._compare_arguments(driver)
-        if call.has_job_scope and (elsewhere := await self._find_in_job(driver)) is not None:
-            return self._replay(await self._load_changes(driver, elsewhere), Admission(call.key))
+        if call.has_job_scope:
+            elsewhere = await self._find_in_job(driver)
+            if elsewhere is not None:
+                return self._replay(await self._load_changes(driver, elsewhere), Admission(call.key))
         self._check_not_stopped()
         await self._check_may_start(driver)
         # Ask before the record is begun, so that a crash cannot leave in doubt what was never approved.
-        if (self._approval is not None or state.requests) and await state.path.is_new(driver, call):
-            await self._check_approval(driver, is_late=True)
-        is_late = bool(state.requests)  # An effect that has come this far before the first request may continue.
+        may_wait = self._approval is not None or bool(state.requests)
+        if may_wait and await state.path.is_new(driver, call):
+            await self._check_approval(driver, is_after_request=True)
+        # An effect that has come this far before the first request may continue.
+        is_after_request = bool(state.requests)
         admission = await state.admit(driver, call)
-        earlier = state.path.find_record(admission.key)
+        begun = await self._begin_in_order(driver, admission)
+        if not isinstance(begun, Attempt):
+            return self._replay(await self._load_changes(driver, begun), admission)
+        return await self._start(driver, state_of(begun), check, is_after_request)
+
+    async def _begin_in_order(self, driver: Driver, admission: Admission) -> BeginResult:
+        """Begin the record, or get its answer, without overtaking the calls that an earlier attempt finished first."""
+        state = self._state
+        earlier = state.facts.effects.get(admission.key)
         is_stored = earlier is not None and earlier.state == dedup_pb2.RECORD_STATE_COMPLETED
-        if earlier is None or earlier.state == dedup_pb2.RECORD_STATE_RETRYABLE:
-            await self._turn.wait_for_state(driver, call)
+        if not state.facts.has_answer(admission.key):
+            await self._turn.wait_for_state(driver, self._call)
             await self._check_may_start(driver)  # The replica may have begun to stop during those waits.
         with state.replay.order.loading() if is_stored else nullcontext():
             begun = await driver.io(state.connection.io_thread, lambda: self._begin(admission), records.give_up)
         if earlier is not None and is_stored:
             self._turn.note_stored(earlier.ended_ms, earlier.ended_revision)
-        if not isinstance(begun, Attempt):
-            return self._replay(await self._load_changes(driver, begun), admission)
-        attempt = state_of(begun)
+        return begun
+
+    async def _start(
+        self, driver: Driver, attempt: AttemptState, check: Callable[[], None], is_after_request: bool
+    ) -> Any:
+        """Perform the effect as one that has begun, which a shutdown waits for."""
+        state = self._state
+        call = self._call
         attempt.owner = current_owner()
         state.callers[call.key] = self._caller
         state.observer.note_performed()
         try:
             with state.stopping.performing(call, attempt.owner, is_repeatable=self._options.owner_loss == "retry"):
-                return await self._perform(driver, attempt, check, is_late)
+                return await self._perform(driver, attempt, check, is_after_request)
         finally:
             if attempt.why_not_kept:
                 state.replay.note_unreplayable(f"the result of {call} is not kept ({attempt.why_not_kept})")
 
-    async def _perform(self, driver: Driver, attempt: AttemptState, check: Callable[[], None], is_late: bool) -> Any:
+    async def _perform(
+        self, driver: Driver, attempt: AttemptState, check: Callable[[], None], is_after_request: bool
+    ) -> Any:
         state = self._state
         call = self._call
         changes = self._turn.changes
         options = replace(self._options, attach_changes=changes.attach_to) if call.watch else self._options
-        if (found := await self._look_up(driver, attempt)) is not None:
+        found = await self._look_up(driver, attempt)
+        if found is not None:
             if not changes.has_changes:
                 changes.note_unknown()
-            state.path.note_replay(call.key)
+            state.facts.note_replay(call.key)
             state.replay.has_new_effect = True
             return await keep(driver, options, attempt, found)
         try:
-            await self._check_approval(driver, is_late)
+            await self._check_approval(driver, is_after_request)
             check()
-            if tool := next((each for each in call.with_parents() if each.is_abandoned), None):
-                raise errors.InvalidArgument(f"{call.name} has not started, because the tool {tool} has already failed")
+            self._check_tools_are_running()
             state.raise_if_cancelled()  # The process may have been frozen, or the job killed, in the meantime.
         except BaseException:
             state.connection.io_thread.post(attempt.give_up)
             raise
-        if state.message.attempt > 1 and attempt.number == 1 and not state.path.applies:
+        if state.message.attempt > 1 and attempt.number == 1 and not state.facts.has_path:
             warn_once(
                 "a later attempt has started a new effect with run.once or tenure.once. They do not notice if it "
                 "is an earlier effect with changed arguments, and would repeat it. @tenure.effect checks that"
@@ -179,6 +200,13 @@ class Effect:
         if given is not None:
             given.warn_if_changed()
         return value
+
+    def _check_tools_are_running(self) -> None:
+        """Reject an effect inside a tool whose failure the model has been given, because it may try that work again."""
+        call = self._call
+        for tool in call.with_parents():
+            if tool.is_abandoned:
+                raise errors.InvalidArgument(f"{call.name} has not started, because the tool {tool} has already failed")
 
     async def _load_changes(self, driver: Driver, begun: Known) -> Known:
         """Prepare to restore what the effect has changed in its loop's state. Return the outcome without that."""
@@ -193,11 +221,11 @@ class Effect:
     async def _compare_arguments(self, driver: Driver) -> None:
         state = self._state
         call = self._call
-        if not state.path.has_other_arguments(call):
+        if not decisions.has_other_arguments(state.facts, call):
             return
-        if cause := state.path.why_arguments_matter(call):
-            why = f"{cause}, and the effect {call} is now called with other arguments than when it happened"
-            raise await hold_path(state, driver, call, why)
+        decision = decisions.decide_other_arguments(state.facts, call, has_swapped_steps=state.path.has_swapped_steps)
+        if decision.action is Action.HOLD:
+            raise await hold_path(state, driver, call, decision.why)
         state.path.with_other_arguments.add(call_id(call.key))
         state.calls.notice(job_pb2.CALL_NOTICE_OTHER_ARGUMENTS, call.name, call.detail, call.key)
 
@@ -217,38 +245,24 @@ class Effect:
         assert not isinstance(found, Attempt)
         return found
 
-    def _has_outcome(self) -> bool:
-        state = self._state
-        key = self._call.key
-        earlier = state.path.find_record(key)
-        is_recorded = earlier is not None and earlier.state != dedup_pb2.RECORD_STATE_RETRYABLE
-        return is_recorded or key in state.doubts or key in state.finished_effects
-
     async def _check_may_start(self, driver: Driver) -> None:
-        if not self._has_outcome():
+        if not self._state.facts.has_outcome(self._call.key):
             await check_may_start(self._state, driver, self._call, self._turn)
 
     def _check_not_stopped(self) -> None:
         """Keep a new effect from starting if the handler may have taken a doubt for a failure."""
         state = self._state
         call = self._call
-        if self._has_outcome():
+        if state.facts.has_outcome(call.key):
             return
-        has_no_key = bool(call.arguments) and not call.key_definition
-        if has_no_key and any(map(self._may_retry, list(state.doubts.values()))):
+        if decisions.may_repeat_doubt(state.facts, call):
             state.stop_effects(f"a call of {call.name} is in doubt, and without key= the next may be the same work")
         state.check_not_stopped(call)
 
-    def _may_retry(self, doubt: Call) -> bool:
-        """Return whether this call may be a retry loop's next try of a doubt, as opposed to a batch's next item."""
-        own = self._call.arguments.split(".")[:-1]  # The last digest is that of ``self``.
-        shares_argument = not set(own).isdisjoint(doubt.arguments.split("."))
-        return doubt.name == self._call.name and (shares_argument or self._state.has_repeated_step_since_doubt)
-
-    async def _check_approval(self, driver: Driver, is_late: bool) -> None:
+    async def _check_approval(self, driver: Driver, is_after_request: bool) -> None:
         if self._approval is not None:
             await self._approval.check(driver)
-        if is_late:
+        if is_after_request:
             self._state.check_not_waiting(self._call)
 
     async def _begin(self, admission: Admission, *, peek: bool = False) -> BeginResult:
@@ -280,17 +294,21 @@ class Effect:
         except errors.TenureError as error:
             if error.reason == "EFFECT_CLAIMED":  # This is the call's answer, so the handler may skip the item.
                 self._call.own_error = error
-                state.path.note_not_begun(self._call)
+                state.facts.note_not_begun(self._call.key)
             raise
         if isinstance(begun, Attempt):
-            attempt = state_of(begun)
-            attempt.persistent = True
-            state.last_tries[attempt.key] = attempt.number
-            attempt.may_repeat |= state.message.restored and self._options.owner_loss == "retry"
-            unreported = state.connection.attempts
-            state.open_effects.difference_update([each for each in list(state.open_effects) if each not in unreported])
-            state.open_effects.add(attempt)
+            self._register(state_of(begun))
         return begun
+
+    def _register(self, attempt: AttemptState) -> None:
+        """Make a try one of the run's open effects, until the cluster has its outcome."""
+        state = self._state
+        attempt.persistent = True
+        state.last_tries[attempt.key] = attempt.number
+        attempt.may_repeat |= state.message.restored and self._options.owner_loss == "retry"
+        reported = [each for each in list(state.open_effects) if each not in state.connection.attempts]
+        state.open_effects.difference_update(reported)
+        state.open_effects.add(attempt)
 
     def _note_record(self, record: dedup_pb2.Record) -> None:
         self._recorded_arguments = record.placement.arguments
@@ -304,14 +322,14 @@ class Effect:
         token = current_call.set(Call(f"{self._call.key}/lookup/{attempt.number}"))
         found, self._call.own_error, cancelled = await driver.call(self._turn.changes.watch(self._lookup))
         current_call.reset(token)
-        if failure := cancelled or self._call.own_error:
+        failure = cancelled or self._call.own_error
+        if failure:
             text = "nobody could find out whether it has happened"
             await driver.finish(self._state.connection.io_thread, lambda: attempt.fail(text, retryable=True))
             raise failure
-        is_no_answer = self._call.decorated and _is_no_answer(found)
-        if is_no_answer and self._was_settled_as_not_done(attempt):
-            found = None
-        elif is_no_answer:
+        answer = _classify_lookup(found, self._call)
+        action = decisions.decide_lookup(self._state.facts, self._call, answer, attempt.number).action
+        if action is Action.HOLD:
             why = (
                 f"the lookup of {self._call} has returned {found!r}, which does not say whether the effect has "
                 "happened. Return its result, or None if it has not happened"
@@ -320,20 +338,34 @@ class Effect:
             self._state.stop_effects(why)
             raise errors.RecordUnknown(why, reason="RECORD_UNKNOWN")
         attempt.may_repeat = False
-        return found
-
-    def _was_settled_as_not_done(self, attempt: AttemptState) -> bool:
-        """Return whether a person has answered for the last try, so that asking again would never end."""
-        record = self._state.path.find_record(self._call.key)
-        return record is not None and record.resolved and record.attempt == attempt.number - 1
+        return found if action is Action.REPLAY else None
 
     def _replay(self, begun: Known, admission: Admission) -> Any:
         state = self._state
         call = self._call
-        state.path.note_replay(call.key)
+        state.facts.note_replay(call.key)
         finished = isinstance(begun, Completed) or (isinstance(begun, Failed) and begun.took_effect)
+        if finished:
+            self._compare_with_first_call()
+            if self._was_settled and call.parent is not None:
+                call.parent.has_settled_effect = True
+        state.observer.note_replayed()
+        try:
+            state.calls.current().mark_reused()
+            return self._options.replay(begun)
+        except errors.RecordUnknown as error:
+            if decisions.is_earlier_doubt(state.facts, call):
+                state.stop_effects(f"the effect {call} is in doubt")
+            raise self._explain_doubt(error, admission) from None
+
+    def _compare_with_first_call(self) -> None:
+        """Report a replay that shares its record with another call, of this attempt or of another occurrence."""
+        state = self._state
+        call = self._call
         is_repeat = call.key in state.callers
-        if finished and (difference := state.callers.setdefault(call.key, self._caller).difference(self._caller)):
+        first_caller = state.callers.setdefault(call.key, self._caller)
+        difference = first_caller.difference(self._caller)
+        if difference:
             if call.decorated:
                 message = f"effect {call} was not called, because {difference}"
                 raise state.reject(errors.InvalidArgument(message, facts={"field": "key"}))
@@ -342,23 +374,12 @@ class Effect:
                 "distinguishes them, or raises an error",
                 call.name,
             )
-        if finished and call.has_job_scope and self._recorded_arguments not in ("", call.arguments):
+        if call.has_job_scope and self._recorded_arguments not in ("", call.arguments):
             state.calls.notice(job_pb2.CALL_NOTICE_OTHER_ARGUMENTS, call.name, call.detail, call.key)
-        if finished and call.arguments and is_repeat:
+        if call.arguments and is_repeat:
             state.calls.notice(job_pb2.CALL_NOTICE_MERGED, call.name, call.detail, call.key)
-        if finished and self._was_settled and call.parent is not None:
-            call.parent.has_settled_effect = True
-        state.observer.note_replayed()
-        try:
-            state.calls.current().mark_reused()
-            return self._options.replay(begun)
-        except errors.RecordUnknown as error:
-            # After a restore, each new effect is put in doubt anyway, and a person can settle them together.
-            if call.decorated and call.key not in state.doubts and not state.message.restored:
-                state.stop_effects(f"the effect {call} is in doubt")
-            raise self._doubt(error, admission) from None
 
-    def _doubt(self, error: errors.RecordUnknown, admission: Admission) -> errors.RecordUnknown:
+    def _explain_doubt(self, error: errors.RecordUnknown, admission: Admission) -> errors.RecordUnknown:
         if admission.hold:
             job = shlex.quote(f"{self._state.message.tenant}/{self._state.message.job}")
             message = f"{admission.hold}. `tenure explain {job}` shows how to settle that"
@@ -377,10 +398,13 @@ class Effect:
         return errors.RecordUnknown(message, reason="RECORD_UNKNOWN", facts=error.facts)
 
 
-def _is_no_answer(found: object) -> bool:
-    """Return whether a lookup's value may mean either "not found" or the effect's result."""
-    is_collection = isinstance(found, Sized) and not isinstance(found, str | bytes)
-    return found is False or (is_collection and len(cast(Sized, found)) == 0)
+def _classify_lookup(found: object, call: Call) -> Lookup:
+    if found is None:
+        return Lookup.NOT_FOUND
+    if not call.decorated:
+        return Lookup.FOUND  # The older forms take any value for the result.
+    is_empty_collection = isinstance(found, Sized) and not isinstance(found, str | bytes) and len(found) == 0
+    return Lookup.UNCLEAR if found is False or is_empty_collection else Lookup.FOUND
 
 
 def bind(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[], Any]:

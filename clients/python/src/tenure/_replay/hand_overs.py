@@ -20,7 +20,7 @@ from tenure._base.codec.exceptions import decode_error
 from tenure._base.marks import HandedOver
 from tenure._replay.calls import Call
 from tenure._replay.drivers import IN_THREAD, Driver
-from tenure._replay.journal.journal import Outcome, StoppedCall
+from tenure._replay.journal.entries import Outcome, StoppedCall
 from tenure._replay.path import POLL_S
 from tenure._replay.state import RunState
 from tenure._replay.turns import Turn
@@ -33,11 +33,14 @@ __all__ = ["check_may_start", "wait_for_cancellation"]
 async def check_may_start(run: RunState, driver: Driver, call: Call, turn: Turn) -> None:
     """Return if new work may start. Raises HandedOver or RunEnded."""
     stopping = run.stopping
-    if not (stopping.wants_hand_over or stopping.is_overdue) or stopping.is_inside_effect(call):
+    is_stopping = stopping.wants_hand_over or stopping.is_overdue
+    if not is_stopping or stopping.is_inside_effect(call):
         return
     if stopping.stopped_before or (stopping.wants_hand_over and _can_continue_elsewhere(run, call)):
         await _hand_over(run, driver, call, turn)
-    while stopping.is_overdue and not (stopping.effects and _blocks_event_loop(driver)):
+    while stopping.is_overdue:
+        if stopping.effects and _blocks_event_loop(driver):
+            return  # The begun effects may need this event loop to finish.
         run.raise_if_cancelled()
         await driver.wait(Future(), POLL_S)
 
@@ -45,9 +48,11 @@ async def check_may_start(run: RunState, driver: Driver, call: Call, turn: Turn)
 async def wait_for_cancellation(run: RunState, driver: Driver, call: Call) -> None:
     """Withhold a call's outcome while the worker delays a cancellation. An error could cancel the begun effects."""
     stopping = run.stopping
-    if not (stopping.effects or run.cancelled) or stopping.is_inside_effect(call) or _blocks_event_loop(driver):
+    if not stopping.effects and not run.cancelled:
         return
-    while stopping.spares_effects and run.path.applies and not run.valid and not run.ended:
+    if stopping.is_inside_effect(call) or _blocks_event_loop(driver):
+        return
+    while stopping.spares_effects and run.facts.has_path and not run.valid and not run.ended:
         await driver.wait(Future(), POLL_S)
 
 
@@ -90,12 +95,14 @@ async def _hand_over(run: RunState, driver: Driver, call: Call, turn: Turn) -> N
 def _can_continue_elsewhere(run: RunState, call: Call) -> bool:
     if not Feature.HAND_OVERS.is_in(run.message) or run.message.at_most_once:
         return False
-    if not (call.decorated or run.path.applies or run.stopping.has_loop):
+    is_written_for_replays = call.decorated or run.facts.has_path or run.stopping.has_loop
+    if not is_written_for_replays:
         return False
-    if run.replay.why_unreplayable or run.doubts or run.why_no_effects or run.requests:
+    if run.replay.why_unreplayable or run.facts.doubts or run.facts.why_no_effects or run.requests:
         return False
     owner = current_owner()
-    is_under_a_key = any(each.begun_by(owner) for each in list(run.connection.attempts) if each not in run.open_effects)
+    other_attempts = (each for each in list(run.connection.attempts) if each not in run.open_effects)
+    is_under_a_key = any(each.begun_by(owner) for each in other_attempts)
     return not is_under_a_key and not _has_unrepeatable_error(run)
 
 
@@ -107,4 +114,10 @@ def _has_unrepeatable_error(run: RunState) -> bool:
             return True
         failed = [each for each in replay.journal.list_own() if each.outcome == Outcome.ERROR]
         overcome = replay.journal.find_overcome() if failed else {}
-    return any(each not in overcome if each.request else decode_error(each.error) is None for each in failed)
+    for entry in failed:
+        if entry.request:
+            if entry not in overcome:
+                return True
+        elif decode_error(entry.error) is None:
+            return True
+    return False

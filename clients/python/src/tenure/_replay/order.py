@@ -123,15 +123,8 @@ class Order:
             self._path.has_queued_outcomes = True
         try:
             blocks_event_loop = driver is IN_THREAD and asyncio._get_running_loop() is not None
-            while not blocks_event_loop:
-                await self._wait(driver, waiter, remaining)
-                turns = self.turns
-                if driver is IN_THREAD:
-                    await self._let_threads_rest(driver, {*self._last_threads, *submitters})
-                elif since != turns and self.in_use:
-                    await _let_tasks_run()
-                if turns == self.turns:
-                    break
+            if not blocks_event_loop:
+                await self._wait_until_handler_rests(driver, waiter, remaining, submitters, since)
             act()
         finally:
             with self._lock:
@@ -141,22 +134,39 @@ class Order:
                 self._path.has_queued_outcomes = bool(self._queue)
                 self._wake()
 
+    async def _wait_until_handler_rests(
+        self, driver: Driver, waiter: _Waiter, remaining: Callable[[], float], submitters: tuple[int, ...], since: int
+    ) -> None:
+        """Wait for the turn, and let the handler use the last outcome. Start again if another one has gone ahead."""
+        while True:
+            await self._wait(driver, waiter, remaining)
+            turns = self.turns
+            if driver is IN_THREAD:
+                await self._let_threads_rest(driver, {*self._last_threads, *submitters})
+            elif since != turns and self.in_use:
+                await _let_tasks_run()
+            if turns == self.turns:
+                return
+
     async def _wait(self, driver: Driver, waiter: _Waiter, remaining: Callable[[], float]) -> None:
+        """Wait until the earlier outcomes have come or are given up. Only the first in the queue polls for them."""
         # Count the polls instead of reading a clock, so that a frozen process does not use up its quiet period.
-        quiet = 0.0
-        idle = 0.0
+        quiet = 0.0  # seconds in which nothing has moved
+        idle = 0.0  # seconds in which no other task could run either
         while True:
             with self._lock:
                 is_first = self._queue[0] is waiter
                 if is_first and not self._has_earlier(waiter):
                     return
                 waiter.woken = Future()
-                self._polls += is_first
+                if is_first:
+                    self._polls += 1
                 moves = self._moves
                 polls = self._polls
             if not is_first:
                 await driver.wait(waiter.woken, STALL_S)
-                if moves == self._moves and polls == self._polls:
+                has_first_stalled = moves == self._moves and polls == self._polls
+                if has_first_stalled:
                     return
                 continue
             if quiet >= min(self._quiet_s, remaining() / 4):
@@ -164,7 +174,8 @@ class Order:
                 return
             is_stuck = await self._is_stuck(driver) and moves == self._moves
             has_threads = count_running_calls() or len(self.threads) > 1
-            if is_stuck and self._queue[0] is waiter and (idle >= THREADS_IDLE_S or not has_threads):
+            are_threads_idle = idle >= THREADS_IDLE_S or not has_threads
+            if is_stuck and are_threads_idle and self._queue[0] is waiter:
                 self._give_up(waiter.position)
                 return
             pause = min(max(quiet, POLL_MIN_S), POLL_MAX_S)
@@ -181,7 +192,8 @@ class Order:
         return self._expects_before(waiter.position)
 
     def _expects_before(self, position: Position) -> bool:
-        return bool(self._expected) and (Rank.JOURNAL, next(iter(self._expected))) < position
+        first_expected = next(iter(self._expected), None)
+        return first_expected is not None and (Rank.JOURNAL, first_expected) < position
 
     def _give_up(self, position: Position) -> None:
         with self._lock:
@@ -207,7 +219,7 @@ class Order:
         if {ThreadState.RUNNING, ThreadState.TIMED} & set(states.values()):
             return True
         # A pool may also run a function that has not made its first call yet.
-        handler = self._path.handler_thread and self._path.handler_thread.ident
+        handler = None if self._path.handler_thread is None else self._path.handler_thread.ident
         waiting = [each for each, state in states.items() if state is ThreadState.WAITING and each != handler]
         return count_running_calls() > len(waiting)
 

@@ -12,7 +12,8 @@ from contextlib import nullcontext
 from tenure import errors
 from tenure._base.runtime.loop import IOThread
 from tenure._replay.drivers import IN_THREAD, Driver
-from tenure._replay.journal.journal import Entry, Journal, Owed
+from tenure._replay.journal.entries import Entry, Owed
+from tenure._replay.journal.journal import Journal
 from tenure._replay.journal.journal_pages import JournalPages
 from tenure._replay.order import Order
 from tenure._replay.path import Path
@@ -75,21 +76,28 @@ class Replay:
         if self._is_loaded:
             return
         pages = await self._pages.load() if self._may_have_pages else []
-        happened = await self._path.list_happened() if pages or self._has_path else {}
+        needs_effects = bool(pages) or self._has_path
+        happened = await self._path.list_happened() if needs_effects else {}
         journal = self.journal
         with self.lock:
             journal.restore(pages, happened)
-            for entry in journal.positions:
-                if entry.owed:
-                    self._path.owed[entry.call] = max(entry.owed, self._path.owed.get(entry.call, Owed.NO))
-            self._path.left_out = {each.call for each in journal.left_out}
-            self._path.unreached_requests.expect(journal)
+            self._copy_to_facts()
             self.expected = list(journal.list_expected())
             self.overcome = set(journal.find_overcome())
             if journal.is_concurrent:
                 timed = (at for entry, at in journal.start_positions.items() if entry.timed_out)
                 self.order.expect(journal.list_expected_positions(), timed)
         self._is_loaded = True
+
+    def _copy_to_facts(self) -> None:
+        """Keep what the earlier attempts have recorded, because this one will overwrite their entries."""
+        journal = self.journal
+        facts = self._path.facts
+        for entry in journal.positions:
+            if entry.owed > facts.owed.get(entry.call, Owed.NO):
+                facts.owed[entry.call] = entry.owed
+        facts.left_out = {each.call for each in journal.left_out}
+        facts.unreached_requests.expect(journal.start_positions, journal.positions, journal.last_page.token)
 
     async def save(self, driver: Driver) -> bool:
         """Commit what a replay would need to come to this point. Return False if the cluster has no space for it."""

@@ -165,7 +165,9 @@ class RunState(RunRight):
             raise self.reject(errors.RecordUnknown(message, reason="RECORD_UNKNOWN"))
 
     def _enclosing(self, innermost: Call | None) -> list[Call]:
-        return [self.root, *(() if innermost is None else innermost.with_parents())]
+        if innermost is None:
+            return [self.root]
+        return [self.root, *innermost.with_parents()]
 
     @contextmanager
     def calling(self, call: Call, kind: job_pb2.CallKind.ValueType | None, arguments: object) -> Iterator[None]:
@@ -208,7 +210,8 @@ class RunState(RunRight):
         with self.replay.lock:
             self.replay.journal.note_effect(call_id(call.key))
         record = self.facts.effects.get(admission.key)
-        may_start = not admission.hold and (record is None or record.state != dedup_pb2.RECORD_STATE_COMPLETED)
+        is_completed = record is not None and record.state == dedup_pb2.RECORD_STATE_COMPLETED
+        may_start = not admission.hold and not is_completed
         if may_start and not await self.replay.save(driver):
             return Admission(admission.key, self.path.place(call))
         return admission

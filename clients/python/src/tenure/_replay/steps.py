@@ -20,8 +20,10 @@ from tenure import errors
 from tenure._base.codec import codec
 from tenure._base.serialization import return_hint
 from tenure._base.text import shorten
+from tenure._replay import decisions
 from tenure._replay.calls import Call
 from tenure._replay.changes.stored import detach
+from tenure._replay.decisions import Action
 from tenure._replay.drivers import Driver
 from tenure._replay.hand_overs import check_may_start, wait_for_cancellation
 from tenure._replay.identity.arguments import NAME_BYTES_MAX
@@ -76,7 +78,8 @@ class Step:
             with self._state.calling(self._call, self.kind, self.arguments):
                 if self.kind is None:
                     return await self._load_or_perform(driver, check)
-                self.turn = self.turn or await Turn(self._state, self._key).enter(driver)
+                if self.turn is None:
+                    self.turn = await Turn(self._state, self._key).enter(driver)
                 return await self.turn.run(driver, self._call, lambda: self._load_or_perform(driver, check))
         finally:
             await wait_for_cancellation(self._state, driver, self._call)
@@ -84,12 +87,16 @@ class Step:
     async def _load_or_perform(self, driver: Driver, check: Callable[[], None]) -> Any:
         running = self._state.running_steps
         ended = Future[None]()
-        while (other := running.setdefault(self._key, ended)) is not ended:
-            await driver.wait(other, RETRY_DELAY_S)
+        while True:
+            first = running.setdefault(self._key, ended)
+            if first is ended:
+                break
+            await driver.wait(first, RETRY_DELAY_S)
             self._state.raise_if_cancelled()
         try:
             check()
-            if (value := await self.load(driver)) is MISSING:
+            value = await self.load(driver)
+            if value is MISSING:
                 return await self._perform(driver)
             if self.kind:
                 self._state.calls.current().mark_reused()
@@ -102,29 +109,41 @@ class Step:
         """Return the stored result, or MISSING."""
         state = self._state
         message = self._message
-        if not (message.may_have_steps or not Feature.STEPS.is_in(message) or self._key in state.saved_steps):
+        may_be_stored = message.may_have_steps or not Feature.STEPS.is_in(message) or self._key in state.saved_steps
+        if not may_be_stored:
             return MISSING
         with state.replay.order.loading():
             step = await driver.io(state.connection.io_thread, self._load)
         self.saved_ms = step.saved_ms
-        if step.HasField("result"):
-            try:
-                result, changes = detach(step.result)
-                value = codec.decode(result, return_hint(self._function.func))
-            except Exception as error:  # noqa: BLE001  the code may have changed since; the step is safe to repeat
-                name = self._call.name
-                log.warning("the stored result of step %r cannot be read, so the step runs again: %s", name, error)
-            else:
-                why = "" if self.turn is None else await self.turn.changes.load(driver, changes)
-                if not why:
-                    self._note_replayed(step)
-                    return value
-                if (value := await self._load_repeat(driver, step.saved_ms, why)) is not MISSING:
-                    return value
-        if step.saved_ms:
+        value, lost_changes = await self._decode(driver, step)
+        is_usable = value is not MISSING and not lost_changes
+        decision = decisions.decide_step(was_saved=bool(step.saved_ms), is_usable=is_usable)
+        if decision.action is Action.REPLAY:
+            self._note_replayed(step)
+            return value
+        if lost_changes:
+            repeated = await self._load_repeat(driver, step.saved_ms, lost_changes)
+            if repeated is not MISSING:
+                return repeated
+        if decision.is_loss:
             self.lost_ms = step.saved_ms
             state.path.note_step_lost(step.saved_ms)
         return MISSING
+
+    async def _decode(self, driver: Driver, step: job_pb2.GetStepResponse) -> tuple[Any, str]:
+        """Return the result or MISSING, and a description of the changes to a loop's state that are lost, if any."""
+        if not step.HasField("result"):
+            return MISSING, ""
+        try:
+            result, changes = detach(step.result)
+            value = codec.decode(result, return_hint(self._function.func))
+        except Exception as error:  # noqa: BLE001  the code may have changed since; the step is safe to repeat
+            name = self._call.name
+            log.warning("the stored result of step %r cannot be read, so the step runs again: %s", name, error)
+            return MISSING, ""
+        if self.turn is None:
+            return value, ""
+        return value, await self.turn.changes.load(driver, changes)
 
     async def _load_repeat(self, driver: Driver, lost_ms: int, why: str) -> Any:
         """Return the result that has replaced one whose changes are lost, or MISSING."""
@@ -133,7 +152,8 @@ class Step:
         self._repeats += 1
         self._stored_as = f"{self._key}-repeat-{self._repeats}"
         self.turn.changes.store_as(self._stored_as)
-        if (value := await self.load(driver)) is MISSING:
+        value = await self.load(driver)
+        if value is MISSING:
             log.warning("step %r runs again, to repeat what it has changed in %s", self._call.name, why)
         return value
 
@@ -142,11 +162,12 @@ class Step:
         state.saved_steps.add(self._key)
         state.replayed_step = True
         state.observer.note_replayed()
-        state.path.note_replay(self._key)
+        state.facts.note_replay(self._key)
         if self.turn is not None:
             self.turn.note_stored(step.saved_ms, step.position)
 
-    async def _perform(self, driver: Driver) -> Any:
+    async def _prepare(self, driver: Driver) -> None:
+        """Return when the function may start. Raise if the run ends, waits or is stopped before this step."""
         if self.turn is not None:
             await self.turn.wait_for_state(driver, self._call)
             if not self._call.is_wrapper:
@@ -158,12 +179,16 @@ class Step:
             self._state.check_not_stopped(self._call)
         if self.turn is not None and self.turn.may_be_confused:
             await self._state.replay.save(driver)
+
+    async def _perform(self, driver: Driver) -> Any:
+        await self._prepare(driver)
         self._state.observer.note_performed()
         started = time.monotonic()
         arguments = CallArguments(self._state, self._call, self._function)
         function = self._function if self.turn is None else self.turn.changes.watch(self._function)
         value, self._call.own_error, cancelled = await driver.call(function)
-        if failure := self._call.own_error or self._call.rejection:
+        failure = self._call.own_error or self._call.rejection
+        if failure:
             raise cancelled or failure
         if cancelled is None and not self._keeps(value):
             return value
@@ -174,7 +199,8 @@ class Step:
             arguments.warn_if_changed()
         # Finish saving even if the caller is cancelled, because the result was expensive to compute.
         _, error, cancelled_later = await driver.finish(self._state.connection.io_thread, lambda: self._save(request))
-        if raised := cancelled_later or cancelled or error:
+        raised = cancelled_later or cancelled or error
+        if raised:
             raise raised
         if self.turn is not None and self.turn.changes.depends_on_order:
             await self._state.replay.save(driver)

@@ -13,10 +13,13 @@ from typing import Any
 from tenure import errors
 from tenure._base.codec.exceptions import decode_error, encode_error
 from tenure._base.marks import Suspension
+from tenure._replay import decisions
 from tenure._replay.calls import Call, Numbers, call_id, current_call
 from tenure._replay.changes.stored import Stored
+from tenure._replay.decisions import Action
 from tenure._replay.drivers import IN_THREAD, Driver
-from tenure._replay.journal.journal import Entry, Outcome, Owed
+from tenure._replay.facts import FailedCall
+from tenure._replay.journal.entries import Entry, Outcome
 from tenure._replay.journal.trails import current_trail, find_trail
 from tenure._replay.order import Position, Rank
 from tenure._replay.records import hold_path
@@ -33,7 +36,10 @@ REACTION_S = 0.05
 
 
 class Turn:
-    """``identity`` is equal for identical calls. The older forms have no errors recorded."""
+    """One call's way through the journal. ``identity`` is equal for identical calls.
+
+    The older forms have no errors recorded.
+    """
 
     def __init__(self, run: RunState, identity: str, *, is_decorated: bool = False, site: str = "") -> None:
         self._site = site
@@ -46,12 +52,15 @@ class Turn:
         self._is_in_loop = parent is not None and parent.loop.stand_in is not None
         self._is_in_effect = parent is not None and any(each.has_begun for each in parent.with_parents())
         self._trail = find_trail()
+        *self._parent_tasks, self._task = self._trail.lineage
+        self._is_first_of_task = "/" in self._trail.place
         self._position: Position = (Rank.NEW,)
         self._children: list[Entry] = []
         self._is_retry = False
         self._replays_error = False
         self._stored_error = ""
-        self._misfit = ""
+        self._rebuilt_error: Exception | None = None
+        self._misfit = ""  # why the call's changes to its loop's state could not be restored
         self.has_number = False
         # A loop sets these for its own calls. A handler's timeout covers the whole loop, whose start replays quickly.
         self.records_errors = is_decorated
@@ -76,6 +85,7 @@ class Turn:
         return self
 
     def _claim(self, *, may_guess: bool) -> bool:
+        """Take the call's entry. Return False if that needs a guess, which has to wait for the other tasks."""
         journal = self._journal
         with self._replay.lock:
             journal.note_site(self._site)
@@ -93,7 +103,7 @@ class Turn:
             self.entry = entry
             entry.site = self._site
             self._is_retry = entry.outcome == Outcome.RETRY
-            self._is_recorded = entry.outcome not in (Outcome.OPEN, Outcome.RETRY)
+            self._is_recorded = not entry.is_new_work
             self._owns_number = entry in journal.positions and entry.holds_number
             self._started = journal.start(entry, self._trail)
         self._replay.order.forget(journal.start_positions.get(entry))
@@ -110,11 +120,13 @@ class Turn:
             return not is_own and self._journal.is_reserved(self._group, number)
 
         with self._replay.lock:
-            if entry.outcome != Outcome.ERROR or self._must_try_again():
+            if self._may_store_result():
                 entry.number = numbers.take(step, entry.number, is_reserved)
                 self.has_number = True
-            self._journal.needs_saving |= entry.number > 0
-            self._run.has_repeated_step_since_doubt |= entry.number > 0 and bool(self._run.doubts)
+            if entry.number > 0:
+                self._journal.needs_saving = True
+                facts = self._run.facts
+                facts.has_repeated_step_since_doubt |= bool(facts.doubts)
         return entry.number
 
     @property
@@ -128,22 +140,28 @@ class Turn:
 
     def may_follow(self, tasks: set[object]) -> bool:
         """Return whether one of these tasks makes the call, or a new task that one of them may have started."""
-        return self.lineage[-1] in tasks or "/" in self._trail.place
+        return self._task in tasks or self._is_first_of_task
+
+    def _may_store_result(self) -> bool:
+        if self.entry.outcome != Outcome.ERROR:
+            return True
+        return decisions.must_try_again(self._run.facts, self.entry, self._describe_failure())
 
     def _is_outdated(self) -> bool:
-        """Return whether an operator has settled the recorded error since, or has retried the success that had it."""
-        was_retried = self.entry.failed_token <= self._run.message.succeeded_token
-        return self.entry.doubt or (was_retried and self.entry not in self._replay.overcome)
+        return decisions.is_outdated(self._run.facts, self.entry, is_overcome=self.entry in self._replay.overcome)
 
-    def _must_try_again(self) -> bool:
-        """Return whether the recorded error cannot be raised, and an operator has allowed another try."""
-        # An attempt that raises an outdated error is stopped, which would leave an enclosing effect in doubt.
-        if self._is_outdated() and self._is_in_effect:
-            return True
-        is_allowed = self._is_outdated() or self._run.path.is_cleared(self.entry.failed_token)
-        if not self._is_decorated:  # A framework has tried the call again, or has told the model of the error.
-            is_allowed |= any(each.outcome == Outcome.RESULT for each in self._journal.list_unclaimed(self._group))
-        return is_allowed and self.entry.outcome == Outcome.ERROR and decode_error(self.entry.error) is None
+    def _describe_failure(self) -> FailedCall:
+        """Rebuild the recorded error, and return the facts about it."""
+        if self._rebuilt_error is None and self.entry.outcome == Outcome.ERROR:
+            self._rebuilt_error = decode_error(self.entry.error)
+        later_tries = [] if self._is_decorated else self._journal.list_unclaimed(self._group)
+        return FailedCall(
+            is_rebuilt=self._rebuilt_error is not None,
+            is_rejection=isinstance(self._rebuilt_error, errors.ApprovalRejected),
+            is_overcome=self.entry in self._replay.overcome,
+            is_in_effect=self._is_in_effect,
+            has_later_result=any(each.outcome == Outcome.RESULT for each in later_tries),
+        )
 
     # ---- the call ------------------------------------------------------------------------------------------------
 
@@ -174,7 +192,7 @@ class Turn:
             current_trail.set(self._trail.advance(self.entry.label, is_retry=self._is_retry))
             with self._replay.lock:
                 self._replay.open_turns -= 1
-                self._replay.open_below.subtract(self._trail.lineage[:-1])
+                self._replay.open_below.subtract(self._parent_tasks)
         return value
 
     def _open(self, call: Call) -> None:
@@ -189,20 +207,26 @@ class Turn:
             self.entry.call = call_id(call.key)
             self.entry.handling = sys.exception() is not None
             is_unprompted = self._opened_at - replay.last_outcome_at > REACTION_S
-            self.entry.timed_out |= is_unprompted and replay.open_below[self._trail.lineage[-1]] > 0
-            replay.open_below.update(self._trail.lineage[:-1])
+            has_open_subtasks = replay.open_below[self._task] > 0
+            self.entry.timed_out |= is_unprompted and has_open_subtasks
+            replay.open_below.update(self._parent_tasks)
             self.entry.inside = call.inside
             replay.has_retried |= self._is_retry
             replay.open_turns += 1
-            overlaps = replay.open_turns > sum(each.has_turn for each in call.with_parents())
-            if self._is_in_loop:  # Frameworks also start tasks for work that is sequential.
-                self._journal.is_concurrent |= overlaps
-            elif self._is_decorated:
-                self._journal.is_concurrent |= overlaps or bool(self._trail.task)
-            self._journal.needs_saving |= self._journal.is_concurrent
-            if not overlaps and "/" in self._trail.place:
-                replay.last_fresh_start = self._started
-            replay.last_starts[self._trail.lineage[-1]] = self._started
+            self._note_concurrency(call)
+
+    def _note_concurrency(self, call: Call) -> None:
+        replay = self._replay
+        own_turns = sum(each.has_turn for each in call.with_parents())
+        overlaps = replay.open_turns > own_turns
+        if self._is_in_loop:  # Frameworks also start tasks for work that is sequential.
+            self._journal.is_concurrent |= overlaps
+        elif self._is_decorated:
+            self._journal.is_concurrent |= overlaps or bool(self._trail.task)
+        self._journal.needs_saving |= self._journal.is_concurrent
+        if not overlaps and self._is_first_of_task:
+            replay.last_fresh_start = self._started
+        replay.last_starts[self._task] = self._started
 
     async def wait_for_state(self, driver: Driver, call: Call) -> None:
         """Let the calls that ended before this one restore their changes, which would overwrite its own."""
@@ -210,7 +234,8 @@ class Turn:
         if not self.changes.has_state or call.is_wrapper or order.is_idle or not self._run.message.may_have_steps:
             return
         inner = self._journal.find_first_start_inside(self.entry.call)  # Later outcomes wait for that call.
-        position = min(self._position, (Rank.GUESS,) if inner is None else (Rank.JOURNAL, inner))
+        latest: Position = (Rank.GUESS,) if inner is None else (Rank.JOURNAL, inner)
+        position = min(self._position, latest)
         with self._run.path.blocked(call):
             await order.take_turn(driver, position, lambda: None, self._patience)
 
@@ -235,22 +260,25 @@ class Turn:
     async def _fail_again(self, driver: Driver, call: Call) -> None:
         """Raise the recorded error. Return if the call has to be made after all."""
         run = self._run
-        entry = self.entry
-        if entry.doubt and run.path.is_in_doubt(call):
-            return None  # The cluster must learn that this run has skipped the effect.
-        if self._must_try_again():
-            return self._try_again()
-        if entry.outcome == Outcome.CANCELLED:
-            return await self._await_cancellation(driver, call)
-        error = decode_error(entry.error)
-        if error is None:
+        if decisions.is_still_in_doubt(run.facts, self.entry, call.key):
+            return
+        action = decisions.decide_failed_call(run.facts, self.entry, self._describe_failure()).action
+        if action is Action.RUN:
+            self._try_again()
+        elif action is Action.WAIT:
+            await self._await_cancellation(driver, call)
+        elif action is Action.REPLAY:
+            await self._replay_error(driver, call)
+        else:
             why = (
                 f"an earlier attempt caught an error of {call} and continued, and that error cannot be rebuilt. "
                 "Its class must be imported before the call, and its data must be storable"
             )
             raise await hold_path(run, driver, call, why)
-        if isinstance(error, errors.ApprovalRejected) and entry.owed >= Owed.CALL:
-            return self._try_again()  # A retry may have changed the arguments. If not, the decision still rejects it.
+
+    async def _replay_error(self, driver: Driver, call: Call) -> None:
+        error = self._rebuilt_error
+        assert error is not None
         await self._load_changes(driver)
         self._pass_children()
         self._note_replayed(call)
@@ -264,8 +292,9 @@ class Turn:
     async def _await_cancellation(self, driver: Driver, call: Call) -> None:
         await self._load_changes(driver)
         self._pass_children()
+        wait_s = 2 * self.entry.duration_ms / 1000 + CANCEL_MARGIN_S
         try:
-            await driver.wait(Future(), min(self.entry.duration_ms / 500 + CANCEL_MARGIN_S, self._patience()))
+            await driver.wait(Future(), min(wait_s, self._patience()))
         except asyncio.CancelledError:
             self._note_replayed(call)
             raise
@@ -273,7 +302,7 @@ class Turn:
 
     def _note_replayed(self, call: Call) -> None:
         self._replays_error = True
-        self._run.path.note_failure(call, {each.call for each in self._children})
+        self._run.facts.note_failure(call.key, {each.call for each in self._children})
         self._replay.replayed[self.entry] = call.name
         if self._is_outdated():
             self._replay.outdated.append(self.entry)
@@ -287,8 +316,9 @@ class Turn:
     # ---- after the call ------------------------------------------------------------------------------------------
 
     async def _deliver(self, driver: Driver, call: Call, error: Exception | None) -> None:
+        """Wait for the outcome's turn, and record it."""
         order = self._replay.order
-        is_new_error = error is not None and error is call.own_error and not self._replays_error
+        is_new_error = error is call.own_error and not self._replays_error
         if error is not None and is_new_error and self.records_errors and self._replay.is_on:
             self._stored_error = encode_error(error)
         record = functools.partial(self._record, call, error)
@@ -315,26 +345,31 @@ class Turn:
         outcome = entry.outcome if self._replays_error else self._classify(call, error)
         was_cut_short = not self._replays_error and outcome in (Outcome.OPEN, Outcome.CANCELLED)
         if self._is_recorded and was_cut_short:
-            return
+            return  # The recorded outcome stays for the next attempt.
         self._misfit = self.changes.restore()
         with self._replay.lock:
             if not self._replays_error:
-                self._describe(call, outcome, error)
-            for child in self._children:
-                self._journal.end_child(child, entry)
-            owed = entry.owed
-            self._journal.end(entry, self._started)
-            if self._run.why_no_effects:  # A stopped attempt takes branches that the next one does not.
-                entry.owed = owed
-            if error is not None:
-                self._replay.raised.setdefault(identify_error(error), []).append(entry)
-                self._replay.lineages[entry] = self._trail.lineage
+                self._write_outcome(call, outcome, error)
+            self._end_entry(error)
         if self._replays_error and self._is_outdated():
             # This attempt only finds out which calls follow the error. The next one gets the call's real outcome.
             self._run.stop_effects(f"the next attempt continues after {call}")
-            self._run.reject(errors.RecordUnknown(self._run.why_no_effects, reason="RECORD_UNKNOWN"))
+            self._run.reject(errors.RecordUnknown(self._run.facts.why_no_effects, reason="RECORD_UNKNOWN"))
+
+    def _end_entry(self, error: BaseException | None) -> None:
+        entry = self.entry
+        for child in self._children:
+            self._journal.end_child(child, entry)
+        owed = entry.owed
+        self._journal.end(entry, self._started)
+        if self._run.facts.why_no_effects:  # A stopped attempt takes branches that the next one does not.
+            entry.owed = owed
+        if error is not None:
+            self._replay.raised.setdefault(identify_error(error), []).append(entry)
+            self._replay.lineages[entry] = self._trail.lineage
 
     def _classify(self, call: Call, error: BaseException | None) -> Outcome:
+        """Return the outcome for the journal. OPEN keeps nothing, so the next attempt makes the call again."""
         is_stored_answer = isinstance(error, errors.RecordFailed | errors.ApprovalRejected)
         if error is None or (is_stored_answer and error is not call.own_error):
             return Outcome.RESULT
@@ -346,7 +381,7 @@ class Turn:
             return Outcome.OPEN if self._run.stopping.stopped_before else Outcome.CANCELLED
         return Outcome.ERROR if error is call.own_error else Outcome.OPEN
 
-    def _describe(self, call: Call, outcome: Outcome, error: BaseException | None) -> None:
+    def _write_outcome(self, call: Call, outcome: Outcome, error: BaseException | None) -> None:
         entry = self.entry
         entry.outcome = outcome
         entry.bound = False
@@ -358,7 +393,8 @@ class Turn:
             entry.error = self._stored_error
             self._absorb_inner_errors(error)
         if outcome == Outcome.CANCELLED:
-            entry.duration_ms = round((self._run.session.clock() - (self.timed_since or self._opened_at)) * 1000)
+            started_at = self.timed_since or self._opened_at
+            entry.duration_ms = round((self._run.session.clock() - started_at) * 1000)
 
     def _absorb_inner_errors(self, error: BaseException) -> None:
         """Let this call's error stand for those that have ended its function, so that they are tried again with it."""

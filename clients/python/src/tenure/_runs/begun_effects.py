@@ -33,8 +33,9 @@ class DefaultTimeout(float):
 
 
 def is_spared(run: RunState) -> bool:
+    """Return whether the cancellation of the run's handler must wait for its begun effects."""
     stopping = run.stopping
-    if not (stopping.spares_effects and stopping.effects and run.path.applies):
+    if not (stopping.spares_effects and stopping.effects and run.facts.has_path):
         return False
     if run.cancelled and stopping.effects.issubset(stopping.repeatable.copy()):
         return False
@@ -45,9 +46,10 @@ def is_spared(run: RunState) -> bool:
 
 async def wait_for_effects(run: RunState) -> None:
     """Wait until the handler of a run that is no longer valid may be cancelled."""
-    for task in set(run.stopping.repeatable.copy().values()) if is_spared(run) else ():
-        with suppress(RuntimeError):  # Its event loop is closed.
-            task.get_loop().call_soon_threadsafe(task.cancel)
+    if is_spared(run):
+        for task in set(run.stopping.repeatable.copy().values()):
+            with suppress(RuntimeError):  # Its event loop is closed.
+                task.get_loop().call_soon_threadsafe(task.cancel)
     await _wait_while_spared(run)
 
 

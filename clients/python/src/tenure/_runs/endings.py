@@ -1,5 +1,9 @@
 """Decides what the end of a handler means for the errors that it has caught, and whether its return is a success.
 
+A handler that catches a call's error may then start other effects. Later attempts get the same error *replayed*,
+so that they take the same branch. A replayed error never heals, so this file chooses the errors to *release*: the next
+attempt really tries those calls again. The calls that followed them are then *owed*, and it has to come back to them.
+
 Rules
   * The error that ended an attempt is tried again, or the occurrence could never recover.
   * So are all replayed errors, if the attempt made no progress and the handler failed or deferred by itself. That is
@@ -11,6 +15,7 @@ Rules
 from __future__ import annotations
 
 from contextlib import suppress
+from dataclasses import dataclass
 
 from tenure import errors
 from tenure._replay import decisions
@@ -26,6 +31,18 @@ from tenure._session.records.records import Admission, begin_record
 from tenure.v1 import job_pb2
 
 __all__ = ["check_success", "close_journal"]
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class _Failures:
+    """The failed calls of an attempt whose handler has raised, by the part that they played. The sets overlap."""
+
+    ending: set[Entry]  # their errors ended the handler, directly or as the cause of its own error
+    uncaught: set[Entry]  # no later call can have depended on their errors
+    replayed: set[Entry]  # their errors came from the journal
+    caught: set[Entry]  # replayed, and the handler continued without their results
+    new: set[Entry]  # they were really tried in this attempt
+    is_own_failure: bool  # True if the handler itself has failed or deferred, and not a call or Tenure
 
 
 async def check_success(run: ActiveRun) -> BaseException | None:
@@ -44,6 +61,7 @@ async def check_success(run: ActiveRun) -> BaseException | None:
 
 
 async def _hold_unfinished(run: ActiveRun) -> None:
+    """Hold the occurrence for review if the handler has returned without finishing the work of earlier attempts."""
     for hold in decisions.decide_return(run.facts, run.replay.journal.stopped_before.values()):
         record = hold.about
         assert record is not None
@@ -55,7 +73,7 @@ async def _hold_unfinished(run: ActiveRun) -> None:
 
 
 async def close_journal(run: ActiveRun, error: BaseException | None) -> bool:
-    """Save the journal for the next attempt. Return True if that should start at once, and this one not count."""
+    """Save the journal. Return True if this attempt does not count, and the next one should start at once."""
     replay = run.replay
     if not replay.is_on:
         return False
@@ -79,9 +97,14 @@ async def close_journal(run: ActiveRun, error: BaseException | None) -> bool:
 def _release_inside_doubts(run: ActiveRun) -> None:
     """Release the errors with which an effect's function has failed again. A person decides whether it runs again."""
     doubts = set(map(call_id, run.facts.doubts))
-    inside = {each for each in run.replay.replayed if each.has_failed and doubts & set(each.inside.split("/"))}
+    failed = [each for each in run.replay.replayed if each.has_failed]
+    inside = {each for each in failed if doubts & _enclosing_calls(each)}
     if inside and not _has_progressed(run):
         run.replay.journal.release(inside - run.replay.overcome, Owed.CALL)
+
+
+def _enclosing_calls(entry: Entry) -> set[str]:
+    return set(entry.inside.split("/"))
 
 
 def _release_errors(run: ActiveRun, error: BaseException) -> bool:
@@ -89,41 +112,84 @@ def _release_errors(run: ActiveRun, error: BaseException) -> bool:
     replay = run.replay
     journal = replay.journal
     if not run.valid or run.requests or run.stopping.stopped_before:
-        return False
-    ending = _find_ending(replay, error)
-    replayed = set(replay.replayed)
-    overcome = journal.find_overcome()
-    if replay.outdated:
+        return False  # Tenure has stopped the attempt.
+    if replay.outdated:  # An operator has settled or retried these calls.
         journal.release(replay.outdated, Owed.ARGUMENTS, run.path.with_other_arguments)
         return True
-    uncaught = _list_uncaught(replay, ending)
-    # A step that collects the failures of the calls inside it is like a handler that does.
-    around_replayed = {call for each in replayed for call in each.inside.split("/")}
-    raised = {each for entries in replay.raised.values() for each in entries}
-    new_errors = {each for each in raised - replayed if each.call not in around_replayed}
-    is_from_a_call = any(each.call not in around_replayed for each in ending & uncaught)
-    is_from_a_call |= _is_raised_again(replay, ending)
-    is_own_failure = not (is_from_a_call or run.facts.doubts or _is_stop(run, error, ending))
-    caught = replayed - uncaught - (set(overcome) - ending)
-    if not caught and run.message.retries and not run.is_deferred(error):
-        # A batch whose items start with the same step looks like a retry loop. It needs an operator's retry.
-        caught = {each for each in replayed - uncaught if each.bare}
+    failures = _classify_failures(run, error)
+    released = _choose_released(run, failures)
+    journal.release((each for each in failures.uncaught if each.has_failed), Owed.BESIDE)
+    journal.release(released, Owed.ARGUMENTS, run.path.with_other_arguments)
+    return _is_uncounted(run, error, failures, released)
+
+
+def _choose_released(run: ActiveRun, failures: _Failures) -> set[Entry]:
+    """Return the caught errors to try again."""
     # New effects can shrink the work list, so only an attempt without progress shows which calls are owed.
     if _has_progressed(run):
-        released = set()
-    elif is_own_failure:
-        released = _choose_released(run, caught, ending, new_errors)
-    else:
-        released = caught & ending
-    journal.release((each for each in uncaught if each.has_failed), Owed.BESIDE)
-    journal.release(released, Owed.ARGUMENTS, run.path.with_other_arguments)
-    if journal.last_page.uncounted and new_errors:
+        return set()
+    replay = run.replay
+    caught = failures.caught
+    raised_later = caught & failures.ending
+    if not failures.is_own_failure:
+        return raised_later
+    if raised_later:  # The handler has shown which functions its failure is about.
+        functions = {replay.replayed[each] for each in raised_later}
+        return {each for each in caught if replay.replayed[each] in functions}
+    # An error that has a fallback comes last, because any other is more likely to be why the handler fails.
+    fallbacks = replay.journal.find_fallbacks(replay.journal.list_own())
+    without_fallback = (caught | failures.new) - set(fallbacks.values())
+    suspects = {each for each in without_fallback if each.has_failed}
+    # The suspects may fail forever without being the cause, so an operator's retry releases all caught errors.
+    if not suspects or run.message.retries:
+        return caught
+    return caught & suspects
+
+
+def _is_uncounted(run: ActiveRun, error: BaseException, failures: _Failures, released: set[Entry]) -> bool:
+    """Return whether the attempt has failed for errors that it only replayed, and so uses up no attempt."""
+    follows_uncounted = run.replay.journal.last_page.uncounted
+    if follows_uncounted and failures.new:
         return False  # Calls that keep failing must use up the attempts.
-    if released or replayed & ending:
+    if released or failures.replayed & failures.ending:
         return True
+    if follows_uncounted or not failures.is_own_failure:
+        return False
     # A batch may have recovered from its last failures, which no effect had followed, and not yet tried the others.
-    has_tried_a_part = is_own_failure and bool(caught) and replay.has_retried and not run.is_deferred(error)
-    return has_tried_a_part and not journal.last_page.uncounted
+    has_tried_a_part = bool(failures.caught) and run.replay.has_retried
+    return has_tried_a_part and not run.is_deferred(error)
+
+
+def _classify_failures(run: ActiveRun, error: BaseException) -> _Failures:
+    replay = run.replay
+    ending = _find_ending(replay, error)
+    uncaught = _list_uncaught(replay, ending)
+    # A step that collects the failures of the calls inside it is like a handler that does, so its error is left out.
+    collectors = {call for each in replay.replayed for call in _enclosing_calls(each)}
+    raised = {each for entries in replay.raised.values() for each in entries}
+    new = {each for each in raised if each not in replay.replayed and each.call not in collectors}
+    is_from_a_call = any(each.call not in collectors for each in ending & uncaught)
+    is_from_a_call |= _is_raised_again(replay, ending)
+    is_own_failure = not (is_from_a_call or run.facts.doubts or _is_stop(run, error, ending))
+    return _Failures(
+        ending=ending,
+        uncaught=uncaught,
+        replayed=set(replay.replayed),
+        caught=_list_caught(run, error, ending, uncaught),
+        new=new,
+        is_own_failure=is_own_failure,
+    )
+
+
+def _list_caught(run: ActiveRun, error: BaseException, ending: set[Entry], uncaught: set[Entry]) -> set[Entry]:
+    """Return the replayed errors that the handler has caught, except those that its own retry loop has overcome."""
+    replayed = set(run.replay.replayed) - uncaught
+    overcome = set(run.replay.journal.find_overcome()) - ending
+    caught = replayed - overcome
+    if not caught and run.message.retries and not run.is_deferred(error):
+        # A batch whose items start with the same step looks like a retry loop. It needs an operator's retry.
+        return {each for each in replayed if each.bare}
+    return caught
 
 
 def _find_ending(replay: Replay, error: BaseException) -> set[Entry]:
@@ -154,8 +220,11 @@ def _list_uncaught(replay: Replay, ending: set[Entry]) -> set[Entry]:
     predecessors = {each.predecessor for each in replay.journal.list_own()}
 
     def is_followed(entry: Entry) -> bool:
-        above = [replay.last_starts.get(task, 0) for task in replay.lineages[entry]]
-        return entry.label in predecessors or max(*above, replay.last_fresh_start) > entry.ended
+        """Return whether a call has started after this one failed, in a task that may have seen the error."""
+        starts_in_lineage = [replay.last_starts.get(task, 0) for task in replay.lineages[entry]]
+        if entry.label in predecessors:
+            return True
+        return max(*starts_in_lineage, replay.last_fresh_start) > entry.ended
 
     uncaught = {each for each in ending if not is_followed(each)}
     if not uncaught:
@@ -168,21 +237,12 @@ def _list_uncaught(replay: Replay, ending: set[Entry]) -> set[Entry]:
 def _is_raised_again(replay: Replay, ending: set[Entry]) -> bool:
     """Return whether an `except` block has made its calls, for example to report the error, and then let it pass."""
     own = replay.journal.list_own()
-    before_block = next((each for each in reversed(own) if each in ending or not each.handling), None)
-    return before_block in ending and before_block is not own[-1]
-
-
-def _choose_released(run: ActiveRun, caught: set[Entry], ending: set[Entry], new_errors: set[Entry]) -> set[Entry]:
-    """Return the errors to try again. A handler that raises one of them has said which function it is about."""
-    replay = run.replay
-    names = {replay.replayed[each] for each in caught & ending}
-    if names:
-        return {each for each in caught if replay.replayed[each] in names}
-    # An error that has a fallback comes last, because any other is more likely to be why the handler fails.
-    replaced = set(replay.journal.find_fallbacks(replay.journal.list_own()).values())
-    others = {each for each in (caught | new_errors) - replaced if each.has_failed}
-    # The others may fail forever without being the cause, so an operator's retry includes it.
-    return caught & others if others and not run.message.retries else caught
+    for entry in reversed(own):
+        if entry in ending:
+            return entry is not own[-1]  # All calls after it were made in an `except` block.
+        if not entry.handling:
+            return False
+    return False
 
 
 def _is_stop(run: ActiveRun, error: BaseException, ending: set[Entry]) -> bool:
@@ -195,9 +255,11 @@ def _is_stop(run: ActiveRun, error: BaseException, ending: set[Entry]) -> bool:
 
 
 def _has_progressed(run: ActiveRun) -> bool:
+    """Return whether the attempt has added an effect, a checkpoint or a step."""
     replay = run.replay
     if replay.has_new_effect or run.checkpoint != run.message.checkpoint:
         return True
     # A step whose arguments differ in every attempt is always new, but only takes the place of the last one.
     last_run = replay.journal.last_page.token
-    return replay.has_new_step and not any(each.token == last_run for each in replay.expected)
+    has_skipped_a_call = any(each.token == last_run for each in replay.expected)
+    return replay.has_new_step and not has_skipped_a_call

@@ -11,8 +11,8 @@ import { describeCall, quoted } from "../../base/descriptions.js";
 import { CallKind } from "../../base/generated/tenure/v1/job_pb.js";
 import { settleChanges } from "../../replay/call-changes.js";
 import { type CurrentRun, currentRun } from "../../replay/current.js";
+import { performEffect } from "../../replay/effects.js";
 import type { Entry } from "../../replay/journal/entries.js";
-import { performEffect } from "../../replay/once.js";
 import type { Scope } from "../../replay/state.js";
 import { performStep } from "../../replay/steps.js";
 import { isRun, toolContexts } from "./marks.js";
@@ -24,6 +24,9 @@ import { findStop, keepsError, performTool, type ToolCall } from "./tools.js";
 const numberings = new WeakMap<Scope, Map<string, Numbering>>();
 const HOLD = { policy: { repeat: false }, arguments: "", keyDefinition: "" };
 
+/** The stored form of a turn. */
+type RecordedTurn<T> = [branch: string, response: T];
+
 export class Loop {
   readonly #scope: Scope;
   readonly #numbering: Numbering;
@@ -32,6 +35,7 @@ export class Loop {
   readonly #failedTries: Entry[] = [];
   #turn = 0;
   #openTools = 0;
+  /** The token of the run that asked the last turn. It is part of the next turn's key. */
   #branch = "";
   #holdsPlace = false;
   #hasAsked = false;
@@ -50,7 +54,8 @@ export class Loop {
     const identity = digest([agent, own, this.#scope.inside.at(-1) ?? ""]);
     const loops = numberings.get(this.#scope) ?? new Map<string, Numbering>();
     this.#numbering = loops.get(identity) ?? new Numbering(run.state, identity, agent, () => loops.size === 1);
-    numberings.set(this.#scope, loops.set(identity, this.#numbering));
+    loops.set(identity, this.#numbering);
+    numberings.set(this.#scope, loops);
   }
 
   get hasStarted(): boolean {
@@ -82,13 +87,17 @@ export class Loop {
       const suffix = `turn-${digest([place.key, this.#turn, this.#branch])}`;
       const key = runKey(context.message, suffix);
       const description = describeCall(this.agent, undefined, `turn ${this.#turn + 1}`);
-      const work = async () => (place.unstored.get(key) ?? [String(context.message.token), await ask()]) as [string, T];
+      const work = async (): Promise<RecordedTurn<T>> => {
+        const unstored = place.unstored.get(key);
+        if (unstored) return unstored as RecordedTurn<T>;
+        return [String(context.message.token), await ask()];
+      };
       const call = { name: this.agent, description, decorated: true, maker: [Loop], work } as const;
       const onMissing = async (lostMs: bigint): Promise<void> => {
-        if (place.unstored.has(key)) return;
+        if (place.unstored.has(key) || this.#hasAsked) return;
         // The hold has its own key. Otherwise its record, once settled, would be loaded as the turn's response.
         const hold = { ...description, key: runKey(context.message, `${suffix}-lost`) };
-        const admission = !this.#hasAsked && (await state.path.findLostTurn(hold, place.key, lostMs));
+        const admission = await state.path.findLostTurn(hold, place.key, lostMs);
         if (admission) await performEffect(state, call, `${suffix}-lost`, { ...HOLD, admission });
         this.#hasAsked = true;
       };
@@ -101,9 +110,10 @@ export class Loop {
       };
       const recorded = await this.#tryTurn(performStep(state, step, key));
       if (!state.steps.get(key)?.first) place.unstored.set(key, recorded);
-      this.#turn = this.#turn + 1;
-      this.#branch = recorded[0];
-      return recorded[1];
+      const [branch, response] = recorded;
+      this.#turn += 1;
+      this.#branch = branch;
+      return response;
     });
   }
 
@@ -113,7 +123,8 @@ export class Loop {
     try {
       await response;
     } catch (error) {
-      this.#failedTries.push(...(thrown.get(error)?.slice(-1) ?? []));
+      const entry = thrown.get(error)?.at(-1);
+      if (entry) this.#failedTries.push(entry);
       throw error;
     }
     for (const entry of this.#failedTries.splice(0)) journal.discardError(entry);
@@ -125,14 +136,15 @@ export class Loop {
     const { state } = this.run;
     return this.#enter("effect", systemPrompt, async ({ key }) => {
       toolContexts.set(call.context, key);
-      const own = typeof call.state === "object" && call.state && !isRun(call.state) ? [call.state] : [];
-      const roots = [...(this.#scope.loop?.roots ?? []), ...own];
+      const roots = [...(this.#scope.loop?.roots ?? [])];
+      if (typeof call.state === "object" && call.state && !isRun(call.state)) roots.push(call.state);
       const scope = { ...state.scope, loop: roots.length ? { key, roots } : undefined };
       const which = digest([key, this.#turn, call.index, call.name, call.input]);
       this.#openTools++;
       const result = await state.resume(scope, () => performTool(state, which, call));
       // A tool that has thrown stays open, because its loop has stopped.
-      if (--this.#openTools === 0) await settleChanges(state, (each) => each.loop.key === key);
+      this.#openTools--;
+      if (this.#openTools === 0) await settleChanges(state, (each) => each.loop.key === key);
       return result;
     });
   }

@@ -5,7 +5,7 @@
  *   * Loops with one identity are numbered. A loop that fails frees its number, so trying it again replays it.
  *   * A loop continues a recorded one whose prompt has the same input (prompts.ts). Times are no input.
  *   * A loop with other input continues only the sole loop of its caller, and only while that is unfinished.
- *   * Any other loop is new, and *replaces* a recorded one. path.ts keeps it from repeating that loop's effects. If a
+ *   * Any other loop is new, and *replaces* a recorded one. decisions.ts keeps it from repeating that loop's effects. If a
  *     person settles such a hold as the same work, the replacement is withdrawn, and the recorded loop continues.
  */
 
@@ -61,7 +61,8 @@ export class Numbering {
     this.#loaded ??= this.#load();
     await this.#loaded;
     const older = digestForOlderKey(prompt);
-    const own = this.#places.some((each) => !each.input && each.prompt === older) ? older : digestForKey(prompt);
+    const hasOlderKey = this.#places.some((each) => !each.input && each.prompt === older);
+    const own = hasOlderKey ? older : digestForKey(prompt);
     const digests = digestParts(prompt);
     const standsFor = await this.#match(own, digests);
     const free = this.#listFree().filter((each) => each.prompt === standsFor);
@@ -70,8 +71,10 @@ export class Numbering {
     place.isTaken = true;
     if (!recorded) await this.#saveNew(place, digests);
     const { key, input } = place;
-    if (input?.replaces !== undefined) this.state.path.replacedLoops.set(input.token, this.agent);
-    if ((input && input.dates !== digests.dates) || (own !== place.prompt && !hasSameInput(place, digests))) {
+    if (input?.replaces !== undefined) this.state.facts.replacedLoops.set(input.token, this.agent);
+    const hasOtherDates = input && input.dates !== digests.dates;
+    const hasOtherInput = own !== place.prompt && !hasSameInput(place, digests);
+    if (hasOtherDates || hasOtherInput) {
       this.state.notices.add(CallNotice.OTHER_PROMPT, { key, name: this.agent, detail: "" });
     }
     return place;
@@ -125,13 +128,24 @@ export class Numbering {
     const atOtherTime = alike.find((each) => digests.whole && each.input?.whole === digests.whole);
     if (atOtherTime) return atOtherTime;
     // Only the constant part has changed. If it alone tells two agents apart, neither can be recognized.
-    if (new Set(alike.map((each) => each.prompt)).size === 1 && (isOnlyPrompt || digests.built)) return alike[0];
-    const [confirmed] = this.#places
-      .filter((each) => each.isWithdrawn)
-      .sort((one, other) => Number(one.prompt !== own) - Number(other.prompt !== own))
-      .flatMap(({ input }) => unclaimed.filter((each) => each.number === input?.replaces));
+    const isUnambiguous = new Set(alike.map((each) => each.prompt)).size === 1;
+    if (isUnambiguous && (isOnlyPrompt || digests.built)) return alike[0];
+    const confirmed = this.#findConfirmed(own, unclaimed);
+    if (confirmed) return confirmed;
     const isOnlyLoop = this.isAlone() && isOnlyPrompt && this.#places.length === 1;
-    return confirmed ?? unclaimed.find((each) => isOnlyLoop && !each.isFinished);
+    return isOnlyLoop ? unclaimed.find((each) => !each.isFinished) : undefined;
+  }
+
+  /** Returns a recorded loop whose replacement was withdrawn, preferably a replacement with this prompt. */
+  #findConfirmed(own: string, unclaimed: Place[]): Place | undefined {
+    const withdrawn = this.#places.filter((each) => each.isWithdrawn);
+    const withOwnPrompt = withdrawn.filter((each) => each.prompt === own);
+    const others = withdrawn.filter((each) => each.prompt !== own);
+    for (const { input } of [...withOwnPrompt, ...others]) {
+      const replaced = unclaimed.find((each) => each.number === input?.replaces);
+      if (replaced) return replaced;
+    }
+    return undefined;
   }
 
   /** A constant prompt needs no digests, which saves its loop two commits. */
@@ -153,10 +167,10 @@ export class Numbering {
       if (!start.value) return;
       const place = this.#add(start.value);
       place.input = (await this.#read<Input>(factOf(place, "input"))).value;
-      place.isWithdrawn = place.input?.replaces !== undefined && path.isSameWorkConfirmed(place.input.token);
+      place.isWithdrawn = place.input?.replaces !== undefined && path.facts.isSameWorkConfirmed(place.input.token);
       if (place.number > 0) continue;
       // After another effect, the handler has moved on, even if the loop has failed or has no record of its end.
-      const hasMovedOn = path.hasEffectOutside(callId(place.key), start.savedMs);
+      const hasMovedOn = path.facts.hasEffectOutside(callId(place.key), start.savedMs);
       place.isFinished = hasMovedOn || (await this.#read(factOf(place, "end"))).savedMs > 0n;
     }
   }

@@ -12,7 +12,7 @@ import { describeCall, errorText, quoted } from "../../base/descriptions.js";
 import { ApprovalRejected, RecordFailed, RecordUnknown, ResultNotKept, TenureError } from "../../base/errors.js";
 import { CallKind } from "../../base/generated/tenure/v1/job_pb.js";
 import { NotNow, Permanent, Retry } from "../../base/outcomes.js";
-import { performEffect } from "../../replay/once.js";
+import { performEffect } from "../../replay/effects.js";
 import type { RunState } from "../../replay/state.js";
 import { performStep } from "../../replay/steps.js";
 import { describe, unwrap } from "../../runs/failures.js";
@@ -85,12 +85,8 @@ export function performTool(state: RunState, which: string, { name, input, kind,
     const stop = findStop(error);
     if (stop) throw stop;
     state.abandoned.add(callId(key));
-    return {
-      $told:
-        error instanceof Error
-          ? { name: error.name, message: error.message }
-          : { name: "Error", message: describe(error) },
-    };
+    if (error instanceof Error) return { $told: { name: error.name, message: error.message } };
+    return { $told: { name: "Error", message: describe(error) } };
   }
 
   async function act(): Promise<unknown> {
@@ -100,7 +96,8 @@ export function performTool(state: RunState, which: string, { name, input, kind,
   }
 
   function fillIfSettled(value: unknown): unknown {
-    return kind !== "step" && state.aroundSettled.has(callId(key)) ? (value ?? SETTLED) : value;
+    const isSettled = kind !== "step" && state.aroundSettled.has(callId(key));
+    return isSettled && value == null ? SETTLED : value;
   }
 
   function work(): Promise<unknown> {
@@ -111,11 +108,10 @@ export function performTool(state: RunState, which: string, { name, input, kind,
   }
 
   const shown = { input, kind: kind === "effect" ? CallKind.EFFECT : CallKind.STEP };
-  return performStep(
-    state,
-    { ...call, shown, work, isWrapper: kind !== "step", keeps: (value) => kind === "step" || isTold(value) },
-    key,
-  );
+  // An effect or a wrapped function stores its own result, so the step around it stores only what the model is told.
+  const isWrapper = kind !== "step";
+  const keeps = (value: unknown) => !isWrapper || isTold(value);
+  return performStep(state, { ...call, shown, work, isWrapper, keeps }, key);
 }
 
 /** Returns whether `error` is an effect's final answer: a person has rejected it, or it has failed for good. */

@@ -8,6 +8,7 @@ import { isCredentialName } from "../../base/codec/secrets.js";
 const CLIENT_CLASSES =
   /(Client|Connection|Pool|Lock|Mutex|Semaphore|Logger|Tracer|Span(Impl)?|^Timeout|^AbortController)$/;
 const CLIENT_METHODS = ["connect", "acquire", "request", "fetch", "query", "doGenerate", "once", Symbol.asyncDispose];
+/** These names look like those of credentials, but hold a position in a list. */
 const CURSORS = /(page|next|continuation|sync).?token$/i;
 
 /** One level of a container. A sequence has no keys. */
@@ -65,10 +66,13 @@ export function hasContent(container: object, { size, keys = [], values }: Conte
 export function publicParts(container: object, { keys, values }: Content, isRoot = false): Map<unknown, unknown> {
   if (!keys) return new Map(values.entries());
   const hasPrivateNames = isRoot || !isCollection(container);
-  const isHidden = (name: string) =>
-    (hasPrivateNames && name.startsWith("_") && name !== "_id") || (isCredentialName(name) && !CURSORS.test(name));
+  const isHidden = (key: unknown): boolean => {
+    if (typeof key !== "string") return false;
+    if (hasPrivateNames && key.startsWith("_") && key !== "_id") return true;
+    return isCredentialName(key) && !CURSORS.test(key);
+  };
   const parts = keys.map((key, at) => [key, values[at]] as const);
-  return new Map(parts.filter(([key, value]) => !(typeof key === "string" && isHidden(key)) && !isClient(value)));
+  return new Map(parts.filter(([key, value]) => !isHidden(key) && !isClient(value)));
 }
 
 export function itemsOf(sequence: unknown[] | Set<unknown> | Date): readonly unknown[] {

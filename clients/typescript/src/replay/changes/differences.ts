@@ -16,6 +16,7 @@ export function pathTo(visit: Visit): Key[] {
 
 /** The edits of one patch. */
 export class Differences {
+  /** The numbers of the new containers, by which a second reference names them. */
   readonly #ids = new Map<unknown, number>();
 
   constructor(private readonly snapshot: Snapshot) {}
@@ -39,6 +40,7 @@ export class Differences {
     return edits;
   }
 
+  /** Returns an edit that replaces what lies between the common start and the common end, if anything does. */
   #splice(before: readonly unknown[], after: readonly unknown[]): Edit[] {
     const shorter = Math.min(before.length, after.length);
     let at = 0;
@@ -72,7 +74,7 @@ export class Differences {
     if (Array.isArray(value) || isSet(value)) {
       return [isSet(value) ? "set" : "list", this.#identify(value), [...value].map((each) => this.#encode(each))];
     }
-    const data = isContainer(value) && asData(value);
+    const data = isContainer(value) ? asData(value) : undefined;
     if (isMap(data) || isPlainObject(data)) {
       const parts = [...publicParts(value as object, readContent(data))].flat();
       return [isMap(data) ? "map" : "object", this.#identify(value), parts.map((each) => this.#encode(each))];
@@ -83,7 +85,8 @@ export class Differences {
   }
 
   #identify(value: unknown): number {
-    return this.#ids.set(value, this.#ids.size).size - 1;
+    this.#ids.set(value, this.#ids.size);
+    return this.#ids.size - 1;
   }
 }
 

@@ -31,7 +31,8 @@ export class Plan {
     const route = this.roots.slice(Number(first), Number(first) + 1);
     for (const key of keys) {
       const last = route.at(-1);
-      const next = last && !this.isShifted(last) && readPart(last, key);
+      if (!last || this.isShifted(last)) break;
+      const next = readPart(last, key);
       if (!isContainer(next)) break;
       route.push(next);
     }
@@ -59,7 +60,11 @@ export class Plan {
     const isAppend = edit.at === edit.length;
     const isAsFound =
       present.length === edit.length && markOf(present.slice(edit.at, edit.at + edit.removed)) === edit.old;
-    if (isAppend ? !isAsFound && !liberty.append : !isAsFound || this.isShifted(target)) throw new Conflict();
+    if (isAppend) {
+      if (!isAsFound && !liberty.append) throw new Conflict();
+    } else if (!isAsFound || this.isShifted(target)) {
+      throw new Conflict();
+    }
     if (!isAsFound) this.shifted.push(target);
     const at = isAppend ? present.length : edit.at;
     const items = edit.items.map((each) => this.#decode(each));
@@ -78,8 +83,7 @@ export class Plan {
     }
     const mayDiffer = edit.op === "extend" ? liberty.append && typeof present === "string" : liberty.overwrite;
     if (!mayDiffer && markOf([present]) !== edit.old) throw new Conflict();
-    if (edit.op === "delete")
-      return () => (isMap(target) ? target.delete(key) : Reflect.deleteProperty(target, String(key)));
+    if (edit.op === "delete") return () => remove(target, key);
     const value = edit.op === "extend" ? present + edit.text : this.#decode(edit.value);
     return () => put(target, key, value);
   }
@@ -89,7 +93,7 @@ export class Plan {
     if (value[0] === "result") return readResult(Buffer.from(value[1]));
     if (value[0] === "path") return this.find(value.slice(1));
     const [kind, id, stored = []] = value;
-    const made = kind === "again" ? this.#made.get(id) : { list: [], set: new Set(), map: new Map(), object: {} }[kind];
+    const made = kind === "again" ? this.#made.get(id) : createEmpty(kind);
     if (!made) throw new Conflict();
     if (kind === "again") return made;
     this.#made.set(id, made);
@@ -98,6 +102,10 @@ export class Plan {
     else for (let at = 0; at < parts.length; at += 2) put(made, parts[at], parts[at + 1]);
     return made;
   }
+}
+
+function createEmpty(kind: "list" | "set" | "map" | "object"): object | undefined {
+  return { list: [], set: new Set(), map: new Map(), object: {} }[kind];
 }
 
 function copyOf(value: unknown): object {
@@ -112,6 +120,11 @@ function put(target: object, key: unknown, value: unknown): void {
   else if (Object.hasOwn(target, String(key))) Reflect.set(target, String(key), value);
   // An assignment would take the key "__proto__" for the prototype.
   else Reflect.defineProperty(target, String(key), { value, writable: true, enumerable: true, configurable: true });
+}
+
+function remove(target: object, key: Key): void {
+  if (isMap(target)) target.delete(key);
+  else Reflect.deleteProperty(target, String(key));
 }
 
 function fill(target: unknown[] | Set<unknown> | Date, items: unknown[]): void {

@@ -60,14 +60,21 @@ export class Restorer {
   readonly #run = Symbol();
   readonly #backlogs = new Set<Backlog>();
   readonly #histories = new WeakMap<object, History>();
+  /** Every patch up to this stamp is due. */
   #due: Stamp = [0, 0];
+  /** The replayed patch whose edits the enclosing calls are recording as theirs. */
   #applying: Patch | undefined;
 
   constructor(readonly token: number) {}
 
   /** Notes that this run uses the containers. Returns whether another run has one of them. */
   claim(containers: object[]): boolean {
-    return containers.filter((each) => !claim(each, this.#run)).length > 0;
+    let isShared = false;
+    for (const container of containers) {
+      const isOwn = claim(container, this.#run);
+      if (!isOwn) isShared = true;
+    }
+    return isShared;
   }
 
   /** Notes the edits of the present slice to the last container of `route`, and marks those that overlap. */
@@ -75,7 +82,9 @@ export class Restorer {
     for (const each of route) this.#historyOf(each).stamps.add(String([this.token, this.slice]));
     const inherited = this.#applying?.targets.some((target) => target.edits.some((each) => each.overlaps));
     for (const edit of edits) {
-      if (inherited ?? this.#noteWrite(call, route.at(-1) as object, edit.key)) edit.overlaps = true;
+      // A replayed edit keeps the overlap of its patch, and is no new write.
+      const overlaps = this.#applying ? inherited : this.#noteWrite(call, route.at(-1) as object, edit.key);
+      if (overlaps) edit.overlaps = true;
     }
     if (this.#backlogs.size && !this.#applying) queueMicrotask(() => this.#drain(true));
   }
@@ -87,7 +96,9 @@ export class Restorer {
   /** Makes the patches of some calls due. Ahead of new work, every other patch that fits is applied too. */
   restore(isChosen: (call: ChangingCall) => boolean, isAheadOfWork = false): void {
     for (const backlog of this.#backlogs) {
-      if (isChosen(backlog.call) && compare(stampOf(backlog, -1), this.#due) > 0) this.#due = stampOf(backlog, -1);
+      if (!isChosen(backlog.call)) continue;
+      const last = stampOf(backlog, -1);
+      if (compare(last, this.#due) > 0) this.#due = last;
     }
     this.#drain(isAheadOfWork);
   }
@@ -105,6 +116,7 @@ export class Restorer {
     if (!backlog.patches.length) this.#backlogs.delete(backlog);
   }
 
+  /** Returns whether the write overlaps that of another call, whose changes are not stored yet. */
   #noteWrite(call: ChangingCall, container: object, key: unknown): boolean {
     const { writes } = this.#historyOf(container);
     const unsaved = [...(writes.get(key) ?? [])].filter((each) => !each.isSaved);
@@ -112,9 +124,11 @@ export class Restorer {
     return unsaved.some((each) => !call.lineage.includes(each));
   }
 
+  /** Applies patches until none fits. It starts over after each, because one patch can make an earlier one fit. */
   #drain(isEager: boolean): void {
     const advance = (each: Backlog) => (isEager || this.#isDue(each)) && this.#applyNext(each, false);
-    while (this.#inOrder().some(advance));
+    let hasAdvanced = true;
+    while (hasAdvanced) hasAdvanced = this.#inOrder().some(advance);
   }
 
   #inOrder(): Backlog[] {
@@ -125,6 +139,7 @@ export class Restorer {
     return compare(stampOf(backlog), this.#due) <= 0;
   }
 
+  /** Applies a call's first remaining patch. Returns false if it has a conflict. */
   #applyNext(backlog: Backlog, isLastChance: boolean): boolean {
     const { call, token, patches } = backlog;
     const patch = patches[0] as Patch;
@@ -134,8 +149,10 @@ export class Restorer {
     try {
       for (const { path, edits } of patch.targets) {
         const route = plan.follow(path);
-        if (route.some((each) => this.#historyOf(each).stamps.has(stamp))) continue;
-        if (this.claim(route)) {
+        const isApplied = route.some((each) => this.#historyOf(each).stamps.has(stamp));
+        if (isApplied) continue;
+        const isShared = this.claim(route);
+        if (isShared) {
           call.notice();
           continue;
         }

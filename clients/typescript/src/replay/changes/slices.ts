@@ -32,12 +32,14 @@ const hook = createHook({
 
 /** Gives `owner` the slices of `work`, and of everything that it starts. */
 export async function observe<T>(owner: Owner, work: () => T | PromiseLike<T>): Promise<T> {
-  if (++observers === 1) hook.enable();
+  observers += 1;
+  if (observers === 1) hook.enable();
   try {
     // A lazy promise starts its work in `then`, which must be called in the owner's context too.
     return await owners.run(owner, () => inSlice(owner, async () => await work()));
   } finally {
-    if (--observers === 0) {
+    observers -= 1;
+    if (observers === 0) {
       hook.disable();
       stack.length = 0;
       switchTo(undefined);
@@ -49,7 +51,7 @@ export async function observe<T>(owner: Owner, work: () => T | PromiseLike<T>): 
 export function inSlice<T>(owner: Owner | undefined, work: () => T): T {
   const outer = active;
   stack.push(owner);
-  switchTo(undefined);
+  switchTo(undefined); // This ends the present slice even if it has the same owner.
   switchTo(owner);
   try {
     return work();

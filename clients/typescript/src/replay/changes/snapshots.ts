@@ -13,6 +13,7 @@ export interface Visit {
   readonly key: unknown;
   /** Missing if the snapshot was full. */
   content?: Content;
+  /** The size of a collection without `content`. Only that is compared. */
   size?: number;
 }
 
@@ -41,8 +42,9 @@ export class Snapshot {
         }
         left -= size;
         visit.content = readContent(container);
+        const queueForParts = size > WIDE ? later : queue;
         for (const [key, part] of publicParts(container, visit.content, !visit.parent)) {
-          if (isContainer(part)) (size > WIDE ? later : queue).push({ container: part, parent: visit, key });
+          if (isContainer(part)) queueForParts.push({ container: part, parent: visit, key });
         }
       }
       queue = later;
@@ -53,11 +55,15 @@ export class Snapshot {
   listChanged(): Visit[] {
     const changed: Visit[] = [];
     for (const visit of this.visits.values()) {
-      const { container, content, size } = visit;
-      if (content ? !hasContent(container, content) : size && size !== sizeOf(container)) changed.push(visit);
+      if (hasChanged(visit)) changed.push(visit);
     }
     return changed;
   }
+}
+
+function hasChanged({ container, content, size }: Visit): boolean {
+  if (content) return !hasContent(container, content);
+  return Boolean(size) && size !== sizeOf(container);
 }
 
 /** Returns the visits from a root down to this one. */

@@ -24,7 +24,8 @@ export class JournalPages {
       const request = { runId: message.runId, key: this.#key(pages.length + 1) };
       const { result } = await persistInRun(this.context, () => session.call("getStep", request));
       if (!result) return pages;
-      this.count = pages.push(decode(result));
+      pages.push(decode(result));
+      this.count = pages.length;
     }
   }
 
@@ -57,7 +58,7 @@ function encode(page: Page): Uint8Array[] {
   const { entries } = page;
   const data = deflateSync(JSON.stringify({ ...page, entries: entries.map(withoutDefaults) }));
   if (data.length <= VALUE_BYTES_MAX || entries.length <= 1) return [data];
-  const middle = entries.length >> 1;
+  const middle = Math.floor(entries.length / 2);
   const first = { ...page, entries: entries.slice(0, middle), effects: {} };
   return [...encode(first), ...encode({ ...page, entries: entries.slice(middle) })];
 }

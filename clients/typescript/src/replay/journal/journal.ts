@@ -59,25 +59,32 @@ export class Journal {
     for (const entry of [...this.entries.values()].sort(compareLabels)) {
       for (const index of indexesOf(entry)) this.#unclaimed.set(index, this.#list(index).add(entry));
     }
+    this.#findLeftOut();
+  }
+
+  #findLeftOut(): void {
     for (const parent of [...this.entries.values()].filter((each) => each.outcome === "result")) {
-      for (const child of this.#list(`>${parent.call}`)) {
+      for (const child of this.#list(byParent(parent.call))) {
         if (child.owed >= Owed.CALL && child.token < parent.token) this.leftOut.add(child);
       }
     }
   }
 
+  /** Binds the errors that an effect has followed. `writer` saved its last page before it knew that effect's outcome. */
   #bindRecorded(pages: Page[], writer: number, happened: Map<string, number>): void {
-    const reached = new Map(pages.flatMap((page) => (page.token === writer ? Object.entries(page.effects) : [])));
-    const effects = [...reached].filter(([call]) => happened.has(call));
+    const writersPages = pages.filter((page) => page.token === writer);
+    const reachedAt = new Map(writersPages.flatMap((page) => Object.entries(page.effects)));
+    const effects = [...reachedAt].map(([call, at]) => ({ call, at })).filter(({ call }) => happened.has(call));
     // Two are enough, because an error is compared with all effects but one.
-    const latest = effects.sort((a, b) => a[1] - b[1]).slice(-2);
+    const latest = effects.sort((a, b) => a.at - b.at).slice(-2);
     for (const entry of [...this.entries.values()].filter(hasFailed)) {
       if (entry.request) {
         entry.bound = false; // An error response is not stored.
       } else if ((happened.get(entry.call) ?? 0) > writer && !entry.doubt) {
         entry.bound = false; // A worker that keeps no journal has tried it again.
       } else if (entry.token === writer) {
-        entry.bound ||= latest.some(([call, at]) => at > entry.ended && !(entry.doubt && call === entry.call));
+        const others = entry.doubt ? latest.filter(({ call }) => call !== entry.call) : latest;
+        entry.bound ||= others.some(({ at }) => at > entry.ended);
       }
     }
   }
@@ -111,7 +118,7 @@ export class Journal {
 
   /** Returns the first unclaimed entry that was called at this place. */
   find(group: string, trail: Trail): Entry | undefined {
-    const entries = this.#list(`${group}@${trail.after}`);
+    const entries = this.#list(byPlace(group, trail.after));
     // A try that a retry loop no longer needs has the same predecessor as the call after the loop.
     for (const entry of entries) if (entry.task === trail.task && entry.site === trail.site) return entry;
     const fits = (each: Entry) => each.site === trail.site || !this.#isOwedToAnItem(each, trail);
@@ -125,7 +132,7 @@ export class Journal {
     if (!this.#list(group).size) return undefined;
     const fits = (each: Entry) => each.site === trail.site || !this.#isOwedToAnItem(each, trail);
     for (const earlier of trail.walkBack()) {
-      for (const entry of this.#list(`${group}@${earlier.after}`)) if (fits(entry)) return entry;
+      for (const entry of this.#list(byPlace(group, earlier.after))) if (fits(entry)) return entry;
     }
     return [...this.#list(group)].find((each) => each.task === trail.task && fits(each));
   }
@@ -144,7 +151,8 @@ export class Journal {
   /** Returns whether the call may be new work after a released error, which must not take the result of a later item. */
   #isOwedToAnItem(entry: Entry, trail: Trail): boolean {
     if (entry.outcome === "retry" && entry.after === trail.after) return false;
-    return this.#shared.has(entry.group) && entry.owed >= (trail.isRetry ? Owed.BESIDE : Owed.CALL);
+    const owedMin = trail.isRetry ? Owed.BESIDE : Owed.CALL;
+    return this.#shared.has(entry.group) && entry.owed >= owedMin;
   }
 
   claim(entry: Entry): void {
@@ -157,12 +165,12 @@ export class Journal {
 
   /** Returns whether a step's number belongs to a recorded call that has not come yet. */
   isReserved(group: string, number: number): boolean {
-    return this.#list(`${group}#${number}`).size > 0;
+    return this.#list(byNumber(group, number)).size > 0;
   }
 
   /** Returns the unclaimed entries inside a call. */
   listChildren(parent: Entry): Entry[] {
-    const children = inOrder(this.#list(`>${parent.call}`), "ended").filter((each) => !this.leftOut.has(each));
+    const children = inOrder(this.#list(byParent(parent.call)), "ended").filter((each) => !this.leftOut.has(each));
     // The later ones belong to its next try.
     return hasFailed(parent) ? children.filter((each) => compare(each, parent, "ended") < 0) : children;
   }
@@ -263,8 +271,9 @@ export class Journal {
     const overcome = new Map<Entry, Entry>();
     const nextTries = new Map<string, Entry>();
     for (const entry of inOrder(this.entries.values(), "ended").reverse()) {
-      const later = nextTries.get(`${entry.group}@${entry.label}`) ?? nextTries.get(entry.group);
-      nextTries.set(entry.group, entry).set(`${entry.group}@${entry.after}`, entry);
+      const later = nextTries.get(byPlace(entry.group, entry.label)) ?? nextTries.get(entry.group);
+      nextTries.set(entry.group, entry);
+      nextTries.set(byPlace(entry.group, entry.after), entry);
       if (!later || !hasFailed(entry) || entry.doubt || !this.#isNextTry(entry, later)) continue;
       if (later.outcome === "result" || overcome.has(later)) overcome.set(entry, overcome.get(later) ?? later);
     }
@@ -285,10 +294,16 @@ export class Journal {
     const released = new Set(errors);
     const own = this.listOwn();
     const first = own.findIndex((each) => released.has(each));
-    for (const entry of first < 0 ? [] : own.slice(first)) {
-      const most = withOtherArguments?.has(entry.call) ? Owed.CALL : owed;
-      if (released.has(entry)) markForRetry(entry);
-      entry.owed = Math.max(entry.owed, released.has(entry) ? Owed.BESIDE : Math.min(owed, most));
+    if (first < 0) return;
+    for (const entry of own.slice(first)) {
+      let nowOwed = owed;
+      if (released.has(entry)) {
+        markForRetry(entry);
+        nowOwed = Owed.BESIDE;
+      } else if (withOtherArguments?.has(entry.call)) {
+        nowOwed = Math.min(owed, Owed.CALL); // Its arguments differ already, so the retry is not the cause.
+      }
+      entry.owed = Math.max(entry.owed, nowOwed);
       this.#unsaved.add(entry);
     }
   }
@@ -321,12 +336,20 @@ export class Journal {
   }
 }
 
+const byPlace = (group: string, after: string) => `${group}@${after}`;
+const byNumber = (group: string, number: number) => `${group}#${number}`;
+const byParent = (id: string) => `>${id}`;
+
+/** Returns the names under which an unclaimed entry can be found. */
 function indexesOf(entry: Entry): string[] {
   const { group, after, number, inside } = entry;
-  const parents = inside ? inside.split("/").map((id) => `>${id}`) : [];
-  return [group, `${group}@${after}`, ...parents, ...(holdsNumber(entry) ? [`${group}#${number}`] : [])];
+  const indexes = [group, byPlace(group, after)];
+  if (inside) indexes.push(...inside.split("/").map(byParent));
+  if (holdsNumber(entry)) indexes.push(byNumber(group, number));
+  return indexes;
 }
 
+/** Orders entries by the last attempt that has reached them, newest first, and then by that attempt's events. */
 function compare(one: Entry, other: Entry, event: "started" | "ended"): number {
   return other.token - one.token || one[event] - other[event];
 }

@@ -2,11 +2,10 @@
  * Finds the effects that have followed a recorded model request which this attempt has not reached.
  *
  * A request is its own identity, so one that has changed is simply a new step, with a new answer. The effects that rested
- * on the old answer are then in the same position as those after a lost step (path.ts).
+ * on the old answer are then in the same position as those after a lost step (decisions.ts).
  */
 
 import type { Entry } from "./entries.js";
-import type { Journal } from "./journal.js";
 
 /** The calls are given by their ids. */
 export class UnreachedRequests {
@@ -15,12 +14,13 @@ export class UnreachedRequests {
   readonly #requests = new Map<string, Readonly<Entry>>();
   readonly #calls = new Map<string, Readonly<Entry>>();
 
-  expect(journal: Journal): void {
-    for (const entry of journal.recorded.values()) {
+  /** Reads the journal's entries. `lastToken` is that of the run that wrote its last page. */
+  expect(recorded: Iterable<Readonly<Entry>>, lastToken: number | undefined): void {
+    for (const entry of recorded) {
       this.#calls.set(entry.call, entry);
       if (!entry.answered || this.#requests.has(entry.call)) continue;
       this.#requests.set(entry.call, entry);
-      if (entry.token === journal.lastPage?.token) this.ofLastAttempt.add(entry.call);
+      if (entry.token === lastToken) this.ofLastAttempt.add(entry.call);
     }
   }
 
@@ -33,7 +33,9 @@ export class UnreachedRequests {
   precede(effect: string): boolean {
     const [first] = this.#requests.values();
     const entry = this.#calls.get(effect);
-    if (!first || !entry) return first !== undefined;
-    return first.token === entry.token ? first.ended < entry.started : first.token > entry.token;
+    if (!first) return false;
+    if (!entry) return true;
+    if (first.token === entry.token) return first.ended < entry.started;
+    return first.token > entry.token; // The entries that an attempt has not reached stay behind those that it has.
   }
 }

@@ -45,15 +45,18 @@ export class Trail {
     const cause = inScope(this.#moment.cause);
     const previous = inScope(lastStarted.getStore());
     this.#previous = previous;
-    this.before = cause ?? (previous && (previous.#hasEnded ? previous : previous.before));
-    this.isLate = !cause && !(previous && previous.#moment === this.#moment);
+    if (cause) this.before = cause;
+    else if (previous) this.before = previous.#hasEnded ? previous : previous.before;
+    const startsWithPrevious = previous !== undefined && previous.#moment === this.#moment;
+    this.isLate = !cause && !startsWithPrevious;
     this.isRetry = (this.before ?? parent)?.isRetry ?? false;
     lastStarted.enterWith(this);
   }
 
   /** The label of the call before this one, or ">" and that of the enclosing call. */
   get after(): string {
-    return this.before?.entry?.label ?? (this.parent ? `>${this.parent.entry?.label}` : "");
+    if (this.before?.entry) return this.before.entry.label;
+    return this.parent ? `>${this.parent.entry?.label}` : "";
   }
 
   /** The label of the call that the caller's context started last. This call never starts without that one. */

@@ -202,14 +202,24 @@ export class CallLog {
     const size = Buffer.byteLength(name + detail + key + Object.values(entry.failure).join("")) + CALL_OVERHEAD_BYTES;
     this.#unsentBytes += size - (this.#unsent.get(entry) ?? 0);
     this.#unsent.delete(entry);
-    const piledUp = this.#unsentBytes > UNSENT_BYTES_MAX ? [...this.#unsent] : [];
-    for (const [oldest, bytes] of piledUp.sort(([a], [b]) => Math.sign(a.notice) - Math.sign(b.notice))) {
+    if (this.#unsentBytes > UNSENT_BYTES_MAX) this.#dropOldest();
+    this.#unsent.set(entry, size);
+    this.#timer ??= setTimeout(() => this.#sendUnlessBusy(), INTERVAL_MS).unref();
+  }
+
+  /** Drops the calls with a notice last. It frees a tenth of the space, so that not every change needs a sort. */
+  #dropOldest(): void {
+    const noticesLast = [...this.#unsent].sort(([a], [b]) => Math.sign(a.notice) - Math.sign(b.notice));
+    for (const [oldest, bytes] of noticesLast) {
       if (this.#unsentBytes <= UNSENT_BYTES_MAX * 0.9) break;
       this.#unsent.delete(oldest);
       this.#unsentBytes -= bytes;
     }
-    this.#unsent.set(entry, size);
-    this.#timer ??= setTimeout(() => (this.#unanswered ? this.#timer?.refresh() : this.#send()), INTERVAL_MS).unref();
+  }
+
+  #sendUnlessBusy(): void {
+    if (this.#unanswered) this.#timer?.refresh();
+    else this.#send();
   }
 
   /** Returns the state of a call that has thrown `error`. */
@@ -236,10 +246,7 @@ export class CallLog {
 
   /** Marks the call that the handler's error came from as fatal. */
   blame(error: unknown, waits: boolean): void {
-    let found = this.#fatal;
-    for (const entry of found ? [] : listCauses(error).map((each) => this.#thrower(each))) {
-      if (entry && (!found || entry.isInside(found))) found = entry;
-    }
+    const found = this.#fatal ?? this.#findInnermostThrower(error);
     if (found) found.failure.traceback = formatStack(error, found.sites);
     else {
       this.#handler.fail(error);
@@ -253,8 +260,11 @@ export class CallLog {
   /** Sends the rest. The cluster accepts calls only until the run ends, so this precedes the run's final report. */
   sendLast(succeeded: boolean): void {
     this.#stopRunning("the attempt ended first");
-    if (succeeded && this.#fatal) this.publish(this.#fatal);
-    if (succeeded) this.#fatal = undefined;
+    if (succeeded && this.#fatal) {
+      // The run has survived its interrupt, so this call is sent again without the mark.
+      this.publish(this.#fatal);
+      this.#fatal = undefined;
+    }
     this.#send();
   }
 
@@ -264,11 +274,21 @@ export class CallLog {
   }
 
   #keyOf(error: unknown): object {
-    return Object(error) !== error && this.#primitive.value === error ? this.#primitive : Object(error);
+    const isLastPrimitive = Object(error) !== error && this.#primitive.value === error;
+    return isLastPrimitive ? this.#primitive : Object(error);
   }
 
   #thrower(error: unknown): Entry | undefined {
     return this.#thrown.get(this.#keyOf(error));
+  }
+
+  #findInnermostThrower(error: unknown): Entry | undefined {
+    let found: Entry | undefined;
+    for (const cause of listCauses(error)) {
+      const entry = this.#thrower(cause);
+      if (entry && (!found || entry.isInside(found))) found = entry;
+    }
+    return found;
   }
 
   #stopRunning(why: string): Entry[] {
@@ -291,8 +311,9 @@ export class CallLog {
       const batch = entries.splice(0, CALLS_MAX);
       const calls = batch.map((entry) => this.#toMessage(entry));
       const again = (error: unknown): void => {
-        for (const entry of error instanceof Unavailable || error instanceof Indefinite ? batch : [])
-          this.publish(entry);
+        const isUnanswered = error instanceof Unavailable || error instanceof Indefinite;
+        if (!isUnanswered) return;
+        for (const entry of batch) this.publish(entry);
       };
       this.#unanswered++;
       void session
@@ -306,7 +327,12 @@ export class CallLog {
     const { number, state, depth, startedAt, endedAt = now(), cost, failure } = entry;
     const { kind, name, detail, key = "" } = entry.shown;
     return {
-      ...{ number, kind, state, name, detail, ...failure },
+      number,
+      kind,
+      state,
+      name,
+      detail,
+      ...failure,
       key: Buffer.byteLength(key) > KEY_BYTES_MAX ? "" : key,
       depth: Math.max(depth, 0),
       offsetMs: BigInt(Math.round(startedAt - this.#handler.startedAt)),

@@ -46,15 +46,23 @@ export function listCauses(error: unknown): unknown[] {
   return [...found];
 }
 
+/** Returns the first lines of an error's message, and all of its frames. */
+function listStackLines(error: Error, heading: string): string[] {
+  const lines = (heading + String(error.stack)).split("\n");
+  return lines.filter((line, at) => at < MESSAGE_LINES_MAX || FRAME.test(line));
+}
+
+function isInternalFrame(line: string): boolean {
+  return FRAME.test(line) && INTERNAL.some((path) => line.includes(path));
+}
+
 /** Returns the stacks of an error and its causes, and then the `sites` that have led to it, without Tenure's frames. */
 export function formatStack(error: unknown, sites: Site[]): string {
   try {
-    const stacks = listCauses(error).flatMap((each) => (each instanceof Error ? [String(each.stack)] : []));
-    const lines = stacks.flatMap((stack, at) =>
-      `${at ? "Caused by: " : ""}${stack}`.split("\n").filter((line, n) => n < MESSAGE_LINES_MAX || FRAME.test(line)),
-    );
-    lines.push(...sites.flatMap(({ stack = "" }) => stack.split("\n").slice(1)));
-    const own = lines.filter((line) => !(FRAME.test(line) && INTERNAL.some((path) => line.includes(path))));
+    const errors = listCauses(error).filter((each) => each instanceof Error);
+    const errorLines = errors.flatMap((each, at) => listStackLines(each, at === 0 ? "" : "Caused by: "));
+    const siteLines = sites.flatMap(({ stack = "" }) => stack.split("\n").slice(1));
+    const own = [...errorLines, ...siteLines].filter((line) => !isInternalFrame(line));
     return shorten(own.map((line) => shorten(line, LINE_BYTES_MAX)).join("\n"), STACK_BYTES_MAX);
   } catch {
     return "";

@@ -8,7 +8,8 @@ Rules
   * An error is *bound* once an effect that may have happened, or a request for approval, has followed it. Only a bound
     error is raised again. Nothing outside depends on any other error, so its call is tried again.
   * To *release* a bound error lets its call be tried again. The handler may then take another branch, so the calls that
-    followed the error are *owed*: the attempt has to come back to them.
+    followed the error are *owed*: the attempt has to come back to them. _runs/endings.py chooses what to release.
+  * A call *claims* the entry that was made at its place in its task (trails.py), so identical steps keep their results.
   * Each attempt records its own order. The entries that it has not reached yet stay behind those that it has.
 """
 
@@ -18,103 +19,22 @@ import itertools
 import math
 from collections import Counter
 from collections.abc import Container, Iterable, Iterator
-from dataclasses import dataclass, field
-from enum import IntEnum, StrEnum
+from typing import NamedTuple
 
+from tenure._replay.journal.entries import Entry, Outcome, Owed, Page, StoppedCall
 from tenure._replay.journal.sites import function_of
 from tenure._replay.journal.trails import Trail
 
-__all__ = ["Entry", "Journal", "Outcome", "Owed", "Page", "StoppedCall"]
+__all__ = ["Journal"]
 
 # How many of its task's earlier calls are searched for the predecessor of a call.
 LOOK_BACK_MAX = 1_000
 
 
-class Outcome(StrEnum):
-    OPEN = "open"
-    RESULT = "result"
-    ERROR = "error"
-    CANCELLED = "cancelled"  # by the handler, for example after its own timeout
-    RETRY = "retry"  # an error that is not raised again
-
-
-class Owed(IntEnum):
-    NO = 0
-    # The call ran beside an uncaught error, in another task. The retried task does not wait for it.
-    BESIDE = 1
-    # The call followed a caught error. No new effect waits for it, but a success does.
-    CALL = 2
-    # Also, its arguments were those of its record just before the release.
-    ARGUMENTS = 3
-
-
-@dataclass(eq=False, slots=True)
-class Entry:
-    """One call. The names of the fields are the stored format."""
-
-    label: str  # unique in the occurrence, and kept by the calls that replay this one
-    group: str  # equal for identical calls
-    call: str = ""  # the `call_id` of its key
-    number: int = 0  # among the identical calls of a step
-    inside: str = ""  # as in `Placement`
-    after: str = ""  # the `Trail.place` at which it was called
-    task: str = ""  # the `Trail.task`
-    site: str = ""  # the `Site` of a step
-    handling: bool = False  # True if it was called in an `except` block
-    timed_out: bool = False  # True if its task had stopped waiting for the tasks that it started
-    bare: bool = False  # True for a step without arguments
-    request: bool = False  # True for a model request that a metered client records
-    answered: bool = False  # True once the handler has got the start of that request's response
-    # The last run that reached the call, and that run's count of events when the call started and ended.
-    token: int = 0
-    started: int = 0
-    ended: int = 0
-    outcome: Outcome = Outcome.OPEN
-    error: str = ""
-    changes: str = ""  # what a call that failed has changed in its loop's state
-    failed_token: int = 0  # the run in which it failed
-    duration_ms: int = 0  # until it was cancelled
-    doubt: bool = False  # True if the failure left the effect in doubt
-    bound: bool = False
-    owed: Owed = Owed.NO
-
-    @property
-    def has_failed(self) -> bool:
-        return self.outcome in (Outcome.ERROR, Outcome.CANCELLED)
-
-    @property
-    def predecessor(self) -> str:
-        """The label of the call before this one."""
-        return self.after.partition("/")[0]
-
-    @property
-    def holds_number(self) -> bool:
-        """True if a result may be stored under the entry's number. A call that fails frees its number."""
-        return self.outcome in (Outcome.OPEN, Outcome.RESULT)
-
-
-@dataclass(frozen=True, slots=True)
-class StoppedCall:
-    """A call before which the run with this token was handed over."""
-
-    token: int
-    call: str  # as people see it
-
-
-@dataclass(slots=True)
-class Page:
-    """Changes to the journal. An entry replaces an earlier one with its label."""
-
-    token: int = 0  # the run that wrote the page
-    concurrent: bool = False
-    uncounted: bool = False  # True if that run asked for another attempt at no cost
-    # For each effect that the run came to after an error: the run's count of events at that time.
-    effects: dict[str, int] = field(default_factory=dict)
-    entries: list[Entry] = field(default_factory=list)
-    # The ids of the requests for approval that the run has withheld (_runs/rehearsals.py).
-    withheld: list[str] = field(default_factory=list)
-    # By `Entry.group`: all such calls that no later attempt has reached. Only the last page counts.
-    stopped_before: dict[str, StoppedCall] = field(default_factory=dict)
+class _Event(NamedTuple):
+    entry: Entry
+    at: int  # its attempt's count of events
+    is_start: bool
 
 
 class Journal:
@@ -158,7 +78,9 @@ class Journal:
             group: each for group, each in self.last_page.stopped_before.items() if group not in happened
         }
         self.needs_saving = True
-        latest = {entry.label: entry for page in pages for entry in page.entries}
+        latest: dict[str, Entry] = {}
+        for page in pages:
+            latest.update((entry.label, entry) for entry in page.entries)
         in_order = sorted(latest.values(), key=lambda entry: (-entry.token, entry.ended))
         self.entries = {entry.label: entry for entry in in_order}
         self._bind_recorded(pages, happened)
@@ -169,27 +91,41 @@ class Journal:
             if entry.has_failed and not entry.bound:
                 _mark_for_retry(entry)
             self._unsaved[entry] = None
+        self._index_entries()
+        self._find_left_out()
+
+    def _index_entries(self) -> None:
         for entry in sorted(self.entries.values(), key=lambda entry: (-entry.token, entry.started)):
             self._index(entry)
-        for parent in (each for each in self.entries.values() if each.outcome == Outcome.RESULT):
-            children = self._children.get(parent.call, ())
-            self.left_out.update(each for each in children if each.owed >= Owed.CALL and each.token < parent.token)
         # A replay that was cut short has moved only some entries, so ties go by the order of the first calls.
         for tied in self._by_place.values():
             tied.sort(key=lambda entry: [int(part) for part in entry.label.split(".")])
 
+    def _find_left_out(self) -> None:
+        successes = (each for each in self.entries.values() if each.outcome == Outcome.RESULT)
+        for parent in successes:
+            for child in self._children.get(parent.call, ()):
+                if child.owed >= Owed.CALL and child.token < parent.token:
+                    self.left_out.add(child)
+
     def _number_events(self) -> None:
-        starts = [(each.started, each, self.start_positions) for each in self.entries.values()]
-        ends = [(each.ended, each, self.positions) for each in self.entries.values()]
-        events = sorted(starts + ends, key=lambda event: (-event[1].token, event[0]))
-        for position, (_, entry, positions) in enumerate(events):
-            positions[entry] = position
+        """Put all starts and ends into one order, those of the latest attempt first."""
+        starts = [_Event(each, each.started, is_start=True) for each in self.entries.values()]
+        ends = [_Event(each, each.ended, is_start=False) for each in self.entries.values()]
+        events = sorted(starts + ends, key=lambda event: (-event.entry.token, event.at))
+        for position, event in enumerate(events):
+            positions = self.start_positions if event.is_start else self.positions
+            positions[event.entry] = position
 
     def _bind_recorded(self, pages: list[Page], happened: dict[str, int]) -> None:
+        """Bind the errors that an effect has followed. A page is saved before that effect's outcome is known."""
         writer = self.last_page.token
-        reached = {call: at for page in pages if page.token == writer for call, at in page.effects.items()}
-        # Two are enough, because an error is compared with all effects but one.
-        latest = sorted((at, call) for call, at in reached.items() if call in happened)[-2:]
+        reached_at: dict[str, int] = {}
+        for page in pages:
+            if page.token == writer:
+                reached_at.update(page.effects)
+        effects = sorted((at, call) for call, at in reached_at.items() if call in happened)
+        latest = effects[-2:]  # Two are enough, because an error is compared with all effects but its own doubt.
         for entry in self.entries.values():
             if not entry.has_failed:
                 continue
@@ -227,7 +163,8 @@ class Journal:
         self._recorded_sites.add(entry.site)
         self._unclaimed.setdefault(entry.group, {})[entry] = None
         self._by_place.setdefault((entry.group, entry.after), []).append(entry)
-        self._reserved[entry.group, entry.number] += entry.holds_number
+        if entry.holds_number:
+            self._reserved[entry.group, entry.number] += 1
         if entry.bare or entry.number > 0:
             self._shared.add(entry.group)
         for parent in filter(None, entry.inside.split("/")):
@@ -237,8 +174,7 @@ class Journal:
         """Yield, in order, the recorded outcomes that an unchanged handler reaches without any new outcome."""
         behind_new_work: set[str] = set()
         for entry in self.positions:
-            is_new_work = entry.outcome in (Outcome.OPEN, Outcome.RETRY)
-            if is_new_work or entry.predecessor in behind_new_work:
+            if entry.is_new_work or entry.predecessor in behind_new_work:
                 behind_new_work.add(entry.label)
             elif entry.outcome != Outcome.CANCELLED:
                 yield entry
@@ -264,7 +200,11 @@ class Journal:
         return next((each for each in entries if not self._is_owed_to_another_line(each, site)), None)
 
     def _is_owed_to_another_line(self, entry: Entry, site: str) -> bool:
-        """Return whether an entry has followed an error, such as the next item's step, and the call its success."""
+        """Return whether an identical step's entry belongs to a call from another line.
+
+        After an error, the next call may have been the next item's step. After the retry has succeeded, it may be this
+        item's second step. Both have the same predecessor, so only their lines tell them apart.
+        """
         if entry.owed < Owed.CALL or entry.group not in self._shared:
             return False
         is_code_unchanged = function_of(entry.site) in self._functions or site in self._recorded_sites
@@ -281,23 +221,27 @@ class Journal:
             entry = self.find(group, earlier.place, site)
             if entry is not None:
                 return entry
-        is_shared = group in self._shared
-        free = [each for each in unclaimed if not (is_shared and self._is_for_a_later_call(each, trail))]
-        free = [each for each in free if not self._is_owed_to_another_line(each, site)]
-        predecessor = trail.place.partition("/")[0]
-        return min(free, key=lambda each: (each.task != trail.task, each.predecessor != predecessor), default=None)
+        free = [each for each in unclaimed if not self._is_owed_to_another_line(each, site)]
+        if group in self._shared:
+            free = [each for each in free if not self._is_for_a_later_call(each, trail)]
+        # Prefer an entry of the same task, and then one with the same predecessor.
+        predecessor = trail.predecessor
+        return max(free, key=lambda each: (each.task == trail.task, each.predecessor == predecessor), default=None)
 
     def _is_for_a_later_call(self, entry: Entry, trail: Trail) -> bool:
         """Return whether a call is new work after a released error, which must not take the result of a later item."""
-        if entry.owed < (Owed.BESIDE if trail.is_retry else Owed.CALL):
+        owed_min = Owed.BESIDE if trail.is_retry else Owed.CALL
+        if entry.owed < owed_min:
             return False
         before = self._find_before_fallback(entry)
-        has_followed_fallback = before is not None and before.label != entry.predecessor
-        if before is not None and has_followed_fallback and entry.task == trail.task:
-            return before.token != self.token
-        if before is not None and before.token == self.token and not trail.is_retry:
-            return False  # Another worker has taken the next item, while the first one tries its call again.
-        return trail.is_retry or entry.predecessor != trail.place.partition("/")[0]
+        if before is not None:
+            is_before_reached = before.token == self.token
+            has_followed_fallback = before.label != entry.predecessor
+            if has_followed_fallback and entry.task == trail.task:
+                return not is_before_reached
+            if is_before_reached and not trail.is_retry:
+                return False  # Another worker has taken the next item, while the first one tries its call again.
+        return trail.is_retry or entry.predecessor != trail.predecessor
 
     def _find_before_fallback(self, entry: Entry) -> Entry | None:
         """Return the call before an entry, apart from those of `except` blocks that have ended in between."""
@@ -311,7 +255,7 @@ class Journal:
     def follows_other_step(self, entry: Entry, trail: Trail) -> bool:
         """Return whether a call now follows another one of several identical steps than it did."""
         recorded = self.entries.get(entry.predecessor)
-        present = self.entries.get(trail.place.partition("/")[0])
+        present = self.entries.get(trail.predecessor)
         if recorded is None or present is None:
             return False
         return recorded.group == present.group and recorded.number != present.number
@@ -319,7 +263,8 @@ class Journal:
     def claim(self, entry: Entry) -> None:
         del self._unclaimed[entry.group][entry]
         self._by_place[entry.group, entry.after].remove(entry)
-        self._reserved[entry.group, entry.number] -= entry.holds_number
+        if entry.holds_number:
+            self._reserved[entry.group, entry.number] -= 1
 
     def is_reserved(self, group: str, number: int) -> bool:
         """Return whether a step's number belongs to a recorded call that has not come yet."""
@@ -353,7 +298,7 @@ class Journal:
         entry.after = trail.place
         entry.task = trail.task
         started = self._count_event()
-        if entry.outcome in (Outcome.OPEN, Outcome.RETRY):
+        if entry.is_new_work:
             entry.outcome = Outcome.OPEN
             self.end(entry, started)
         return started
@@ -409,16 +354,19 @@ class Journal:
 
     def list_own(self) -> list[Entry]:
         """Return the entries that this attempt has reached, in order."""
-        return sorted((each for each in self.entries.values() if each.token == self.token), key=lambda e: e.ended)
+        own = [each for each in self.entries.values() if each.token == self.token]
+        return sorted(own, key=lambda each: each.ended)
 
     def find_overcome(self) -> dict[Entry, Entry]:
         """Return the failed tries that the handler itself has repeated until they succeeded, each with that success."""
         overcome: dict[Entry, Entry] = {}
         next_tries: dict[tuple[str, str], Entry] = {}
-        for entry in sorted(self.entries.values(), key=lambda each: (each.token, -each.ended)):
+        last_first = sorted(self.entries.values(), key=lambda each: (each.token, -each.ended))
+        for entry in last_first:
             later = next_tries.get((entry.group, entry.task))
             next_tries[entry.group, entry.task] = entry
-            if later is None or not entry.has_failed or entry.doubt or not self._is_next_try(entry, later):
+            is_clear_failure = entry.has_failed and not entry.doubt
+            if later is None or not is_clear_failure or not self._is_next_try(entry, later):
                 continue
             if later.outcome == Outcome.RESULT or later in overcome:
                 overcome[entry] = overcome.get(later, later)
@@ -437,14 +385,15 @@ class Journal:
     def release(self, errors: Iterable[Entry], owed: Owed, with_other_arguments: Container[str] = ()) -> None:
         """Let the next attempt try these calls again, and make it owe the calls that have followed them."""
         released = set(errors)
-        for entry in itertools.dropwhile(lambda each: each not in released, self.list_own()):
+        from_first_error = itertools.dropwhile(lambda each: each not in released, self.list_own())
+        for entry in from_first_error:
+            now_owed = owed
             if entry in released:
                 _mark_for_retry(entry)
-                entry.owed = max(entry.owed, Owed.BESIDE)
+                now_owed = Owed.BESIDE
             elif entry.call in with_other_arguments:
-                entry.owed = max(entry.owed, min(owed, Owed.CALL))
-            else:
-                entry.owed = max(entry.owed, owed)
+                now_owed = min(owed, Owed.CALL)  # Its arguments differ already, so the retry is not the cause.
+            entry.owed = max(entry.owed, now_owed)
             self._unsaved[entry] = None
 
     def discard_error(self, entry: Entry) -> None:

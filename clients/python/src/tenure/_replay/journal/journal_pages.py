@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from tenure._replay.journal.journal import Entry, Outcome, Owed, Page, StoppedCall
+from tenure._replay.journal.entries import Entry, Outcome, Owed, Page, StoppedCall
 from tenure._session.connection.session import GET_STEP, SAVE_STEP, Kind
 from tenure.v1 import job_pb2
 

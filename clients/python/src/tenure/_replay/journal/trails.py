@@ -10,7 +10,7 @@ import asyncio
 import functools
 import threading
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -41,6 +41,11 @@ class Trail:
     submitters: tuple[int, ...] = ()  # the ids of the threads that gave this task and its parents to pools
     lineage: tuple[object, ...] = (None,)  # like ``task``, but it also differs between tasks with equal arguments
     submitted: Counter[str] | None = None
+
+    @property
+    def predecessor(self) -> str:
+        """The label of the last call, of this task or of the one that started it."""
+        return self.place.partition("/")[0]
 
     def walk_back(self) -> Iterator[Trail]:
         each: Trail | None = self
@@ -82,7 +87,8 @@ def _current_task() -> asyncio.Task[object] | None:
 def _branch_for_pool(trail: Trail, arguments: Sequence[object]) -> Trail:
     """Threads reach their first calls in any order, so equal submissions are numbered here."""
     name = _digest(arguments)
-    trail.submitted = trail.submitted or Counter()
+    if trail.submitted is None:
+        trail.submitted = Counter()
     trail.submitted[name] += 1
     branch = trail.branch(f"{name}-{trail.submitted[name]}", None)
     if asyncio._get_running_loop() is None:
@@ -103,8 +109,14 @@ def _sample(value: object, depth: int) -> object:
     if isinstance(value, functools.partial):
         value = (*value.args, *value.keywords.values())
     fields = value if isinstance(value, dict) else fields_of(value)
-    items = value if isinstance(value, tuple) else (fields or {}).values()
-    return [_sample(each, depth - 1) for each in islice(items, ITEMS_MAX if depth else 0)]
+    if depth == 0:
+        return []
+    items: Iterable[object] = ()
+    if isinstance(value, tuple):
+        items = value
+    elif fields:
+        items = fields.values()
+    return [_sample(each, depth - 1) for each in islice(items, ITEMS_MAX)]
 
 
 pass_to_thread_pools(current_trail, _branch_for_pool)

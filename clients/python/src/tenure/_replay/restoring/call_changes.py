@@ -48,7 +48,7 @@ class CallChanges:
         self._watch: Watch | None = None
         self._restorable: list[StoredChange] = []
         self._token = 0  # of the run that has stored them
-        self._is_unknown = False
+        self._is_unknown = False  # True after `note_unknown`
         self.is_lost = False  # True if this call's new changes cannot be stored
 
     def open(self) -> None:
@@ -120,7 +120,8 @@ class CallChanges:
             return result
         with self._tracker.lock:
             self._tracker.mark(self._call.key, list(self._roots.values()), [])
-        return attach(result, self._encode(RESULT_BYTES_MAX - len(attach(result, ""))))
+        bytes_left = RESULT_BYTES_MAX - len(attach(result, ""))
+        return attach(result, self._encode(bytes_left))
 
     def encode_for_error(self) -> str:
         return self._encode(ERROR_CHANGES_BYTES_MAX) if self.has_changes else ""
@@ -146,17 +147,23 @@ class CallChanges:
         return text
 
     def _warn_if_lost(self, stored: Stored) -> None:
-        for change in (each for each in stored.changes if each.is_needed and not self._roots[each.root].is_counter):
-            if edit := next((each for each in change.edits if each.operation == "lost"), None):
-                why = f"what {self._call} has changed in {describe_place(change, edit)} is not stored ({edit.key})"
-                outcome = "is held" if self._call.has_begun else "runs the step again"
-                log.warning("%s, so a replay %s. Keep plain data or a reference there", why, outcome)
-                self._run.replay.note_unreplayable(why)
-                self.is_lost = True
-                self.note_failure()
-                if self._call.has_begun:
-                    self._notice("has changed data that a replay does not restore, because it cannot be stored")
-                return
+        for change in stored.changes:
+            if not change.is_needed or self._roots[change.root].is_counter:
+                continue
+            for edit in change.edits:
+                if edit.operation == "lost":
+                    self._note_lost(change, edit)
+                    return
+
+    def _note_lost(self, change: StoredChange, edit: Edit) -> None:
+        why = f"what {self._call} has changed in {describe_place(change, edit)} is not stored ({edit.key})"
+        outcome = "is held" if self._call.has_begun else "runs the step again"
+        log.warning("%s, so a replay %s. Keep plain data or a reference there", why, outcome)
+        self._run.replay.note_unreplayable(why)
+        self.is_lost = True
+        self.note_failure()
+        if self._call.has_begun:
+            self._notice("has changed data that a replay does not restore, because it cannot be stored")
 
     # ---- replaying -----------------------------------------------------------------------------------------------
 
@@ -184,7 +191,7 @@ class CallChanges:
         """Hold the occurrence for changes that are not restored. Return if the run may continue without them."""
         run = self._run
         self._notice()
-        if self._token == run.token or run.path.is_cleared(self._token):
+        if self._token == run.token or run.facts.is_cleared(self._token):
             return
         self._restorable = []
         why = f"{self._call} is not run again, and a replay cannot restore what it has changed in {why}"
@@ -193,14 +200,16 @@ class CallChanges:
         raise await hold_path(run, driver, self._call, f"{why}. Accept the new path to continue without that")
 
     def _matters(self, change: StoredChange, edit: Edit) -> bool:
+        """Return whether this attempt would repeat an edit. One in a shared object only gets a notice."""
         root = self._roots.get(change.root)
         if root is None:
             return True
         if root.is_counter or self._has_been_made(self._call.key, root):
             return False
-        if is_shared := self._tracker.is_shared(follow(root.value, edit.path)):
+        if self._tracker.is_shared(follow(root.value, edit.path)):
             self._notice()
-        return not is_shared
+            return False
+        return True
 
     def _has_been_made(self, label: str, root: Root) -> bool:
         return any(each is root.value for mark in self._tracker.list_marks(label, root) for each in mark.roots)
@@ -228,7 +237,7 @@ class CallChanges:
         trails = [follow(root.value, each.path) for each in change.edits]
         done = {id(each) for mark in self._tracker.list_marks(change.label, root) for each in mark.targets}
         beside = _find_footprint_beside(watch, root)
-        edit = change.edits[0]
+        edit = change.edits[0]  # An error before the loop is reported at the first edit.
         try:
             values = decode_values(change.values or "[]", [_find(root, each) for each in change.links])
             for edit, trail, value in itertools.zip_longest(change.edits, trails, values):
@@ -245,7 +254,9 @@ class CallChanges:
         target = trail[-1]
         exists = len(trail) > len(edit.path)
         if edit.operation in ("omit", "lost") or self._tracker.is_shared(trail):
-            if not (root.is_counter or (exists and is_present(target, edit, value))):
+            if root.is_counter:
+                return
+            if not exists or not is_present(target, edit, value):
                 self._notice()
         elif not exists:
             raise LookupError("it is missing")
@@ -282,12 +293,13 @@ def _was_there_at_first(root: Root, target: object, edit: Edit, value: Any) -> b
 
 def _as_lost(changes: list[StoredChange], why: str) -> list[StoredChange]:
     """Keep only the places of some changes. A replay needs them to tell whether they are in shared objects."""
-    places = {
-        (change.root, tuple(itertools.takewhile(lambda key: type(key) in SCALARS, edit.path))): change.label
-        for change in changes
-        for edit in change.edits
-        if change.is_needed
-    }
+    places: dict[tuple[str, Path], str] = {}  # the label for each root and path
+    for change in changes:
+        if not change.is_needed:
+            continue
+        for edit in change.edits:
+            storable_path = tuple(itertools.takewhile(lambda key: type(key) in SCALARS, edit.path))
+            places[change.root, storable_path] = change.label
     if len(places) > LOST_PLACES_MAX:
         places = {(root, ()): label for (root, _), label in places.items()}
     return [StoredChange(label, 0, root, [Edit(path, "lost", why)]) for (root, path), label in places.items()]

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from tenure._replay.calls import call_id
 from tenure._replay.changes.edits import Edit
@@ -26,27 +26,43 @@ def describe_place(change: StoredChange, edit: Edit) -> str:
     return ".".join([change.root.partition(":")[2], *map(str, edit.place)])
 
 
+def _list_other_keys(stored: Stored) -> list[str]:
+    """Return the keys of the other calls that may have a part in a call's changes."""
+    found: list[str] = []
+    for change in stored.changes:
+        for keys in change.others:
+            found += keys
+    return found
+
+
 class Overlaps:
-    """``matters`` returns False for an edit that this attempt would not repeat anyway."""
+    """The calls that ran beside one call. ``matters`` is false for an edit that this attempt would not repeat."""
 
     def __init__(self, run: RunState, stored: Stored, matters: Callable[[StoredChange, Edit], bool]) -> None:
         self._run = run
         self._stored = stored
         self._matters = matters
-        self._calls: dict[str, Stored | None] = {}
+        self._calls: dict[str, Stored | None] = {}  # by key; None for a call without stored changes
         self._by_number: dict[Stored, dict[tuple[str, int], StoredChange]] = {}
-        self._lost: dict[Stored, str] = {}
+        self._lost: dict[Stored, str] = {}  # the calls that cannot be replayed, and why
 
     async def load(self, driver: Driver) -> None:
         group = [self._stored]
-        for stored in group:
+        for stored in group:  # The list grows until it has all calls that are linked by shared changes.
             self._by_number[stored] = {(each.label, each.number): each for each in stored.changes}
-            for key in (key for change in stored.changes for keys in change.others for key in keys):
-                if key not in self._calls:
-                    self._calls[key] = await self._load_once(driver, key)
-                    group += filter(None, [self._calls[key]])
-        while lost := {each: why for each in group if each not in self._lost and (why := self._explain(each))}:
-            self._lost |= lost
+            for key in _list_other_keys(stored):
+                if key in self._calls:
+                    continue
+                other = await self._load_once(driver, key)
+                self._calls[key] = other
+                if other is not None:
+                    group.append(other)
+        while newly_lost := self._find_newly_lost(group):
+            self._lost |= newly_lost
+
+    def _find_newly_lost(self, group: list[Stored]) -> dict[Stored, str]:
+        reasons = {each: self._explain(each) for each in group if each not in self._lost}
+        return {each: why for each, why in reasons.items() if why}
 
     @property
     def why_lost(self) -> str:
@@ -57,15 +73,17 @@ class Overlaps:
         return [each for each in changes if each.values is not None]
 
     def _explain(self, stored: Stored) -> str:
-        for change in (each for each in stored.changes if each.is_needed):
+        """Return where and why a call's changes are lost, or "" if they are not."""
+        for change in stored.changes:
+            if not change.is_needed:
+                continue
             is_known = self._find_values(change) is not None
             for edit in change.edits:
-                if (edit.operation == "lost" or not is_known) and self._matters(change, edit):
-                    why = (
-                        edit.key
-                        if edit.operation == "lost"
-                        else "a parallel call that runs again may have a part in it"
-                    )
+                is_stored = edit.operation != "lost"
+                if is_stored and is_known:
+                    continue
+                if self._matters(change, edit):
+                    why = "a parallel call that runs again may have a part in it" if is_stored else edit.key
                     return f"{describe_place(change, edit)} ({why})"
         return ""
 
@@ -73,12 +91,23 @@ class Overlaps:
         """Return a change's values, if all its other owners are replayed."""
         values = change.values
         for keys in change.others:
-            calls = (each for key in keys if (each := self._calls[key]) and each not in self._lost)
-            copies = (self._by_number[each].get((change.label, change.number)) for each in calls)
-            if (theirs := next(filter(None, copies), None)) is None:
+            theirs = self._find_copy(change, keys)
+            if theirs is None:
                 return None
-            values = values or theirs.values
+            if not values:
+                values = theirs.values
         return values
+
+    def _find_copy(self, change: StoredChange, keys: Iterable[str]) -> StoredChange | None:
+        """Return the copy of a change that a replayed call has stored under one of ``keys``."""
+        for key in keys:
+            call = self._calls[key]
+            if call is None or call in self._lost:
+                continue
+            copy = self._by_number[call].get((change.label, change.number))
+            if copy is not None:
+                return copy
+        return None
 
     async def _load_once(self, driver: Driver, key: str) -> Stored | None:
         """Keep the first answer, so that all calls of an attempt come to the same decision."""
@@ -88,7 +117,8 @@ class Overlaps:
             fetch = functools.partial(persist, run.message, run.remaining, lambda: self._fetch(key))
             with run.replay.order.loading():
                 result = await driver.io(run.connection.io_thread, fetch)
-            run.changes.loaded.setdefault(which, detach(result)[1] or self._find_with_error(key))
+            _, with_result = detach(result)
+            run.changes.loaded.setdefault(which, with_result or self._find_with_error(key))
         stored: Stored | None = run.changes.loaded.get(which)
         return stored
 
@@ -96,12 +126,16 @@ class Overlaps:
         """Return the changes of a call whose error this attempt raises again."""
         replay = self._run.replay
         with replay.lock:
-            recorded = [each for each in replay.journal.positions if each.changes and each.bound and not each.doubt]
-            own = (each for each in recorded if each.call == call_id(key) and each.failed_token == self._stored.token)
-            return next((Stored.decode(each.changes) for each in own), None)
+            for entry in replay.journal.positions:
+                is_raised_again = entry.bound and not entry.doubt
+                if not entry.changes or not is_raised_again:
+                    continue
+                if entry.call == call_id(key) and entry.failed_token == self._stored.token:
+                    return Stored.decode(entry.changes)
+        return None
 
     async def _fetch(self, key: str) -> bytes:
         run = self._run
-        if run.path.find_record(key) is not None or key in run.finished_effects:
+        if run.facts.effects.get(key) is not None or key in run.facts.finished_effects:
             return bytes((await run.ask(GET_RECORD, dedup_pb2.GetRecordRequest(key=key))).record.result)
         return bytes((await run.ask(GET_STEP, job_pb2.GetStepRequest(run_id=run.run_id, key=key))).result)

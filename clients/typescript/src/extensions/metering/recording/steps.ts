@@ -55,7 +55,8 @@ export class RequestStep {
     readonly identity: Identity,
   ) {
     this.memory = memoryOf(run);
-    this.#detail = `request ${++this.memory.count}`;
+    this.memory.count += 1;
+    this.#detail = `request ${this.memory.count}`;
   }
 
   /** Returns the stored response, or what `send` returns. That is undefined if `save` or `fail` will follow. */
@@ -102,7 +103,7 @@ export class RequestStep {
   /** Notes that the caller gets the same answer as in the earlier attempt. */
   reach(): void {
     this.#isReached = true;
-    this.run.state.path.noteRequestReached(this.key);
+    this.run.state.facts.noteRequestReached(this.key);
   }
 
   #noteReplay({ dates }: Stored): void {
@@ -113,9 +114,9 @@ export class RequestStep {
   }
 
   #noticeChangedRequest(): void {
-    const { path, replay } = this.run.state;
+    const { facts, replay } = this.run.state;
     const { message, log } = this.run.context;
-    const hasMissed = [...path.unreachedRequests.ofLastAttempt].some((each) => each !== callId(this.key));
+    const hasMissed = [...facts.unreachedRequests.ofLastAttempt].some((each) => each !== callId(this.key));
     if (!hasMissed || message.checkpointRevision || this.memory.hasWarned) return;
     this.memory.hasWarned = true;
     const why =
@@ -136,8 +137,11 @@ export class RequestStep {
     const mayBeStored = dates && message.mayHaveSteps;
     if (mayBeStored && (await loadStep(this.run.state, `${dated}-0`)).savedMs) return dated;
     if (firstDates.get(digest) === dates) return undated;
-    const result = mayBeStored && (await loadStep(this.run.state, `${undated}-0`)).result;
-    return result && fields(parse(Buffer.from(result).toString())).dates === dates ? undated : dated;
+    if (!mayBeStored) return dated;
+    const { result } = await loadStep(this.run.state, `${undated}-0`);
+    if (!result) return dated;
+    const stored = fields(parse(Buffer.from(result).toString()));
+    return stored.dates === dates ? undated : dated;
   }
 
   async save(stored: Stored): Promise<void> {
@@ -177,10 +181,12 @@ export class RequestStep {
 
   /** Returns the ID of the last background response that this request has started, or "". */
   async loadTicket(): Promise<string> {
-    for (let last = ""; ; this.#tickets++) {
+    let last = "";
+    for (;;) {
       const ticket = await this.#ticket("");
       if (!ticket) return last;
       last = ticket;
+      this.#tickets += 1;
     }
   }
 
@@ -188,6 +194,7 @@ export class RequestStep {
     await this.#ticket(responseId);
   }
 
+  /** Returns the ID that is stored under the present number, or else stores `responseId`. With "", it only reads. */
   #ticket(responseId: string): Promise<string> {
     const call = this.#call(() => responseId, "start");
     return performStep(this.run.state, call, `${this.key}-background-${this.#tickets}`);

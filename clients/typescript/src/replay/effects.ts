@@ -21,8 +21,10 @@ import { ANSWER_MS, Attempt, type Policy, replay } from "../session/records/reco
 import type { Approval } from "./approvals.js";
 import type { Call, Own } from "./calls.js";
 import { throwAsRunEnded } from "./context.js";
+import { decideLookup, decideOtherArguments, hasOtherArguments, isEarlierDoubt, mayRepeatDoubt } from "./decisions.js";
+import { type EffectCall, type Lookup, show } from "./facts.js";
 import { holdPath } from "./holds.js";
-import { type Admission, type Effect, holdError, show } from "./path.js";
+import { type Admission, holdError } from "./path.js";
 import type { RunState } from "./state.js";
 import { Turn } from "./turns.js";
 
@@ -47,13 +49,12 @@ export async function performEffect<T>(state: RunState, call: Call<T>, suffix: s
   const key = runKey(state.context.message, suffix);
   const turn = new Turn(state, call, key);
   await turn.enter();
-  return state.watch(call, CallKind.EFFECT, key, turn, (own) =>
-    new EffectCall(state, call, rules, key, turn, own).run(),
-  );
+  return state.watch(call, CallKind.EFFECT, key, turn, (own) => new Effect(state, call, rules, key, turn, own).run());
 }
 
-class EffectCall<T> {
-  readonly #effect: Effect & { hasJobScope: boolean };
+/** One call of an effect. It gathers the facts for decisions.ts, and does the I/O. */
+class Effect<T> {
+  readonly #effect: EffectCall & { hasJobScope: boolean };
 
   constructor(
     private readonly state: RunState,
@@ -67,6 +68,7 @@ class EffectCall<T> {
       ...call.description,
       key,
       decorated: call.decorated,
+      isWrapped: call.isWrapped ?? false,
       inside: state.scope.inside,
       keyDefinition: rules.keyDefinition,
       digests: rules.digests ?? "",
@@ -82,7 +84,7 @@ class EffectCall<T> {
     state.doubts.set(key, running);
     try {
       const value = await this.#replayOrPerform();
-      state.finished.add(key);
+      state.facts.finishedEffects.add(key);
       this.turn.bindEarlierErrors();
       return value;
     } catch (error) {
@@ -113,7 +115,7 @@ class EffectCall<T> {
 
   async #replayOrPerform(): Promise<T> {
     const { key, rules } = this;
-    const { context, path, approvals, handOver } = this.state;
+    const { context, facts, path, approvals, handOver } = this.state;
     handOver.isExpected ||= this.call.decorated;
     if (rules.approval) approvals.throwIfRejected(this.#effect, rules.approval);
     await this.#compareArguments();
@@ -123,40 +125,42 @@ class EffectCall<T> {
     if (this.#isNewWork) await handOver.admit(this.call, this.turn);
     // Ask before the record is begun, so that a crash cannot leave in doubt what was never approved.
     const mayWait = rules.approval || approvals.requests.size;
-    if (mayWait && (await path.isNew(key)) && (await this.#mustWait(true))) await this.#wait();
-    const isLate = approvals.requests.size > 0; // An effect that has come this far before a request may continue.
+    if (mayWait && (await path.isNew(key))) {
+      const waits = await this.#mustWait({ isAfterRequest: true });
+      if (waits) await this.#wait();
+    }
+    // An effect that has come this far before a request may continue.
+    const isAfterRequest = approvals.requests.size > 0;
     const admission = rules.admission ?? (await path.admit(this.#effect));
-    const begin = () => this.#beginAndEnd(admission, isLate);
-    if (path.findRecord(key)?.state === RecordState.COMPLETED) return begin();
+    const begin = () => this.#beginAndEnd(admission, isAfterRequest);
+    if (facts.effects.get(key)?.state === RecordState.COMPLETED) return begin();
     if (!admission.hold && this.turn.changes) await this.turn.changes.catchUp();
     // The replica may have begun to stop since. A hold may then be about a call that only waits for the hand-over.
     if (this.#isNewWork) await handOver.admit(this.call, this.turn);
     return context.effects.during(
-      { id: callId(key), isProtected: path.applies, mayRepeat: rules.policy.repeat },
+      { id: callId(key), isProtected: facts.hasPath, mayRepeat: rules.policy.repeat },
       begin,
     );
   }
 
   get #isNewWork(): boolean {
-    const { state, key } = this;
-    const earlier = state.path.findRecord(key);
-    return (!earlier || earlier.state === RecordState.RETRYABLE) && !state.inDoubt.has(key) && !state.finished.has(key);
+    return !this.state.facts.hasOutcome(this.key);
   }
 
-  async #beginAndEnd({ hold, standsFor }: Admission, isLate: boolean): Promise<T> {
+  async #beginAndEnd({ hold, standsFor }: Admission, isAfterRequest: boolean): Promise<T> {
     const { key } = this;
-    const { context, path, replay } = this.state;
-    const earlier = path.findRecord(key);
+    const { context, facts, replay } = this.state;
+    const earlier = facts.effects.get(key);
     const isStored = earlier?.state === RecordState.COMPLETED;
     replay.journal.noteEffect(callId(key));
     if (!hold && !isStored) await replay.save();
-    const begun = await (isStored ? replay.order.loading(this.#begin()) : this.#begin(standsFor));
+    const begun = await (isStored ? replay.order.loading(this.#begin()) : this.#begin({ standsFor }));
     if (isStored) this.turn.noteStored(earlier.endedMs, earlier.endedRevision);
     if (begun.outcome !== BeginOutcome.NEW || !begun.record) return this.#replay(begun);
     const attempt = new Attempt(context.session, context.log, { key, attempt: begun.record.attempt });
     if (hold) return this.#hold(attempt, hold);
     attempt.attach = (result) => this.turn.changes?.attachTo(result) ?? result;
-    const value = await this.#start(attempt, isLate);
+    const value = await this.#start(attempt, isAfterRequest);
     if (attempt.whyNotKept)
       replay.noteUnreplayable(`the result of ${show(this.#effect)} is not stored (${attempt.whyNotKept})`);
     return value;
@@ -164,10 +168,10 @@ class EffectCall<T> {
 
   async #compareArguments(): Promise<void> {
     const { state, key, turn } = this;
-    if (!state.path.hasOtherArguments(this.#effect)) return;
-    const cause = state.path.whyArgumentsMatter(key, state.replay.journal.followsOtherStep(turn.entry, turn.trail));
-    const problem = `the effect ${show(this.#effect)} is now called with other arguments than when it happened`;
-    if (cause) throw await holdPath(state, this.#effect, `${cause}, and ${problem}`);
+    if (!hasOtherArguments(state.facts, this.#effect)) return;
+    const hasSwappedSteps = state.replay.journal.followsOtherStep(turn.entry, turn.trail);
+    const { action, why } = decideOtherArguments(state.facts, this.#effect, { hasSwappedSteps });
+    if (action === "hold") throw await holdPath(state, this.#effect, why);
     state.path.withOtherArguments.add(callId(key));
     state.notices.add(CallNotice.OTHER_ARGUMENTS, this.#effect);
   }
@@ -178,7 +182,7 @@ class EffectCall<T> {
     const mayNeedAPerson = this.rules.approval || context.message.hasEffects;
     if (!this.#effect.hasJobScope || !mayNeedAPerson || !(await path.isNew(this.key))) return undefined;
     try {
-      return await this.#begin("", true);
+      return await this.#begin({ peek: true });
     } catch (error) {
       if (error instanceof TenureError && error.reason === "RECORD_NOT_FOUND") return undefined;
       throw error;
@@ -189,27 +193,16 @@ class EffectCall<T> {
   #throwIfStopped(): void {
     const { state, call } = this;
     if (!this.#isNewWork) return;
-    if (
-      call.isWrapped &&
-      !this.rules.keyDefinition &&
-      [...state.inDoubt.values()].some((each) => this.#mayRetry(each))
-    ) {
+    if (mayRepeatDoubt(state.facts, this.#effect)) {
       state.stopEffects(`a call of ${call.name} is in doubt, and without a key the next may be the same work`);
     }
     state.throwIfStopped(show(this.#effect));
   }
 
-  /** Returns whether this call may be a retry loop's next try of a doubt, as opposed to a batch's next item. */
-  #mayRetry(doubt: Effect): boolean {
-    const own = this.#effect.digests.split(".").slice(0, -1); // The last digest is that of `this`.
-    const sharesArgument = own.some((each) => doubt.digests.includes(each));
-    return doubt.name === this.#effect.name && (sharesArgument || this.state.hasRepeatedStepSinceDoubt);
-  }
-
-  #mustWait(isLate: boolean): Promise<boolean> {
+  #mustWait({ isAfterRequest }: { isAfterRequest: boolean }): Promise<boolean> {
     const { approval } = this.rules;
     const watched = approval && { ...approval, isNeeded: () => this.own(approval.isNeeded) };
-    return this.state.approvals.mustWait(this.#effect, watched, isLate);
+    return this.state.approvals.mustWait(this.#effect, watched, isAfterRequest);
   }
 
   #wait(): Promise<never> {
@@ -218,24 +211,17 @@ class EffectCall<T> {
   }
 
   /** Begins the record. If another attempt still runs the effect, waits for its outcome. */
-  async #begin(standsFor = "", peek = false): Promise<BeginRecordResponse> {
-    const { context, path } = this.state;
+  async #begin({ standsFor = "", peek = false } = {}): Promise<BeginRecordResponse> {
+    const { key } = this;
+    const { context, facts } = this.state;
     const { session, message } = context;
-    const { key, decorated, keyDefinition, inside, digests, hasJobScope } = this.#effect;
-    const placement = {
-      // A later attempt repeats a step that was not stored, so it must reach this effect, whatever its form or key.
-      ...(path.stepNotStored ? { decorated: true } : { decorated, keyDefinition }),
-      ...(supports(message, "journal") && { arguments: digests, afterLoss: path.stepNotStored, jobScope: hasJobScope }),
-      inside: inside.join("/"),
-      standsFor,
-    };
     const request = {
       key,
       peek,
       ownerLoss: this.rules.policy.repeat && !standsFor ? OwnerLossPolicy.RETRY : OwnerLossPolicy.UNKNOWN,
       waitMs: BigInt(WAIT_MS),
       ...(supports(message, "effectNames") && this.call.description),
-      ...(supports(message, "paths") && { placement }),
+      ...(supports(message, "paths") && { placement: this.#place(standsFor) }),
     };
     const options = { timeoutMs: WAIT_MS + ANSWER_MS, startsWork: !peek && !standsFor };
     try {
@@ -247,9 +233,20 @@ class EffectCall<T> {
     } catch (error) {
       if (!(error instanceof RecordInProgress)) throwAsRunEnded(error);
       this.turn.ownErrors.add(error); // This is the call's answer, so the handler may skip the item.
-      path.noteNotBegun(key);
+      facts.noteNotBegun(key);
       throw error;
     }
+  }
+
+  /** Returns the effect's place on the path, for later attempts. */
+  #place(standsFor: string) {
+    const { context, path } = this.state;
+    const { decorated, keyDefinition, inside, digests, hasJobScope } = this.#effect;
+    // A later attempt repeats a step that was not stored, so it must reach this effect, whatever its form or key.
+    const form = path.stepNotStored ? { decorated: true } : { decorated, keyDefinition };
+    const placement = { ...form, inside: inside.join("/"), standsFor };
+    if (!supports(context.message, "journal")) return placement;
+    return { ...placement, arguments: digests, afterLoss: path.stepNotStored, jobScope: hasJobScope };
   }
 
   async #hold(attempt: Attempt, why: string): Promise<never> {
@@ -259,34 +256,31 @@ class EffectCall<T> {
   }
 
   /** Performs the effect, unless a lookup finds it or a check at the last moment stops it. */
-  async #start(attempt: Attempt, isLate: boolean): Promise<T> {
+  async #start(attempt: Attempt, isAfterRequest: boolean): Promise<T> {
     const { state, call, key, rules } = this;
-    const { context, path } = state;
+    const { context, facts } = state;
     const { message } = context;
     const giveUp = async (error: unknown): Promise<never> => {
       await attempt.fail("the caller gave up before it began", "notDone");
       throw error;
     };
-    if (message.hasEffects && attempt.id.attempt === 1 && !path.applies) {
+    if (message.hasEffects && attempt.id.attempt === 1 && !facts.hasPath) {
       const risk = `run.once(${quoted(call.name)}) is new in a later attempt, and repeats an effect if the code has changed`;
       warnOnce(context.log, `new ${call.name}`, `${risk}. A function wrapped in effect() is held in that case`);
     }
     state.arguments.set(key, rules.arguments);
     const mayHaveHappened = rules.policy.repeat && (attempt.id.attempt > 1 || message.restored);
     const found = mayHaveHappened ? await this.#lookUp(attempt.id.attempt).catch(giveUp) : undefined;
-    if (call.decorated && isNoAnswer(found)) {
-      const problem = `the lookup of ${show(this.#effect)} has returned ${found === false ? found : "an empty collection"}`;
-      const remedy = "Return its result, or undefined if it has not happened";
-      return this.#hold(attempt, `${problem}, which does not say whether the effect has happened. ${remedy}`);
-    }
-    if (found !== undefined && found !== null) {
-      path.replayed.add(callId(key));
+    const { action } = decideLookup(facts, this.#effect, classifyLookup(found), attempt.id.attempt);
+    if (action === "hold") return this.#hold(attempt, this.#explainUnclearLookup(found));
+    if (action === "replay") {
+      facts.noteReplay(key);
       state.replay.hasNewEffect = true;
       this.turn.changes?.notice(); // What the earlier try had changed is unknown.
-      return attempt.keep(found, rules.policy);
+      return attempt.keep(found as T, rules.policy);
     }
     attempt.untried = supports(message, "paths") && (!mayHaveHappened || rules.lookup !== undefined);
-    const waits = await this.#mustWait(isLate).catch(giveUp);
+    const waits = await this.#mustWait({ isAfterRequest }).catch(giveUp);
     try {
       call.check?.();
       context.throwIfEnded(); // the process may have been frozen while it waited
@@ -297,18 +291,21 @@ class EffectCall<T> {
     return this.#perform(attempt);
   }
 
-  /** Returns the result of an earlier try, or nothing if the effect has not happened. */
+  #explainUnclearLookup(found: unknown): string {
+    const answer = found === false ? "false" : "an empty collection";
+    const problem = `the lookup of ${show(this.#effect)} has returned ${answer}`;
+    const remedy = "Return its result, or undefined if it has not happened";
+    return `${problem}, which does not say whether the effect has happened. ${remedy}`;
+  }
+
+  /** Asks the effect's `inDoubt` function, if it has one, for the result of an earlier try. */
   async #lookUp(number: number): Promise<T | null | undefined> {
     const { state, key } = this;
     const { lookup } = this.rules;
     if (!lookup) return undefined;
     // Each lookup encloses its own steps. Otherwise it would replay the answer from before the last try.
     const look = () => this.turn.invoke(() => state.enter(`${key}/lookup/${number}`, lookup));
-    const found = await this.own(() => new RequestLog().observe(look));
-    // If a person has answered for the last try, asking again would never end.
-    const earlier = state.path.findRecord(key);
-    const wasSettled = earlier?.resolved && earlier.attempt === number - 1;
-    return wasSettled && isNoAnswer(found) ? undefined : found;
+    return await this.own(() => new RequestLog().observe(look));
   }
 
   async #perform(attempt: Attempt): Promise<T> {
@@ -324,33 +321,26 @@ class EffectCall<T> {
       throw error;
     } finally {
       turn.isInDoubt = attempt.isInDoubt;
-      if (attempt.isInDoubt) state.inDoubt.set(key, this.#effect);
+      if (attempt.isInDoubt) state.facts.doubts.set(key, this.#effect);
     }
   }
 
   async #replay(begun: BeginRecordResponse): Promise<T> {
-    const { state, call, key, rules } = this;
-    const { message, callLog } = state.context;
-    state.path.replayed.add(callId(key));
+    const { state, call, key } = this;
+    const { callLog } = state.context;
+    state.facts.noteReplay(key);
     state.observer.hasReplayed = true;
     if (call.shown) callLog.current.state = CallState.REUSED;
     let result: T;
     try {
       result = replay(key, begun) as T;
     } catch (error) {
-      // An undisturbed run never gets the doubt of an earlier attempt, and a handler that catches it may turn to a
-      // fallback. After a restore, each new effect is put in doubt anyway, and a person can settle them together.
-      const isEarlierDoubt = error instanceof RecordUnknown && !state.inDoubt.has(key) && !message.restored;
-      if (call.decorated && isEarlierDoubt) state.stopEffects(`the effect ${show(this.#effect)} is in doubt`);
+      if (error instanceof RecordUnknown && isEarlierDoubt(state.facts, this.#effect)) {
+        state.stopEffects(`the effect ${show(this.#effect)} is in doubt`);
+      }
       throw error;
     }
-    const recorded = rules.hasJobScope && begun.record?.placement?.arguments;
-    if (recorded && recorded !== rules.digests) state.notices.add(CallNotice.OTHER_ARGUMENTS, this.#effect);
-    const first = state.arguments.get(key);
-    if (first === undefined) state.arguments.set(key, rules.arguments);
-    else if (first !== rules.arguments) {
-      state.conflict(call, "one key and different arguments", "Add what tells the calls apart to the key");
-    } else if (call.isWrapped) state.notices.add(CallNotice.MERGED, this.#effect);
+    this.#compareWithFirstCall(begun);
     const parent = this.#effect.inside.at(-1);
     if (parent && begun.record?.resolved) state.aroundSettled.add(parent);
     const changes = readChanges(begun.record?.result);
@@ -358,11 +348,27 @@ class EffectCall<T> {
     await this.turn.changes?.load(changes);
     return result;
   }
+
+  /** Reports a replay that shares its record with another call, of another occurrence or of this attempt. */
+  #compareWithFirstCall(begun: BeginRecordResponse): void {
+    const { state, call, key, rules } = this;
+    const recorded = rules.hasJobScope && begun.record?.placement?.arguments;
+    if (recorded && recorded !== rules.digests) state.notices.add(CallNotice.OTHER_ARGUMENTS, this.#effect);
+    const first = state.arguments.get(key);
+    if (first === undefined) state.arguments.set(key, rules.arguments);
+    else if (first !== rules.arguments) {
+      state.conflict(call, "one key and different arguments", "Add what tells the calls apart to the key");
+    } else if (call.isWrapped) state.notices.add(CallNotice.MERGED, this.#effect);
+  }
 }
 
-/** Returns whether a lookup's value may mean either "not found" or the effect's result. */
-function isNoAnswer(found: unknown): boolean {
-  if (isSet(found) || isMap(found)) return found.size === 0;
-  if (Array.isArray(found)) return found.length === 0;
-  return found === false || (isPlainObject(found) && Object.keys(found).length === 0);
+function classifyLookup(found: unknown): Lookup {
+  if (found === undefined || found === null) return "not_found";
+  return found === false || isEmptyCollection(found) ? "unclear" : "found";
+}
+
+function isEmptyCollection(value: unknown): boolean {
+  if (isSet(value) || isMap(value)) return value.size === 0;
+  if (Array.isArray(value)) return value.length === 0;
+  return isPlainObject(value) && Object.keys(value).length === 0;
 }

@@ -1,0 +1,378 @@
+/**
+ * The decisions of replay: the facts and a call go in, and replay, run, wait, hold or stop comes out.
+ *
+ * Every attempt runs the handler from its start. This module decides what each of its calls does, and whether its
+ * return is a success. It has no clock or I/O. The driver (turns.ts, steps.ts, effects.ts, approvals.ts and path.ts)
+ * gathers the facts and carries the decisions out. clients/conformance/replay.json has examples of each rule.
+ *
+ * Steps
+ * - Stored step. A step with a usable result is replayed, or it would be paid for again and might answer otherwise.
+ *   Any other step runs. If it had finished before, that is a *loss*: the handler may now get another answer.
+ *
+ * Errors. The journal keeps a caught error only if an effect, a request for approval or a hand-over has followed it.
+ * - Caught error. Such an error is thrown again, or the call could succeed after its fallback has happened. If it
+ *   cannot be rebuilt, the occurrence is held until an operator allows another try.
+ * - Outdated error. An error that an operator has settled or retried is thrown once more, in an attempt that is
+ *   stopped and does not count. Without that, nobody would know which calls the next attempt owes.
+ *
+ * Effects
+ * - Recorded effect. An effect that is done, failed, running or in doubt gets the answer of its record, or it would
+ *   happen twice. One without a record, or whose record allows another try, is *new*.
+ * - Recorded path. A new effect starts only when the attempt has *reached* every earlier effect that may have
+ *   happened, because it could be one of them in another form. It waits for other tasks to reach them, and is then
+ *   held. This covers all effects of an occurrence, once one of them is decorated.
+ * - Reaching. A call reaches its own effect, a replayed call everything inside it, and loading the checkpoint
+ *   everything that finished before it. Otherwise code that is rightly skipped would cause a hold.
+ * - Keys. An effect with a key need not be reached, and may be called with other arguments, so a work list can
+ *   shrink. That ends if its function is gone or its key is defined otherwise: the same work might have another key.
+ * - Loss. The effects after a loss must be reached with their recorded arguments, before a new effect and before a
+ *   success, whatever their keys. Otherwise one occurrence would act on two different answers. A recorded model
+ *   request that the attempt has not made counts as a loss.
+ * - Swapped steps. A key does not excuse other arguments once a step may have got the result of another, identical
+ *   call. The handler would continue one item with the answer for another.
+ * - Owed effects. When a caught error is tried again, the effects that followed it are *owed*. New effects do not wait
+ *   for them, or a batch could never recover. A success needs them, or a fallback could go unnoticed.
+ * - Another try. An effect that may be tried again after a doubt does not wait for the effects of the attempts that
+ *   have passed it, and no effect waits for those inside it. They come later, so it would always be held.
+ * - One hold. An attempt records one hold, so a person answers one question. It *stands for* the most similar effect
+ *   that was not reached. Settled as completed, it is that effect. Settled for a retry, it may start, but excuses no
+ *   other call. Only an operator who accepts the new path *clears* the earlier effects.
+ * - Doubt. An attempt is *stopped* if it meets the doubt of an earlier attempt, or seems to retry its own in another
+ *   form. No new effect starts then, because it may be a fallback for work that has happened.
+ * - Lookup. Before another try, a lookup's result is the effect's result, and "not found" lets it run. An answer that
+ *   could mean either is held, because a wrong guess would repeat or lose the effect.
+ * - Approval. A verdict covers exactly the arguments that the approver saw. After a person's verdict, other arguments
+ *   always ask, or a smaller amount would get around it. No new effect starts while a request is open, because it
+ *   might rest on the missing result.
+ * - Lost turn. A model turn without a stored response is held if effects followed it, because the model may choose
+ *   the same work in another form.
+ *
+ * Success. A handler that returns is held by the rules Loss and Owed effects, and by these:
+ * - Half-done item. It has skipped both an effect and the call before which an earlier attempt was handed over. A live
+ *   work list may have dropped an item between its two effects.
+ * - Abandoned try. It has skipped an effect whose last try has an unknown outcome. Nobody else would find that out.
+ */
+
+import { type Record, RecordState } from "../base/generated/tenure/v1/dedup_pb.js";
+import type { ActionDecision } from "../base/generated/tenure/v1/job_pb.js";
+import {
+  type EffectCall,
+  enclosingIds,
+  type Facts,
+  type FailedCall,
+  type Lookup,
+  mayHaveHappened,
+  type Named,
+  show,
+} from "./facts.js";
+import { type Entry, Owed, type Stop } from "./journal/entries.js";
+
+const AFTER_LOSS = "a step has lost its result";
+const AFTER_REQUEST = "a recorded model request has changed or was not made";
+const AFTER_RETRY = "a call whose error the handler had caught was tried again";
+const AFTER_SWAP = "a task may have the result of another task's identical step";
+
+export type Action =
+  | "replay" // The call gets its recorded result or error, and its function does not run.
+  | "run" // This decision has nothing against calling the function.
+  | "wait" // for other tasks, or for an approver
+  | "hold" // The call throws, and the occurrence needs a person.
+  | "stop"; // The call throws, and the attempt cannot succeed. There is no new question for a person.
+
+export interface Decision {
+  readonly action: Action;
+  /** For people. */
+  readonly why: string;
+  /** The earlier effect that a hold stands for. */
+  readonly about?: Record;
+  /** True if a hold asks whether to accept a new path, and not about one effect. */
+  readonly holdsPath?: boolean;
+  /** True if a step runs although it had finished. */
+  readonly isLoss?: boolean;
+}
+
+type Hold = Decision & { readonly about: Record };
+
+const REPLAY: Decision = { action: "replay", why: "" };
+const RUN: Decision = { action: "run", why: "" };
+const WAIT: Decision = { action: "wait", why: "" };
+
+// ---- a call that failed in an earlier attempt. Steps and effects both start here
+
+/** Returns whether a failed effect goes to its record, because the cluster must learn that this run has met it. */
+export function isStillInDoubt(facts: Facts, entry: Entry, key: string): boolean {
+  const state = facts.effects.get(key)?.state;
+  return entry.doubt && (state === RecordState.IN_PROGRESS || state === RecordState.UNKNOWN);
+}
+
+/** Decides whether a call that is not still in doubt throws its recorded error again. */
+export function decideFailedCall(facts: Facts, entry: Entry, call: FailedCall): Decision {
+  if (mustTryAgain(facts, entry, call)) return RUN;
+  if (!call.isRebuilt) return { action: "hold", why: "", holdsPath: true };
+  // A retry may have changed the arguments. If not, the verdict still rejects the call.
+  if (call.isRejection && entry.owed >= Owed.CALL) return RUN;
+  return REPLAY;
+}
+
+/** Returns whether the recorded error cannot be thrown, and another try is allowed. */
+function mustTryAgain(facts: Facts, entry: Entry, call: FailedCall): boolean {
+  const outdated = isOutdated(facts, entry, call);
+  // Throwing it would stop the attempt, and leave the enclosing effect in doubt.
+  if (outdated && call.isInEffect) return true;
+  const isAllowed = outdated || facts.isCleared(BigInt(entry.failed_token));
+  return isAllowed && (!call.isRebuilt || call.lacksParts);
+}
+
+/** Returns whether an operator has settled the recorded error since, or has retried the success that had it. */
+export function isOutdated(facts: Facts, entry: Entry, call: { isOvercome: boolean }): boolean {
+  const wasRetried = entry.failed_token <= facts.run.succeededToken;
+  return entry.doubt || (wasRetried && !call.isOvercome);
+}
+
+// ---- a step
+
+/** Decides whether a step runs. A saved result is not usable if it is evicted, dropped, too large or unreadable. */
+export function decideStep(step: { wasSaved: boolean; isUsable: boolean }): Decision {
+  if (step.isUsable) return REPLAY;
+  return step.wasSaved ? { ...RUN, isLoss: true } : RUN;
+}
+
+// ---- an effect, in the order in which the driver asks
+
+export function hasOtherArguments(facts: Facts, call: EffectCall): boolean {
+  const record = facts.effects.get(call.key);
+  if (!record || !mayHaveHappened(record)) return false;
+  const recorded = record.placement?.arguments;
+  if (!recorded || !call.digests) return false; // Older records and the older forms have no digests.
+  return recorded !== call.digests;
+}
+
+/** Decides whether its key excuses a call that has other arguments than its record. */
+export function decideOtherArguments(facts: Facts, call: EffectCall, given: { hasSwappedSteps: boolean }): Decision {
+  const record = facts.effects.get(call.key);
+  if (!record || facts.isCleared(record.runToken)) return REPLAY;
+  let cause: string;
+  if (followsLoss(facts, record)) cause = explainLoss(facts, record);
+  else if (facts.owes(record) === Owed.ARGUMENTS) cause = AFTER_RETRY;
+  else if (given.hasSwappedSteps) cause = AFTER_SWAP;
+  else return REPLAY;
+  const why = `${cause}, and the effect ${show(call)} is now called with other arguments than when it happened`;
+  return { action: "hold", why, holdsPath: true };
+}
+
+/** Returns whether a new effect stops the attempt: it looks like the next try of a doubt, and not the next item. */
+export function mayRepeatDoubt(facts: Facts, call: EffectCall): boolean {
+  if (!facts.doubts.size || call.keyDefinition || !call.isWrapped) return false;
+  const ownArguments = call.digests.split(".").slice(0, -1); // The last digest is that of `this`.
+  for (const doubt of facts.doubts.values()) {
+    const sharesArgument = ownArguments.some((each) => doubt.digests.includes(each));
+    if (doubt.name === call.name && (sharesArgument || facts.hasRepeatedStepSinceDoubt)) return true;
+  }
+  return false;
+}
+
+/** Decides whether a stop covers a new call. An effect that has begun may finish, or it would be left in doubt. */
+export function decideAfterStop(facts: Facts, call: { isInEffect: boolean }): Decision {
+  if (facts.whyNoEffects && !call.isInEffect) return { action: "stop", why: facts.whyNoEffects };
+  return RUN;
+}
+
+/** Returns whether an effect needs a verdict. `isRequired` is the answer of its own `approval` option. */
+export function needsApproval(key: string, verdicts: ActionDecision[], call: { isRequired: boolean }): boolean {
+  return call.isRequired || verdicts.some((each) => each.effect === key && isFromAPerson(each));
+}
+
+/** Returns false for a request that has only expired. */
+function isFromAPerson(verdict: ActionDecision): boolean {
+  return verdict.approved || Boolean(verdict.actor);
+}
+
+/** Decides by the verdict about exactly this call. A rejection is replayed even if no approval is needed any more. */
+export function decideApproval(verdict: ActionDecision | undefined, call: { isNeeded: boolean }): Decision {
+  if (!verdict) return call.isNeeded ? WAIT : RUN;
+  return verdict.approved ? RUN : REPLAY;
+}
+
+/** Decides whether a new call waits for other calls' approvals. An effect that does not wait itself may finish. */
+export function decideBesideRequests(given: { hasRequests: boolean; isInEffect: boolean }): Decision {
+  return given.hasRequests && !given.isInEffect ? WAIT : RUN;
+}
+
+/** Decides by the recorded path. `mayWait` is false once no other task is expected to reach anything. */
+export function decideEffect(facts: Facts, call: EffectCall, given: { mayWait: boolean }): Decision {
+  if (facts.hasAnswer(call.key)) return REPLAY;
+  if (!facts.hasPath || !facts.effects.size) return RUN;
+  const unreached = iterateUnreached(facts, call);
+  const first = unreached.next();
+  if (first.done) return RUN;
+  if (facts.hold) return { action: "stop", why: `${show(call)} did not start either: ${facts.hold}` };
+  if (given.mayWait) return WAIT;
+  return holdNewEffect(facts, call, [first.value, ...unreached]);
+}
+
+/** Returns whether a record that answers "in doubt" stops the attempt. */
+export function isEarlierDoubt(facts: Facts, call: EffectCall): boolean {
+  // After a restore, each new effect is put in doubt anyway, and a person can settle them together.
+  if (facts.run.restored) return false;
+  return call.decorated && !facts.doubts.has(call.key);
+}
+
+export function decideLookup(facts: Facts, call: EffectCall, answer: Lookup, tryNumber: number): Decision {
+  if (answer === "not_found") return RUN;
+  if (answer === "found") return REPLAY;
+  const record = facts.effects.get(call.key);
+  // If a person has answered for the last try, asking again would never end.
+  if (record?.resolved && record.attempt === tryNumber - 1) return RUN;
+  return call.decorated ? { action: "hold", why: "" } : REPLAY;
+}
+
+// ---- a model turn, and the handler's return
+
+/** Decides whether a turn without a stored response asks the model. `lostMs` is when it was saved, or 0. */
+export function decideLostTurn(facts: Facts, turn: Named, loopId: string, lostMs: bigint): Decision {
+  const earlierHold = facts.effects.get(turn.key);
+  if (earlierHold && earlierHold.state !== RecordState.UNKNOWN) return RUN; // An operator has settled it.
+  for (const record of facts.listPossible()) {
+    const hasFollowed = enclosingIds(record).includes(loopId) || (lostMs > 0n && lostMs <= record.begunMs);
+    if (!hasFollowed || isReached(facts, record)) continue;
+    const problem = `${show(turn)} has no stored response, and this attempt has not reached the effect ${show(record)}`;
+    const risk = "The model was not asked, because it may choose the same work in another form";
+    return { action: "hold", why: `${problem}. ${risk}. Accept the new path to ask it`, about: record };
+  }
+  return RUN;
+}
+
+/** Returns the holds for a handler that has returned. Without any, the attempt may succeed. */
+export function decideReturn(facts: Facts, handOvers: Iterable<Stop>): Hold[] {
+  const skipped = listSkipped(facts);
+  for (const record of skipped) {
+    if (facts.owes(record) >= Owed.CALL) return [holdMissing(record, AFTER_RETRY)];
+    if (followsLoss(facts, record)) return [holdMissing(record, explainLoss(facts, record))];
+  }
+  for (const handOver of handOvers) {
+    const before = skipped.findLast((each) => each.runToken <= handOver.token);
+    if (before) return [holdHalfDone(before, handOver)];
+  }
+  const abandoned = skipped.filter((each) => each.state === RecordState.RETRYABLE && !each.fingerprint.length);
+  return abandoned.map(holdAbandoned);
+}
+
+/** Returns the decorated effects that may have happened, and that the attempt has not reached. */
+export function listSkipped(facts: Facts): Record[] {
+  return facts.listPossible().filter((each) => each.placement?.decorated && !isReached(facts, each));
+}
+
+// ---- which earlier effects a new one waits for
+
+/** Yields the earlier effects that the attempt must still reach before `call` may start. */
+function* iterateUnreached(facts: Facts, call: EffectCall): Generator<Record> {
+  const kind = `${call.isRetry}/${call.keyDefinition}/${call.name}`;
+  let blockers = facts.blockers.get(kind);
+  if (!blockers) {
+    blockers = new Set(facts.listPossible().filter((each) => !isExcused(facts, each, call)));
+    facts.blockers.set(kind, blockers);
+  }
+  if (!blockers.size) return;
+  const callId = facts.idOf(call.key);
+  const lastTry = facts.effects.get(call.key);
+  for (const record of blockers) {
+    if (isReached(facts, record)) {
+      blockers.delete(record);
+      continue;
+    }
+    if (lastTry && isAfterTry(facts, record, lastTry)) continue;
+    if (!enclosingIds(record).includes(callId)) yield record;
+  }
+}
+
+function isReached(facts: Facts, record: Record): boolean {
+  if (facts.reached.has(record.key)) return true;
+  if (facts.leftOut.size && facts.leftOut.has(facts.idOf(record.key))) return false;
+  if (enclosingIds(record).some((id) => facts.replayed.has(id))) return true;
+  const hasEnded = record.state !== RecordState.IN_PROGRESS;
+  return facts.hasLoadedCheckpoint && hasEnded && record.endedRevision <= facts.run.checkpointRevision;
+}
+
+function isExcused(facts: Facts, record: Record, call: EffectCall): boolean {
+  const owedMin = call.isRetry ? Owed.BESIDE : Owed.CALL;
+  if (facts.owes(record) >= owedMin && !followsLoss(facts, record)) return true;
+  return isKnownByKey(facts, record, call);
+}
+
+/** Returns whether the present code would give the record's work the same key, so that it cannot be repeated. */
+function isKnownByKey(facts: Facts, record: Record, call: EffectCall): boolean {
+  if (!facts.hasDecoratedCall) return false;
+  // A loss that was known before this attempt has already erased the record's definition.
+  if (record.begunMs >= facts.lostStepMs || facts.followsUnreachedRequest(record)) return false;
+  const definition = record.placement?.keyDefinition ?? "";
+  if (record.name === call.name && definition !== call.keyDefinition) return false;
+  return facts.isDefined(record.name, definition);
+}
+
+/** Returns whether the handler may come to `record` only after the effect that it now tries again. */
+function isAfterTry(facts: Facts, record: Record, lastTry: Record): boolean {
+  // A hold has a record, but has never started.
+  const wasTried = !lastTry.placement?.standsFor && lastTry.begunMs > 0n;
+  const passedToken = lastTry.rejected ? 0n : lastTry.runToken;
+  if (record.runToken <= passedToken) {
+    // After a loss, the effects before this one have to show that the handler still has the same answers.
+    const cameFirst = wasTried && record.endedMs > 0n && record.endedMs <= lastTry.begunMs;
+    if (!(cameFirst && followsLoss(facts, record))) return true;
+  }
+  // Two enclosing effects that are tried again would otherwise wait for the calls inside each other.
+  return wasTried && enclosingIds(record).some((id) => facts.isTriedAgain(id));
+}
+
+function followsLoss(facts: Facts, record: Record): boolean {
+  const followsLostStep = record.placement?.afterLoss || record.begunMs >= facts.lostStepMs;
+  return followsLostStep || facts.followsUnreachedRequest(record);
+}
+
+// ---- holds, and their explanations
+
+function holdNewEffect(facts: Facts, call: EffectCall, unreached: Record[]): Hold {
+  const closest = unreached.reduce((best, each) => (likeness(call, each) > likeness(call, best) ? each : best));
+  const missing = unreached.length === 1 ? "the earlier effect" : `${unreached.length} earlier effects, such as`;
+  const problem = `this attempt has not reached ${missing} ${show(closest)}, so ${show(call)} did not start`;
+  const why = `${problem}. It may be the same work in another form${explainReplacedLoop(facts, closest)}`;
+  return { action: "hold", why, about: closest };
+}
+
+/** Ranks a record by its name first, and then by the number of equal arguments. */
+function likeness(call: EffectCall, record: Record): number {
+  const own = call.digests.split(".");
+  const recorded = record.placement?.arguments.split(".") ?? [];
+  const equalArguments = recorded.filter((each, at) => each === own[at]).length;
+  return record.name === call.name ? 1_000 + equalArguments : equalArguments;
+}
+
+function holdMissing(record: Record, cause: string): Hold {
+  const why = `${cause}, and the handler has returned without reaching the earlier effect ${show(record)}`;
+  return { action: "hold", why, about: record, holdsPath: true };
+}
+
+function holdHalfDone(record: Record, handOver: Stop): Hold {
+  const problem = `the handler has returned without reaching that call or the earlier effect ${show(record)}`;
+  const remedy = "That item may be half done. Make the work list a step";
+  const why = `an earlier attempt was handed over before ${handOver.call}, and ${problem}. ${remedy}`;
+  return { action: "hold", why, about: record, holdsPath: true };
+}
+
+function holdAbandoned(record: Record): Hold {
+  const problem = `the last try of ${show(record)} has an unknown outcome`;
+  return { action: "hold", why: `${problem}, and the handler has returned without calling it again`, about: record };
+}
+
+function explainLoss(facts: Facts, record: Record): string {
+  return facts.followsUnreachedRequest(record) ? AFTER_REQUEST : AFTER_LOSS;
+}
+
+function explainReplacedLoop(facts: Facts, record: Record): string {
+  for (const [token, agent] of facts.replacedLoops) {
+    if (record.runToken >= token) continue;
+    const cause = `The agent ${JSON.stringify(agent)} has another prompt than was recorded, so its loop has started again`;
+    const remedy = "If it is the same work, settle this as completed, which continues the recorded loop";
+    return `. ${cause}. ${remedy}. Pass { key } to its adapter`;
+  }
+  return "";
+}

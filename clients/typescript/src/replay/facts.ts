@@ -1,0 +1,251 @@
+/**
+ * The facts from which decisions.ts decides: the record of the earlier attempts, and what this attempt has reached.
+ *
+ * Like the decisions, this module has no clock or I/O. Three kinds of name appear in it:
+ * - A *key* identifies a call within its occurrence, by its function's name and its arguments or `{ key }`.
+ * - An *id* is a short digest of a key. The journal has ids, and so has a record's list of its enclosing calls.
+ * - A *token* is the fencing token of one attempt's run. A later attempt has a higher one.
+ */
+
+import { OwnerLossPolicy, type Record, RecordState } from "../base/generated/tenure/v1/dedup_pb.js";
+import type { Run } from "../base/generated/tenure/v1/job_pb.js";
+import { Owed } from "./journal/entries.js";
+import { UnreachedRequests } from "./journal/requests.js";
+
+/** A call or a record. */
+export type Named = Pick<Record, "key" | "name" | "detail">;
+
+export interface EffectCall extends Named {
+  /** False for the older forms. */
+  decorated: boolean;
+  /** True if the user has wrapped the function. The tools of an agent loop are only `decorated`. */
+  isWrapped: boolean;
+  /** The ids of the enclosing calls. */
+  inside: readonly string[];
+  /** How `{ key }` derives the key, or "" without that option. */
+  keyDefinition: string;
+  /** A digest of each argument, separated by ".". */
+  digests: string;
+  /** True if the call, or one that has led to it, failed in an earlier attempt. */
+  isRetry: boolean;
+}
+
+/** A call for which the journal has an error. */
+export interface FailedCall {
+  /** True if this process can throw that error. */
+  isRebuilt: boolean;
+  /** True if some of the error's data is not stored. */
+  lacksParts: boolean;
+  /** True if the error is an approver's rejection. */
+  isRejection: boolean;
+  /** True if the handler's own retry loop has repeated the call until it succeeded. */
+  isOvercome: boolean;
+  /** True inside the function of an effect. */
+  isInEffect: boolean;
+}
+
+/** The answer of an effect's `inDoubt` function. `false` and an empty collection are unclear. */
+export type Lookup = "found" | "not_found" | "unclear";
+
+export class Facts {
+  // ---- the record of the earlier attempts
+
+  /** By key, oldest first. */
+  readonly effects = new Map<string, Record>();
+  /** By id. */
+  readonly owed = new Map<string, Owed>();
+  /** The ids of owed calls whose enclosing call has since succeeded without them. */
+  readonly leftOut = new Set<string>();
+  /** The agents whose loops have started again, by that run's token. */
+  readonly replacedLoops = new Map<number, string>();
+  readonly #effectsById = new Map<string, Record>();
+  #clearedToken = 0n;
+
+  // ---- how far this attempt has followed that record
+
+  /** Keys. */
+  readonly reached = new Set<string>();
+  /** The ids of the calls that were answered without their functions. */
+  readonly replayed = new Set<string>();
+  /** How many calls are open, by id. */
+  readonly open = new Map<string, number>();
+  readonly unreachedRequests = new UnreachedRequests();
+  hasDecoratedCall = false;
+  hasLoadedCheckpoint = false;
+  /** When the earliest step whose result it has missed was saved. */
+  lostStepMs = Number.POSITIVE_INFINITY;
+  readonly #admitted = new Set<string>();
+
+  // ---- the outcomes of this attempt
+
+  /** Keys. */
+  readonly finishedEffects = new Set<string>();
+  /** The effects that it has left in doubt, by key. */
+  readonly doubts = new Map<string, EffectCall>();
+  hasRepeatedStepSinceDoubt = false;
+  /** The explanation of its one hold. */
+  hold = "";
+  /** Set once it is stopped. */
+  whyNoEffects = "";
+
+  /**
+   * A cache, and the only thing that a decision writes: the effects that each kind of new effect may still have to
+   * wait for. Without it, every new effect would check every earlier one.
+   */
+  readonly blockers = new Map<string, Set<Record>>();
+
+  constructor(
+    readonly run: Run,
+    readonly idOf: (key: string) => string,
+    /** Tells whether the present code has such an effect. */
+    readonly isDefined: (name: string, keyDefinition: string) => boolean,
+  ) {}
+
+  // ---- the driver's notes
+
+  loadEffects(records: Record[]): void {
+    for (const record of records.toSorted((a, b) => Number(a.begunMs - b.begunMs))) {
+      this.effects.set(record.key, record);
+      this.#effectsById.set(this.idOf(record.key), record);
+      if (record.cleared && record.runToken > this.#clearedToken) this.#clearedToken = record.runToken;
+    }
+  }
+
+  noteCall(call: EffectCall): void {
+    this.reached.add(call.key);
+    this.#admitted.add(call.key);
+    if (call.decorated && !this.hasDecoratedCall) {
+      this.hasDecoratedCall = true;
+      this.blockers.clear();
+    }
+  }
+
+  /** Notes what follows from the earlier record of an effect that the attempt calls. */
+  noteRecord(key: string): void {
+    const record = this.effects.get(key);
+    const standsFor = record?.placement?.standsFor;
+    if (!standsFor) return;
+    if (record.state === RecordState.COMPLETED) {
+      this.reached.add(standsFor);
+      this.noteReplay(standsFor);
+    } else if (record.state === RecordState.UNKNOWN) {
+      this.hold ||= record.error;
+    }
+  }
+
+  /** Lets a later call of this effect count as new, because this one has left no record. */
+  noteNotBegun(key: string): void {
+    this.#admitted.delete(key);
+  }
+
+  noteReplay(key: string): void {
+    this.replayed.add(this.idOf(key));
+  }
+
+  /** Reaches a call whose error is thrown again, and the calls that it had made. */
+  noteFailure(ids: string[]): void {
+    for (const id of ids) {
+      const record = this.#effectsById.get(id);
+      if (record) this.reached.add(record.key);
+    }
+  }
+
+  noteCheckpointLoaded(): void {
+    this.hasLoadedCheckpoint = this.run.checkpointRevision > 0n;
+  }
+
+  noteStepLost(savedMs: bigint): void {
+    this.lostStepMs = Math.min(this.lostStepMs, Number(savedMs));
+    this.blockers.clear();
+  }
+
+  noteRequestReached(key: string): void {
+    this.unreachedRequests.reach(this.idOf(key));
+    this.blockers.clear();
+  }
+
+  /** Returns whether a hold of the whole path is the first open one, so that one answer covers the occurrence. */
+  claimHold(why: string): boolean {
+    if (this.hold) return false;
+    this.hold = why;
+    const earlierHolds = [...this.effects.values()].filter((each) => each.placement?.wholePath);
+    return earlierHolds.every((each) => each.state !== RecordState.UNKNOWN);
+  }
+
+  // ---- queries
+
+  /** True once any attempt has come to a decorated effect. */
+  get hasPath(): boolean {
+    return this.run.hasPath || this.hasDecoratedCall;
+  }
+
+  /** Returns whether an earlier attempt has left the effect done, failed, running or in doubt. */
+  hasAnswer(key: string): boolean {
+    const record = this.effects.get(key);
+    return record !== undefined && record.state !== RecordState.RETRYABLE;
+  }
+
+  /** Like `hasAnswer`, but including this attempt. */
+  hasOutcome(key: string): boolean {
+    return this.hasAnswer(key) || this.doubts.has(key) || this.finishedEffects.has(key);
+  }
+
+  /** Returns whether the effect has certainly not happened, and can still be tried. */
+  isNotDone(key: string): boolean {
+    if (this.#admitted.has(key) || this.hasAnswer(key)) return false;
+    const record = this.effects.get(key);
+    return !record || !mayHaveHappened(record);
+  }
+
+  /** Returns whether this is an open effect that has had an earlier try. */
+  isTriedAgain(id: string): boolean {
+    return this.open.has(id) && this.#effectsById.get(id)?.state === RecordState.RETRYABLE;
+  }
+
+  /** Returns whether an operator has accepted a new path since the run with this token. */
+  isCleared(token: bigint): boolean {
+    return token < this.#clearedToken;
+  }
+
+  /** Returns the effects that may have happened, and that no operator has cleared. */
+  listPossible(): Record[] {
+    return [...this.effects.values()].filter((each) => mayHaveHappened(each) && !this.isCleared(each.runToken));
+  }
+
+  owes(record: Record): Owed {
+    return this.owed.get(this.idOf(record.key)) ?? Owed.NO;
+  }
+
+  followsUnreachedRequest(record: Record): boolean {
+    return this.unreachedRequests.precede(this.idOf(record.key));
+  }
+
+  /** Returns whether an effect has begun after that time, other than inside the call with this id. */
+  hasEffectOutside(id: string, sinceMs: bigint): boolean {
+    return [...this.effects.values()].some((each) => each.begunMs > sinceMs && !each.placement?.inside.includes(id));
+  }
+
+  /** Returns whether a person has said that a call of this run, or of a later one, was an effect from before it. */
+  isSameWorkConfirmed(token: number): boolean {
+    return [...this.effects.values()].some((hold) => {
+      const effect = this.effects.get(hold.placement?.standsFor ?? "");
+      const isConfirmed = hold.state === RecordState.COMPLETED && !hold.cleared;
+      return effect && isConfirmed && effect.runToken < token && token <= hold.runToken;
+    });
+  }
+}
+
+export function mayHaveHappened({ state, ownerLoss, rejected, placement }: Record): boolean {
+  // With `inDoubt: "repeat"` or a lookup, an unknown outcome also allows another try.
+  if (state === RecordState.RETRYABLE) return ownerLoss === OwnerLossPolicy.RETRY && !rejected;
+  const isHold = Boolean(placement?.standsFor);
+  return state !== RecordState.FAILED && !isHold;
+}
+
+export function enclosingIds(record: Record): string[] {
+  return record.placement?.inside.split("/") ?? [];
+}
+
+export function show({ name, detail }: Omit<Named, "key">): string {
+  return detail ? `${name} (${detail})` : name;
+}
