@@ -25,7 +25,11 @@ class Files(Part):
         """
         limits = self._context.part(SharedLimits)
         budgets = self._context.part(Budgets)
-        result = limits.refusal_of(command.limits) or budgets.refusal_of(command.budgets) or self._jobs(command)
+        if refusal := limits.refusal_of(command.limits):
+            return refusal
+        if refusal := budgets.refusal_of(command.budgets):
+            return refusal
+        result = self._apply_jobs(command)
         if isinstance(result, Rejected):
             return result
         changes: tuple[SetSharedLimit | SetBudget, ...] = (*command.limits, *command.budgets)
@@ -36,11 +40,12 @@ class Files(Part):
             else:
                 call = "SetLimit"
                 done = limits.set(each)
-            if (by := self._context.by) is not None:
+            by = self._context.by
+            if by is not None:
                 self._context.part(Audit).on_authored(replace(by, call=call, object=each.name), each, done)
         return result
 
-    def _jobs(self, command: ApplyFile) -> JobsApplied | JobRolledBack | Rejected:
+    def _apply_jobs(self, command: ApplyFile) -> JobsApplied | JobRolledBack | Rejected:
         jobs = self._context.part(Jobs)
         change = command.jobs
         if change is None:

@@ -48,15 +48,26 @@ class ApplyFile(Command, frozen=True, tag=111):
     def problem(self) -> str | None:
         if len(self.limits) + len(self.budgets) > bounds.APPLY_JOBS_MAX or not all(each.spec for each in self.budgets):
             return f"limits and budgets must be at most {bounds.APPLY_JOBS_MAX}, and each budget needs a spec"
-        parts: list[Command | None] = [*self.limits, *self.budgets, self.jobs]
-        return next(filter(None, (each.out_of_bounds(self.LEVEL) or each.problem() for each in parts if each)), None)
+        parts: list[Command] = [*self.limits, *self.budgets]
+        if self.jobs is not None:
+            parts.append(self.jobs)
+        for part in parts:
+            if found := part.out_of_bounds(self.LEVEL):
+                return found
+            if found := part.problem():
+                return found
+        return None
 
 
 def _tagged(base: type[Command]) -> list[type[Command]]:
     """Return the subclasses of ``base`` that have a tag, which are the ones that can be in the log."""
-    return [
-        found for kind in base.__subclasses__() for found in ([kind] if kind.__struct_config__.tag else _tagged(kind))
-    ]
+    found = []
+    for kind in base.__subclasses__():
+        if kind.__struct_config__.tag:
+            found.append(kind)
+        else:
+            found += _tagged(kind)
+    return found
 
 
 # The decoder of the log needs the union of all command classes.
@@ -64,6 +75,16 @@ if TYPE_CHECKING:
     AnyCommand = Command
 else:
     AnyCommand = Union[*_tagged(Command)]
+
+
+def _is_valid_key(key: RequestKey) -> bool:
+    if not bounds.fits(key.tenant, 0, bounds.TENANT_BYTES_MAX):
+        return False
+    if not bounds.fits(key.origin, 0, bounds.NAME_BYTES_MAX):
+        return False
+    if key.name:
+        return bounds.fits(key.name, 1, bounds.REQUEST_ID_BYTES_MAX)
+    return bool(key.origin)  # An operation on a stream has a session instead of a name.
 
 
 class Request(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
@@ -81,15 +102,10 @@ class Request(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
         """Return the reason why the request is out of bounds at a feature level, or None if it is valid."""
         if found := self.command.out_of_bounds(level):
             return found
-        key = self.key
-        by = self.by
-        if key is not None and not (
-            bounds.fits(key.tenant, 0, bounds.TENANT_BYTES_MAX)
-            and bounds.fits(key.origin, 0, bounds.NAME_BYTES_MAX)
-            and (bounds.fits(key.name, 1, bounds.REQUEST_ID_BYTES_MAX) if key.name else key.origin)
-        ):
+        if self.key is not None and not _is_valid_key(self.key):
             return f"the request id must be 1 to {bounds.REQUEST_ID_BYTES_MAX} bytes of UTF-8"
-        texts = () if by is None else (by.identity, by.address, by.call, by.object)
-        if not all(bounds.fits(text, 0, bounds.REASON_BYTES_MAX) for text in texts):
-            return f"who asks must be told in at most {bounds.REASON_BYTES_MAX} bytes of UTF-8 each"
+        if self.by is not None:
+            texts = (self.by.identity, self.by.address, self.by.call, self.by.object)
+            if not all(bounds.fits(text, 0, bounds.REASON_BYTES_MAX) for text in texts):
+                return f"who asks must be told in at most {bounds.REASON_BYTES_MAX} bytes of UTF-8 each"
         return self.command.problem()

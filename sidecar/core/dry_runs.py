@@ -66,5 +66,7 @@ def _check(context: Context, command: c.Command, by: Author, earlier: Growth) ->
             return budgets.refusal_of([command]) if command.spec else budgets.check_removal(command)
         case c.ApplyFile():
             refusal = limits.refusal_of(command.limits) or budgets.refusal_of(command.budgets)
-            return refusal or (command.jobs and _check(context, command.jobs, by, earlier))
+            if refusal is not None or command.jobs is None:
+                return refusal
+            return _check(context, command.jobs, by, earlier)
     raise AssertionError(f"{type(command).__name__} has no dry run")

@@ -218,7 +218,9 @@ class Machine(Reads):
             return reject(Reason.INVALID_COMMAND, problem)
         if request.key is not None:
             return self._answer_once(request, request.key)
-        return self._reject_if_expired(request) or self._run_as(request, None)
+        if expired := self._reject_if_expired(request):
+            return expired
+        return self._run_as(request, None)
 
     def _answer_once(self, request: Request, key: RequestKey) -> Result:
         if key.origin:
@@ -230,8 +232,9 @@ class Machine(Reads):
         answered = self._requests.recall(key, fingerprint)
         if answered is not None:
             return self._repeat(command, key, answered)
-        refusal = self._reject_if_expired(request) or self._requests.ensure_capacity(key)
-        if refusal is not None:
+        if expired := self._reject_if_expired(request):
+            return expired
+        if refusal := self._requests.ensure_capacity(key):
             return refusal
         result = self._run_as(request, key)
         if self._is_remembered(command, key, result):
@@ -247,7 +250,8 @@ class Machine(Reads):
 
     def _run_as(self, request: Request, key: RequestKey | None) -> Result:
         command = request.command
-        self._context.by = by = request.by
+        by = request.by
+        self._context.by = by
         if type(command) is AcquireLease:
             result = self._leases.acquire(command, None if key is None else _identity(key))
         else:
@@ -270,6 +274,7 @@ class Machine(Reads):
         return not key.origin or key.origin in self._sessions.table
 
     def _repeat(self, command: Command, key: RequestKey, answered: Result) -> Result:
+        """Return the answer to a retry, given the cached result of the original request."""
         if isinstance(command, AcquireLease) and isinstance(answered, LeaseQueued | LeaseGranted):
             renamed = self._leases.rename(command, _identity(key), answered)
             if renamed is not answered:
@@ -296,28 +301,39 @@ class Machine(Reads):
     def _start_restored_cluster(self, wall_ms: int) -> None:
         mark = self._restoration.mark
         self._restoration.mark = Restored()
-        self._context.jump(next_safe_value(self._context.revision, wall_ms))
-        last_token = mark.first_token - 1 if mark.first_token else next_safe_value(self.last_token, wall_ms)
-        self._leases.last_token = max(self.last_token, last_token)
-        self._switches.kill_epoch = next_safe_value(self.kill_epoch, wall_ms)
+        self._skip_old_counters(mark, wall_ms)
         if self._context.has(Feature.RESTORE_ANSWERS):
             self._context.part(Progress).doubt_running_effects()
         self._ends.forget_outcomes()
         if self._context.has(Feature.SAFE_REPEATS):
             self._occurrences.withdraw_statements()
             self._restoration.earlier_wall_ms = self._restoration.wall_ms
-        legacy = not self._context.has(Feature.SAFE_RESTORE)
+        is_safe_restore = self._context.has(Feature.SAFE_RESTORE)
         sessions = list(self._sessions.table.values())
-        if not legacy:
+        if is_safe_restore:
             # An overdue session frees its leases at once. End it last, when no waiter is left to get them.
             sessions.sort(key=lambda row: row.deadline_ms <= self._context.now_ms)
         for row in sessions:
             self._wiring.end_session(row, Kind.SESSION_EXPIRED)
-        if not legacy:
+        if is_safe_restore:
             self._restoration.wall_ms = wall_ms
             self._restoration.cluster_ms = self._context.now_ms
-        if self._jobs.table and (legacy or self._switches.make_way_for_restore()):
-            self._set_switch(SetSwitch(mode=SwitchMode.PAUSE, tenant="", job="", actor=mark.actor, reason=mark.reason))
+        if self._jobs.table:
+            self._pause_restored_fleet(mark)
+
+    def _skip_old_counters(self, mark: Restored, wall_ms: int) -> None:
+        """Move the counters past every value that the old cluster may have issued after the backup."""
+        self._context.jump(next_safe_value(self._context.revision, wall_ms))
+        last_token = mark.first_token - 1 if mark.first_token else next_safe_value(self.last_token, wall_ms)
+        self._leases.last_token = max(self.last_token, last_token)
+        self._switches.kill_epoch = next_safe_value(self.kill_epoch, wall_ms)
+
+    def _pause_restored_fleet(self, mark: Restored) -> None:
+        if self._context.has(Feature.SAFE_RESTORE):
+            needs_pause = self._switches.make_way_for_restore()
+            if not needs_pause:
+                return
+        self._set_switch(SetSwitch(mode=SwitchMode.PAUSE, tenant="", job="", actor=mark.actor, reason=mark.reason))
 
     # ---- deadlines ---------------------------------------------------------------------------------------------------
 
@@ -337,8 +353,10 @@ class Machine(Reads):
         known = (self._context.agenda.next_ms(), *(part.next_deadline_ms() for part in self._timed_parts))
         deadlines = [at_ms for at_ms in known if at_ms is not None]
         for part in self._expiring_parts:
-            if (at_ms := part.next_expiry_ms()) is not None:
-                deadlines.append(-(-at_ms // _RETENTION_TICK_MS) * _RETENTION_TICK_MS)
+            at_ms = part.next_expiry_ms()
+            if at_ms is not None:
+                ticks = (at_ms + _RETENTION_TICK_MS - 1) // _RETENTION_TICK_MS  # rounded up
+                deadlines.append(ticks * _RETENTION_TICK_MS)
         return min(deadlines, default=None)
 
     # ---- commands that involve several parts -------------------------------------------------------------------------
@@ -394,7 +412,9 @@ class Machine(Reads):
         if isinstance(job, Rejected):
             return job
         cancelled, interrupted = self.count_unfinished(job.tenant, job.name)
-        blocked = command.blocks_definitions and self._definitions.block(command)
+        blocked = False
+        if command.blocks_definitions:
+            blocked = self._definitions.block(command)
         revision = self._wiring.remove_job(job, command.actor, command.reason, keep_tombstone=blocked)
         # Results are cached in the replicated state, and older releases cannot decode JobDeleted.
         if not self._context.has(Feature.TOMBSTONES):
@@ -442,7 +462,8 @@ class Machine(Reads):
         if command.reason_for:
             return self._switches.explain(command)
         key = (command.tenant, command.job)
-        if (refusal := self._jobs.check_switch(command, self._context.by)) is not None:
+        refusal = self._jobs.check_switch(command, self._context.by)
+        if refusal is not None:
             return refusal
         of_lease = bool(command.job) and key not in self._jobs.table
         result = self._switches.set(command, runs_at_set=self._runs.count_in_scope(*key), of_lease=of_lease)

@@ -178,7 +178,8 @@ class Reads:
 
     def switch_over_lease(self, tenant: str, name: str) -> Switch | None:
         """Return the strongest active switch of the fleet, the tenant or the lease itself."""
-        return self._switches.effective(tenant, name if self._switches.of_lease(tenant, name) else "")
+        has_own_switch = self._switches.of_lease(tenant, name) is not None
+        return self._switches.effective(tenant, name if has_own_switch else "")
 
     def switch(self, tenant: str, switch: str) -> Switch | None:
         """Return an active or recently ended switch. Tenant "" means the fleet."""
@@ -207,7 +208,8 @@ class Reads:
         for key in self._occurrences.jobs_with_unfinished(tenant, job):
             retries_wait = self._switches.blocking_switch(*key, retrying=True) is not None
             for (state, parked), count in self._occurrences.by_job[key].states.items():
-                if parked or (state is OccurrenceState.RETRYING and retries_wait):
+                is_blocked_retry = state is OccurrenceState.RETRYING and retries_wait
+                if parked or is_blocked_retry:
                     blocked += count
                 elif state is not OccurrenceState.RUNNING:
                     free += count
@@ -227,7 +229,9 @@ class Reads:
     def first_waiting(self, tenant: str, name: str) -> Occurrence | None:
         """Return the job's oldest occurrence that is waiting for a run."""
         index = self._occurrences.by_job.get((tenant, name))
-        rows = (self._occurrences.table[(tenant, name, *each)] for each in (index.unfinished if index else ()))
+        if index is None:
+            return None
+        rows = (self._occurrences.table[(tenant, name, *each)] for each in index.unfinished)
         return next((row for row in rows if not row.run), None)
 
     def worker_counts(self) -> dict[str, tuple[int, int, int]]:
@@ -257,7 +261,10 @@ class Reads:
         index = self._occurrences.by_job.get((tenant, name))
         running = self._runs.count_of_job(tenant, name)
         waiting = 0 if index is None else len(index.unfinished) - index.running
-        return (waiting, running, *((0, 0) if job is None else self._workers.capacity(job)))
+        if job is None:
+            return waiting, running, 0, 0
+        workers, free_slots = self._workers.capacity(job)
+        return waiting, running, workers, free_slots
 
     @property
     def tzdata(self) -> str:
@@ -339,8 +346,11 @@ class Reads:
         index = self._occurrences.by_job.get((job.tenant, job.name))
         positions = [] if index is None else index.undone.get(state, [])
         count = len(positions) - bisect_left(positions, (since_ms,))
-        ends = (positions[-1], positions[-count]) if count else ()
-        return count, [self._occurrences.table[(job.tenant, job.name, *each[1:])] for each in ends]
+        if not count:
+            return 0, []
+        newest_and_oldest = (positions[-1], positions[-count])
+        table = self._occurrences.table
+        return count, [table[job.tenant, job.name, due_ms, sequence] for _, due_ms, sequence in newest_and_oldest]
 
     def jobs_with_history(self, tenant: str, prefix: str, after: str, *, held: bool = False) -> Iterator[str]:
         """Yield the sorted names of the jobs that have occurrences, or ``held`` ones, including deleted jobs."""
@@ -417,10 +427,13 @@ class Reads:
 
     def unused_approvals(self, row: Occurrence) -> list[Action]:
         """Return one approval for each approved effect that was never tried, here or by another occurrence."""
-        not_done = self._context.part(RunEnds).find_not_done(row)
-        tried = {each.key: not each.effect.placement.stands_for for each in self.effects_of(row) if each.effect}
+        never_tried = self._context.part(RunEnds).find_not_done(row)
+        for record in self.effects_of(row):
+            # An effect that stands for an earlier one was held before it started.
+            if record.effect is not None and not record.effect.placement.stands_for:
+                never_tried.pop(record.key, None)
         approved = {each.effect: each for each in self._actions.decisions(row) if each.approved}
-        return [action for key, action in approved.items() if key in not_done and not tried.get(key)]
+        return [action for key, action in approved.items() if key in never_tried]
 
     def stood_for(self, record: Record) -> Record | None:
         """Return the earlier effect that a held effect may repeat."""
@@ -443,10 +456,11 @@ class Reads:
         """Return the facts for the approver of an occurrence that is waiting for an approval."""
         key = (row.tenant, row.job)
         job = self._jobs.table[key]
-        estimate = row.approval_request()[0].need or self.spending.estimate(job).granted
+        wait, question = row.approval_request()
+        estimate = wait.need or self.spending.estimate(job).granted
         estimate = estimate or self.estimates.next_run(key, job.spec)
         facts = approval_facts.collect(row, job, self._jobs.revisions[key], estimate)
-        action = self._actions.by_approval.get(row.approval_request()[1].approval)
+        action = self._actions.by_approval.get(question.approval)
         return facts if action is None else approval_facts.collect_for_action(facts, action)
 
     def trusted_approval_target(self, row: Occurrence) -> str:
@@ -462,12 +476,17 @@ class Reads:
         """
         orders = (self._occurrences.approval_order.get((tenant, job)) for tenant in tenants)
         for position in heapq.merge(*(order.starting_at(start) for order in orders if order)):
-            row = self._occurrences.table[position[1]]
-            for question in self._actions.open_requests(row).values() or [row.approval_request()[1]]:
-                if position != start or question.number > after:
-                    yield (
-                        self._actions.view(self._actions.by_approval[question.approval]) if row.awaits_actions else row
-                    )
+            _, key = position
+            row = self._occurrences.table[key]
+            _, own_question = row.approval_request()
+            questions = self._actions.open_requests(row).values() or [own_question]
+            for question in questions:
+                if position == start and question.number <= after:
+                    continue
+                if row.awaits_actions:
+                    yield self._actions.view(self._actions.by_approval[question.approval])
+                else:
+                    yield row
 
     def count_approvals(self, tenants: Collection[str], job: str = "") -> int:
         waiting = sum(len(self._occurrences.approval_order.get((tenant, job), ())) for tenant in tenants)
@@ -516,7 +535,8 @@ class Reads:
     def workers_serving(self, job: Job) -> list[Worker]:
         """Return the workers that serve the job, whether or not they are eligible, sorted by session."""
         groups = self._workers.assignment.groups.serving(job.tenant, job.name)
-        return [self._workers.table[each] for each in sorted(member for group in groups for member in group.members)]
+        sessions = sorted(member for group in groups for member in group.members)
+        return [self._workers.table[session] for session in sessions]
 
     def workers_stopping(self) -> bool:
         """Return whether a worker that accepts no new runs is still executing a run."""

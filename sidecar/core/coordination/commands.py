@@ -259,7 +259,8 @@ class BeginRecord(Command, frozen=True, tag=30):
     def problem(self) -> str | None:
         if self.peek and not self.placement.job_scope:
             return "peek needs placement.job_scope"
-        if self.placement.whole_path and (self.placement.job_scope or not self.placement.stands_for):
+        may_hold_path = bool(self.placement.stands_for) and not self.placement.job_scope
+        if self.placement.whole_path and not may_hold_path:
             return "placement.whole_path needs stands_for, and excludes job_scope"
         return bounds.texts_problem(self.placement, "placement.", _PLACEMENT)
 
@@ -291,7 +292,8 @@ class FailRecord(Command, frozen=True, tag=32):
     lost_session: Annotated[SessionId, Since(Feature.LATE_OUTCOMES)] = ""
 
     def problem(self) -> str | None:
-        if self.lost_session and not self.attempt and (self.took_effect or self.in_doubt or not self.retryable):
+        is_only_retryable = self.retryable and not self.took_effect and not self.in_doubt
+        if self.lost_session and not self.attempt and not is_only_retryable:
             return "a late outcome without its attempt can only be retryable"
         return None
 
@@ -372,7 +374,8 @@ class SetQuotas(Command, frozen=True, tag=80):
     reason: ReasonText
 
     def problem(self) -> str | None:
-        valid = len(self.most) <= bounds.QUOTAS_MAX and all(
+        each_valid = (
             bounds.fits(kind, 1, bounds.NAME_BYTES_MAX) and 0 <= most <= bounds.COUNT_MAX for kind, most in self.most
         )
+        valid = len(self.most) <= bounds.QUOTAS_MAX and all(each_valid)
         return None if valid else f"most must be at most {bounds.QUOTAS_MAX} kinds, each with a number from 0 on"

@@ -158,11 +158,12 @@ class Leases(Part):
             self._holders.add(lease.tenant, len(lease.holders))
             for holder in lease.holders:
                 self.held.setdefault(holder.session, {})[key] = holder.token
-            for end_ms in lease.delays[:1]:
-                self._delay_ends.arm(key, end_ms)
+            if lease.delays:
+                self._delay_ends.arm(key, lease.delayed_until_ms)
         for waiter_key, waiter in self.waiters.items():
-            self._waiters.add(waiter_key[0], 1)
-            self._queues.setdefault(waiter_key[:2], []).append(_queue_entry(waiter))
+            tenant, name, _, _ = waiter_key
+            self._waiters.add(tenant, 1)
+            self._queues.setdefault((tenant, name), []).append(_queue_entry(waiter))
             self._waits.setdefault(waiter.session, {})[waiter_key] = None
             self._wait_ends.arm(waiter_key, waiter.deadline_ms)
         for queue in self._queues.values():
@@ -174,7 +175,7 @@ class Leases(Part):
     def collect_state(self) -> Saved:
         return {
             LEASES: list(self.table.values()),
-            WAITERS: [(key[0], key[1], row) for key, row in self.waiters.items()],
+            WAITERS: [(tenant, name, row) for (tenant, name, _, _), row in self.waiters.items()],
             LAST_TOKEN: self.last_token,
         }
 
@@ -344,12 +345,10 @@ class Leases(Part):
         If the target is queued, its first wait is granted. Otherwise the target inherits the
         previous holder's lock delay.
         """
-        entries = sorted(
-            _queue_entry(self.waiters[wait]) for wait in self._waits.get(target.session, {}) if wait[:2] == key
-        )
-        if not entries:
+        waiters = [self.waiters[wait] for wait in self._waits.get(target.session, {}) if wait[:2] == key]
+        if not waiters:
             return self._grant(self.table[key], target.session, "", lock_delay_ms, "", None, cause="transfer")
-        return self._grant_waiter(key, self.waiters[(*key, *entries[0][2:])], target, cause="transfer")
+        return self._grant_waiter(key, min(waiters, key=_queue_entry), target, cause="transfer")
 
     # ---- expiry and cleanup --------------------------------------------------------------------------------------
 
@@ -358,10 +357,11 @@ class Leases(Part):
         waits = self._waits.get(ended.session, {})
         for wait in sorted(waits, key=lambda wait: self.waiters[wait].order):
             waiter = self.waiters[wait]
-            self._remove_waiter(wait[:2], waiter)
-            self._emit_wait_ended(wait[:2], waiter, "session_ended")
+            key = wait[:2]
+            self._remove_waiter(key, waiter)
+            self._emit_wait_ended(key, waiter, "session_ended")
             self._requests.amend(waiter.request, not_found(ended.session))
-            self._drop_if_unused(wait[:2])
+            self._drop_if_unused(key)
         held = self.held.get(ended.session, {})
         for key, token in sorted(held.items(), key=lambda item: item[1]):
             holder = _known_holder(self.table[key], token)
@@ -452,21 +452,23 @@ class Leases(Part):
         queue = self._queues.get(key)
         if lease is None or not queue:
             return lease
-        return replace(lease, waiters=tuple(self.waiters[(*key, entry[2], entry[3])] for entry in queue))
+        waiters = tuple(self.waiters[(*key, session, waiter)] for _, _, session, waiter in queue)
+        return replace(lease, waiters=waiters)
 
     def page(self, tenant: str, prefix: str, after: str, limit: int) -> list[Lease]:
         keys = islice(self._order.after(tenant, prefix, after), limit)
-        return [lease for key in keys if (lease := self.view(key)) is not None]
+        return [lease for lease in map(self.view, keys) if lease is not None]
 
     def longest_queues(self, tenants: Container[str], limit: int) -> list[Lease]:
         """Return the leases of these tenants that have the most waiters."""
-        waiting = (key for key, queue in self._queues.items() if queue and key[0] in tenants)
+        waiting = ((tenant, name) for tenant, name in self._queues if tenant in tenants)
         longest = heapq.nlargest(limit, waiting, key=lambda key: len(self._queues[key]))
-        return [lease for key in longest if (lease := self.view(key)) is not None]
+        return [lease for lease in map(self.view, longest) if lease is not None]
 
     def held_by(self, session: str) -> list[tuple[Lease, int]]:
         held = sorted(self.held.get(session, {}).items())
-        return [(lease, token) for key, token in held if (lease := self.view(key)) is not None]
+        views = ((self.view(key), token) for key, token in held)
+        return [(lease, token) for lease, token in views if lease is not None]
 
     def is_current(self, tenant: str, name: str, token: int) -> bool:
         lease = self.table.get((tenant, name))
@@ -502,7 +504,9 @@ class Leases(Part):
         return self._switches.killed_by(key[0], holder.kill_epoch)
 
     def _check_kill(self, key: LeaseKey) -> Rejected | None:
-        return self._switches.check_kill(key[0], key[1] if self._switches.of_lease(*key) else "")
+        tenant, name = key
+        has_own_switch = self._switches.of_lease(tenant, name) is not None
+        return self._switches.check_kill(tenant, name if has_own_switch else "")
 
     def accepts_switch(self, key: LeaseKey) -> bool:
         """Return whether a name is known as a lease, so that a switch for it is no typing error."""
@@ -513,7 +517,9 @@ class Leases(Part):
         # A leader that keeps failing has no row between its terms, and an operator must be able to stop it.
         history = self._context.history
         recent = history.events_from(history.first_revision(), self._context.limits.events_max)
-        return any(each.subject == key[1] and each.tenant == key[0] and each.kind in _HOLD_ENDS for each in recent)
+        tenant, name = key
+        kinds = (event.kind for event in recent if event.subject == name and event.tenant == tenant)
+        return any(kind in _HOLD_ENDS for kind in kinds)
 
     # ---- grants --------------------------------------------------------------------------------------------------
 
@@ -577,12 +583,12 @@ class Leases(Part):
         if self._check_kill(key) is not None:
             return None
         now_ms = self._context.now_ms
-        for entry in self._queues.get(key, ()):
-            session = self._sessions.table.get(entry[2])
-            waiter = self.waiters[(*key, entry[2], entry[3])]
+        for _, _, session_id, waiter_name in self._queues.get(key, ()):
+            session = self._sessions.table.get(session_id)
+            waiter = self.waiters[(*key, session_id, waiter_name)]
             if session is None or session.deadline_ms <= now_ms or waiter.deadline_ms <= now_ms:
                 continue
-            if key not in self.held.get(entry[2], {}):
+            if key not in self.held.get(session_id, {}):
                 return waiter, session
         return None
 
@@ -622,7 +628,7 @@ class Leases(Part):
     def _token_stale(self, key: LeaseKey, token: int) -> Rejected:
         facts = self.current_facts(*key)
         message = f"token {token} is not current: the lease was released, lost or granted anew"
-        if facts[-1][0] == "killed_by":
+        if "killed_by" in dict(facts):
             message = f"token {token} is not current: a kill has made it stale"
         return Rejected(reason=Reason.TOKEN_STALE, message=message, facts=facts)
 

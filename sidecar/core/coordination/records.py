@@ -184,9 +184,13 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fals
     @property
     def lacks_result(self) -> bool:
         """True if the work is done and its result is unknown. An empty result from the owner is a result."""
-        was_in_doubt = self.effect is not None and self.effect.stopped_ms > 0  # ``resolved`` may be unset
-        is_unknown = self.resolved or (was_in_doubt and not self.late) or bool(self.error)
-        return self.state is RecordState.COMPLETED and not self.result and is_unknown and not self.holds_whole_path
+        if self.state is not RecordState.COMPLETED or self.result or self.holds_whole_path:
+            return False
+        if self.resolved or self.error:
+            return True
+        # ``resolved`` is unset before REPAIRS. But only an operator or a late outcome can have ended a doubt.
+        was_in_doubt = self.effect is not None and self.effect.stopped_ms > 0
+        return was_in_doubt and not self.late
 
 
 RecordKey = tuple[str, str]  # tenant, idempotency key
@@ -286,16 +290,20 @@ class Records(Part):
         return self._begin_attempt(command, record, earlier_tries)
 
     def _begin_attempt(self, command: BeginRecord, before: Record | None, earlier_tries: int) -> RecordBegun | Rejected:
-        refusal = self._rows.refusal(command.tenant, int(before is None))
+        new_rows = 1 if before is None else 0
+        refusal = self._rows.refusal(command.tenant, new_rows)
         if refusal is not None:
             return refusal
         keep_long = command.keep_long and self._has_ample_capacity()
-        effect = None if before is None else before.effect
+        last_attempt = 0 if before is None else before.attempt
+        effect = None
+        if before is not None and before.effect is not None:
+            effect = replace(before.effect, stopped_ms=0, ended_revision=0, rejected=False)
         record = Record(
             tenant=command.tenant,
             key=command.key,
             state=RecordState.IN_PROGRESS,
-            attempt=max(earlier_tries, 0 if before is None else before.attempt) + 1,
+            attempt=max(earlier_tries, last_attempt) + 1,
             owner=command.session,
             fingerprint=command.fingerprint,
             owner_loss=command.owner_loss,
@@ -303,7 +311,7 @@ class Records(Part):
             begun_ms=self._context.now_ms,
             fence_lease=command.fence_lease,
             fence_token=command.fence_token,
-            effect=effect and replace(effect, stopped_ms=0, ended_revision=0, rejected=False),
+            effect=effect,
         )
         refusal = self._check_capacity(record, extra=_placement_size(command.placement))
         if refusal is not None:
@@ -360,7 +368,9 @@ class Records(Part):
             return
         effect = replace(record.effect, placement=replace(record.effect.placement, job_scope=True))
         retention_ms = max(record.retention_ms, RETENTION_LONG_MS)
-        expires_ms = record.expires_ms and max(record.expires_ms, record.ended_ms + retention_ms)
+        expires_ms = record.expires_ms
+        if expires_ms:  # A record without an outcome never expires.
+            expires_ms = max(expires_ms, record.ended_ms + retention_ms)
         self._put(replace(record, effect=effect, retention_ms=retention_ms, expires_ms=expires_ms))
 
     def link(self, tenant: str, key: str, effect: Effect, begun: RecordBegun) -> RecordBegun:
@@ -370,16 +380,14 @@ class Records(Part):
             record = self._with_outcome(replace(record, effect=effect), RecordState.UNKNOWN, error=record.error)
             self._put(record)
             return self.answer_from(record)
-        if record.effect is not None and begun.outcome is not BeginOutcome.NEW:
-            if record.state not in _AWAITING_OUTCOME:
+        if record.effect is not None:
+            if begun.outcome is BeginOutcome.NEW:
+                effect = _inherit(effect, record.effect)
+            elif record.state in _AWAITING_OUTCOME:
+                # The run has started no attempt, so only note that it has reached the effect.
+                effect = _inherit(replace(record.effect, run=effect.run), record.effect)
+            else:
                 return begun
-            effect = replace(record.effect, run=effect.run)
-        elif record.effect is not None and record.effect.cleared and not effect.placement.stands_for:
-            effect = replace(effect, cleared=True)
-        if record.effect is not None and record.effect.placement.after_loss:
-            effect = replace(effect, placement=_as_required(effect.placement, after_loss=True))
-        if record.effect is not None and record.effect.past_doubts:
-            effect = replace(effect, past_doubts=record.effect.past_doubts)
         self._put(replace(record, effect=effect))
         return begun
 
@@ -451,26 +459,32 @@ class Records(Part):
         if record.state is RecordState.COMPLETED:
             message = "the record is completed, and completes once: it can only be forgotten"
             return reject(Reason.RECORD_NOT_RUNNING, message, state=record.state.name)
+        ended = self._with_resolution(record, command)
+        return self._store_resolution(replace(ended, resolved=can_repair), command)
+
+    def _with_resolution(self, record: Record, command: ResolveRecord) -> Record:
+        """Return a copy of the record with the outcome that an operator has given it."""
         state = {
             Resolution.COMPLETED: RecordState.COMPLETED,
             Resolution.FAILED: RecordState.FAILED,
             Resolution.RETRY: RecordState.RETRYABLE,
         }[command.resolution]
-        result, error = (command.result, "") if state is RecordState.COMPLETED else (b"", command.error)
-        if (effect := record.effect) is not None:
+        effect = record.effect
+        if effect is not None:
             if record.holds_whole_path:
                 effect = replace(effect, cleared=state is not RecordState.FAILED)
             elif state is RecordState.RETRYABLE and effect.placement.stands_for:
                 effect = replace(effect, cleared=command.new_path)
             record = replace(record, effect=replace(effect, rejected=False))
+        if state is not RecordState.COMPLETED:
+            return self._with_outcome(record, state, error=command.error)
+        if record.holds_whole_path:  # It is no effect, so it has no result.
+            return self._with_outcome(record, state)
         earlier = self.stood_for(record)
-        if record.holds_whole_path:
-            result = b""
-        elif earlier is not None and not result and state is earlier.state is RecordState.COMPLETED:
-            result = earlier.result
-            error = earlier.error
-        ended = self._with_outcome(record, state, result=result, error=error)
-        return self._store_resolution(replace(ended, resolved=can_repair), command)
+        if not command.result and earlier is not None and earlier.state is RecordState.COMPLETED:
+            # The operator states that both are the same work, so the handler continues with the earlier result.
+            return self._with_outcome(record, state, result=earlier.result, error=earlier.error)
+        return self._with_outcome(record, state, result=command.result)
 
     def _store_resolution(self, record: Record, command: ResolveRecord) -> Done | Rejected:
         refusal = self._check_capacity(record)
@@ -482,10 +496,12 @@ class Records(Part):
 
     def refill(self, command: BeginRecord, begun: RecordBegun) -> Result:
         """Rebuild the result of a retried ``begin`` from the record, because the cached result omits the payload."""
-        record = self.find(command.tenant, begun.key if isinstance(begun, RecordShared) else command.key)
-        is_open = record is None or record.state is RecordState.RETRYABLE
-        if record and not is_open and record.attempt == begun.attempt and outcome_of(record) is begun.outcome:
-            return replace(begun, **asdict(self.answer_from(record)))
+        key = begun.key if isinstance(begun, RecordShared) else command.key
+        record = self.find(command.tenant, key)
+        if record is not None and record.state is not RecordState.RETRYABLE:
+            is_unchanged = record.attempt == begun.attempt and outcome_of(record) is begun.outcome
+            if is_unchanged:
+                return replace(begun, **asdict(self.answer_from(record)))
         message = "the record was known when the request was first answered, and has been forgotten since"
         return reject(Reason.RECORD_NOT_FOUND, message)
 
@@ -504,9 +520,11 @@ class Records(Part):
     def retain(self, occurrence: ProgressKey, change: int) -> None:
         """Add ``change`` to the number of rows that still need an occurrence's effects."""
         before = self.retained.pop(occurrence, 0)
-        if after := before + change:
+        after = before + change
+        if after:
             self.retained[occurrence] = after
-        if not (before and after):
+        has_entered_or_left = before == 0 or after == 0
+        if has_entered_or_left:
             for follower in self.followers:
                 follower.on_retention_changed(occurrence)
 
@@ -681,7 +699,8 @@ class Records(Part):
             duration_ms=max(0, effect.stopped_ms - record.begun_ms),
             settled_wall_ms=self._context.stamp.wall_ms,
         )
-        return replace(record, effect=replace(effect, past_doubts=(*effect.past_doubts, doubt)[-PAST_DOUBTS_MAX:]))
+        latest = (*effect.past_doubts, doubt)[-PAST_DOUBTS_MAX:]
+        return replace(record, effect=replace(effect, past_doubts=latest))
 
     def _has_ample_capacity(self) -> bool:
         return all(usage.total < usage.limit // 4 for usage in (self._rows, self._bytes))
@@ -753,15 +772,27 @@ class Records(Part):
 
 
 def outcome_of(record: Record) -> BeginOutcome:
-    """Return what a caller learns who begins this record, unless it is retryable."""
+    """Return the outcome that ``begin`` reports for a record, which must not be retryable."""
     if record.state is RecordState.COMPLETED and record.error:
         # The work was done, but its result could not be stored. The caller receives the error that explains why.
         return BeginOutcome.FAILED
     return _KNOWN[record.state]
 
 
+def _inherit(effect: Effect, earlier: Effect) -> Effect:
+    """Return a record's new link to its occurrence, with the facts that outlast an attempt."""
+    if earlier.cleared and not effect.placement.stands_for:
+        effect = replace(effect, cleared=True)
+    if earlier.placement.after_loss:
+        effect = replace(effect, placement=_as_required(effect.placement, after_loss=True))
+    if earlier.past_doubts:
+        effect = replace(effect, past_doubts=earlier.past_doubts)
+    return effect
+
+
 def _takes_report(record: Record, command: CompleteRecord | FailRecord) -> bool:
-    return record.state is RecordState.IN_PROGRESS or (record.orphaned and bool(command.lost_session))
+    is_late_outcome = record.orphaned and bool(command.lost_session)
+    return record.state is RecordState.IN_PROGRESS or is_late_outcome
 
 
 def _size(record: Record) -> int:

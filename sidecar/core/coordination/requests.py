@@ -109,7 +109,8 @@ class Requests(Part):
 
     def last_operation(self, session: str) -> int:
         """Return the highest known operation id of a session, or 0 if there is none."""
-        return max(self.acknowledged.get(session, 0), *self._operations.get(session, (0,)), 0)
+        last_cached = max(self._operations.get(session, ()), default=0)
+        return max(self.acknowledged.get(session, 0), last_cached)
 
     def ensure_capacity(self, key: RequestKey) -> Rejected | None:
         """Free capacity for a request's result, or return a rejection.
@@ -121,14 +122,14 @@ class Requests(Part):
             limit = limits.stream_requests_max
             return reject_at_capacity(Reason.REQUESTS_FULL, "unacknowledged operations", "stream_requests_max", limit)
         while len(self.unary) + len(self.stream) >= limits.requests_max:
-            if not self._drop_oldest(limits.request_retention_min_ms):
-                if self._context.has(Feature.TENANT_ISOLATION) and fits_reserve(
-                    limits.requests_max, len(self) + 1, self.used[key.tenant] + 1
-                ):
-                    return None
-                return reject_at_capacity(
-                    Reason.REQUESTS_FULL, "no room for a request", "requests_max", limits.requests_max
-                )
+            if self._drop_oldest(limits.request_retention_min_ms):
+                continue
+            is_small_tenant = fits_reserve(limits.requests_max, len(self) + 1, self.used[key.tenant] + 1)
+            if is_small_tenant and self._context.has(Feature.TENANT_ISOLATION):
+                return None
+            return reject_at_capacity(
+                Reason.REQUESTS_FULL, "no room for a request", "requests_max", limits.requests_max
+            )
         return None
 
     def remember(self, key: RequestKey, fingerprint: bytes, result: Result) -> None:

@@ -201,7 +201,8 @@ class Sessions(Part):
         self._count(row, -1)
 
     def page(self, tenant: str, after: str, limit: int) -> list[Session]:
-        return [self.table[key[1]] for key in islice(self._order.after(tenant, "", after), limit)]
+        keys = islice(self._order.after(tenant, "", after), limit)
+        return [self.table[session] for _, session in keys]
 
     def _arm(self, row: Session) -> None:
         self._deadlines.arm(row.session, row.deadline_ms)
@@ -211,13 +212,17 @@ class Sessions(Part):
         return None if row is None else row.deadline_ms
 
     def _replace(self, row: Session, by: Session) -> None:
-        self.connected += bool(by.connection) - bool(row.connection)
+        if row.connection:
+            self.connected -= 1
+        if by.connection:
+            self.connected += 1
         self.table[row.session] = by
         if by.node:
             self._context.nodes_served[by.node] = None
 
     def _count(self, row: Session, change: int) -> None:
-        self.connected += change * bool(row.connection)
+        if row.connection:
+            self.connected += change
         if row.node:
             self._context.nodes_served[row.node] = None
         self._usage.add(row.tenant, change)

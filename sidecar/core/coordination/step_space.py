@@ -25,7 +25,7 @@ HEADROOM_PART = 3
 
 
 class Need(IntEnum):
-    """How much an occurrence needs its steps. The lowest need gives way first."""
+    """An occurrence's need for its steps. The lowest need gives way first."""
 
     NONE = 0  # it will not run again
     RETRY = 1  # it has ended without success
@@ -49,21 +49,26 @@ class StepSpace:
         self._by_size: dict[str, Sorted[tuple[Need, int, str]]] = {}
 
     def add(self, occurrence: ProgressKey, need: Need, size: int) -> None:
-        group = self._groups[occurrence] = (occurrence[0], need, occurrence[1] if need else "")
-        self._by_age.setdefault(group, Sorted()).add((occurrence[2], occurrence))
+        tenant, job, due_ms, _ = occurrence
+        group = (tenant, need, "" if need is Need.NONE else job)
+        self._groups[occurrence] = group
+        self._by_age.setdefault(group, Sorted()).add((due_ms, occurrence))
         self.grow(occurrence, size)
 
     def remove(self, occurrence: ProgressKey, size: int) -> None:
         self.grow(occurrence, -size)
         group = self._groups.pop(occurrence)
-        self._by_age[group].remove((occurrence[2], occurrence))
+        _, _, due_ms, _ = occurrence
+        self._by_age[group].remove((due_ms, occurrence))
         if not self._by_age[group]:
             del self._by_age[group], self._sizes[group]
 
     def grow(self, occurrence: ProgressKey, growth: int) -> None:
-        tenant, need, job = group = self._groups[occurrence]
+        group = self._groups[occurrence]
+        tenant, need, job = group
         before = self._sizes.get(group, 0)
-        after = self._sizes[group] = before + growth
+        after = before + growth
+        self._sizes[group] = after
         self.bytes.add(tenant, growth)
         if need is Need.RUN:
             self._unfinished.add(tenant, growth)
@@ -92,10 +97,12 @@ class StepSpace:
             return None
         evicts_results = self._context.has(Feature.STEP_EVICTION)
         if evicts_results and largest != tenant:
+            # The largest user may have only unfinished work, so take the largest that has steps to give.
             largest = max(self._by_size, key=lambda each: (used[each], each), default=tenant)
         for owner in (largest, tenant):
             if owner in self._by_size and used[owner] >= used.get(tenant, 0):
                 need, _, job = next(iter(self._by_size[owner]))
                 if evicts_results or need is Need.NONE:
-                    return next(iter(self._by_age[owner, need, job]))[1]
+                    _, oldest = next(iter(self._by_age[owner, need, job]))
+                    return oldest
         return None

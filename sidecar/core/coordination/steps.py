@@ -57,8 +57,10 @@ class StoredStep(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
     def precedes(self, record: Record) -> bool:
         """Return whether the step was saved before an effect stopped running."""
         assert record.effect is not None
-        stopped = (record.effect.stopped_ms or record.ended_ms, record.effect.ended_revision)
-        return not record.ended_ms or stopped >= (self.ended_ms, self.revision)
+        if not record.ended_ms:
+            return True
+        stopped_ms = record.effect.stopped_ms or record.ended_ms
+        return (self.ended_ms, self.revision) <= (stopped_ms, record.effect.ended_revision)
 
 
 class Loss(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -111,7 +113,8 @@ class Steps(Part):
             step = replace(step, position=position, revision=self._context.revision + 1)
         if step.not_stored and self._context.has(Feature.STEP_EVICTION):
             self._note_loss([step], run)
-        refusal = self._free_space(step.occurrence, _size(step) - (0 if before is None else _size(before)))
+        replaced_size = 0 if before is None else _size(before)
+        refusal = self._free_space(step.occurrence, _size(step) - replaced_size)
         if refusal is None:
             self._put(step)
         return refusal
@@ -125,8 +128,10 @@ class Steps(Part):
         if page.page == 1:
             replaced = list(pages.values())
         growth = _size(page) - sum(map(_size, replaced))
-        if growth > 0 and (refusal := self._free_space(page.occurrence, growth)):
-            return refusal
+        if growth > 0:
+            refusal = self._free_space(page.occurrence, growth)
+            if refusal is not None:
+                return refusal
         # The page inherits the time of those that it replaces, because the effects since then depend on it.
         page = replace(page, revision=self._context.revision + 1)
         first = _first_saved([page, *replaced])
@@ -136,10 +141,11 @@ class Steps(Part):
 
     def _free_space(self, occurrence: ProgressKey, growth: int) -> Rejected | None:
         tenant, job, _, _ = occurrence
-        refusal = self._space.check_job(tenant, job, growth)
-        while refusal is None and (other := self._space.next_to_evict(tenant, growth)):
+        if refusal := self._space.check_job(tenant, job, growth):
+            return refusal
+        while other := self._space.next_to_evict(tenant, growth):
             self._evict(other)
-        return refusal or self._space.bytes.refusal(tenant, growth)
+        return self._space.bytes.refusal(tenant, growth)
 
     def since(self, first: StoredStep) -> list[StoredStep]:
         """Return a step and those that were saved after it, which include the steps that enclose it."""
@@ -154,12 +160,14 @@ class Steps(Part):
         return len(steps)
 
     def _require_effects_after(self, lost: StoredStep) -> None:
+        """Make later attempts reach the effects that another result of the lost step could make them repeat."""
         has_steps = bool(self.of(lost.occurrence))
         for record in self._records.effects(lost.occurrence):
             assert record.effect is not None
             placement = record.effect.placement
             # Only clients know which call an effect is inside of, and older ones do not even report that it is.
-            if lost.precedes(record) or (placement.inside and has_steps):
+            may_be_inside_step = bool(placement.inside) and has_steps
+            if lost.precedes(record) or may_be_inside_step:
                 self._records.require_path([record], after_loss=self._context.has(Feature.LOST_ANSWERS))
             elif not placement.key_definition:
                 self._records.require_path([record])
@@ -192,26 +200,34 @@ class Steps(Part):
                 self._require_effects_after(_first_saved(self._rows_of(occurrence)))
             else:
                 self._records.require_path(self._records.effects(occurrence))
-            if steps := [step for step in self.of(occurrence).values() if step.result is not None]:
+            steps = [step for step in self.of(occurrence).values() if step.result is not None]
+            if steps:
                 self._note_loss(steps, "")
         self.forget(occurrence)
 
     def _note_loss(self, steps: list[StoredStep], run: str) -> None:
         occurrence = steps[0].occurrence
         before = self.losses.get(occurrence)
-        # A later run has repeated the steps that were lost before it, so they are not counted twice.
-        count, names = (before.count, before.names) if before and before.run and run in ("", before.run) else (0, ())
-        names = tuple(dict.fromkeys((*names, *(step.name or "unnamed" for step in steps))))
-        self.losses[occurrence] = Loss(occurrence, count + len(steps), names[: LOST_NAMES_MAX + 1], run)
+        count = len(steps)
+        names = [step.name or "unnamed" for step in steps]
+        # Add to an earlier loss only within its run, or at an eviction after it (run ""). A later run has repeated the
+        # steps that were lost before it, so they are not counted twice.
+        if before is not None and before.run and run in ("", before.run):
+            count += before.count
+            names = [*before.names, *names]
+        distinct = tuple(dict.fromkeys(names))
+        self.losses[occurrence] = Loss(occurrence, count, distinct[: LOST_NAMES_MAX + 1], run)
 
     def _put(self, step: StoredStep) -> None:
         if not self.uses_space(step.occurrence):
             self._space.add(step.occurrence, Need.RUN, 0)
-        if steps := self._table_for(step).setdefault(step.occurrence, {}):
+        steps = self._table_for(step).setdefault(step.occurrence, {})
+        if steps:
             # All steps of an occurrence share one copy of its key, which saves 250 bytes for each.
             step = replace(step, occurrence=next(iter(steps.values())).occurrence)
         before = steps.get(step.key)
-        self._space.grow(step.occurrence, _size(step) - (0 if before is None else _size(before)))
+        replaced_size = 0 if before is None else _size(before)
+        self._space.grow(step.occurrence, _size(step) - replaced_size)
         steps[step.key] = step
 
     def _remove(self, steps: list[StoredStep]) -> None:

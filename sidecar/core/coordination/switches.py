@@ -94,11 +94,18 @@ class Switch(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
     def may_be_ended_by(self, identity: str, role: Role) -> bool:
         """Return whether a caller may clear or replace this switch."""
-        return role >= max(self.role, Role.OPERATOR) or (role is self.role and identity == self.identity)
+        is_own = role is self.role and identity == self.identity
+        return is_own or role >= max(self.role, Role.OPERATOR)
+
+    def is_overridden(self, despite_pause: bool) -> bool:
+        """Return whether a trigger may pass this switch. No trigger passes a drain or a kill."""
+        return despite_pause and self.mode is SwitchMode.PAUSE
 
     @property
     def scope(self) -> str:
-        return "job" if self.job else "tenant" if self.tenant else "fleet"
+        if self.job:
+            return "job"
+        return "tenant" if self.tenant else "fleet"
 
 
 FLEET = ("", "")
@@ -169,6 +176,7 @@ class Switches(Part):
             return refusal
         if before is not None:
             self._end(before, "replaced", command.actor, command.reason)
+            of_lease = of_lease or before.of_lease
         kill = command.mode is SwitchMode.KILL
         if kill:
             self._raise_epoch(command)
@@ -186,7 +194,7 @@ class Switches(Part):
             runs_at_set=runs_at_set,
             identity=context.by.identity if context.by else "",
             role=context.by.sets_as if context.by else Role.NOBODY,
-            of_lease=of_lease or (before is not None and before.of_lease),
+            of_lease=of_lease,
         )
         self.table[row.switch] = row
         self._numbers.append(_number(row.switch))
@@ -242,7 +250,11 @@ class Switches(Part):
         if row is None:
             message = f"no switch {switch} is known here: it never was, or ended long ago"
             return reject(Reason.SWITCH_NOT_FOUND, message)
-        return self._stale_refusal(row) if row.ended_ms else self._check_role(row, by) or row
+        if row.ended_ms:
+            return self._stale_refusal(row)
+        if refusal := self._check_role(row, by):
+            return refusal
+        return row
 
     def _stale_refusal(self, row: Switch) -> Rejected:
         now = self.of_scope(row.tenant, row.job)
@@ -275,7 +287,9 @@ class Switches(Part):
 
     def _due_ms(self, switch: str) -> int | None:
         row = self.table.get(switch)
-        return None if row is None or row.ended_ms or not row.expires_ms else row.expires_ms
+        if row is None or row.ended_ms or not row.expires_ms:
+            return None
+        return row.expires_ms
 
     def expire(self, switch: str) -> Switch:
         """End a switch whose time has run out, and return its final row."""
@@ -305,7 +319,9 @@ class Switches(Part):
             return None
         strongest = None
         for row in (self.of_scope(*FLEET), self.of_scope(tenant, ""), self.of_scope(tenant, job)):
-            if row is None or (retrying and row.mode is SwitchMode.DRAIN):
+            if row is None:
+                continue
+            if retrying and row.mode is SwitchMode.DRAIN:
                 continue
             if strongest is None or row.mode > strongest.mode:
                 strongest = row
@@ -319,17 +335,19 @@ class Switches(Part):
     def check_override(self, tenant: str, job: str, by: Author, *, for_fleet: bool) -> Rejected | None:
         """Return a rejection unless ``by`` may end every pause over a job. ``for_fleet``: its role is fleet-wide."""
         for row in self.pauses_over(tenant, job):
-            if row.may_be_ended_by(by.identity, by.role) and (row.tenant or for_fleet):
+            is_within_reach = bool(row.tenant) or for_fleet
+            if is_within_reach and row.may_be_ended_by(by.identity, by.role):
                 continue
             needed = max(row.role, Role.OPERATOR).name.lower()
             role = by.role.name.lower()
+            needed_in = "" if row.tenant else " in all tenants"
+            role_in = "" if for_fleet else f" in tenant {tenant}"
             return reject(
                 Reason.SWITCH_PROTECTED,
                 (
                     f"job {job} is paused by switch {row.switch} of {row.describe_setter(self._context.level)}. "
                     "Overriding that pause needs the "
-                    f"role {needed}{'' if row.tenant else ' in all tenants'}, and {by.identity} has the role {role}"
-                    f"{'' if for_fleet else f' in tenant {tenant}'}"
+                    f"role {needed}{needed_in}, and {by.identity} has the role {role}{role_in}"
                 ),
                 switch_id=row.switch,
                 needs=needed,
@@ -398,7 +416,7 @@ class Switches(Part):
             self.table[switch] = replace(
                 row,
                 runs_ended=row.runs_ended + 1,
-                runs_unacknowledged=row.runs_unacknowledged + (not acknowledged),
+                runs_unacknowledged=row.runs_unacknowledged + (0 if acknowledged else 1),
                 effect_ms=max(row.effect_ms, self._context.now_ms - row.set_ms),
             )
 
@@ -417,7 +435,9 @@ class Switches(Part):
         for row in self._older_than(after):
             if len(chosen) >= limit:
                 break
-            if (include_ended or not row.ended_ms) and tenant in (None, row.tenant):
+            if row.ended_ms and not include_ended:
+                continue
+            if tenant in (None, row.tenant):
                 chosen.append(row)
         return chosen
 
@@ -431,8 +451,10 @@ class Switches(Part):
     def _check_capacity(self, command: SetSwitch, by: Author | None) -> Rejected | None:
         """Return a rejection if the tenant has no capacity for another switch. A fleet switch is always allowed."""
         refusal = self._usage.refusal(command.tenant) if command.tenant else None
-        if refusal is None or by is None or by.role < Role.OPERATOR or not self._context.has(Feature.TENANT_ISOLATION):
+        is_operator = by is not None and by.role >= Role.OPERATOR
+        if refusal is None or not is_operator or not self._context.has(Feature.TENANT_ISOLATION):
             return refusal
+        # The switches of agents do not count against an operator, or they could prevent a kill.
         active = self._active.get(command.tenant, {}).values()
         of_agents = sum(self.table[switch].role is Role.AGENT for switch in active)
         return None if self._usage.fits(command.tenant, 1 - of_agents) else refusal
@@ -453,8 +475,9 @@ class Switches(Part):
 
         Their entries are not needed, because only a session can hold a fencing token from before a kill.
         """
-        used = {tenant: epoch for tenant, epoch in self.floors.items() if not tenant or self._sessions.count_of(tenant)}
-        self.floors = used
+        for tenant in list(self.floors):
+            if tenant and not self._sessions.count_of(tenant):
+                del self.floors[tenant]
 
     # ---- the table -----------------------------------------------------------------------------------------------
 
@@ -490,7 +513,8 @@ class Switches(Part):
     def _ended_to_forget(self) -> str:
         if not self._context.has(Feature.TENANT_ISOLATION):
             return next(iter(self._ended))
-        ((largest, _),) = Counter(self.table[switch].tenant for switch in self._ended).most_common(1)
+        counts = Counter(self.table[switch].tenant for switch in self._ended)
+        largest, _ = counts.most_common(1)[0]
         return next(switch for switch in self._ended if self.table[switch].tenant == largest)
 
     def _forget(self, switch: str) -> None:
@@ -530,4 +554,5 @@ def _check_strength(before: Switch, command: SetSwitch) -> Rejected | None:
 def _number(switch: str) -> int:
     """Return the number in a switch id. For a malformed id, return 0, which sorts before every switch."""
     digits = switch[1:]
-    return int(digits) if digits.isascii() and digits.isdigit() and len(digits) <= 19 else 0
+    is_number = digits.isascii() and digits.isdigit() and len(digits) <= 19
+    return int(digits) if is_number else 0

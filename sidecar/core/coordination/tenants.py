@@ -66,7 +66,8 @@ QUOTA_KINDS = (*KINDS, REQUESTS, WATCHES, OBSERVERS, EVENTS, NOTIFICATIONS_KIND)
 
 def fits_reserve(limit: int, total: int, used: int) -> bool:
     """Return whether a tenant may grow to ``used`` in the reserve, if all tenants then use ``total`` of ``limit``."""
-    return used * RESERVE_PART <= limit // RESERVE_PART - (total - limit)
+    reserve_left = limit // RESERVE_PART - (total - limit)
+    return used * RESERVE_PART <= reserve_left
 
 
 class Quotas(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
@@ -149,7 +150,9 @@ class Usage:
             return False
         limit = self.limit
         total = self.total + growth + beside
-        return total <= limit or (self._tenants.fairness_enabled and fits_reserve(limit, total, used))
+        if total <= limit:
+            return True
+        return self._tenants.fairness_enabled and fits_reserve(limit, total, used)
 
     def refusal_of(self, growths: Mapping[str, int]) -> Rejected | None:
         """Return a rejection unless all of these tenants can grow by the given amounts at once."""
@@ -238,7 +241,11 @@ class Tenants(Part):
         if not self.quotas:
             return built_in
         quotas = self.quotas.get(tenant) or self.quotas.get("")
-        return built_in if quotas is None else next((most for name, most in quotas.most if name == kind), built_in)
+        if quotas is not None:
+            for name, most in quotas.most:
+                if name == kind:
+                    return most
+        return built_in
 
     # ---- turns ---------------------------------------------------------------------------------------------------
 
@@ -247,10 +254,14 @@ class Tenants(Part):
 
         The position is 0 if no recent start of the tenant is stored.
         """
-        return self._turns.get(tenant, (0, 0))[0]
+        position, _ = self._turns.get(tenant, (0, 0))
+        return position
 
     def has_been_quiet(self, tenant: str) -> bool:
-        return tenant not in self._turns or self._turns[tenant][1] + QUIET_MS <= self._context.now_ms
+        if tenant not in self._turns:
+            return True
+        _, started_ms = self._turns[tenant]
+        return started_ms + QUIET_MS <= self._context.now_ms
 
     def record_start(self, tenant: str) -> None:
         if not self.fairness_enabled:

@@ -86,15 +86,12 @@ class Gates(Part, StartChecks):
 
     def admit(self, row: Occurrence, job: Job) -> Allowance | None:
         """Return the budget allowance for the run, or None if the occurrence must wait or has ended."""
-        if (unit := run_caps.exhausted_unit(job.spec, row)) is not None:
-            booked = total(each.booked for each in self._costs.unconfirmed_of(row))
-            error = run_caps.describe_exhaustion(unit, job.spec, row, booked)
-            if self._context.has(Feature.CAP_CAUSES):
-                missing = run_caps.missing_to_start(unit, job.spec, row)
-                row = replace(row, capped_by_unconfirmed=run_caps.settling_helps(unit, missing, booked))
-            self._occurrences.end(row, OccurrenceState.FAILED, Why.OVER_CAP, error=error)
+        unit = run_caps.exhausted_unit(job.spec, row)
+        if unit is not None:
+            self._fail_over_cap(row, job, unit)
             return None
-        if self._approvals.review(row, job):
+        needs_approval = self._approvals.review(row, job)
+        if needs_approval:
             return None
         name = job.spec.budget
         if name and not self._budgets.keys_for_name(job.tenant, name):
@@ -107,8 +104,10 @@ class Gates(Part, StartChecks):
             return NO_ALLOWANCE if cap == UNCAPPED else Allowance(cap=cap)
         wanted = allowance.granted.at_least(row.needed)
         if self._context.has(Feature.EXACT_NEEDS):
-            wanted = Cost(*(row.needed.of(unit) or wanted.of(unit) for unit in Unit))
-        granted = (row.needed if row.may_exceed else wanted).at_most(cap)
+            wanted = row.needed.filled_from(wanted)
+        if row.may_exceed:
+            wanted = row.needed  # An approval covers only the amount that was requested.
+        granted = wanted.at_most(cap)
         need = granted.at_least(self._estimates.least_to_start((job.tenant, job.name), job.spec))
         binding = (key for key in allowance.budgets if key not in row.may_exceed)
         shortage = self._budgets.shortage(job.tenant, binding, need)
@@ -117,7 +116,16 @@ class Gates(Part, StartChecks):
         self._stop(row, job, shortage, Wait(budget=shortage.budget.key, need=need, spent=shortage.is_spent))
         return None
 
+    def _fail_over_cap(self, row: Occurrence, job: Job, unit: Unit) -> None:
+        booked = total(each.booked for each in self._costs.unconfirmed_of(row))
+        error = run_caps.describe_exhaustion(unit, job.spec, row, booked)
+        if self._context.has(Feature.CAP_CAUSES):
+            missing = run_caps.missing_to_start(unit, job.spec, row)
+            row = replace(row, capped_by_unconfirmed=run_caps.settling_helps(unit, missing, booked))
+        self._occurrences.end(row, OccurrenceState.FAILED, Why.OVER_CAP, error=error)
+
     def _stop(self, row: Occurrence, job: Job, shortage: Shortage, wait: Wait) -> None:
+        """Apply the policy of a budget that has too little left: skip the occurrence, ask a person, or wait."""
         policy = shortage.budget.spec.when_spent if wait.spent else WhenSpent.WAIT
         if wait.spent:
             self._budget_alerts.on_blocked(shortage)
@@ -150,9 +158,10 @@ class Gates(Part, StartChecks):
         shortage = self._budgets.shortage(tenant, [wait.budget], wait.need)
         if shortage is not None:
             return Waiting(WaitCause.BUDGET, shortage.text)
-        return Waiting(
-            WaitCause.BUDGET, "" if wait.budget in self._budgets.table else f"there is no budget {wait.budget[1]}"
-        )
+        if wait.budget in self._budgets.table:
+            return Waiting(WaitCause.BUDGET)
+        _, name = wait.budget
+        return Waiting(WaitCause.BUDGET, f"there is no budget {name}")
 
     # ---- resuming occurrences that wait for a budget -----------------------------------------------------------------
 
@@ -175,40 +184,47 @@ class Gates(Part, StartChecks):
         renewed = budgets.renewed
         budgets.changed = {}
         budgets.renewed = False
-        for key in sorted(self._occurrences.budget_waiters if renewed else changed):
-            if renewed:
+        if renewed:
+            for key in sorted(self._occurrences.budget_waiters):
                 self._reopen_all(key)
-            elif key in self._occurrences.budget_waiters and key in budgets.table:
+            return
+        for key in sorted(changed):
+            if key in self._occurrences.budget_waiters and key in budgets.table:
                 self._reopen_fitting(key)
 
     def _reopen_all(self, key: Key) -> None:
+        """Resume all waiters of a budget, except those whose request to exceed it is still needed."""
         budget = self._budgets.table.get(key)
-        for _, _, occurrence, wait in sorted(chain(*self._occurrences.budget_waiters[key].values())):
-            asks = (
+        for waiter in sorted(chain(*self._occurrences.budget_waiters[key].values())):
+            row = self._occurrences.table[waiter.key]
+            would_ask_again = (
                 budget is not None
                 and budget.spec.when_spent is WhenSpent.ASK
-                and not wait.need.fits(budget.seen_by(occurrence[0]).remaining())
+                and not waiter.wait.need.fits(budget.seen_by(row.tenant).remaining())
             )
-            if wait.question is None or not asks:
-                self._occurrences.resume(self._occurrences.table[occurrence])
+            if waiter.wait.question is None or not would_ask_again:
+                self._occurrences.resume(row)
 
     def _reopen_fitting(self, key: Key) -> None:
         budget = self._budgets.table[key]
         left: dict[str, tuple[Cost, Cost]] = {}  # by tenant: what is unspent, and what is not reserved either
 
         def resumes(waiter: Waiter) -> bool:
-            if (tenant := waiter.key[0]) not in left:
+            tenant = waiter.key[0]
+            if tenant not in left:
                 seen = budget.seen_by(tenant)
                 left[tenant] = seen.remaining(), seen.remaining(self._budgets.reserved(key))
             unspent, free = left[tenant]
             # Resume the occurrence if its cost now fits into the budget. Also resume it if it waited for a spent budget
             # that is now only reserved by other runs, or the reverse. These two cases have different rules, so
             # ``admit`` must decide again.
-            return waiter.wait.need.fits(free) or waiter.wait.spent == waiter.wait.need.fits(unspent)
+            is_spent = not waiter.wait.need.fits(unspent)
+            return waiter.wait.need.fits(free) or is_spent != waiter.wait.spent
 
         # Starts only reduce what is free, so once a waiter stays, the rest of its queue stays too.
         queues = self._occurrences.budget_waiters[key].values()
-        for waiter in heapq.merge(*[takewhile(resumes, queue.copy()) for queue in queues if resumes(queue[0])]):
+        fronts = [takewhile(resumes, queue.copy()) for queue in queues if resumes(queue[0])]
+        for waiter in heapq.merge(*fronts):
             if resumes(waiter):
                 self._occurrences.resume(self._occurrences.table[waiter.key])
                 self._starts.assign()

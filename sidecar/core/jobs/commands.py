@@ -169,7 +169,7 @@ class Settlement(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
         spans.sort()
         if not all(start_ms < first_ms <= last_ms <= end_ms for first_ms, last_ms in spans):
             return "every due time must be in (settled_ms, through_ms]"
-        if not all(before[1] < after[0] for before, after in pairwise(spans)):
+        if not all(last_ms < next_first_ms for (_, last_ms), (next_first_ms, _) in pairwise(spans)):
             return "due times must be distinct, and no missed range may lie over another one or over a due time"
         return None
 
@@ -258,7 +258,9 @@ class BackfillJob(Command, frozen=True, tag=46):
         due_ms = self.due_ms
         if not 1 <= len(due_ms) <= bounds.BACKFILL_MAX:
             return f"due_ms must be 1 to {bounds.BACKFILL_MAX} times"
-        if not (due_ms[0] >= 0 and due_ms[-1] <= specification.WALL_MAX_MS and all(a < b for a, b in pairwise(due_ms))):
+        is_in_range = due_ms[0] >= 0 and due_ms[-1] <= specification.WALL_MAX_MS
+        is_ascending = all(earlier < later for earlier, later in pairwise(due_ms))
+        if not (is_in_range and is_ascending):
             return f"due_ms must be in order, distinct, and 0 to {specification.WALL_MAX_MS}"
         return None
 

@@ -33,14 +33,20 @@ def backs_off(command: FailRun, level: int) -> bool:
 
 
 def count_in_a_row(row: Occurrence, command: FailRun, now_ms: int) -> Occurrence:
-    since_ms = _outage_since_ms(row) or (now_ms if command.provider_failed else 0)
+    """Return the row with one more consecutive deferral. The first failure of a provider starts an outage."""
+    since_ms = _outage_since_ms(row)
+    if not since_ms and command.provider_failed:
+        since_ms = now_ms
     return replace(row, deferrals_in_a_row=row.deferrals_in_a_row + 1, outage_since_ms=since_ms)
 
 
 def outage_left_ms(row: Occurrence, deadline_ms: int, began_ms: int, now_ms: int) -> int:
     """Return how much longer the occurrence may wait for a provider. Its last attempt started at ``began_ms``."""
-    left_ms = (_outage_since_ms(row) or now_ms) + deadline_ms - now_ms
-    return min(left_ms, row.start_by_ms - began_ms) if row.start_by_ms > began_ms else left_ms
+    since_ms = _outage_since_ms(row) or now_ms
+    left_ms = since_ms + deadline_ms - now_ms
+    # The occurrence's own deadline counts too, unless it had passed before the attempt started.
+    own_left_ms = row.start_by_ms - began_ms
+    return min(left_ms, own_left_ms) if own_left_ms > 0 else left_ms
 
 
 def _outage_since_ms(row: Occurrence) -> int:
@@ -53,13 +59,16 @@ def delay_ms(row: Occurrence, retry: Retry, command: FailRun, left_ms: int, leve
     source = command.delay_source
     if not backs_off(command, level):
         return max(named_ms or backoff_ms(retry, row, step=row.postponed), DELAY_MIN_MS)
+    is_polling = named_ms >= POLL_MIN_MS and source in (DelaySource.UNKNOWN, DelaySource.HANDLER)
     if not named_ms:
         wanted_ms = backoff_ms(retry, row, step=row.deferrals_in_a_row)
-    elif named_ms >= POLL_MIN_MS and source in (DelaySource.UNKNOWN, DelaySource.HANDLER):
+    elif is_polling:
         wanted_ms = named_ms
     else:
         doubled_ms = DELAY_MIN_MS << min(row.deferrals_in_a_row - 1, DOUBLINGS_MAX)
-        wanted_ms = max(named_ms, min(doubled_ms, max(BACKOFF_MAX_MS, retry.max_ms)))
+        longest_ms = max(BACKOFF_MAX_MS, retry.max_ms)
+        wanted_ms = max(named_ms, min(doubled_ms, longest_ms))
     if wanted_ms >= left_ms:
-        wanted_ms = left_ms * 3 // 4
-    return max(wanted_ms, 0 if source is DelaySource.GUESS else named_ms, DELAY_MIN_MS)
+        wanted_ms = left_ms * 3 // 4  # so that one more attempt can start before the deadline
+    required_ms = 0 if source is DelaySource.GUESS else named_ms
+    return max(wanted_ms, required_ms, DELAY_MIN_MS)

@@ -113,16 +113,18 @@ class Definitions(Part):
         if command.spec.protected:
             return protection.reject_option(command.name, "protected")
         key = (command.tenant, command.name)
-        if key not in self._jobs.table and (refusal := self._tombstones.reject_if_blocked(key, command.spec)):
-            return refusal
+        if key not in self._jobs.table:
+            refusal = self._tombstones.reject_if_blocked(key, command.spec)
+            if refusal is not None:
+                return refusal
         known = self._known.get(key, {})
         received = next((row for row in known.values() if row.spec == command.spec), None)
         if received is None:
             received = self._new_definition(key, command.spec)
         definer = SessionDefinition(
             session=session.session,
-            tenant=key[0],
-            name=key[1],
+            tenant=command.tenant,
+            name=command.name,
             number=received.number,
             agent=session.agent or session.session,
             replaces=command.replaces,
@@ -130,7 +132,8 @@ class Definitions(Part):
         )
         others = [row for row in self._definers.get(key, {}).values() if row.session != session.session]
         newest = max([*others, definer], key=_rank)
-        applied = self._apply_definition(key, newest, {**known, received.number: received}[newest.number])
+        winning = received if newest.number == received.number else known[newest.number]
+        applied = self._apply_definition(key, newest, winning)
         if isinstance(applied, Rejected):
             return applied
         if received.number not in known:
@@ -160,24 +163,41 @@ class Definitions(Part):
     def _apply_definition(self, key: Key, newest: SessionDefinition, definition: Definition) -> JobsApplied | Rejected:
         """Update the job with the fields that the newest definition has changed."""
         job = self._jobs.table.get(key)
-        before = next((row for row in self._known.get(key, {}).values() if row.counts), None)
         spec = definition.spec
-        # The schedule has a relative time such as "in 90 seconds", which became an absolute time when this definition
-        # was first applied. Keep that absolute time, so that the 90 seconds do not start again.
-        if job is not None and definition.counts and spec.schedule.after_ms >= 0:
-            spec = replace(spec, schedule=job.spec.schedule)
-        if job is not None and not newest.replaces:
-            base = before.spec if before is not None else job.spec if self._is_from_code(key) else spec
-            spec = _merge(base, job.spec, spec, definition.edited)
-        if job is not None and (spec == job.spec or job.spec.protected):
-            same = AppliedJob(*key, JobChange.UNCHANGED, job.revision)
-            return JobsApplied(jobs=(same,), revision=self._context.revision)
+        if job is not None:
+            spec = self._updated_spec(job, definition, replaces=newest.replaces)
+            if spec == job.spec or job.spec.protected:
+                same = AppliedJob(*key, JobChange.UNCHANGED, job.revision)
+                return JobsApplied(jobs=(same,), revision=self._context.revision)
         wanted = JobDefinition(tenant=key[0], name=key[1], spec=spec)
         applied = self._jobs.apply(ApplyJobs(jobs=(wanted,), actor=newest.agent, reason=BY_CODE), newest.identity)
-        if job is not None and not isinstance(applied, Rejected) and definition.number not in self._known.get(key, {}):
+        if job is None or isinstance(applied, Rejected):
+            return applied
+        is_new_definition = definition.number not in self._known.get(key, {})
+        if is_new_definition:
+            # The fields that new code has changed no longer count as edited.
             overwritten = _changed_fields(job.spec, spec)
             self._set_edited(key, lambda row: (each for each in row.edited if each not in overwritten))
         return applied
+
+    def _updated_spec(self, job: Job, definition: Definition, *, replaces: bool) -> JobSpec:
+        """Return the specification that an existing job gets from a definition."""
+        key = (job.tenant, job.name)
+        spec = definition.spec
+        # The schedule has a relative time such as "in 90 seconds", which became an absolute time when this definition
+        # was first applied. Keep that absolute time, so that the 90 seconds do not start again.
+        if definition.counts and spec.schedule.after_ms >= 0:
+            spec = replace(spec, schedule=job.spec.schedule)
+        if replaces:
+            return spec
+        active = next((row for row in self._known.get(key, {}).values() if row.counts), None)
+        if active is not None:
+            base = active.spec
+        elif self._is_from_code(key):
+            base = job.spec
+        else:
+            base = spec  # A job that code did not create stays unchanged until the code changes.
+        return _merge(base, job.spec, spec, definition.edited)
 
     def _is_from_code(self, key: Key) -> bool:
         """Return whether an agent's code made the job's current revision."""
@@ -219,12 +239,15 @@ class Definitions(Part):
 
     def after_request(self) -> None:
         """Retry the pending definitions. Any request may unblock them."""
-        for key in sorted(self._waiting) if self._waiting else ():
+        if not self._waiting:
+            return
+        for key in sorted(self._waiting):
             # An earlier iteration of this loop deleted this job to free capacity for another job.
             if key not in self._waiting:
                 continue
             newest = self._newest(key)
-            if not isinstance(self._apply_definition(key, newest, self._known[key][newest.number]), Rejected):
+            applied = self._apply_definition(key, newest, self._known[key][newest.number])
+            if not isinstance(applied, Rejected):
                 self._activate(key, newest.number)
 
     def job_gone(self, key: Key, *, keep_tombstone: bool) -> None:
@@ -266,10 +289,12 @@ class Definitions(Part):
         self._trim(key)
 
     def _trim(self, key: Key) -> None:
+        """Drop the job's oldest unused definitions beyond ``REMEMBERED_MAX``."""
         known = self._known.get(key, {})
         used = {row.number: None for row in self._definers.get(key, {}).values()}
         unused = [row for row in known.values() if row.number not in used and not row.counts]
-        for row in unused[: max(0, len(unused) - REMEMBERED_MAX)]:
+        surplus = max(0, len(unused) - REMEMBERED_MAX)
+        for row in unused[:surplus]:
             del known[row.number]
             self._bytes.add(row.tenant, -size_of(row.spec))
 
@@ -301,11 +326,13 @@ def _with_changes(base: S, present: S, new: S, edited: tuple[str, ...], prefix: 
     changes: dict[str, Any] = {}
     for name in base.__struct_fields__:
         was = getattr(base, name)
-        there = getattr(present, name)
         wanted = getattr(new, name)
-        if was != wanted and prefix + name not in edited:
-            is_nested = isinstance(wanted, Retry)
-            changes[name] = _with_changes(was, there, wanted, edited, f"{name}.") if is_nested else wanted
+        if was == wanted or prefix + name in edited:
+            continue
+        if isinstance(wanted, Retry):  # the only struct that is merged field by field
+            changes[name] = _with_changes(was, getattr(present, name), wanted, edited, f"{name}.")
+        else:
+            changes[name] = wanted
     return replace(present, **changes)
 
 
@@ -315,6 +342,10 @@ def _changed_fields(before: S, after: S, prefix: str = "") -> list[str]:
     for name in before.__struct_fields__:
         was = getattr(before, name)
         now = getattr(after, name)
-        if was != now:
-            names += _changed_fields(was, now, f"{name}.") if isinstance(now, Retry) else [prefix + name]
+        if was == now:
+            continue
+        if isinstance(now, Retry):
+            names += _changed_fields(was, now, f"{name}.")
+        else:
+            names.append(prefix + name)
     return names

@@ -82,7 +82,9 @@ class Holds(Part):
         self._jobs.count(key, OccurrenceState.UNKNOWN.name.lower(), -1)
         if state is OccurrenceState.RETRYING:
             canary = is_canary(self._jobs.table[key].spec, *key, row.due_ms)
-            ready_ms = max(self._context.now_ms, row.ready_ms if row.reason == Why.IN_DOUBT else 0)
+            ready_ms = self._context.now_ms
+            if row.reason == Why.IN_DOUBT:
+                ready_ms = max(ready_ms, row.ready_ms)  # The delay of a deferral before the hold still applies.
             again = replace(row, state=state, canary=canary, reason="", ready_ms=ready_ms)
             self._occurrences.queue(replace(again, ended_ms=0, ended_wall_ms=0, expires_ms=0))
         else:

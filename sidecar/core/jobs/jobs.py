@@ -285,7 +285,8 @@ class Jobs(Part):
         for definition in definitions:
             key = (definition.tenant, definition.name)
             # The source decides which jobs an operator's prune deletes, so it is protected too.
-            if definition.source and not (definition.spec.protected and protection.is_agent(by)):
+            is_locked = definition.spec.protected and protection.is_agent(by)
+            if definition.source and not is_locked:
                 self.table[key] = replace(self.table[key], source=definition.source)
         return JobsApplied(jobs=applied, revision=self._context.revision)
 
@@ -308,8 +309,10 @@ class Jobs(Part):
                 rows.add(job.tenant, -1)
                 sizes.add(job.tenant, -sum(size_of(each.spec) for each in self.revisions[(job.tenant, job.name)]))
 
-        refusal = next(filter(None, (self._check_definition(each, by) for each in definitions)), None)
-        return refusal or self._check_capacity(definitions, rows, sizes, evict)
+        for definition in definitions:
+            if refusal := self._check_definition(definition, by):
+                return refusal
+        return self._check_capacity(definitions, rows, sizes, evict)
 
     def growth_of(self, command: ApplyJobs, earlier: Growth) -> Growth:
         """Return ``earlier`` plus the jobs and bytes that the command would add.
@@ -319,11 +322,15 @@ class Jobs(Part):
         growth = dict(earlier)
         for definition in command.jobs:
             kept = self.revisions.get((definition.tenant, definition.name), ())
-            if not kept or kept[-1].spec != definition.spec:
-                evicted = kept[: max(0, len(kept) + 1 - self._context.limits.job_revisions_max)]
-                count, size = growth.get(definition.tenant, (0, 0))
-                size += size_of(definition.spec) - sum(size_of(each.spec) for each in evicted)
-                growth[definition.tenant] = (count + (not kept), size)
+            is_new_job = not kept
+            if not is_new_job and kept[-1].spec == definition.spec:
+                continue
+            surplus = max(0, len(kept) + 1 - self._context.limits.job_revisions_max)
+            freed = sum(size_of(each.spec) for each in kept[:surplus])
+            count, size = growth.get(definition.tenant, (0, 0))
+            if is_new_job:
+                count += 1
+            growth[definition.tenant] = (count, size + size_of(definition.spec) - freed)
         return growth
 
     def _spec_of(self, definition: JobDefinition) -> JobSpec | None:
@@ -335,8 +342,9 @@ class Jobs(Part):
         return self._with_absolute_time(replace(definition, spec=spec))
 
     def _check_definition(self, definition: JobDefinition, by: Author | None) -> Rejected | None:
-        mismatch = self._check_revision(definition)
-        return mismatch or protection.check_change(definition.name, self._spec_of(definition), definition.spec, by)
+        if mismatch := self._check_revision(definition):
+            return mismatch
+        return protection.check_change(definition.name, self._spec_of(definition), definition.spec, by)
 
     def _with_absolute_time(self, definition: JobDefinition) -> JobDefinition:
         """Convert a relative one-shot time (``after_ms``) to an absolute time, counted from this log entry."""
@@ -390,7 +398,8 @@ class Jobs(Part):
             settled_ms=self._settled_ms(definition.spec, None),
             flag_since_ms=wall_ms if _is_flagged(definition.spec) else 0,
         )
-        job = _start_expecting(job, job.spec.is_expected)
+        if job.spec.is_expected:
+            job = _start_expecting(job)
         self._order.add((job.tenant, job.name))
         self._rows.add(job.tenant, 1)
         self.put(job)
@@ -405,7 +414,7 @@ class Jobs(Part):
         at_ms = spec.schedule.at_ms
         just_passed = 0 < at_ms <= wall_ms <= at_ms + spec.catch_up_window_ms
         if just_passed and self._context.has(Feature.JOB_POLICIES) and not self._was_due_at(job, at_ms):
-            return at_ms - 1
+            return at_ms - 1  # so that the one-shot time is still due
         return max(0 if job is None else job.settled_ms, wall_ms)
 
     def _was_due_at(self, job: Job | None, at_ms: int) -> bool:
@@ -422,17 +431,20 @@ class Jobs(Part):
         """Store a new revision of the job. A changed schedule starts now; an unchanged schedule keeps its due times."""
         wall_ms = self._context.stamp.wall_ms
         rescheduled = spec.schedule != job.spec.schedule
+        flag_since_ms = job.flag_since_ms or wall_ms
         updated = replace(
             job,
             revision=job.revision + 1,
             spec=spec,
             changed_wall_ms=wall_ms,
             changed_by=actor,
-            settled_ms=self._settled_ms(spec, job) if rescheduled else job.settled_ms,
-            next_due_ms=NOT_COMPUTED if rescheduled else job.next_due_ms,
-            flag_since_ms=(job.flag_since_ms or wall_ms) if _is_flagged(spec) else 0,
+            flag_since_ms=flag_since_ms if _is_flagged(spec) else 0,
         )
-        updated = _start_expecting(updated, spec.is_expected and (rescheduled or not job.spec.is_expected))
+        if rescheduled:
+            updated = replace(updated, settled_ms=self._settled_ms(spec, job), next_due_ms=NOT_COMPUTED)
+        was_already_expected = job.spec.is_expected and not rescheduled
+        if spec.is_expected and not was_already_expected:
+            updated = _start_expecting(updated)
         self.put(updated)
         return updated
 
@@ -456,7 +468,8 @@ class Jobs(Part):
             return refusal
         self._callbacks.on_edited(job, target.spec)
         marked = self._review.before_rollback(job, target.revision)
-        updated = self._review.after_change(self._change(marked, target.spec, command.actor), job, from_code=False)
+        changed = self._change(marked, target.spec, command.actor)
+        updated = self._review.after_change(changed, job, from_code=False)
         revision = self._keep_revision(
             updated, command.actor, command.reason, cause="rolled_back", rolled_back_to=target.revision
         )
@@ -464,7 +477,11 @@ class Jobs(Part):
 
     def find_deletable(self, command: DeleteJob) -> Job | Rejected:
         job = self.check_delete(command, self._context.by)
-        return job if isinstance(job, Rejected) else self._reject_if_behind(job, None) or job
+        if isinstance(job, Rejected):
+            return job
+        if refusal := self._reject_if_behind(job, None):
+            return refusal
+        return job
 
     def check_delete(self, command: DeleteJob, by: Author | None) -> Job | Rejected:
         """Return the job if the caller ``by`` may delete it, or else the rejection."""
@@ -474,7 +491,9 @@ class Jobs(Part):
         if protection.is_agent(by) and self._review.is_reviewed(job):
             message = f"changes of job {job.name} need an approval, so only an operator can delete it"
             return reject(Reason.APPROVAL_PROTECTED, message, job=job.name)
-        return protection.check_action(job.name, job.spec, "delete it", by) or job
+        if refusal := protection.check_action(job.name, job.spec, "delete it", by):
+            return refusal
+        return job
 
     def check_switch(self, command: SetSwitch, by: Author | None) -> Rejected | None:
         """Return a rejection if the switch names no job or lease, or a job that the caller may not stop."""
@@ -532,8 +551,10 @@ class Jobs(Part):
                     return
                 yield self.table[(tenant, name)]
 
-        firsts = sorted((next(iter(due)), tenant) for tenant, due in self._due_of.items())
-        return list(islice(round_robin(behind(tenant) for (due_ms, _), tenant in firsts if due_ms <= wall_ms), limit))
+        # The tenant with the most overdue job goes first.
+        earliest = sorted((next(iter(due)), tenant) for tenant, due in self._due_of.items())
+        tenants = [tenant for (due_ms, _), tenant in earliest if due_ms <= wall_ms]
+        return list(islice(round_robin(map(behind, tenants)), limit))
 
     def next_due_ms(self) -> int | None:
         return next((due_ms for due_ms, _, _ in self._due), None)
@@ -545,9 +566,10 @@ class Jobs(Part):
         skipped due times are recorded, and some may predate the switch.
         """
         wall_ms = self._context.stamp.wall_ms
-        unknown = job.next_due_ms == NOT_COMPUTED
-        due = job.settled_ms < wall_ms if unknown else 0 < job.next_due_ms <= wall_ms
-        if schedule == job.spec.schedule or not due:
+        is_behind = 0 < job.next_due_ms <= wall_ms
+        if job.next_due_ms == NOT_COMPUTED:
+            is_behind = job.settled_ms < wall_ms  # Any time that is not settled may be a due time.
+        if schedule == job.spec.schedule or not is_behind:
             return None
         return reject(
             Reason.JOB_BEHIND,
@@ -618,8 +640,12 @@ class Jobs(Part):
     def _keep_revision(
         self, job: Job, actor: str, reason: str, *, cause: str, rolled_back_to: int = 0, identity: str = ""
     ) -> int:
+        """Store and announce the job's new revision. Return the revision of the event."""
         key = (job.tenant, job.name)
-        by = self._context.by
+        if not self._context.has(Feature.AUTHORS):
+            identity = ""
+        elif not identity:
+            identity = self._context.caller_identity
         revision = JobRevision(
             tenant=job.tenant,
             name=job.name,
@@ -629,17 +655,10 @@ class Jobs(Part):
             actor=actor,
             reason=reason,
             rolled_back_to=rolled_back_to,
-            identity="" if not self._context.has(Feature.AUTHORS) else identity or (by.identity if by else ""),
+            identity=identity,
             notify_trusted=bool(job.trusted_notify) and job.trusted_notify == notify_of(job.spec),
         )
-        kept = (*self.revisions.get(key, ()), revision)
-        surplus = max(0, len(kept) - self._context.limits.job_revisions_max)
-        pinned = (job.approved_revision, job.approved_revision + 1) if job.approved_revision else ()
-        evicted = {
-            each.revision: each for each in [each for each in kept[:-1] if each.revision not in pinned][:surplus]
-        }
-        self._bytes.add(job.tenant, size_of(job.spec) - sum(size_of(each.spec) for each in evicted.values()))
-        self.revisions[key] = tuple(each for each in kept if each.revision not in evicted)
+        self._store_revision(job, revision)
         event = self._context.emit(
             Kind.JOB_APPLIED,
             *key,
@@ -651,6 +670,19 @@ class Jobs(Part):
         )
         self._callbacks.on_job_changed(job)
         return event
+
+    def _store_revision(self, job: Job, revision: JobRevision) -> None:
+        """Append a revision, and evict the oldest ones beyond ``job_revisions_max``."""
+        key = (job.tenant, job.name)
+        earlier = self.revisions.get(key, ())
+        surplus = max(0, len(earlier) + 1 - self._context.limits.job_revisions_max)
+        # Further changes must not hide the last approved revision, or the first change after it, from an approver.
+        pinned = (job.approved_revision, job.approved_revision + 1) if job.approved_revision else ()
+        evictable = [each for each in earlier if each.revision not in pinned]
+        evicted = {each.revision: size_of(each.spec) for each in evictable[:surplus]}
+        self._bytes.add(job.tenant, size_of(job.spec) - sum(evicted.values()))
+        kept = [each for each in earlier if each.revision not in evicted]
+        self.revisions[key] = (*kept, revision)
 
     def _check_capacity(
         self, definitions: Sequence[JobDefinition], used_rows: Usage, used_bytes: Usage, evict: Callable[[Job], None]
@@ -666,7 +698,8 @@ class Jobs(Part):
             tenant = definition.tenant
             job = self.table.get((tenant, definition.name))
             if job is None or job.spec != definition.spec:
-                rows[tenant] = rows.get(tenant, 0) + (job is None)
+                new_rows = 1 if job is None else 0
+                rows[tenant] = rows.get(tenant, 0) + new_rows
                 sizes[tenant] = sizes.get(tenant, 0) + size_of(definition.spec)
         named = [(definition.tenant, definition.name) for definition in definitions]
         refusal = used_rows.refusal_of(rows)
@@ -682,9 +715,11 @@ class Jobs(Part):
         ``rows`` is the number of new jobs per tenant. Return whether they all fit.
         """
         for _, tenant, name in list(self._over):
-            is_spared = (tenant, name) in spared or self.table[(tenant, name)].spec.protected
-            if not is_spared and (tenant in rows or tenant == used.largest_user()):
-                evict(self.table[(tenant, name)])
+            job = self.table[(tenant, name)]
+            if (tenant, name) in spared or job.spec.protected:
+                continue
+            if tenant in rows or tenant == used.largest_user():
+                evict(job)
                 if used.refusal_of(rows) is None:
                     return True
         return False
@@ -714,12 +749,9 @@ def _revision_gone(command: RollbackJob, kept: tuple[JobRevision, ...]) -> Rejec
     )
 
 
-def _start_expecting(job: Job, now: bool) -> Job:
-    """Exempt the job's past due times from a newly added success deadline, so that they are not reported as late.
-
-    ``now`` is True if the deadline is being added. Otherwise the job is returned unchanged.
-    """
-    return replace(job, met_ms=max(job.met_ms, job.settled_ms)) if now else job
+def _start_expecting(job: Job) -> Job:
+    """Exempt the job's past due times from a newly added success deadline, so that they are not reported as late."""
+    return replace(job, met_ms=max(job.met_ms, job.settled_ms))
 
 
 def _is_flagged(spec: JobSpec) -> bool:

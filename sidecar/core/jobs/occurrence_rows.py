@@ -315,7 +315,9 @@ class Occurrence(_InStoredOrder, frozen=True, kw_only=True, array_like=True, gc=
     def restarts_in_a_row(self) -> int:
         """The number of consecutive restarts just before the current attempt."""
         first, last = self.restart_series
-        return last - first + 1 if 0 < last == self.attempt - 1 else 0
+        if not last or last != self.attempt - 1:
+            return 0
+        return last - first + 1
 
     @property
     def is_final_success(self) -> bool:
@@ -325,12 +327,15 @@ class Occurrence(_InStoredOrder, frozen=True, kw_only=True, array_like=True, gc=
     @property
     def can_continue(self) -> bool:
         """True if a retry, an operator or a backfill may still use the occurrence's steps and effects."""
-        return self.state not in ENDED or (self.attempt > 0 and not self.is_final_success)
+        if self.state not in ENDED:
+            return True
+        return self.attempt > 0 and not self.is_final_success
 
     @property
     def has_undone_payload(self) -> bool:
         """True if the occurrence ended with work left, and its row has the only copy of the work's payload."""
-        return (self.resumable or self.spared) and self.payload is not None and not self.shadow
+        has_work_left = self.resumable or self.spared
+        return has_work_left and self.payload is not None and not self.shadow
 
     @property
     def is_undone_trigger(self) -> bool:
@@ -383,10 +388,12 @@ def idempotency_key(row: OccurrenceRef, identity: ClusterName) -> str:
 
     A backfill has the same key as the scheduled occurrence of its due time. Each trigger has its own key.
     """
-    own = row.sequence if row.origin is Origin.TRIGGER else 0
-    named = "\0".join((identity.cluster, row.tenant, row.job, str(row.due_ms), str(own)))
-    name = row.job[:KEY_NAME_MAX].encode("ascii", "replace").translate(_LETTERS_OR_DASHES).decode().strip("-") or "job"
-    return f"{name}-{row.due_ms}-{blake2b(named.encode(), digest_size=12).hexdigest()}"
+    sequence = row.sequence if row.origin is Origin.TRIGGER else 0
+    unique_text = "\0".join((identity.cluster, row.tenant, row.job, str(row.due_ms), str(sequence)))
+    digest = blake2b(unique_text.encode(), digest_size=12).hexdigest()
+    ascii_name = row.job[:KEY_NAME_MAX].encode("ascii", "replace")
+    name = ascii_name.translate(_LETTERS_OR_DASHES).decode().strip("-") or "job"
+    return f"{name}-{row.due_ms}-{digest}"
 
 
 def row_key(row: OccurrenceRef) -> OccurrenceKey:
@@ -423,8 +430,11 @@ def backoff_ms(retry: Retry, row: Occurrence, step: int | None = None) -> int:
 
     ``step`` is the position in the backoff sequence, starting at 1. It defaults to the number of counted attempts.
     """
-    power = max(0, (row.attempts_counted if step is None else step) - 1)
-    base_ms: int = min(retry.max_ms, retry.initial_ms * retry.multiplier_percent**power // 100**power)
+    if step is None:
+        step = row.attempts_counted
+    power = max(0, step - 1)
+    grown_ms: int = retry.initial_ms * retry.multiplier_percent**power // 100**power
+    base_ms = min(retry.max_ms, grown_ms)
     span = base_ms * retry.jitter_percent // 100
     return base_ms + spread(span, "backoff", row.tenant, row.job, row.due_ms, row.sequence, row.attempt)
 

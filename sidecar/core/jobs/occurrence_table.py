@@ -225,13 +225,19 @@ class OccurrenceTable(Part, ABC):
     def walk(self, tenant: str, job: str, before: tuple[int, int] | None, *, held: bool) -> Iterator[Occurrence]:
         """Yield a job's occurrences, latest due time first. ``before`` is an exclusive (due_ms, sequence) cursor."""
         index = self.by_job.get((tenant, job))
-        order = [] if index is None else index.held if held else index.order
-        for at in reversed(range(len(order) if before is None else bisect_left(order, before))):
+        if index is None:
+            return
+        order = index.held if held else index.order
+        end = len(order) if before is None else bisect_left(order, before)
+        for at in reversed(range(end)):
             yield self.table[(tenant, job, *order[at])]
 
     def longest_held(self, key: Key) -> Occurrence | None:
         index = self.by_job.get(key)
-        return self.table[(*key, *index.held_since[0][1:])] if index and index.held_since else None
+        if index is None or not index.held_since:
+            return None
+        _, due_ms, sequence = index.held_since[0]
+        return self.table[(*key, due_ms, sequence)]
 
     def held(self, tenant: str, limit: int) -> list[Occurrence]:
         """Return the tenant's occurrences that are held for review, longest held first."""
@@ -245,9 +251,14 @@ class OccurrenceTable(Part, ABC):
 
     def sharing_progress(self, occurrence: ProgressKey) -> list[Occurrence]:
         """Return the rows that share steps and effects: one trigger, or a scheduled occurrence and its backfills."""
+        tenant, job, due_ms, sequence = occurrence
+        if not sequence:
+            return [row for row in self.at(tenant, job, due_ms) if progress_key(row) == occurrence]
         # A whole batch of triggers has one due time, so a trigger is looked up by its own key.
-        rows = [self.table.get(occurrence)] if occurrence[3] else self.at(*occurrence[:3])
-        return [row for row in rows if row is not None and progress_key(row) == occurrence]
+        trigger = self.table.get(occurrence)
+        if trigger is None or trigger.origin is not Origin.TRIGGER:
+            return []
+        return [trigger]
 
     def jobs_with_unfinished(self, tenant: str, job: str) -> list[Key]:
         """Return the sorted keys of the jobs that have unfinished occurrences.
@@ -256,21 +267,23 @@ class OccurrenceTable(Part, ABC):
         """
         if job:
             return [(tenant, job)] if (tenant, job) in self.open else []
-        return [key for key in (self.job_order.after(tenant, "", "") if tenant else self.job_order) if key in self.open]
+        keys = self.job_order.after(tenant, "", "") if tenant else self.job_order
+        return [key for key in keys if key in self.open]
 
     # ---- the table -----------------------------------------------------------------------------------------------
 
     def put(self, row: Occurrence) -> None:
         """Insert or replace a row, and update all indexes and deadlines."""
         key = (row.tenant, row.job, row.due_ms, row.sequence)
-        index = self.by_job.get(key[:2])
+        job_key = (row.tenant, row.job)
+        index = self.by_job.get(job_key)
         if index is None:
-            index = self.by_job[key[:2]] = JobIndex(key[:2])
+            index = self.by_job[job_key] = JobIndex(job_key)
             self.job_order.add(index.key)
         before = self.table.get(key)
         if before is None:
             self._rows.add(row.tenant, 1)
-            insort(index.order, key[2:])
+            insort(index.order, (row.due_ms, row.sequence))
             if not row.sequence:
                 insort(index.scheduled, row.due_ms)
         else:
@@ -278,9 +291,9 @@ class OccurrenceTable(Part, ABC):
         self.table[key] = row
         self._add_to_indexes(index, key, row)
         self.changed[index.key] = None
-        change = row.can_continue - (before is not None and before.can_continue)
-        if change:
-            self._retain(progress_key(row), change)
+        could_continue = before is not None and before.can_continue
+        if row.can_continue != could_continue:
+            self._retain(progress_key(row), -1 if could_continue else 1)
         if before is None or _need_of(row) is not _need_of(before):
             self._update_steps(progress_key(row))
 
@@ -303,36 +316,47 @@ class OccurrenceTable(Part, ABC):
 
     def _add_to_indexes(self, index: JobIndex, key: OccurrenceKey, row: Occurrence) -> None:
         self._bytes.add(row.tenant, _size_of(row))
-        if row.state not in UNFINISHED:
-            position = (row.ended_ms, *key[2:])
-            if row.held:
-                if not index.held:
-                    self.held_order.add(index.key)
-                insort(index.held, key[2:])
-                insort(index.held_since, position)
-            else:
-                self.history_rows += 1
-                insort(index.history, position)
-                if row.is_undone_trigger:
-                    insort(index.undone.setdefault(row.state, []), position)
-                if not row.has_undone_payload:
-                    insort(index.counted.setdefault(row.state, []), position)
-                if _has_droppable_bytes(row):
-                    self._large.setdefault(row.tenant, Sorted()).add((row.ended_ms, *key))
-                self._arm_expiry(index)
-            return
+        if row.state in UNFINISHED:
+            self._add_unfinished(index, key, row)
+        elif row.held:
+            self._add_held(index, row)
+        else:
+            self._add_to_history(index, key, row)
+
+    def _add_held(self, index: JobIndex, row: Occurrence) -> None:
+        if not index.held:
+            self.held_order.add(index.key)
+        insort(index.held, (row.due_ms, row.sequence))
+        insort(index.held_since, (row.ended_ms, row.due_ms, row.sequence))
+
+    def _add_to_history(self, index: JobIndex, key: OccurrenceKey, row: Occurrence) -> None:
+        position = (row.ended_ms, row.due_ms, row.sequence)
+        self.history_rows += 1
+        insort(index.history, position)
+        if row.is_undone_trigger:
+            insort(index.undone.setdefault(row.state, []), position)
+        if not row.has_undone_payload:
+            insort(index.counted.setdefault(row.state, []), position)
+        if _has_droppable_bytes(row):
+            self._large.setdefault(row.tenant, Sorted()).add((row.ended_ms, *key))
+        self._arm_expiry(index)
+
+    def _add_unfinished(self, index: JobIndex, key: OccurrenceKey, row: Occurrence) -> None:
+        position = (row.due_ms, row.sequence)
         self.open[index.key] = None
         if row.awaits_actions:
-            index.asking[key[2:]] = None
+            index.asking[position] = None
         else:
-            insort(index.unfinished, key[2:])
+            insort(index.unfinished, position)
         if _is_special(row):
-            index.special[key[2:]] = None
+            index.special[position] = None
         index.states[row.state, row.parked] += 1
-        index.running += row.state is OccurrenceState.RUNNING
-        index.retrying += row.state is OccurrenceState.RETRYING and not row.awaits_actions
         if row.state is OccurrenceState.PENDING:
             self.pending += 1
+        elif row.state is OccurrenceState.RUNNING:
+            index.running += 1
+        elif not row.awaits_actions:
+            index.retrying += 1
         if row.has_deadline:
             self._start_by.arm(key, row.start_by_ms)
         if row.wait is not None:
@@ -345,72 +369,92 @@ class OccurrenceTable(Part, ABC):
 
     def _remove_from_indexes(self, index: JobIndex, key: OccurrenceKey, row: Occurrence) -> None:
         self._bytes.add(row.tenant, -_size_of(row))
-        if row.state not in UNFINISHED:
-            position = (row.ended_ms, *key[2:])
-            if row.held:
-                del index.held[bisect_left(index.held, key[2:])]
-                del index.held_since[bisect_left(index.held_since, position)]
-                if not index.held:
-                    self.held_order.remove(index.key)
-            else:
-                self.history_rows -= 1
-                del index.history[bisect_left(index.history, position)]
-                if row.is_undone_trigger:
-                    del index.undone[row.state][bisect_left(index.undone[row.state], position)]
-                if not row.has_undone_payload:
-                    del index.counted[row.state][bisect_left(index.counted[row.state], position)]
-                if _has_droppable_bytes(row):
-                    self._large[row.tenant].remove((row.ended_ms, *key))
-                self._arm_expiry(index)
-            return
-        if row.awaits_actions:
-            del index.asking[key[2:]]
+        if row.state in UNFINISHED:
+            self._remove_unfinished(index, key, row)
+        elif row.held:
+            self._remove_held(index, row)
         else:
-            del index.unfinished[bisect_left(index.unfinished, key[2:])]
-        index.special.pop(key[2:], None)
+            self._remove_from_history(index, key, row)
+
+    def _remove_held(self, index: JobIndex, row: Occurrence) -> None:
+        del index.held[bisect_left(index.held, (row.due_ms, row.sequence))]
+        del index.held_since[bisect_left(index.held_since, (row.ended_ms, row.due_ms, row.sequence))]
+        if not index.held:
+            self.held_order.remove(index.key)
+
+    def _remove_from_history(self, index: JobIndex, key: OccurrenceKey, row: Occurrence) -> None:
+        position = (row.ended_ms, row.due_ms, row.sequence)
+        self.history_rows -= 1
+        del index.history[bisect_left(index.history, position)]
+        if row.is_undone_trigger:
+            undone = index.undone[row.state]
+            del undone[bisect_left(undone, position)]
+        if not row.has_undone_payload:
+            counted = index.counted[row.state]
+            del counted[bisect_left(counted, position)]
+        if _has_droppable_bytes(row):
+            self._large[row.tenant].remove((row.ended_ms, *key))
+        self._arm_expiry(index)
+
+    def _remove_unfinished(self, index: JobIndex, key: OccurrenceKey, row: Occurrence) -> None:
+        position = (row.due_ms, row.sequence)
+        if row.awaits_actions:
+            del index.asking[position]
+        else:
+            del index.unfinished[bisect_left(index.unfinished, position)]
+        index.special.pop(position, None)
         index.states[row.state, row.parked] -= 1
         if not (index.unfinished or index.asking):
             del self.open[index.key]
-        index.running -= row.state is OccurrenceState.RUNNING
-        index.retrying -= row.state is OccurrenceState.RETRYING and not row.awaits_actions
         if row.state is OccurrenceState.PENDING:
             self.pending -= 1
+        elif row.state is OccurrenceState.RUNNING:
+            index.running -= 1
+        elif not row.awaits_actions:
+            index.retrying -= 1
         if row.has_deadline:
             self._start_by.disarm(key)
         if row.wait is not None:
             self._remove_aside(key, row, row.wait)
-        elif row.state in WAITING and not row.parked and not self._remove_ready(index, row):
-            self._becomes_ready.disarm(key)
+        elif row.state in WAITING and not row.parked:
+            was_ready = self._remove_ready(index, row)
+            if not was_ready:
+                self._becomes_ready.disarm(key)
 
     def _add_aside(self, key: OccurrenceKey, row: Occurrence, wait: Wait) -> None:
-        if wait.question is not None and not row.awaits_actions:
-            self.by_approval[wait.question.approval] = key
-        for scope in (key[:2], (row.tenant, "")) if wait.question is not None else ():
-            self.approval_order.setdefault(scope, Sorted()).add((row.start_by_ms, key))
+        """Index a row that is set aside for an approval or a budget."""
+        if wait.question is not None:
+            if not row.awaits_actions:
+                self.by_approval[wait.question.approval] = key
+            for scope in ((row.tenant, row.job), (row.tenant, "")):
+                self.approval_order.setdefault(scope, Sorted()).add((row.start_by_ms, key))
         if wait.budget is not None:
-            queue = self.budget_waiters.setdefault(wait.budget, {}).setdefault((row.tenant, wait.need, wait.spent), [])
+            group = (row.tenant, wait.need, wait.spent)
+            queue = self.budget_waiters.setdefault(wait.budget, {}).setdefault(group, [])
             insort(queue, Waiter(-row.priority, row.due_ms, key, wait))
 
     def _remove_aside(self, key: OccurrenceKey, row: Occurrence, wait: Wait) -> None:
-        if wait.question is not None and not row.awaits_actions:
-            del self.by_approval[wait.question.approval]
-        for scope in (key[:2], (row.tenant, "")) if wait.question is not None else ():
-            self.approval_order[scope].remove((row.start_by_ms, key))
-            if not self.approval_order[scope]:
-                del self.approval_order[scope]
+        if wait.question is not None:
+            if not row.awaits_actions:
+                del self.by_approval[wait.question.approval]
+            for scope in ((row.tenant, row.job), (row.tenant, "")):
+                self.approval_order[scope].remove((row.start_by_ms, key))
+                if not self.approval_order[scope]:
+                    del self.approval_order[scope]
         if wait.budget is not None:
-            queue = self.budget_waiters[wait.budget][group := (row.tenant, wait.need, wait.spent)]
+            group = (row.tenant, wait.need, wait.spent)
+            queue = self.budget_waiters[wait.budget][group]
             del queue[bisect_left(queue, (-row.priority, row.due_ms, key))]
             if not queue:
                 unindex(self.budget_waiters, wait.budget, group)
 
     def _remove(self, row: Occurrence) -> None:
         key = (row.tenant, row.job, row.due_ms, row.sequence)
-        index = self.by_job[key[:2]]
+        index = self.by_job[row.tenant, row.job]
         self._remove_from_indexes(index, key, row)
         self._rows.add(row.tenant, -1)
         del self.table[key]
-        del index.order[bisect_left(index.order, key[2:])]
+        del index.order[bisect_left(index.order, (row.due_ms, row.sequence))]
         if not row.sequence:
             del index.scheduled[bisect_left(index.scheduled, row.due_ms)]
         if not index.order:
@@ -456,7 +500,8 @@ class OccurrenceTable(Part, ABC):
             return
         for positions in index.counted.values():
             while len(positions) > job.spec.history_count:
-                row = self.table[(*key, *positions[0][1:])]
+                _, due_ms, sequence = positions[0]
+                row = self.table[(*key, due_ms, sequence)]
                 self._remove(row)
                 self.trimmed.add(row, self._context.now_ms)
 
@@ -489,9 +534,10 @@ class OccurrenceTable(Part, ABC):
             if not largest_user:
                 return True
             oldest = self._next_to_expire(largest_user)
-            if oldest is None and self._rows.fits(tenant, count) and self._bytes.fits(tenant, 0):
-                return True
-            oldest = oldest or self._next_to_expire(tenant)
+            if oldest is None:
+                if self._rows.fits(tenant, count) and self._bytes.fits(tenant, 0):
+                    return True  # in the reserve for small tenants
+                oldest = self._next_to_expire(tenant)
             if oldest is None:
                 return False
             self.drop_oldest(oldest)
@@ -522,7 +568,9 @@ class OccurrenceTable(Part, ABC):
             history[owner] = history.get(owner, 0) + len(index.history)
         for _ in range(EVICTIONS_MAX + count):
             largest_user = rows.tenant_to_evict(tenant, count)
-            candidates = (largest_user, tenant, *(() if self._context.has(Feature.HISTORY_BY_OUTCOME) else history))
+            candidates = [largest_user, tenant]
+            if not self._context.has(Feature.HISTORY_BY_OUTCOME):
+                candidates += history.keys()
             owner = next((each for each in candidates if history.get(each)), "")
             if not largest_user or not owner:
                 break
@@ -535,7 +583,9 @@ class OccurrenceTable(Part, ABC):
         if growth > 0 and self._context.has(Feature.HISTORY_BY_OUTCOME):
             self._drop_results(tenant, growth)
         refusal = self._bytes.refusal(tenant, growth, "no room for what it carries")
-        return refusal and replace(refusal, reason=Reason.OCCURRENCES_FULL)
+        if refusal is None:
+            return None
+        return replace(refusal, reason=Reason.OCCURRENCES_FULL)
 
     def count_bytes(self, tenant: str, growth: int) -> None:
         """Count data that an extension keeps for an occurrence against ``job_bytes_max``."""
@@ -547,20 +597,16 @@ class OccurrenceTable(Part, ABC):
             large = self._large.get(largest_user) or self._large.get(tenant)
             if not large:
                 return
-            row = self.table[next(iter(large))[1:]]
+            _, owner, job, due_ms, sequence = next(iter(large))
+            row = self.table[owner, job, due_ms, sequence]
             if row.resumable:
                 result = row.result if row.state is OccurrenceState.SUCCEEDED else b""
                 self.put(replace(row, result=result, payload=None, checkpoint=b"", resumable=False))
                 self.trim_history((row.tenant, row.job))
                 continue
-            self.put(
-                replace(
-                    row,
-                    result=b"",
-                    reason=row.reason or reasons.write(Why.RESULT_NOT_KEPT, "it has made room for later ones"),
-                    result_type=ResultType.NOT_KEPT if self._context.has(Feature.RESULT_TYPES) else row.result_type,
-                )
-            )
+            reason = row.reason or reasons.write(Why.RESULT_NOT_KEPT, "it has made room for later ones")
+            result_type = ResultType.NOT_KEPT if self._context.has(Feature.RESULT_TYPES) else row.result_type
+            self.put(replace(row, result=b"", reason=reason, result_type=result_type))
 
 
 def lane_of(row: Occurrence) -> Lane:
@@ -583,16 +629,24 @@ def history_age_ms(spec: JobSpec) -> int:
 def _need_of(row: Occurrence) -> Need:
     if row.state in UNFINISHED:
         return Need.RUN
-    return Need.NONE if not row.can_continue else Need.REVIEW if row.held else Need.RETRY
+    if not row.can_continue:
+        return Need.NONE
+    return Need.REVIEW if row.held else Need.RETRY
 
 
 def _is_special(row: Occurrence) -> bool:
+    """Return whether an unfinished row is anything other than a trigger or a backfill that is merely queued."""
     is_queued = row.state is OccurrenceState.PENDING and row.origin in (Origin.TRIGGER, Origin.BACKFILL)
-    return not is_queued or row.waited or row.wait is not None or bool(row.needed) or row.canary or row.one_shot
+    if not is_queued:
+        return True
+    was_held_back = row.waited or row.wait is not None or bool(row.needed)  # by an approval or a budget
+    return was_held_back or row.canary or row.one_shot
 
 
 def _has_droppable_bytes(row: Occurrence) -> bool:
-    return len(row.result) >= LARGE_BYTES or (row.resumable and bool(row.payload or row.checkpoint))
+    if len(row.result) >= LARGE_BYTES:
+        return True
+    return row.resumable and bool(row.payload or row.checkpoint)
 
 
 def _size_of(row: Occurrence) -> int:

@@ -58,7 +58,7 @@ from typing import Any, Protocol
 from msgspec.structs import replace
 
 from sidecar.core.coordination.commands import SwitchMode
-from sidecar.core.coordination.records import RecordState
+from sidecar.core.coordination.records import Record, RecordState
 from sidecar.core.coordination.switches import WORDS, Switch, Switches, switched_off
 from sidecar.core.jobs import deferrals, protection, reasons, trigger_payloads
 from sidecar.core.jobs.commands import BackfillJob, SetClusterName, SettleDue, TriggerJob
@@ -202,38 +202,35 @@ class Occurrences(OccurrenceTable):
 
     def name_cluster(self, command: SetClusterName) -> Done:
         if not self.identity.cluster:
-            since_ms = max([self._context.stamp.wall_ms, *(row.due_ms for row in self.table.values())])
-            self.identity = ClusterName(command.cluster, since_ms if self._jobs.table or self.table else 0)
+            since_ms = 0
+            if self._jobs.table or self.table:
+                # Earlier due times keep their keys, because their effects may already be recorded under them.
+                since_ms = max([self._context.stamp.wall_ms, *(row.due_ms for row in self.table.values())])
+            self.identity = ClusterName(command.cluster, since_ms)
         return Done(revision=self._context.revision)
 
     def trigger(self, command: TriggerJob) -> OccurrenceCreated | Rejected:
-        if command.key and (record := self._records.find(command.tenant, command.key)):
-            is_same = trigger_payloads.matches(self._context, command.payload, record.fingerprint)
-            if record.triggered is None or not is_same:
-                message = f"job {command.name} was already triggered with this key and another payload"
-                return reject(Reason.RECORD_MISMATCH, f"{message}: send the same payload, or use a new key")
-            *_, due_ms, sequence = record.triggered
-            return TriggerRepeated(due_ms=due_ms, sequence=sequence, revision=self._context.revision)
+        record = self._records.find(command.tenant, command.key) if command.key else None
+        if record is not None:
+            return self._repeat_trigger(command, record)
         job = self._find_startable(command.tenant, command.name, despite_pause=command.despite_pause)
         if isinstance(job, Rejected):
             return job
-        by = self._context.by
-        refusal = None
-        if command.payload is not None:
-            refusal = protection.check_action(job.name, job.spec, "trigger it with a payload", by)
         overrides = command.despite_pause and self._context.has(Feature.OPERATOR_RIGHTS)
-        if overrides and by is not None:
-            refusal = refusal or self._switches.check_override(job.tenant, job.name, by, for_fleet=command.for_fleet)
-        payload = job.spec.payload if command.key and command.payload is None else command.payload
-        refusal = refusal or self._reserve(command.tenant, 1, len(payload or b""))
+        if refusal := self._check_trigger_rights(command, job, overrides=overrides):
+            return refusal
+        payload = command.payload
+        if command.key and payload is None:
+            payload = job.spec.payload
+        if refusal := self._reserve(command.tenant, 1, len(payload or b"")):
+            return refusal
         due_ms = self._context.stamp.wall_ms
         sequence = self._context.revision + 1
-        if command.key and refusal is None:
+        if command.key:
             created = (job.tenant, job.name, due_ms, sequence)
             fingerprint = trigger_payloads.fingerprint(self._context, command.payload)
-            refusal = self._records.add_trigger_key(command.key, fingerprint, created)
-        if refusal is not None:
-            return refusal
+            if refusal := self._records.add_trigger_key(command.key, fingerprint, created):
+                return refusal
         self._create(
             job,
             due_ms,
@@ -246,9 +243,30 @@ class Occurrences(OccurrenceTable):
             traceparent=command.traceparent,
             key_words=command.key_words,
         )
-        if overrides and (pauses := tuple(row.switch for row in self._switches.pauses_over(job.tenant, job.name))):
+        overridden = self._switches.pauses_over(job.tenant, job.name) if overrides else []
+        if overridden:
+            pauses = tuple(row.switch for row in overridden)
             return PauseOverridden(due_ms=due_ms, sequence=sequence, revision=self._context.revision, switches=pauses)
         return OccurrenceCreated(due_ms=due_ms, sequence=sequence, revision=self._context.revision)
+
+    def _repeat_trigger(self, command: TriggerJob, record: Record) -> TriggerRepeated | Rejected:
+        """Answer a trigger whose key is known with the occurrence that the first trigger created."""
+        is_same = trigger_payloads.matches(self._context, command.payload, record.fingerprint)
+        if record.triggered is None or not is_same:
+            message = f"job {command.name} was already triggered with this key and another payload"
+            return reject(Reason.RECORD_MISMATCH, f"{message}: send the same payload, or use a new key")
+        _, _, due_ms, sequence = record.triggered
+        return TriggerRepeated(due_ms=due_ms, sequence=sequence, revision=self._context.revision)
+
+    def _check_trigger_rights(self, command: TriggerJob, job: Job, *, overrides: bool) -> Rejected | None:
+        by = self._context.by
+        if command.payload is not None:
+            refusal = protection.check_action(job.name, job.spec, "trigger it with a payload", by)
+            if refusal is not None:
+                return refusal
+        if overrides and by is not None:
+            return self._switches.check_override(job.tenant, job.name, by, for_fleet=command.for_fleet)
+        return None
 
     def backfill(self, command: BackfillJob) -> Backfilled | Rejected:
         job = self._find_backfillable(command)
@@ -285,7 +303,7 @@ class Occurrences(OccurrenceTable):
         if job is None:
             return job_not_found(name)
         switch = self._switches.effective(tenant, name)
-        if switch is None or (despite_pause and switch.mode is SwitchMode.PAUSE):
+        if switch is None or switch.is_overridden(despite_pause):
             return job
         return switched_off(switch, self._context.level)
 
@@ -315,14 +333,18 @@ class Occurrences(OccurrenceTable):
         span = ((row.due_ms, row.due_ms),)
         self._repeats.forget((row.tenant, row.job), span)
         for other in self.at(row.tenant, row.job, row.due_ms):
+            if other.origin is Origin.TRIGGER:
+                continue
             # A row that has started retains the shared steps and effects, so it only lacks the news of a success.
-            if other.origin is not Origin.TRIGGER and (row.state is OccurrenceState.SUCCEEDED or not other.attempt):
+            if row.state is OccurrenceState.SUCCEEDED or not other.attempt:
                 self.put(replace(other, forgotten=merged(other.forgotten + span)))
 
     def withdraw_statements(self) -> None:
         """Clear ``nothing_since_backup`` on all finished rows, because it was stated about an earlier backup."""
-        for row in [row for row in self.table.values() if row.nothing_since_backup and row.state not in UNFINISHED]:
-            self.put(replace(row, nothing_since_backup=False))
+        stated = [row for row in self.table.values() if row.nothing_since_backup]
+        for row in stated:
+            if row.state not in UNFINISHED:
+                self.put(replace(row, nothing_since_backup=False))
 
     # ---- creation ------------------------------------------------------------------------------------------------
 
@@ -346,16 +368,19 @@ class Occurrences(OccurrenceTable):
         ``was_off`` is a switch that covered the job at the due time and has ended since.
         """
         scheduled = origin in (Origin.SCHEDULE, Origin.CATCH_UP)
-        if scheduled and not self._evict_for(job.tenant) and not self._may_exceed_capacity(job, due_ms):
-            self._miss(job, due_ms, due_ms, 1, reasons.write(Why.TABLE_FULL))
-            return
+        if scheduled:  # A trigger or a backfill has already reserved its capacity.
+            fits = self._evict_for(job.tenant)
+            if not fits and not self._may_exceed_capacity(job, due_ms):
+                self._miss(job, due_ms, due_ms, 1, reasons.write(Why.TABLE_FULL))
+                return
         row = self._new_row(job, due_ms, sequence, origin, payload, actor, reason)
-        if not scheduled and (by := self._context.by) is not None and self._context.has(Feature.AUTHORS):
+        by = self._context.by
+        if not scheduled and by is not None and self._context.has(Feature.AUTHORS):
             row = replace(row, triggered_by=by.identity, by_operator=by.role >= Role.OPERATOR)
         if traceparent or key_words:
             row = replace(row, traceparent=traceparent, key_words=key_words)
-        checked = origin is Origin.BACKFILL and self._context.has(Feature.SAFE_REPEATS)
-        if checked and self._repeats.is_forgotten(job, due_ms, self._evidence(job, due_ms)):
+        is_checked_backfill = origin is Origin.BACKFILL and self._context.has(Feature.SAFE_REPEATS)
+        if is_checked_backfill and self._repeats.is_forgotten(job, due_ms, self._evidence(job, due_ms)):
             row = replace(row, forgotten=((due_ms, due_ms),))  # The operator's confirmation ends with this row.
         self.emit(Kind.OCCURRENCE_CREATED, row, cause=origin.name.lower(), actor=actor, reason=reason)
         switch = self._switches.effective(job.tenant, job.name) or was_off
@@ -369,17 +394,17 @@ class Occurrences(OccurrenceTable):
             return
         if scheduled and self._end_if_repeat(job, row):
             return
-        why = self._why_overlap_skips(job, row)
-        if why and self._may_await_report(job, origin):
+        self._apply_overlap_policy(job, row)
+
+    def _apply_overlap_policy(self, job: Job, row: Occurrence) -> None:
+        """Skip a new occurrence, or queue it and cancel those that it replaces."""
+        if why := self._why_overlap_skips(job, row):
+            if not self._may_await_report(job, row.origin):
+                self.end(row, OccurrenceState.SKIPPED, why)
+                return
             row = replace(row, awaits_report=True, start_by_ms=self._report_deadline_ms(job, row))
-        elif why:
-            self.end(row, OccurrenceState.SKIPPED, why)
-            return
-        if (
-            job.spec.overlap is Overlap.CANCEL_RUNNING
-            and origin in (Origin.SCHEDULE, Origin.TRIGGER)
-            and not row.parked
-        ):
+        replaces_others = job.spec.overlap is Overlap.CANCEL_RUNNING and row.origin in (Origin.SCHEDULE, Origin.TRIGGER)
+        if replaces_others and not row.parked:
             self._cancel_others(job)
         self.queue(row)
         if not row.awaits_report:
@@ -387,12 +412,15 @@ class Occurrences(OccurrenceTable):
 
     def _end_if_repeat(self, job: Job, row: Occurrence) -> bool:
         """Skip or hold a new scheduled occurrence if its due time may have run. Return whether it has ended."""
-        obstacle = self._obstacle(job, row.due_ms) if self._context.has(Feature.SAFE_REPEATS) else None
-        if obstacle is not None:
-            held = obstacle in OUTCOME_LOST
-            state = OccurrenceState.UNKNOWN if held else OccurrenceState.SKIPPED
-            self.end(row, state, reasons.write(Why.REPEAT, obstacle), held=held)
-        return obstacle is not None
+        if not self._context.has(Feature.SAFE_REPEATS):
+            return False
+        obstacle = self._obstacle(job, row.due_ms)
+        if obstacle is None:
+            return False
+        held = obstacle in OUTCOME_LOST
+        state = OccurrenceState.UNKNOWN if held else OccurrenceState.SKIPPED
+        self.end(row, state, reasons.write(Why.REPEAT, obstacle), held=held)
+        return True
 
     def queue(self, row: Occurrence) -> None:
         """Store an occurrence that is new, or that is to run again after an outcome or after decisions on actions."""
@@ -474,7 +502,7 @@ class Occurrences(OccurrenceTable):
     def is_switched_off(self, row: Occurrence) -> bool:
         """Return whether a switch keeps this pending occurrence from starting."""
         switch = self._switches.effective(row.tenant, row.job)
-        return switch is not None and not (row.despite_pause and switch.mode is SwitchMode.PAUSE)
+        return switch is not None and not switch.is_overridden(row.despite_pause)
 
     def _is_payload_trigger(self, origin: Origin, payload: bytes | None) -> bool:
         return origin is Origin.TRIGGER and payload is not None and self._context.has(Feature.OVERLAP_WAITS)
@@ -483,14 +511,25 @@ class Occurrences(OccurrenceTable):
         """Return the reason why the overlap policy skips the new occurrence, or "" if the occurrence may be queued."""
         spec = job.spec
         index = self.by_job.get((job.tenant, job.name))
-        unfinished = 0 if index is None else index.running if row.despite_pause else len(index.unfinished)
-        waits = row.origin in (Origin.CATCH_UP, Origin.BACKFILL) or self._is_payload_trigger(row.origin, row.payload)
-        if not unfinished or waits or row.one_shot:
+        if index is None:
             return ""
-        if spec.overlap is Overlap.SKIP or (spec.overlap is Overlap.ALLOW and unfinished >= spec.concurrent_max):
-            return Why.OVERLAP
-        buffer = {Overlap.BUFFER_ONE: 1, Overlap.BUFFER_ALL: spec.buffer_max}.get(spec.overlap)
-        return Why.OVERLAP_BUFFER_FULL if buffer is not None and unfinished > buffer else ""
+        others = index.running if row.despite_pause else len(index.unfinished)
+        if not others:
+            return ""
+        catches_up = row.origin in (Origin.CATCH_UP, Origin.BACKFILL)
+        if catches_up or row.one_shot or self._is_payload_trigger(row.origin, row.payload):
+            return ""
+        match spec.overlap:
+            case Overlap.SKIP:
+                return Why.OVERLAP
+            case Overlap.ALLOW if others >= spec.concurrent_max:
+                return Why.OVERLAP
+            # One of the others has the job's slot, and the rest are in the buffer.
+            case Overlap.BUFFER_ONE if others > 1:
+                return Why.OVERLAP_BUFFER_FULL
+            case Overlap.BUFFER_ALL if others > spec.buffer_max:
+                return Why.OVERLAP_BUFFER_FULL
+        return ""
 
     def _may_await_report(self, job: Job, origin: Origin) -> bool:
         """Return whether a new occurrence should briefly wait instead of being skipped for overlap.
@@ -513,29 +552,27 @@ class Occurrences(OccurrenceTable):
             wait_ms = min(wait_ms, (job.next_due_ms - row.due_ms) // REPORT_WAIT_DIVISOR)
         by_ms = max(row.ready_ms, self._context.now_ms) + wait_ms
         (position,) = self.by_job[(job.tenant, job.name)].unfinished
-        return max(
-            by_ms, self._callbacks.run_ends_by(self.table[(job.tenant, job.name, *position)].run, by_ms) + wait_ms
-        )
+        running = self.table[(job.tenant, job.name, *position)]
+        grace_ends_ms = self._callbacks.run_ends_by(running.run, by_ms)
+        return max(by_ms, grace_ends_ms + wait_ms)
 
     def is_overtaken(self, row: Occurrence) -> bool:
         """Return whether this occurrence blocks a later scheduled occurrence that is already due."""
         job = self._jobs.table.get((row.tenant, row.job))
         recurring = not (row.sequence or self.is_accepted(row))
-        if (
-            not self._context.has(Feature.OVERLAP_WAITS)
-            or not recurring
-            or job is None
-            or job.spec.overlap is not Overlap.SKIP
-        ):
+        if not recurring or not self._context.has(Feature.OVERLAP_WAITS):
             return False
-        later = self.by_job[(row.tenant, row.job)].order
-        return any(
-            due_ms > row.due_ms and not sequence for due_ms, sequence in reversed(later[-OVERTAKING_SEARCH_MAX:])
-        )
+        if job is None or job.spec.overlap is not Overlap.SKIP:
+            return False
+        latest = self.by_job[(row.tenant, row.job)].order[-OVERTAKING_SEARCH_MAX:]
+        scheduled_ms = (due_ms for due_ms, sequence in reversed(latest) if not sequence)
+        return any(due_ms > row.due_ms for due_ms in scheduled_ms)
 
     def _cancel_others(self, job: Job) -> None:
         key = (job.tenant, job.name)
-        for row in self.special(key) if self._context.has(Feature.ACCEPTED_WORK) else self.unfinished(key):
+        # The rows that ``special`` leaves out are accepted work, which is never cancelled here.
+        others = self.special(key) if self._context.has(Feature.ACCEPTED_WORK) else self.unfinished(key)
+        for row in others:
             if row.state is OccurrenceState.RUNNING and not row.asked:
                 self._callbacks.interrupt_run(row.run, Why.OVERLAP)
             elif not self.is_accepted(row):
@@ -548,8 +585,10 @@ class Occurrences(OccurrenceTable):
         """
         if (job.tenant, job.name, last_due_ms, 0) in self.table:
             return
-        if count == 1 and reason != Why.TABLE_FULL and self._hold_missed_one_shot(job, last_due_ms, reason):
-            return
+        if count == 1 and reason != Why.TABLE_FULL:
+            is_held = self._hold_missed_one_shot(job, last_due_ms, reason)
+            if is_held:
+                return
         total = count
         forgotten = Spans()
         before = self._last_missed_while_full(job) if reason == Why.TABLE_FULL else None
@@ -636,6 +675,7 @@ class Occurrences(OccurrenceTable):
             and reasons.parse(reason).why is Why.STARTING_DEADLINE
             and self.is_accepted(row)
         ):
+            # No later occurrence would do this work, so an operator must decide about it.
             state = OccurrenceState.UNKNOWN
             held = True
         cause = state.name.lower()
@@ -688,14 +728,16 @@ class Occurrences(OccurrenceTable):
         age_ms = ORPHAN_AGE_MS if job is None else history_age_ms(job.spec)
         unknown = state is OccurrenceState.UNKNOWN
         all_done = state is OccurrenceState.SUCCEEDED and not row.resumable
-        resumable = not (unknown or all_done) and context.has(Feature.ACCEPTED_WORK)
+        has_work_left = not unknown and not all_done
+        resumable = has_work_left and context.has(Feature.ACCEPTED_WORK)
+        keeps_inputs = unknown or resumable
         ended = replace(
             row,
             state=state,
             reason=str(reason),
             run="",
-            checkpoint=row.checkpoint if unknown or resumable else b"",
-            payload=row.payload if unknown or resumable else None,
+            checkpoint=row.checkpoint if keeps_inputs else b"",
+            payload=row.payload if keeps_inputs else None,
             resumable=resumable,
             succeeded_token=0 if all_done else row.succeeded_token,
             spared=unknown and context.has(Feature.SAFE_REPEATS),
@@ -712,7 +754,8 @@ class Occurrences(OccurrenceTable):
         self.put(ended)
         self._jobs.count(key, state.name.lower(), 1)
         parsed = reasons.parse(reason)
-        if state is OccurrenceState.SUCCEEDED or (parsed.why in NOT_EXPECTED and not parsed.unacknowledged):
+        is_excused = parsed.why in NOT_EXPECTED and not parsed.unacknowledged
+        if state is OccurrenceState.SUCCEEDED or is_excused:
             self._jobs.mark_met(key, row.due_ms)
         return ended
 
@@ -759,8 +802,8 @@ class Occurrences(OccurrenceTable):
             return
         # Add jitter, so that occurrences that were deferred together do not all return together.
         span_ms = min(wait_ms, NOT_NOW_SPREAD_MAX_MS) * job.spec.retry.jitter_percent // 100
-        parts = (row.tenant, row.job, row.due_ms, row.sequence, row.attempt)
-        wait_ms += spread(min(span_ms, (left_ms - wait_ms) // 2), "not_now", *parts)
+        span_ms = min(span_ms, (left_ms - wait_ms) // 2)  # The jitter must not reach the deadline.
+        wait_ms += spread(span_ms, "not_now", *row_key(row), row.attempt)
         row = replace(row, reason=reasons.write(Why.DEFERRED, by), start_by_ms=self._context.now_ms + left_ms)
         self.retry(row, wait_ms, error=error)
 
@@ -805,15 +848,17 @@ class Occurrences(OccurrenceTable):
         index = self.by_job.get(key)
         if index is None:
             return
-        for row in self.special(key) if job.spec.canary is None else self.unfinished(key):
+        # Only a canary rollout can affect the rows that are merely queued.
+        affected = self.special(key) if job.spec.canary is None else self.unfinished(key)
+        for row in affected:
             canary = is_canary(job.spec, row.tenant, row.job, row.due_ms)
             if row.canary != canary:
                 self.put(replace(row, canary=canary))
             # The approval or budget check was made for the job's previous revision, so discard it and check again.
-            if (row.waited or row.needed) and not row.awaits_actions:
-                start_checks(self._context).review(
-                    self.resume(replace(row, canary=canary, may_exceed=(), needed=NOTHING)), job
-                )
+            was_checked = row.waited or bool(row.needed)
+            if was_checked and not row.awaits_actions:
+                resumed = self.resume(replace(row, canary=canary, may_exceed=(), needed=NOTHING))
+                start_checks(self._context).review(resumed, job)
         self.changed[key] = None
         self.trim_history(key)
         self._arm_expiry(index)
@@ -926,7 +971,7 @@ def _stopped_by(switch: Switch) -> str:
 def _switch_at(ended: Iterable[Switch], job: Job, due_ms: int) -> Switch | None:
     """Return the ended switch that covered the job at the due time, if any."""
     for row in ended:
-        over = row.tenant in ("", job.tenant) and row.job in ("", job.name)
-        if over and row.set_wall_ms <= due_ms < row.ended_wall_ms:
+        covers_job = row.tenant in ("", job.tenant) and row.job in ("", job.name)
+        if covers_job and row.set_wall_ms <= due_ms < row.ended_wall_ms:
             return row
     return None

@@ -29,7 +29,9 @@ def is_agent(by: Author | None) -> bool:
 
 def effective_spec(present: JobSpec | None, wanted: JobSpec, by: Author | None) -> JobSpec:
     """Return the specification that an apply asks for. An agent's apply does not ask to remove the protection."""
-    return replace(wanted, protected=True) if present is not None and present.protected and is_agent(by) else wanted
+    if present is not None and present.protected and is_agent(by):
+        return replace(wanted, protected=True)
+    return wanted
 
 
 def check_change(name: str, present: JobSpec | None, wanted: JobSpec, by: Author | None) -> Rejected | None:
@@ -40,7 +42,10 @@ def check_change(name: str, present: JobSpec | None, wanted: JobSpec, by: Author
         return check_action(name, present, "change it", by)
     if wanted.protected:
         return reject_option(name, "protected")
-    return reject_option(name, "free") if wanted.free and not (present is not None and present.free) else None
+    was_free = present is not None and present.free
+    if wanted.free and not was_free:
+        return reject_option(name, "free")
+    return None
 
 
 def check_action(name: str, spec: JobSpec, action: str, by: Author | None) -> Rejected | None:

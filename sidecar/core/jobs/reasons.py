@@ -107,8 +107,11 @@ _KEYWORDS = {why.value: why for why in Why}
 
 def write(keyword: str, detail: str = "", *, subject: str = "") -> str:
     """Return the text that is stored for a keyword."""
+    head = f"{keyword} {subject}" if subject else str(keyword)
+    if not detail:
+        return head
     separator = ":" if keyword == Why.AFTER_INTERRUPT else ": "
-    return (f"{keyword} {subject}" if subject else str(keyword)) + (separator + detail if detail else "")
+    return head + separator + detail
 
 
 # The reasons of held occurrences whose detail decides what happens next.
@@ -151,12 +154,16 @@ def parse(stored: str) -> ParsedReason:
     word, _, subject = head.partition(" ")
     if word in SWITCHED:
         return ParsedReason(Why(word), head, detail.strip(), subject)
-    return ParsedReason(Why.RESOLVED if head.startswith(Why.RESOLVED) else _KEYWORDS.get(head), head, detail.strip())
+    why = Why.RESOLVED if head.startswith(Why.RESOLVED) else _KEYWORDS.get(head)
+    return ParsedReason(why, head, detail.strip())
 
 
 def add_not_done(stored: str, count: int) -> str:
     """Append the number of effects that a success has left undone to its reason."""
-    return f"{stored}{'; ' if stored else ''}{write(Why.EFFECTS_NOT_DONE, str(count))}" if count else stored
+    if not count:
+        return stored
+    remark = write(Why.EFFECTS_NOT_DONE, str(count))
+    return f"{stored}; {remark}" if stored else remark
 
 
 def split_not_done(stored: str) -> tuple[str, int]:
@@ -173,4 +180,7 @@ ADVICE_END = "--reason '...'"
 def without_advice(text: str, instead: str = "") -> str:
     """Remove a budget's advice. Its command may be outdated, or truncated by a limit on the text's length."""
     before, found, rest = text.partition("). If the unconfirmed")
-    return f"{before}){instead}{rest.partition(ADVICE_END)[2]}" if found else text
+    if not found:
+        return text
+    _, _, after = rest.partition(ADVICE_END)
+    return f"{before}){instead}{after}"

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Sequence
 from enum import StrEnum, auto
+from itertools import pairwise
 
 from msgspec.structs import replace
 
@@ -84,18 +85,23 @@ class Repeats(Part):
         """Return the first obstacle that is not waived. ``rows`` are all occurrences of the work."""
         states = [row.state for row in rows]
         forgotten = self.is_forgotten(job, due_ms, rows)
-        started = forgotten or restored or any(row.attempt for row in rows)
+        has_started = any(row.attempt for row in rows)
+        may_have_started = has_started or forgotten or restored
+        has_doubts = any(self._records.doubts(progress_key(row)) for row in rows if row.count == 1)
         found = {
             Obstacle.SUCCEEDED: OccurrenceState.SUCCEEDED in states,
             Obstacle.RUNNING: OccurrenceState.RUNNING in states,
             Obstacle.PENDING: any(state in WAITING for state in states),
-            Obstacle.EFFECT_IN_DOUBT: any(row.count == 1 and self._records.doubts(progress_key(row)) for row in rows),
+            Obstacle.EFFECT_IN_DOUBT: has_doubts,
             Obstacle.HELD: any(row.held for row in rows),
             Obstacle.FORGOTTEN: forgotten,
             Obstacle.RESTORED: restored,
-            Obstacle.AT_MOST_ONCE: started and job.spec.delivery is Delivery.AT_MOST_ONCE,
+            Obstacle.AT_MOST_ONCE: may_have_started and job.spec.delivery is Delivery.AT_MOST_ONCE,
         }
-        return next((each for each, applies in found.items() if applies and each not in waived), None)
+        for obstacle, applies in found.items():
+            if applies and obstacle not in waived:
+                return obstacle
+        return None
 
     def refusal(
         self, row: Occurrence, rows: Sequence[Occurrence], waived: Container[Obstacle], *, restored: bool = False
@@ -125,13 +131,16 @@ class Repeats(Part):
         return not_retryable(row, cause, message)
 
     def is_forgotten(self, job: Job, due_ms: int, rows: Sequence[Occurrence]) -> bool:
+        """Return whether a removed occurrence may have run this due time. ``rows`` are the remaining ones."""
         if rows:
             return all(_covers(row.forgotten, due_ms) for row in rows)
         if not self._context.has(Feature.SAFE_REPEATS):
             return True
         key = (job.tenant, job.name)
-        earlier = self._forgotten.get(_bucket(key), ()) if due_ms <= job.created_wall_ms else ()
-        return _covers(self._forgotten.get(key, ()) + earlier, due_ms)
+        spans = self._forgotten.get(key, ())
+        if due_ms <= job.created_wall_ms:
+            spans += self._forgotten.get(_bucket(key), ())  # A deleted job may have had the same name.
+        return _covers(spans, due_ms)
 
     def forget(self, key: Key, spans: Spans) -> None:
         owner: Owner = key if key in self._jobs.table else _bucket(key)
@@ -146,10 +155,15 @@ def merged(spans: Spans) -> Spans:
     """Return at most ``SPANS_MAX`` sorted and disjoint spans that cover the given ones."""
     kept = sorted(spans)
     while len(kept) > 1:
-        gap_ms, at = min((kept[at + 1][0] - kept[at][1], at) for at in range(len(kept) - 1))
-        if gap_ms > 0 and len(kept) <= SPANS_MAX:
+        gaps_ms = [next_first_ms - last_ms for (_, last_ms), (next_first_ms, _) in pairwise(kept)]
+        smallest_ms = min(gaps_ms)
+        if smallest_ms > 0 and len(kept) <= SPANS_MAX:
             break
-        kept[at : at + 2] = [(kept[at][0], max(kept[at][1], kept[at + 1][1]))]
+        # Join the two closest spans.
+        at = gaps_ms.index(smallest_ms)
+        first_ms, last_ms = kept[at]
+        _, next_last_ms = kept.pop(at + 1)
+        kept[at] = (first_ms, max(last_ms, next_last_ms))
     return tuple(kept)
 
 
@@ -158,7 +172,8 @@ def _covers(spans: Spans, due_ms: int) -> bool:
 
 
 def _bucket(key: Key) -> Owner:
-    return (key[0], spread(BUCKETS - 1, "forgotten", key[1]))
+    tenant, job = key
+    return (tenant, spread(BUCKETS - 1, "forgotten", job))
 
 
 def facts_of(row: Occurrence) -> tuple[tuple[str, str], ...]:

@@ -70,11 +70,16 @@ class Retries(Part):
         if row.state in (OccurrenceState.UNKNOWN, OccurrenceState.SUCCEEDED):  # so that it succeeds only once
             self._jobs.count(key, row.state.name.lower(), -1)
         step = self._steps.of(progress_key(row)).get(command.drop_from_step)
-        dropped, name = (self._steps.drop_since(step), step.name or step.key) if step else (0, "")
+        dropped = 0
+        name = ""
+        if step is not None:
+            dropped = self._steps.drop_since(step)
+            name = step.name or step.key
+        row = self._occurrences.with_timeline_entry(
+            row, "retried", cause=name, actor=command.actor, reason=command.reason
+        )
         row = replace(
-            self._occurrences.with_timeline_entry(
-                row, "retried", cause=name, actor=command.actor, reason=command.reason
-            ),
+            row,
             state=OccurrenceState.PENDING,
             reason="",
             result=b"",
@@ -125,15 +130,23 @@ class Retries(Part):
         if command.nothing_since_backup and 0 < row.due_ms <= self._restoration.earlier_wall_ms:
             message = "the occurrence was due before an earlier restore, which may have lost some of its effects too"
             return not_retryable(row, "earlier_restore", message)
-        if command.drop_from_step and (refusal := self.check_drop(row, command.drop_from_step)):
+        if command.drop_from_step:
+            refusal = self.check_drop(row, command.drop_from_step)
+            if refusal is not None:
+                return refusal
+        if refusal := self._check_at_most_once(row, command):
             return refusal
+        return row
+
+    def _check_at_most_once(self, row: Occurrence, command: RetryOccurrence) -> Rejected | None:
+        """Return a rejection if at-most-once work may have started, and the command does not confirm a repeat."""
         if command.repeat_at_most_once:
-            return row
+            return None
         if not self._context.has(Feature.SAFE_REPEATS):
-            return self._repeats.refusal(row, [row], REVIEWED) or row
+            return self._repeats.refusal(row, [row], REVIEWED)
         restored = self._restoration.may_have_run(row) and not command.nothing_since_backup
         rows = self._occurrences.sharing_progress(progress_key(row))
-        return self._repeats.refusal(row, rows, REVIEWED, restored=restored) or row
+        return self._repeats.refusal(row, rows, REVIEWED, restored=restored)
 
     def check_drop(self, row: Occurrence, key: str) -> Rejected | None:
         step = self._steps.of(progress_key(row)).get(key)
@@ -151,9 +164,10 @@ class Retries(Part):
 
     def check_occurrence(self, row: Occurrence) -> Rejected | None:
         """Return the rejection that any caller would get for a retry of this occurrence, or None."""
-        succeeded = row.state is OccurrenceState.SUCCEEDED
-        if row.state in UNFINISHED or (succeeded and not row.succeeded_token):
-            return not_retryable(row, "state", f"the occurrence has {'succeeded' if succeeded else 'not ended'}")
+        if row.state in UNFINISHED:
+            return not_retryable(row, "state", "the occurrence has not ended")
+        if row.state is OccurrenceState.SUCCEEDED and not row.succeeded_token:
+            return not_retryable(row, "state", "the occurrence has succeeded")
         if not self._context.has(Feature.ACCEPTED_WORK):
             return not_retryable(
                 row,
@@ -178,7 +192,9 @@ class Retries(Part):
 
 def _has_inputs(row: Occurrence) -> bool:
     """Return whether the row still has its payload and checkpoint, or never had either."""
-    return row.resumable or row.state is OccurrenceState.UNKNOWN or not (row.attempt or row.origin is Origin.TRIGGER)
+    has_kept_them = row.resumable or row.state is OccurrenceState.UNKNOWN
+    never_had_any = not row.attempt and row.origin is not Origin.TRIGGER
+    return has_kept_them or never_had_any
 
 
 def _needs_operator(row: Occurrence, command: RetryOccurrence) -> bool:

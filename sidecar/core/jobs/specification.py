@@ -268,8 +268,12 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 @cache
 def bounds_of(kind: type) -> dict[str, Bound]:
     """Return the ``Bound`` of each field that has one."""
-    hints = get_type_hints(kind, include_extras=True).items()
-    return {name: each for name, hint in hints for each in getattr(hint, "__metadata__", ()) if isinstance(each, Bound)}
+    found = {}
+    for name, hint in get_type_hints(kind, include_extras=True).items():
+        for extra in getattr(hint, "__metadata__", ()):
+            if isinstance(extra, Bound):
+                found[name] = extra
+    return found
 
 
 def notify_of(spec: JobSpec) -> str:

@@ -17,8 +17,12 @@ _MAY_BE_ZERO = ("buffer_max", "concurrent_max")
 def _checks(kind: type, holds: type) -> tuple[bounds.Check, ...]:
     """Return the (field, low, high) checks of a struct's texts or of its numbers."""
     types = get_type_hints(kind)
-    found = ((name, bound) for name, bound in s.bounds_of(kind).items() if types[name] is holds)
-    return tuple((name, 0 if name in _MAY_BE_ZERO else bound.low, bound.high) for name, bound in found)
+    checks = []
+    for name, bound in s.bounds_of(kind).items():
+        if types[name] is holds:
+            low = 0 if name in _MAY_BE_ZERO else bound.low
+            checks.append((name, low, bound.high))
+    return tuple(checks)
 
 
 WEBHOOK_TARGETS = _checks(s.WebhookTargets, str)
@@ -51,11 +55,11 @@ def _bounds_problem(part: object, where: str) -> str | None:
 
 
 def _schedule_problem(schedule: s.Schedule) -> str | None:
-    cron = schedule.kind is s.ScheduleKind.CRON
+    cron_bytes_min = 1 if schedule.kind is s.ScheduleKind.CRON else 0
     # Only interval schedules may set interval_ms.
     low, high = (s.INTERVAL_MIN_MS, s.INTERVAL_MAX_MS) if schedule.kind is s.ScheduleKind.INTERVAL else (0, 0)
     found = (
-        bounds.texts_problem(schedule, "schedule.", (("cron", int(cron), s.TEXT_BYTES_MAX),))
+        bounds.texts_problem(schedule, "schedule.", (("cron", cron_bytes_min, s.TEXT_BYTES_MAX),))
         or bounds.numbers_problem(schedule, "schedule.", (("interval_ms", low, high),))
         or _bounds_problem(schedule, "schedule.")
     )
@@ -108,7 +112,8 @@ def _policy_problem(spec: s.JobSpec) -> str | None:
         return "expected_by and expected_within_ms say the same: one of them must be left out"
     if spec.is_expected and spec.schedule.kind is s.ScheduleKind.MANUAL:
         return "nothing can be expected of a job that is never due"
-    if spec.free and (spec.estimated_cost_micros or spec.estimated_tokens):
+    has_estimate = bool(spec.estimated_cost_micros or spec.estimated_tokens)
+    if spec.free and has_estimate:
         return "a free job cannot have an estimate"
     if 0 < spec.max_cost_micros < spec.estimated_cost_micros or 0 < spec.max_tokens < spec.estimated_tokens:
         return "an estimate cannot exceed max_cost_micros or max_tokens"

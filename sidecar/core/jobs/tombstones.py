@@ -54,7 +54,8 @@ class Tombstones(Part):
         return {TOMBSTONES: [row for rows in self._of_tenant.values() for row in rows.values()]}
 
     def get(self, key: Key) -> Tombstone | None:
-        return self._of_tenant.get(key[0], {}).get(key[1])
+        tenant, name = key
+        return self._of_tenant.get(tenant, {}).get(name)
 
     def add(self, command: DeleteJob, specs: Mapping[int, JobSpec]) -> bool:
         """Keep the definitions in ``specs`` from recreating the job, and return whether the job now has a tombstone.
@@ -74,16 +75,22 @@ class Tombstones(Part):
             actor=command.actor,
             reason=command.reason[:REASON_CHARACTERS_MAX],
         )
-        for _ in range(sum(map(len, self._of_tenant.values())) - self._context.limits.jobs_max):
-            largest = max(self._of_tenant, key=lambda tenant: (len(self._of_tenant[tenant]), tenant))
-            self.remove((largest, next(iter(self._of_tenant[largest]))))
+        self._evict_surplus()
         return self.get(key) is not None
 
+    def _evict_surplus(self) -> None:
+        surplus = sum(map(len, self._of_tenant.values())) - self._context.limits.jobs_max
+        for _ in range(surplus):
+            largest = max(self._of_tenant, key=lambda tenant: (len(self._of_tenant[tenant]), tenant))
+            oldest = next(iter(self._of_tenant[largest]))
+            self.remove((largest, oldest))
+
     def remove(self, key: Key) -> Tombstone | None:
-        rows = self._of_tenant.get(key[0], {})
-        row = rows.pop(key[1], None)
+        tenant, name = key
+        rows = self._of_tenant.get(tenant, {})
+        row = rows.pop(name, None)
         if not rows:
-            self._of_tenant.pop(key[0], None)
+            self._of_tenant.pop(tenant, None)
         return row
 
     def last_number(self, key: Key) -> int:

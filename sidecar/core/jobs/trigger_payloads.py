@@ -18,8 +18,11 @@ _DECODER = msgspec.json.Decoder(float_hook=msgspec.Raw)
 
 
 def fingerprint(context: Context, payload: bytes | None) -> bytes:
-    canonical = _canonical_json(payload) if payload and context.has(Feature.UNORDERED_PAYLOADS) else None
-    return _hash_bytes(payload) if canonical is None else blake2b(canonical, digest_size=16, person=b"json").digest()
+    if payload and context.has(Feature.UNORDERED_PAYLOADS):
+        canonical = _canonical_json(payload)
+        if canonical is not None:
+            return blake2b(canonical, digest_size=16, person=b"json").digest()
+    return _hash_bytes(payload)
 
 
 def matches(context: Context, payload: bytes | None, stored: bytes) -> bool:
@@ -42,7 +45,9 @@ def _canonical_json(payload: bytes) -> bytes | None:
 
 
 def _depth_of(payload: bytes) -> int:
+    """Return how deeply JSON is nested, without parsing it."""
     unescaped = payload.replace(b"\\\\", b"").replace(b'\\"', b"")
     outside_strings = b"".join(unescaped.split(b'"')[::2])
     brackets = outside_strings.translate(None, _NO_BRACKETS)
-    return max(accumulate(1 if each in b"[{" else -1 for each in brackets), default=0)
+    depth_changes = (1 if bracket in b"[{" else -1 for bracket in brackets)
+    return max(accumulate(depth_changes), default=0)

@@ -25,7 +25,8 @@ class Trimmed:
             self._rows[row_key(row)] = row
             self._bytes += _size_of(row)
         while self._bytes > BYTES_MAX:
-            self._bytes -= _size_of(self._rows.popitem(last=False)[1])
+            _, oldest = self._rows.popitem(last=False)
+            self._bytes -= _size_of(oldest)
 
     def find(self, key: OccurrenceKey, now_ms: int) -> Occurrence | None:
         row = self._rows.get(key)

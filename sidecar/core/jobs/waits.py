@@ -45,7 +45,10 @@ class Wait(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
     @property
     def concerns_fleet(self) -> bool:
-        return self.budget is not None and not self.budget[0]
+        if self.budget is None:
+            return False
+        tenant, _ = self.budget
+        return not tenant
 
 
 class Waiter(NamedTuple):

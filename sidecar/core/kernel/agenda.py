@@ -57,7 +57,11 @@ class Alarms(Generic[Key]):
 class Agenda:
     def __init__(self) -> None:
         self._kinds: dict[Rank, _Kind] = {}
-        self._deadlines: Deadlines[tuple[Rank, Any]] = Deadlines(lambda key: self._kinds[key[0]].due_ms(key[1]))
+        self._deadlines: Deadlines[tuple[Rank, Any]] = Deadlines(self._due_ms)
+
+    def _due_ms(self, entry: tuple[Rank, Any]) -> int | None:
+        rank, key = entry
+        return self._kinds[rank].due_ms(key)
 
     def kind(self, rank: Rank, due_ms: Callable[[Key], int | None], end: Callable[[Key], None]) -> Alarms[Key]:
         """Register a kind of deadline, and return the handle that arms it.
@@ -74,7 +78,8 @@ class Agenda:
 
     def fire_due(self, now_ms: int) -> None:
         while self._deadlines.could_be_due(now_ms):
-            key = self._deadlines.pop(now_ms)
-            if key is None:
+            entry = self._deadlines.pop(now_ms)
+            if entry is None:
                 return
-            self._kinds[key[0]].end(key[1])
+            rank, key = entry
+            self._kinds[rank].end(key)

@@ -94,7 +94,8 @@ class Command(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
         for name, low, high in texts:
             text = getattr(self, name)
             # A character takes at most 4 bytes in UTF-8, so most strings pass on their length alone.
-            if not low <= len(text) <= high // 4 and not bounds.fits(text, low, high):
+            surely_fits = low <= len(text) <= high // 4
+            if not surely_fits and not bounds.fits(text, low, high):
                 return f"{name} must be {low} to {high} bytes of UTF-8"
         for name, _, high in payloads:
             if len(getattr(self, name)) > high:

@@ -118,10 +118,14 @@ class Context:
     ) -> int:
         """Add an event to the change stream and return its revision."""
         self.revision += 1
+        if not actor:
+            identity = ""
+        elif not identity:
+            identity = self.caller_identity
         # The arguments are positional for speed: Python passes more than 15 keyword arguments through a dict.
         event = Event(
             self.revision, kind, tenant, subject, self.now_ms, self.stamp.wall_ms, session, token, attempt, waiter,
-            cause, actor, reason, due_ms, sequence, run, count, (identity or self.caller_identity) if actor else "",
+            cause, actor, reason, due_ms, sequence, run, count, identity,
         )  # fmt: skip
         self.history.append(event, self.limits.events_max, self._keeps_older_events)
         self._new_events.append(event)

@@ -55,6 +55,10 @@ class Cost(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def at_most(self, other: Cost) -> Cost:
         return Cost(min(self.usd_micros, other.usd_micros), min(self.tokens, other.tokens))
 
+    def filled_from(self, other: Cost) -> Cost:
+        """Return this cost, with the amount of ``other`` in each unit that is 0."""
+        return Cost(self.usd_micros or other.usd_micros, self.tokens or other.tokens)
+
     def replacing(self, amounts: Mapping[Unit, int]) -> Cost:
         return Cost(*(amounts.get(unit, self.of(unit)) for unit in Unit))
 
@@ -102,9 +106,15 @@ class AllowanceChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 def format_change(before: Cost, after: Cost) -> str:
     """Format a correction, for example "$5,000 -> $0.50, 900 tokens". A unit without any amount is left out."""
-    units = [unit for unit in Unit if before.of(unit) or after.of(unit)] or [Unit.USD_MICROS]
-    amounts = (dict.fromkeys(format_amount(unit, cost.of(unit)) for cost in (before, after)) for unit in units)
-    return ", ".join(" -> ".join(each) for each in amounts)
+    units = [unit for unit in Unit if (before + after).of(unit)]
+    if not units:
+        units = [Unit.USD_MICROS]
+    changes = []
+    for unit in units:
+        old = format_amount(unit, before.of(unit))
+        new = format_amount(unit, after.of(unit))
+        changes.append(old if old == new else f"{old} -> {new}")
+    return ", ".join(changes)
 
 
 def format_amount(unit: int, amount: int) -> str:
@@ -112,13 +122,19 @@ def format_amount(unit: int, amount: int) -> str:
     if unit == Unit.TOKENS:
         return f"{amount:,} token{'' if amount == 1 else 's'}"
     whole, micros = divmod(amount, MICROS)
-    return f"${whole:,}" + (f".{micros:06}".rstrip("0").ljust(3, "0") if micros else "")
+    if not micros:
+        return f"${whole:,}"
+    decimals = f"{micros:06}".rstrip("0").ljust(2, "0")
+    return f"${whole:,}.{decimals}"
 
 
 def costs_problem(*costs: Cost | None, causes: Causes = ()) -> str | None:
-    if len(causes) > CAUSES_MAX or not all(len(code) <= CAUSE_BYTES_MAX and 0 < n <= SUM_MAX for code, n in causes):
+    has_valid_causes = all(len(code) <= CAUSE_BYTES_MAX and 0 < count <= SUM_MAX for code, count in causes)
+    if len(causes) > CAUSES_MAX or not has_valid_causes:
         return f"causes must be at most {CAUSES_MAX} short codes, each with a positive count"
     for cost in costs:
-        if cost is not None and not (0 <= cost.usd_micros <= AMOUNT_MAX and 0 <= cost.tokens <= AMOUNT_MAX):
+        if cost is None:
+            continue
+        if not (0 <= cost.usd_micros <= AMOUNT_MAX and 0 <= cost.tokens <= AMOUNT_MAX):
             return f"amounts must be 0 to {AMOUNT_MAX}"
     return None

@@ -100,7 +100,9 @@ class EventHistory:
         """Return the revision from which no event of ``tenants`` is missing. No tenants means all."""
         if not self._since:
             return self.first_revision()
-        return max([self._since, *(self._evicted.get(tenant, 0) + 1 for tenant in tenants or self._evicted)])
+        selected = tenants or self._evicted
+        last_evicted = max((self._evicted.get(tenant, 0) for tenant in selected), default=0)
+        return max(self._since, last_evicted + 1)
 
     def events_from(self, revision: int, limit: int) -> list[Event]:
         first = self.first_revision()
@@ -113,9 +115,13 @@ class EventHistory:
         first = self.first_revision()
         if revision >= first:
             return self.events_from(revision, limit)
-        queues = (self._older[tenant] for tenant in tenants or self._older if tenant in self._older)
+        selected = tenants or self._older
+        queues = (self._older[tenant] for tenant in selected if tenant in self._older)
         tails = (islice(queue, bisect_left(queue, revision, key=_REVISION), None) for queue in queues)
-        return list(islice(heapq.merge(*tails, key=_REVISION), limit)) or self.events_from(first, limit)
+        older = list(islice(heapq.merge(*tails, key=_REVISION), limit))
+        if older:
+            return older
+        return self.events_from(first, limit)
 
     # ---- writing -------------------------------------------------------------------------------------------------
 

@@ -123,13 +123,17 @@ Check = tuple[str, int, int]  # a field's name, and its lowest and highest value
 def fits(text: str, low: int, high: int) -> bool:
     """Return whether a string's UTF-8 size is in bounds. Encode it only if its length in characters is inconclusive."""
     length = len(text)
-    return low <= length and (length * 4 <= high or (length <= high and len(text.encode()) <= high))
+    if not low <= length <= high:
+        return False
+    # A character takes at most 4 bytes.
+    return length * 4 <= high or len(text.encode()) <= high
 
 
 def texts_problem(row: object, where: str, checks: tuple[Check, ...]) -> str | None:
     for name, low, high in checks:
         text = getattr(row, name)
-        if not fits(text, low, high) or (low and not text.strip()):
+        lacks_required_text = low > 0 and not text.strip()
+        if not fits(text, low, high) or lacks_required_text:
             return f"{where}{name} must be {low} to {high} bytes of UTF-8, and not blank"
     return None
 
@@ -143,9 +147,15 @@ def numbers_problem(row: object, where: str, checks: tuple[Check, ...]) -> str |
 
 def labels_problem(labels: tuple[tuple[str, str], ...], count_max: int) -> str | None:
     high = INFO_FIELD_BYTES_MAX
-    fit = len(labels) <= count_max and all(fits(key, 1, high) and fits(value, 0, high) for key, value in labels)
-    return None if fit else f"labels must be at most {count_max}, each bounded"
+    each_fits = (fits(key, 1, high) and fits(value, 0, high) for key, value in labels)
+    if len(labels) <= count_max and all(each_fits):
+        return None
+    return f"labels must be at most {count_max}, each bounded"
 
 
 def operator_problem(session: str, actor: str, reason: str) -> str | None:
-    return None if session or (actor and reason) else "an operator must give actor and reason"
+    is_operator = not session
+    is_explained = bool(actor and reason)
+    if is_operator and not is_explained:
+        return "an operator must give actor and reason"
+    return None

@@ -180,7 +180,8 @@ def _compute_layout(kind: type[msgspec.Struct]) -> _Layout | None:
     for position, name in enumerate(names):
         since = [extra.level for extra in getattr(hints[name], "__metadata__", ()) if isinstance(extra, Since)]
         if since:
-            fields.append((position, since[0], defaults[position - len(names)]))
+            default = defaults[position - len(names)]  # The defaults belong to the last fields.
+            fields.append((position, since[0], default))
         elif fields:
             raise TypeError(f"{kind.__name__}.{name} stands after a later field, and has no level")
         if any(_layout(each) is not None for each in _structs_in(hints[name])):
@@ -244,10 +245,13 @@ def as_of_level(level: int, value: T, explicit: Container[str] = ()) -> T:
     kind = type(value)
     layout = _layout(kind)
     names = kind.__struct_fields__
-    changed = {names[at]: default for at, since, default in (layout.fields if layout else ()) if since > level}
+    added = layout.fields if layout else ()
+    changed = {names[position]: default for position, since, default in added if since > level}
     for name, becomes in _changed_defaults(kind).items():
-        if becomes.level > level and getattr(value, name) == becomes.default and name not in explicit:
-            changed[name] = kind.__struct_defaults__[names.index(name) - len(names)]
+        has_later_default = becomes.level > level and getattr(value, name) == becomes.default
+        if has_later_default and name not in explicit:
+            position_from_end = names.index(name) - len(names)
+            changed[name] = kind.__struct_defaults__[position_from_end]
     return msgspec.structs.replace(value, **changed) if changed else value
 
 
@@ -258,7 +262,9 @@ def latest_defaults(kind: type[T]) -> T:
 
 @cache
 def _changed_defaults(kind: type) -> dict[str, Becomes]:
-    hints = get_type_hints(kind, include_extras=True).items()
-    return {
-        name: extra for name, hint in hints for extra in getattr(hint, "__metadata__", ()) if isinstance(extra, Becomes)
-    }
+    changed = {}
+    for name, hint in get_type_hints(kind, include_extras=True).items():
+        for extra in getattr(hint, "__metadata__", ()):
+            if isinstance(extra, Becomes):
+                changed[name] = extra
+    return changed

@@ -79,6 +79,7 @@ def round_robin(iterators: Iterable[Iterator[Item]]) -> Iterator[Item]:
         iterators = active
         active = []
         for iterator in iterators:
+            # Take one item. An iterator that has none left drops out of the next round.
             for item in iterator:
                 yield item
                 active.append(iterator)
@@ -91,9 +92,10 @@ class SortedKeys(Sorted[Key]):
     def after(self, tenant: str, prefix: str, after: str) -> Iterator[Key]:
         """Yield, in order, a tenant's keys whose name starts with ``prefix`` and sorts after ``after``."""
         for key in self.starting_at((tenant, max(prefix, after))):
-            if key[0] != tenant or not key[1].startswith(prefix):
+            owner, name = key
+            if owner != tenant or not name.startswith(prefix):
                 return
-            if not after or key[1] != after:
+            if not after or name != after:
                 yield key
 
 

@@ -10,7 +10,7 @@ restored from a snapshot.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from hashlib import blake2b
 from itertools import islice
 from typing import Any, Generic, TypeVar
@@ -109,17 +109,21 @@ class Captured:
         values = list(self._values)
         tables = list(self._tables)
         _omit_unused(values, tables)
-        yield array_start(2 + len(tables))
+        yield array_start(2 + len(tables))  # the format, the values, and each table
         yield _ENCODER.encode(FORMAT if self._level >= Feature.STORED_LEVEL else 1)
         yield from as_bytes([_ENCODER.encode([omit_added_defaults(value) for _, value in values])])
         for table, rows in tables:
-            yield array_start(-(-len(rows) // _PART_ROWS))
+            part_count = (len(rows) + _PART_ROWS - 1) // _PART_ROWS  # rounded up
+            yield array_start(part_count)
             for part, encodable in _parts(table, rows, give_way):
-                yield from as_bytes(_share_results(part, encodable) if share_results else [_ENCODER.encode(encodable)])
+                pieces = _share_results(part, encodable) if share_results else [_ENCODER.encode(encodable)]
+                yield from as_bytes(pieces)
 
 
 def _in_place(saved: Saved, kind: type[Any]) -> list[tuple[Any, Any]]:
-    found = sorted((item for item in saved.items() if isinstance(item[0], kind)), key=lambda item: item[0].place)
+    """Return the tables or the values as (declaration, content) pairs, sorted by place."""
+    found = [(declared, content) for declared, content in saved.items() if isinstance(declared, kind)]
+    found.sort(key=lambda pair: pair[0].place)
     assert [each.place for each, _ in found] == list(range(len(found))), (
         "each place is taken once, and none is left out"
     )
@@ -129,22 +133,30 @@ def _in_place(saved: Saved, kind: type[Any]) -> list[tuple[Any, Any]]:
 def _parts(table: Table[Any], rows: Iterable[object], give_way: Callable[[], object]) -> Iterator[tuple[Any, Any]]:
     """Yield each part's rows, and the same rows in the form to encode."""
     left = iter(rows)
-    has_added = any(has_added_fields(kind) for kind in getattr(table.rows, "__args__", ()) if isinstance(kind, type))
+    row_types = [kind for kind in getattr(table.rows, "__args__", ()) if isinstance(kind, type)]
+    has_added = any(map(has_added_fields, row_types))
     while part := list(islice(left, _PART_ROWS)):
-        yield part, omit_added_defaults(part) if has_added else part
+        encodable = omit_added_defaults(part) if has_added else part
+        yield part, encodable
         if len(part) == _PART_ROWS:
             give_way()
 
 
 def _share_results(rows: list[object], encodable: list[object]) -> list[bytes]:
     """Encode an array of rows as pieces. A large result is a piece that refers to the row's own bytes."""
-    results = [getattr(row, "result", None) for row in rows]
-    large = [each if type(each) is bytes and len(each) >= _SHARED_BYTES_MIN else None for each in results]
-    if not any(large):
+    large: dict[int, bytes] = {}  # by the row's position
+    for position, row in enumerate(rows):
+        result = getattr(row, "result", None)
+        if type(result) is bytes and len(result) >= _SHARED_BYTES_MIN:
+            large[position] = result
+    if not large:
         return [_ENCODER.encode(encodable)]
     pieces = [array_start(len(rows))]
-    for encoded, result in zip(map(_ENCODER.encode, encodable), large, strict=True):
-        pieces += encoded.partition(result) if result else [encoded]
+    for position, encoded in enumerate(map(_ENCODER.encode, encodable)):
+        if position in large:
+            pieces += encoded.partition(large[position])  # The middle piece is the argument itself, not a copy.
+        else:
+            pieces.append(encoded)
     return pieces
 
 
@@ -152,7 +164,9 @@ def array_start(count: int) -> bytes:
     """Return the header of a MessagePack array. It uses the shortest form, so that equal states have equal digests."""
     if count < 16:
         return bytes([0x90 | count])
-    return b"\xdc" + count.to_bytes(2, "big") if count < 1 << 16 else b"\xdd" + count.to_bytes(4, "big")
+    if count < 1 << 16:
+        return b"\xdc" + count.to_bytes(2, "big")
+    return b"\xdd" + count.to_bytes(4, "big")
 
 
 def as_bytes(pieces: list[bytes]) -> list[bytes]:
@@ -160,7 +174,9 @@ def as_bytes(pieces: list[bytes]) -> list[bytes]:
     size = sum(map(len, pieces))
     if size < 1 << 8:
         return [b"\xc4" + size.to_bytes(1, "big"), *pieces]
-    return [b"\xc5" + size.to_bytes(2, "big") if size < 1 << 16 else b"\xc6" + size.to_bytes(4, "big"), *pieces]
+    if size < 1 << 16:
+        return [b"\xc5" + size.to_bytes(2, "big"), *pieces]
+    return [b"\xc6" + size.to_bytes(4, "big"), *pieces]
 
 
 class Stored:
@@ -210,7 +226,14 @@ def _omit_unused(values: list[tuple[Any, Any]], tables: list[tuple[Any, Any]]) -
 
     A state that uses no new feature then has the same bytes as in older releases.
     """
-    while values[-1][0].since > 1 and values[-1][1] == values[-1][0].default:
+
+    def is_unused_value(value: Value[Any], content: object) -> bool:
+        return value.since > 1 and content == value.default
+
+    def is_unused_table(table: Table[Any], rows: Sized) -> bool:
+        return table.since > 1 and len(rows) == 0
+
+    while is_unused_value(*values[-1]):
         values.pop()
-    while tables[-1][0].since > 1 and not len(tables[-1][1]):
+    while is_unused_table(*tables[-1]):
         tables.pop()

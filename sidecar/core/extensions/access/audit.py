@@ -100,7 +100,8 @@ class AuditEntry(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
     @property
     def partition(self) -> Partition:
-        return self.tenant, self.section if self.role <= Role.AGENT else Section.PEOPLE
+        section = self.section if self.role <= Role.AGENT else Section.PEOPLE
+        return self.tenant, section
 
 
 CHANGES = Table(15, list[AuditEntry], since=Feature.ACCESS_CONTROL)
@@ -114,8 +115,10 @@ def capacity_of(section: Section) -> int:
 def jobs_by_tenant(command: Command) -> dict[str, list[str]]:
     """Return the names of the jobs that a command defines."""
     inner = command if isinstance(command, ApplyJobs) else getattr(command, "jobs", None)  # a file wraps it
+    if not isinstance(inner, ApplyJobs):
+        return {}
     names: dict[str, list[str]] = {}
-    for job in inner.jobs if isinstance(inner, ApplyJobs) else ():
+    for job in inner.jobs:
         names.setdefault(job.tenant, []).append(job.name)
     return names
 
@@ -153,13 +156,15 @@ class Audit(Part):
     def on_authored(self, by: Author, command: Command, result: Result) -> None:
         if isinstance(result, TriggerRepeated):
             return
+        if isinstance(result, Rejected) and result.reason.name in UNAUDITED_REASONS:
+            return
         objects: dict[str, list[str]] = {}
         if isinstance(result, JobsApplied):
             for job in result.jobs:
                 if job.change is not JobChange.UNCHANGED:
                     objects.setdefault(job.tenant, []).append(job.name)
-        elif not (isinstance(result, Rejected) and result.reason.name in UNAUDITED_REASONS):
-            defined = {} if not self._context.has(Feature.TENANT_ISOLATION) else jobs_by_tenant(command)
+        else:
+            defined = jobs_by_tenant(command) if self._context.has(Feature.TENANT_ISOLATION) else {}
             objects = defined or {getattr(command, "tenant", ""): [by.object]}
         for tenant, names in objects.items():
             self._add(by, command, result, tenant, tuple(names))
@@ -188,7 +193,7 @@ class Audit(Part):
             reason=command.reason,
             refusal=refusal,
             detail=detail_of(result),
-            section=Section.AGENTS if not self._context.has(Feature.TENANT_ISOLATION) else _section_of(command, result),
+            section=_section_of(command, result) if self._context.has(Feature.TENANT_ISOLATION) else Section.AGENTS,
             job_age_ms=result.age_ms if isinstance(result, JobDeleted) else 0,
             arguments=result.arguments if isinstance(result, ActionDecided) else "",
         )
@@ -198,7 +203,8 @@ class Audit(Part):
         self.table[row.number] = row
         self._count(row)
         partition = row.partition
-        limit = capacity_of(partition[1])
+        _, section = partition
+        limit = capacity_of(section)
         while self._used[partition] > limit and len(self._partitions[partition]) > 1:
             self._evict(partition)
 
@@ -211,18 +217,22 @@ class Audit(Part):
         numbers = self._partitions[partition]
         number = numbers[0]
         is_recent = self.table[number].wall_ms > self._context.stamp.wall_ms - DELETION_AGE_MS
-        if partition[1] is Section.DELETIONS and is_recent:
+        _, section = partition
+        if section is Section.DELETIONS and is_recent:
+            # Creating and deleting many jobs must not hide the deletion of an established one.
             earlier = islice(numbers, len(numbers) - 1)  # the newest row stays, because row numbers continue from it
             number = min(earlier, key=lambda each: self.table[each].job_age_ms, default=number)
         numbers.remove(number)
         del self._numbers[bisect_left(self._numbers, number)]
-        self._resize(partition, -len(self.table.pop(number).objects))
+        evicted = self.table.pop(number)
+        self._resize(partition, -len(evicted.objects))
         if not numbers:
             del self._partitions[partition], self._used[partition]
 
     def _resize(self, partition: Partition, change: int) -> None:
         before = self._used.get(partition, 0)
-        self._used[partition] = now = before + change
+        now = before + change
+        self._used[partition] = now
         self._total += change
         if before:
             self._by_size.remove((-before, *partition))

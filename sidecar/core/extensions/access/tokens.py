@@ -91,8 +91,10 @@ class Tokens(Part):
         """Return the valid tokens that a token has created, directly or through others. It may have been removed."""
         children: dict[str, list[Token]] = defaultdict(list)
         for row in self.table.values():
-            removed = any(each.token_id == token_id for each in row.ended)
-            children[token_id if removed else row.parent].append(row)
+            # The children of a removed token have passed to its parent, and remember it in ``ended``.
+            remembers_token = any(each.token_id == token_id for each in row.ended)
+            parent = token_id if remembers_token else row.parent
+            children[parent].append(row)
         found = children.pop(token_id, [])
         for row in found:  # The list grows during the loop.
             found.extend(children.pop(row.id, ()))
@@ -108,7 +110,8 @@ class Tokens(Part):
         if (command.tenant, command.name) in self.table or command.digest in self._by_digest:
             message = f"there is a token {command.name}: revoke it first, or choose another name"
             return reject(Reason.TOKEN_EXISTS, message)
-        if (refusal := self._check_capacity(command.tenant)) is not None:
+        refusal = self._check_capacity(command.tenant)
+        if refusal is not None:
             return refusal
         by = self._context.by
         creator_id = "" if creator is None else creator.id
@@ -129,14 +132,19 @@ class Tokens(Part):
     def _check_capacity(self, tenant: str) -> Rejected | None:
         if self.tracks_creators and tenant:
             return self._usage.refusal(tenant)
-        if len(self.table) - (self._usage.total if self.tracks_creators else 0) >= TOKENS_MAX:
+        counted = len(self.table)
+        if self.tracks_creators:
+            counted -= self._usage.total  # The tokens of single tenants count against their quotas instead.
+        if counted >= TOKENS_MAX:
             return reject_at_capacity(Reason.TOKENS_FULL, "no room for a token", "tokens_max", TOKENS_MAX)
         return None
 
     def revoke(self, command: RevokeToken) -> Done | TokenRevoked | Rejected:
         row = self.table.get((command.tenant, command.name))
         rows = [row] if row is not None and command.token_id in ("", row.id) else []
-        ids = [each.id for each in rows] or (self._find_ended(command) if command.cascade else [])
+        ids = [each.id for each in rows]
+        if not ids and command.cascade:
+            ids = self._find_ended(command)
         if not ids:
             which = f"{command.name} with the id {command.token_id}" if command.token_id else command.name
             message = f"there is no token {which}: it never was, has expired, or was revoked"
@@ -171,11 +179,13 @@ class Tokens(Part):
         removed = dict[str, Token]()
         # The table is in order of creation, so each parent is updated before its children.
         for key, row in list(self.table.items()):
-            if (parent := removed.get(row.parent)) is not None:
-                ended = (*parent.ended[: ENDED_MAX - 1], Ancestor(parent.tenant, parent.name, row.parent), *row.ended)
-                self.table[key] = self._by_digest[row.digest] = replace(
-                    row, parent=parent.parent, ended=ended[:ENDED_MAX]
-                )
+            parent = removed.get(row.parent)
+            if parent is not None:
+                ancestor = Ancestor(parent.tenant, parent.name, row.parent)
+                ended = (*parent.ended[: ENDED_MAX - 1], ancestor, *row.ended)
+                adopted = replace(row, parent=parent.parent, ended=ended[:ENDED_MAX])
+                self.table[key] = adopted
+                self._by_digest[row.digest] = adopted
             if key in keys:
                 removed[row.id] = self.table.pop(key)
                 del self._by_digest[row.digest]

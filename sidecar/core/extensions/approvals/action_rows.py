@@ -26,6 +26,11 @@ class Action(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fals
     effect: Annotated[str, Since(Feature.BOUND_APPROVALS)] = ""
     job_scope: Annotated[bool, Since(Feature.JOB_SCOPE)] = False
 
+    @property
+    def is_expired(self) -> bool:
+        """True if the request was closed because nobody decided in time."""
+        return self.question is None and not self.approved and not self.actor
+
     def closed(self) -> Action:
         """Return the request as one that nobody has decided in time."""
         # Without BOUND_APPROVALS, a request names no effect, and its decision keeps no function.

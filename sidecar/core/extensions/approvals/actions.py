@@ -78,7 +78,11 @@ class Actions(JobListener):
 
     def count_further_requests(self, tenants: Container[str], job: str) -> int:
         """Count the open requests beyond each occurrence's first one. Job "" means all jobs."""
-        return sum(len(each) - 1 for key, each in self._open.items() if key[0] in tenants and job in ("", key[1]))
+        count = 0
+        for (tenant, name, _, _), requests in self._open.items():
+            if tenant in tenants and job in ("", name):
+                count += len(requests) - 1
+        return count
 
     def view(self, action: Action) -> Occurrence:
         """Return the action's occurrence as if it waited only for this request. The result must not be stored."""
@@ -145,7 +149,8 @@ class Actions(JobListener):
         was_notified = approval in islice(self.open_requests(row), NOTIFIED_MAX)
         revision = self._occurrences.emit(Kind.APPROVAL_DECIDED, row, cause=word, actor=actor, reason=reason)
         row = self._occurrences.with_timeline_entry(row, word, cause=approval, actor=actor, reason=reason)
-        if len(self._table[action.occurrence]) - len(self.open_requests(row)) >= FULL_REASONS_MAX:
+        decisions = len(self._table[action.occurrence]) - len(self.open_requests(row))
+        if decisions >= FULL_REASONS_MAX:
             reason = _shorten(reason, SHORT_REASON_BYTES)
         decided = replace(action.closed(), approved=approved)
         if not approved:
@@ -155,7 +160,8 @@ class Actions(JobListener):
         if was_notified:
             # Otherwise a program that decides hundreds of requests would fill the outbox with obsolete notifications.
             self._notifier.withdraw_request(row.tenant, approval)
-            self._notify(row, islice(self.open_requests(row).values(), NOTIFIED_MAX - 1, NOTIFIED_MAX))
+            moved_up = islice(self.open_requests(row).values(), NOTIFIED_MAX - 1, NOTIFIED_MAX)
+            self._notify(row, moved_up)
         self._continue_if_decided(row)
         arguments = _shorten(action.arguments, AUDITED_BYTES_MAX)
         return ActionDecided(summary=f"{word} {approval}: {action.function}", arguments=arguments, revision=revision)
@@ -168,7 +174,8 @@ class Actions(JobListener):
 
     def _continue_if_decided(self, row: Occurrence) -> None:
         """Store the row, either waiting for its first open request, or ready for an attempt that has no deadline."""
-        if (question := next(iter(self.open_requests(row).values()), None)) is not None:
+        question = next(iter(self.open_requests(row).values()), None)
+        if question is not None:
             self._occurrences.put(replace(row, wait=Wait(question=replace(question, links=()))))
             return
         now_ms = self._context.now_ms
@@ -179,11 +186,13 @@ class Actions(JobListener):
 
     def on_occurrence_queued(self, job: Job, row: Occurrence) -> None:
         if row.asked and row.state is OccurrenceState.PENDING:  # only a retry by command makes it pending again
-            self._forget([each for each in self.decisions(row) if not (each.approved or each.actor)])
+            self._forget([each for each in self.of(row) if each.is_expired])
 
     def on_occurrence_ended(self, row: Occurrence) -> None:
-        actions = self._table.get(row_key(row), {}).values()
-        self._forget([each for each in actions if each.question is not None or not row.can_continue])
+        obsolete = self.of(row)
+        if obsolete and row.can_continue:  # A later attempt needs the decisions, so only the open requests go.
+            obsolete = [each for each in obsolete if each.question is not None]
+        self._forget(obsolete)
 
     def on_occurrence_removed(self, key: OccurrenceKey) -> None:
         self._forget(list(self._table.get(key, {}).values()))
@@ -192,7 +201,8 @@ class Actions(JobListener):
         actions = self._table.setdefault(action.occurrence, {})
         before = actions.get(action.key)
         actions[action.key] = action
-        self._occurrences.count_bytes(action.occurrence[0], _size_of(action) - (_size_of(before) if before else 0))
+        replaced_size = 0 if before is None else _size_of(before)
+        self._occurrences.count_bytes(action.occurrence[0], _size_of(action) - replaced_size)
         self.claims.put(action)
         if action.question is not None:
             self.by_approval[action.question.approval] = action

@@ -61,7 +61,8 @@ class Approvals(Part):
         return {DecideApproval: self.decide, AddApprovalLink: self.add_link, TrustApprovalTarget: self.trust_target}
 
     def find(self, approval: str) -> Occurrence | None:
-        if (action := self._actions.by_approval.get(approval)) is not None:
+        action = self._actions.by_approval.get(approval)
+        if action is not None:
             return self._actions.view(action)
         key = self._occurrences.by_approval.get(approval)
         return None if key is None else self._occurrences.table[key]
@@ -73,7 +74,8 @@ class Approvals(Part):
         if row is None or row.tenant != command.tenant:
             message = f"there is no open approval {name}: it was decided, its time is over, or its job has changed"
             return Rejected(reason=Reason.APPROVAL_NOT_FOUND, message=message, facts=facts)
-        if row.approval_request()[0].concerns_fleet and not command.for_fleet:
+        wait, _ = row.approval_request()
+        if wait.concerns_fleet and not command.for_fleet:
             message = f"approval {name} is about a budget of the fleet, so it needs an operator of all tenants"
             return Rejected(reason=Reason.APPROVAL_PROTECTED, message=message, facts=facts)
         return row
@@ -141,7 +143,7 @@ class Approvals(Part):
 
     def trusted_target(self, row: Occurrence) -> str:
         """Return the only notification target that may decide the occurrence's open request, or "" if there is none."""
-        wait = row.approval_request()[0]
+        wait, _ = row.approval_request()
         of_job = "" if wait.concerns_fleet else self._jobs.table[(row.tenant, row.job)].trusted_notify
         return self._budget_target(wait) or of_job
 
@@ -184,9 +186,12 @@ class Approvals(Part):
         if row.awaits_actions:
             self._actions.expire(row, reason)
         else:
-            self._decide(row, row.approval_request()[1].otherwise, "", reason)
+            _, question = row.approval_request()
+            self._decide(row, question.otherwise, "", reason)
 
     def _decide(self, row: Occurrence, decision: Decision, actor: str, reason: str) -> None:
+        """Apply a decision. ``actor`` is empty if it is the default decision after a timeout."""
+        _, question = row.approval_request()
         word = "approved" if decision is Decision.APPROVE else "rejected"
         self._occurrences.emit(Kind.APPROVAL_DECIDED, row, cause=word, actor=actor, reason=reason)
         row = self._occurrences.with_timeline_entry(row, word, actor=actor, reason=reason)
@@ -194,7 +199,7 @@ class Approvals(Part):
             self._approve(row, self._jobs.table[(row.tenant, row.job)])
         elif actor:
             self._occurrences.end(row, OccurrenceState.SKIPPED, reasons.write(Why.REJECTED, f"by {actor}"))
-        elif row.approval_request()[1].cause is ApprovalCause.BUDGET and self._occurrences.is_accepted(row):
+        elif question.cause is ApprovalCause.BUDGET and self._occurrences.is_accepted(row):
             self._occurrences.end(row, OccurrenceState.UNKNOWN, Why.NOT_APPROVED, held=True)
         else:
             self._occurrences.end(row, OccurrenceState.MISSED, Why.NOT_APPROVED)
@@ -204,14 +209,17 @@ class Approvals(Part):
         if wait.budget is not None:
             row = replace(row, may_exceed=(*row.may_exceed, wait.budget), needed=wait.need)
         self._occurrences.resume(replace(row, approved_revision=job.revision))
-        if question.cause is ApprovalCause.CHANGE:
-            job = self._changes.mark_approved(job)
-            if job.spec.approval is None or job.spec.approval.required is not ApprovalCondition.ALWAYS:
-                for other in self._occurrences.special((job.tenant, job.name)):
-                    if other.question is not None and not other.awaits_actions:
-                        resumed = self._occurrences.resume(other)
-                        if self._has_unapproved_payload(resumed, job):
-                            self.review(resumed, job)
+        if question.cause is not ApprovalCause.CHANGE:
+            return
+        job = self._changes.mark_approved(job)
+        if job.spec.approval is not None and job.spec.approval.required is ApprovalCondition.ALWAYS:
+            return
+        # The job's other occurrences were waiting for the same change.
+        for other in self._occurrences.special((job.tenant, job.name)):
+            if other.question is not None and not other.awaits_actions:
+                resumed = self._occurrences.resume(other)
+                if self._has_unapproved_payload(resumed, job):
+                    self.review(resumed, job)
 
 
 def describe_change(job: Job) -> str:

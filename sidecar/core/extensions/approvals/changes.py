@@ -65,7 +65,10 @@ class JobChanges(Part, ChangeReview):
     def before_rollback(self, job: Job, to_revision: int) -> Job:
         # Only an operator can roll back, so a rollback needs no further approval. But after two unapproved changes,
         # the previous revision is unapproved too, and the operator may not know that.
-        return job if 0 < job.approved_revision < to_revision else replace(job, unapproved=None, approved_revision=0)
+        is_unapproved_target = 0 < job.approved_revision < to_revision
+        if is_unapproved_target:
+            return job
+        return replace(job, unapproved=None, approved_revision=0)
 
     def after_change(self, job: Job, before: Job | None, *, from_code: bool) -> Job:
         """Record which parts of a new revision's approval policy an operator has chosen, and store the job."""
@@ -76,17 +79,26 @@ class JobChanges(Part, ChangeReview):
         by_operator = by is not None and by.role >= Role.OPERATOR and not from_code
         trusted = job.trusted_notify
         floor_ms = job.within_floor_ms
-        if by_operator and (before is None or notify != notify_of(before.spec)):
-            earlier = [
-                each for each in self._jobs.revisions.get((job.tenant, job.name), ()) if notify_of(each.spec) == notify
-            ]
-            if not notify or not earlier or earlier[-1].notify_trusted:
-                trusted = notify
+        has_new_target = before is None or notify != notify_of(before.spec)
+        if by_operator and has_new_target and not self._was_untrusted(job, notify):
+            trusted = notify
         if before is not None and within_ms_of(job.spec) != within_ms_of(before.spec):
-            floor_ms = 0 if by_operator else floor_ms or within_ms_of(before.spec)
+            if by_operator:
+                floor_ms = 0
+            elif not floor_ms:
+                floor_ms = within_ms_of(before.spec)
         job = replace(job, trusted_notify=self._apply_patterns(job, trusted), within_floor_ms=floor_ms)
         self._jobs.put(job)
         return job
+
+    def _was_untrusted(self, job: Job, notify: str) -> bool:
+        """Return whether a target was untrusted when the job last named it. A rollback must not make it trusted."""
+        if not notify:
+            return False
+        for revision in reversed(self._jobs.revisions.get((job.tenant, job.name), ())):
+            if notify_of(revision.spec) == notify:
+                return not revision.notify_trusted
+        return False
 
     def trust_notify(self, job: Job) -> None:
         """Record that an operator has confirmed the job's current ``approval.notify``."""
@@ -99,7 +111,8 @@ class JobChanges(Part, ChangeReview):
         """Record that the job's current revision is approved. That does not make a new ``approval.notify`` trusted."""
         trusted = job.trusted_notify
         # A timeout never approves a change that replaces the target, so a person has agreed to that.
-        if job.unapproved is not None and job.unapproved.notify == trusted != notify_of(job.spec):
+        named_trusted_before = job.unapproved is not None and job.unapproved.notify == trusted
+        if named_trusted_before and notify_of(job.spec) != trusted:
             trusted = ""
         job = replace(job, unapproved=None, approved_revision=0, trusted_notify=self._apply_patterns(job, trusted))
         self._jobs.put(job)
@@ -123,7 +136,8 @@ class JobChanges(Part, ChangeReview):
         patterns = self.patterns.get(tenant, ())
         targets = [each.notify for each in patterns if each.prefix == prefix]
         if not targets:
-            known = ", ".join(sorted(dict.fromkeys(f"{each.prefix}*" for each in patterns))[:10]) or "none"
+            names = sorted(dict.fromkeys(f"{each.prefix}*" for each in patterns))
+            known = ", ".join(names[:10]) or "none"
             message = f"no address is trusted for the pattern {prefix}*; trusted patterns: {known}"
             return reject(Reason.APPROVAL_TARGET_MISMATCH, message, job=f"{prefix}*")
         self.patterns[tenant] = tuple(each for each in patterns if each.prefix != prefix)
@@ -140,7 +154,9 @@ class JobChanges(Part, ChangeReview):
     def _apply_patterns(self, job: Job, trusted: str) -> str:
         """Return the target that the job trusts, given the one that it would trust without patterns."""
         notify = notify_of(job.spec)
-        return notify if self._is_covered(job, notify) and (not trusted or self._is_covered(job, trusted)) else trusted
+        if trusted and not self._is_covered(job, trusted):
+            return trusted  # An operator has chosen it for this very job.
+        return notify if self._is_covered(job, notify) else trusted
 
     def _is_covered(self, job: Job, notify: str) -> bool:
         patterns = self.patterns.get(job.tenant, ())

@@ -37,7 +37,7 @@ class Claims:
 
     def put(self, action: Action) -> None:
         self.remove(action)
-        if action.effect and (action.question or action.approved or action.actor):
+        if action.effect and not action.is_expired:
             scope = self._index.scope_of(progress_key(self._occurrences.table[action.occurrence]), action.effect)
             self._scopes[action.occurrence, action.key] = scope
             self._by_scope.setdefault(scope, {})[action.occurrence, action.key] = action
@@ -63,8 +63,9 @@ class Claims:
             return None
         for action in actions:
             other = self._occurrences.table[action.occurrence]
-            has_record = action.job_scope and bool(action.actor)
-            if (other.state in UNFINISHED or other.held) and not has_record:
+            is_open = other.state in UNFINISHED or other.held
+            is_recorded_rejection = action.job_scope and bool(action.actor)  # Its record decides, below.
+            if is_open and not is_recorded_rejection:
                 return reject_as_claimed("rejection" if action.actor else "approval", action.occurrence, "")
         record = self._records.find(row.tenant, _rejection_key(scope))
         if record is None or record.rejected_for is None or record.state is not RecordState.FAILED:

@@ -111,7 +111,9 @@ def _compare(before: JobSpec | None, after: JobSpec) -> Iterator[FieldChange]:
     old = dict(_flatten(before)) if before else {}
     new = dict(_flatten(after))
     for name in sorted(old | new, key=lambda name: (not name.startswith(("approval", "payload")), name)):
-        if old.get(name) != new.get(name) and (before or new[name]):
+        if before is None and not new[name]:
+            continue  # The whole definition is listed, apart from its empty fields.
+        if old.get(name) != new.get(name):
             label = _FILE_KEYS.get(name, name.removesuffix("_ms"))
             yield FieldChange(label, _format(name, old.get(name)), _format(name, new.get(name)))
 

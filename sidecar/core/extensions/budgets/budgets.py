@@ -59,15 +59,19 @@ class Account(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fal
     causes: Annotated[Causes, Since(Feature.COST_CAUSES)] = ()  # of ``in_doubt``
 
     def seen_by(self, tenant: str) -> Account:
+        """Return the account without the overruns of other tenants."""
         own = overruns.of_tenant(self.overruns, tenant)
         spent = self.spent - (overruns.total(self.overruns) - own)
         return replace(self, spent=spent, overruns=overruns.with_amount((), tenant, own))
 
     def rebooked(self, old: Booked, new: Booked) -> Account:
+        """Return the account with a run's cost changed from ``old`` to ``new``."""
         in_doubt = self.in_doubt - old.in_doubt + new.in_doubt
         causes = self.causes
         if old.causes != new.causes:
-            causes = unconfirmed.combine((*causes, *new.causes), old.causes) or ((unconfirmed.UNKNOWN, 1),)
+            causes = unconfirmed.combine((*causes, *new.causes), less=old.causes)
+            if not causes:
+                causes = ((unconfirmed.UNKNOWN, 1),)
         return replace(
             self, spent=self.spent - old.spent + new.spent, in_doubt=in_doubt, causes=causes if in_doubt else ()
         )
@@ -197,8 +201,10 @@ class Shortage(NamedTuple):
     def _describe_amounts(self) -> str:
         row = self.budget
         cap = self.cap
-        amounts = (row.remaining_under(cap, self.reserved), row.most(cap), self.need, self.reserved.of(cap.unit))
-        left, most, need, held = (format_amount(cap.unit, each) for each in amounts)
+        left = format_amount(cap.unit, row.remaining_under(cap, self.reserved))
+        most = format_amount(cap.unit, row.most(cap))
+        need = format_amount(cap.unit, self.need)
+        held = format_amount(cap.unit, self.reserved.of(cap.unit))
         overrun = overruns.total(row.account(cap).overruns).of(cap.unit)
         after = f" after this tenant's overrun of {format_amount(cap.unit, overrun)}" if overrun else ""
         text = f"{row.name} has {left} left of {most}{after}, this run needs about {need}"
@@ -206,7 +212,8 @@ class Shortage(NamedTuple):
             return f"{text}, other runs have reserved {held}"
         if not self.can_ever_fit:
             return f"{text}, which is more than a whole window has"
-        hour, minute = divmod(windows.local_ms(row.offsets, self.ends_wall_ms) % windows.DAY_MS // 60_000, 60)
+        since_midnight_ms = windows.local_ms(row.offsets, self.ends_wall_ms) % windows.DAY_MS
+        hour, minute = divmod(since_midnight_ms // 60_000, 60)
         day = " on the 1st" if cap.window is Window.MONTH else ""
         return f"{text}, new window{day} at {hour:02}:{minute:02} {row.spec.zone}"
 
@@ -247,10 +254,12 @@ class Budgets(JobListener):
             if row.spec.all_jobs:
                 self._of_all_jobs.setdefault(row.tenant, []).append(row.key)
         # From ``_from_wall_ms`` to ``until_wall_ms``, no budget starts a new window and no temporary increase expires.
-        # ``follow_clock`` has nothing to do in that period.
-        self._from_wall_ms = max((each.start_ms for row in rows for each in row.accounts), default=0) - SKEW_MS
-        ends = [each.end_ms for row in rows for each in row.accounts]
-        self.until_wall_ms = min(ends + [row.raised.until_wall_ms for row in rows if row.raised.by], default=0)
+        # ``before_request`` has nothing to do in that period.
+        accounts = [account for row in rows for account in row.accounts]
+        self._from_wall_ms = max((account.start_ms for account in accounts), default=0) - SKEW_MS
+        window_ends = [account.end_ms for account in accounts]
+        raise_ends = [row.raised.until_wall_ms for row in rows if row.raised.by]
+        self.until_wall_ms = min(window_ends + raise_ends, default=0)
 
     # ---- commands ------------------------------------------------------------------------------------------------
 
@@ -259,20 +268,23 @@ class Budgets(JobListener):
         spec = command.spec
         context = self._context
         if spec is None:
-            return self.check_removal(command) or self._remove(key)
+            if refusal := self.check_removal(command):
+                return refusal
+            return self._remove(key)
         refusal = self._check_spec(key, spec)
         if refusal is not None:
             return refusal
         row = self.table.get(key) or Budget(tenant=command.tenant, name=command.name)
         kept = row.revisions
+        # The spenders are counted in the window of the first cap.
         if not kept or row.spec.caps[0].window is not spec.caps[0].window:
             self.spenders[key] = {}
         if not kept or row.spec != spec:
             number = kept[0].revision + 1 if kept else 1
             kept = (BudgetRevision(number, spec, command.actor, command.reason, context.stamp.wall_ms), *kept)
-        accounts = list(row.accounts) or [
-            Account(window=each, start_ms=0, end_ms=0, opened=context.revision) for each in Window
-        ]
+        accounts = list(row.accounts)
+        if not accounts:
+            accounts = [Account(window=each, start_ms=0, end_ms=0, opened=context.revision) for each in Window]
         # Recompute the start and end of each window, because the command may have changed the budget's time zone.
         for at, account in enumerate(accounts):
             wall_ms = max(context.stamp.wall_ms, account.start_ms)
@@ -348,7 +360,8 @@ class Budgets(JobListener):
         if not self.table or self._from_wall_ms <= wall_ms < self.until_wall_ms:
             return
         for key, before in self.table.items():
-            self.table[key] = row = before.at(wall_ms, self._context.revision)
+            row = before.at(wall_ms, self._context.revision)
+            self.table[key] = row
             for old, new in zip(before.accounts, row.accounts, strict=True):
                 if new.start_ms > old.start_ms and new.previous is not None:
                     self.portions.close(key, new.window)
@@ -387,7 +400,8 @@ class Budgets(JobListener):
     # ---- amounts -------------------------------------------------------------------------------------------------
 
     def reserved(self, key: Key) -> Cost:
-        return Cost(*(min(each, SUM_MAX) for each in self._reserved.get(key, ())))
+        micros, tokens = self._reserved.get(key, (0, 0))
+        return Cost(min(micros, SUM_MAX), min(tokens, SUM_MAX))
 
     def reserve(self, keys: Iterable[Key], amount: Cost, sign: int) -> None:
         """Add (``sign`` 1) or release (``sign`` -1) a run's reservation in each of the budgets."""
@@ -404,14 +418,17 @@ class Budgets(JobListener):
         amount = booked.spent
         rows = self.rows(keys) if amount else []
         tenant = job[0]
-        legacy = not self._context.has(Feature.COST_LEDGER)
-        overrun = NOTHING if legacy or amount.fits(reserved) else overruns.overrun_in(amount, reserved, _own_left(rows))
+        has_ledger = self._context.has(Feature.COST_LEDGER)
+        overrun = NOTHING
+        if has_ledger and not amount.fits(reserved):
+            overrun = overruns.overrun_in(amount, reserved, _own_left(rows))
         for row in rows:
             accounts = [each.rebooked(_UNBOOKED, booked) for each in row.accounts]
-            if overrun and not row.tenant:
+            is_fleet_budget = not row.tenant
+            if overrun and is_fleet_budget:
                 accounts = [a.with_overrun(tenant, overruns.of_tenant(a.overruns, tenant) + overrun) for a in accounts]
             self._book(row, accounts, job, amount, NOTHING)
-            if not legacy:
+            if has_ledger:
                 self.portions.add(run, row.key, booked)
 
     def correct(
@@ -424,18 +441,21 @@ class Budgets(JobListener):
         """
         rows = self.rows(changes)
         tenant = job[0]
-        left = {} if not self._context.has(Feature.COST_LEDGER) else _own_left(rows, revision, before)
+        left = _own_left(rows, revision, before) if self._context.has(Feature.COST_LEDGER) else {}
         added = overruns.overrun_in(after - before, NOTHING, left)
         for row in rows:
             accounts = list(row.accounts)
             more = NOTHING
             less = NOTHING
             for at, (old, new) in enumerate(changes[row.key]):
-                if (account := accounts[at]).opened >= revision:
+                account = accounts[at]
+                if account.opened >= revision:
                     continue
                 accounts[at] = account.rebooked(old, new)
-                if not row.tenant:
-                    overrun = overruns.of_tenant(account.overruns, tenant) - (old.spent - new.spent) + added
+                is_fleet_budget = not row.tenant
+                if is_fleet_budget:
+                    refunded = old.spent - new.spent
+                    overrun = overruns.of_tenant(account.overruns, tenant) - refunded + added
                     # An overrun in a unit that the tenant does not cap ends with the overrun that it came from.
                     is_over = not left or any(overrun.of(unit) for unit in left)
                     accounts[at] = accounts[at].with_overrun(tenant, overrun if is_over else NOTHING)
@@ -479,14 +499,17 @@ class Budgets(JobListener):
 
 
 def _roll_window(old: Account, offsets: windows.Offsets, wall_ms: int, revision: int) -> Account:
+    """Return the account of the window that contains ``wall_ms``. A clock that steps back frees no money."""
     if old.start_ms - SKEW_MS <= wall_ms < old.end_ms:
         return old
     start_ms, end_ms = windows.around(old.window, offsets, wall_ms)
     new = replace(old, start_ms=start_ms, end_ms=end_ms, previous_overruns=())
-    if old.previous is not None and old.previous[0] == start_ms:
-        both = overruns.merged(old.overruns, old.previous_overruns)
-        return replace(new, spent=old.spent + old.previous[1], previous=None, overruns=both)
-    if wall_ms < old.start_ms:
+    if old.previous is not None:
+        previous_start_ms, previous_spent = old.previous
+        if previous_start_ms == start_ms:  # The clock has returned to the window that it had left.
+            both = overruns.merged(old.overruns, old.previous_overruns)
+            return replace(new, spent=old.spent + previous_spent, previous=None, overruns=both)
+    if wall_ms < old.start_ms:  # The clock has stepped back, and the spending moves with it.
         return replace(new, previous=(old.start_ms, NOTHING))
     new = replace(new, overruns=(), previous_overruns=old.overruns, causes=())
     return replace(new, opened=revision, spent=NOTHING, in_doubt=NOTHING, previous=(old.start_ms, old.spent))
@@ -499,7 +522,9 @@ def _own_left(rows: Iterable[Budget], revision: int | None = None, of_run: Cost 
     """
     left: dict[Unit, int] = {}
     for row in rows:
-        for cap in row.spec.caps if row.tenant else ():
+        if not row.tenant:
+            continue
+        for cap in row.spec.caps:
             is_open = revision is None or row.account(cap).opened < revision
             amount = row.remaining_under(cap) if is_open else max(0, row.most(cap) - of_run.of(cap.unit))
             left[cap.unit] = min(amount, left.get(cap.unit, amount))

@@ -45,7 +45,8 @@ class SetBudget(Command, frozen=True, tag=93):
             return None
         if not spec.caps or len({(cap.unit, cap.window): None for cap in spec.caps}) < len(spec.caps):
             return "caps must be at least one, and at most one for each unit and window"
-        if not 1 <= len(offsets) <= windows.OFFSETS_MAX or any(a[0] >= b[0] for a, b in pairwise(offsets)):
+        is_ascending = all(from_ms < next_ms for (from_ms, _), (next_ms, _) in pairwise(offsets))
+        if not 1 <= len(offsets) <= windows.OFFSETS_MAX or not is_ascending:
             return f"offsets must be 1 to {windows.OFFSETS_MAX}, in order"
         if not all(
             0 <= from_ms <= specification.WALL_MAX_MS and abs(ahead_ms) < windows.DAY_MS
@@ -118,6 +119,6 @@ class SettleRun(Command, frozen=True, tag=96):
         if self.session and (self.usd_micros, self.tokens) != (None, None):
             return "only an operator can set exact totals"
         exact = Cost(self.usd_micros or 0, self.tokens or 0)
-        return costs_problem(self.spent, self.in_doubt, exact, causes=self.causes) or bounds.operator_problem(
-            self.session, self.actor, self.reason
-        )
+        if problem := costs_problem(self.spent, self.in_doubt, exact, causes=self.causes):
+            return problem
+        return bounds.operator_problem(self.session, self.actor, self.reason)

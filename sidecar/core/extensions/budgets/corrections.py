@@ -26,6 +26,7 @@ from sidecar.core.jobs.occurrences import Occurrences
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.costs import NOTHING, Causes, Cost, Unit
 from sidecar.core.kernel.levels import Feature
+from sidecar.core.kernel.ordering import Key
 from sidecar.core.kernel.part import Handlers, Part
 from sidecar.core.kernel.results import Done, Reason, Rejected, RunCorrected
 
@@ -72,8 +73,7 @@ class Corrections(Part):
         whole = Booked(charge.total, in_doubt, causes)
         budgets = tuple(dict.fromkeys((*charge.budgets, *(budget for budget, _ in charged))))
         if budgets or charge.total:
-            held = ((each, window, charged.get((each, window), Booked())) for each in budgets for window in Window)
-            portions = tuple(Portion(*each) for each in held if each[2] != whole)
+            portions = _partial_portions(budgets, charged, whole)
             charge = replace(charge, budgets=budgets)
             row = replace(row, charge=charge, doubt=in_doubt, portions=portions, lost=bool(lost_by), causes=causes)
             self._costs.put(row)
@@ -98,13 +98,16 @@ class Corrections(Part):
             return Rejected(reason=Reason.RUN_NOT_FOUND, message=message, facts=facts)
         if command.session not in ("", row.session):
             return Rejected(reason=Reason.RUN_STALE, message=f"run {row.run} belonged to another session", facts=facts)
+        # Earlier reports stand: neither the total, nor its confirmed or its unconfirmed part, can fall.
         total = command.spent.at_least(row.reported)
         certain = row.booked.certain
         in_doubt = command.in_doubt.at_least(row.reported - certain).at_most(total - certain)
-        causes = (command.causes or row.booked.causes) if in_doubt else ()
+        causes = command.causes or row.booked.causes
+        if not in_doubt:
+            causes = ()
         self._rebook(row, Correction(Booked(total, in_doubt, causes), total))
         self._count_in_occurrence(row.occurrence, row.reported, total)
-        self._estimates.add_cost(row.occurrence[:2], total - row.reported, total)
+        self._estimates.add_cost(row.job_key, total - row.reported, total)
         if total and self._context.has(Feature.FREE_REPLAYS):
             self._note_reports_costs(row.occurrence)
         return Done(revision=self._context.revision)
@@ -150,18 +153,17 @@ class Corrections(Part):
             budget: [(row.held_by(budget, window), new.held_by(budget, window)) for window in Window]
             for budget in row.charge.budgets
         }
-        job = (
-            row.occurrence[:2]
-            if self._has_job(row) or not self._context.has(Feature.COST_LEDGER)
-            else (row.occurrence[0], "")
-        )
+        tenant, name, _, _ = row.occurrence
+        if not self._has_job(row) and self._context.has(Feature.COST_LEDGER):
+            name = ""  # A later job of the same name must not get the correction.
+        job = (tenant, name)
         self._budgets.correct(changes, job, row.revision, row.booked.spent, correction.booked.spent)
         self._costs.put(new)
         self._count_lost(row.occurrence, row.lost_allowance, new.lost_allowance)
 
     def _has_job(self, row: RunCost) -> bool:
         """Return whether the run's job still exists, and is not a later job of the same name."""
-        job = self._jobs.table.get(row.occurrence[:2])
+        job = self._jobs.table.get(row.job_key)
         return job is not None and job.created_wall_ms <= row.wall_ms
 
     def _count_in_occurrence(self, key: OccurrenceKey, before: Cost, after: Cost) -> None:
@@ -176,26 +178,44 @@ class Corrections(Part):
             self._occurrences.put(replace(row, lost_allowance=row.lost_allowance - before + after))
 
     def _correct_job(self, row: RunCost, reported: Cost, amounts: dict[Unit, int]) -> None:
-        job = row.occurrence[:2]
+        job = row.job_key
         occurrence = self._occurrences.table.get(row.occurrence)
         is_last = not any(each.reported for each in self._costs.ended_after(job, row.wall_ms))
         self._estimates.correct_total(job, row.reported, reported, is_last=is_last)
-        state = occurrence.state if occurrence is not None and _last_run(occurrence) == row.run else None
-        succeeded = state is OccurrenceState.SUCCEEDED
+        succeeded = (
+            occurrence is not None
+            and occurrence.state is OccurrenceState.SUCCEEDED
+            and _last_run(occurrence) == row.run
+        )
         self._estimates.correct_success(job, row.run, row.booked.certain, amounts, succeeded=succeeded)
 
     def _release_waiting(self, row: RunCost, less: Cost) -> None:
         """Check the job's waiting occurrences again, because what they need was derived from the wrong cost."""
-        for each in self._occurrences.special(row.occurrence[:2]) if less else ():
+        if not less:
+            return
+        for each in self._occurrences.special(row.job_key):
             if each.needed and _last_run(each) == row.run:
                 needed = each.needed - less
                 if self._context.has(Feature.EXACT_NEEDS):
                     # A need that is no larger than the removed cost did not include it.
-                    needed = Cost(*(needed.of(unit) or each.needed.of(unit) for unit in Unit))
+                    needed = needed.filled_from(each.needed)
                 each = replace(each, needed=needed)
                 self._occurrences.put(each)
             if each.wait is not None and each.wait.budget is not None:
                 self._occurrences.resume(each)
+
+
+def _partial_portions(
+    budgets: tuple[Key, ...], charged: dict[tuple[Key, Window], Booked], whole: Booked
+) -> tuple[Portion, ...]:
+    """Return the portions of the windows that were not charged the run's whole cost."""
+    portions = []
+    for budget in budgets:
+        for window in Window:
+            booked = charged.get((budget, window), Booked())
+            if booked != whole:
+                portions.append(Portion(budget, window, booked))
+    return tuple(portions)
 
 
 def _amounts_of(command: SettleRun, row: RunCost) -> dict[Unit, int]:

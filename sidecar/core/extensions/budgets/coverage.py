@@ -95,7 +95,8 @@ class Coverage(JobListener):
             self._has_raise = any(row.raised.by for row in self._budgets.table.values())
         if not self._context.has(Feature.LIVE_BUDGETS):
             return
-        if upgraded or (self._terms is not before and self._terms != before):
+        terms_changed = self._terms is not before and self._terms != before
+        if upgraded or terms_changed:
             self._adjust(list(self._runs.table.values()), before)
         else:
             self._adjust([run for job in jobs for run in self._runs.of_job(job)], before)
@@ -113,15 +114,17 @@ class Coverage(JobListener):
         for old, new, is_moved in moved:
             was_capped = _units(before, old.share.budgets)
             capped = _units(self._terms, new.share.budgets)
-            withdrawn = capped - was_capped
+            newly_capped = capped - was_capped
+            withdrawn = newly_capped
             for row in self._budgets.seen_by(new.tenant, new.share.budgets):
                 known = before.get(row.key) if row.key in old.share.budgets else None
                 withdrawn += _flags(self._overcommitted_units(row, known))
             allowed = _choose(withdrawn, new.share.spent, old.allowance)
-            is_reduced = allowed != old.allowance or bool(capped - was_capped)
+            is_reduced = allowed != old.allowance or bool(newly_capped)
             if is_moved or is_reduced or capped != was_capped:
                 change = AllowanceChange(old.change.version + 1, allowed, old.change.unconfirmed or is_reduced)
-                self._runs.emit(Kind.RUN_SHARE_CHANGED, self._set_allowance(new, new.share, change))
+                changed = self._set_allowance(new, new.share, change)
+                self._runs.emit(Kind.RUN_SHARE_CHANGED, changed)
 
     def _move(self, run: Run, before: dict[Key, Terms]) -> tuple[Run, bool]:
         """Add the run to its new budgets. Return the new row, and whether a budget has come, gone or is leaving."""
@@ -138,12 +141,16 @@ class Coverage(JobListener):
         if sorted(keys) != sorted(share.budgets) or granted != share.granted:
             return self._set_allowance(run, replace(share, budgets=keys, granted=granted), run.change), True
         # A run with ``allowed`` set loses its leaving budgets with its next report anyway.
-        return run, len(keys) > len(covering) and run.change.allowed is None
+        has_leaving_budget = len(keys) > len(covering)
+        return run, has_leaving_budget and run.change.allowed is None
 
     def _covering(self, run: Run) -> tuple[Key, ...]:
+        """Return the budgets that should cover a run. It keeps its own if its job or the job's budget is missing."""
         job = self._jobs.table.get((run.tenant, run.job))
-        if job is not None and (not job.spec.budget or self._budgets.keys_for_name(run.tenant, job.spec.budget)):
-            return self._spending.estimate(job).budgets
+        if job is not None:
+            names_missing_budget = job.spec.budget and not self._budgets.keys_for_name(run.tenant, job.spec.budget)
+            if not names_missing_budget:
+                return self._spending.estimate(job).budgets
         kept = (key for key in run.share.budgets if key in self._terms)
         return self._budgets.with_parents([*kept, *self._budgets.covering(run.tenant, "")])
 
@@ -166,9 +173,11 @@ class Coverage(JobListener):
             return self._extend(command)
         version = run.change.version
         allowance = run.allowance
+        # A holder that has not received the change may still spend all that it was granted.
         at_risk = command.in_use if command.share_version == version else run.share.granted
         covering = self._covering(run)
         if len(covering) < len(run.share.budgets):
+            # Charge the leaving budgets with this report, because the cost may date from before the change.
             self._extend(replace(command, needed=NOTHING, wanted=NOTHING))
             run = self._runs.table[run.run]
         share = replace(run.share, budgets=covering, granted=allowance.at_least(run.share.spent))
@@ -185,22 +194,15 @@ class Coverage(JobListener):
         run = self._runs.table[command.run]
         job = (run.tenant, run.job)
         needed = command.needed
-        if (over := run_caps.exceeded_unit(run.share.cap, needed)) is not None:
+        over = run_caps.exceeded_unit(run.share.cap, needed)
+        if over is not None:
             command = replace(command, needed=NOTHING, wanted=NOTHING)  # only record the spending
         share, shortage = self._spending.extend(job, run.share, command, withdrawn)
         if over is not None or not needed.fits(run.share.granted):
             share = replace(share, cap_reached=over is not None, capped_by_unconfirmed=False)
-        self._runs.put(replace(run, share=share))
+        run = self._runs.put(replace(run, share=share))
         if over is not None:
-            earlier = self._costs.unconfirmed_of(run)
-            booked = total((*(each.booked for each in earlier), Booked(share.spent, share.in_doubt, share.causes)))
-            missing = (needed - share.cap).of(over)
-            if self._context.has(Feature.CAP_CAUSES) and run_caps.settling_helps(over, missing, booked):
-                self._runs.put(replace(run, share=replace(share, capped_by_unconfirmed=True)))
-            text = run_caps.describe_refusal(over, share.cap, needed, run.tenant, booked)
-            return AllowanceExtended(
-                budgets=share.budgets, granted=share.granted, refused_by=run_caps.OPTIONS[over], explanation=text
-            )
+            return self._deny_over_cap(run, needed, over)
         if shortage is None:
             return AllowanceExtended(budgets=share.budgets, granted=share.granted)
         return AllowanceExtended(
@@ -212,6 +214,19 @@ class Coverage(JobListener):
             held_by_others=not shortage.is_spent,
         )
 
+    def _deny_over_cap(self, run: Run, needed: Cost, unit: Unit) -> AllowanceExtended:
+        """Explain that the job's own cap denies an extension, and note whether an unconfirmed cost is the cause."""
+        share = run.share
+        earlier = [each.booked for each in self._costs.unconfirmed_of(run)]
+        booked = total([*earlier, Booked(share.spent, share.in_doubt, share.causes)])
+        missing = (needed - share.cap).of(unit)
+        if self._context.has(Feature.CAP_CAUSES) and run_caps.settling_helps(unit, missing, booked):
+            self._runs.put(replace(run, share=replace(share, capped_by_unconfirmed=True)))
+        text = run_caps.describe_refusal(unit, share.cap, needed, run.tenant, booked)
+        return AllowanceExtended(
+            budgets=share.budgets, granted=share.granted, refused_by=run_caps.OPTIONS[unit], explanation=text
+        )
+
     def _set_allowance(self, run: Run, share: Allowance, change: AllowanceChange) -> Run:
         """Replace a run's allowance and its reservation, and return the new row."""
         self._spending.hold(run.share, -1)
@@ -221,15 +236,20 @@ class Coverage(JobListener):
 
 def _flags(units: Iterable[Unit]) -> Cost:
     """Return a set of units as an amount that is nonzero in exactly those units."""
-    found = list(units)
-    return Cost(*(int(unit in found) for unit in Unit))
+    return NOTHING.replacing(dict.fromkeys(units, 1))
 
 
 def _units(terms: dict[Key, Terms], keys: Iterable[Key]) -> Cost:
     """Return the flags of the units that these budgets cap."""
-    return _flags(unit for key in keys if key in terms for unit, _ in terms[key].caps)
+    units = []
+    for key in keys:
+        if key in terms:
+            units += [unit for unit, _ in terms[key].caps]
+    return _flags(units)
 
 
 def _choose(flags: Cost, chosen: Cost, other: Cost) -> Cost:
     """Return ``chosen`` in the flagged units, and ``other`` in the rest."""
-    return Cost(*((chosen if flags.of(unit) else other).of(unit) for unit in Unit))
+    usd_micros = chosen.usd_micros if flags.usd_micros else other.usd_micros
+    tokens = chosen.tokens if flags.tokens else other.tokens
+    return Cost(usd_micros, tokens)

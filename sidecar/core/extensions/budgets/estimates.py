@@ -79,9 +79,12 @@ class Estimates(JobListener):
         def of(unit: Unit) -> int:
             caps = _caps(budgets, unit)
             if known.recent:
-                amount = min([sum(each.of(unit) for each in known.recent) // len(known.recent), *caps])
-            elif not (amount := stated.of(unit) or _default_estimate(budgets, unit)):
-                return _guess(budgets, unit) if may_guess else 0
+                mean = sum(each.of(unit) for each in known.recent) // len(known.recent)
+                amount = min([mean, *caps])  # One expensive run must not block the job forever.
+            else:
+                amount = stated.of(unit) or _default_estimate(budgets, unit)
+                if not amount:
+                    return _guess(budgets, unit) if may_guess else 0
             # An estimate of 0 would fit even into an exhausted budget, so estimate at least 1 if there is a cap.
             return max(amount, 1) if caps else amount
 
@@ -92,7 +95,9 @@ class Estimates(JobListener):
         if not self._context.has(Feature.COST_LEDGER):
             return NOTHING
         budgets = self._budgets.rows(self._budgets.covering(job[0], spec.budget))
-        least = Cost(*(int(bool(_caps(budgets, unit))) for unit in Unit))
+        usd_micros = 1 if _caps(budgets, Unit.USD_MICROS) else 0
+        tokens = 1 if _caps(budgets, Unit.TOKENS) else 0
+        least = Cost(usd_micros, tokens)
         return least.at_most(self.history(job).despite_free) if spec.free else least
 
     def is_free(self, job: Key) -> bool:
@@ -105,8 +110,9 @@ class Estimates(JobListener):
         budgets = self._budgets.rows(keys)
 
         def of(unit: Unit) -> int:
-            lacking = _caps(budgets, unit) and not granted.of(unit)
-            return _default_estimate(budgets, unit) or _guess(budgets, unit) if lacking else 0
+            if granted.of(unit) or not _caps(budgets, unit):
+                return 0
+            return _default_estimate(budgets, unit) or _guess(budgets, unit)
 
         return Cost(of(Unit.USD_MICROS), of(Unit.TOKENS))
 
@@ -121,13 +127,14 @@ class Estimates(JobListener):
 
     def add_success(self, job: Key, run: str, spent: Cost | None, in_doubt: Cost) -> None:
         """Record the cost of a successful run. ``spent`` is None if the run reported no cost."""
-        if job not in self._jobs.table or (in_doubt and spent == in_doubt):
+        is_all_unconfirmed = bool(in_doubt) and spent == in_doubt
+        if job not in self._jobs.table or is_all_unconfirmed:
             return
         if spent is not None and in_doubt:
             # A wholly unconfirmed unit keeps its estimate. Counting it as 0 would make the job free in that unit.
             certain = spent - in_doubt
             before = self.next_run(job, self._jobs.table[job].spec)
-            spent = Cost(*(certain.of(unit) or min(before.of(unit), in_doubt.of(unit)) for unit in Unit))
+            spent = certain.filled_from(before.at_most(in_doubt))
         known = self.history(job)
         if spent is None:
             self.costs[job] = replace(known, unreported=known.unreported + 1)
@@ -145,7 +152,8 @@ class Estimates(JobListener):
         refunded = known.refunded + (before - after).at_most(known.total)
         if is_last:
             # An empty ``despite_free`` after a run with a cost means that a later run was free again.
-            still_counts = self._jobs.table[job].spec.free and (known.despite_free or not before)
+            was_free_again = bool(before) and not known.despite_free
+            still_counts = self._jobs.table[job].spec.free and not was_free_again
             known = replace(known, last=after, despite_free=after if still_counts else NOTHING)
         self.costs[job] = replace(known, total=total, refunded=refunded)
 
@@ -156,25 +164,42 @@ class Estimates(JobListener):
         known = self.history(job)
         if run in known.recent_runs:
             recent = list(known.recent)
+            # Count from the end, because the first entries of ``recent`` may have no run id.
             at = known.recent_runs.index(run) - len(known.recent_runs)
             recent[at] = recent[at].replacing(amounts)
             self.costs[job] = replace(known, recent=tuple(recent))
-        elif succeeded and (len(known.recent_runs) < RECENT_MAX or int(run[1:]) > int(known.recent_runs[0][1:])):
+        elif succeeded and _is_recent(run, known):
             # A unit that is still unknown keeps its estimate.
             before = self.next_run(job, self._jobs.table[job].spec)
-            spent = Cost(*(certain.of(unit) or before.of(unit) for unit in Unit))
+            spent = certain.filled_from(before)
             self._add_recent(known, run, spent.replacing(amounts))
 
     def on_job_removed(self, job: Key) -> None:
         self.costs.pop(job, None)
 
 
+def _is_recent(run: str, known: JobCost) -> bool:
+    """Return whether a run is new enough to count in the estimate. Its id is "r" and its fencing token."""
+    if len(known.recent_runs) < RECENT_MAX:
+        return True
+    oldest = known.recent_runs[0]
+    return int(run[1:]) > int(oldest[1:])
+
+
 def _caps(budgets: Sequence[Budget], unit: Unit) -> list[int]:
-    return [cap.amount for row in budgets for cap in row.spec.caps if cap.unit is unit]
+    amounts = []
+    for row in budgets:
+        for cap in row.spec.caps:
+            if cap.unit is unit:
+                amounts.append(cap.amount)
+    return amounts
 
 
 def _default_estimate(budgets: Sequence[Budget], unit: Unit) -> int:
-    return next(filter(None, (row.spec.default_estimate.of(unit) for row in budgets)), 0)
+    for row in budgets:
+        if amount := row.spec.default_estimate.of(unit):
+            return amount
+    return 0
 
 
 def _guess(budgets: Sequence[Budget], unit: Unit) -> int:

@@ -22,12 +22,17 @@ Overruns = tuple[tuple[str, Cost], ...]
 
 def overrun_in(amount: Cost, reserved: Cost, left: Mapping[Unit, int]) -> Cost:
     """Return the overrun in ``amount``. ``left`` has what the tenant's own caps can hold, for each capped unit."""
-    over = {unit: max(0, amount.of(unit) - max(most, reserved.of(unit))) for unit, most in left.items()}
+    over = {}
+    for unit, most in left.items():
+        admitted = max(most, reserved.of(unit))
+        over[unit] = max(0, amount.of(unit) - admitted)
 
     def of(unit: Unit) -> int:
         if unit in over:
             return over[unit]
-        return max((amount.of(unit) * part // amount.of(other) for other, part in over.items() if part), default=0)
+        # The tenant does not cap this unit, so the same fraction is an overrun as in the capped one.
+        scaled = [amount.of(unit) * part // amount.of(capped) for capped, part in over.items() if part]
+        return max(scaled, default=0)
 
     return Cost(*map(of, Unit)).at_most(amount - reserved)
 
@@ -41,7 +46,9 @@ def of_tenant(overruns: Overruns, tenant: str) -> Cost:
 
 
 def with_amount(overruns: Overruns, tenant: str, amount: Cost) -> Overruns:
-    return tuple((name, each) for name, each in sorted((dict(overruns) | {tenant: amount}).items()) if each)
+    amounts = dict(overruns)
+    amounts[tenant] = amount
+    return tuple((name, each) for name, each in sorted(amounts.items()) if each)
 
 
 def merged(overruns: Overruns, others: Overruns) -> Overruns:

@@ -62,7 +62,11 @@ class Portions:
             self._of_run.setdefault(run, {})[row.budget, row.window] = row.booked
 
     def rows(self) -> list[tuple[str, Portion]]:
-        return [(run, Portion(*at, booked)) for run, each in self._of_run.items() for at, booked in each.items()]
+        rows = []
+        for run, portions in self._of_run.items():
+            for (budget, window), booked in portions.items():
+                rows.append((run, Portion(budget, window, booked)))
+        return rows
 
     def add(self, run: str, budget: Key, booked: Booked) -> None:
         portions = self._of_run.setdefault(run, {})
@@ -73,7 +77,8 @@ class Portions:
     def close(self, budget: Key, window: Window) -> None:
         """Drop the portions of a window that has ended."""
         for run, portions in list(self._of_run.items()):
-            if portions.pop((budget, window), None) is not None and not portions:
+            portions.pop((budget, window), None)
+            if not portions:
                 del self._of_run[run]
 
     def take(self, run: str) -> dict[tuple[Key, Window], Booked]:
@@ -89,7 +94,8 @@ def corrected_portion(portion: Booked, original: Booked, current: Booked) -> Boo
     """
     certain = portion.certain.at_most(current.spent)
     confirmed = portion.in_doubt.at_most(current.spent - original.certain)
-    spent = certain + confirmed + (current.spent - original.spent)
+    increase = current.spent - original.spent  # Like every difference of costs, it is never negative.
+    spent = certain + confirmed + increase
     doubt_elsewhere = original.in_doubt - portion.in_doubt
     in_doubt = (current.in_doubt - doubt_elsewhere).at_most(spent)
     causes = portion.causes if portion.causes and current.causes == original.causes else current.causes

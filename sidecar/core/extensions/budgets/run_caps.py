@@ -30,7 +30,9 @@ def remaining(spec: JobSpec, row: Occurrence) -> Cost:
     if not (spec.max_cost_micros or spec.max_tokens):
         return UNCAPPED
     left = cap_of(spec) - row.cost - row.lost_allowance
-    return Cost(left.usd_micros if spec.max_cost_micros else SUM_MAX, left.tokens if spec.max_tokens else SUM_MAX)
+    usd_micros = left.usd_micros if spec.max_cost_micros else SUM_MAX
+    tokens = left.tokens if spec.max_tokens else SUM_MAX
+    return Cost(usd_micros, tokens)
 
 
 def exceeded_unit(cap: Cost, needed: Cost) -> Unit | None:
@@ -43,6 +45,7 @@ def exhausted_unit(spec: JobSpec, row: Occurrence) -> Unit | None:
 
 
 def missing_to_start(unit: Unit, spec: JobSpec, row: Occurrence) -> int:
+    """Return by how much the occurrence's cost must fall, so that the cap has something left for an attempt."""
     return (row.cost + row.lost_allowance - cap_of(spec)).of(unit) + 1
 
 
@@ -59,7 +62,9 @@ def describe_refusal(unit: Unit, cap: Cost, needed: Cost, tenant: str, booked: B
 
 
 def describe_exhaustion(unit: Unit, spec: JobSpec, row: Occurrence, booked: Booked) -> str:
-    most, spent, lost = (format_amount(unit, each.of(unit)) for each in (cap_of(spec), row.cost, row.lost_allowance))
+    most = format_amount(unit, cap_of(spec).of(unit))
+    spent = format_amount(unit, row.cost.of(unit))
+    lost = format_amount(unit, row.lost_allowance.of(unit))
     doubt = f", and lost attempts may have spent {lost} more" if row.lost_allowance.of(unit) else ""
     remedy = _remedy(unit, missing_to_start(unit, spec, row), row.tenant, booked)
     return f"the job's {OPTIONS[unit]} is {most}. Earlier attempts have spent {spent}{doubt}{remedy}"

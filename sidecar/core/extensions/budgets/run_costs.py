@@ -11,9 +11,9 @@ Rules
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict
+from collections import OrderedDict
 from collections.abc import Iterator
-from itertools import takewhile
+from itertools import chain
 from typing import Annotated
 
 import msgspec
@@ -30,7 +30,7 @@ from sidecar.core.jobs.runs.rows import Run
 from sidecar.core.kernel.context import Context
 from sidecar.core.kernel.costs import NOTHING, Causes, Cost, Unit
 from sidecar.core.kernel.levels import Feature, Since
-from sidecar.core.kernel.ordering import Key, Sorted
+from sidecar.core.kernel.ordering import Key, Sorted, unindex
 from sidecar.core.kernel.snapshot import Saved, Table
 
 UNSETTLED_MAX = 500  # per tenant
@@ -68,6 +68,14 @@ class RunCost(msgspec.Struct, frozen=True, array_like=True, gc=False):
     retired: Annotated[bool, Since(Feature.COST_LEDGER)] = False
     lost: Annotated[bool, Since(Feature.COST_LEDGER)] = False
     causes: Annotated[Causes, Since(Feature.COST_CAUSES)] = ()  # of ``doubt``
+
+    @property
+    def tenant(self) -> str:
+        return self.occurrence[0]
+
+    @property
+    def job_key(self) -> Key:
+        return self.occurrence[:2]
 
     @property
     def original(self) -> Booked:
@@ -122,7 +130,7 @@ class RunCosts(JobListener):
         self._unconfirmed: dict[Key, dict[OccurrenceKey, dict[str, RunCost]]] = {}
         for row in context.stored.rows(UNSETTLED):
             self._index(row)
-            self.unsettled.setdefault(row.occurrence[0], {})[row.run] = row
+            self.unsettled.setdefault(row.tenant, {})[row.run] = row
         for row in context.stored.rows(RUN_COSTS):
             self._insert(row)
 
@@ -132,7 +140,7 @@ class RunCosts(JobListener):
 
     def get(self, tenant: str, run: str) -> RunCost | None:
         row = self.unsettled.get(tenant, {}).get(run) or self.table.get(run)
-        return row if row is not None and row.occurrence[0] == tenant else None
+        return row if row is not None and row.tenant == tenant else None
 
     def unconfirmed_of(self, row: Occurrence | Run) -> list[RunCost]:
         """Return the ended runs of an occurrence that have an unconfirmed cost."""
@@ -143,7 +151,11 @@ class RunCosts(JobListener):
         return [row for rows in self._unconfirmed.get(job, {}).values() for row in rows.values()]
 
     def unconfirmed_of_tenant(self, tenant: str) -> list[RunCost]:
-        return [row for job in self._unconfirmed if job[0] == tenant for row in self.unconfirmed_of_job(job)]
+        rows = []
+        for owner, job in self._unconfirmed:
+            if owner == tenant:
+                rows += self.unconfirmed_of_job((owner, job))
+        return rows
 
     def by_cost(self, budget: Key, tenant: str, unit: Unit, after_revision: int) -> Iterator[RunCost]:
         """Yield the tenant's settled runs that ended under a budget after a revision, most expensive first."""
@@ -152,14 +164,18 @@ class RunCosts(JobListener):
 
     def ended_after(self, job: Key, wall_ms: int) -> Iterator[RunCost]:
         """Yield the job's runs that ended after ``wall_ms``."""
-        for _, _, run in takewhile(lambda each: each[0] == job, self._order.starting_at((job, wall_ms + 1))):
+        for job_key, _, run in self._order.starting_at((job, wall_ms + 1)):
+            if job_key != job:
+                break
             yield self.table[run]
-        unsettled = self.unsettled.get(job[0], {}).values()
-        yield from (row for row in unsettled if row.occurrence[:2] == job and row.wall_ms > wall_ms)
+        tenant, _ = job
+        for row in self.unsettled.get(tenant, {}).values():
+            if row.job_key == job and row.wall_ms > wall_ms:
+                yield row
 
     def put(self, row: RunCost) -> None:
         """Insert or replace a row."""
-        tenant = row.occurrence[0]
+        tenant = row.tenant
         self._index(row)
         if row.run in self.table:
             self._unrank(self.table[row.run])
@@ -169,7 +185,8 @@ class RunCosts(JobListener):
             rows = self.unsettled.setdefault(tenant, {})
             rows[row.run] = row
             if len(rows) > UNSETTLED_MAX:
-                self._keep(rows.pop(next(iter(rows))))
+                oldest = rows.pop(next(iter(rows)))
+                self._keep(oldest)
         else:
             self.unsettled.get(tenant, {}).pop(row.run, None)
             self._keep(row)
@@ -179,6 +196,7 @@ class RunCosts(JobListener):
             self._retire(self._remove(run))
 
     def _keep(self, row: RunCost) -> None:
+        """Move a row into ``table``. Retire the rows whose runs no timeline shows any more."""
         self._unindex(row)
         if not self._context.has(Feature.COST_LEDGER):
             return
@@ -198,75 +216,81 @@ class RunCosts(JobListener):
             return
         self._expire()
         self._insert(replace(row, retired=True))
-        runs = self._retired[row.occurrence[:2]]
+        runs = self._retired[row.job_key]
         if len(runs) > RETIRED_PER_JOB:
             self._evict(runs, RETIRED_PER_JOB)
         if len(self._retired_order) > RETIRED_MAX:
-            counts = Counter(job[0] for job, runs in self._retired.items() for _ in runs)
-            largest = max(counts, key=lambda tenant: (counts[tenant], tenant))
-            runs = [run for job, runs in self._retired.items() if job[0] == largest for run in runs]
-            # Evict a tenth at once, so that this scan is rare.
-            self._evict(runs, len(runs) * 9 // 10)
+            self._evict_from_largest_tenant()
+
+    def _evict_from_largest_tenant(self) -> None:
+        by_tenant: dict[str, list[str]] = {}
+        for (tenant, _), runs in self._retired.items():
+            by_tenant.setdefault(tenant, []).extend(runs)
+        largest = max(by_tenant, key=lambda tenant: (len(by_tenant[tenant]), tenant))
+        runs = by_tenant[largest]
+        # Evict a tenth at once, so that this scan is rare.
+        self._evict(runs, len(runs) * 9 // 10)
 
     def _expire(self) -> None:
         """Remove the rows that retired first while they are too old, because a deleted job retires no further rows."""
         since_ms = self._context.stamp.wall_ms - RETIRED_MS
         while self._context.has(Feature.EXPIRING_COSTS) and self._retired_order:
-            if self.table[run := next(iter(self._retired_order))].wall_ms >= since_ms:
+            run = next(iter(self._retired_order))
+            if self.table[run].wall_ms >= since_ms:
                 return
             self._remove(run)
 
     def _evict(self, runs: list[str], keep: int) -> None:
         """Keep at most ``keep`` of the runs: the most expensive in money and the most expensive in model tokens."""
         since_ms = self._context.stamp.wall_ms - RETIRED_MS
-        peaks = [(row, _peak(row)) for row in map(self.table.__getitem__, runs) if row.wall_ms >= since_ms]
-        rankings = [
-            sorted(((peak.of(unit), row.revision, row.run) for row, peak in peaks), reverse=True) for unit in Unit
-        ]
-        ranked = dict.fromkeys(run for places in zip(*rankings, strict=True) for amount, _, run in places if amount)
+        rows = [self.table[run] for run in runs]
+        peaks = [(row, _peak(row)) for row in rows if row.wall_ms >= since_ms]
+        by_money = sorted(((peak.usd_micros, row.revision, row.run) for row, peak in peaks), reverse=True)
+        by_tokens = sorted(((peak.tokens, row.revision, row.run) for row, peak in peaks), reverse=True)
+        alternating = chain.from_iterable(zip(by_money, by_tokens, strict=True))
+        ranked = dict.fromkeys(run for amount, _, run in alternating if amount)
         kept = dict.fromkeys(list(ranked)[:keep])
         for run in [each for each in runs if each not in kept]:
             self._remove(run)
 
     def _index(self, row: RunCost) -> None:
         if row.booked.in_doubt:
-            self._unconfirmed.setdefault(row.occurrence[:2], {}).setdefault(row.occurrence, {})[row.run] = row
+            self._unconfirmed.setdefault(row.job_key, {}).setdefault(row.occurrence, {})[row.run] = row
         else:
             self._unindex(row)
 
     def _unindex(self, row: RunCost) -> None:
-        key = row.occurrence
-        of_job = self._unconfirmed.get(key[:2], {})
-        if of_job.get(key, {}).pop(row.run, None) is not None and not of_job[key]:
-            del of_job[key]
+        of_job = self._unconfirmed.get(row.job_key, {})
+        if row.run in of_job.get(row.occurrence, ()):
+            unindex(of_job, row.occurrence, row.run)
             if not of_job:
-                del self._unconfirmed[key[:2]]
+                del self._unconfirmed[row.job_key]
 
     def _insert(self, row: RunCost) -> None:
         self._index(row)
         self.table[row.run] = row
-        self._order.add((row.occurrence[:2], row.wall_ms, row.run))
+        self._order.add((row.job_key, row.wall_ms, row.run))
         self._rank(row)
         if row.retired:
-            self._retired.setdefault(row.occurrence[:2], []).append(row.run)
+            self._retired.setdefault(row.job_key, []).append(row.run)
             self._retired_order[row.run] = None
         else:
             self._of_occurrence.setdefault(row.occurrence, []).append(row.run)
-            self._bytes.add(row.occurrence[0], ROW_BYTES)
+            self._bytes.add(row.tenant, ROW_BYTES)
 
     def _remove(self, run: str) -> RunCost:
         row = self.table.pop(run)
         self._unindex(row)
-        self._order.remove((row.occurrence[:2], row.wall_ms, run))
+        self._order.remove((row.job_key, row.wall_ms, run))
         self._unrank(row)
         if row.retired:
-            self._retired[row.occurrence[:2]].remove(run)
+            self._retired[row.job_key].remove(run)
             del self._retired_order[run]
-            if not self._retired[row.occurrence[:2]]:
-                del self._retired[row.occurrence[:2]]
+            if not self._retired[row.job_key]:
+                del self._retired[row.job_key]
         else:
             self._of_occurrence[row.occurrence].remove(run)
-            self._bytes.add(row.occurrence[0], -ROW_BYTES)
+            self._bytes.add(row.tenant, -ROW_BYTES)
             if not self._of_occurrence[row.occurrence]:
                 del self._of_occurrence[row.occurrence]
         return row
@@ -283,10 +307,13 @@ class RunCosts(JobListener):
 
 
 def _places(row: RunCost) -> Iterator[tuple[tuple[Key, str, Unit], tuple[int, int, str]]]:
-    for unit in Unit if row.charge.budgets else ():
+    """Yield the key of each ranking that lists the row, with the row's entry in it."""
+    if not row.charge.budgets:
+        return
+    for unit in Unit:
         if amount := row.booked.spent.of(unit):
             for budget in row.charge.budgets:
-                yield (budget, row.occurrence[0], unit), (-amount, -row.revision, row.run)
+                yield (budget, row.tenant, unit), (-amount, -row.revision, row.run)
 
 
 def _peak(row: RunCost) -> Cost:

@@ -74,24 +74,29 @@ class Spending(JobListener):
         """
         needed = command.needed
         wanted = command.wanted
-        share = self._exchange(
-            before,
-            self._report(job, command.run, before, Booked(command.spent, command.in_doubt, command.causes), withdrawn),
-        )
+        tenant, _ = job
+        report = Booked(command.spent, command.in_doubt, command.causes)
+        charged = self._report(job, command.run, before, report, withdrawn)
+        share = self._exchange(before, charged)
         more = needed - share.granted
         # The run may already have spent all that it requests, which makes ``more`` 0. Check the budget for at least 1
         # unit anyway. Otherwise the check would always pass, and an exhausted budget would never stop the run.
         asked = needed - before.granted
-        shortage = self._budgets.shortage(job[0], share.budgets, more.at_least(asked.at_most(Cost(1, 1))), share.held)
+        one_unit = asked.at_most(Cost(1, 1))
+        shortage = self._budgets.shortage(tenant, share.budgets, more.at_least(one_unit), share.held)
         if shortage is not None:
             unit = shortage.cap.unit
-            return share, shortage if more.of(unit) else shortage._replace(need=asked.of(unit))
+            if not more.of(unit):
+                shortage = shortage._replace(need=asked.of(unit))
+            return share, shortage
         if needed and not self._estimates.is_free(job):
             wanted = wanted.at_least(self._estimates.fallback(share.budgets, share.granted + more))
-        spare = (wanted - share.granted - more).at_most((share.cap - share.granted - more) // SPARE_PART)
-        for row in self._budgets.seen_by(job[0], share.budgets):
-            spare = spare.at_most((row.remaining(self._budgets.reserved(row.key)) - more) // SPARE_PART)
-        return self._exchange(share, replace(share, granted=share.granted + more + spare)), None
+        granted = share.granted + more
+        spare = (wanted - granted).at_most((share.cap - granted) // SPARE_PART)
+        for row in self._budgets.seen_by(tenant, share.budgets):
+            left = row.remaining(self._budgets.reserved(row.key)) - more
+            spare = spare.at_most(left // SPARE_PART)
+        return self._exchange(share, replace(share, granted=granted + spare)), None
 
     def _exchange(self, old: Allowance, new: Allowance) -> Allowance:
         self.hold(old, -1)
@@ -99,6 +104,7 @@ class Spending(JobListener):
         return new
 
     def _report(self, job: Key, run: str, share: Allowance, report: Booked, withdrawn: Cost = NOTHING) -> Allowance:
+        """Charge the budgets with the increase since the run's last report, and return the updated allowance."""
         more = report.spent - share.spent
         doubt = (report.in_doubt - share.in_doubt).at_most(more)
         causes = unconfirmed.combine(report.causes, share.causes) if doubt else ()
@@ -126,7 +132,8 @@ class Spending(JobListener):
             self._corrections.record(run, key, charge, in_doubt=share.in_doubt, causes=share.causes)
         # A run that reserved nothing in a capped unit may have had a cost in it, so it must not set the estimate to 0.
         incomplete = share.spent and self._estimates.fallback(share.budgets, share.granted)
-        if succeeded and (spent is not None or share.budgets) and not incomplete:
+        is_metered = spent is not None or bool(share.budgets)
+        if succeeded and is_metered and not incomplete:
             self._estimates.add_success(job, run, None if spent is None else share.spent, share.in_doubt)
 
     def _is_free_without_report(self, key: OccurrenceKey, end: RunEnd) -> bool:

@@ -40,9 +40,13 @@ def combine(more: Iterable[tuple[str, int]], less: Causes = ()) -> Causes:
     counts = Counter[str]()
     for code, count in more:
         counts[code] += count
-    ranked = sorted((counts - Counter(dict(less))).items(), key=lambda each: (each[0] == UNKNOWN, -each[1], each[0]))
+    counts -= Counter(dict(less))
+    codes = sorted(counts, key=lambda code: (code == UNKNOWN, -counts[code], code))
+    ranked = [(code, counts[code]) for code in codes]
     if len(ranked) > CAUSES_MAX:
-        ranked[CAUSES_MAX - 1 :] = [(UNKNOWN, sum(count for _, count in ranked[CAUSES_MAX - 1 :]))]
+        named = CAUSES_MAX - 1
+        others = sum(count for _, count in ranked[named:])
+        ranked = [*ranked[:named], (UNKNOWN, others)]
     return tuple((code, min(count, SUM_MAX)) for code, count in ranked)
 
 
@@ -50,7 +54,8 @@ def describe_cause(code: str, count: int) -> str:
     if code == UNKNOWN:
         return "cause not recorded"
     noun, what = _PHRASES.get(code) or ("call", f"got HTTP {code.removeprefix('http_')}")
-    return f"{count:,} {noun}{'s' * (count != 1)} {what}"
+    plural = "" if count == 1 else "s"
+    return f"{count:,} {noun}{plural} {what}"
 
 
 def describe(amount: str, causes: Causes) -> str:

@@ -21,7 +21,9 @@ UTC: Offsets = ((0, 0),)
 
 
 def local_ms(offsets: Offsets, wall_ms: int) -> int:
-    return wall_ms + offsets[max(0, bisect_right(offsets, wall_ms, key=lambda each: each[0]) - 1)][1]
+    begun = bisect_right(offsets, wall_ms, key=lambda each: each[0])  # the number of offsets that have begun
+    _, ahead_ms = offsets[max(0, begun - 1)]
+    return wall_ms + ahead_ms
 
 
 def around(window: Window, offsets: Offsets, wall_ms: int) -> tuple[int, int]:
@@ -44,10 +46,12 @@ def around(window: Window, offsets: Offsets, wall_ms: int) -> tuple[int, int]:
 
 def _first_ms(offsets: Offsets, day: int) -> int:
     """Return the UTC time at which a local day first begins."""
-    found = day * DAY_MS - offsets[0][1]
+    _, ahead_ms = offsets[0]
+    found = day * DAY_MS - ahead_ms
     for from_ms, ahead_ms in offsets[1:]:
         if found < from_ms:
             break
+        # If the new offset skips midnight, the day begins with that offset.
         found = max(from_ms, day * DAY_MS - ahead_ms)
     return found
 
@@ -55,16 +59,21 @@ def _first_ms(offsets: Offsets, day: int) -> int:
 def format_utc(wall_ms: int) -> str:
     """Format a time as RFC 3339. Milliseconds appear only if they are not zero."""
     day, ms = divmod(wall_ms, DAY_MS)
-    first = _month(day)[0]
-    year, month = divmod(1970 * 12 + (first + 15) * 4_800 // 146_097, 12)
+    first, _ = _month(day)
+    year, month = divmod(_estimate_month(first + 15), 12)  # The estimate is exact in the middle of a month.
     clock = f"{ms // 3_600_000:02}:{ms // 60_000 % 60:02}:{ms // 1_000 % 60:02}"
     fraction = f".{ms % 1_000:03}" if ms % 1_000 else ""
     return f"{year}-{month + 1:02}-{day - first + 1:02}T{clock}{fraction}Z"
 
 
+def _estimate_month(day: int) -> int:
+    """Return the month of a day, counted from January of the year 0. Near a month's ends, it can be off by one."""
+    return 1970 * 12 + day * 4_800 // 146_097  # 400 years have 4,800 months and 146,097 days
+
+
 def _month(day: int) -> tuple[int, int]:
     """Return the first day of the month that contains ``day``, and of the next month. Days count from 1970-01-01."""
-    near = 1970 * 12 + day * 4_800 // 146_097  # 400 years have 4,800 months and 146,097 days
+    near = _estimate_month(day)
     firsts = map(_first_day, range(near - 1, near + 3))
     return next((first, after) for first, after in pairwise(firsts) if day < after)
 
@@ -75,4 +84,7 @@ def _first_day(months: int) -> int:
     The formula starts each year in March, which makes the leap day the last day of the year.
     """
     year, month = divmod(months - 2, 12)
-    return year * 365 + year // 4 - year // 100 + year // 400 + (153 * month + 2) // 5 - 719_468
+    leap_days = year // 4 - year // 100 + year // 400
+    days_since_march = (153 * month + 2) // 5  # From March on, every five months have 153 days.
+    days_before_1970 = 719_468
+    return year * 365 + leap_days + days_since_march - days_before_1970

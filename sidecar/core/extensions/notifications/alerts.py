@@ -44,32 +44,42 @@ class Alerts:
         others = self._by_source.get((row.tenant, row.job, row.budget), {})
         known = others.get((row.target, row.alert))
         is_full = known is None and len(others) >= OPEN_MAX
-        evicted = self._close([min(others.values(), key=lambda alert: alert.is_review)]) if is_full else []
+        evicted = []
+        if is_full:
+            oldest = min(others.values(), key=lambda alert: alert.is_review)  # An alert about holds goes last.
+            evicted = self._close([oldest])
         row = replace(row, shared_ms=known.shared_ms if known else self._choose_shared(row))
         stored = replace(row, reason=row.reason[:CAUSE_MAX], error=row.error[:CAUSE_MAX])
-        self._put(replace(stored, number=known.number, created_ms=known.created_ms) if known else stored)
+        if known is not None:
+            stored = replace(stored, number=known.number, created_ms=known.created_ms)
+        self._put(stored)
         return row, evicted
 
     def close(
         self, tenant: str, job: str, budget: str, has_ended: Callable[[Notification], bool]
     ) -> list[Notification]:
         """Close some alerts of a job or budget. Return those that must be resolved in their pagers."""
-        return self._close(list(filter(has_ended, self._by_source.get((tenant, job, budget), {}).values())))
+        alerts = self._by_source.get((tenant, job, budget), {}).values()
+        return self._close([alert for alert in alerts if has_ended(alert)])
 
     def _choose_shared(self, row: Notification) -> int:
+        """Return the ``shared_ms`` of the alert that a new one joins or starts, or 0 if it stays separate."""
         if row.budget or receiver_of(row.target) is not Receiver.PAGERDUTY:
             return 0
-        newest = list(islice(reversed(self.by_target.get((row.tenant, row.target), {}).values()), SEPARATE_MAX))
+        at_target = self.by_target.get((row.tenant, row.target), {})
+        newest = list(islice(reversed(at_target.values()), SEPARATE_MAX))
         start_ms = row.created_ms - SHARING_MS
         if len(newest) < SEPARATE_MAX or newest[-1].created_ms <= start_ms:
             return 0
         shared_ms = max(each.shared_ms for each in newest)
-        return shared_ms if shared_ms > max(start_ms, 0) else max(row.created_ms, 1)
+        still_accepts_jobs = shared_ms > max(start_ms, 0)
+        return shared_ms if still_accepts_jobs else max(row.created_ms, 1)
 
     def _put(self, row: Notification) -> None:
         if row.shared_ms and row.number not in self.table:
             self._members[row.tenant, row.target, row.shared_ms] += 1
-        self.table[row.number] = self.by_target.setdefault((row.tenant, row.target), {})[row.number] = row
+        self.table[row.number] = row
+        self.by_target.setdefault((row.tenant, row.target), {})[row.number] = row
         self._by_source.setdefault((row.tenant, row.job, row.budget), {})[row.target, row.alert] = row
 
     def _close(self, rows: list[Notification]) -> list[Notification]:

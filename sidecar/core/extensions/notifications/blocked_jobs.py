@@ -93,7 +93,8 @@ class BlockedJobs(JobListener):
             self._hold(job, BUDGET, f"there is no budget {job.spec.budget}", row)
             return
         spec = shortage.budget.spec
-        if spec.when_spent is WhenSpent.ASK and (spec.notify or job.trusted_notify or notify_of(job.spec)):
+        has_approver = bool(spec.notify or job.trusted_notify or notify_of(job.spec))
+        if spec.when_spent is WhenSpent.ASK and has_approver:
             return  # the approval request is the notification
         is_short = shortage.can_ever_fit and shortage.ends_wall_ms - self._context.stamp.wall_ms <= SHORT_WAIT_MS
         if spec.when_spent is WhenSpent.SKIP or not is_short:
@@ -116,8 +117,10 @@ class BlockedJobs(JobListener):
 
     def on_occurrence_ended(self, row: Occurrence) -> None:
         self._notifier.end_approval_alerts(row)
-        if not (self._note_end(row) and row.state is OccurrenceState.SUCCEEDED):
-            self._notifier.notify_ended(row)
+        is_still_held = self._note_end(row)
+        if is_still_held and row.state is OccurrenceState.SUCCEEDED:
+            return  # This success is no recovery.
+        self._notifier.notify_ended(row)
 
     def _note_end(self, row: Occurrence) -> bool:
         """Update the job's row for an occurrence that has ended. Return whether the job is still held."""
@@ -142,7 +145,9 @@ class BlockedJobs(JobListener):
         key = (watch.tenant, watch.job)
         if PAUSED in watch.causes and self._switches.of_scope(*key) is not None:
             return True
-        return BUDGET in watch.causes and any(row.wait and row.wait.spent for row in self._occurrences.special(key))
+        if BUDGET not in watch.causes:
+            return False
+        return any(row.wait is not None and row.wait.spent for row in self._occurrences.special(key))
 
     def _check_ms(self, key: Key) -> int | None:
         watch = self.table.get(key)
@@ -165,10 +170,12 @@ class BlockedJobs(JobListener):
         elif waiting and waiting.cause is WaitCause.LIMIT:
             self._hold(job, LIMIT, f"{waiting.subject}: {waiting.detail}", row)
         elif waiting and waiting.cause is WaitCause.NEWER_CLIENT:
-            too_old = RELEASES[(Feature.RECORDED_PATHS if row.needs_paths else Feature.UNIQUE_KEYS) - 1]
+            feature = Feature.RECORDED_PATHS if row.needs_paths else Feature.UNIQUE_KEYS
+            too_old = RELEASES[feature - 1]
             self._hold(job, waiting.cause.value, f"the next attempt needs a client newer than {too_old}", row)
         elif watch.dropped:
-            why = waiting or ("it is deferred" if row.is_deferred else "it has not got a worker")
+            otherwise = "it is deferred" if row.is_deferred else "it has not got a worker"
+            why = waiting or otherwise
             self._hold(job, OVERLAP, f"occurrences are dropped while another one only waits ({why})", row)
 
     def _is_meant_to_wait(self, row: Occurrence) -> bool:
@@ -182,7 +189,9 @@ class BlockedJobs(JobListener):
     # ---- the table -----------------------------------------------------------------------------------------------
 
     def _is_watched(self, job: Job) -> bool:
-        target = job.spec.on_missed or (self._notifier.scopes and self._notifier.of(job).on_missed)
+        target = job.spec.on_missed
+        if not target and self._notifier.scopes:
+            target = self._notifier.of(job).on_missed
         return bool(target) and self._context.has(Feature.ALERTS)
 
     def _watch_of(self, job: Job) -> WatchedJob:

@@ -82,14 +82,16 @@ class BudgetAlerts(Part):
     def after_request(self) -> None:
         """Judge the budgets that have changed in this apply. ``Gates`` forgets them afterwards."""
         budgets = self._budgets
-        if not (budgets.changed or budgets.renewed) or not self._context.has(Feature.ALERTS):
+        has_changes = budgets.changed or budgets.renewed
+        if not has_changes or not self._context.has(Feature.ALERTS):
             return
         if budgets.renewed:
             for key, alert in list(self.table.items()):
                 budget = budgets.table.get(alert.budget)
                 if budget is None or all(_key(budget.key, cap) != key for cap in budget.spec.caps):
                     self._end(alert, 0, "the cap was removed")
-        for budget in budgets.seen_by("", budgets.table if budgets.renewed else budgets.changed):
+        keys = budgets.table if budgets.renewed else budgets.changed
+        for budget in budgets.seen_by("", keys):
             for cap in budget.spec.caps:
                 self._judge(budget, cap)
 
@@ -101,6 +103,7 @@ class BudgetAlerts(Part):
                 self._judge(budget, shortage.cap, blocks=True)
 
     def _judge(self, budget: Budget, cap: Cap, *, blocks: bool = False) -> None:
+        """End, open or escalate the alert of one cap. ``blocks`` is true if the cap has just stopped a run."""
         account = budget.account(cap)
         most = budget.most(cap)
         key = _key(budget.key, cap)
@@ -118,11 +121,16 @@ class BudgetAlerts(Part):
             if why := _why_ended(was, most, account.opened, spent):
                 self._end(alert, spent, f"{_describe(alert, spent)}: {why}{account.describe_unconfirmed(cap.unit)}")
                 alert = None
-        if not warns or (alert is not None and (alert.exhausted or not exhausted)):
+        if not warns:
             return
+        if alert is not None:
+            has_escalated = exhausted and not alert.exhausted
+            if not has_escalated:
+                return
         targets = self._targets(budget)
         if not targets:
             return
+        earlier_targets = () if alert is None else alert.targets
         self.table[key] = alert = Alert(
             budget=budget.key,
             cap=cap,
@@ -130,9 +138,11 @@ class BudgetAlerts(Part):
             start_ms=account.start_ms,
             end_ms=account.end_ms,
             exhausted=exhausted,
-            targets=tuple(dict.fromkeys((*(alert.targets if alert else ()), *targets))),
+            targets=tuple(dict.fromkeys(earlier_targets + targets)),
         )
-        reason = _describe(alert, spent) + (", and the rest is too little for a run" if blocks and spent < most else "")
+        reason = _describe(alert, spent)
+        if blocks and spent < most:
+            reason += ", and the rest is too little for a run"
         if note := account.describe_unconfirmed(cap.unit):
             reason += f"{note}. {unconfirmed.advise(budget.tenant, account.causes)}"
         self._notify(alert, BUDGET_EXHAUSTED if exhausted else BUDGET_WARNING, spent, reason)
@@ -144,11 +154,15 @@ class BudgetAlerts(Part):
     def _targets(self, budget: Budget) -> tuple[str, ...]:
         tenant = budget.tenant
         spenders = self._budgets.spenders[budget.key]
-        defaults = (scope.hooks.on_missed for each in (tenant, "") if (scope := self._notifier.scopes.get(each)))
+        scopes = self._notifier.scopes
+        defaults = [scopes[owner].hooks.on_missed for owner in (tenant, "") if owner in scopes]
         for target in (budget.spec.notify, *defaults):
+            if not target:
+                continue
             is_own_cause = len(spenders) == 1 and (tenant, target) in spenders
             # A fleet budget has no tenant in which a job could be triggered.
-            if target and (not is_job(target) or (tenant and not is_own_cause)):
+            may_trigger = bool(tenant) and not is_own_cause
+            if not is_job(target) or may_trigger:
                 return (target,)
         if not tenant:
             return ()
@@ -174,7 +188,8 @@ class BudgetAlerts(Part):
             spent=spent,
             cap=alert.cap.amount,
         )
-        if (budget := self._budgets.table.get(alert.budget)) is not None:
+        budget = self._budgets.table.get(alert.budget)
+        if budget is not None:
             notification = replace(notification, owner=budget.spec.owner, runbook_url=budget.spec.runbook_url)
         for target in alert.targets:
             self._notifier.add(replace(notification, target=target))
@@ -188,7 +203,8 @@ def _why_ended(alert: Alert, most: int, opened: int, spent: int) -> str:
     """Return why the alert no longer applies to a cap of ``most`` in the window ``opened``, or "" if it does."""
     if opened != alert.opened:
         return "a new window has started"
-    if most > alert.cap.amount and spent * 100 < most * (100 if alert.exhausted else WARNING_PERCENT):
+    mark_percent = 100 if alert.exhausted else WARNING_PERCENT
+    if most > alert.cap.amount and spent * 100 < most * mark_percent:
         return "the cap was raised"
     return "costs were corrected" if spent * 100 < most * RECOVERY_PERCENT else ""
 

@@ -77,7 +77,7 @@ class Notification(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     times: Annotated[int, Since(Feature.ALERTS)] = 1
     times_sent: Annotated[int, Since(Feature.ALERTS)] = 0
     takes_repeats: Annotated[bool, Since(Feature.ALERTS)] = False
-    # The receiver has asked for no message before this cluster time..
+    # The receiver has asked for no message before this cluster time.
     quiet_ms: Annotated[int, Since(Feature.ALERTS)] = 0
     # Identifies an alert that several jobs share, by when it was opened.
     shared_ms: Annotated[int, Since(Feature.ALERTS)] = 0
@@ -94,7 +94,10 @@ class Notification(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
     @property
     def alert(self) -> Alert:
-        return self.subject, (self.ends or self.what) if self.budget or self.is_review else ""
+        if self.budget or self.is_review:
+            opened_by = self.ends or self.what
+            return self.subject, opened_by
+        return self.subject, ""
 
     @property
     def is_review(self) -> bool:

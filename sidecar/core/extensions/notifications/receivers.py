@@ -37,7 +37,9 @@ def receiver_of(target: str) -> Receiver:
         return Receiver.GENERIC
     if name := option_of(target, "format"):
         return _NAMED.get(name, Receiver.GENERIC)
-    address = target.partition("#")[0].partition("?")[0].partition("://")[2]
+    without_fragment, _, _ = target.partition("#")
+    without_query, _, _ = without_fragment.partition("?")
+    _, _, address = without_query.partition("://")
     host, *path = address.lower().rstrip("/").split("/")
     host = host.removesuffix(":443")
     if host in _SLACK_HOSTS and path[:1] == ["services"]:
@@ -45,22 +47,32 @@ def receiver_of(target: str) -> Receiver:
     # A further segment after the id and the token, such as /github, selects another format.
     if host.removeprefix("ptb.").removeprefix("canary.") in _DISCORD_HOSTS and path[-3:-2] == ["webhooks"]:
         return Receiver.DISCORD
-    if host.endswith(_TEAMS_DOMAINS) or (host in _TEAMS_OLD_HOSTS and path[:1] == ["webhook"]):
+    is_old_teams = host in _TEAMS_OLD_HOSTS and path[:1] == ["webhook"]
+    if host.endswith(_TEAMS_DOMAINS) or is_old_teams:
         return Receiver.TEAMS
     if host in _PAGERDUTY_HOSTS and path == ["v2", "enqueue"]:
         return Receiver.PAGERDUTY
     return Receiver.ALERTMANAGER if path[-3:] == ["api", "v2", "alerts"] else Receiver.GENERIC
 
 
+def _parse_options(url: str) -> dict[str, str]:
+    """Return the options in a URL's fragment. Of several with one name, the first counts."""
+    _, _, fragment = url.partition("#")
+    options: dict[str, str] = {}
+    for option in fragment.split("&"):
+        name, _, value = option.partition("=")
+        options.setdefault(name, value)
+    return options
+
+
 def option_of(url: str, name: str) -> str:
     """Return an option from a fragment such as ``#format=pagerduty&routing_key=KEY``, or "" if it is missing."""
-    options = (each.partition("=") for each in url.partition("#")[2].split("&"))
-    return next((value for key, _, value in options if key == name), "")
+    return _parse_options(url).get(name, "")
 
 
 def has_unknown_options(url: str) -> bool:
     """Return whether the fragment has other content. Released versions accept any fragment, so this is no error."""
-    return any(each.partition("=")[0] not in ("", "format", "routing_key") for each in url.partition("#")[2].split("&"))
+    return any(name not in ("", "format", "routing_key") for name in _parse_options(url))
 
 
 def check_options(url: str) -> str:

@@ -151,8 +151,10 @@ class Notifications(JobListener):
         return found
 
     def notified_late_ms(self, job: Job) -> int | None:
+        if not any(self.of(job)):
+            return None
         trouble = self.troubles.get((job.tenant, job.name))
-        return (trouble.late_ms if trouble is not None else 0) if any(self.of(job)) else None
+        return 0 if trouble is None else trouble.late_ms
 
     def quota(self, tenant: str) -> int:
         """Return the most notifications that a tenant can have. The newest one is always kept."""
@@ -205,7 +207,9 @@ class Notifications(JobListener):
                 self._remove(row)
             else:  # The event was repeated while the message was on its way.
                 self._put(replace(row, times_sent=max(times, row.times_sent), trouble=""))
-        for number in () if command.trouble else command.overtaken:
+        if command.trouble:
+            return self._done_result()
+        for number in command.overtaken:
             row = self.notifications.get(number)
             if row is not None and row.next_ms >= 0:
                 self._put(replace(row, next_ms=-1, takes_repeats=False, trouble=row.trouble or OVERTAKEN))
@@ -213,8 +217,11 @@ class Notifications(JobListener):
 
     def _record_failure(self, row: Notification, trouble: str, retry_after_ms: int = 0, *, gone: bool = False) -> None:
         now_ms = self._context.now_ms
-        next_ms = now_ms + max(retry_after_ms, min(BACKOFF_MAX_MS, BACKOFF_MIN_MS << min(row.tries, 20)))
-        if gone or next_ms > row.created_ms + RETRY_FOR_MS or (row.next_ms < 0 and self._context.has(Feature.ALERTS)):
+        backoff_ms = min(BACKOFF_MAX_MS, BACKOFF_MIN_MS << min(row.tries, 20))
+        next_ms = now_ms + max(retry_after_ms, backoff_ms)
+        is_too_old = next_ms > row.created_ms + RETRY_FOR_MS
+        was_abandoned = row.next_ms < 0 and self._context.has(Feature.ALERTS)
+        if gone or is_too_old or was_abandoned:
             row = replace(row, takes_repeats=False)
             next_ms = -1
         quiet_ms = now_ms + retry_after_ms if retry_after_ms else 0
@@ -264,17 +271,22 @@ class Notifications(JobListener):
 
     def _end_failures(self, key: Key) -> None:
         def has_ended(alert: Notification) -> bool:
+            if alert.approval or alert.is_review:
+                return False
             # A hold from before REVIEW_ALERTS has the alert of a failure.
             about = self._occurrences.table.get((*key, alert.due_ms, alert.sequence))
-            is_hold = alert.is_review or (alert.what == FAILED and about is not None and self._is_held(about))
-            return not (alert.approval or is_hold)
+            is_hold = alert.what == FAILED and about is not None and self._is_held(about)
+            return not is_hold
 
         self._stop_repeats(key, of_review=False)
         if self.alerts.table:
             self._resolve(self.alerts.close(*key, "", has_ended))
 
     def _end_review(self, key: Key) -> None:
-        if (self.alerts.table or self._repeated) and self._longest_held(key) is None:
+        """End the alert about a job's holds, if none is left."""
+        if not self.alerts.table and not self._repeated:
+            return
+        if self._longest_held(key) is None:
             self._stop_repeats(key, of_review=True)
             self._resolve(self.alerts.close(*key, "", lambda alert: alert.is_review))
 
@@ -303,13 +315,15 @@ class Notifications(JobListener):
             return
         # Within one ``since_ms``, the same news is only a reminder (duties/outbox.py). So each alert has its own.
         fresh = Incident(tenant=job.tenant, job=job.name, since_ms=self._context.stamp.wall_ms)
+        oldest = self._longest_held(key) if what == NEEDS_REVIEW else None
         if what == RECOVERED:
             since_ms = self.troubles.pop(key).since_ms
-        elif what == NEEDS_REVIEW and (oldest := self._longest_held(key)):
+        elif oldest is not None:
             self.troubles.setdefault(key, replace(fresh, needs_success=False))
             since_ms = oldest.ended_wall_ms
         else:
-            if not self.troubles.setdefault(key, fresh).needs_success:
+            known = self.troubles.get(key)
+            if known is None or not known.needs_success:
                 self.troubles[key] = fresh
             since_ms = self.troubles[key].since_ms
         targets = {FAILED: hooks.on_failure, NEEDS_REVIEW: hooks.on_failure, RECOVERED: hooks.on_recovery}
@@ -336,7 +350,11 @@ class Notifications(JobListener):
         approval: str = "",
         reason: str = "",
     ) -> None:
-        if not target or (is_job(target) and (target == job.name or (row is not None and _is_by_notification(row)))):
+        if not target:
+            return
+        is_by_notification = row is not None and _is_by_notification(row)
+        could_loop = target == job.name or is_by_notification
+        if is_job(target) and could_loop:
             return
         notification = Notification(
             number=0,
@@ -366,10 +384,11 @@ class Notifications(JobListener):
         receiver = self._jobs.table.get((job.tenant, target))
         if receiver is None or not receiver.spec.protected or job.spec.protected:
             return False
-        own = (*job.spec.hooks, *(policy.notify for policy in (job.spec.approval, job.unapproved) if policy))
-        own += (job.trusted_notify,)
-        scopes = (self.scopes.get(tenant) for tenant in (job.tenant, ""))
-        return target in own and not any(target in scope.hooks for scope in scopes if scope is not None)
+        approvers = [policy.notify for policy in (job.spec.approval, job.unapproved) if policy]
+        is_named_by_job = target in (*job.spec.hooks, *approvers, job.trusted_notify)
+        scopes = [self.scopes[tenant] for tenant in (job.tenant, "") if tenant in self.scopes]
+        is_default = any(target in scope.hooks for scope in scopes)
+        return is_named_by_job and not is_default
 
     def on_job_removed(self, key: Key) -> None:
         self.troubles.pop(key, None)
@@ -382,13 +401,16 @@ class Notifications(JobListener):
     def add(self, row: Notification) -> None:
         """Queue a notification under the next number, or count it in a pending one."""
         receiver = receiver_of(row.target) if self._context.has(Feature.ALERTS) else Receiver.GENERIC
-        if row.is_ending and receiver in PAGERS and (self._end_alerts(row) or row.budget):
-            return
-        if receiver in PAGERS and not row.is_ending:
+        if receiver in PAGERS and row.is_ending:
+            has_reached_target = self._end_alerts(row)
+            if has_reached_target or row.budget:
+                return
+        elif receiver in PAGERS:
             self._last += 1
             row, evicted = self.alerts.open(replace(row, number=self._last, created_ms=self._context.now_ms))
             self._resolve(evicted)
-        if receiver is not Receiver.GENERIC and row.job and not (row.is_ending or row.approval):
+        is_problem_of_job = bool(row.job) and not row.is_ending and not row.approval
+        if is_problem_of_job and receiver is not Receiver.GENERIC:
             row = replace(row, takes_repeats=True)
             number = self._repeated.get((row.tenant, row.job), {}).get((row.target, row.what))
             if number is not None:
@@ -440,7 +462,8 @@ class Notifications(JobListener):
         self._put(replace(row, number=self._last, created_ms=now_ms, next_ms=-1 if row.next_ms < 0 else now_ms))
 
     def _put(self, row: Notification) -> None:
-        self.notifications[row.number] = self.outboxes.setdefault(row.tenant, {})[row.number] = row
+        self.notifications[row.number] = row
+        self.outboxes.setdefault(row.tenant, {})[row.number] = row
         if row.takes_repeats:
             self._repeated.setdefault((row.tenant, row.job), {})[row.target, row.what] = row.number
         else:
@@ -462,9 +485,11 @@ class Notifications(JobListener):
             if len(self.outboxes.get(tenant, ())) >= self.quota(tenant):
                 rows = self.outboxes[tenant].values()
                 expendable = (row for row in islice(rows, SPARED_MAX) if not _is_pending_resolve(row))
-                self._remove(next(expendable, next(iter(rows))))
+                oldest = next(iter(rows))
+                self._remove(next(expendable, oldest))
         elif len(self.notifications) >= NOTIFICATIONS_MAX:
-            ((largest, _),) = Counter(row.tenant for row in self.notifications.values()).most_common(1)
+            counts = Counter(row.tenant for row in self.notifications.values())
+            largest, _ = counts.most_common(1)[0]
             self._remove(next(iter(self.outboxes[largest].values())))
 
     def remove_expired(self, *, is_tick: bool) -> None:
@@ -487,4 +512,7 @@ def _is_pending_resolve(row: Notification) -> bool:
 
 def _is_by_notification(row: Occurrence) -> bool:
     """Return whether a notification triggered the occurrence. A caller that types that name also has an identity."""
-    return bool(row.steps) and row.steps[0].actor == BY_HOOK and not row.steps[0].identity
+    if not row.steps:
+        return False
+    created = row.steps[0]
+    return created.actor == BY_HOOK and not created.identity

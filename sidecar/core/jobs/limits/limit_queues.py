@@ -98,7 +98,8 @@ class LimitQueues(Part):
             )
         self._add(LimitWaiter(command, self._priority(command), now_ms + command.wait_max_ms))
         self._serve(command.name, key)
-        if key not in self._table:
+        was_granted = key not in self._table
+        if was_granted:
             return Done(revision=self._context.revision)
         if command.wait_max_ms and self._waiting[command.tenant] <= WAITING_MAX:
             return LimitQueued()
@@ -107,13 +108,16 @@ class LimitQueues(Part):
         return _limit_reached(command, f"limit {command.name} has no room for this: {why}", STEP_MS)
 
     def leave(self, command: LeaveLimit) -> Done:
-        if (key := (command.tenant, command.request)) in self._table:
+        key = (command.tenant, command.request)
+        if key in self._table:
             self._end(key, "cancelled")
         return Done(revision=self._context.revision)
 
     def _priority(self, command: TakeFromLimit) -> int:
         run = self._runs.table.get(command.run)
-        job = self._jobs.table.get((run.tenant, run.job)) if run and run.tenant == command.tenant else None
+        if run is None or run.tenant != command.tenant:
+            return command.priority
+        job = self._jobs.table.get((run.tenant, run.job))
         return command.priority if job is None else job.spec.priority
 
     def _serve(self, name: str, asking: Key | None = None) -> None:
@@ -146,13 +150,16 @@ class LimitQueues(Part):
         taken = limits.taken_by_tenants(name)
         for tenant, queue in self._queues[name].items():
             _, arrival, key = next(iter(queue))
-            if (at_ms := limits.fits_ms(tenant, self._table[key].wants)) > now_ms:
+            at_ms = limits.fits_ms(tenant, self._table[key].wants)
+            if at_ms > now_ms:
                 later_ms.append(at_ms)
             else:
                 ready.append((taken.get(tenant, 0), arrival, key))
         if ready:
-            key = min(ready)[-1]
-            if (at_ms := limits.fits_ms("", self._table[key].wants)) <= now_ms:
+            # Of the tenants that their own limits admit, the one that has taken the least asks the fleet's limit.
+            _, _, key = min(ready)
+            at_ms = limits.fits_ms("", self._table[key].wants)
+            if at_ms <= now_ms:
                 return key, now_ms
             later_ms.append(at_ms)
         return None, min(later_ms)
@@ -168,16 +175,18 @@ class LimitQueues(Part):
 
     def _end(self, key: Key, cause: str) -> None:
         name = self._table[key].wants.name
-        asked = RequestKey(key[0], "", key[1])
+        tenant, request = key
+        asked = RequestKey(tenant, "", request)
         self._remove(key)
-        revision = self._context.emit(Kind.LIMIT_WAIT_ENDED, key[0], name, waiter=waiter_of(*key), cause=cause)
+        revision = self._context.emit(Kind.LIMIT_WAIT_ENDED, tenant, name, waiter=waiter_of(*key), cause=cause)
         if cause == GRANTED:
             self._requests.amend(asked, Done(revision=revision))
         else:
             self._requests.forget(asked)
 
     def _add(self, row: LimitWaiter) -> None:
-        tenant, _ = key = (row.wants.tenant, row.wants.request)
+        tenant = row.wants.tenant
+        key = (tenant, row.wants.request)
         self._table[key] = row
         self._entries[key] = (-row.priority, next(self._arrivals), key)
         self._queues.setdefault(row.wants.name, {}).setdefault(tenant, Sorted()).add(self._entries[key])

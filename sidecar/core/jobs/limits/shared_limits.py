@@ -23,6 +23,7 @@ Rules
 from __future__ import annotations
 
 from abc import abstractmethod
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Annotated, Protocol
 
@@ -130,7 +131,8 @@ class SharedLimits(Part):
     def set(self, command: SetSharedLimit) -> Done | Rejected:
         """Create or change a limit. Remove it if it has no maximums, no trusted tenants and no hold."""
         key = (command.tenant, command.name)
-        if (refusal := self.refusal_of([command])) is not None:
+        refusal = self.refusal_of([command])
+        if refusal is not None:
             return refusal
         row = self.table.get(key) or SharedLimit(tenant=command.tenant, name=command.name)
         self._put(
@@ -151,13 +153,15 @@ class SharedLimits(Part):
 
     def refusal_of(self, commands: Sequence[SetSharedLimit]) -> Rejected | None:
         """Return a rejection if setting all of these limits would exceed a tenant's number of limits."""
-        counted = (
-            key
-            for key, row in self.table.items()
-            if row.is_configured or not self._context.has(Feature.TENANT_ISOLATION)
-        )
-        tenants = [tenant for tenant, _ in dict.fromkeys([*counted, *((c.tenant, c.name) for c in commands)])]
-        return _full() if any(tenants.count(each.tenant) > SHARED_LIMITS_MAX for each in commands) else None
+        keys = list(self.table)
+        if self._context.has(Feature.TENANT_ISOLATION):
+            # An agent's hold creates a row too, which must not keep an operator from setting a limit.
+            keys = [key for key in keys if self.table[key].is_configured]
+        keys += [(each.tenant, each.name) for each in commands]
+        counts = Counter(tenant for tenant, _ in dict.fromkeys(keys))
+        if any(counts[each.tenant] > SHARED_LIMITS_MAX for each in commands):
+            return _full()
+        return None
 
     def hold(self, command: HoldSharedLimit) -> Done | Rejected:
         """Block a limit for some time (a hold), or lift the block.
@@ -165,17 +169,25 @@ class SharedLimits(Part):
         An operator's hold affects only the named limit. An agent's hold may also block the fleet limit of the same
         name.
         """
-        hold = self._hold if command.actor or not command.for_ms else self.hold_for
+        is_agents_hold = command.for_ms > 0 and not command.actor
+        hold = self.hold_for if is_agents_hold else self._hold
         key = (command.tenant, command.name)
+        if refusal := hold(key, command.for_ms, command.held_by, command.reason, command.identity):
+            return refusal
+        if command.for_ms:
+            self._note_operator_hold(key, command)
+        return Done(revision=self._context.revision)
+
+    def _note_operator_hold(self, key: Key, command: HoldSharedLimit) -> None:
+        """Record an operator's hold separately, so that an agent's longer hold cannot hide it."""
         by = self._context.by
-        refusal = hold(key, command.for_ms, command.held_by, command.reason, command.identity)
-        if refusal is None and command.for_ms and self._context.caller_identity and by and by.role >= Role.OPERATOR:
-            row = self.table[key]
-            until_ms = self._context.now_ms + command.for_ms
-            if row.operator_hold is None or until_ms > row.operator_hold.until_ms:
-                placed = OperatorHold(until_ms, by.identity, command.held_by, command.reason)
-                self.table[key] = replace(row, operator_hold=placed)
-        return refusal or Done(revision=self._context.revision)
+        if by is None or by.role < Role.OPERATOR or not self._context.caller_identity:
+            return
+        row = self.table[key]
+        until_ms = self._context.now_ms + command.for_ms
+        if row.operator_hold is None or until_ms > row.operator_hold.until_ms:
+            placed = OperatorHold(until_ms, by.identity, command.held_by, command.reason)
+            self.table[key] = replace(row, operator_hold=placed)
 
     def hold_for(self, key: Key, for_ms: int, by: str, reason: str, identity: str = "") -> Rejected | None:
         """Block a tenant's limit for ``for_ms`` on behalf of an agent.
@@ -186,28 +198,33 @@ class SharedLimits(Part):
         tenant, name = key
         refusal = self._hold(key, for_ms, by, reason, identity)
         fleet = self.table.get(("", name))
-        if fleet is not None and (tenant in fleet.trusted or EVERY_TENANT in fleet.trusted):
+        trusted = () if fleet is None else fleet.trusted
+        if tenant in trusted or EVERY_TENANT in trusted:
             by = f"tenant {tenant}"
-            return self._hold(
-                ("", name), for_ms, by, "too many requests", by if self._context.has(Feature.AUTHORS) else ""
-            )
+            identity = by if self._context.has(Feature.AUTHORS) else ""
+            return self._hold(("", name), for_ms, by, "too many requests", identity)
         return refusal
 
     def _hold(self, key: Key, for_ms: int, by: str, reason: str, identity: str) -> Rejected | None:
         row = self._row(key)
         if isinstance(row, Rejected):
             return row
-        until_ms = self._context.now_ms + for_ms if for_ms else 0
-        if not for_ms or until_ms > row.held_until_ms:
+        is_lifted = not for_ms
+        until_ms = 0 if is_lifted else self._context.now_ms + for_ms
+        if is_lifted or until_ms > row.held_until_ms:
             row = replace(row, held_until_ms=until_ms, held_by=by, held_identity=identity, held_reason=reason)
-            self._put(replace(row, returned=0, operator_hold=row.operator_hold if for_ms else None))
+            operator_hold = None if is_lifted else row.operator_hold
+            self._put(replace(row, returned=0, operator_hold=operator_hold))
         return None
 
     def _row(self, key: Key) -> SharedLimit | Rejected:
-        row = self.table.get(key)
-        if row is None and sum(tenant == key[0] for tenant, _ in self.table) >= SHARED_LIMITS_MAX:
+        """Return the limit's row, or a new one if the tenant has capacity for it."""
+        if key in self.table:
+            return self.table[key]
+        tenant, name = key
+        if sum(owner == tenant for owner, _ in self.table) >= SHARED_LIMITS_MAX:
             return _full()
-        return row or SharedLimit(tenant=key[0], name=key[1])
+        return SharedLimit(tenant=tenant, name=name)
 
     def _put(self, row: SharedLimit) -> None:
         key = (row.tenant, row.name)
@@ -245,7 +262,8 @@ class SharedLimits(Part):
         if row is None or self.oversize_reason(wants):
             return now_ms
         requests_ms = _fits_ms(row.requested, row.requests_max, wants.requests, now_ms)
-        return max(_ramp_admits_ms(row), requests_ms, _fits_ms(row.spent, row.tokens_max, wants.tokens, now_ms))
+        tokens_ms = _fits_ms(row.spent, row.tokens_max, wants.tokens, now_ms)
+        return max(_ramp_admits_ms(row), requests_ms, tokens_ms)
 
     def take(self, wants: TakeFromLimit) -> None:
         """Count a granted request against the tenant's and the fleet's limit."""
@@ -362,14 +380,20 @@ def _taken_with(fleet: SharedLimit, wants: TakeFromLimit, step: int) -> tuple[tu
     The request counts as the fraction of the limit that it uses, in requests or in model tokens, whichever is larger.
     """
     asked = ((wants.requests, fleet.requests_max), (wants.tokens, fleet.tokens_max))
-    part = max([1, *(amount * WHOLE // most for amount, most in asked if most)])
-    taken = {tenant: used for tenant, used in fleet.taken_by if used[-1][0] > step - WINDOW_STEPS}
+    fractions = [amount * WHOLE // most for amount, most in asked if most]
+    part = max([1, *fractions])
+    taken = {}
+    for tenant, used in fleet.taken_by:
+        last_step, _ = used[-1]
+        if last_step > step - WINDOW_STEPS:
+            taken[tenant] = used
     taken[wants.tenant] = _add_usage(taken.get(wants.tenant, ()), step, part)
     return tuple(taken.items())
 
 
 def _step_max(most: int) -> int:
-    return -(-most * STEP_MS // MINUTE_MS)
+    """Return one step's part of a per-minute maximum, rounded up."""
+    return (most * STEP_MS + MINUTE_MS - 1) // MINUTE_MS
 
 
 def _ramp_admits_ms(row: SharedLimit) -> int:
@@ -377,7 +401,10 @@ def _ramp_admits_ms(row: SharedLimit) -> int:
 
     The limit ramps up: it admits one in the first second, two in the next, then four, and so on.
     """
-    return row.held_until_ms + 1_000 * ((row.returned + 1).bit_length() - 1) if row.held_until_ms else 0
+    if not row.held_until_ms:
+        return 0
+    doublings = (row.returned + 1).bit_length() - 1
+    return row.held_until_ms + 1_000 * doublings
 
 
 def _fits_ms(used: Used, most: int, amount: int, now_ms: int) -> int:
@@ -394,6 +421,12 @@ def _fits_ms(used: Used, most: int, amount: int, now_ms: int) -> int:
 
 
 def _add_usage(used: Used, step: int, amount: int) -> Used:
-    if used and used[-1][0] == step:
-        return (*used[:-1], (step, used[-1][1] + amount))
-    return (*(each for each in used if each[0] > step - WINDOW_STEPS), (step, amount)) if amount else used
+    """Return ``used`` with an amount added in ``step``. A new step drops those that have left the window."""
+    if not amount:
+        return used
+    if used:
+        last_step, last_amount = used[-1]
+        if last_step == step:
+            return (*used[:-1], (step, last_amount + amount))
+    recent = [(earlier, count) for earlier, count in used if earlier > step - WINDOW_STEPS]
+    return (*recent, (step, amount))

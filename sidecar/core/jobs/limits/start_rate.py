@@ -39,35 +39,44 @@ class StartRate(Part):
         """Return how many runs of this tenant may start now."""
         step = self._context.now_ms // STEP_MS
         left = self._left_at(step)
-        if left <= 0 and tenant and self._reserve() and self._tenants.has_been_quiet(tenant):
+        if left > 0:
+            return left
+        may_use_reserve = bool(tenant) and self._reserve() > 0 and self._tenants.has_been_quiet(tenant)
+        if may_use_reserve:
             left = self._context.limits.starts_per_second_max - self._in_window(step)
         return max(0, left)
 
     def count_start(self) -> None:
         """Count a run that starts now."""
         step = self._context.now_ms // STEP_MS
-        if self.started and self.started[-1][0] == step:
-            self.started[-1] = (step, self.started[-1][1] + 1)
-        else:
-            self.started = [each for each in self.started if each[0] > step - WINDOW_STEPS]
-            self.started.append((step, 1))
+        if self.started:
+            last_step, count = self.started[-1]
+            if last_step == step:
+                self.started[-1] = (step, count + 1)
+                return
+        self.started = [(earlier, count) for earlier, count in self.started if earlier > step - WINDOW_STEPS]
+        self.started.append((step, 1))
 
     def next_ms(self) -> int:
         """Return the next cluster time at which a run may start. Call this only when no run may start now."""
         step = self._context.now_ms // STEP_MS
-        later = range(step + 1, step + WINDOW_STEPS)
-        return STEP_MS * next((each for each in later if self._left_at(each) > 0), step + WINDOW_STEPS)
+        for later in range(step + 1, step + WINDOW_STEPS):
+            if self._left_at(later) > 0:
+                return later * STEP_MS
+        return (step + WINDOW_STEPS) * STEP_MS
 
     def _left_at(self, step: int) -> int:
         """Return how many runs may start in the time step ``step``, assuming that no more runs start until then."""
         per_second = self._context.limits.starts_per_second_max - self._reserve()
         in_step = dict(self.started).get(step, 0)
-        return min(-(-per_second * STEP_MS // 1_000) - in_step, per_second - self._in_window(step))
+        per_step = (per_second * STEP_MS + 999) // 1_000  # rounded up
+        return min(per_step - in_step, per_second - self._in_window(step))
 
     def _in_window(self, step: int) -> int:
         return sum([count for each, count in self.started if each > step - WINDOW_STEPS])
 
     def _reserve(self) -> int:
+        """Return the starts per second that are kept for tenants that have not started a run recently."""
         limit = self._context.limits.starts_per_second_max
         shared = self._tenants.fairness_enabled and len(self._tenants.usage["jobs"].used) > 1
         return max(1, limit // 10) if shared and limit > 1 else 0

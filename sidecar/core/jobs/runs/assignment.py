@@ -20,6 +20,8 @@ import heapq
 from collections.abc import Callable, Container, Iterable
 from typing import NamedTuple
 
+import msgspec
+
 from sidecar.core.coordination.sessions import Session, Sessions
 from sidecar.core.coordination.tenants import Tenants
 from sidecar.core.jobs.jobs import Job, Jobs
@@ -44,10 +46,17 @@ class Head(NamedTuple):
     sequence: int
 
 
-# What an occurrence requires of a worker: the job's selector, the job's canary rule, whether the worker must be a
-# canary, the names of the shared limits, whether the worker's client must form plain keys, and whether it must follow
-# recorded paths.
-Demand = tuple[tuple[tuple[str, tuple[str, ...]], ...], Canary | None, bool, tuple[str, ...], bool, bool]
+class Demand(msgspec.Struct, frozen=True, gc=False):
+    """The requirements that an occurrence has of a worker."""
+
+    selector: tuple[tuple[str, tuple[str, ...]], ...]
+    canary: Canary | None  # the job's rollout
+    needs_canary: bool
+    limits: tuple[str, ...]  # the names of the shared limits
+    needs_plain_keys: bool
+    needs_paths: bool
+
+
 # The sort key of a worker with a free slot: its load, the revision of its last assignment, and its session id. The
 # worker with the smallest key gets the next run.
 Free = tuple[int, int, str]
@@ -86,22 +95,27 @@ class Groups:
 
     def add(self, key: GroupKey) -> Group:
         group = self.table[key] = Group(key)
-        for pattern in key[1]:
+        tenant, patterns = key
+        for pattern in patterns:
             if pattern.endswith("*"):
-                self._prefix.setdefault((key[0], pattern[:-1]), {})[key] = group
-                lengths = self._lengths.setdefault(key[0], {})
-                lengths[len(pattern) - 1] = lengths.get(len(pattern) - 1, 0) + 1
+                prefix = pattern[:-1]
+                self._prefix.setdefault((tenant, prefix), {})[key] = group
+                lengths = self._lengths.setdefault(tenant, {})
+                lengths[len(prefix)] = lengths.get(len(prefix), 0) + 1
             else:
-                self._exact.setdefault((key[0], pattern), {})[key] = group
+                self._exact.setdefault((tenant, pattern), {})[key] = group
         return group
 
     def remove(self, key: GroupKey) -> None:
         del self.table[key]
-        for pattern in key[1]:
-            table, name = (self._prefix, pattern[:-1]) if pattern.endswith("*") else (self._exact, pattern)
-            unindex(table, (key[0], name), key)
+        tenant, patterns = key
+        for pattern in patterns:
             if pattern.endswith("*"):
-                self._drop_length(key[0], len(name))
+                prefix = pattern[:-1]
+                unindex(self._prefix, (tenant, prefix), key)
+                self._drop_length(tenant, len(prefix))
+            else:
+                unindex(self._exact, (tenant, pattern), key)
 
     def _drop_length(self, tenant: str, length: int) -> None:
         lengths = self._lengths[tenant]
@@ -177,13 +191,15 @@ class Assignment:
                 self._dirty[(group.key, demand)] = None
 
     def _list_free(self, session: str) -> bool:
+        """Add a worker to its group's free workers. Return False if it has no free slot."""
         group = self._group_of.get(session)
         free = self._free(session)
         if group is None or free is None:
             return False
         heapq.heappush(group.free, free)
         if len(group.free) > 2 * len(group.members) + _SLACK:
-            listed = [position for member in group.members if (position := self._free(member)) is not None]
+            # Most entries are stale, so rebuild the heap.
+            listed = [rank for rank in map(self._free, group.members) if rank is not None]
             heapq.heapify(listed)
             group.free = listed
         return True
@@ -204,13 +220,13 @@ class Assignment:
     def _ready_jobs(self, key: GroupKey) -> Iterable[JobIndex]:
         by_job = self._occurrences.by_job
         found = dict[Key, JobIndex]()
-        for pattern in key[1]:
+        tenant, patterns = key
+        for pattern in patterns:
             if pattern.endswith("*"):
-                found.update(
-                    (each, by_job[each]) for each in self._occurrences.ready_order.after(key[0], pattern[:-1], "")
-                )
-            elif (key[0], pattern) in by_job:
-                found[(key[0], pattern)] = by_job[(key[0], pattern)]
+                for job in self._occurrences.ready_order.after(tenant, pattern[:-1], ""):
+                    found[job] = by_job[job]
+            elif (tenant, pattern) in by_job:
+                found[tenant, pattern] = by_job[tenant, pattern]
         return found.values()
 
     # ---- queues ------------------------------------------------------------------------------------------------------
@@ -225,10 +241,11 @@ class Assignment:
             return
         for lane in LANES:
             positions = index.ready.get(lane)
-            if positions and self._occurrences.may_start(index, lane[0]):
+            retrying, canary = lane
+            if positions and self._occurrences.may_start(index, retrying):
                 _, _, due_ms, sequence = positions[0]
                 row = self._occurrences.table[(*index.key, due_ms, sequence)]
-                demand = demand_of(job, lane[1], row.needs_plain_keys, row.needs_paths)
+                demand = demand_of(job, canary, row.needs_plain_keys, row.needs_paths)
                 yield _head_of(row, job), demand
 
     def _of(self, head: Head) -> Occurrence:
@@ -256,7 +273,8 @@ class Assignment:
             return None
         if demand_of(job, row.canary, row.needs_plain_keys, row.needs_paths) != demand:
             return None
-        return row if self._occurrences.may_start(index, lane[0]) else None
+        retrying, _ = lane
+        return row if self._occurrences.may_start(index, retrying) else None
 
     def _clear_stale(self, group: Group, demand: Demand) -> None:
         queue = group.queues.get(demand, [])
@@ -271,14 +289,17 @@ class Assignment:
         best: Head | None = None
         for demand in list(group.queues):
             head = self._head(group, demand)
-            if head is None or self._limits.blocking_limit(group.key[0], demand[3]) is not None:
+            if head is None or self._limits.blocking_limit(head.tenant, demand.limits) is not None:
                 continue
-            if (best is None or head < best) and self._can_run(session, demand):
+            is_earlier = best is None or head < best
+            if is_earlier and self._can_run(session, demand):
                 best = head
         return best
 
     def _can_run(self, session: Session, demand: Demand) -> bool:
-        return fits(session, demand) and (not demand[5] or self._follows_paths(session.session))
+        if demand.needs_paths and not self._follows_paths(session.session):
+            return False
+        return fits(session, demand)
 
     def _head(self, group: Group, demand: Demand) -> Head | None:
         """Return the first valid entry of a queue, and discard the stale entries before it."""
@@ -328,23 +349,23 @@ class Assignment:
         just_checked = None
         while self._candidates:
             turn, head, count, key = self._candidates[0]
-            if self._candidate_of.get(key) == head:
-                now = self._turn(head.tenant)
-                # The tenant has started a run since this entry was added, so move the entry back to the tenant's new
-                # turn.
-                if now > turn:
-                    heapq.heapreplace(self._candidates, (now, head, count, key))
-                    continue
-                row = self._of(head) if head is just_checked else self._row(head, key[1])
-                worker = None if row is None or self._is_limited(key) else self._worker_for(row, key[1])
-                if row is not None and worker is not None:
+            if self._candidate_of.get(key) != head:  # The queue has a newer entry.
+                heapq.heappop(self._candidates)
+                continue
+            current_turn = self._turn(head.tenant)
+            if current_turn > turn:  # The tenant has started a run since, so the entry moves back.
+                heapq.heapreplace(self._candidates, (current_turn, head, count, key))
+                continue
+            _, demand = key
+            row = self._of(head) if head is just_checked else self._row(head, demand)
+            if row is not None and not self._is_limited(key):
+                worker = self._worker_for(row, demand)
+                if worker is not None:
                     return row, worker
-                del self._candidate_of[key]
-                if row is None:
-                    heapq.heappop(self._candidates)
-                    just_checked = self._nominate(key)
-                    continue
+            del self._candidate_of[key]
             heapq.heappop(self._candidates)
+            if row is None:  # The entry was stale, so the next one of its queue may be able to start.
+                just_checked = self._nominate(key)
         return None
 
     def _is_limited(self, key: QueueKey) -> bool:
@@ -353,15 +374,16 @@ class Assignment:
         A blocked queue is remembered in ``_limited``, so that it is checked again when the limit has capacity.
         """
         (tenant, _), demand = key
-        limit = self._limits.blocking_limit(tenant, demand[3])
+        limit = self._limits.blocking_limit(tenant, demand.limits)
         if limit is not None:
             self._limited.setdefault(self._limits.watch(limit), {})[key] = None
         return limit is not None
 
     def _nominate(self, key: QueueKey) -> Head | None:
         """Add the first entry of a queue to the candidates for the next start, and return that entry."""
-        group = self.groups.table.get(key[0])
-        head = None if group is None else self._head(group, key[1])
+        group_key, demand = key
+        group = self.groups.table.get(group_key)
+        head = None if group is None else self._head(group, demand)
         if head is not None and self._candidate_of.get(key) != head:
             self._candidate_of[key] = head
             self._count += 1  # a unique tie-breaker, so that the heap never compares queue keys
@@ -398,17 +420,24 @@ class Assignment:
                 self._no_free_worker[(group.key, demand)] = None
             elif best is None or free < best:
                 best = free
-        return None if best is None else self._session(best[2])
+        if best is None:
+            return None
+        _, _, session_id = best
+        return self._session(session_id)
 
     def _first_free(self, group: Group, demand: Demand) -> Free | None:
+        """Return the group's least busy worker that meets the demand, and discard the stale entries before it."""
         passed: list[Free] = []
         found: Free | None = None
         while group.free and found is None:
             free = group.free[0]
-            session = self._session(free[2])
-            if session is None or free[2] not in group.members or self._free(free[2]) != free:
+            _, _, session_id = free
+            session = self._session(session_id)
+            if session is None or session_id not in group.members or self._free(session_id) != free:
                 heapq.heappop(group.free)
-            elif self._can_run(session, demand) and not (demand[4] and session.session in self._outdated):
+                continue
+            is_too_old = demand.needs_plain_keys and session_id in self._outdated
+            if self._can_run(session, demand) and not is_too_old:
                 found = free
             else:
                 passed.append(heapq.heappop(group.free))
@@ -439,16 +468,19 @@ class Assignment:
 
         ``canary`` selects the canary workers (True), the other workers (False), or both (None).
         """
-        demands = [demand_of(job, each) for each in (False, True) if canary in (None, each)]
-        return [
-            member
-            for group in self.groups.serving(job.tenant, job.name)
-            for member in group.members
-            if (session := self._session(member)) is not None and any(fits(session, demand) for demand in demands)
-        ]
+        kinds = (False, True) if canary is None else (canary,)
+        demands = [demand_of(job, is_canary) for is_canary in kinds]
+        found = []
+        for group in self.groups.serving(job.tenant, job.name):
+            for member in group.members:
+                session = self._session(member)
+                if session is not None and any(fits(session, demand) for demand in demands):
+                    found.append(member)
+        return found
 
 
 def _head_of(row: Occurrence, job: Job) -> Head:
+    # Each start sends a job to the back of the queue, so that its backlog cannot starve other jobs.
     turn = max((row.ready_ms, 0), job.last_start)
     return Head(-row.priority, turn, row.ready_ms, row.due_ms, row.tenant, row.job, row.sequence)
 
@@ -460,7 +492,7 @@ def needed_limits(job: Job) -> tuple[str, ...]:
 
 
 def demand_of(job: Job, canary: bool, plain_keys: bool = False, paths: bool = False) -> Demand:
-    return (job.spec.selector, job.spec.canary, canary, needed_limits(job), plain_keys, paths)
+    return Demand(job.spec.selector, job.spec.canary, canary, needed_limits(job), plain_keys, paths)
 
 
 def fits(session: Session, demand: Demand) -> bool:
@@ -468,10 +500,13 @@ def fits(session: Session, demand: Demand) -> bool:
 
     If the job has a canary rollout, canary occurrences need a canary worker, and the others need a non-canary worker.
     """
-    selector, canary, wanted = demand[:3]
-    if canary is not None and ((canary.label, canary.value) in session.labels) != wanted:
-        return False
-    return not selector or all(_attribute(session, key) in values for key, values in selector)
+    if demand.canary is not None:
+        is_canary = (demand.canary.label, demand.canary.value) in session.labels
+        if is_canary != demand.needs_canary:
+            return False
+    if not demand.selector:
+        return True
+    return all(_attribute(session, key) in values for key, values in demand.selector)
 
 
 def _attribute(session: Session, key: str) -> str | None:

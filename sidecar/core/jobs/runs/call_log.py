@@ -41,11 +41,12 @@ CALLS = Table(39, list[LoggedCall], since=Feature.CALL_REPORTS)
 class _Calls:
     """The calls of one occurrence, by attempt and number."""
 
-    __slots__ = ("key", "rank", "rows", "size")
+    __slots__ = ("key", "rank", "rows", "size", "tenant")
 
     def __init__(self, key: OccurrenceKey, *, succeeded: bool) -> None:
         self.key = key
-        self.rank = (not succeeded, key[2], key)
+        self.tenant = key[0]
+        self.rank = _eviction_rank(key, succeeded=succeeded)
         self.size = 0
         self.rows: dict[tuple[int, int], LoggedCall] = {}
 
@@ -83,13 +84,16 @@ class CallLog(JobListener):
             self._shrink(self._table[key])
         while self._total > self._context.limits.step_bytes_max // STEP_BYTES_PART:
             _, largest = max((used, tenant) for tenant, used in self._used.items())
-            self.on_occurrence_removed(next(iter(self._ranked[largest]))[2])
+            _, _, evicted = next(iter(self._ranked[largest]))
+            self.on_occurrence_removed(evicted)
         return Done(revision=self._context.revision)
 
     def on_occurrence_ended(self, row: Occurrence) -> None:
-        if _is_all_done(row) and (calls := self._table.get(row_key(row))):
+        if not _is_all_done(row):
+            return
+        if calls := self._table.get(row_key(row)):
             self._ranked[row.tenant].remove(calls.rank)
-            calls.rank = (False, *calls.rank[1:])
+            calls.rank = _eviction_rank(calls.key, succeeded=True)
             self._ranked[row.tenant].add(calls.rank)
 
     def on_occurrence_resolved(self, row: Occurrence) -> None:
@@ -97,20 +101,25 @@ class CallLog(JobListener):
             self.on_occurrence_ended(row)
 
     def on_occurrence_removed(self, key: OccurrenceKey) -> None:
-        if (calls := self._table.pop(key, None)) is not None:
+        calls = self._table.pop(key, None)
+        if calls is not None:
             self._grow(calls, -calls.size)
-            self._ranked[key[0]].remove(calls.rank)
-            if not self._ranked[key[0]]:
-                del self._ranked[key[0]], self._used[key[0]]
+            self._ranked[calls.tenant].remove(calls.rank)
+            if not self._ranked[calls.tenant]:
+                del self._ranked[calls.tenant], self._used[calls.tenant]
 
     def _put(self, key: OccurrenceKey, attempt: int, call: Call) -> None:
-        if (calls := self._table.get(key)) is None:
+        calls = self._table.get(key)
+        if calls is None:
             succeeded = _is_all_done(self._occurrences.table[key])
             calls = self._table[key] = _Calls(key, succeeded=succeeded)
-            self._ranked.setdefault(key[0], Sorted()).add(calls.rank)
+            self._ranked.setdefault(calls.tenant, Sorted()).add(calls.rank)
         before = calls.rows.get((attempt, call.number))
         calls.rows[attempt, call.number] = LoggedCall(calls.key, attempt, call)
-        self._grow(calls, call.size + (CALL_OVERHEAD_BYTES if before is None else -before.call.size))
+        if before is None:
+            self._grow(calls, CALL_OVERHEAD_BYTES + call.size)
+        else:
+            self._grow(calls, call.size - before.call.size)
 
     def _shrink(self, calls: _Calls) -> None:
         """Free a tenth of an occurrence's space, so that the next reports need not sort its calls again."""
@@ -118,15 +127,23 @@ class CallLog(JobListener):
         for place in sorted(rows, key=lambda place: (_importance(rows[place].call), place)):
             if calls.size <= OCCURRENCE_BYTES_MAX * 9 // 10:
                 return
-            self._grow(calls, -CALL_OVERHEAD_BYTES - rows.pop(place).call.size)
+            dropped = rows.pop(place)
+            self._grow(calls, -CALL_OVERHEAD_BYTES - dropped.call.size)
 
     def _grow(self, calls: _Calls, growth: int) -> None:
         calls.size += growth
-        self._used[calls.key[0]] = self._used.get(calls.key[0], 0) + growth
+        self._used[calls.tenant] = self._used.get(calls.tenant, 0) + growth
         self._total += growth
 
 
+def _eviction_rank(key: OccurrenceKey, *, succeeded: bool) -> tuple[bool, int, OccurrenceKey]:
+    """Return a sort key that puts successes first, and then the oldest due time."""
+    _, _, due_ms, _ = key
+    return (not succeeded, due_ms, key)
+
+
 def _importance(call: Call) -> tuple[bool, bool]:
+    """Return a sort key that puts reused calls first and notices last."""
     return bool(call.notice), call.state is not CallState.REUSED
 
 

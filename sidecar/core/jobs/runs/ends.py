@@ -144,10 +144,12 @@ class RunEnds(JobListener):
         not_kept = command.not_kept
         not_done = len(self.find_not_done(self._runs.occurrence_of(run)))
         resumable = not_done > 0 and self._context.has(Feature.RETRIED_SUCCESSES)
-        growth = len(result) - (0 if resumable else len(self._runs.occurrence_of(run).checkpoint))
-        if len(result) > OUTCOME.high and self._occurrences.free_bytes_for(run.tenant, growth) is not None:
-            not_kept = f"it has {len(result)} bytes, and there is no room"
-            result = b""
+        if len(result) > OUTCOME.high:  # A small result is always stored.
+            freed = 0 if resumable else len(self._runs.occurrence_of(run).checkpoint)
+            refusal = self._occurrences.free_bytes_for(run.tenant, len(result) - freed)
+            if refusal is not None:
+                not_kept = f"it has {len(result)} bytes, and there is no room"
+                result = b""
         if not_kept:
             reason = reasons.write(Why.RESULT_NOT_KEPT, not_kept)
         reason = reasons.add_not_done(reason, not_done)
@@ -184,57 +186,76 @@ class RunEnds(JobListener):
                 in_doubt=command.in_doubt,
                 causes=command.causes,
             )
-            return self._failure_result(run)
+        else:
+            self._end_without_success(run, command)
+        return self._failure_result(run)
+
+    def _end_without_success(self, run: Run, command: FailRun) -> None:
+        """Decide whether the report is a request to continue, a deferral or a failure, and end the run as such."""
         row = self._runs.occurrence_of(run)
         job = self._jobs.table[(run.tenant, run.job)]
-        if not run.interrupt_cause and self._ask_or_restart(run, job, command):
-            return self._failure_result(run)
+        if not run.interrupt_cause:
+            has_ended = self._ask_or_restart(run, job, command)
+            if has_ended:
+                return
         if command.provider_failed and not self._may_wait_for_provider(run, job, command):
             command = replace(command, not_now=False)
-        if over_cap := command.not_now and run.share.cap_reached:
+        over_cap = command.not_now and run.share.cap_reached
+        if over_cap:  # Waiting cannot help an occurrence that has reached its own cap.
             command = replace(command, not_now=False, worker_stopped=False)
-        begun_once = job.spec.delivery is Delivery.AT_MOST_ONCE and not command.nothing_done
-        if begun_once and (command.not_now or command.worker_stopped) and self._context.has(Feature.STOPPED_RUNS):
-            self._end_at_most_once(run, job, command)
-            return self._failure_result(run)
-        # Only an older feature level gets here with a deferred run that has ``begun_once``.
-        if command.not_now and not row.despite_pause and not (begun_once and command.needed):
+        may_defer = not row.despite_pause
+        must_not_repeat = job.spec.delivery is Delivery.AT_MOST_ONCE and not command.nothing_done
+        wants_repeat = command.not_now or command.worker_stopped
+        if must_not_repeat and wants_repeat:
+            if self._context.has(Feature.STOPPED_RUNS):
+                self._end_at_most_once(run, job, command)
+                return
+            if command.needed:  # Without that feature, only a budget's stop prevents the repeat.
+                may_defer = False
+        if command.not_now and may_defer:
             self._postpone(run, job, command)
-            return self._failure_result(run)
+        else:
+            self._retry_or_fail(run, job, command, over_cap=over_cap)
+
+    def _retry_or_fail(self, run: Run, job: Job, command: FailRun, *, over_cap: bool) -> None:
         self._runs.end(run, RunEnd(EndCause.FAILED, True, command.spent, command.in_doubt, command.causes))
         row = self._runs.occurrence_of(run)
         if command.worker_stopped:
             row = _count_disturbed(row)
         elif self._stop_for_doubts(run, command.error):
-            return self._failure_result(run)
+            return
         why_not = Why.OVER_CAP if over_cap else self._why_no_retry(row, command)
         if why_not == Why.OVER_CAP:
             row = replace(row, capped_by_unconfirmed=run.share.capped_by_unconfirmed)
         if why_not:
             self._end_occurrence(run, row, OccurrenceState.FAILED, why_not, error=command.error)
-        else:
-            wait_ms = _wait_after_disturbance(row, job) if command.worker_stopped else backoff_ms(job.spec.retry, row)
-            wait_ms = max(wait_ms, min(command.retry_after_ms, RETRY_AFTER_MAX_MS))
-            stopped = command.worker_stopped and self._context.has(Feature.STOPPED_RUNS)
-            self._retry(row, run, EndCause.STOPPED if stopped else EndCause.FAILED, wait_ms, error=command.error)
-        return self._failure_result(run)
+            return
+        own_wait_ms = _wait_after_disturbance(row, job) if command.worker_stopped else backoff_ms(job.spec.retry, row)
+        requested_ms = min(command.retry_after_ms, RETRY_AFTER_MAX_MS)
+        stopped = command.worker_stopped and self._context.has(Feature.STOPPED_RUNS)
+        cause = EndCause.STOPPED if stopped else EndCause.FAILED
+        self._retry(row, run, cause, max(own_wait_ms, requested_ms), error=command.error)
 
     def _ask_or_restart(self, run: Run, job: Job, command: FailRun) -> bool:
         """End a run that needs approvals or another attempt at once. Return False for any other report."""
         undecided = start_checks(self._context).undecided(self._runs.occurrence_of(run), command.actions)
-        if requests := [each for each in undecided if not self._scope.is_too_late(run, each)]:
+        requests = [each for each in undecided if not self._scope.is_too_late(run, each)]
+        if requests:
             self._ask(run, job, command, requests)
             return True
         if self._may_hand_over(run, job, command):
             self._hand_over(run, command)
             return True
-        if (undecided or command.replayed_errors) and self._may_restart(run, job):
-            self._restart(run, EndCause.CLAIMED if undecided else EndCause.REPLAYED, command)
+        is_claimed = bool(undecided)  # Other occurrences were first with all of the requests.
+        wants_restart = is_claimed or command.replayed_errors
+        if wants_restart and self._may_restart(run, job):
+            self._restart(run, EndCause.CLAIMED if is_claimed else EndCause.REPLAYED, command)
             return True
         return False
 
     def _may_hand_over(self, run: Run, job: Job, command: FailRun) -> bool:
         is_repeatable = job.spec.delivery is not Delivery.AT_MOST_ONCE
+        # A worker that still takes runs could get this one back forever.
         return command.handed_over and is_repeatable and not self._workers.takes_runs(run.session)
 
     def _hand_over(self, run: Run, command: FailRun) -> None:
@@ -268,7 +289,8 @@ class RunEnds(JobListener):
         if self._stop_for_doubts(run, command.error):
             return
         row = self._without_time_running(run)
-        row = replace(row, restarts=row.restarts + 1, restart_series=(row.attempt - row.restarts_in_a_row, row.attempt))
+        first_of_series = row.attempt - row.restarts_in_a_row
+        row = replace(row, restarts=row.restarts + 1, restart_series=(first_of_series, row.attempt))
         self._retry(row, run, cause, 0, error=command.error)
 
     def _stop_for_doubts(self, run: Run, error: str = "") -> bool:
@@ -346,26 +368,32 @@ class RunEnds(JobListener):
 
         A client that reports the source of the delay knows which provider requested it, and holds the limit itself.
         """
-        unknown = command.delay_source is DelaySource.UNKNOWN
-        if unknown and command.retry_after_ms and len(run.limits) == 1 and not command.needed:
+        is_budget_stop = bool(command.needed)
+        if command.delay_source is not DelaySource.UNKNOWN or is_budget_stop:
+            return
+        if command.retry_after_ms and len(run.limits) == 1:
             by = _agent_name(self._sessions.table[run.session])
             error = command.error[:TIMELINE_ERROR_MAX]
             self._shared_limits.hold_for((run.tenant, run.limits[0]), command.retry_after_ms, by, error)
 
     def _failure_result(self, run: Run) -> RunFailed:
         row = self._occurrences.table.get((run.tenant, run.job, run.due_ms, run.sequence))
-        retrying = row is not None and row.state is OccurrenceState.RETRYING
-        retry_in_ms = max(0, row.ready_ms - self._context.now_ms) if row is not None and retrying else 0
-        return RunFailed(retrying=retrying, retry_in_ms=retry_in_ms, revision=self._context.revision)
+        if row is None or row.state is not OccurrenceState.RETRYING:
+            return RunFailed(retrying=False, retry_in_ms=0, revision=self._context.revision)
+        retry_in_ms = max(0, row.ready_ms - self._context.now_ms)
+        return RunFailed(retrying=True, retry_in_ms=retry_in_ms, revision=self._context.revision)
 
     def _why_no_retry(self, row: Occurrence, command: FailRun) -> str:
         """Return the reason why a failed attempt is not retried, or "" if it is retried."""
         job = self._jobs.table.get((row.tenant, row.job))
         if not command.retryable:
             return Why.NOT_RETRYABLE
-        if job is None or not (job.spec.retry.on_failure or command.worker_stopped):
+        if job is None:
             return Why.NO_RETRIES
-        return self._why_no_attempt(row, job, begun=not (command.worker_stopped and command.nothing_done))
+        if not job.spec.retry.on_failure and not command.worker_stopped:
+            return Why.NO_RETRIES
+        stopped_before_start = command.worker_stopped and command.nothing_done
+        return self._why_no_attempt(row, job, begun=not stopped_before_start)
 
     def _why_no_attempt(self, row: Occurrence, job: Job, *, begun: bool = True) -> str:
         if job.spec.delivery is Delivery.AT_MOST_ONCE and begun:
@@ -520,13 +548,14 @@ class RunEnds(JobListener):
             return
         row = self._runs.occurrence_of(run)
         job = self._jobs.table.get((run.tenant, run.job))
-        overtaken = timeout and self._occurrences.is_overtaken(row)
-        may_retry = timeout and job is not None and job.spec.retry.on_timeout and not self._why_no_attempt(row, job)
-        if may_retry and job is not None and not overtaken:
-            self._retry(row, run, reason, backoff_ms(job.spec.retry, row), error=error)
-            return
-        if may_retry and acknowledged:
-            reason = reasons.write(cause, "the next due time has come")
+        if timeout and job is not None:
+            may_retry = job.spec.retry.on_timeout and not self._why_no_attempt(row, job)
+            # A run that hangs must not also make the job skip its next occurrence.
+            if may_retry and not self._occurrences.is_overtaken(row):
+                self._retry(row, run, reason, backoff_ms(job.spec.retry, row), error=error)
+                return
+            if may_retry and acknowledged:
+                reason = reasons.write(cause, "the next due time has come")
         state = OccurrenceState.FAILED if timeout else OccurrenceState.CANCELLED
         held = False
         if not acknowledged:
@@ -547,7 +576,8 @@ class RunEnds(JobListener):
 
 
 def _agent_name(session: Session) -> str:
-    return (session.agent or session.session) + (f" on {session.host}" if session.host else "")
+    name = session.agent or session.session
+    return f"{name} on {session.host}" if session.host else name
 
 
 def _timed_out_before_start(run: Run, command: FailRun) -> bool:

@@ -48,7 +48,9 @@ class JobScope(Part):
         own = self._records.find(occurrence[0], key)
         if own is not None and own.has_job_scope:
             return True
-        others = self._index.list_others(occurrence, key) if self._index.has_loans(occurrence) else ()
+        if not self._index.has_loans(occurrence):
+            return False
+        others = self._index.list_others(occurrence, key)
         return any(self._index.has_lent(each, occurrence) for each in others)
 
     def begin(self, command: BeginRecord, run: Run | None) -> RecordBegun | Rejected:
@@ -61,7 +63,9 @@ class JobScope(Part):
         occurrence = progress_key(run)
         own = self._records.find(command.tenant, command.key)
         others = self._index.list_others(occurrence, command.key)
-        for record in others if own is None else [own, *others]:
+        if own is not None:
+            self._records.add_job_scope(own)
+        for record in others:
             self._records.add_job_scope(record)
         if own is not None and own.state is not RecordState.RETRYABLE:
             return self._records.begin(command)
@@ -71,6 +75,7 @@ class JobScope(Part):
             return claim
         if command.peek:
             return reject(Reason.RECORD_NOT_FOUND, "no occurrence of the job has an outcome for this effect")
+        # An attempt number above 1 makes the client look up whether the effect has already happened.
         tries = [each.attempt for each in others if each.needs_lookup]
         if command.owner_loss is OwnerLoss.RETRY and self._was_restored_recently():
             tries.append(1)
@@ -102,8 +107,10 @@ class JobScope(Part):
             return reject_other_payload()
         if record.state is RecordState.UNKNOWN:
             return reject_as_claimed("doubt", record.effect.occurrence, record.key)
-        if record.state is not RecordState.IN_PROGRESS and (refusal := self._index.lend(record, borrower)):
-            return refusal
+        if record.state is not RecordState.IN_PROGRESS:
+            refusal = self._index.lend(record, borrower)
+            if refusal is not None:
+                return refusal
         return RecordShared(**asdict(self._records.answer_from(record)), key=record.key)
 
     def _was_restored_recently(self) -> bool:

@@ -51,7 +51,9 @@ class LateOutcomes(Part):
         if refusal := self._check_reporter(command, before):
             return refusal
         if isinstance(command, FailRecord) and not command.attempt:
-            command = replace(command, attempt=before.attempt, rejected=not self._may_have_happened_earlier(before))
+            # The agent never learned of its attempt, so it cannot have started the effect.
+            never_happened = not self._may_have_happened_earlier(before)
+            command = replace(command, attempt=before.attempt, rejected=never_happened)
         result = self._store(command)
         if before.orphaned and not isinstance(result, Rejected):
             self._continue_occurrence(before)
@@ -65,7 +67,8 @@ class LateOutcomes(Part):
         if isinstance(session, Rejected):
             return session
         owner = self._sessions.table.get(record.owner)
-        if (owner or record).of_operator and not session.of_operator:
+        begun_by_operator = record.of_operator if owner is None else owner.of_operator
+        if begun_by_operator and not session.of_operator:
             message = "an operator's session began the attempt, so an agent cannot report its outcome"
             return reject(Reason.RECORD_OWNED_BY_OTHER, message, owner=record.owner)
         if self._restoration.wall_ms and record.begun_ms <= self._restoration.cluster_ms:
@@ -76,8 +79,14 @@ class LateOutcomes(Part):
 
     def _may_have_happened_earlier(self, record: Record) -> bool:
         """Return whether the attempt would have had to look up an earlier one, which a backup may also lack."""
-        restored = record.effect is not None and self._restoration.covers(record.effect.occurrence[2])
-        return record.owner_loss is OwnerLoss.RETRY and (record.attempt > 1 or restored)
+        if record.owner_loss is not OwnerLoss.RETRY:
+            return False
+        if record.attempt > 1:
+            return True
+        if record.effect is None:
+            return False
+        _, _, due_ms, _ = record.effect.occurrence
+        return self._restoration.covers(due_ms)
 
     def _continue_occurrence(self, before: Record) -> None:
         outcome = _OUTCOMES.get(self._records.table[before.tenant, before.key].state)

@@ -135,7 +135,8 @@ class Progress(Part):
         what = _name_answer(command, effect)
         facts = {"cause": effect.name, "actor": command.actor, "reason": command.reason}
         for row in self._occurrences.sharing_progress(effect.occurrence):
-            if row.attempt and (row.held or row.state in UNFINISHED):
+            is_open = row.held or row.state in UNFINISHED
+            if row.attempt and is_open:
                 self._occurrences.put(self._occurrences.with_timeline_entry(row, what, **facts))
 
     def _trust_records(self, occurrence: ProgressKey) -> None:
@@ -155,8 +156,11 @@ class Progress(Part):
             self._holds.on_doubts_settled(before.effect.occurrence, actor, reason)
 
     def _adds_result(self, command: ResolveRecord, record: Record) -> bool:
-        changes = command.resolution is Resolution.COMPLETED and bool(command.result or record.error)
-        return changes and record.lacks_result and self._context.has(Feature.REPAIRS)
+        if command.resolution is not Resolution.COMPLETED or not self._context.has(Feature.REPAIRS):
+            return False
+        # Even an empty result changes a record whose error says that its result was not kept.
+        changes_record = bool(command.result or record.error)
+        return changes_record and record.lacks_result
 
     def _add_result(self, command: ResolveRecord, record: Record, occurrence: ProgressKey) -> Done | Rejected:
         for row in self._occurrences.sharing_progress(occurrence):
@@ -186,12 +190,15 @@ class Progress(Part):
             page=command.journal_page,
         )
         if step.page:  # Every attempt may rewrite the journal, so a page is no progress.
-            return self._steps.save_page(step) or Done(revision=self._context.revision)
+            if refusal := self._steps.save_page(step):
+                return refusal
+            return Done(revision=self._context.revision)
         is_new = step.key not in self._steps.of(step.occurrence)
-        refusal = self._steps.save(step, run.run)
-        if is_new and refusal is None:
+        if refusal := self._steps.save(step, run.run):
+            return refusal
+        if is_new:
             self._note_progress(run)
-        return refusal or Done(revision=self._context.revision)
+        return Done(revision=self._context.revision)
 
     def checkpoint(self, command: CheckpointRun) -> Done | Rejected:
         run = self._runs.held_by(command)
@@ -205,10 +212,10 @@ class Progress(Part):
         if refusal is not None:
             return refusal
         updated = self._occurrences.with_timeline_entry(row, "checkpointed", run=run.run, session=run.session)
-        in_a_row = row.deferrals_in_a_row if command.state == row.checkpoint else 0
-        if self._context.has(Feature.RECORDED_PATHS) and (
-            command.state != row.checkpoint or not row.checkpoint_revision
-        ):
+        has_changed = command.state != row.checkpoint
+        in_a_row = 0 if has_changed else row.deferrals_in_a_row
+        needs_revision = has_changed or not row.checkpoint_revision
+        if needs_revision and self._context.has(Feature.RECORDED_PATHS):
             updated = replace(updated, checkpoint_revision=self._context.revision + 1)
         self._occurrences.put(replace(updated, checkpoint=command.state, deferrals_in_a_row=in_a_row))
         return Done(revision=self._runs.emit(Kind.RUN_CHECKPOINTED, run))

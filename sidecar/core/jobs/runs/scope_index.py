@@ -62,7 +62,8 @@ class ScopeIndex(Part):
     def scope_of(self, occurrence: ProgressKey, key: str) -> ScopeKey:
         """Return what identifies an effect within its job. The occurrence may have left the history."""
         tenant, job, _, sequence = occurrence
-        prefix = self._occurrences.key_of(_Reference(*occurrence, Origin.TRIGGER if sequence else Origin.SCHEDULE))
+        origin = Origin.TRIGGER if sequence else Origin.SCHEDULE
+        prefix = self._occurrences.key_of(_Reference(*occurrence, origin))
         return tenant, job, key[len(prefix) + 1 :]
 
     def list_others(self, occurrence: ProgressKey, key: str) -> list[Record]:
@@ -87,16 +88,19 @@ class ScopeIndex(Part):
 
     def _put_loan(self, borrower: ProgressKey, key: str) -> None:
         self._loans.setdefault(borrower, {})[key] = None
-        self._borrowers.setdefault((borrower[0], key), {})[borrower] = None
-        self._bytes.add(borrower[0], _loan_size(key))
+        tenant = borrower[0]
+        self._borrowers.setdefault((tenant, key), {})[borrower] = None
+        self._bytes.add(tenant, _loan_size(key))
 
     # ---- following the records -----------------------------------------------------------------------------------
 
     def on_record_stored(self, record: Record) -> None:
         if record.effect is None:
             return
-        is_for_job = record.has_job_scope and (record.state is not RecordState.RETRYABLE or record.needs_lookup)
-        if record.holds_whole_path or not (is_for_job or self._can_continue(record)):
+        is_free_to_try = record.state is RecordState.RETRYABLE and not record.needs_lookup
+        binds_job = record.has_job_scope and not is_free_to_try
+        is_relevant = binds_job or self._can_continue(record)
+        if record.holds_whole_path or not is_relevant:
             self.on_record_removed(record)
         elif (record.tenant, record.key) not in self._scopes:
             scope = self.scope_of(record.effect.occurrence, record.key)
@@ -116,6 +120,7 @@ class ScopeIndex(Part):
                 self._bytes.add(occurrence[0], -_loan_size(key))
 
     def needs(self, record: Record) -> bool:
+        """Return whether another occurrence's replay needs the record, which must then outlast its retention."""
         key = (record.tenant, record.key)
         if key in self._borrowers:
             return True

@@ -24,7 +24,6 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from sidecar.core.coordination.commands import SwitchMode
 from sidecar.core.coordination.leases import Leases
 from sidecar.core.coordination.records import Record, Records, RecordState
 from sidecar.core.coordination.sessions import Session, Sessions
@@ -102,8 +101,10 @@ class RunStarts(Part):
             return
         if job.spec.mode is Mode.SHADOW:
             self._record_shadow(row, session)
-        elif self._start(row, job, session, claimed=False) is None:
-            return
+        else:
+            run = self._start(row, job, session, claimed=False)
+            if run is None:
+                return
         self._workers.on_assigned(session.session)
 
     def claim(self, command: ClaimRun) -> RunClaimed | Rejected:
@@ -113,7 +114,9 @@ class RunStarts(Part):
         while True:
             row = self._assignment.poll(session, command.jobs)
             if row is None:
-                return self._reject_if_all_off(command) or RunClaimed(run="", token=0, revision=self._context.revision)
+                if refusal := self._reject_if_all_off(command):
+                    return refusal
+                return RunClaimed(run="", token=0, revision=self._context.revision)
             job = self._jobs.table[(row.tenant, row.job)]
             shadow = job.spec.mode is Mode.SHADOW
             if not shadow and not self._start_rate.allowance(row.tenant):
@@ -144,9 +147,9 @@ class RunStarts(Part):
 
         If it may not, end or delay the occurrence.
         """
+        # Cluster time stops while the whole cluster is down, so the deadline is checked again in wall time.
         late_ms = self._context.stamp.wall_ms - row.due_ms
-        first = row.state is OccurrenceState.PENDING and not row.waited and not self._occurrences.is_accepted(row)
-        if first and row.origin is Origin.SCHEDULE and late_ms > job.spec.starting_deadline_ms:
+        if late_ms > job.spec.starting_deadline_ms and self._has_original_deadline(row):
             self._occurrences.end(row, OccurrenceState.MISSED, Why.STARTING_DEADLINE)
             return False
         if job.spec.mode is Mode.SHADOW or not self._records.table:
@@ -163,6 +166,11 @@ class RunStarts(Part):
         else:
             self._occurrences.end(row, OccurrenceState.UNKNOWN, Why.RECORD_UNKNOWN, held=True)
         return False
+
+    def _has_original_deadline(self, row: Occurrence) -> bool:
+        """Return whether the occurrence's starting deadline still counts from its due time."""
+        is_untouched = row.state is OccurrenceState.PENDING and not row.waited
+        return is_untouched and row.origin is Origin.SCHEDULE and not self._occurrences.is_accepted(row)
 
     def _record_shadow(self, row: Occurrence, session: Session) -> None:
         """Record which session would have run a shadow occurrence, and end the occurrence as skipped."""
@@ -187,6 +195,7 @@ class RunStarts(Part):
         self._start_rate.count_start()
         self._tenants.record_start(row.tenant)
         self._jobs.record_start((row.tenant, row.job), token)
+        tracks_delivery = job.spec.delivery is Delivery.AT_MOST_ONCE and context.has(Feature.LOST_WORKERS)
         run = Run(
             run=f"r{token}",
             tenant=row.tenant,
@@ -203,9 +212,7 @@ class RunStarts(Part):
             deadline_ms=context.now_ms + job.spec.timeout_ms,
             timeout_ms=job.spec.timeout_ms,
             claimed=claimed,
-            undelivered=not claimed
-            and job.spec.delivery is Delivery.AT_MOST_ONCE
-            and self._context.has(Feature.LOST_WORKERS),
+            undelivered=tracks_delivery and not claimed,
             limits=needed_limits(job),
             share=allowance,
         )
@@ -237,13 +244,14 @@ class RunStarts(Part):
             return start_checks(self._context).waits_for(row.tenant, row.wait)
         retrying = row.state is OccurrenceState.RETRYING
         switch = self._switches.blocking_switch(row.tenant, row.job, retrying=retrying)
-        if switch is not None and not (row.despite_pause and switch.mode is SwitchMode.PAUSE):
+        if switch is not None and not switch.is_overridden(row.despite_pause):
             return Waiting(WaitCause(WORDS[switch.mode]), subject=switch.switch)
         if not self._occurrences.may_start(index, retrying):
             return Waiting(WaitCause.OVERLAP)
         if row.needs_newer_client:
             return Waiting(WaitCause.NEWER_CLIENT)
-        if not self._workers.capacity(job, row.canary)[0]:
+        workers, _ = self._workers.capacity(job, row.canary)
+        if not workers:
             return Waiting(WaitCause.NO_WORKER)
         limit = self._shared_limits.blocking_limit(row.tenant, needed_limits(job))
         if limit is None:

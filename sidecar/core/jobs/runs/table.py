@@ -86,7 +86,8 @@ class Runs(Part):
     def page(self, tenant: str, job: str, after: int, limit: int) -> list[Run]:
         """Return a page of runs, sorted by fencing token."""
         tokens = self._by_job.get((tenant, job), {}) if job else self.by_tenant.get(tenant, {})
-        return [self.table[name] for name in islice((name for token, name in tokens.items() if token > after), limit)]
+        later = (self.table[name] for token, name in tokens.items() if token > after)
+        return list(islice(later, limit))
 
     def of_job(self, job: Key) -> list[Run]:
         return [self.table[name] for name in self._by_job.get(job, {}).values()]
@@ -104,8 +105,10 @@ class Runs(Part):
         if session not in self._by_key:
             self._by_key[session] = {self._occurrences.key_of(run): run.run for run in self.of_session(session)}
         runs = self._by_key[session]
-        prefixes = (key[:end] for end in range(len(key) - 1, 0, -1) if key[end] in "-/")
-        return next((self.table[runs[prefix]] for prefix in prefixes if prefix in runs), None)
+        for end in reversed(range(1, len(key))):
+            if key[end] in "-/" and key[:end] in runs:
+                return self.table[runs[key[:end]]]
+        return None
 
     def count_of_job(self, tenant: str, job: str) -> int:
         return len(self._by_job.get((tenant, job), {}))

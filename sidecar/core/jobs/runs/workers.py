@@ -101,9 +101,10 @@ class Workers(JobListener):
         before = self._sessions.nodes_away
         self._sessions.nodes_away = command.nodes
         back = [node for node in before if node not in command.nodes]
-        for session in self.table if back else ():
-            if self._sessions.table[session].node in back:
-                self.assignment.on_slot_freed(session)
+        if back:
+            for session in self.table:
+                if self._sessions.table[session].node in back:
+                    self.assignment.on_slot_freed(session)
         return Done(revision=self._context.revision)
 
     def takes_runs(self, session: str) -> bool:
@@ -125,12 +126,14 @@ class Workers(JobListener):
 
         ``canary`` selects the canary workers (True), the other workers (False), or both (None).
         """
-        workers = [
-            self.table[session]
-            for session in self.assignment.workers_of(job, canary)
-            if self._sessions.can_be_given_work(session) and self.table[session].slots
-        ]
-        return len(workers), sum(max(0, row.slots - self._busy.get(row.session, 0)) for row in workers)
+        workers = 0
+        free_slots = 0
+        for session in self.assignment.workers_of(job, canary):
+            worker = self.table[session]
+            if worker.slots and self._sessions.can_be_given_work(session):
+                workers += 1
+                free_slots += max(0, worker.slots - self._busy.get(session, 0))
+        return workers, free_slots
 
     def counts(self) -> dict[str, tuple[int, int, int]]:
         """Return (connected workers, free slots, runs) for each tenant."""
@@ -143,4 +146,6 @@ class Workers(JobListener):
         return found
 
     def any_stopping(self) -> bool:
-        return any(not worker.slots for each in self._runs.by_session if (worker := self.table.get(each)) is not None)
+        """Return whether a worker that has given up its slots still has a run."""
+        busy = (self.table[session] for session in self._runs.by_session if session in self.table)
+        return any(not worker.slots for worker in busy)
