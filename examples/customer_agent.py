@@ -33,10 +33,9 @@ async def digest(run: tenure.Run) -> None:
 
 
 async def manage(arguments: list[str]) -> None:
-    client = await agent.connect()
     match arguments:
         case ["add", customer, zone]:
-            await client.apply_job(
+            await agent.apply_job(
                 f"digest-{customer}",
                 schedule="0 7 * * *",
                 zone=zone,
@@ -45,9 +44,9 @@ async def manage(arguments: list[str]) -> None:
                 runbook_url="https://wiki.example/digest",
             )
         case ["remove", customer]:
-            await client.delete_job(f"digest-{customer}")
+            await agent.delete_job(f"digest-{customer}")
         case ["list"]:
-            async for job in client.list_jobs("digest-*"):
+            async for job in agent.list_jobs("digest-*"):
                 print(f"{job.name}: {job.schedule_text}")
         case _:
             print(__doc__)

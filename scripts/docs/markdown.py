@@ -31,10 +31,10 @@ def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     return "\n".join(f"| {' | '.join(row)} |" for row in [header, ["---"] * len(header), *cells]) if cells else ""
 
 
-def link(heading: str, text: str = "") -> str:
-    """Return a link to a heading of the same page."""
+def link(heading: str, text: str = "", page: str = "") -> str:
+    """Return a link to a heading, by default on the same page."""
     anchor = re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
-    return f"[{text or heading}](#{anchor})"
+    return f"[{text or heading}]({page}#{anchor})"
 
 
 def join(blocks: Iterable[str]) -> str:

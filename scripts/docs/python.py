@@ -1,7 +1,11 @@
-"""Print docs/reference/python.md. griffe reads the client's source, so its optional dependencies are not needed."""
+"""Print the pages of the Python API as JSON, by their file names.
+
+griffe reads the client's source, so its optional dependencies are not needed.
+"""
 
 from __future__ import annotations
 
+import json
 import re
 import textwrap
 from collections import Counter
@@ -11,24 +15,54 @@ from typing import TypeAlias, cast
 
 import griffe
 
-from scripts.docs.markdown import escape, fence, join, link, link_pages
+from scripts.docs.api_pages import Headings, Sections, render_page
+from scripts.docs.markdown import escape, fence, link_pages
 
 SOURCE = Path(__file__).resolve().parents[2] / "clients/python/src"
 SUBMODULES = ("testing", "metering", "providers", "postgres", "redis", "temporal")
-# The classes that come first, and the methods that come first in them.
-FIRST = {"Agent": ("job", "run", "lifespan", "work"), "Run": ("step", "once"), "SyncRun": ("step", "once")}
-# The types and constants that are not exported, but that a reader of the signatures needs. Each is MODULE.NAME.
+# The sections of the first page. An export that is neither here nor in OLDER goes to the low-level page.
+MAIN = {
+    "Agents and runs": "Agent Run SyncRun JobOptions OccurrenceInfo",
+    "Steps and effects": "step effect",
+    "Leases": "Lease SyncLease",
+    "Exceptions to raise": "Retry NotNow Permanent NotDone",
+    "Exceptions to catch": (
+        "TenureError ApprovalRejected RecordInProgress OccurrenceFailed ResultTimeout LeaseHeld LeaseLost"
+    ),
+}
+OLDER = ("once", "Run.step", "Run.once", "SyncRun.step", "SyncRun.once")
+# The methods that come first in their class.
+FIRST = {"Agent": ("job", "leader", "run", "lifespan", "work")}
+# The types and constants that are not exported, but that a reader of the signatures needs.
 SUPPORTING = """
-    jobs.HandlerOptions testing.runs.Given durations.Seconds usage.Dollars jobs.Schedule effects.InDoubt dedup.Classify
-    dedup.ErrorOutcome dedup.OwnerLoss _fencing.Right _providers.retry_after.Answer redis.fence.Command
-    lease.Callback testing._explore.scenario.Fault testing._explore.checker.Keys _jobs.calls.FINISH_TIMEOUT
+    HandlerOptions Given Seconds Dollars Schedule InDoubt Classify ErrorOutcome OwnerLoss Right retry_after.Answer
+    redis.fence.Command Callback Fault Keys FINISH_TIMEOUT
 """
 COLUMNS = 100
-INTRODUCTION = """\
+INTRODUCTIONS = {
+    "python.md": """\
 # Python API
 
-This page lists every public name of the `tenure` package, with its docstring. To learn the client, start with the
-[Python guide](../guide/python.md). `Seconds` stands for a number of seconds, a `timedelta` or text such as `"10m"`."""
+Most programs need only these names. To learn them, start with the [Python guide](../guide/python.md).
+`Seconds` stands for a number of seconds, a `timedelta` or text such as `"10m"`.
+
+Other pages have the [modules](python-modules.md) for tests, metering and databases, the
+[low-level API](python-low-level.md), and the [older forms](python-compatibility.md) of steps and effects.""",
+    "python-modules.md": """\
+# Python API: modules
+
+These modules extend the [main API](python.md). [Rules for agent loops](agent-loops.md) covers `tenure.frameworks`.""",
+    "python-low-level.md": """\
+# Python API: low level
+
+This page has the clients behind an agent, and the options, values and exceptions that the [main API](python.md) omits.
+[The Python client in detail](python-client.md) describes their behaviour.""",
+    "python-compatibility.md": """\
+# Python API: compatibility
+
+These forms keep working, but [check less](replay.md#older-forms). In new code, use `tenure.step` and
+`tenure.effect`.""",
+}
 
 Member: TypeAlias = griffe.Object | griffe.Alias
 
@@ -43,7 +77,9 @@ def render_docstring(item: Member) -> Iterator[str]:
             introduces_code = index + 1 < len(pieces) and not piece[-1].isspace()
             text = re.sub(r"(?m)^    ([\w.]+): ", r"* `\1`: ", text).replace("\n" + " " * 8, "\n  ")  # under "Args:"
             text = re.sub(r"(?m)^([^* \n].*\n)(?=\* )", r"\1\n", text)  # a blank line before a list
-            yield link_pages(text) + ":" * introduces_code
+            if introduces_code:
+                text += ":"
+            yield link_pages(text)
 
 
 def format_signature(name: str, function: griffe.Function) -> str:
@@ -57,7 +93,8 @@ def format_signature(name: str, function: griffe.Function) -> str:
             parameters.append("*")
         default = f" = {each.default}" if each.default is not None and not stars else ""
         parameters.append(f"{stars}{each.name}{f': {each.annotation}' if each.annotation else ''}{default}")
-    start = f"{'async ' * ('async' in function.labels)}def {name}("
+    keyword = "async def" if "async" in function.labels else "def"
+    start = f"{keyword} {name}("
     end = f") -> {function.returns}"
     if function.name == "__init__":
         start = f"{name}("
@@ -77,8 +114,9 @@ def render_function(name: str, function: griffe.Function) -> Iterator[str]:
 def format_attribute(attribute: griffe.Attribute) -> str:
     declaration = f"{attribute.name}: {attribute.annotation}" if attribute.annotation else attribute.name
     text = "\n\n".join(render_docstring(attribute))
-    if wrapped := re.match(r"_blocking\w*\((Client\.\w+)", str(attribute.value)):
-        text = f"The blocking form of `{wrapped[1]}`."
+    if wrapped := re.match(r"_blocking\w*\(Client\.(\w+)", str(attribute.value)):
+        owner = "Agent" if attribute.name.endswith("_sync") else "Client"
+        text = f"The blocking form of `{owner}.{wrapped[1]}`."
     return f"* `{declaration}`" + (f". {textwrap.indent(text, '    ').lstrip()}" if text else "")
 
 
@@ -101,12 +139,20 @@ def render_class(cls: griffe.Class, public: set[str]) -> Iterator[str]:
         is_public = isinstance(each, griffe.Function) and "connection" not in each.parameters
         if is_public and each.name == "__init__" and (each.docstring or bases):
             yield from render_function(cls.name, cast(griffe.Function, each))
-    members = [each for each in members if not is_internal(each)]
+    members = [follow_forward(each) for each in members if not is_internal(each)]
     yield "\n".join(format_attribute(each) for each in members if isinstance(each, griffe.Attribute))
     methods = {each.name: each for each in members if isinstance(each, griffe.Function)}
     for name in dict.fromkeys([*FIRST.get(cls.name, ()), *methods]):
-        yield f"#### {cls.name}.{name}"
-        yield from render_function(name, methods[name])
+        if f"{cls.name}.{name}" not in OLDER:
+            yield f"#### {cls.name}.{name}"
+            yield from render_function(name, methods[name])
+
+
+def follow_forward(member: griffe.Object) -> griffe.Object:
+    """Return the method of `Client` to which a member of `Agent` forwards, or else the member itself."""
+    if isinstance(member, griffe.Attribute) and str(member.value).startswith("_forward"):
+        return resolve(member.package["client.Client"].all_members[member.name])
+    return member
 
 
 def resolve(member: Member) -> griffe.Object:
@@ -119,7 +165,7 @@ def render_section(prefix: str, members: dict[str, griffe.Object], public: set[s
         if isinstance(member, griffe.Class):
             yield from render_class(member, public)
         elif isinstance(member, griffe.Function):
-            yield from render_function(name, member)
+            yield from render_function(name.rpartition(".")[2], member)
         else:
             yield fence("python", member.source.partition('\n"""')[0])
             yield from render_docstring(member)
@@ -131,44 +177,94 @@ def list_exports(module: griffe.Module) -> dict[str, griffe.Object]:
     return {name: resolve(each[name]) if each.is_module else each for name, each in found.items()}
 
 
-def render() -> Iterator[str]:
-    package = griffe.load("tenure", search_paths=[SOURCE], allow_inspection=False)
-    exports = list_exports(package["_exports"])
-    errors = {name: each for name, each in exports.items() if each.module.name == "errors"}
-    rest = {name: each for name, each in exports.items() if name not in errors and name not in FIRST}
-    sections = {
-        "Agents and runs": ("tenure.", {name: exports[name] for name in FIRST}),
-        "Classes": ("tenure.", {name: each for name, each in rest.items() if not each.is_function}),
-        "Functions": ("tenure.", {name: each for name, each in rest.items() if each.is_function}),
-        "Exceptions": ("tenure.", errors),
-    } | {f"tenure.{name}": (f"tenure.{name}.", list_exports(package[name])) for name in SUBMODULES}
-    supporting = [package[path] for path in SUPPORTING.split()]
-    sections["Types in signatures"] = ("", {each.name: each for each in supporting})
-    yield INTRODUCTION
-    yield "\n".join(f"* {link(title)}" for title in sections)
-    for title, (prefix, members) in sections.items():
-        yield f"## {title}"
-        if title.startswith("tenure."):
-            yield from render_docstring(package[title.removeprefix("tenure.")])
-        yield from render_section(prefix, members, set(exports))
+def walk_definitions(module: griffe.Object) -> Iterator[griffe.Object]:
+    for member in module.members.values():
+        if isinstance(member, griffe.Module):
+            yield from walk_definitions(member)
+        elif not isinstance(member, griffe.Alias):
+            yield member
 
 
-def link_names(page: str) -> str:
+def find_definition(package: griffe.Object, name: str) -> griffe.Object:
+    found = [each for each in walk_definitions(package) if each.path.endswith(f".{name}")]
+    found = [each for each in found if not each.path.startswith("tenure.v1.")]
+    if len(found) != 1:
+        raise LookupError(f"{name} in SUPPORTING must match one definition, not {[each.path for each in found]}")
+    return found[0]
+
+
+def render_main(exports: dict[str, griffe.Object]) -> Sections:
+    sections: Sections = {}
+    for title, names in MAIN.items():
+        members = {name: exports[name] for name in names.split()}
+        sections[title] = list(render_section("tenure.", members, set(exports)))
+    return sections
+
+
+def render_modules(package: griffe.Object, public: set[str]) -> Sections:
+    sections: Sections = {}
+    for name in SUBMODULES:
+        members = render_section(f"tenure.{name}.", list_exports(package[name]), public)
+        sections[f"tenure.{name}"] = [*render_docstring(package[name]), *members]
+    return sections
+
+
+def choose_section(name: str, member: griffe.Object) -> str:
+    if name in ("Client", "SyncClient", "ConnectOptions", "connect", "connect_sync"):
+        return "Clients"
+    if member.module.name == "errors":
+        return "Exceptions"
+    return "Functions" if member.is_function else "Classes"
+
+
+def render_low_level(package: griffe.Object, exports: dict[str, griffe.Object]) -> Sections:
+    elsewhere = {*" ".join(MAIN.values()).split(), *OLDER}
+    sections: Sections = {"Clients": [], "Classes": [], "Functions": [], "Exceptions": []}
+    for name, member in exports.items():
+        if name not in elsewhere:
+            sections[choose_section(name, member)] += render_section("tenure.", {name: member}, set(exports))
+    supporting = [find_definition(package, name) for name in SUPPORTING.split()]
+    sections["Types in signatures"] = list(render_section("", {each.name: each for each in supporting}, set(exports)))
+    return sections
+
+
+def render_older(exports: dict[str, griffe.Object]) -> Sections:
+    members = {}
+    for name in OLDER:
+        export, _, method = name.partition(".")
+        members[name] = resolve(exports[export][method]) if method else exports[export]
+    return {"Older forms": list(render_section("tenure.", members, set(exports)))}
+
+
+def link_names(page: str, text: str, headings: Headings) -> str:
     """Link each mention of a class or a method, such as `Run.once`, to its section."""
-    headings = re.findall(r"(?m)^####? (.*)", page)
-    anchors = Counter(heading.lower() for heading in headings)
-    targets = {
-        name: heading
-        for heading in headings
-        for name in (heading, heading.removeprefix("tenure."))
-        if anchors[heading.lower()] == 1 and (name[0].isupper() or "." in name)
-    }
+    anchors = Counter(heading.lower() for heading in headings.pages)
 
     def replace(found: re.Match[str]) -> str:
-        return link(targets[found[1]], found[0]) if found[1] in targets else found[0]
+        name = found[1]
+        # A single word in lower case may be a parameter.
+        if name and (name[0].isupper() or "." in name):
+            for heading in (name, f"tenure.{name}"):
+                if heading in headings.pages and anchors[heading.lower()] == 1:
+                    return headings.link(heading, found[0], page)
+        return found[0]
 
-    return re.sub(r"(?s)```.*?```|`([^`]+)`", replace, page)
+    return re.sub(r"(?s)```.*?```|\[`[^`]+`\]\(|`([^`]+)`", replace, text)
+
+
+def render() -> dict[str, str]:
+    package = resolve(griffe.load("tenure", search_paths=[SOURCE], allow_inspection=False))
+    exports = list_exports(package["_api.exports"])
+    sections = {
+        "python.md": render_main(exports),
+        "python-modules.md": render_modules(package, set(exports)),
+        "python-low-level.md": render_low_level(package, exports),
+        "python-compatibility.md": render_older(exports),
+    }
+    pages = {page: render_page(INTRODUCTIONS[page], sections[page]) for page in sections}
+    headings = Headings(pages)
+    return {page: link_names(page, text, headings) for page, text in pages.items()}
 
 
 if __name__ == "__main__":
-    print(link_names(join(render())), end="")
+    print(json.dumps(render()))

@@ -6,6 +6,7 @@ Run it with ``make reference``, which installs griffe and TypeDoc.
 from __future__ import annotations
 
 import argparse
+import json
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -18,10 +19,11 @@ ROOT = Path(__file__).resolve().parents[2]
 NOTICE = "<!-- Generated from the source by `make reference`. Do not edit. -->\n\n"
 
 
-def render_python() -> str:
+def render_python() -> dict[str, str]:
     """Run python.py in the environment that has griffe."""
     command = [f"{sys.prefix}/docs/bin/python", "-m", "scripts.docs.python"]
-    return subprocess.run(command, cwd=ROOT, check=True, stdout=subprocess.PIPE, text=True, timeout=300).stdout
+    printed = subprocess.run(command, cwd=ROOT, check=True, stdout=subprocess.PIPE, text=True, timeout=300).stdout
+    return dict(json.loads(printed))
 
 
 def main() -> int:
@@ -35,9 +37,9 @@ def main() -> int:
             "cli.md": NOTICE + cli.render(),
             "errors.md": tables.render_errors(),
             "settings.md": tables.render_settings(),
-            "python.md": NOTICE + from_python.result(),
-            "typescript.md": NOTICE + from_typescript.result(),
         }
+        for name, text in (from_python.result() | from_typescript.result()).items():
+            pages[name] = NOTICE + text
     status = 0
     for name, text in pages.items():
         page = tables.REFERENCE / name

@@ -1,4 +1,4 @@
-"""Render docs/reference/typescript.md with TypeDoc, and condense its output into one page."""
+"""Render the pages of the TypeScript API from the output of TypeDoc."""
 
 from __future__ import annotations
 
@@ -8,15 +8,38 @@ from collections.abc import Iterator
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from scripts.docs.markdown import join, link
+from scripts.docs.api_pages import Headings, Sections, render_page
 
 HERE = Path(__file__).resolve().parent
-INTRODUCTION = """\
+INTRODUCTIONS = {
+    "typescript.md": """\
 # TypeScript API
 
-This page lists every export of the `tenure` package, with its doc comment. To learn the client, start with the
-[TypeScript guide](../guide/typescript.md)."""
-FIRST = ("Agent", "Run")
+Most programs need only these names. To learn them, start with the [TypeScript guide](../guide/typescript.md).
+
+Other pages have [the remaining options, values and errors](typescript-low-level.md), and the
+[older forms](typescript-compatibility.md) of steps and effects.""",
+    "typescript-low-level.md": """\
+# TypeScript API: low level
+
+This page has the options, values and errors that the [main API](typescript.md) omits.""",
+    "typescript-compatibility.md": """\
+# TypeScript API: compatibility
+
+These forms keep working, but [check less](replay.md#older-forms). In new code, use [`step`](typescript.md#step) and
+[`effect`](typescript.md#effect).""",
+}
+# The sections of the first page. An export that is neither here nor in OLDER goes to the low-level page.
+MAIN = {
+    "Agents and runs": "Agent Run JobOptions Occurrence Lease",
+    "Steps and effects": "step effect EffectOptions",
+    "Models and tests": "meteredFetch patient ai.durable testing.runHandler",
+    "Errors to throw": "Retry NotNow Permanent NotDone",
+    "Errors to catch": "TenureError ApprovalRejected RecordInProgress OccurrenceFailed ResultTimeout LeaseHeld",
+}
+OLDER = "Run.step Run.once StepOptions OnceOptions"
+# The prefix of the names in each of TypeDoc's files.
+PREFIXES = {"index.md": "", "*ai.md": "ai.", "*testing.md": "testing."}
 # TypeDoc's sections that only repeat the signature above them.
 REPEATS = {"Type Parameters", "Parameters", "Returns", "Implements", "Implementation of", "Extended by"}
 REPEATS |= {"Inherited from", "Overrides"}
@@ -45,33 +68,62 @@ def read_exports(text: str, prefix: str) -> Iterator[tuple[str, str, list[str]]]
                 blocks.append(f"Extends {body.removeprefix('- ')}.")
         elif title.endswith("()"):
             member = title.removesuffix("()")
-            blocks += [f"#### {name}{'' if member.startswith(chr(92)) else '.'}{member}", body]
+            is_symbol = member.startswith("\\[")
+            method = name + member if is_symbol else f"{name}.{member}"
+            if method in OLDER.split():
+                yield "Methods", method, [f"### {method}", body]
+            else:
+                blocks += [f"#### {method}", body]
         elif title not in REPEATS and not (name != "TenureError" and INHERITED_BY_ERRORS.search(body)):
             if title == "Call Signature":  # Overloads share a comment. Print it after the last one only.
                 blocks[-1] = blocks[-1].removesuffix(body.rpartition("```")[2])
             blocks.append(body)
 
 
-def render() -> str:
+def take_sections(wanted: dict[str, str], unplaced: dict[str, list[str]]) -> Sections:
+    sections: Sections = {title: [] for title in wanted}
+    for title, names in wanted.items():
+        for name in names.split():
+            sections[title] += unplaced.pop(name)
+    return sections
+
+
+def choose_section(kind: str, name: str) -> str:
+    module, _, _ = name.rpartition(".")
+    if module:
+        return f"tenure/{module}"
+    return "Errors" if kind == "Classes" else kind.capitalize()
+
+
+def redirect_links(page: str, text: str, headings: Headings) -> str:
+    """Point TypeDoc's links to the sections of exports, and turn its other links into plain code."""
+
+    def replace(found: re.Match[str]) -> str:
+        for prefix in PREFIXES.values():
+            if prefix + found[2] in headings.pages:
+                return headings.link(prefix + found[2], found[1], page)
+        return found[1]
+
+    return re.sub(r"\[(`([^`]+)`)\]\([^)]*\)", replace, text)
+
+
+def render() -> dict[str, str]:
+    exports: list[tuple[str, str, list[str]]] = []
     with TemporaryDirectory() as directory:
         subprocess.run([HERE / "node_modules/.bin/typedoc", "--out", directory], cwd=HERE, check=True, timeout=300)
-        main = list(read_exports(Path(directory, "index.md").read_text(), ""))
-        ai = list(read_exports(Path(directory, "ai.md").read_text(), "ai."))
-        testing = list(read_exports(Path(directory, "testing.md").read_text(), "testing."))
-    sections: dict[str, list[str]] = {"Agents and runs": [], "Functions": [], "Interfaces": [], "Type aliases": []}
-    for kind, name, blocks in main:
-        title = "Agents and runs" if name in FIRST else "Errors" if kind == "Classes" else kind.capitalize()
-        sections.setdefault(title, []).extend(blocks)
-    sections["tenure/ai"] = [block for _, _, blocks in ai for block in blocks]
-    sections["tenure/testing"] = [block for _, _, blocks in testing for block in blocks]
-    contents = "\n".join(f"* {link(title)}" for title in sections)
-    body = join(block for title, blocks in sections.items() for block in (f"## {title}", *blocks))
-
-    # TypeDoc's links point to its own headings. Redirect those to exports, and turn the others into plain code.
-    names = {name.rpartition(".")[2]: name for _, name, _ in ai + testing + main}
-    body = re.sub(
-        r"\[(`([^`]+)`)\]\([^)]*\)",
-        lambda found: link(names[found[2]], found[1]) if found[2] in names else found[1],
-        body,
-    )
-    return join([INTRODUCTION, contents]) + "\n" + body
+        for file, prefix in PREFIXES.items():
+            (path,) = Path(directory).rglob(file)
+            exports += read_exports(path.read_text(), prefix)
+    unplaced = {name: blocks for _, name, blocks in exports}
+    low_level: Sections = {"Functions": [], "Interfaces": [], "Type aliases": []}
+    sections = {
+        "typescript.md": take_sections(MAIN, unplaced),
+        "typescript-compatibility.md": take_sections({"Older forms": OLDER}, unplaced),
+        "typescript-low-level.md": low_level,
+    }
+    for kind, name, blocks in exports:
+        if name in unplaced:
+            low_level.setdefault(choose_section(kind, name), []).extend(blocks)
+    pages = {page: render_page(INTRODUCTIONS[page], sections[page]) for page in sections}
+    headings = Headings(pages)
+    return {page: redirect_links(page, text, headings) for page, text in pages.items()}

@@ -2,7 +2,7 @@
 
 ::
 
-    with tenure.redis.Lock(agent, "report", timeout=60) as lock:    # was: redis.lock("report", timeout=60)
+    with tenure.redis.Lock(agent, "report", timeout=60) as lock:  # was: redis.lock("report", timeout=60)
         tenure.redis.write_sync(redis, lock.lease, ("SET", "report", text))
 
 ``redis`` is a redis-py client. The functions for a blocking client end in ``_sync``.
