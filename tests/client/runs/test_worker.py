@@ -119,7 +119,7 @@ async def test_slot_count_is_announced_again_after_lost_response(
             monkeypatch.setattr(
                 worker,
                 "_build_announcement",
-                lambda session: build(session) if announced else (*build(session)[:2], 0, False),
+                lambda session: build(session) if announced else build(session)._replace(slots=0, follows_paths=False),
             )
             client._connection.io_thread.post(worker._announce)
             await eventually(lambda: len(announced) == 2)

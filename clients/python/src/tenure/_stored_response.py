@@ -75,9 +75,11 @@ def error_for(response: Any) -> Exception:
 
 def summarize_response(value: object) -> StoredResponse | None:
     """Return the storable part of an HTTP response, or None if the value is not a response."""
-    if not (status := status_of(value)) or isinstance(value, StoredResponse):
+    status = status_of(value)
+    if not status or isinstance(value, StoredResponse):
         return None
     # Read the body from private attributes. The public ones would consume a streamed body before the caller can read
     # it.
     body = getattr(value, "_content", None) or getattr(value, "_body", None)
-    return StoredResponse(status, body if isinstance(body, bytes) and len(body) <= BODY_BYTES_MAX else None)
+    is_storable = isinstance(body, bytes) and len(body) <= BODY_BYTES_MAX
+    return StoredResponse(status, body if is_storable else None)

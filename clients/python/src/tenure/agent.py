@@ -437,7 +437,8 @@ class Agent(AgentCalls):
         self._begin(loop)
         lifespan = self._lifespans.setdefault(loop, _Lifespan())
         lifespan.applications += 1
-        if lifespan.serving is None and (self._jobs or self._leaders):
+        has_work = self._jobs or self._leaders
+        if lifespan.serving is None and has_work:
             lifespan.serving = asyncio.create_task(self._work_with_retries(lifespan.stop))
         try:
             yield
@@ -612,8 +613,7 @@ class AgentLease:
         await self._context.__aexit__(kind, error, trace)
 
     def __enter__(self) -> SyncLease:
-        with suppress(RuntimeError):
-            asyncio.get_running_loop()
+        if asyncio._get_running_loop() is not None:
             raise TypeError("'with' would block this event loop: async with agent.lease(name) as lease")
         started_at = time.monotonic()
         client = self._agent._reach_sync(self._wait)

@@ -64,7 +64,9 @@ class Reservation:
         """
         self._require_open()
         usd, tokens = amounts(self._account, usage, usd, tokens, self._price, self._model)
-        if (usd is None and self._usd) or (tokens is None and self._tokens):
+        lacks_usd = usd is None and self._usd
+        lacks_tokens = tokens is None and self._tokens
+        if lacks_usd or lacks_tokens:
             self._account.count_cause("no_usage")
         if usd is None and self._usd is not None:
             self._charge(self._usd, None, self._usd, 0, in_doubt=True)
@@ -102,6 +104,7 @@ class Reservation:
         self._entry.charge(usd, tokens)
 
     def _fits(self) -> bool:
+        """Open the reservation if the run's allowance covers it. Return False if `_take_more` is needed."""
         if self._open is not None:
             raise RuntimeError("a reservation can only be entered once: call run.reserve(...) in each with statement")
         self._run.raise_if_cancelled()

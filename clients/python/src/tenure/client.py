@@ -137,10 +137,8 @@ def read_options(address: str | Sequence[str] | None, options: ConnectOptions) -
     if unknown:
         known = ", ".join(ConnectOptions.__annotations__)
         raise TypeError(f"connect() has no option {', '.join(unknown)}; it has: {known}")
-    timeout, connect_timeout = (
-        min(durations.seconds(TIMEOUT_DEFAULT if given is None else given, name, zero=False), CALL_MAX)
-        for name, given in (("timeout", options.get("timeout")), ("connect_timeout", options.get("connect_timeout")))
-    )
+    timeout = _timeout(options.get("timeout"), "timeout")
+    connect_timeout = _timeout(options.get("connect_timeout"), "connect_timeout")
     in_flight_max = options.get("in_flight_max", IN_FLIGHT_MAX)
     if not 0 < in_flight_max <= IN_FLIGHT_MAX:
         raise ValueError(f"in_flight_max must be 1 to {IN_FLIGHT_MAX}, not {in_flight_max}")
@@ -178,6 +176,12 @@ def _agent_info(options: ConnectOptions) -> session_pb2.AgentInfo:
         host=host if host is not None else socket.gethostname(),
         labels=labels,
     )
+
+
+def _timeout(given: Seconds | None, name: str) -> float:
+    if given is None:
+        given = TIMEOUT_DEFAULT
+    return min(durations.seconds(given, name, zero=False), CALL_MAX)
 
 
 def _staleness(given: Seconds | None) -> float | None:

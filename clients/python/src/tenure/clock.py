@@ -147,4 +147,5 @@ class Validity:
     def cancel_at(self) -> float:
         """The time at which to cancel a ``with`` block, so that it can clean up while it still holds the lease."""
         lead = self.cancel_margin_ms / 1000
-        return min(self._renewed_until - lead, self._cut_until - min(lead, self.grace_ms / 2000))
+        lead_in_grace = min(lead, self.grace_ms / 2000)  # at most half of the grace period
+        return min(self._renewed_until - lead, self._cut_until - lead_in_grace)

@@ -38,7 +38,8 @@ def seconds(time: Seconds | None, field: str, *, zero: bool = True) -> float:
     if isinstance(time, bool) or not isinstance(time, (int, float)):
         message = f"{field} must be a number, a timedelta or text such as '10m', not {format_value(time)}"
         raise errors.UnsupportedType(message, facts={"field": field})
-    if not (time >= 0 if zero else time > 0):  # written this way to reject NaN too
+    is_allowed = time >= 0 if zero else time > 0  # false for NaN too
+    if not is_allowed:
         allowed = "0 or more" if zero else "more than 0"
         raise errors.InvalidArgument(f"{field} must be {allowed}, not {time!r}", facts={"field": field})
     return float(min(time, LONGEST))

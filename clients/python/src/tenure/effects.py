@@ -76,8 +76,9 @@ def step(function: Any = None, /, *, name: str | None = None, key: Key = None) -
         parent = current_call.get()
         source = "key" if definition.has_key else "arguments"
         inside = "" if parent is None else call_id(parent.key)
-        same = f"{definition.name}/{identity.digest}/{inside}"
-        if difference := run.callers.setdefault(same, identity.caller).difference(identity.caller, is_step=True):
+        same = f"{definition.name}/{identity.digest}/{inside}"  # shared by the identical calls that are numbered
+        first_caller = run.callers.setdefault(same, identity.caller)
+        if difference := first_caller.difference(identity.caller, is_step=True):
             message = f"step {definition.name!r} was not called, because {difference}"
             raise run.reject(errors.InvalidArgument(message, facts={"field": "key"}))
         numbers = (parent or run.root).numbers
@@ -207,21 +208,18 @@ def effect(
         is_needed = functools.partial(approval, *args, **kwargs) if callable(approval) else approval
         asked = Approval(run, call, is_needed, functools.partial(definition.list_arguments, args, kwargs))
         # A rejection still counts after a deploy has removed the option.
-        made = Effect(
-            run,
-            call,
-            identity.caller,
-            adapted(),
-            bind(ids.marking(function), args, kwargs),
-            lookup,
-            asked if approval or run.decisions else None,
-        )
+        may_have_decision = approval or run.decisions
+        options = adapted()
+        bound = bind(ids.marking(function), args, kwargs)
+        made = Effect(run, call, identity.caller, options, bound, lookup, asked if may_have_decision else None)
         made.arguments = functools.partial(function, *args, **kwargs)
         try:
             return ids.resolve(await made.run(driver, check))
         finally:
-            if call.has_begun and (after := digest_now()) != identity.digest:
-                run.mutated.add((call.name, after))
+            if call.has_begun:
+                digest_after = digest_now()
+                if digest_after != identity.digest:
+                    run.mutated.add((call.name, digest_after))
 
     return _wrap(function, declared.name, perform)
 
@@ -264,7 +262,9 @@ def once(
 
 def _defer(method: Any, decorate: Callable[[Any], Any]) -> Any:
     """Return the decorator itself, or apply it to the function inside a static method or a class method."""
-    return decorate if method is None else type(method)(decorate(method.__func__))
+    if method is None:
+        return decorate
+    return type(method)(decorate(method.__func__))
 
 
 def _wrap(function: Callable[..., Any], name: str, perform: Perform) -> Callable[..., Any]:

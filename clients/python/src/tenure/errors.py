@@ -437,11 +437,10 @@ def from_detail(
     definite = detail.outcome == error_pb2.OUTCOME_DEFINITE
     if read_only and detail.outcome == error_pb2.OUTCOME_UNSPECIFIED:
         definite = code != grpc.StatusCode.DEADLINE_EXCEEDED.value[0]
-    chosen = _BY_REASON.get(detail.reason) or _BY_CODE.get(code) or (Definite if definite else Indefinite)
-    if definite and not issubclass(chosen, Definite):
-        chosen = Definite
-    if not definite and not issubclass(chosen, Indefinite):
-        chosen = Indefinite
+    base: type[TenureError] = Definite if definite else Indefinite
+    chosen = _BY_REASON.get(detail.reason) or _BY_CODE.get(code, base)
+    if not issubclass(chosen, base):  # The class must never contradict the outcome.
+        chosen = base
     return chosen(
         message or detail.reason or "the sidecar gave no reason",
         reason=detail.reason,

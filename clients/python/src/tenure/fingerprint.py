@@ -59,10 +59,8 @@ def incomparable(function: Callable[..., Any]) -> list[str]:
     found = []
     for name, parameter in inspect.signature(function).parameters.items():
         kind = get_origin(hints.get(name)) or hints.get(name)
-        needed = parameter.default is parameter.empty and parameter.kind not in (
-            parameter.VAR_POSITIONAL,
-            parameter.VAR_KEYWORD,
-        )
+        is_variadic = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+        needed = parameter.default is parameter.empty and not is_variadic
         if needed and isinstance(kind, type) and not _can_be_compared(kind):
             found.append(f"{name} ({kind.__name__})")
     return found

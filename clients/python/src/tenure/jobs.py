@@ -207,13 +207,10 @@ class HandlerOptions(JobOptions, total=False):
 _YEAR_MS = round(LONGEST * 1000)
 # The fields of JobSpec that `job_spec` converts one by one.
 _IRREGULAR = ("schedule", "retry", "limits", "labels", "selector", "expected_by", "canary", "approval", "payload")
+_REGULAR = [field.name for field in job_pb2.JobSpec.DESCRIPTOR.fields if field.name not in _IRREGULAR]
+_REGULAR += [f"retry.{field.name}" for field in job_pb2.RetryPolicy.DESCRIPTOR.fields]
 # For each other option, the path of its field. Such an option needs only its annotation in JobOptions.
-_PATHS = {
-    option_of(path): path
-    for prefix, message in (("", job_pb2.JobSpec), ("retry.", job_pb2.RetryPolicy))
-    for field in message.DESCRIPTOR.fields
-    if (path := prefix + field.name) not in _IRREGULAR
-} | {"timeout": "timeout_ms"}
+_PATHS = {option_of(path): path for path in _REGULAR} | {"timeout": "timeout_ms"}
 
 _TYPE_DESCRIPTIONS = {
     "schedule": "a cron expression, an interval such as 'every 10m', a timedelta or a datetime",
@@ -251,9 +248,11 @@ def job_spec(options: JobOptions) -> job_pb2.JobSpec:
     limits = options.get("limits", ())
     with _name_option_in_errors("limits", limits):
         spec.limits.extend([limits] if isinstance(limits, str) else limits)
-    with _name_option_in_errors("labels", labels := options.get("labels", {})):
+    labels = options.get("labels", {})
+    with _name_option_in_errors("labels", labels):
         spec.labels.update(labels)
-    with _name_option_in_errors("selector", selector := options.get("selector", {})):
+    selector = options.get("selector", {})
+    with _name_option_in_errors("selector", selector):
         for key, values in selector.items():
             spec.selector.append(job_pb2.SelectorTerm(key=key, values=[values] if isinstance(values, str) else values))
     if "expected_by" in options:
@@ -273,9 +272,11 @@ def _approval(options: ApprovalOptions) -> job_pb2.ApprovalPolicy:
     if not isinstance(options, Mapping) or options.keys() - known:
         raise TypeError(f"approval must be a dict with some of {', '.join(known)}, not {format_value(options)}")
     policy = job_pb2.ApprovalPolicy()
-    for path in (f"approval.{field.name}" for field in policy.DESCRIPTOR.fields):
+    for field in policy.DESCRIPTOR.fields:
+        path = f"approval.{field.name}"
         name = option_of(path)
-        if (key := name.removeprefix("approval.")) in options:
+        key = name.removeprefix("approval.")
+        if key in options:
             _set_plain(policy, path, name, options.get(key))
     return policy
 
@@ -311,7 +312,9 @@ def _describe_type(name: str, value: object) -> str:
     annotation = get_type_hints(JobOptions).get(name, str)
     if annotation is int:
         return "a smaller number" if type(value) is int else "a whole number"
-    return _TYPE_DESCRIPTIONS.get(name) or ("True or False" if annotation is bool else "text")
+    if name in _TYPE_DESCRIPTIONS:
+        return _TYPE_DESCRIPTIONS[name]
+    return "True or False" if annotation is bool else "text"
 
 
 def _suggest_options(name: str, known: list[str]) -> list[str]:
@@ -323,7 +326,8 @@ def _suggest_options(name: str, known: list[str]) -> list[str]:
 def _schedule(options: JobOptions) -> job_pb2.Schedule:
     schedule = job_pb2.Schedule()
     _set(schedule, "zone", "zone", options.get("zone", ""))
-    with _name_option_in_errors("exclude", exclude := options.get("exclude", ())):
+    exclude = options.get("exclude", ())
+    with _name_option_in_errors("exclude", exclude):
         schedule.exclude.extend([exclude] if isinstance(exclude, str) else map(str, exclude))
     kind = options.get("schedule")
     if "after" in options:
@@ -334,7 +338,8 @@ def _schedule(options: JobOptions) -> job_pb2.Schedule:
         schedule.manual.SetInParent()
     elif isinstance(kind, str):
         if kind.strip().lower().startswith("every "):
-            schedule.interval.every_ms = milliseconds(kind.strip()[6:].strip(), "schedule", INTERVAL_MS[1])
+            interval = kind.strip()[len("every ") :].strip()
+            schedule.interval.every_ms = milliseconds(interval, "schedule", INTERVAL_MS[1])
         else:
             _set(schedule, "cron", "schedule", kind)
     elif isinstance(kind, timedelta):

@@ -145,7 +145,8 @@ class Lease:
             other = lease_pb2.ReleaseLeaseRequest(name=self.name, token=granted.token)
             await self._connection.call(RELEASE, lambda: other, timeout=seconds, session=self._session)
             raise self._not_held()
-        if (await self._fetch_holder(seconds))[1] != metadata:
+        _, stored_metadata = await self._fetch_holder(seconds)
+        if stored_metadata != metadata:
             raise metadata_not_changed()
 
     async def _fetch_holder(self, seconds: float) -> tuple[int, str]:
@@ -193,7 +194,7 @@ class LeaseContext(NeedsAsyncWith):
         self._lease: Lease | None = None
         self._scope: BlockScope | None = None
         self._tracker = SpawnTracker()
-        self._leave_started: Callable[[], None] = lambda: None
+        self._stop_tracking: Callable[[], None] = lambda: None
 
     async def __aenter__(self) -> Lease:
         if self._scope is not None:
@@ -204,7 +205,7 @@ class LeaseContext(NeedsAsyncWith):
             await lease._state.leave_block()
             raise lost
         self._block_tasks.add(scope.task)
-        self._leave_started = self._tracker.enter()
+        self._stop_tracking = self._tracker.enter()
         scope.enter()
         return lease
 
@@ -218,7 +219,7 @@ class LeaseContext(NeedsAsyncWith):
         if not lease._connection.owner.is_current:
             return  # a forked child is leaving its parent's block, and must not release the parent's lease
         cut = scope.exit(error)
-        self._leave_started()
+        self._stop_tracking()
         try:
             lost = await lease._state.leave_block(self._tracker)
         finally:

@@ -82,6 +82,8 @@ class Limit(NeedsAsyncWith):
     async def _take(self, requests: int, tokens: int, wait: Seconds, entry: Entry | None) -> None:
         connection = await self._reach()
         time = seconds(wait, "wait") + RESPONSE_TIMEOUT_S
+        # The cluster takes the default priority from the run's job.
+        run_id = entry.log.run.run_id if entry and self._priority is None else ""
         request = limit_pb2.TakeFromLimitRequest(
             tenant=connection.options.tenant,
             name=self.name,
@@ -89,10 +91,11 @@ class Limit(NeedsAsyncWith):
             tokens=tokens,
             wait_ms=milliseconds(wait, "wait", HOLD_MAX_MS),
             priority=self._priority or 0,
-            run_id=entry.log.run.run_id if entry and self._priority is None else "",
+            run_id=run_id,
             request_id=uuid.uuid4().hex,
         )
-        with entry.log.waiting(f"limit {self.name}", entry) if entry else nullcontext():
+        waiting = entry.log.waiting(f"limit {self.name}", entry) if entry else nullcontext()
+        with waiting:
             await call_unary(connection, limit_pb2_grpc.LimitServiceStub, request, time, read_only=False)
 
     async def hold(self, after: Seconds, reason: str = TOO_MANY) -> None:

@@ -148,10 +148,12 @@ def _meter(limit: object, price: object, options: Options) -> Meter:
     return Meter(_limit_use(limit), price, provider, models, Assumptions(*assumed), wait, strict=outside_run == "raise")
 
 
+def _is_name(value: object) -> bool:
+    return isinstance(value, str) and value != ""
+
+
 def _models(models: object) -> dict[str, str]:
-    if not isinstance(models, Mapping) or not all(
-        isinstance(name, str) and name for name in (*models, *models.values())
-    ):
+    if not isinstance(models, Mapping) or not all(map(_is_name, (*models, *models.values()))):
         raise _invalid("models", "a mapping of names to models, such as {'prod-chat': 'gpt-4o'}", models)
     for name, model in models.items():
         if not prices.is_listed(model):

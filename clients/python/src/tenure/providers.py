@@ -47,7 +47,8 @@ class _Patient:
         if not callable(function):
             message = f"patient takes a function, not {function!r}. To name a limit, write patient(limit=NAME)"
             raise errors.UnsupportedType(message)
-        return (self if limit is ... else _Patient(limit))._decorate(function)
+        decorator = self if limit is ... else _Patient(limit)
+        return decorator._decorate(function)
 
     def _decorate(self, function: F) -> F:
         @functools.wraps(function)

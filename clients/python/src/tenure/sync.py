@@ -326,7 +326,8 @@ class SyncClient:
         try:
             yield lease
         except BaseException as error:
-            if (lost := self._leave_block(lease)) is not None and not isinstance(error, errors.LeaseLost):
+            lost = self._leave_block(lease)
+            if lost is not None and not isinstance(error, errors.LeaseLost):
                 error.add_note(str(lost))
             raise
         if (lost := self._leave_block(lease)) is not None:

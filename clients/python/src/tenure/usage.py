@@ -81,7 +81,8 @@ class Price:
 
 def micros(usd: Dollars, name: str = "usd") -> int:
     """Convert dollars to millionths. Round up, so that tiny calls are not free, but ignore floating-point noise."""
-    if not isinstance(usd, (float, int, Decimal)) or not 0 <= (exact := float(usd) * 1e6) <= AMOUNT_MAX:
+    exact = float(usd) * 1e6 if isinstance(usd, (float, int, Decimal)) else None
+    if exact is None or not 0 <= exact <= AMOUNT_MAX:
         message = f"{name} must be a number of dollars from 0 to a billion, such as 0.05, not {usd!r}"
         raise errors.InvalidArgument(message, facts={"field": name})
     return math.ceil(exact * (1 - 1e-15))
@@ -101,13 +102,19 @@ def max_cost(
     if price is not None:
         return _round_up(input_tokens * max(float(price.input), *price._cache) + output_tokens * float(price.output))
     rates = prices.highest_rates(model, provider, input_tokens)
-    return None if rates is None else _round_up(input_tokens * rates[0] + output_tokens * rates[1] + rates[2])
+    if rates is None:
+        return None
+    input_rate, output_rate, fee = rates
+    return _round_up(input_tokens * input_rate + output_tokens * output_rate + fee)
 
 
 def highest_cost(model: str | None, tokens: int) -> int | None:
     """Return the most that this many tokens of any kind can cost, or None if the model has no price."""
     rates = prices.highest_rates(model, None, tokens) if model else None
-    return None if rates is None else _round_up(tokens * max(rates[:2]) + rates[2])
+    if rates is None:
+        return None
+    input_rate, output_rate, fee = rates
+    return _round_up(tokens * max(input_rate, output_rate) + fee)
 
 
 def read_usage(
@@ -126,21 +133,16 @@ def read_usage(
     the tools and counters whose fees are missing. Raise `UnsupportedType` if ``usage`` cannot be read.
     """
     if price is not None and type(usage) is dict and usage.keys() <= _PLAIN_FIELDS:  # the fast path
-        given = usage.get("prompt_tokens")
-        made = usage.get("completion_tokens", 0)
-        if type(given) is type(made) is int and given >= 0 <= made:
-            tokens = given + made
-            if usage.get("total_tokens", tokens) == tokens <= AMOUNT_MAX:
-                return _round_up(float(given * price.input + made * price.output)), tokens
+        prompt = usage.get("prompt_tokens")
+        completion = usage.get("completion_tokens", 0)
+        if type(prompt) is int and type(completion) is int and prompt >= 0 and completion >= 0:
+            tokens = prompt + completion
+            if usage.get("total_tokens", tokens) == tokens and tokens <= AMOUNT_MAX:
+                return _round_up(float(prompt * price.input + completion * price.output)), tokens
     calls = _read(usage, provider)
     tokens = sum(call.tokens for call in calls)
     money = 0.0
-    responses = list[list[Call]]()
-    for call in calls:
-        if not call.is_part:
-            responses.append([])
-        responses[-1].append(call)
-    for parts in responses:
+    for parts in _group_by_response(calls):
         costs = [_cost(call, price, model, provider) for call in parts]
         reported = parts[0].reported
         if reported is None:
@@ -150,6 +152,15 @@ def read_usage(
                 return None, tokens
         money += max(sum(filter(None, costs)), reported or 0)
     return _round_up(money), tokens
+
+
+def _group_by_response(calls: list[Call]) -> list[list[Call]]:
+    responses: list[list[Call]] = []
+    for call in calls:
+        if not call.is_part:
+            responses.append([])
+        responses[-1].append(call)
+    return responses
 
 
 def read_tokens(usage: object) -> int:

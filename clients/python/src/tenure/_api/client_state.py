@@ -111,9 +111,10 @@ class ClientState:
     async def _wait_for_attempts(self, closer: Owner | None) -> None:
         """Wait until tasks and threads other than ``closer`` have ended their attempts, or until time runs out."""
         self.connection.closing = True
-        while running := [
-            each for each in list(self.connection.attempts) if each.at_work and not each.begun_by(closer)
-        ]:
+        while True:
+            running = [each for each in list(self.connection.attempts) if each.at_work and not each.begun_by(closer)]
+            if not running:
+                return
             if self.connection.too_late():
                 log.error("closed while these attempts were still running: %s", ", ".join(map(repr, running)))
                 return

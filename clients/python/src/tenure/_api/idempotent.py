@@ -56,7 +56,8 @@ class Idempotency:
         Raises TypeError if the function is a generator, or has parameters whose values cannot be fingerprinted.
         """
         reject_generator(function)
-        if self.payload is None and (found := incomparable(function)):
+        found = incomparable(function) if self.payload is None else []
+        if found:
             message = f"{function.__qualname__}: calls cannot be compared by {', '.join(found)}"
             raise errors.UnsupportedType(f"{message}; pass payload=lambda ...: to select the arguments to compare")
         plain = type(self.serializer) is JsonSerializer

@@ -42,10 +42,12 @@ class OlderErrorPolicy:
         if other_errors not in ("in_doubt", "not_done"):
             message = f"other_errors must be 'in_doubt' or 'not_done', not {other_errors!r}"
             raise errors.InvalidArgument(message, facts={"field": "other_errors"})
-        if classify is not None and (not callable(classify) or inspect.iscoroutinefunction(classify)):
+        is_plain_function = callable(classify) and not inspect.iscoroutinefunction(classify)
+        if classify is not None and not is_plain_function:
             message = "classify must be a plain function that takes an error and returns 'in_doubt', 'not_done' or None"
             raise errors.InvalidArgument(message, facts={"field": "classify"})
-        if owner_loss == "retry" and (classify is not None or other_errors == "in_doubt"):
+        has_own_rules = classify is not None or other_errors == "in_doubt"
+        if owner_loss == "retry" and has_own_rules:
             message = (
                 "classify and other_errors have no effect here, because every exception frees the key. "
                 "Use them with on_owner_loss='unknown' (idempotent) or in_doubt='raise' (once)"

@@ -41,8 +41,8 @@ async def run_step(
     args = bound.args
     kwargs = bound.keywords
     run.unawaited.reject([args, kwargs])
-    shown = [*args, kwargs] if args and kwargs else kwargs or (args[0] if len(args) == 1 else args)
-    call = Call(run.key(f"step-{step_identity(name, [args, kwargs], key)}"), name, summarize(shown, key))
+    identity = step_identity(name, [args, kwargs], key)
+    call = Call(run.key(f"step-{identity}"), name, summarize(_choose_shown(args, kwargs), key))
 
     def check() -> None:
         # An example is ``run.step("draft", lambda: ask(customer))`` in a loop. All would get the first result.
@@ -57,9 +57,19 @@ async def run_step(
             warn_once("run.step returns the first result of %r again. With @tenure.step, every call counts", name)
 
     value = await Step(run, call, bound).run(driver, check)
-    if key is None and not args and not kwargs and call.key in run.saved_steps:
+    has_only_a_name = key is None and not args and not kwargs
+    if has_only_a_name and call.key in run.saved_steps:
         run.callers.setdefault(call.key, Caller(None, captured_by(function)))
     return value
+
+
+def _choose_shown(args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:
+    """Return a step's arguments in the simplest form for its summary."""
+    if args and kwargs:
+        return [*args, kwargs]
+    if kwargs:
+        return kwargs
+    return args[0] if len(args) == 1 else args
 
 
 def once_policy(

@@ -89,7 +89,8 @@ class ResultSerializer:
     def dumps(self, value: Any, /) -> bytes:
         if not self._exact:
             with suppress(Exception):  # pydantic raises many kinds
-                self._released.loads(data := self._released.dumps(value))
+                data = self._released.dumps(value)
+                self._released.loads(data)  # raises if a replay could not read it
                 return data
         return codec.encode(summarize_response(value) or value)
 
@@ -120,9 +121,11 @@ def _restore_shape(value: Any, hint: Any) -> Any:
         fitting = [each for each in inside if _fits(value, get_origin(each) or each)]
         return _restore_shape(value, fitting[0]) if len(fitting) == 1 else value
     if origin in (list, tuple) and isinstance(value, list):
-        kinds = inside if origin is tuple and Ellipsis not in inside and len(inside) == len(value) else ()
-        kinds = kinds or (inside or (Any,))[:1] * len(value)
-        return origin(map(_restore_shape, value, kinds))
+        has_type_for_each = origin is tuple and Ellipsis not in inside and len(inside) == len(value)
+        if has_type_for_each:
+            return tuple(map(_restore_shape, value, inside))
+        item_hint = inside[0] if inside else Any
+        return origin(map(_restore_shape, value, [item_hint] * len(value)))
     if origin is dict and isinstance(value, dict) and inside:
         return {_key(name, inside[0]): _restore_shape(each, inside[1]) for name, each in value.items()}
     return value
@@ -136,7 +139,9 @@ def _key(name: str, kind: Any) -> object:
 
 
 def _fits(value: Any, kind: Any) -> bool:
-    return kind in (list, tuple) if isinstance(value, list) else isinstance(value, dict) and kind is dict
+    if isinstance(value, list):
+        return kind in (list, tuple)
+    return isinstance(value, dict) and kind is dict
 
 
 def yields(function: Callable[..., Any]) -> bool:

@@ -54,7 +54,7 @@ NOTICES = {
         "handler creates"
     ),
 }
-# What a notice is about, if not an effect.
+# The subject of a notice that is not about an effect.
 NOTICE_SUBJECTS = {job_pb2.CALL_NOTICE_OTHER_PROMPT: "agent", job_pb2.CALL_NOTICE_STATE_NOT_RESTORED: "call"}
 # These notices are not about the present call, and get an entry of their own.
 NOTICE_KINDS = {
@@ -88,7 +88,9 @@ class Entry:
         self.is_wrapper = False  # True for a tool, until its own step or effect starts and takes over this entry
 
     def is_inside(self, other: Entry) -> bool:
-        return self.parent is not None and (self.parent is other or self.parent.is_inside(other))
+        if self.parent is None:
+            return False
+        return self.parent is other or self.parent.is_inside(other)
 
     @contextmanager
     def entered(self) -> Iterator[None]:
@@ -164,12 +166,12 @@ class CallLog:
         self.running: dict[Entry, None] = {}
         self._unsent: OrderedDict[Entry, int] = OrderedDict()  # with their sizes
         self._unsent_bytes = 0
-        self._unanswered = 0
+        self._unanswered = 0  # the number of reports in flight
         self._raised: OrderedDict[object, Entry] = OrderedDict()  # the innermost call of each recent exception
         self._handler: Entry | None = None
         self._fatal: Entry | None = None
         self._interrupted = False
-        self._is_armed = False
+        self._is_armed = False  # True while a `_tick` is scheduled, or is about to be
         self._timer: asyncio.TimerHandle | None = None
 
     def current(self) -> Entry:
@@ -197,14 +199,16 @@ class CallLog:
             depth=0 if parent is self._handler else parent.message.depth + 1,
             offset_ms=round((self.session.clock() - self._started_at) * 1000),
         )
-        self.running[entry := Entry(self, parent, message, arguments)] = None
+        entry = Entry(self, parent, message, arguments)
+        self.running[entry] = None
         self.publish(entry)
         return entry
 
     @contextmanager
     def recording(self, kind: Any, name: str, detail: str, key: str, arguments: object) -> Iterator[Entry]:
         """Enclose a step, an effect or a model's turn."""
-        if (tool := self.current()).is_wrapper:
+        tool = self.current()
+        if tool.is_wrapper:
             tool.is_wrapper = False
             tool.message.kind = kind
             tool.message.key = shorten(key, KEY_BYTES_MAX)
@@ -232,11 +236,12 @@ class CallLog:
             entry.end()
 
     def notice(self, notice: job_pb2.CallNotice.ValueType, name: str, detail: str, key: str, text: str = "") -> None:
-        """Name something that Tenure cannot judge on the occurrence's page, and in the log, there with ``text``."""
+        """Show a notice on the occurrence's page, and log it. In the log, ``text`` replaces the usual wording."""
         if (notice, key) in self.notices:
             return
         subject = NOTICE_SUBJECTS.get(notice, "effect")
-        self.notices[notice, key] = f"{subject} {f'{name} ({detail})' if detail else name} {text or NOTICES[notice]}"
+        call = f"{name} ({detail})" if detail else name
+        self.notices[notice, key] = f"{subject} {call} {text or NOTICES[notice]}"
         self._notice_counts[notice] += 1
         is_among_first = self._notice_counts[notice] <= NOTICES_LOGGED_MAX
         if is_among_first:
@@ -262,24 +267,36 @@ class CallLog:
             if entry in self.running or entry is self._handler:
                 message.duration_ms = round(age * 1000)
             is_brief = message.kind == job_pb2.CALL_KIND_WAIT and age < WAIT_MIN_S
-            if message.number or entry is self._fatal or not (is_brief or entry is self._handler):
-                message.number = message.number or next(self._numbers)
-                self._unsent_bytes -= self._unsent.pop(entry, 0)
-                self._unsent[entry] = size = message.ByteSize() + CALL_OVERHEAD_BYTES
-                self._unsent_bytes += size
-                while self._unsent_bytes > UNSENT_BYTES_MAX:
-                    oldest = next((each for each in self._unsent if each not in self._spared), next(iter(self._unsent)))
-                    self._unsent_bytes -= self._unsent.pop(oldest)
+            is_left_out = is_brief or entry is self._handler
+            if message.number or entry is self._fatal or not is_left_out:
+                self._enqueue(entry)
             was_armed = self._is_armed
             self._is_armed = True
         if not was_armed:
             with suppress(errors.ClientClosed):
                 self._connection.io_thread.post(self._arm)
 
+    def _enqueue(self, entry: Entry) -> None:
+        """Move a call to the end of the queue. A call gets its number when it is first queued. Hold the lock."""
+        message = entry.message
+        if not message.number:
+            message.number = next(self._numbers)
+        self._unsent_bytes -= self._unsent.pop(entry, 0)
+        size = message.ByteSize() + CALL_OVERHEAD_BYTES
+        self._unsent[entry] = size
+        self._unsent_bytes += size
+        while self._unsent_bytes > UNSENT_BYTES_MAX:
+            oldest = next(iter(self._unsent))
+            dropped = next((each for each in self._unsent if each not in self._spared), oldest)
+            self._unsent_bytes -= self._unsent.pop(dropped)
+
     def note_error(self, entry: Entry, error: BaseException) -> None:
+        """Remember the innermost reported call that ``error`` has passed through."""
         with self.lock:
-            known = self._raised.get(which := identify_error(error))
-            if known is None or not (known.is_inside(entry) and known.message.number):
+            which = identify_error(error)
+            known = self._raised.get(which)
+            has_inner_call = known is not None and known.is_inside(entry) and known.message.number
+            if not has_inner_call:
                 self._raised[which] = entry
             if len(self._raised) > CALLS_MAX:
                 self._raised.popitem(last=False)
@@ -291,16 +308,29 @@ class CallLog:
             return
         found = self._fatal if self._interrupted else None
         shown = error
-        for each in () if self._interrupted else list_causes(error):
-            entry = self._raised.get(identify_error(each))
-            if entry is not None and entry.message.number and (found is None or entry.is_inside(found)):
-                found = entry
-                shown = each if error.__suppress_context__ and not error.__cause__ else error
+        if not self._interrupted:
+            found, shown = self._find_origin(error)
         if found is None or found is self._handler:
-            (found := self._handler_entry()).fail(error)
-        if found is not self._handler or found.message.state != job_pb2.CALL_STATE_DEFERRED:
+            found = self._handler_entry()
+            found.fail(error)
+        is_own_deferral = found is self._handler and found.message.state == job_pb2.CALL_STATE_DEFERRED
+        if not is_own_deferral:
             found.message.traceback = format_traceback(shown) if self.is_on else ""
             self._set_fatal(found)
+
+    def _find_origin(self, error: BaseException) -> tuple[Entry | None, BaseException]:
+        """Return the innermost reported call behind ``error``, and the exception whose traceback shows that call."""
+        hides_causes = error.__suppress_context__ and not error.__cause__  # `raise ... from None`
+        found: Entry | None = None
+        shown = error
+        for cause in list_causes(error):
+            entry = self._raised.get(identify_error(cause))
+            if entry is None or not entry.message.number:
+                continue
+            if found is None or entry.is_inside(found):
+                found = entry
+                shown = cause if hides_causes else error
+        return found, shown
 
     def _set_fatal(self, entry: Entry | None) -> None:
         before = self._fatal

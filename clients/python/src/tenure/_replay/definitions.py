@@ -63,7 +63,8 @@ class Caller:
         if not _is_same(self.function, other.function):
             return "two functions would share one record. Give each of them its own name="
         # Calls of a step are numbered, so its function may depend on variables that change between them.
-        if not (is_step and self.function is other.function) and not _all_same(self.captured, other.captured):
+        may_vary = is_step and self.function is other.function
+        if not may_vary and not _all_same(self.captured, other.captured):
             return "its function uses other variables than before, but the call is the same. Pass them as arguments"
         if not _is_same(self.instance, other.instance):
             return "two objects would share one record. Pass key=lambda self, ...: with what distinguishes them"
@@ -98,7 +99,7 @@ class Definition:
             raise errors.UnsupportedType(message)
         self.function = function
         self._kind = kind
-        self._class = qualified.split(".")[-2:-1]
+        self._class = qualified.split(".")[-2:-1]  # the name of a method's class, in a list that may be empty
         self._signature = inspect.signature(function)
         self._stabilize: Callable[[Any], Any] = stabilize
         self._key = [key] if isinstance(key, str) else key
@@ -109,7 +110,8 @@ class Definition:
 
     def _check_names(self, names: Sequence[str]) -> None:
         known = list(self._signature.parameters)
-        if not isinstance(names, list | tuple) or not names or any(each not in known for each in names):
+        has_names = isinstance(names, list | tuple) and len(names) > 0
+        if not has_names or any(each not in known for each in names):
             message = f"key must be a function, or name parameters of {self.name} ({', '.join(known)}), not {names!r}"
             raise errors.InvalidArgument(message, facts={"field": "key"})
 
@@ -131,7 +133,7 @@ class Definition:
     def key_definition(self, value: object) -> str:
         """Identify how a key was derived. A field that a deploy adds to the key's value changes the definition too."""
         parts = value if isinstance(value, list | tuple) else [value]
-        shape = [sorted(map(str, each)) for part in parts if (each := _named_parts(part)) is not None]
+        shape = [sorted(map(str, fields)) for fields in map(_named_parts, parts) if fields is not None]
         return f"{self.key_source}.{digest(shape)[:8]}" if shape else self.key_source
 
     def _bind(
@@ -142,18 +144,20 @@ class Definition:
             bound = self._signature.bind(*args, **kwargs)
         except TypeError:
             # Another decorator may supply arguments. Parameter names then no longer match the positions.
-            if self._inner is self.function or not (self._key is None or callable(self._key)):
+            key_names_parameters = self._key is not None and not callable(self._key)
+            if self._inner is self.function or key_names_parameters:
                 raise
             bound = inspect.signature(self.function, follow_wrapped=False).bind(*args, **kwargs)
         bound.apply_defaults()
         if (parent := current_call.get()) is not None:
             for name, value in bound.arguments.items():
-                bound.arguments[name] = parent.loop.stand_in if isinstance(value, parent.loop.contexts) else value
-        bound.arguments.update(
-            self._stabilize({name: each for name, each in bound.arguments.items() if name != "self"})
-        )
+                if isinstance(value, parent.loop.contexts):
+                    bound.arguments[name] = parent.loop.stand_in
+        without_self = {name: each for name, each in bound.arguments.items() if name != "self"}
+        bound.arguments.update(self._stabilize(without_self))
         named = dict(bound.arguments)
-        instance = named.pop("self") if next(iter(named), "") == "self" else getattr(self.function, "__self__", None)
+        takes_self = next(iter(named), "") == "self"
+        instance = named.pop("self") if takes_self else getattr(self.function, "__self__", None)
         return bound, named, instance
 
     def list_arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[dict[str, object], object]:
@@ -174,13 +178,11 @@ class Definition:
         values = _list_values(bound.signature, named)
         if self._key is None:
             fields = self._stabilize(comparable_fields(instance))
-            subclass = instance is not None and [type(instance).__name__] != self._class
-            own = [type(instance).__name__] * (subclass and not inspect.ismodule(instance)) + [fields] * bool(fields)
-            which: object = [*own, *(describe_objects(values) if self._kind == "step" else values)]
+            which: object = self._list_identifying(instance, fields, values)
             detail = summarize(fields | named)
             arguments = [type(each).__name__ for each in values if fields_of(each) or isinstance(each, Enum)]
             if not values and not fields:  # Only the object's attributes can distinguish such calls.
-                arguments = _loosely(list(getattr(instance, "__dict__", {}).values()))
+                arguments = _digest_each(list(getattr(instance, "__dict__", {}).values()))
             if self._kind == "effect":  # Two threads must not share an effect, even if their IDs do not count.
                 arguments += list_threads([*args, *kwargs.values()])
         else:
@@ -193,16 +195,29 @@ class Definition:
                 message = f"the key of {self._kind} {self.name!r} is None in this call. Pass a key= that has a value"
                 raise errors.InvalidArgument(message, facts={"field": "key"})
             detail = summarize(None, which) if isinstance(which, str) else summarize(which)
-            arguments = _loosely(values)
+            arguments = _digest_each(values)
         try:
-            hashed = hash_text(text := serialize(which)).hex()
+            text = serialize(which)
+            hashed = hash_text(text).hex()
         except (TypeError, ValueError, RecursionError) as error:
-            source, remedy = ("key", "Return plain data") if self.has_key else ("arguments", "Pass key=")
+            source = "key" if self.has_key else "arguments"
+            remedy = "Return plain data" if self.has_key else "Pass key="
             message = f"the {source} of {self._kind} {self.name!r} cannot identify it ({error}). {remedy} that does"
             raise errors.UnsupportedType(message, facts={"field": "key"}) from None
         if self.has_key and self._kind == "step":
             return Identity(which, text, hashed, detail, Caller(self._inner))
         return Identity(which, text, hashed, detail, Caller(self._inner, self._captured(), instance, arguments))
+
+    def _list_identifying(self, instance: object, fields: Mapping[str, object], values: list[object]) -> list[object]:
+        """Return the parts that identify a call without a key: its object's subclass and fields, and its arguments."""
+        parts: list[object] = []
+        is_subclass = instance is not None and [type(instance).__name__] != self._class
+        if is_subclass and not inspect.ismodule(instance):
+            parts.append(type(instance).__name__)
+        if fields:
+            parts.append(fields)
+        parts += describe_objects(values) if self._kind == "step" else values
+        return parts
 
     def _captured(self) -> list[object]:
         return captured_by(self._inner, self._assigned)
@@ -211,8 +226,9 @@ class Definition:
     def _assigned(self) -> frozenset[str]:
         """The variables of enclosing functions that the function assigns itself, such as a counter of its calls."""
         code = getattr(self._inner, "__code__", None)
-        steps = dis.get_instructions(code) if code is not None and code.co_freevars else ()
-        return frozenset(each.argval for each in steps if each.opname == "STORE_DEREF")
+        if code is None or not code.co_freevars:
+            return frozenset()
+        return frozenset(each.argval for each in dis.get_instructions(code) if each.opname == "STORE_DEREF")
 
 
 def _list_values(signature: inspect.Signature, named: Mapping[str, Any]) -> list[object]:
@@ -221,9 +237,10 @@ def _list_values(signature: inspect.Signature, named: Mapping[str, Any]) -> list
     length = 0
     for name, value in named.items():
         parameter = signature.parameters[name]
-        variable = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+        is_variadic = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
         values += value if parameter.kind is parameter.VAR_POSITIONAL else [value]
-        if value if variable else not _is_default(value, parameter.default):
+        is_given = bool(value) if is_variadic else not _is_default(value, parameter.default)
+        if is_given:
             length = len(values)
     return values[:length]
 
@@ -235,14 +252,16 @@ def _naming_attributes(instance: object) -> dict[str, object]:
 
 
 def _is_default(value: object, default: object) -> bool:
-    return value is default or (type(value) is type(default) and _is_same(value, default))
+    if value is default:
+        return True
+    return type(value) is type(default) and _is_same(value, default)
 
 
 def _named_parts(value: object) -> Mapping[Any, object] | None:
     return value if isinstance(value, Mapping) else fields_of(value)
 
 
-def _loosely(values: list[object]) -> list[str]:
+def _digest_each(values: list[object]) -> list[str]:
     """Hash the arguments of a call with a key. One that cannot be compared, such as a client, counts by its class."""
     hashes = [type(value).__name__ for value in values]
     for at, value in enumerate(values):
@@ -300,6 +319,8 @@ def _is_same(before: Any, now: Any) -> bool:
     if inspect.isroutine(before):
         return bool(getattr(before, "__code__", before) == getattr(now, "__code__", now))
     try:
-        return bool(before == now) or (type(before) is type(now) and vars(before) == vars(now))
+        if before == now:
+            return True
+        return type(before) is type(now) and vars(before) == vars(now)
     except Exception:  # noqa: BLE001  an object may lack attributes, and its comparison may raise anything
         return False

@@ -54,7 +54,9 @@ class InLoop:
 
     def detach(self, io_thread: IOThread, work: Work[None]) -> None:
         """Start ``work`` on the I/O thread, and ignore its outcome."""
-        io_thread.submit(work)[0].add_done_callback(lambda done: done.cancelled() or done.exception())
+        future, _ = io_thread.submit(work)
+        # asyncio logs an exception that nobody has retrieved.
+        future.add_done_callback(lambda done: done.cancelled() or done.exception())
 
     async def wait(self, future: Future[None], seconds: float) -> None:
         """Wait until ``future`` is done, or for ``seconds``."""
@@ -107,12 +109,15 @@ def run_blocking(protocol: Coroutine[Any, Any, T]) -> T:
 
 def bind_work(driver: Driver, work: Work[Any]) -> functools.partial[Any]:
     """Return ``work``, which waits only through ``driver``, as a function that the driver can call."""
-    return functools.partial(lambda: run_blocking(work())) if driver is IN_THREAD else functools.partial(work)
+    if driver is IN_THREAD:
+        return functools.partial(lambda: run_blocking(work()))
+    return functools.partial(work)
 
 
 async def call_either(function: Callable[[], Any]) -> Any:
     """Call a plain or an async function in the present thread."""
-    return await value if inspect.isawaitable(value := function()) else value
+    value = function()
+    return await value if inspect.isawaitable(value) else value
 
 
 async def call_off_loop(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Called:
@@ -129,7 +134,9 @@ async def call_off_loop(function: Callable[..., Any], args: tuple[Any, ...], kwa
         work = asyncio.get_running_loop().run_in_executor(None, call)
         cancelled = await wait_uninterrupted(work, lambda: None)
         value = work.result()
-        return await value if inspect.isawaitable(value) else value, None, cancelled
+        if inspect.isawaitable(value):
+            value = await value
+        return value, None, cancelled
     except BaseException as error:  # noqa: BLE001  the caller records the error and then raises it
         return None, error, cancelled
 

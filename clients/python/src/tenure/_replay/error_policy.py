@@ -88,7 +88,8 @@ def judge_declined(error: BaseException, call: Call | None, *, defers: bool = Fa
     has_declined = all(isinstance(each, refusals) for each in errors.flatten_group(error))
     awaits_approval = call is not None and isinstance(call.rejection, errors.AwaitingApproval)
     has_written = call is not None and call.has_written
-    if (awaits_approval or defers or has_declined) and not has_written:
+    has_stopped_itself = awaits_approval or defers or has_declined
+    if has_stopped_itself and not has_written:
         return Failure(errors.format_error(error), retryable=True, rejected=True)
     if call is not None and isinstance(error, answers) and not call.requests.has_unconfirmed_write:
         return Failure(errors.format_error(error))  # The function has acted, and this error is its result.

@@ -82,7 +82,8 @@ class EffectOptions:
                 return value, None, unstorable(f"it has {len(stored)} bytes, more than {RESULT_BYTES_MAX}")
             # For a result in the tagged format (_base/codec/codec.py), return the original object instead of a decoded
             # copy. The two are equal, but only the original still has what is not stored, such as an SDK's API client.
-            return value if is_tagged(result) else self.serializer.loads(result), stored, ""
+            returned = value if is_tagged(result) else self.serializer.loads(result)
+            return returned, stored, ""
         except Exception as error:  # noqa: BLE001  the effect has happened, so no serializer error may escape
             return value, None, unstorable(error)
 
@@ -136,15 +137,12 @@ async def perform(
         error = failed
     if call is not None:
         call.own_error = error
-        if error is None and (entry := current_entry.get()):  # The caller gets the failed response as a value.
+        entry = current_entry.get()
+        if error is None and entry is not None:  # The caller gets the failed response as a value.
             entry.fail(failed)
     failure = options.failure(failed, handled, call)
     if call is not None:
-        call.is_in_doubt = failure.in_doubt
-    if call is not None and (failure.in_doubt or (failure.retryable and not failure.rejected)):
-        # A model that was told of this error would try the same work in other words, so the error ends its loop.
-        for tool in (each for each in call.with_parents() if each.is_tool):
-            tool.rejections[call.key] = failed
+        _note_failure(call, failure, failed)
 
     async def end(attempt: AttemptState) -> None:
         await tracker.wait_for_calls(attempt.connection.too_late)
@@ -155,11 +153,22 @@ async def perform(
         driver.detach(attempt.connection.io_thread, attempt.ending(end))
         raise error
     _, report_error, cancelled_later = await driver.finish(attempt.connection.io_thread, attempt.ending(end))
-    if (raised := cancelled_later or cancelled or error) is None:
+    raised = cancelled_later or cancelled or error
+    if raised is None:
         return value
     if report_error is not None:
         raised.add_note(f"and {attempt!r} could not be ended: {report_error}")
     raise raised
+
+
+def _note_failure(call: Call, failure: Failure, error: BaseException) -> None:
+    call.is_in_doubt = failure.in_doubt
+    is_retryable_without_proof = failure.retryable and not failure.rejected
+    if failure.in_doubt or is_retryable_without_proof:
+        # A model that received this error would try the same work in other words, so the error ends its loop.
+        for each in call.with_parents():
+            if each.is_tool:
+                each.rejections[call.key] = error
 
 
 async def keep(

@@ -51,7 +51,9 @@ def _purpose_of(sent: SentRequest) -> _Purpose:
         return _Purpose.READ
     if _TELEMETRY_PATH.search(path) or sent.headers.get("user-agent", "").startswith("OTel-OTLP"):
         return _Purpose.TELEMETRY
-    if sent.method != "DELETE" and (_LOGIN_PATH.search(path) or _LOGIN_FORM.match(sent.body or b"")):
+    if sent.method == "DELETE":
+        return _Purpose.WRITE
+    if _LOGIN_PATH.search(path) or _LOGIN_FORM.match(sent.body or b""):
         return _Purpose.LOGIN
     return _Purpose.WRITE
 
@@ -83,8 +85,9 @@ class _Request:
 
     @property
     def has_succeeded(self) -> bool:
-        is_deleted = self._method == "DELETE" and self._status in GONE
-        return is_deleted or (0 < self._status < 400 and not self.is_rejected)
+        if self._method == "DELETE" and self._status in GONE:
+            return True
+        return 0 < self._status < 400 and not self.is_rejected
 
     @property
     def has_failed(self) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import concurrent.futures
+import os
 import traceback
 from contextlib import suppress
 from pathlib import Path
@@ -15,9 +16,8 @@ __all__ = ["describe_error", "format_traceback", "identify_error", "list_causes"
 ERROR_BYTES_MAX = 1_024
 TRACEBACK_BYTES_MAX = 8_192
 CAUSES_MAX = 100
-_INTERNAL = [
-    f'File "{each / "_"}'[:-1] for each in (Path(__file__).parents[1], Path(concurrent.futures.__file__).parent)
-]
+_INTERNAL_DIRECTORIES = (Path(__file__).parents[1], Path(concurrent.futures.__file__).parent)
+_INTERNAL = [f'File "{directory}{os.sep}' for directory in _INTERNAL_DIRECTORIES]
 
 
 def describe_error(error: BaseException | str) -> str:
@@ -29,8 +29,11 @@ def describe_error(error: BaseException | str) -> str:
 def format_traceback(error: BaseException) -> str:
     """Return the end of a traceback, without Tenure's own frames."""
     with suppress(Exception):
-        parts = [each for each in traceback.format_exception(error) if not any(map(each.__contains__, _INTERNAL))]
-        text = "".join(each if len(each) < ERROR_BYTES_MAX else f"{each[:ERROR_BYTES_MAX]}...\n" for each in parts)
+        text = ""
+        for part in traceback.format_exception(error):
+            if any(marker in part for marker in _INTERNAL):
+                continue
+            text += part if len(part) < ERROR_BYTES_MAX else f"{part[:ERROR_BYTES_MAX]}...\n"
         return text.encode(errors="replace")[-TRACEBACK_BYTES_MAX:].decode(errors="ignore")
     return ""
 
@@ -46,6 +49,7 @@ def list_causes(error: BaseException) -> list[BaseException]:
     found = [error]
     for each in found:
         members = each.exceptions if isinstance(each, BaseExceptionGroup) else ()
-        linked = [other for other in (*members, each.__cause__ or each.__context__) if other is not None]
+        cause = each.__cause__ or each.__context__
+        linked = [other for other in (*members, cause) if other is not None]
         found += linked[: CAUSES_MAX - len(found)]
     return found

@@ -45,9 +45,13 @@ class Unawaited:
     def reject(self, value: object) -> None:
         """Raise InvalidArgument if ``value`` has a call in place of its result: itself, in a container or in text."""
         # Usually every call has started, and a few calls are cheaper to check than a long conversation.
-        for each in _leaves(value) if len(self._calls) > SLACK or self.list() else ():
+        if len(self._calls) <= SLACK and not self.list():
+            return
+        for each in _leaves(value):
             text = str(each) if isinstance(each, str) or inspect.iscoroutine(each) else ""
-            for coroutine, description in self.list().items() if "<coroutine object" in text else ():
+            if "<coroutine object" not in text:
+                continue
+            for coroutine, description in self.list().items():
                 if repr(coroutine) in text:
                     message = f"{description} was never awaited, so it did not run. Write `await` before it"
                     raise errors.InvalidArgument(message)

@@ -70,7 +70,8 @@ def _to_local(run: ActiveRun, deadline_ms: int, remaining_ms: int) -> float:
     if deadline_ms and session.cluster_clock.known:
         return session.cluster_clock.earliest(deadline_ms, session.clock())
     paused = session.confirmed_at < run.connection.woke_at
-    return (session.confirmed_at if paused else session.clock()) + remaining_ms / 1000
+    counted_from = session.confirmed_at if paused else session.clock()
+    return counted_from + remaining_ms / 1000
 
 
 def needs_confirmation(run: ActiveRun) -> bool:
@@ -135,7 +136,8 @@ async def _fetch_run(run: ActiveRun) -> None:
         run.cancel(causes.LOST)
         return
     if found.remaining_ms:  # Once the deadline has passed, the two fields no longer give the cluster time.
-        session.cluster_clock.observe(sent_at, found.deadline_ms - found.remaining_ms if found.deadline_ms else 0)
+        cluster_ms = found.deadline_ms - found.remaining_ms if found.deadline_ms else 0
+        session.cluster_clock.observe(sent_at, cluster_ms)
     _record_confirmation(run, sent_at)
     if found.interrupted:
         interrupt(run, interrupt_of(found))

@@ -44,7 +44,8 @@ class Retry(Exception):
                 mark_left_limit(self)
             delay, self._verdict = find_delay(after)
             after = None if delay is None else delay.seconds
-            self.not_now = delay is not None and not (self._verdict is not None and self._verdict.permanent)
+            is_permanent = self._verdict is not None and self._verdict.permanent
+            self.not_now = delay is not None and not is_permanent
         self.after = durations.seconds(after or 0, "after")
         """The minimum delay before the next attempt, in seconds."""
 
@@ -90,7 +91,8 @@ class Permanent(Exception):
 
 def check_limit(limit: str | EllipsisType | None) -> str | EllipsisType | None:
     """Return the argument ``limit`` of a deferral. Raises InvalidArgument if it cannot be the name of a limit."""
-    if limit is None or limit is ... or (isinstance(limit, str) and limit):
+    is_name = isinstance(limit, str) and limit != ""
+    if is_name or limit is None or limit is ...:
         return limit
     message = f"limit must be the name of a shared limit, or None to hold no limit, not {limit!r}"
     raise errors.InvalidArgument(message, facts={"field": "limit"})
@@ -105,10 +107,13 @@ def is_deferred(error: BaseException, unwrap: Callable[[BaseException], BaseExce
     """Return whether a handler that raises ``error`` is deferred. At the job's own cap, the cluster fails the run."""
     found = [unwrap(each) for each in errors.flatten_group(error)]
     budgets = {each.budget for each in found if isinstance(each, errors.OverBudget)}
-    return all(map(is_deferral, found)) and not budgets & {"max_cost_micros", "max_tokens"}
+    is_at_own_cap = bool(budgets & {"max_cost_micros", "max_tokens"})
+    return all(map(is_deferral, found)) and not is_at_own_cap
 
 
 def is_deferral(error: BaseException) -> bool:
     if isinstance(error, errors.LimitReached):
         return error.reason == "LIMIT_REACHED" and error.retry_delay > 0
-    return isinstance(error, errors.OverBudget | Suspension) or (isinstance(error, Retry) and error.not_now)
+    if isinstance(error, errors.OverBudget | Suspension):
+        return True
+    return isinstance(error, Retry) and error.not_now

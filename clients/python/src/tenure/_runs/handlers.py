@@ -79,7 +79,7 @@ class HandlerCall:
         if caller.mailbox is not None:
             self.tracker.set_loop(caller.mailbox.loop)
         self.task: asyncio.Task[Any] | None = None  # set if the handler runs in an event loop
-        self._to_cancel = False
+        self._is_cancel_requested = False
 
     def cancel(self) -> None:
         """Cancel the handler's task. If the handler has already finished, cancel the tasks that it left running.
@@ -95,11 +95,11 @@ class HandlerCall:
         `cancel` can be called before the task exists if a plain function ran in a thread and then returned a coroutine.
         """
         self.task = task
-        if self._to_cancel:
+        if self._is_cancel_requested:
             task.cancel()
 
     def _cancel(self) -> None:
-        self._to_cancel = True
+        self._is_cancel_requested = True
         if self.task is not None and not self.task.done():
             self.task.cancel()
             return
@@ -155,6 +155,7 @@ class Handlers:
         self._by_name[name] = handler
 
     def of(self, job: str) -> Handler | None:
+        """Return the handler with the job's name, or else the one with the longest matching prefix."""
         job = normalize_name(job)
         exact = self._by_name.get(job)
         if exact is not None:
@@ -168,7 +169,9 @@ class Handlers:
         state.calls.is_deferred = state.is_deferred
         if not is_async(handler):
             self._start_in_thread(handler, as_synchronous(run), call)
-        elif caller.mailbox is None or not caller.mailbox.post(_start_in_loop, handler, run, call):
+            return call
+        is_posted = caller.mailbox is not None and caller.mailbox.post(_start_in_loop, handler, run, call)
+        if not is_posted:
             call.settle(None, RuntimeError("the event loop of this handler is closed"))
         return call
 

@@ -148,7 +148,9 @@ class _Campaign:
         self._changed.set()
         if self._switches.strongest(self.leader.name) is not None:
             self._leave_queue()
-        if self.term is not None and (rejection := self._switches.forbids_continuing(self.leader.name)):
+        if self.term is None:
+            return
+        if rejection := self._switches.forbids_continuing(self.leader.name):
             self._stop_term(rejection.message)
 
     def _leave_queue(self) -> None:

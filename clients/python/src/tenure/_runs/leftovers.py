@@ -58,7 +58,7 @@ class Leftovers:
         since = call.ended_at
         reserved = REPORT_S
         cancelled = False
-        reserved_in_grace: bool | None = None
+        reserved_in_grace: bool | None = None  # An interrupt changes the time left, so `reserved` is computed again.
         while left := call.tracker.list_unfinished(since):
             since = time.perf_counter()
             if run.cancelled and not cancelled and not run.stopping.spares_effects:
@@ -72,8 +72,11 @@ class Leftovers:
                 log.warning("run %s of %s has ended and left running: %s", run.run_id, run.job, ", ".join(left))
                 return left
             self._changed.clear()
+            timeout = delay
+            if spare > 0:
+                timeout = max(min(delay, spare), POLL_S)
             with suppress(TimeoutError):
-                async with asyncio.timeout(max(min(delay, spare), POLL_S) if spare > 0 else delay):
+                async with asyncio.timeout(timeout):
                     await self._changed.wait()
             delay = min(delay * 1.5, POLL_MAX_S)
         return []
@@ -84,14 +87,18 @@ class Leftovers:
         # If no further attempt follows, stop waiting early enough to send the report in time. This does not apply to a
         # lost run, which sends no report and keeps its slot until its calls have finished.
         if not lost and self._is_last_attempt():
-            if not has_time or (run.cancelled and not run.interrupted_by_sidecar):
+            is_cancelled_locally = run.cancelled and not run.interrupted_by_sidecar
+            if not has_time or is_cancelled_locally:
                 return False
-            return tasks_have_time or (has_calls and not self._shutting_down)
+            waits_for_calls = has_calls and not self._shutting_down
+            return tasks_have_time or waits_for_calls
         # After an interrupt, keep waiting while calls are running. A report would tell the cluster that the work has
         # stopped.
         if run.interrupted_by_sidecar:
             return has_calls or not run.grace_over
-        return has_calls or (tasks_have_time and (has_time or run.cancelled))
+        if has_calls:
+            return True
+        return tasks_have_time and (has_time or run.cancelled)
 
     def _is_last_attempt(self) -> bool:
         """Return whether the outcome is final, so that no further attempt will follow."""
@@ -101,6 +108,6 @@ class Leftovers:
         error = outcome.exception()
         if error is None:
             return True
-        return not self._run.interrupted_by_sidecar and any(
-            isinstance(e, Permanent) for e in errors.flatten_group(error)
-        )
+        if self._run.interrupted_by_sidecar:
+            return False
+        return any(isinstance(each, Permanent) for each in errors.flatten_group(error))

@@ -102,65 +102,71 @@ class Reports:
             await self._report_stopped(run, f"stopped{suffix}", f"cancelled: {cause}{suffix}")
             return
         error = outcome.exception() or run.root.rejection
-        # A call that was never awaited fails the run, because its work did not happen. `run.checkpoint` is exempt,
-        # because it only saves progress.
-        skipped = [call for call in run.unawaited.list().values() if call != CHECKPOINT_CALL]
-        if error is None and skipped:
-            error = Permanent(f"{skipped[0]} was never awaited, so it did not run. Write `await` before it")
-            log.error("the handler of run %s of %s failed: %s", run.run_id, run.job, error)
-            run.calls.blame(error)
-        error = error or await check_success(run)
-        if await close_journal(run, error):
-            await self._report_replayed(run, "replayed the errors that an earlier attempt had caught")
-            return
         if error is None:
+            error = _check_awaited(run)
+        if not error:
+            error = await check_success(run)
+        is_uncounted = await close_journal(run, error)
+        if is_uncounted:
+            await self._report_replayed(run, "replayed the errors that an earlier attempt had caught")
+        elif error is None:
             await self._report_success(run, outcome.result())
-            return
+        else:
+            await self._report_error(run, error, suffix)
+
+    async def _report_error(self, run: ActiveRun, error: BaseException, suffix: str) -> None:
         found = [run.extensions.unwrap(each) for each in errors.flatten_group(error)]
-        retries = [each for each in found if isinstance(each, Retry)]
-        # RunEnded means that the handler noticed the end of its run and stopped correctly, so it is not logged.
-        stopped_itself = all(isinstance(each, errors.RunEnded) for each in found)
-        blameless = all(isinstance(each, (errors.RunEnded, *NOT_ANSWERED)) for each in found)
-        unprompted = run.interrupt_cause is None and blameless and run.remaining() > 0
-        disturbed = unprompted or run.interrupt_cause in EXTERNAL_CAUSES
+        asks_for_retry = any(isinstance(each, Retry) for each in found)
+        disturbed = _is_disturbed(run, found)
         if run.interrupted_by_sidecar:
             await self._acknowledge(run, errors.format_error(error) + suffix)
         elif any(isinstance(each, Permanent | errors.ApprovalRejected) for each in found):
-            await self.report_failure(
-                run, _format_message(error, "the handler failed for good") + suffix, retryable=False
-            )
-        elif any(isinstance(each, errors.InvalidArgument) for each in found) and not retries:
+            text = _format_message(error, "the handler failed for good")
+            await self.report_failure(run, text + suffix, retryable=False)
+        elif any(isinstance(each, errors.InvalidArgument) for each in found) and not asks_for_retry:
             log.error("the handler of run %s of %s failed", run.run_id, run.job, exc_info=error)
             await self.report_failure(run, errors.format_error(error) + suffix, retryable=False)
-        elif retries or all(map(is_deferral, found)):
-            not_now = all(map(is_deferral, found))
-            shown = error if isinstance(error, BaseExceptionGroup) else found[0]
-            text = _format_message(shown, "not now" if not_now else "the handler asked for another attempt") + suffix
-            after = max((each.after for each in retries), default=0)
-            needed = _compute_needed(found) if not_now else None
-            nothing_done = all(isinstance(each, Retry) and each.nothing_done for each in found)
-            source = job_pb2.DELAY_SOURCE_UNSPECIFIED
-            provider_failed = not_now and needed is None and any(map(Mark.PROVIDER_FAILED.is_on, retries))
-            if not_now and retries:
-                source = run.extensions.delay_source(max(retries, key=lambda each: each.after))
-                await run.extensions.before_deferral(run, retries)
-                if run.replayed_step and not (run.account.has_performed or provider_failed):
-                    warn_once(ONLY_REPLAYED, run.job)
-            await self.report_failure(
-                run,
-                text,
-                after=after,
-                disturbed=disturbed,
-                not_now=not_now,
-                needed=needed,
-                nothing_done=nothing_done,
-                source=source,
-                provider_failed=provider_failed,
-            )
+        elif asks_for_retry or all(map(is_deferral, found)):
+            await self._report_retry(run, error, found, suffix, disturbed=disturbed)
         else:
-            if not stopped_itself:
+            # RunEnded means that the handler noticed the end of its run and stopped correctly, so it is not logged.
+            if not all(isinstance(each, errors.RunEnded) for each in found):
                 log.error("the handler of run %s of %s failed", run.run_id, run.job, exc_info=error)
             await self.report_failure(run, errors.format_error(error) + suffix, disturbed=disturbed)
+
+    async def _report_retry(
+        self, run: ActiveRun, error: BaseException, found: Sequence[BaseException], suffix: str, *, disturbed: bool
+    ) -> None:
+        """Report a deferral, or a request for another attempt. ``found`` has the unwrapped members of ``error``."""
+        retries = [each for each in found if isinstance(each, Retry)]
+        not_now = all(map(is_deferral, found))
+        shown = error if isinstance(error, BaseExceptionGroup) else found[0]
+        default_text = "not now" if not_now else "the handler asked for another attempt"
+        text = _format_message(shown, default_text) + suffix
+        after = max((each.after for each in retries), default=0)
+        needed = _compute_needed(found) if not_now else None
+        nothing_done = all(isinstance(each, Retry) and each.nothing_done for each in found)
+        source = job_pb2.DELAY_SOURCE_UNSPECIFIED
+        provider_failed = False
+        if not_now and retries:
+            provider_failed = needed is None and any(map(Mark.PROVIDER_FAILED.is_on, retries))
+            longest = max(retries, key=lambda each: each.after)
+            source = run.extensions.delay_source(longest)
+            await run.extensions.before_deferral(run, retries)
+            has_only_replayed = run.replayed_step and not run.account.has_performed
+            if has_only_replayed and not provider_failed:
+                warn_once(ONLY_REPLAYED, run.job)
+        await self.report_failure(
+            run,
+            text,
+            after=after,
+            disturbed=disturbed,
+            not_now=not_now,
+            needed=needed,
+            nothing_done=nothing_done,
+            source=source,
+            provider_failed=provider_failed,
+        )
 
     async def _report_requests(self, run: ActiveRun) -> None:
         requests = choose_requests(run)
@@ -274,7 +280,7 @@ class Reports:
 
     async def _send(self, run: ActiveRun, kind: Kind[Any, Any], request: Any) -> None:
         run.account.close(request)
-        uncertain = False
+        uncertain = False  # True once an unanswered try may have ended the run
 
         def build() -> Any:
             run.calls.send_last()  # The cluster accepts calls only until the run ends, so they go first in each try.
@@ -284,12 +290,7 @@ class Reports:
             try:
                 await self._connection.call(kind, build, timeout=self._connection.options.timeout, session=run.session)
                 took = run.session.clock() - run.received_at
-                how = "is deferred" if getattr(request, "not_now", False) else OUTCOME_TEXTS[kind.field]
-                if getattr(request, "actions", ()) or getattr(request, "replayed_errors", False):
-                    how = request.error
-                elif getattr(request, "handed_over", False):
-                    how = f"is handed over {request.error}"
-                log.info("run %s of %s %s after %.1f s", run.run_id, run.job, how, took)
+                log.info("run %s of %s %s after %.1f s", run.run_id, run.job, _describe_report(kind, request), took)
                 return
             except (errors.SessionLost, errors.ClientClosed) as error:
                 log.warning("run %s of %s has ended (%s), and so has the session", run.run_id, run.job, kind.field)
@@ -315,6 +316,36 @@ class Reports:
             await asyncio.sleep(REPORT_RETRY_S)
 
 
+def _check_awaited(run: ActiveRun) -> Permanent | None:
+    """Return the error for a call that was never awaited. A checkpoint is exempt, because it only saves progress."""
+    skipped = [call for call in run.unawaited.list().values() if call != CHECKPOINT_CALL]
+    if not skipped:
+        return None
+    error = Permanent(f"{skipped[0]} was never awaited, so it did not run. Write `await` before it")
+    log.error("the handler of run %s of %s failed: %s", run.run_id, run.job, error)
+    run.calls.blame(error)
+    return error
+
+
+def _is_disturbed(run: ActiveRun, found: Sequence[BaseException]) -> bool:
+    """Return whether these errors are not the handler's fault, so that the run does not count as an attempt."""
+    if run.interrupt_cause is not None:
+        return run.interrupt_cause in EXTERNAL_CAUSES
+    is_blameless = all(isinstance(each, (errors.RunEnded, *NOT_ANSWERED)) for each in found)
+    return is_blameless and run.remaining() > 0
+
+
+def _describe_report(kind: Kind[Any, Any], request: Any) -> str:
+    """Describe a report for the log. Only a FailRunRequest has the fields that are checked here."""
+    if getattr(request, "actions", ()) or getattr(request, "replayed_errors", False):
+        return str(request.error)
+    if getattr(request, "handed_over", False):
+        return f"is handed over {request.error}"
+    if getattr(request, "not_now", False):
+        return "is deferred"
+    return OUTCOME_TEXTS[kind.field]
+
+
 def _compute_needed(found: Sequence[BaseException]) -> job_pb2.Cost | None:
     """Return the budget amount that the next attempt needs, or None if this attempt did not exceed a budget."""
     rejections = [each for each in found if isinstance(each, errors.OverBudget)]
@@ -326,4 +357,6 @@ def _compute_needed(found: Sequence[BaseException]) -> job_pb2.Cost | None:
 
 def _format_message(error: BaseException, default: str) -> str:
     """Return the handler's own error message, or ``default`` if the message is empty."""
-    return errors.format_error(error) if isinstance(error, BaseExceptionGroup) else str(error) or default
+    if isinstance(error, BaseExceptionGroup):
+        return errors.format_error(error)
+    return str(error) or default

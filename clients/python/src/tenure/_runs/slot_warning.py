@@ -49,6 +49,11 @@ class Load(NamedTuple):
         return 0 < self.slots <= len(self.running)
 
 
+def _may_start_another(job: job_pb2.Job) -> bool:
+    concurrent_max = job.spec.concurrent_max or 1
+    return not job.switch_id and job.running < concurrent_max
+
+
 class SlotWarning:
     """The slot checks of one worker. Call its methods on the I/O thread."""
 
@@ -61,7 +66,7 @@ class SlotWarning:
         self._not_before = 0.0
         self._unchecked: deque[str] = deque()
         self._page_tokens: dict[str, str] = {}
-        self._serial_jobs: set[str] = set()
+        self._serial_jobs: set[str] = set()  # those that run one occurrence at a time
 
     def schedule_check(self) -> None:
         """Schedule a check if the worker is full and none is pending."""
@@ -78,13 +83,15 @@ class SlotWarning:
 
     def _start_check(self) -> None:
         self._timer = None
-        if (load := self._get_load()).full:
+        load = self._get_load()
+        if load.full:
             self._checking = self._connection.spawn(self._check(load))
 
     async def _check(self, load: Load) -> None:
         delay = CHECK_AGAIN_S
         with suppress(errors.TenureError):  # the warning is optional, so skip it if a read fails
-            for job in (await self._find_candidates(load))[:EXPLAINED_MAX]:
+            candidates = await self._find_candidates(load)
+            for job in candidates[:EXPLAINED_MAX]:
                 if await self._waits_for_slot(job):
                     log.warning(
                         "occurrences are waiting for a free slot, for example of job %r: this agent runs only %d at "
@@ -99,19 +106,16 @@ class SlotWarning:
 
     async def _find_candidates(self, load: Load) -> list[str]:
         """Return served jobs that have queued occurrences and are allowed to start another run."""
-        self._unchecked = self._unchecked or deque(load.served)
-        names = [self._unchecked.popleft() for _ in range(min(len(self._unchecked), NAMES_MAX))]
-        jobs = [
-            job
-            for name in names
-            if name not in self._serial_jobs or name not in load.running
-            for job in await self._read_jobs(name)
-        ]
-        return [
-            job.name
-            for job in jobs
-            if job.pending and not job.switch_id and job.running < (job.spec.concurrent_max or 1)
-        ]
+        if not self._unchecked:
+            self._unchecked = deque(load.served)
+        count = min(len(self._unchecked), NAMES_MAX)
+        names = [self._unchecked.popleft() for _ in range(count)]
+        jobs: list[job_pb2.Job] = []
+        for name in names:
+            waits_for_own_run = name in self._serial_jobs and name in load.running
+            if not waits_for_own_run:
+                jobs += await self._read_jobs(name)
+        return [job.name for job in jobs if job.pending and _may_start_another(job)]
 
     async def _read_jobs(self, name: str) -> list[job_pb2.Job]:
         """Return the job with this name, or the next page of the jobs that match this prefix."""
@@ -123,7 +127,10 @@ class SlotWarning:
             return list(page.jobs)
         page = await fetch_jobs(self._connection, name, 1, "", timeout)
         jobs = [job for job in page.jobs if job.name == name]
-        (self._serial_jobs.add if jobs and jobs[0].spec.concurrent_max <= 1 else self._serial_jobs.discard)(name)
+        if jobs and jobs[0].spec.concurrent_max <= 1:
+            self._serial_jobs.add(name)
+        else:
+            self._serial_jobs.discard(name)
         return jobs
 
     async def _find_oldest_queued(self, job: str) -> int:

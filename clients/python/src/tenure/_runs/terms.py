@@ -71,7 +71,9 @@ class Term:
             self._log_failure()
             await self._end_leftovers()
         if self.is_running:
-            log.error("leader %s is still running at close, and loses its lease when the session expires", self._lease.name)
+            log.error(
+                "leader %s is still running at close, and loses its lease when the session expires", self._lease.name
+            )
 
     def _keeps_waiting(self) -> bool:
         if time.monotonic() >= self._report_stuck_at:
@@ -98,7 +100,11 @@ class Term:
         if calls := tracker.calls():
             log.info("leader %s steps down after these calls have finished: %s", self._lease.name, ", ".join(calls))
         deadline = time.monotonic() + TASKS_TIMEOUT_S
-        while (time.monotonic() < deadline and tracker.tasks()) or tracker.calls():
+
+        def waits_for_tasks() -> bool:
+            return time.monotonic() < deadline and bool(tracker.tasks())
+
+        while waits_for_tasks() or tracker.calls():
             if not self._keeps_waiting():
                 return
             await asyncio.sleep(LEFTOVERS_POLL_S)
@@ -161,7 +167,10 @@ class Term:
 
     def _on_task_done(self, task: asyncio.Task[SystemExit | None]) -> None:
         self._mailbox.active_scopes -= 1
-        self._settle(None if task.cancelled() else task.exception() or task.result())
+        if task.cancelled():
+            self._settle(None)
+        else:
+            self._settle(task.exception() or task.result())  # A SystemExit arrives as the result.
 
     def _settle(self, error: BaseException | None) -> None:
         if isinstance(error, SystemExit) and error.code in SUCCESS:

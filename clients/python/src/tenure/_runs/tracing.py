@@ -60,6 +60,14 @@ def _outcome(run: ActiveRun, error: BaseException) -> str:
     return "interrupted" if isinstance(error, errors.RunEnded) or run.interrupt_cause else "failed"
 
 
+def _needs_span(trace: Any, run: ActiveRun) -> bool:
+    """Return whether a span would be recorded, or has a parent context to pass on."""
+    if run.message.parent_traceparent:
+        return True
+    # Many libraries import OpenTelemetry without configuring a tracer provider.
+    return not isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
+
+
 @contextmanager
 def in_span(view: RunView) -> Iterator[None]:
     """Run the ``with`` block in a span for a run.
@@ -69,11 +77,7 @@ def in_span(view: RunView) -> Iterator[None]:
     """
     run = state_of(view)
     trace: Any = sys.modules.get("opentelemetry.trace")
-    # Many libraries import OpenTelemetry without configuring a tracer provider, and spans are then not recorded. In
-    # that case, create a span only if the run has a parent context to pass on.
-    if trace is None or (
-        not run.message.parent_traceparent and isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
-    ):
+    if trace is None or not _needs_span(trace, run):
         yield
         return
     attributes = {
@@ -84,7 +88,8 @@ def in_span(view: RunView) -> Iterator[None]:
         "tenure.attempt": run.message.attempt,
     }
     name = f"run {run.job}"
-    with (tracer := trace.get_tracer("tenure", __version__)).start_as_current_span(
+    tracer = trace.get_tracer("tenure", __version__)
+    with tracer.start_as_current_span(
         name,
         context=_parent(trace, run, name, attributes),
         kind=trace.SpanKind.CONSUMER,
@@ -99,7 +104,8 @@ def in_span(view: RunView) -> Iterator[None]:
             yield
         except BaseException as error:
             outcome = _outcome(run, error)
-            if outcome == "failed" or (outcome != "deferred" and isinstance(error, Exception)):
+            is_error = isinstance(error, Exception) and outcome != "deferred"
+            if is_error or outcome == "failed":
                 span.record_exception(error)
                 span.set_status(trace.Status(trace.StatusCode.ERROR, errors.format_error(error)))
             raise
@@ -116,7 +122,8 @@ def _in_call_span(trace: Any, tracer: Any, run_span: Any, entry: Entry) -> Itera
     call = entry.message
     parent = trace.get_current_span()
     if not parent.get_span_context().is_valid:  # A thread pool passes on Tenure's context, but not OpenTelemetry's.
-        parent = (entry.parent and entry.parent.span) or run_span
+        enclosing_span = None if entry.parent is None else entry.parent.span
+        parent = enclosing_span or run_span
 
     def name() -> str:
         return f"{enum_name(job_pb2.CallKind, call.kind, 'CALL_KIND_')} {call.name}"

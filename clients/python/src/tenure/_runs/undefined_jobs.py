@@ -39,9 +39,11 @@ async def unknown(connection: Connection, job: str) -> str:
     for prefix in (job[:1], ""):
         names = await _list_names(connection, prefix, CANDIDATES_MAX)
         # The job may have been created after the first check.
-        if job in names or (job.endswith("*") and any(name.startswith(job[:-1]) for name in names)):
+        matches_prefix = job.endswith("*") and any(name.startswith(job[:-1]) for name in names)
+        if matches_prefix or job in names:
             return ""
-        suggestions = suggestions or difflib.get_close_matches(job, names, n=SUGGESTIONS_MAX, cutoff=0.7)
+        if not suggestions:
+            suggestions = difflib.get_close_matches(job, names, n=SUGGESTIONS_MAX, cutoff=0.7)
     hint = f"; did you mean {' or '.join(suggestions)}?" if suggestions else ""
     return f"tenant {connection.options.tenant} has no job {job} yet{hint}"
 

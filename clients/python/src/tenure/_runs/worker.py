@@ -26,7 +26,7 @@ import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 from tenure import errors
 from tenure._base.runtime.host_process import forced_exit, techniques
@@ -80,6 +80,15 @@ STARTED_REMEMBERED_MAX = 4_096
 Define = Callable[[], Awaitable[None]]
 
 
+class _Announcement(NamedTuple):
+    """The jobs and slots that a worker offers in one session."""
+
+    session_id: str
+    jobs: tuple[str, ...]
+    slots: int
+    follows_paths: bool
+
+
 @dataclass(eq=False)
 class _Running:
     run: ActiveRun
@@ -109,7 +118,7 @@ class Worker(Feed):
         self.handlers = Handlers()
         self.leaders = Leaders(connection, leases)
         self._definitions: dict[str, Define] = {}
-        self._undefined: dict[str, Define] = {}
+        self._undefined: dict[str, Define] = {}  # the definitions that this session has yet to send
         self._defined_in = ""  # the id of the session in which the jobs were last defined
         self._reports = Reports(connection)
         self._runs: dict[tuple[Session, str], _Running] = {}
@@ -130,13 +139,12 @@ class Worker(Feed):
         self._cancel_now = asyncio.Event()
         self._stopping: asyncio.Event | None = None  # exists only while `work` is running
         self._slots = 0  # 0 once shutdown has started
-        self._taking = False
-        # The last announcement that the cluster accepted: session id, job names, slots and ``_follows_paths``.
-        self._announced: tuple[str, tuple[str, ...], int, bool] | None = None
+        self._taking = False  # True while an assigned run may start, which includes the first part of a shutdown
+        self._announced: _Announcement | None = None  # the last one that the cluster accepted
         self._follows_paths = False  # True if the cluster can record that this client does
         self._announcing: asyncio.Task[None] | None = None
         self._checked_jobs: set[str] = set()  # job names that were already checked for existence
-        self._rejection: BaseException | None = None
+        self._rejection: BaseException | None = None  # the error that ended the announcements, for `work` to raise
         self._closing = False
         # The monotonic time until which to wait for cancelled handlers. None until they are cancelled.
         self._cancel_deadline: float | None = None
@@ -193,12 +201,12 @@ class Worker(Feed):
         """Serve jobs in a blocking call. An interrupt starts a graceful shutdown and is re-raised after it."""
         self._begin_serving(slots, finish_timeout, CallerContext(None))
         interrupt: BaseException | None = None
-        pressed = False
+        has_ctrl_c = False
 
         def on_signal(number: int) -> None:
             """Handle SIGTERM and Ctrl-C, so that no KeyboardInterrupt is raised outside the ``try`` below."""
-            nonlocal pressed
-            pressed |= number == signal.SIGINT
+            nonlocal has_ctrl_c
+            has_ctrl_c |= number == signal.SIGINT
             self.hand_over()
             self._request_stop(None if number == signal.SIGINT else number)
 
@@ -219,7 +227,7 @@ class Worker(Feed):
             self._end_serving()
         if interrupt is not None:
             raise Interrupted(0) if type(interrupt) is KeyboardInterrupt else interrupt
-        if pressed:
+        if has_ctrl_c:
             raise Interrupted(0)
         ended.result()
 
@@ -334,7 +342,8 @@ class Worker(Feed):
             for each in waits:
                 each.cancel()
         self._taking = False
-        self._cancel_deadline = self._cancel_deadline or time.monotonic() + CANCEL_TIMEOUT_S
+        if not self._cancel_deadline:
+            self._cancel_deadline = time.monotonic() + CANCEL_TIMEOUT_S
         # Begun effects may have outlasted the timeout, and that must not shorten the rest of the shutdown.
         self._exit_deadline = max(self._exit_deadline, time.monotonic() + CANCEL_TIMEOUT_S + FORCE_EXIT_DELAY_S)
         self._cancel_all(causes.STOPPED)
@@ -396,7 +405,8 @@ class Worker(Feed):
         """Stop taking runs, and cancel all handlers and guarded blocks."""
         self._closing = True
         self._taking = False
-        self._cancel_deadline = self._cancel_deadline or time.monotonic() + 5 * CANCEL_TIMEOUT_S
+        if not self._cancel_deadline:
+            self._cancel_deadline = time.monotonic() + 5 * CANCEL_TIMEOUT_S
         self.stop()
         self._cancel_all(causes.CLIENT_CLOSED)
         for guard in list(self.guards):
@@ -409,20 +419,26 @@ class Worker(Feed):
 
     def runs_user_code(self, task: asyncio.Task[Any] | None) -> bool:
         """Return whether ``task`` runs a handler, a leader or a guarded block. It must not wait for `close`."""
-        if task is not None and self.leaders.runs_in(task):
+        if task is None:
+            return False
+        if self.leaders.runs_in(task):
             return True
-        handler_tasks = [running.call.task for running in list(self._runs.values())]
-        return task is not None and (task in handler_tasks or any(guard.task is task for guard in list(self.guards)))
+        if any(running.call.task is task for running in list(self._runs.values())):
+            return True
+        return any(guard.task is task for guard in list(self.guards))
 
     # ---- announcing jobs ---------------------------------------------------------------------------------------
 
-    def _build_announcement(self, session: Session) -> tuple[str, tuple[str, ...], int, bool]:
+    def _build_announcement(self, session: Session) -> _Announcement:
+        # The cluster no longer counts a lost run, but its handler keeps a slot until it has stopped.
         stuck = sum(each.lost for each in self._runs.values())
-        return session.id, self.handlers.names, max(self._slots - stuck, 0), self._follows_paths
+        return _Announcement(session.id, self.handlers.names, max(self._slots - stuck, 0), self._follows_paths)
 
     def _announce(self) -> None:
         """Start a background task that creates the defined jobs and announces the served jobs to the cluster."""
-        if self.handlers.names and not self._closing and (self._announcing is None or self._announcing.done()):
+        if not self.handlers.names or self._closing:
+            return
+        if self._announcing is None or self._announcing.done():
             self._announcing = self._connection.spawn(self._announce_until_known())
             self._announcing.add_done_callback(self._announcing_ended)
 
@@ -456,9 +472,9 @@ class Worker(Feed):
                 self._announced = None
                 if self._slots:  # The next attempts should find the outcomes, and not the doubts.
                     await self._connection.flush_late_reports()
-                await self._serve(session, *wanted[1:])
+                await self._serve(session, wanted.jobs, wanted.slots, wanted.follows_paths)
                 self._announced = wanted
-                self._log_served(wanted[1], wanted[2])
+                self._log_served(wanted.jobs, wanted.slots)
             except errors.SessionLost:
                 continue
             except errors.ClientClosed:
@@ -511,14 +527,18 @@ class Worker(Feed):
             self._follows_paths = Feature.PATHS.is_in(push.switches)
             if self._slots:
                 self._announce()
-        elif kind == "run_interrupted" and (running := self._runs.get((session, push.run_interrupted.run_id))):
-            deadlines.interrupt(running.run, push.run_interrupted)
-            running.leftovers.wake()
-            session.hooks.rearm()  # schedule a check for the end of the grace period
-        elif kind == "share_changed" and (running := self._runs.get((session, push.share_changed.run_id))):
-            running.run.account.apply_share(push.share_changed.share)
-        elif kind == "run_lost" and (running := self._runs.get((session, push.run_lost.run_id))):
-            self._lose(running, push.run_lost.cause or causes.LOST)
+        elif kind == "run_interrupted":
+            if running := self._runs.get((session, push.run_interrupted.run_id)):
+                deadlines.interrupt(running.run, push.run_interrupted)
+                running.leftovers.wake()
+                session.hooks.rearm()  # schedule a check for the end of the grace period
+        elif kind == "share_changed":
+            if running := self._runs.get((session, push.share_changed.run_id)):
+                running.run.account.apply_share(push.share_changed.share)
+        elif kind == "run_lost":
+            running = self._runs.get((session, push.run_lost.run_id))
+            if running is not None:
+                self._lose(running, push.run_lost.cause or causes.LOST)
 
     def tick(self, session: Session, now: float) -> float:
         """Cancel runs that are out of time, whose session is about to expire, or whose switch state is unknown.
@@ -612,7 +632,8 @@ class Worker(Feed):
             run.stopping.spares_effects = True
             run.stopping.wants_hand_over = self._hands_over
             call = self.handlers.start(handler, view, self._caller)
-            running = self._runs[session, run.run_id] = _Running(run, call, Leftovers(run, call))
+            running = _Running(run, call, Leftovers(run, call))
+            self._runs[session, run.run_id] = running
             running.leftovers.wake(shutting_down=not self._slots)
             run.stop = lambda: self._stop(running)
             running.task = self._spawn(self._supervise(running))
@@ -644,11 +665,7 @@ class Worker(Feed):
                 # counts as a timeout and not as a failure. `tick` cancels the run if no interrupt arrives.
                 await running.cancelled.wait()
             if running.lost:
-                done = not call.outcome.cancelled() and call.outcome.exception() is None
-                how = "finished anyway" if done else "was not started" if not_started else "has stopped"
-                log.warning(
-                    "run %s of %s %s; it had already been lost: %s", run.run_id, run.job, how, run.interrupt_cause
-                )
+                _log_lost(run, call.outcome, not_started=not_started)
                 run.account.settle_lost()
             elif not_started:
                 await self._reports.report_not_started(run)
@@ -709,12 +726,28 @@ class Worker(Feed):
             )  # fmt: skip
 
 
+def _log_lost(run: ActiveRun, outcome: asyncio.Future[Any], *, not_started: bool) -> None:
+    if not outcome.cancelled() and outcome.exception() is None:
+        how = "finished anyway"
+    elif not_started:
+        how = "was not started"
+    else:
+        how = "has stopped"
+    log.warning("run %s of %s %s; it had already been lost: %s", run.run_id, run.job, how, run.interrupt_cause)
+
+
 def _never_started(run: ActiveRun, outcome: asyncio.Future[Any]) -> bool:
     """Return whether the handler was never called, because its run was cancelled or invalid by then."""
-    return not run.started and (outcome.cancelled() or isinstance(outcome.exception(), errors.TenureError))
+    if run.started:
+        return False
+    return outcome.cancelled() or isinstance(outcome.exception(), errors.TenureError)
 
 
 def _ran_out_of_time(run: ActiveRun, outcome: asyncio.Future[Any]) -> bool:
     """Return whether the handler failed after its deadline, without choosing an outcome itself."""
-    error = None if outcome.cancelled() else outcome.exception() or run.root.rejection
-    return error is not None and not isinstance(error, (Retry, Permanent)) and not run.cancelled and not run.remaining()
+    if outcome.cancelled():
+        return False
+    error = outcome.exception() or run.root.rejection
+    if error is None or isinstance(error, (Retry, Permanent)):
+        return False
+    return not run.cancelled and not run.remaining()

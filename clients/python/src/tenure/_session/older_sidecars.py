@@ -48,11 +48,15 @@ class Feature(IntEnum):
 
 def drop_new_fields(request: Message, error: errors.TenureError) -> bool:
     """Remove fields that an older sidecar has rejected with ``error``. Return True to send the request again."""
-    present = {field.name for field, _ in request.ListFields()} if error.reason == "UNKNOWN_FIELD" else set()
-    dropped = next((present & group for group in NEW_FIELDS if present & group), set())
-    for name in dropped:
-        request.ClearField(name)
-    return bool(dropped)
+    if error.reason != "UNKNOWN_FIELD":
+        return False
+    present = {field.name for field, _ in request.ListFields()}
+    for group in NEW_FIELDS:
+        if dropped := present & group:
+            for name in dropped:
+                request.ClearField(name)
+            return True
+    return False
 
 
 async def retry_if_supported(

@@ -51,15 +51,13 @@ class RunRight:
         session = self.session
         switches = self.connection.switches
         now = self.session.clock()
-        return (
-            not self.ended
-            and self.interrupt_cause is None
-            and self.connection.owner.is_current
-            and session.ended is None
-            and now < session.validity.safe_until
-            and now < self.deadline
-            and (switches.none_in_force(now) or switches.forbids_continuing(self.job) is None)
-        )
+        if self.ended or self.interrupt_cause is not None:
+            return False
+        if not self.connection.owner.is_current or session.ended is not None:
+            return False
+        if now >= session.validity.safe_until or now >= self.deadline:
+            return False
+        return switches.none_in_force(now) or switches.forbids_continuing(self.job) is None
 
     @property
     def own_until(self) -> float:

@@ -230,10 +230,14 @@ class JobCalls:
         expires_ms = None
         if expires_after is not None and seconds(expires_after, "expires_after") < LONGEST:
             expires_ms = milliseconds(expires_after, "expires_after", 0)
+        job = "" if job is None else job_name(job, tenant)
+        if fleet:
+            scope = switch_pb2.SWITCH_SCOPE_FLEET
+            tenant = ""
         request = switch_pb2.SetSwitchRequest(
-            scope=switch_pb2.SWITCH_SCOPE_FLEET if fleet else scope,
-            tenant="" if fleet else tenant,
-            job="" if job is None else job_name(job, tenant),
+            scope=scope,
+            tenant=tenant,
+            job=job,
             mode=switch_pb2.SwitchMode.Value(f"SWITCH_MODE_{mode.upper()}"),
             actor=resolve_actor(actor),
             reason=reason,
@@ -338,7 +342,8 @@ class JobCalls:
             raise reword_rejection(error, name, spec, options) from None
         for warning in response.jobs[0].warnings:
             missing = MISSING_JOB.search(warning)
-            if not (from_code and missing and self._worker.defines(missing[1])):  # that one is defined later
+            is_defined_later = from_code and missing and self._worker.defines(missing[1])
+            if not is_defined_later:
                 log_warning_once(self._connection.options.tenant, name, warning)
         return response
 

@@ -138,8 +138,9 @@ def _is_exclusion(text: str) -> bool:
             return bool(date.fromisoformat(f"{LEAP_YEAR}-{text}"))
         start = datetime.fromisoformat(first)
         end = datetime.fromisoformat(last or first)
-        whole_day = re.fullmatch(r"\d{4}-\d\d-\d\d", last or first) is not None
-        return start.tzinfo is None and end.tzinfo is None and start < end + timedelta(days=whole_day)
+        if re.fullmatch(r"\d{4}-\d\d-\d\d", last or first):  # A date without a time includes its whole day.
+            end += timedelta(days=1)
+        return start.tzinfo is None and end.tzinfo is None and start < end
     except (ValueError, OverflowError):
         return False
 
@@ -190,7 +191,8 @@ def _is_job_name(name: str) -> bool:
 
 def _check_routing(spec: job_pb2.JobSpec) -> Iterator[Problem]:
     for index, term in enumerate(spec.selector):
-        if not 1 <= (count := len(term.values)) <= SELECTOR_VALUES_MAX:
+        count = len(term.values)
+        if not 1 <= count <= SELECTOR_VALUES_MAX:
             message = f"selector must have 1 to {SELECTOR_VALUES_MAX} values for {format_value(term.key)}, not {count}"
             yield Problem(f"selector[{index}].values", message, "VALUE_OUT_OF_RANGE")
     if spec.HasField("canary"):
@@ -224,7 +226,8 @@ def _check_combinations(spec: job_pb2.JobSpec) -> Iterator[Problem]:
     for field in ("expected_by", "expected_within_ms"):
         if getattr(spec, field) and spec.schedule.HasField("manual"):
             yield Problem(field, f"{option_of(field)} needs a schedule, because it counts from a due time")
-    if spec.jitter_ms >= (deadline_ms := spec.starting_deadline_ms or HOUR_MS):
+    deadline_ms = spec.starting_deadline_ms or HOUR_MS
+    if spec.jitter_ms >= deadline_ms:
         allowed = f"less than starting_deadline ({format_duration(deadline_ms)!r})"
         yield _wrong("jitter_ms", format_duration(spec.jitter_ms), allowed)
 

@@ -50,15 +50,18 @@ def minutes_of_day(expression: str) -> list[int]:
     texts = ALIASES.get(expression.strip().lower(), expression).upper().split()
     if len(texts) != len(_FIELDS) or not expression.isascii():
         raise ValueError(f"five fields (minute hour day-of-month month day-of-week), or {', '.join(ALIASES)}")
-    minutes, hours, days, months, _ = (
-        {value for term in text.split(",") for value in _values(field, term)}
-        for field, text in zip(_FIELDS, texts, strict=True)
-    )
+    minutes, hours, days, months, _ = map(_parse_field, _FIELDS, texts)
+    _, _, day_of_month, _, day_of_week = texts
     # If neither day field starts with "*", cron fires when either of them matches.
-    both_must_match = texts[2].startswith("*") or texts[4].startswith("*")
-    if both_must_match and min(days) > max(calendar.monthrange(LEAP_YEAR, month)[1] for month in months):
+    both_must_match = day_of_month.startswith("*") or day_of_week.startswith("*")
+    longest_month = max(calendar.monthrange(LEAP_YEAR, month)[1] for month in months)
+    if both_must_match and min(days) > longest_month:
         raise ValueError("a day that exists in one of the months")
     return sorted(60 * hour + minute for hour in hours for minute in minutes)
+
+
+def _parse_field(field: _Field, text: str) -> set[int]:
+    return {value for term in text.split(",") for value in _values(field, term)}
 
 
 def _values(field: _Field, term: str) -> range:
@@ -80,11 +83,13 @@ def _values(field: _Field, term: str) -> range:
             raise wrong
         return int(text)
 
-    start = number(found[1], field.first)
-    end = number(found[2], start if found[1] and not found[3] else field.last)
-    step = int(found[3] or 1)
+    start_text, end_text, step_text = found.groups()
+    start = number(start_text, field.first)
+    is_open_ended = not start_text or step_text  # as in "*" and "5/10"
+    end = number(end_text, field.last if is_open_ended else start)
+    step = int(step_text or 1)
     if not field.first <= start <= end <= field.last or not 1 <= step <= field.step_max:
         raise wrong
-    if found[3] and found[1] and found[1] == found[2]:
+    if step_text and start_text and start_text == end_text:
         raise wrong
     return range(start, end + 1, step)

@@ -44,11 +44,9 @@ class OccurrenceFilter:
     held_only: bool = False
 
     def accepts(self, occurrence: OccurrenceInfo) -> bool:
-        return (
-            _matches(occurrence.job, self.job)
-            and (not self.states or occurrence.state in self.states)
-            and occurrence.ended_wall_ms >= self.since_ms
-        )
+        if self.states and occurrence.state not in self.states:
+            return False
+        return _matches(occurrence.job, self.job) and occurrence.ended_wall_ms >= self.since_ms
 
 
 def parse_states(state: str | Collection[str] | None) -> tuple[str, ...]:

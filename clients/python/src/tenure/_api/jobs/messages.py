@@ -71,7 +71,9 @@ class ShortTraceback:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         is_rejection = isinstance(error, errors.InvalidArgument) and Mark.ABOUT_OPTION.is_on(error)
-        if isinstance(error, (TypeError, ValueError)) and (is_rejection or not self._only_rejections):
+        if self._only_rejections and not is_rejection:
+            return
+        if isinstance(error, (TypeError, ValueError)):
             # setting the cause also hides the context
             error.__traceback__ = None
             error.__cause__ = None

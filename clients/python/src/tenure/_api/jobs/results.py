@@ -45,10 +45,12 @@ def select_occurrence(occurrence: OccurrenceInfo | str, key: str | None, tenant:
         key = None
     if key is not None:
         return job_pb2.GetOccurrenceRequest(tenant=tenant, job=job_name(occurrence, tenant), key=check_key(key))
-    if not (ref := re.fullmatch(r"(.+)@(\d{1,18})\.(\d{1,18})", str(occurrence))):
+    ref = re.fullmatch(r"(.+)@(\d{1,18})\.(\d{1,18})", str(occurrence))
+    if ref is None:
         message = f"{occurrence!r} is not the ref of an occurrence. With the name of a job, also pass key"
         raise errors.InvalidArgument(message, facts={"field": "occurrence"})
-    return job_pb2.GetOccurrenceRequest(tenant=tenant, job=ref[1], due_wall_ms=int(ref[2]), sequence=int(ref[3]))
+    job, due_wall_ms, sequence = ref.groups()
+    return job_pb2.GetOccurrenceRequest(tenant=tenant, job=job, due_wall_ms=int(due_wall_ms), sequence=int(sequence))
 
 
 async def wait_for_outcome(

@@ -272,7 +272,9 @@ def _has_doubt(first: BaseException, handled: BaseException | None, retries_know
             outcome = _classify(error, handled, strict)
             # A budget or a limit can stop the retry of a request whose first try was processed.
             rejected = outcome == NOT_DONE or Mark.STOPPED_A_REQUEST.is_on(error)
-            if outcome == IN_DOUBT or (rejected and not retries_known and _may_hide_earlier_request(error, strict)):
+            if outcome == IN_DOUBT:
+                return True
+            if rejected and not retries_known and _may_hide_earlier_request(error, strict):
                 return True
             if _states_not_done(error):  # The function's statement overrides the errors behind it.
                 continue
@@ -291,10 +293,14 @@ def _is_not_done(error: BaseException, handled: BaseException | None, strict: bo
     if _classify(error, handled, strict) == NOT_DONE:
         return True
     causes = error.exceptions if isinstance(error, BaseExceptionGroup) else (error.__cause__,)
-    return depth > 0 and all(
-        cause is not None and cause is not handled and _is_not_done(cause, handled, strict, depth - 1)
-        for cause in causes
-    )
+    if depth <= 0:
+        return False
+    for cause in causes:
+        if cause is None or cause is handled:
+            return False
+        if not _is_not_done(cause, handled, strict, depth - 1):
+            return False
+    return True
 
 
 def _classify(
@@ -314,7 +320,9 @@ def _classify(
     packages = {name.partition(".")[0] for name in classes}
     if functions & AFTER_RESPONSE_FUNCTIONS:
         return IN_DOUBT
-    if _failed_to_connect(error) or _states_not_done(error) or (strict and Mark.STOPPED_A_REQUEST.is_on(error)):
+    if _failed_to_connect(error) or _states_not_done(error):
+        return NOT_DONE
+    if strict and Mark.STOPPED_A_REQUEST.is_on(error):
         return NOT_DONE
     if "grpc.RpcError" in classes:
         return _classify_grpc(error)
@@ -328,7 +336,9 @@ def _classify(
     if "resend.ResendError" in classes and _get(error, "error_type") == "HttpClientError":
         # The SDK makes up status 500 for any error of its HTTP client.
         inner = error.__context__
-        return NOT_DONE if inner and depth and _is_not_done(inner, handled, strict, depth - 1) else IN_DOUBT
+        if inner and depth and _is_not_done(inner, handled, strict, depth - 1):
+            return NOT_DONE
+        return IN_DOUBT
     status = _http_status(error, classes)
     if status == 200 and "slack_sdk.SlackApiError" in classes:
         return _classify_slack(error)
@@ -377,7 +387,8 @@ def _http_status(error: BaseException, classes: set[str]) -> int | None:
         found = re.search(r"too many (\d{3}) ", str(error))
         return int(found[1]) if found else None
     if "resend.ResendError" in classes:
-        return int(code) if (code := str(_get(error, "code"))).isdigit() else None
+        code = str(_get(error, "code"))
+        return int(code) if code.isdigit() else None
     candidates = (
         _get(error, "status_code"),
         _get(error, "http_status"),
@@ -398,7 +409,9 @@ def _has_unreadable_status(error: BaseException, classes: set[str]) -> bool:
 
 def outcome_of_status(status: int) -> Outcome:
     """Return what an HTTP status other than success means for the request that it answers."""
-    rejected = status in (307, 308, 501, 503, 505, 529) or (400 <= status < 500 and status not in (408, 499))
+    if status in (408, 499):  # A timeout or a closed connection can follow the work.
+        return IN_DOUBT
+    rejected = 400 <= status < 500 or status in (307, 308, 501, 503, 505, 529)
     return NOT_DONE if rejected else IN_DOUBT
 
 
@@ -409,11 +422,17 @@ def outcome_of_response(response: object, *, strict: bool) -> Outcome:
 
 def _outcome_of_answer(status: int, error: BaseException | None, strict: bool) -> Outcome:
     """Judge a status together with the headers in ``error``. A proxy can answer 503 after forwarding the request."""
-    if strict and status == 503:
-        paths = (("headers",), ("response", "headers"), ("response", "ResponseMetadata", "HTTPHeaders"))
-        if not any(str(name).lower() == "retry-after" for path in paths for name in _get(error, *path) or ()):
-            return IN_DOUBT
+    if strict and status == 503 and not _has_retry_after(error):
+        return IN_DOUBT
     return outcome_of_status(status)
+
+
+def _has_retry_after(error: BaseException | None) -> bool:
+    for path in (("headers",), ("response", "headers"), ("response", "ResponseMetadata", "HTTPHeaders")):
+        headers = _get(error, *path) or ()
+        if any(str(name).lower() == "retry-after" for name in headers):
+            return True
+    return False
 
 
 def _classify_slack(error: BaseException) -> Outcome | None:
@@ -460,15 +479,15 @@ def _may_hide_earlier_request(error: BaseException, strict: bool) -> bool:
     # A response history means that the library followed a redirect, so the server answered an earlier request.
     if _get(error, "response", "history") or _get(error, "response", "ResponseMetadata", "RetryAttempts"):
         return True
-    if any(
-        each.status and _outcome_of_answer(each.status, None, strict) == IN_DOUBT for each in _urllib3_history(error)
-    ):
-        return True
+    for earlier in _urllib3_history(error):
+        if earlier.status and _outcome_of_answer(earlier.status, None, strict) == IN_DOUBT:
+            return True
     # A library must show its tries in the errors that it raises. Two libraries raise the errors of others.
     raisers = {name.partition(".")[0] for name in _class_names(error)} | {"slack_sdk", "tenacity"}
     for library in _libraries(error) | (raisers & {"stripe"}):
         signs = [sign for sign in _signs_of_earlier_tries(error, library) if sign is not None]
-        if any(signs) or (not signs and library in raisers):
+        is_unreadable = not signs and library in raisers
+        if any(signs) or is_unreadable:
             return True
     return False
 
@@ -478,7 +497,8 @@ def _signs_of_earlier_tries(error: BaseException, library: str) -> list[object]:
     frames = [frame.f_locals for frame in _frames(error) if _frame_package(frame) == library]
 
     def local(name: str, *path: str) -> list[Any]:
-        return [value for each in frames if (value := _get(each.get(name), *path)) is not None]
+        values = (_get(variables.get(name), *path) for variables in frames)
+        return [value for value in values if value is not None]
 
     classes = _class_names(error)
     match library:
@@ -555,10 +575,13 @@ def _linked_errors(error: BaseException) -> Iterator[BaseException]:
     members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
     from_sidecar = "tenure.Definite" in _class_names(error)
     for other in (error.__cause__, _get(error, "reason"), *error.args, *members, error.__context__):
+        if not isinstance(other, BaseException):
+            continue
         # Skip the gRPC error behind one of Tenure's Definite errors. Definite already proves that the call had no
         # effect, and the gRPC status alone could suggest otherwise.
-        if isinstance(other, BaseException) and not (from_sidecar and "grpc.RpcError" in _class_names(other)):
-            yield other
+        if from_sidecar and "grpc.RpcError" in _class_names(other):
+            continue
+        yield other
 
 
 def _get(value: Any, *path: str) -> Any:

@@ -145,7 +145,8 @@ class _Facts:
     @property
     def is_model_failure(self) -> bool:
         in_stream = self.status in (None, 200) and bool(self.codes & _SERVER_CODES)
-        return (in_stream or is_own_error(self.status, self.headers)) and is_model_request(self.url, self.module)
+        is_server_error = in_stream or is_own_error(self.status, self.headers)
+        return is_server_error and is_model_request(self.url, self.module)
 
 
 def is_own_error(status: int | None, headers: Mapping[str, str]) -> bool:
@@ -156,7 +157,8 @@ def is_own_error(status: int | None, headers: Mapping[str, str]) -> bool:
 def is_unanswered(error: BaseException) -> bool:
     """Return whether an error comes from a timeout, a failed connection or a gateway."""
     for each in reversed(list(_causes_of(error))):
-        if (status := status_of(each) or 0) >= 400:
+        status = status_of(each) or 0
+        if status >= 400:
             return status >= 500 or status in (408, 499)
         if _is_network_error(each):
             return True
@@ -183,20 +185,27 @@ def classify(error: BaseException) -> Verdict | None:
 
 def _classify(error: BaseException, depth: int) -> Verdict | None:
     chain = list(_causes_of(error))
-    if chain and isinstance(group := chain[-1], BaseExceptionGroup):
-        verdicts = [_classify(each, depth - 1) if depth else None for each in errors.flatten_group(group)]
-        deferrals = [each for each in verdicts if each is not None and each.defer]
-        # pydantic-ai raises this group for alternative models. One of them is enough for the next attempt.
-        if deferrals and type(group).__name__ == "FallbackExceptionGroup":
-            return min(deferrals, key=lambda each: each.after or 0)
-        if len(deferrals) == len(verdicts):
-            return max(deferrals, key=lambda each: each.after or 0)
-        return next((each for each in verdicts if each is not None and not each.defer), None)
+    if chain and isinstance(chain[-1], BaseExceptionGroup):
+        return _classify_group(chain[-1], depth)
     facts = [each for each in map(_read_error, chain) if each.status is not None or each.codes]
     if not facts:
         return None
     # LiteLLM makes up status 500 for a lost connection, after which the request may have been billed.
     return _decide(facts, has_response=not any(map(_is_network_error, chain)))
+
+
+def _classify_group(group: BaseExceptionGroup[BaseException], depth: int) -> Verdict | None:
+    if not depth:
+        return None
+    members = [_classify(each, depth - 1) for each in errors.flatten_group(group)]
+    verdicts = [each for each in members if each is not None]
+    deferrals = [each for each in verdicts if each.defer]
+    # pydantic-ai raises this group for alternative models. One of them is enough for the next attempt.
+    if deferrals and type(group).__name__ == "FallbackExceptionGroup":
+        return min(deferrals, key=lambda each: each.after or 0)
+    if len(deferrals) == len(members):
+        return max(deferrals, key=lambda each: each.after or 0)
+    return next((each for each in verdicts if not each.defer), None)
 
 
 def _is_network_error(error: BaseException) -> bool:
@@ -207,7 +216,8 @@ def _decide(chain: Sequence[_Facts], *, has_response: bool = True) -> Verdict:
     """Decide from the facts of a chain of causes, outermost first. The innermost are closest to the provider."""
     inner_first = chain[::-1]
     url = next((each.url for each in inner_first if each.url), "")
-    provider = identify_provider(url, [each.module for each in chain], [name for e in chain for name in e.headers])
+    header_names = [name for each in chain for name in each.headers]
+    provider = identify_provider(url, [each.module for each in chain], header_names)
     permanent = next((each for each in chain if each.is_permanent), None)
     overload = next((each for each in chain if each.overload_status), None)
     shown = permanent or overload or chain[0]
@@ -218,9 +228,10 @@ def _decide(chain: Sequence[_Facts], *, has_response: bool = True) -> Verdict:
         if any(code in each.text or code in each.headers.values() for each in chain):
             return Verdict(True, None, "the model has not answered recent requests, so this one waits", withheld=code)
     failed = has_response and not overload and inner_first[0].is_model_failure
-    if permanent or not (overload or failed):
-        return Verdict(False, None, reason, permanent=permanent is not None, provider=provider)
-    verdict = Verdict(True, None, reason, provider=provider, failed=failed)
+    may_pass = overload or failed
+    if permanent or not may_pass:
+        return Verdict(defer=False, after=None, reason=reason, permanent=permanent is not None, provider=provider)
+    verdict = Verdict(defer=True, after=None, reason=reason, provider=provider, failed=failed)
     delay = _best_delay(chain)
     return verdict if delay is None else replace(verdict, after=delay.seconds, guessed=delay.guessed)
 
@@ -229,6 +240,7 @@ def _best_delay(chain: Sequence[_Facts]) -> Delay | None:
     # The headers of a stream were sent before its error, so they say nothing about it.
     in_stream = any(each.status == 200 for each in chain)
     delays = [read_delay(each.status, {} if in_stream else each.headers, each.text) for each in reversed(chain)]
+    # A delay that the provider has asked for comes before a guessed one.
     return min(filter(None, delays), key=lambda each: each.guessed, default=None)
 
 
@@ -248,7 +260,8 @@ def find_delay(answer: Answer) -> tuple[Delay | None, Verdict | None]:
     if verdict is not None and verdict.after is not None:
         return Delay(verdict.after, verdict.guessed), verdict
     # A successful response can ask its caller to poll again later.
-    return _best_delay([replace(each, status=0) if each.status == 200 else each for each in chain]), verdict
+    chain = [replace(each, status=0) if each.status == 200 else each for each in chain]
+    return _best_delay(chain), verdict
 
 
 def retry_after(answer: Answer) -> float | None:
@@ -306,13 +319,16 @@ def _read_error(error: BaseException) -> _Facts:
         rejected = 400 <= (facts.status or 0) < 500
         passing = () if rejected else (*_OVERLOAD_CODES, *_SERVER_CODES)
         codes |= {code for code in found if _PERMANENT_CODE.search(code) or code in passing}
-    if module.startswith("litellm") and _PERMANENT_CODE.search(name := type(error).__name__.lower()):
-        codes.add(name)
+    class_name = type(error).__name__.lower()
+    if module.startswith("litellm") and _PERMANENT_CODE.search(class_name):
+        codes.add(class_name)
     # LiteLLM keeps only the message of an error inside an Anthropic stream.
     if type(error).__name__ == "AnthropicError" and facts.status == 500 and text.startswith("Overloaded"):
         codes.add("overloadederror")
-    if module.startswith("grpc") and callable(code := attribute(error, "code")):
-        codes |= _normalize([attribute(code(), "name")])
+    if module.startswith("grpc"):
+        get_code = attribute(error, "code")
+        if callable(get_code):
+            codes |= _normalize([attribute(get_code(), "name")])
     if attribute(error, "operation_name") in _BEDROCK_OPERATIONS:
         module = "bedrock"
     return replace(facts, codes=frozenset(codes), text=text.strip(), module=module)
@@ -373,7 +389,8 @@ def _codes_in(body: object, depth: int = NESTING_MAX) -> Iterator[object]:
 
 
 def _normalize(codes: Iterable[object]) -> frozenset[str]:
-    return frozenset(re.sub(r"[\W_]", "", str(code)).lower() for code in codes if code and isinstance(code, (str, int)))
+    texts = (str(code) for code in codes if code and isinstance(code, (str, int)))
+    return frozenset(re.sub(r"[\W_]", "", text).lower() for text in texts)
 
 
 def framework_origin(error: BaseException) -> list[str]:

@@ -58,17 +58,20 @@ def identify_provider(url: str, modules: Sequence[str], header_names: Sequence[s
     # Use the domain without its ending, such as "slack" for hooks.slack.com.
     names = set(host.split(".")[-2:-1])
     clients = [words for _, package, words in _MODEL_PROVIDERS if package and _uses(modules, package)]
-    serves_models = (
-        bool(clients or _MODEL_PATH.search(url))
-        or any(module.startswith(_MODEL_PACKAGES) for module in modules)
-        or any("ratelimit" in name and "tokens" in name for name in header_names)
-    )
-    return Provider(host, frozenset(names.union(*clients, _SELF_HOSTED_WORDS if serves_models else ())), serves_models)
+    is_from_framework = any(module.startswith(_MODEL_PACKAGES) for module in modules)
+    limits_tokens = any("ratelimit" in name and "tokens" in name for name in header_names)
+    serves_models = bool(clients or _MODEL_PATH.search(url) or is_from_framework or limits_tokens)
+    names.update(*clients)
+    if serves_models:
+        names |= _SELF_HOSTED_WORDS
+    return Provider(host, frozenset(names), serves_models)
 
 
 def is_model_request(url: str, module: str = "") -> bool:
     """Return whether a request went to a model, by its host and path or by the module that has raised its error."""
-    if _MODEL_PATH.search(url) or any(package and _uses([module], package) for _, package, _ in _MODEL_PROVIDERS):
+    if _MODEL_PATH.search(url):
+        return True
+    if any(_uses([module], package) for _, package, _ in _MODEL_PROVIDERS if package):
         return True
     # A framework also raises the errors of tools, whose URLs show that they are no models.
     return not url and module.startswith(_MODEL_PACKAGES)

@@ -58,8 +58,10 @@ def read_delay(status: int | None, headers: Mapping[str, str], text: str) -> Del
         found = _seconds(headers.get(name, ""), now)
         if found is not None:
             return Delay(min(found * unit, LONGEST))
-    if (named := _DELAY_IN_TEXT.search(text)) and (found := _seconds(named[1], now)) is not None:
-        return Delay(min(found, LONGEST))
+    if named := _DELAY_IN_TEXT.search(text):
+        found = _seconds(named[1], now)
+        if found is not None:
+            return Delay(min(found, LONGEST))
     found = _exhausted_reset(headers, text, now) if status in (429, None) else None
     return None if found is None else Delay(min(found, GUESS_MAX_S), guessed=True)
 
@@ -67,15 +69,17 @@ def read_delay(status: int | None, headers: Mapping[str, str], text: str) -> Del
 def _exhausted_reset(headers: Mapping[str, str], text: str, now: float) -> float | None:
     """Return the time until the rate limit that rejected the request resets, or None if that limit is unknown."""
     names = [name for name in headers if "ratelimit" in name and "reset" in name]
-    resets = {name: found for name in names if (found := _seconds(headers[name], now)) is not None}
+    parsed = {name: _seconds(headers[name], now) for name in names}
+    resets = {name: seconds for name, seconds in parsed.items() if seconds is not None}
     remaining = {name: headers.get(name.replace("reset", "remaining")) for name in resets}
     hit = [name for name in resets if remaining[name] == "0"]
-    # A lack of tokens rarely leaves exactly 0, but the error names the limit.
-    if not hit and (named := _LIMIT_IN_TEXT.search(text)):
-        kind = (named[1] or named[2]).lower().replace(" ", "-")
-        hit = [name for name in resets if kind in name]
-    elif not hit and list(remaining.values()) == [None]:
-        hit = list(resets)
+    if not hit:
+        # A lack of tokens rarely leaves exactly 0, but the error names the limit.
+        if named := _LIMIT_IN_TEXT.search(text):
+            kind = (named[1] or named[2]).lower().replace(" ", "-")
+            hit = [name for name in resets if kind in name]
+        elif list(remaining.values()) == [None]:  # There is only one limit, and it states no remainder.
+            hit = list(resets)
     return max((resets[name] for name in hit), default=None)
 
 
@@ -93,7 +97,8 @@ def _seconds(text: str, now: float) -> float | None:
     if not math.isfinite(number) or number < 0:  # some providers send -1 for "unknown"
         return None
     if number > _SECONDS_SINCE_1970:
-        return max((number / 1_000 if number > _MS_SINCE_1970 else number) - now, 0.0)
+        timestamp = number / 1_000 if number > _MS_SINCE_1970 else number
+        return max(timestamp - now, 0.0)
     return number
 
 
@@ -118,8 +123,14 @@ def headers_of(answer: object) -> Mapping[str, str] | None:
         attribute(response, "headers"),
         _aws_metadata(response).get("HTTPHeaders"),
     )
-    found = [items() for each in candidates if callable(items := attribute(each, "items"))]
-    return {str(name).lower(): str(value) for items in reversed(found) for name, value in items} if found else None
+    methods = (attribute(each, "items") for each in candidates)
+    found = [items() for items in methods if callable(items)]
+    if not found:
+        return None
+    headers: dict[str, str] = {}
+    for items in reversed(found):  # An earlier candidate overrides a later one.
+        headers |= {str(name).lower(): str(value) for name, value in items}
+    return headers
 
 
 def _aws_metadata(response: object) -> Mapping[str, Any]:

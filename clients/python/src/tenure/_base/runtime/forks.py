@@ -47,9 +47,9 @@ GRPC_THREAD_PREFIXES = ("event_engine", "grpc_", "lifeguard", "timer_manager", "
 GRPC_EXIT_TIMEOUT_S = 1.0
 POLL_S = 0.002
 
-_generation = 0
+_generation = 0  # the number of forks between the first process and this one
 _initialized = False
-_used = False
+_used = False  # True while gRPC's threads may be running
 # True if gRPC's threads kept running after all clients had closed, which means that another library uses gRPC too.
 _grpc_shared = False
 _inherited_after_use = False
@@ -104,7 +104,8 @@ def _reject_green_threads() -> None:
     gevent = sys.modules.get("gevent.monkey")
     eventlet = sys.modules.get("eventlet.patcher")
     by_gevent = gevent is not None and any(map(gevent.is_module_patched, ("threading", "selectors", "queue")))
-    if by_gevent or (eventlet is not None and any(map(eventlet.is_monkey_patched, ("thread", "select")))):
+    by_eventlet = eventlet is not None and any(map(eventlet.is_monkey_patched, ("thread", "select")))
+    if by_gevent or by_eventlet:
         raise ConnectError(
             f"{'gevent' if by_gevent else 'eventlet'} has replaced the threads of this process, and gRPC needs real "
             "ones: use workers with threads or processes, such as gunicorn -k gthread or celery -P threads",

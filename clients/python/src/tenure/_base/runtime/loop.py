@@ -78,8 +78,10 @@ class Deadlines:
         now = time.monotonic()
         self._next = math.inf
         self._timer = None
-        for what in [what for what, (at, _) in self._ends.items() if at <= now]:
-            self._ends.pop(what)[1]()
+        expired = [what for what, (at, _) in self._ends.items() if at <= now]
+        for what in expired:
+            _, end = self._ends.pop(what)
+            end()
         nearest = min((at for at, _ in self._ends.values()), default=math.inf)
         if nearest < self._next:
             self._wait(nearest)
@@ -292,7 +294,8 @@ class IOThread:
 
     def start(self, work: Work[T]) -> concurrent.futures.Future[T]:
         """Start a coroutine on the I/O thread. Pass the returned future to `wait` to get the result."""
-        return self._submit_from_thread(work, None)[0]
+        outcome, _ = self._submit_from_thread(work, None)
+        return outcome
 
     def iterate_blocking(self, open_: Callable[[], AsyncIterator[T]]) -> Iterator[T]:
         """Yield the items of an async iterator that runs on the I/O thread, and block while waiting for each."""

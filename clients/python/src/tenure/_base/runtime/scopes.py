@@ -23,7 +23,7 @@ class BlockScope:
         self.task: asyncio.Task[Any] = task
         self.stopped = False
         self.running: bool | None = None  # None until the block starts
-        self._early: str | None = None
+        self._early: str | None = None  # the reason of a `stop` that came before the block started
         self._cancelling = task.cancelling()
         self._io_thread = loop.current()
         self._mailbox = self._io_thread.mailbox()

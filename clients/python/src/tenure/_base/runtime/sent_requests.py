@@ -27,9 +27,10 @@ class SentRequest:
 
 def note_bytes(connection: object, data: object) -> None:
     """Note the data that a connection of http.client sends. It keeps neither the URL nor the body itself."""
-    if isinstance(data, bytes) and (line := _REQUEST_LINE.match(data)):
+    line = _REQUEST_LINE.match(data) if isinstance(data, bytes) else None
+    if line is not None:
         if line[1] != b"CONNECT":  # The tunnel to a proxy is opened in the middle of a request.
-            vars(connection)[_SENT] = _parse_head(line, data)
+            vars(connection)[_SENT] = _parse_head(line, line.string)
         return
     request = vars(connection).get(_SENT)
     if request is None or request.body is None:

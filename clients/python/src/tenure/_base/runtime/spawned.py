@@ -170,5 +170,6 @@ def _track_call(call: Future[Any], function: Callable[..., Any]) -> None:
 def _name(function: Callable[..., Any]) -> str:
     """Return a function's name, unwrapping partials such as the one that ``asyncio.to_thread`` creates."""
     while isinstance(function, functools.partial):
-        function = function.args[0] if function.args and callable(function.args[0]) else function.func
+        runs_its_argument = function.args and callable(function.args[0])  # as `Context.run` does
+        function = function.args[0] if runs_its_argument else function.func
     return getattr(function, "__qualname__", None) or repr(function)

@@ -47,4 +47,4 @@ class StallDetector:
         self._where = ""
         self._pinged_at = None
         if blocked_for >= STALL_THRESHOLD_S:
-            log.warning(STALL_WARNING, blocked_for, where and f" in {where}")
+            log.warning(STALL_WARNING, blocked_for, f" in {where}" if where else "")

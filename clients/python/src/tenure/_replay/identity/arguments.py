@@ -41,6 +41,8 @@ ARGUMENTS_BYTES_MAX = 4_096
 TEXT_SHOWN_MAX = 80
 ITEMS_SHOWN_MAX = 12
 DEPTH_SHOWN_MAX = 3
+# The depths and text lengths that `describe_arguments` tries, until the result fits.
+_DETAIL_LEVELS = ((5, 3_000), (5, 400), (4, 80), (2, 80), (1, 80))
 # A summary decides nothing, so it also masks the names that only resemble those of credentials.
 _SECRET = re.compile(r"passw|secret|token|auth(?!or(?!i[sz]))|credential|cookie|api.?key|private.?key", re.IGNORECASE)
 # A password that begins in the shown part of a text is recognized if it ends within this many characters after it.
@@ -64,29 +66,44 @@ def summarize(arguments: object, key: object = None) -> str:
 def describe_arguments(arguments: object) -> str:
     """Like `summarize`, but with as much detail as fits into a call report. A partial stands for its arguments."""
     text = ""
+    if arguments is None:
+        return text
     with suppress(Exception):  # The user's objects can raise anything, and other threads can change them.
-        if isinstance(call := arguments, functools.partial):
-            arguments = [*call.args, call.keywords] if call.keywords else call.args
-            with suppress(TypeError, ValueError):
-                arguments = inspect.signature(call.func).bind_partial(*call.args, **call.keywords).arguments
-        for depth, length in () if arguments is None else ((5, 3_000), (5, 400), (4, 80), (2, 80), (1, 80)):
+        if isinstance(arguments, functools.partial):
+            arguments = _arguments_of(arguments)
+        for depth, length in _DETAIL_LEVELS:
             text = json.dumps(_summary(arguments, depth, length, "..."), ensure_ascii=False)
             if len(text.encode(errors="replace")) <= ARGUMENTS_BYTES_MAX:
                 break
     return shorten(text, ARGUMENTS_BYTES_MAX)
 
 
+def _arguments_of(call: functools.partial[Any]) -> object:
+    """Return the arguments of a partial, by name if its function's signature allows that."""
+    with suppress(TypeError, ValueError):
+        return inspect.signature(call.func).bind_partial(*call.args, **call.keywords).arguments
+    return [*call.args, call.keywords] if call.keywords else call.args
+
+
 def _summary(value: object, depth: int, length: int = TEXT_SHOWN_MAX, more: str = "") -> object:
-    """``more`` marks a collection whose further items are left out."""
-    if value is None or isinstance(value, (bool, float)) or (isinstance(value, int) and value.bit_length() < 128):
+    """Return a value as short, masked JSON data. ``more`` marks a collection whose further items are left out."""
+    if value is None or isinstance(value, (bool, float)):
+        return value
+    if isinstance(value, int) and value.bit_length() < 128:
         return value
     fields = value if isinstance(value, Mapping) else fields_of(value)
     if fields is not None and depth:
         items = list(islice(fields.items(), ITEMS_SHOWN_MAX))
-        shown = {str(k): MASK if _is_secret(str(k)) else _summary(v, depth - 1, length, more) for k, v in items}
-        return shown | {more: more} if more and len(fields) > len(items) else shown
-    if depth and is_credential(name := name_of_pair(value)):
-        return [name, MASK]
+        shown: dict[str, object] = {}
+        for key, each in items:
+            shown[str(key)] = MASK if _is_secret(str(key)) else _summary(each, depth - 1, length, more)
+        if more and len(fields) > len(items):
+            shown[more] = more
+        return shown
+    if depth:
+        name = name_of_pair(value)
+        if is_credential(name):
+            return [name, MASK]
     if isinstance(value, (list, tuple)) and depth:
         rest = [more] if more and len(value) > ITEMS_SHOWN_MAX else []
         return [_summary(each, depth - 1, length, more) for each in value[:ITEMS_SHOWN_MAX]] + rest
@@ -100,10 +117,12 @@ def exactly(value: object) -> object:
     """Convert a value that `digest` accepts to JSON data, without shortening or masking any part of it."""
     if isinstance(value, Enum):
         return exactly(value.value)
-    if (fields := value if isinstance(value, Mapping) else fields_of(value)) is not None:
+    fields = value if isinstance(value, Mapping) else fields_of(value)
+    if fields is not None:
         return {str(name): exactly(each) for name, each in fields.items()}
     if isinstance(value, Set | Sequence) and not isinstance(value, str | bytes | bytearray | memoryview):
-        return [exactly(each) for each in (sorted(value, key=repr) if isinstance(value, Set) else value)]
+        items = sorted(value, key=repr) if isinstance(value, Set) else value
+        return [exactly(each) for each in items]
     value = repr(bytes(value)) if isinstance(value, bytes | bytearray | memoryview) else _comparable(value)
     return value if isinstance(value, str | int | float | dict | None) else str(value)
 
@@ -117,7 +136,9 @@ def fields_of(value: object) -> dict[str, object] | None:
     names = getattr(type(value), "model_fields", None)
     if not isinstance(names, dict):
         return None
-    return {name: getattr(value, name, None) for name in names} | (getattr(value, "__pydantic_extra__", None) or {})
+    declared = {name: getattr(value, name, None) for name in names}
+    extra = getattr(value, "__pydantic_extra__", None) or {}
+    return declared | extra
 
 
 def comparable_fields(instance: object) -> dict[str, object]:
@@ -127,7 +148,8 @@ def comparable_fields(instance: object) -> dict[str, object]:
     found = {}
     for name, value in (fields_of(instance) or {}).items():
         with suppress(TypeError, ValueError, RecursionError):
-            if name not in ignored and digest(value):
+            if name not in ignored:
+                digest(value)  # raises for a value that cannot be compared
                 found[name] = value
     return found
 
@@ -144,9 +166,13 @@ def serialize(value: object) -> str:
 
 def _is_plain(value: Any) -> bool:
     """Return whether a value is its own canonical form, as most conversations are. Checking is cheaper than copying."""
-    if (kind := type(value)) is dict:
-        return {str}.issuperset(map(type, value)) and all(map(_is_plain, value.values()))
-    return all(map(_is_plain, value)) if kind is list or kind is tuple else kind in (str, int, bool, NoneType)
+    kind = type(value)
+    if kind is dict:
+        has_text_keys = {str}.issuperset(map(type, value))
+        return has_text_keys and all(map(_is_plain, value.values()))
+    if kind is list or kind is tuple:
+        return all(map(_is_plain, value))
+    return kind in (str, int, bool, NoneType)
 
 
 def digest_step(name: str, source: str, serialized: str, parent: str, number: int) -> str:
@@ -195,7 +221,8 @@ def captured_by(function: Callable[..., Any], without: Container[str] = ()) -> l
     """Return the values that a function carries besides its arguments: closure, defaults and bound object."""
     if isinstance(function, functools.partial):
         return [*captured_by(function.func), *function.args, *function.keywords.values()]
-    values: list[object] = [getattr(function, "__self__", None), *(getattr(function, "__defaults__", None) or ())]
+    defaults = getattr(function, "__defaults__", None) or ()
+    values: list[object] = [getattr(function, "__self__", None), *defaults]
     for at, cell in enumerate(getattr(function, "__closure__", None) or ()):
         with suppress(ValueError):  # the variable is not assigned yet
             if function.__code__.co_freevars[at] not in without:

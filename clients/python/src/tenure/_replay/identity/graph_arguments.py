@@ -107,7 +107,9 @@ def _stabilize_part(value: Any) -> Any:
         return _data_in(list_configured(value) | {"thread_id": thread})
     if is_runtime(value):
         parts = {name: stabilize(getattr(value, name, None)) for name in ("config", "state")}
-        return {"context": _data_in(value.context), **{name: _data_in(each) for name, each in parts.items() if each}}
+        context = _data_in(value.context)
+        others = {name: _data_in(each) for name, each in parts.items() if each}
+        return {"context": context, **others}
     return "LangGraph" if is_injected(value) else DESCEND
 
 

@@ -31,7 +31,8 @@ def public_attributes(instance: Any) -> dict[str, object]:
     elif layout.base.cls is not object:
         attributes["$value"] = layout.base.build(layout.base.cls, *layout.base.split(instance))
     declared = dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ()
-    ignored = {each.name for each in declared if not each.compare} | layout.cached | _find_tallies(cls)
+    not_compared = {each.name for each in declared if not each.compare}
+    ignored = not_compared | layout.cached | _find_tallies(cls)
     return {name: each for name, each in attributes.items() if not name.startswith("_") and name not in ignored}
 
 
@@ -56,11 +57,12 @@ def _plain_value(value: object, enclosing: tuple[int, ...]) -> object:
         return plain_data(value, enclosing)
     if fields_of(value) is not None or (isinstance(value, tuple) and hasattr(value, "_asdict")):
         return plain_data(public_attributes(value), enclosing)
-    if is_credential(name := name_of_pair(value)):
+    name = name_of_pair(value)
+    if is_credential(name):
         return [name, MASK]
     if isinstance(value, list | tuple):
         return list(plain_data(dict(enumerate(value)), enclosing).values())
-    digest(value)
+    digest(value)  # raises for a value that is no plain data
     return value
 
 

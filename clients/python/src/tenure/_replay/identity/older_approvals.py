@@ -22,7 +22,9 @@ def released_action_key(effect: str, arguments: Mapping[str, object], instance: 
 
 
 def _summary(value: object, depth: int) -> object:
-    if value is None or isinstance(value, bool | float) or (isinstance(value, int) and value.bit_length() < 128):
+    if value is None or isinstance(value, bool | float):
+        return value
+    if isinstance(value, int) and value.bit_length() < 128:
         return value
     fields = value if isinstance(value, Mapping) else fields_of(value)
     if fields is not None and depth:

@@ -22,18 +22,25 @@ def replace_parts(root: Any, convert: Callable[[Any], Any]) -> Any:
 
     def visit(value: Any, depth: int) -> Any:
         if id(value) in seen:
-            return seen[id(value)][1]
+            _, replacement = seen[id(value)]
+            return replacement
         replacement = convert(value)
         if replacement is not DESCEND:
             return replacement
         parts = _list_parts(value) if depth < DEPTH_MAX else None
         if not parts:
             return value
-        seen[id(value)] = (value, value)
-        changes = {name: new for name, each in parts if (new := visit(each, depth + 1)) is not each}
-        if changes:
-            seen[id(value)] = (value, _copy_with(value, changes))
-        return seen[id(value)][1]
+        seen[id(value)] = (value, value)  # A cycle ends at the original.
+        changes = {}
+        for name, part in parts:
+            new_part = visit(part, depth + 1)
+            if new_part is not part:
+                changes[name] = new_part
+        if not changes:
+            return value
+        replacement = _copy_with(value, changes)
+        seen[id(value)] = (value, replacement)
+        return replacement
 
     return visit(root, 0)
 

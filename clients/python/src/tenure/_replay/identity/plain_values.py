@@ -27,11 +27,29 @@ def plain_values(data: object, depth: int = DEPTH_MAX) -> object:
     if not depth or isinstance(data, type | ModuleType):
         return None
     if isinstance(data, COLLECTIONS):
-        items = [found for each in data if (found := plain_values(each, depth - 1)) is not None]
-        return (sorted(items, key=repr) if isinstance(data, set | frozenset) else items) or None
-    if (fields := data if isinstance(data, Mapping) else fields_of(data)) is None:
-        attributes = getattr(data, "__dict__", {}).items()
-        is_kept = _NAMES.search if depth < DEPTH_MAX else bool
-        fields = {name: each for name, each in attributes if is_kept(name) and not isinstance(each, list | set)}
-    public = (each for each in fields.items() if each[0] == "_id" or not str(each[0]).startswith("_"))
-    return {str(name): found for name, each in public if (found := plain_values(each, depth - 1)) is not None} or None
+        reduced = (plain_values(each, depth - 1) for each in data)
+        items = [each for each in reduced if each is not None]
+        if isinstance(data, set | frozenset):
+            items.sort(key=repr)
+        return items or None
+    fields = data if isinstance(data, Mapping) else fields_of(data)
+    if fields is None:
+        fields = _choose_attributes(data, is_nested=depth < DEPTH_MAX)
+    found = {}
+    for name, field in fields.items():
+        is_public = name == "_id" or not str(name).startswith("_")
+        value = plain_values(field, depth - 1) if is_public else None
+        if value is not None:
+            found[str(name)] = value
+    return found or None
+
+
+def _choose_attributes(data: object, *, is_nested: bool) -> dict[str, object]:
+    """Return the attributes that count in an object that declares no fields."""
+    chosen = {}
+    for name, value in getattr(data, "__dict__", {}).items():
+        if is_nested and not _NAMES.search(name):
+            continue
+        if name and not isinstance(value, list | set):
+            chosen[name] = value
+    return chosen

@@ -29,9 +29,13 @@ class CallArguments:
         if call.has_begun:  # An effect's object is usually a client, which may count what it has sent.
             given = [each for each in given[1:] if not _has_method(each, function)]
         given = [each for each in given if type(each) not in SCALARS and not is_injected(each)]
-        given += [state for each in given for state in _list_exposed(each)]
+        for argument in given.copy():
+            given += _list_exposed(argument)
         self._before = walk(given, OBJECTS_MAX, self._read).found if given else {}
-        for instance in (each for each in given[:1] if id(each) not in self._before and _has_method(each, function)):
+        if not given:
+            return
+        instance = given[0]
+        if id(instance) not in self._before and _has_method(instance, function):
             self._before |= walk(instance, OBJECTS_MAX, self._read).found  # An API key makes it look like a client.
 
     def _read(self, value: object) -> Any:
@@ -40,7 +44,9 @@ class CallArguments:
 
     def warn_if_changed(self) -> None:
         call = self._call
-        if place := next(filter(None, (_find_change(*each) for each in self._before.values())), ""):
+        changes = (_find_change(*each) for each in self._before.values())
+        place = next(filter(None, changes), "")
+        if place:
             what = f"has changed {place} in its arguments or self"
             text = f"{what}, which a replay does not restore. Return that data, and assign it outside the call"
             self._run.calls.notice(job_pb2.CALL_NOTICE_STATE_NOT_RESTORED, call.name, "", call.key, text)
@@ -54,10 +60,17 @@ def _has_method(value: object, function: functools.partial[Any]) -> bool:
 def _find_change(value: object, path: Path, before: Any) -> str:
     """Return the name of a changed part, or ""."""
     now = read_parts(value)
-    for _, key, _ in () if has_same_parts(before, now) else compare(value, before, now, (), is_root=False):
+    if has_same_parts(before, now):
+        return ""
+    for _, key, _ in compare(value, before, now, (), is_root=False):
         place = (*path, key) if type(now) is dict else path
-        return ".".join(each for each in place if type(each) is str) or f"a {type(value).__name__}"
+        name = ".".join(each for each in place if type(each) is str)
+        return name or f"a {type(value).__name__}"
     return ""
+
+
+def _has_property(cls: type, name: str) -> bool:
+    return any(type(vars(base).get(name)) is property for base in cls.__mro__)
 
 
 def _list_exposed(value: object) -> Iterator[object]:
@@ -68,7 +81,7 @@ def _list_exposed(value: object) -> Iterator[object]:
     attributes = layout_of(cls).read(value)
     attributes.update(attributes.get("__pydantic_private__") or {})
     for name, each in attributes.items():
-        if name[:1] != "_" or not any(type(vars(base).get(name[1:])) is property for base in cls.__mro__):
+        if name[:1] != "_" or not _has_property(cls, name[1:]):
             continue
         kind: type = type(each)
         if issubclass(kind, list | dict | set) or declares_fields(kind):

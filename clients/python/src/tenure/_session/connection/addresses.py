@@ -95,10 +95,13 @@ class Address:
     @property
     def named(self) -> bool:
         """True if the host is a name that needs a DNS lookup."""
+        if self.path is not None:
+            return False
         try:
-            return self.path is None and not ipaddress.ip_address(self.host)
+            ipaddress.ip_address(self.host)
         except ValueError:
             return True
+        return False
 
     @property
     def local(self) -> bool:
@@ -141,8 +144,9 @@ def _parse(text: str) -> Address:
         return Address(f"unix:{path}")
     if text.startswith("/"):
         return Address(f"unix:{text}")
-    host, colon, port = text.rpartition(":")
-    if not colon or not host or not port.isascii() or not port.isdigit() or not 0 < int(port) < 65536:
+    host, _, port = text.rpartition(":")
+    is_number = port.isascii() and port.isdigit()
+    if not host or not is_number or not 0 < int(port) < 65536:
         raise ValueError(f"address {text!r}: use unix:/path/of/the.sock or host:port")
     return Address(text)
 
@@ -200,11 +204,12 @@ async def probe(address: Address, timeout: float) -> ProbeResult:
         async with asyncio.timeout(timeout):
             found_at = await _connect_first(address, candidates)
     except TimeoutError:
-        return ProbeResult(False, False, f"{address}: no answer to a connection attempt within {timeout:g} s")
+        problem = f"{address}: no answer to a connection attempt within {timeout:g} s"
+        return ProbeResult(listening=False, gone=False, problem=problem)
     except OSError as error:
         gone = error.errno in (errno.ECONNREFUSED, errno.ENOENT)
-        return ProbeResult(False, gone, advice(address, error))
-    return ProbeResult(True, False, found_at=found_at)
+        return ProbeResult(listening=False, gone=gone, problem=advice(address, error))
+    return ProbeResult(listening=True, gone=False, found_at=found_at)
 
 
 def _probe_socket(path: str) -> ProbeResult:
@@ -216,7 +221,7 @@ def _probe_socket(path: str) -> ProbeResult:
         bound_as = sock.getpeername()
         forks.close_in_child(bound_as)
     # Every release of the sidecar binds its socket as PATH.new and then renames it.
-    return ProbeResult(True, False, socket_id=read_socket_id(path), direct=bound_as.endswith(".new"))
+    return ProbeResult(listening=True, gone=False, socket_id=read_socket_id(path), direct=bound_as.endswith(".new"))
 
 
 # The results of getaddrinfo: family, type, protocol, canonical name and socket address.
@@ -281,9 +286,10 @@ async def _connect_first(address: Address, candidates: _Candidates) -> str:
                 last = error
                 continue
         forks.close_in_child(where)
-        if where[0] == address.host:
+        ip, port, *_ = where
+        if ip == address.host:
             return ""
-        return f"ipv6:[{where[0]}]:{where[1]}" if family == socket.AF_INET6 else f"ipv4:{where[0]}:{where[1]}"
+        return f"ipv6:[{ip}]:{port}" if family == socket.AF_INET6 else f"ipv4:{ip}:{port}"
     raise last or OSError(errno.EHOSTUNREACH, f"{address.host} has no address")
 
 

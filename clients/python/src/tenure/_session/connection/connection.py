@@ -135,20 +135,21 @@ class Connection:
         # The id of the request that opens the session. Retries reuse the id, so that only one session is opened.
         self._opening_id = uuid.uuid4().hex
         self._stream: Stream | None = None
-        self._carried: Session | None = None
+        self._carried: Session | None = None  # the session of `_stream`, until that stream ends
+        # Where and when a direct stream broke. A refused dial soon afterwards shows that its sidecar has exited.
         self._broken: tuple[addresses.Address, float] | None = None
-        self._replacing = False
+        self._replacing = False  # True while a second stream is dialed beside a stalled one
         self._attached = asyncio.Event()
         self._wakeup = asyncio.Event()
         self._timer: asyncio.TimerHandle | None = None
         self._tick_requested = False
         self._tick_due_at = float("inf")  # When `_tick` next checks the deadlines, on the clock of `tenure.now()`.
-        self._recovering = False
+        self._recovering = False  # True while the first renewal after a pause of the process is awaited
         self._woke_at = float("-inf")
         self._supervisor: asyncio.Task[None] | None = None
         self._background: set[asyncio.Task[Any]] = set()
-        self._retired: deque[str] = deque(maxlen=RETIRED_MAX)
-        self._dials = 0
+        self._retired: deque[str] = deque(maxlen=RETIRED_MAX)  # sessions that have ended here, for `_retire` to close
+        self._dials = 0  # selects the address, and grows with each failure
         self._unary: grpc.aio.Channel | None = None
         self._unary_dials = 0
         self._unary_found_at = ""  # the resolved address; see `Address.found_at`
@@ -157,12 +158,12 @@ class Connection:
         self._unary_channels: weakref.WeakSet[grpc.aio.Channel] = weakref.WeakSet()
         self._ever_attached = False
         self._lost_at: float | None = None  # when the loss of the sidecar was logged
-        self._failed = False
+        self._failed = False  # True if an unexpected error has ended the supervisor
         self.closing = False  # if true, no new work may start
         self.releases_at_close = True  # if false, the session expires as after a crash
         self._work_until = float("inf")
-        self._closed = False
-        self._finished = False
+        self._closed = False  # True once calls are rejected
+        self._finished = False  # True once all tasks and channels are closed too
 
     # ---- lifecycle ---------------------------------------------------------------------------------------------
 
@@ -180,11 +181,10 @@ class Connection:
             raise self.not_reached(timeout)
 
     def not_reached(self, timeout: float) -> errors.ConnectError:
-        reason = self.last_error
-        return errors.ConnectError(
-            f"no sidecar within {timeout:g} s: {reason.message if reason else 'no answer'}",
-            reason=(reason.reason if reason else "") or "NO_SIDECAR",
-        )
+        error = self.last_error
+        why = "no answer" if error is None else error.message
+        reason = "" if error is None else error.reason
+        return errors.ConnectError(f"no sidecar within {timeout:g} s: {why}", reason=reason or "NO_SIDECAR")
 
     async def close(self) -> None:
         """Close the session, which releases everything that it holds. Then stop all tasks and close all sockets."""
@@ -337,7 +337,9 @@ class Connection:
             return
         if self.orphaned:
             self.on_orphaned()
-        self._recovering = self.options.clock() - self._tick_due_at > PAUSE_THRESHOLD and not self._recovering
+        was_paused = self.options.clock() - self._tick_due_at > PAUSE_THRESHOLD
+        # Never recover twice in a row, or a process whose timers are always late would never check its deadlines.
+        self._recovering = was_paused and not self._recovering
         session = self.session
         if self._recovering:
             if session.valid:
@@ -427,15 +429,16 @@ class Connection:
     async def _watch(self, stream: Stream) -> Stream | None:
         """Wait until the stream or the session ends, and return None. If the stream stalls, return a replacement."""
         session = self.session
-        alone = len(self.options.addresses) == 1
-        rotated = alone
+        has_one_address = len(self.options.addresses) == 1
+        rotated = has_one_address
         while session.ended is None and not stream.ended.is_set():
             if session.stalled:
                 if not rotated:
                     # Dial the next address, which is more likely to answer than the address of the stalled stream.
-                    self._dials = self._dials + 1
+                    self._dials += 1
                     rotated = True
-                replacement = await self._attempt_replacement(stream, session, None if alone else self._dial_timeout())
+                timeout = None if has_one_address else self._dial_timeout()
+                replacement = await self._attempt_replacement(stream, session, timeout)
                 if replacement is not None:
                     return replacement
             self._wakeup.clear()
@@ -452,9 +455,11 @@ class Connection:
         loop = asyncio.get_running_loop()
         attempt = self.spawn(self._attempt(session, timeout))
         self._replacing = True
-        attempt.add_done_callback(self._not_replacing)
+        attempt.add_done_callback(self._end_replacing)
         give_up_at: float | None = None
-        while not attempt.done() and session.ended is None and (give_up_at is None or loop.time() < give_up_at):
+        while not attempt.done() and session.ended is None:
+            if give_up_at is not None and loop.time() >= give_up_at:
+                break
             if stream.ended.is_set() and give_up_at is None:
                 give_up_at = loop.time() + self._dial_timeout()
             self._wakeup.clear()
@@ -467,7 +472,7 @@ class Connection:
             await asyncio.wait({attempt})
         return None if attempt.cancelled() else attempt.result()
 
-    def _not_replacing(self, _: object) -> None:
+    def _end_replacing(self, _: object) -> None:
         self._replacing = False
 
     def _on_stream_end(self, stream: Stream) -> None:
@@ -508,7 +513,7 @@ class Connection:
             if failures == 1 and error is not None:
                 session.enter_jeopardy(error.message)
                 self._log_lost(session, error)
-            if error is not None and self._fatal(error):
+            if error is not None and self._is_fatal(error):
                 raise error
             backoff = negative_jitter(min(BACKOFF_FIRST * 2 ** min(failures, 10), BACKOFF_MAX))
             retry_delay = error.retry_delay if error is not None else 0.0
@@ -521,7 +526,7 @@ class Connection:
             left = session.validity.describe_remaining(self._lost_at) if session.id else "0 s"
             log.warning("no sidecar answers; leases and runs stay valid for %s: %s", left, error.message)
 
-    def _fatal(self, error: errors.TenureError) -> bool:
+    def _is_fatal(self, error: errors.TenureError) -> bool:
         """Return whether to stop dialing: the rejection is permanent, and the client has never been attached."""
         wrong = (errors.InvalidArgument, errors.PermissionDenied, errors.NotFound)
         return isinstance(error, wrong) and not self._ever_attached
@@ -532,6 +537,7 @@ class Connection:
                 await self._wakeup.wait()
 
     def _dial_timeout(self) -> float:
+        """Return a third of the TTL in seconds, within bounds."""
         return min(DIAL_TIMEOUT, max(self.options.timing.ttl_ms / 3000, 1.0))
 
     async def _attempt(self, session: Session, timeout: float | None) -> Stream | None:
@@ -611,6 +617,7 @@ class Connection:
         )
 
     def _note_death(self, address: addresses.Address, session: Session, found: addresses.ProbeResult) -> None:
+        """Lift the grace period if a refused dial shows that the sidecar's exit broke the stream."""
         if self._broken is None or not found.gone:
             return
         broken_address, at = self._broken
@@ -662,9 +669,8 @@ class Connection:
                 try:
                     return await attempt.outcome()
                 except (errors.Unavailable, errors.Overloaded, errors.SessionLost) as error:
-                    if isinstance(error, errors.SessionLost) and (
-                        session is not None or attempt.target is self.session
-                    ):
+                    may_use_new_session = session is None and attempt.target is not self.session
+                    if isinstance(error, errors.SessionLost) and not may_use_new_session:
                         raise
                     rejections += 1
                     delay = self._delay(error, rejections)
@@ -674,7 +680,8 @@ class Connection:
         except BaseException:
             # Call `undo` here only if no try was abandoned. An abandoned try calls `undo` itself, once its outcome is
             # known.
-            if undo is not None and (attempt is None or not attempt.given_up):
+            was_abandoned = attempt is not None and attempt.given_up
+            if undo is not None and not was_abandoned:
                 self.io_thread.post(undo, None)
             raise
 
@@ -739,7 +746,8 @@ class Connection:
             await asyncio.sleep(delay)
 
     async def _try_unary(self, call: Callable[[grpc.aio.Channel], Awaitable[T]], read_only: bool) -> T:
-        if not read_only or (self._unary is None and self._unary_address.named):
+        needs_lookup = self._unary is None and self._unary_address.named
+        if needs_lookup or not read_only:
             # Probe the address before gRPC connects, for two reasons. First, only the text of a gRPC error shows
             # whether the connection failed to open or broke later. Second, gRPC would resolve the host name again for
             # each connection.
@@ -757,9 +765,10 @@ class Connection:
         except asyncio.CancelledError:
             if is_task_cancelled():
                 raise
-            outcome = errors.ClientClosed if read_only else errors.Indefinite
-            message = "the client was closed during the call" + ("" if read_only else "; it may have happened")
-            raise outcome(message, reason="CLIENT_CLOSED") from None
+            message = "the client was closed during the call"
+            if read_only:
+                raise errors.ClientClosed(message, reason="CLIENT_CLOSED") from None
+            raise errors.Indefinite(f"{message}; it may have happened", reason="CLIENT_CLOSED") from None
 
     async def _explain(self, error: errors.TenureError) -> errors.TenureError:
         """Return a ConnectError with advice if no sidecar is listening. Otherwise return ``error``."""
@@ -787,7 +796,9 @@ class Connection:
 
     def next_channel(self) -> None:
         """Move to the next address, or resolve the name again, after a failure. Running calls keep their channel."""
-        if self._unary is not None and (len(self.options.addresses) > 1 or self._unary_found_at):
+        if self._unary is None:
+            return
+        if len(self.options.addresses) > 1 or self._unary_found_at:
             self._unary = None
             self._unary_found_at = ""
             self._unary_dials += 1
@@ -837,7 +848,8 @@ class _Try(Operation[Response]):
         except Exception as error:  # noqa: BLE001  re-raised in the caller
             self.settle(None, error)
         else:
-            self._check_at(self.expires_at - self._timeout + self._wait)
+            started_at = self.expires_at - self._timeout
+            self._check_at(started_at + self._wait)
 
     def refresh(self) -> None:
         if self._wait < math.inf:  # The request states how much of the wait is left.
@@ -853,7 +865,10 @@ class _Try(Operation[Response]):
             self._check_at(time.monotonic() + REACHABLE_POLL_S)
             return
         waited = round(self._wait, 1)
-        self._give_up(connection.timed_out(self.kind, True, waited) if self.sent else connection.not_reached(waited))
+        if self.sent:
+            self._give_up(connection.timed_out(self.kind, sent=True, timeout=waited))
+        else:
+            self._give_up(connection.not_reached(waited))
 
     def accept(self, response: Response) -> Any:
         return response if self._accept is None else self._accept(self.target, response)

@@ -228,6 +228,7 @@ class Session:
         self._cancelled: list[int] = []
         self._last_id = 0
         self._keep_alives = _KeepAlives()
+        # The cause and the current fencing token of each lease that was lost before its grant arrived.
         self._losses: OrderedDict[tuple[str, int], tuple[str, int]] = OrderedDict()
 
     # ---- operations --------------------------------------------------------------------------------------------
@@ -244,7 +245,8 @@ class Session:
         """
         if self.ended is not None:
             raise self.lost_error()
-        if (size := request.ByteSize()) > REQUEST_BYTES_MAX:
+        size = request.ByteSize()
+        if size > REQUEST_BYTES_MAX:
             raise errors.too_large(request, REQUEST_BYTES_MAX)
         if len(self._pending) >= self.in_flight_max:
             raise errors.Overloaded(
@@ -290,7 +292,8 @@ class Session:
 
     def outgoing(self, loop_time: float) -> session_pb2.ConnectRequest | None:
         """Return the next message to send, or None if nothing is ready."""
-        if self.ended is not None or not (self._outbox or self._cancelled or self._keep_alives.due):
+        has_work = self._outbox or self._cancelled or self._keep_alives.due
+        if self.ended is not None or not has_work:
             return None
         message = session_pb2.ConnectRequest(acknowledged_id=self._compute_acknowledged_id())
         operations = message.operations

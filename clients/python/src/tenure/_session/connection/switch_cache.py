@@ -92,7 +92,7 @@ class Switches:
 
     def strongest(self, job: str | None) -> SwitchInfo | None:
         """Return the strongest switch that applies to ``job``, or to the whole tenant if ``job`` is None."""
-        found = [each for each in self._known if each.scope != "job" or (job is not None and each.job == job)]
+        found = [each for each in self._known if each.scope != "job" or each.job == job]
         return max(found, key=lambda each: _STRENGTH.get(each.mode, _KILL_STRENGTH), default=None)
 
     def state(self, job: str | None) -> SwitchState:
@@ -110,7 +110,9 @@ class Switches:
 
     def forbids_continuing(self, job: str | None) -> errors.TenureError | None:
         switch = self.strongest(job)
-        return self._build_error(job, None if switch is None or switch.mode in _STATES else switch)
+        if switch is not None and switch.mode in _STATES:
+            switch = None  # A pause or a drain lets running work finish.
+        return self._build_error(job, switch)
 
     def _build_error(self, job: str | None, switch: SwitchInfo | None) -> errors.TenureError | None:
         what = f"job {job}" if job else "this tenant"

@@ -29,7 +29,8 @@ async def iterate_pages(connection: Connection, stub: Stub, request: Any, timeou
     """Yield the pages of a listing, from the first to the last. ``timeout`` applies to each page."""
     request.page_token = ""
     while True:
-        yield (page := await call_unary(connection, stub, request, timeout))
+        page = await call_unary(connection, stub, request, timeout)
+        yield page
         if not page.next_page_token:
             return
         request.page_token = page.next_page_token

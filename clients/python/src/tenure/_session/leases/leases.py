@@ -31,7 +31,7 @@ class Leases:
         self._queue = LocalQueue()
         # The tasks that are inside a ``with`` block of a lease, and the leases of such blocks.
         self.block_tasks: set[asyncio.Task[Any]] = set()
-        self._under: set[LeaseState] = set()
+        self._block_leases: set[LeaseState] = set()
         self.waits = Waits()
         self.on_granted: Callable[[LeaseState], object] | None = None
         self._unclaimed = UnclaimedLeases(connection, self._queue)
@@ -41,13 +41,13 @@ class Leases:
     def interrupt(self) -> None:
         """End all waits, and ask the ``with`` blocks of all leases to stop."""
         self.waits.end()
-        for lease in list(self._under):
+        for lease in list(self._block_leases):
             lease.interrupt()
 
     async def stop_blocks(self) -> None:
         """Stop the ``with`` blocks of all leases, and wait until they have ended."""
         self.interrupt()
-        for lease in list(self._under):
+        for lease in list(self._block_leases):
             if lease.block_done is not None:
                 await lease.block_done.wait()
 
@@ -117,11 +117,11 @@ class Leases:
         lease = LeaseState(self._connection, session, name, token, already_held, self._forget_lease, stop_block)
         # A lease that was lost on arrival stays here too, until its block has ended.
         if stop_block is not None:
-            self._under.add(lease)
+            self._block_leases.add(lease)
         return lease
 
     def _forget_lease(self, lease: LeaseState) -> None:
-        self._under.discard(lease)
+        self._block_leases.discard(lease)
         self._queue.leave(lease.name)
 
     def _locally_held_error(self, name: str) -> errors.LeaseHeld:

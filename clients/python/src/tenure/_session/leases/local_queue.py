@@ -48,7 +48,10 @@ class LocalQueue:
 
     def try_enter(self, name: str) -> bool:
         with self._lock:
-            return name not in self._waiting and self._waiting.setdefault(name, deque()) is not None
+            if name in self._waiting:
+                return False
+            self._waiting[name] = deque()
+            return True
 
     def leave_once(self, name: str) -> Callable[[], None]:
         """Return a function that ends the caller's turn at ``name``. Only its first call has an effect."""

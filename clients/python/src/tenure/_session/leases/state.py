@@ -80,7 +80,7 @@ class LeaseState:
         self.dismissal: errors.LeaseLost | None = None  # set once a leader must stop, although it may still hold this
         self._releasing = False
         self._was_held: bool | None = None  # once the release has finished: whether the lease was still held
-        self._waiting: tuple[Callable[[bool | None], object], ...] = ()
+        self._waiting: tuple[Callable[[bool | None], object], ...] = ()  # the replies that wait for the release
         session.hold(self)
 
     # ---- state -------------------------------------------------------------------------------------------------
@@ -150,7 +150,10 @@ class LeaseState:
 
     def _check_expiry(self) -> None:
         """Mark the lease as lost if ``safe_until`` has passed and the expiry timer has not fired yet."""
-        if self.phase == HELD and (lost := self.lost) is not None:
+        if self.phase != HELD:
+            return
+        lost = self.lost
+        if lost is not None:
             self.session.end(lost.cause)
             self.lose(lost.cause, 0)
 
@@ -182,7 +185,8 @@ class LeaseState:
         self._stop_block = None
         self._check_expiry()
         lost = self.lost
-        if tracker is not None and (left := tracker.calls()):
+        left = [] if tracker is None else tracker.calls()
+        if tracker is not None and left:
             log.info("lease %r is released only after these calls have finished: %s", self.name, ", ".join(left))
             self.connection.spawn(self._leave_later(tracker))
             reply(lost)

@@ -64,9 +64,8 @@ class AttemptState:
         # If true, the outcome is resent until the cluster responds or the session ends. Otherwise it is sent once.
         self.persistent = False
         self.reports_late = False  # If true, a known outcome that the session cannot report is sent in a later one.
-        # True if the cluster records the path of this effect's run, and true if an earlier try may have happened.
-        self.on_path = False
-        self.may_repeat = False
+        self.on_path = False  # True if the cluster records the path of this effect's run
+        self.may_repeat = False  # True if an earlier try may have happened
         self.why_not_kept = ""
 
     def __repr__(self) -> str:
@@ -78,9 +77,11 @@ class AttemptState:
     @property
     def at_work(self) -> bool:
         owner = self.owner
+        if self._ending:
+            return True
         if isinstance(owner, threading.Thread):
-            return self._ending or owner.is_alive()
-        return self._ending or (owner is not None and not owner.done())
+            return owner.is_alive()
+        return owner is not None and not owner.done()
 
     def ending(self, end: End) -> Callable[[], Coroutine[Any, Any, None]]:
         """Mark the attempt as being ended, and return the work that ends it."""

@@ -48,9 +48,14 @@ async def list_records(
 async def list_doubts(connection: Connection, tenant: str, job: str | None, timeout: float) -> list[EffectInDoubt]:
     request = dedup_pb2.ListRecordsRequest(tenant=tenant, state=dedup_pb2.RECORD_STATE_UNKNOWN)
     records = await list_records(connection, request, timeout)
-    return [
-        _effect(each) for each in records if job in (None, each.job) or (each.job and fnmatchcase(each.job, job or ""))
-    ]
+    return [_effect(each) for each in records if _belongs_to(each, job)]
+
+
+def _belongs_to(record: dedup_pb2.Record, job: str | None) -> bool:
+    """Return whether a record matches a job's name or pattern. None matches every record."""
+    if job is None or job == record.job:
+        return True
+    return bool(record.job) and fnmatchcase(record.job, job)
 
 
 def _effect(record: dedup_pb2.Record) -> EffectInDoubt:

@@ -23,7 +23,8 @@ def report_late(connection: Connection, key: str, sending: Coroutine[Any, Any, o
 
     def on_done(task: asyncio.Task[Any]) -> None:
         connection.late_reports.discard(task)
-        if why := "the client was closed" if task.cancelled() else task.exception():
+        why = "the client was closed" if task.cancelled() else task.exception()
+        if why:
             log.warning("the late outcome of %r was not recorded: %s", key, why)
 
     task = connection.spawn(sending)

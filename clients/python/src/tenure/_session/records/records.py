@@ -121,13 +121,15 @@ async def begin_record(
         return max(wait_until - time.monotonic(), 0.0)
 
     def request() -> dedup_pb2.BeginRecordRequest:
+        owner_loss = "unknown" if admitted.hold else on_owner_loss
+        lease = None if fence is None else dedup_pb2.Fence(lease_name=fence.name, token=fence.token)
         return dedup_pb2.BeginRecordRequest(
             key=key,
             fingerprint=fingerprint,
-            owner_loss=OWNER_LOSS["unknown" if admitted.hold else on_owner_loss],
+            owner_loss=OWNER_LOSS[owner_loss],
             retention_ms=kept_ms,
             wait_ms=round(min(wait_left(), WAIT_MAX) * 1000),
-            fence=dedup_pb2.Fence(lease_name=fence.name, token=fence.token) if fence is not None else None,
+            fence=lease,
             name=name,
             detail=detail,
             placement=admitted.placement,
@@ -143,10 +145,11 @@ async def begin_record(
         return result
 
     def undo(result: BeginResult | None) -> None:
+        is_session_lost = session is not None and session.ended and not connection.closed
         # A hold must not become retryable, because later attempts would take that for an operator's permission.
         if admitted.hold and isinstance(result, Attempt):
             connection.spawn(state_of(result).hold(admitted.hold))
-        elif result is None and on_unanswered and session and session.ended and not connection.closed:
+        elif result is None and is_session_lost and on_unanswered:
             on_unanswered(key)
         else:
             give_up(result)

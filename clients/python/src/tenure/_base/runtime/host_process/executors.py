@@ -43,7 +43,8 @@ def _wrap_submit(executor: Any, on_submit: OnSubmit) -> None:
         # The pool of interpreters is a subclass of the thread pool, but cannot share objects with its calls.
         in_thread = executor is ThreadPoolExecutor and type(self).__name__ != "InterpreterPoolExecutor"
         values = _derive_values((fn, *args, *kwargs.values())) if in_thread else {}
-        call = original(self, functools.partial(_call_with, fn, values) if values else fn, *args, **kwargs)
+        function = functools.partial(_call_with, fn, values) if values else fn
+        call = original(self, function, *args, **kwargs)
         on_submit(call, fn)
         return call
 
@@ -51,7 +52,11 @@ def _wrap_submit(executor: Any, on_submit: OnSubmit) -> None:
 
 
 def _derive_values(submitted: tuple[object, ...]) -> dict[ContextVar[Any], object]:
-    return {variable: derive(value, submitted) for variable, derive in _passed.items() if (value := variable.get(None))}
+    values = {}
+    for variable, derive in _passed.items():
+        if value := variable.get(None):
+            values[variable] = derive(value, submitted)
+    return values
 
 
 def pass_to_thread_pools(variable: ContextVar[Any], derive: Derive = lambda value, _: value) -> None:

@@ -45,7 +45,10 @@ def detach_from_parent(
 
 def endpoint_of(peer_name: object) -> object:
     """Return a comparable form of a socket address. gRPC reaches IPv4 addresses through IPv6 sockets."""
-    return (peer_name[0].removeprefix("::ffff:"), peer_name[1]) if isinstance(peer_name, tuple) else peer_name
+    if not isinstance(peer_name, tuple):
+        return peer_name
+    host, port, *_ = peer_name
+    return host.removeprefix("::ffff:"), port
 
 
 def close_connections(endpoints: Container[object]) -> None:

@@ -35,7 +35,8 @@ def anyio_calls() -> Iterator[tuple[str, Context]]:
     frames = sys._current_frames() if workers else {}
     for worker in workers:
         if worker is not threading.current_thread():
-            yield from ((worker.name, context) for context in _call_contexts(worker, frames.get(worker.ident or 0)))
+            for context in _call_contexts(worker, frames.get(worker.ident or 0)):
+                yield worker.name, context
 
 
 def _call_contexts(worker: threading.Thread, frame: FrameType | None) -> list[Context]:

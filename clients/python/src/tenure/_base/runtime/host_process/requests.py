@@ -114,11 +114,12 @@ def _wrap_sender(original: Callable[..., Any]) -> Callable[..., Any]:
 
 def _start_request(*args: object) -> OnRequestEnd:
     request = describe_request(*args[:2])
-    ends = [end for observer in _request_observers if (end := observer(request)) is not None]
+    ends = [observer(request) for observer in _request_observers]
 
     def finish(result: object) -> None:
         for end in ends:
-            end(result)
+            if end is not None:
+                end(result)
 
     return finish
 

@@ -77,7 +77,10 @@ def _thread_state(frame: FrameType | None, frames: Mapping[int, FrameType]) -> T
 def _is_users_wait_for_futures(frame: FrameType) -> bool:
     modules = (str(each.f_globals.get("__name__")) for each, _ in traceback.walk_stack(frame))
     callers = (each for each in modules if each != "threading")
-    return next(callers, "") == "concurrent.futures._base" and not next(callers, "").startswith("tenure.")
+    if next(callers, "") != "concurrent.futures._base":
+        return False
+    waiting_module = next(callers, "")
+    return not waiting_module.startswith("tenure.")
 
 
 def _is_waking(frame: FrameType, frames: Mapping[int, FrameType]) -> bool:
