@@ -73,9 +73,18 @@ async def test_leader_stops_and_campaigns_again(fake, form, caplog):
     assert "ERROR" not in caplog.text
 
 
+def raise_falsy():
+    class Empty(Exception):
+        def __len__(self):
+            return 0
+
+    raise Empty
+
+
 @pytest.mark.parametrize("is_async", [True, False])
 @pytest.mark.parametrize(
-    ("end", "fails"), [(lambda: 1, False), (sys.exit, False), (lambda: 1 / 0, True), (lambda: sys.exit(3), True)]
+    ("end", "fails"),
+    [(lambda: 1, False), (sys.exit, False), (lambda: 1 / 0, True), (lambda: sys.exit(3), True), (raise_falsy, True)],
 )
 async def test_ended_function_leads_again_with_new_token(fake, caplog, is_async, end, fails):
     agent = tenure.Agent()

@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 from tenure import errors
 from tenure._base.notices import warn_once
+from tenure._base.raised import first_error
 from tenure._replay import decisions
 from tenure._replay.calls import Call
 from tenure._replay.decisions import Action
@@ -100,8 +101,8 @@ class Approval:
         if not callable(self._is_needed):
             return self._is_needed
         answer, error, cancelled = await driver.call(self._is_needed)
-        failure = cancelled or error
-        if failure:
+        failure = first_error(cancelled, error)
+        if failure is not None:
             raise failure
         if answer is None:
             message = "the approval function of %s has returned None, so nobody is asked. Return True or False"

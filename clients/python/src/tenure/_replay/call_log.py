@@ -320,7 +320,7 @@ class CallLog:
 
     def _find_origin(self, error: BaseException) -> tuple[Entry | None, BaseException]:
         """Return the innermost reported call behind ``error``, and the exception whose traceback shows that call."""
-        hides_causes = error.__suppress_context__ and not error.__cause__  # `raise ... from None`
+        hides_causes = error.__suppress_context__ and error.__cause__ is None  # `raise ... from None`
         found: Entry | None = None
         shown = error
         for cause in list_causes(error):

@@ -21,6 +21,7 @@ from typing import Any
 
 from tenure import errors
 from tenure._base.notices import warn_once
+from tenure._base.raised import first_error
 from tenure._base.text import shorten
 from tenure._replay import decisions
 from tenure._replay.approvals import Approval
@@ -268,22 +269,27 @@ class Effect:
     async def _begin(self, admission: Admission, *, peek: bool = False) -> BeginResult:
         """Begin the effect's record. If an earlier attempt is still running the effect, wait for its outcome."""
         state = self._state
-        described = Feature.EFFECT_NAMES.is_in(self._state.message)
+        name = ""
+        detail = ""
+        if Feature.EFFECT_NAMES.is_in(state.message):
+            name = shorten(self._call.name, NAME_BYTES_MAX)
+            detail = self._call.detail
         reports_late = Feature.LATE_OUTCOMES.is_in(state.message)
         # A hold and an effect after a restore are in doubt although they have not started.
         would_start = not (peek or admission.hold or state.message.restored)
+        on_unanswered = functools.partial(report_never_started, state) if reports_late and would_start else None
         beginning = records.begin_record(
             state.connection,
             admission.key,
             on_owner_loss=self._options.owner_loss,
             wait=state.remaining(),
-            name=shorten(self._call.name, NAME_BYTES_MAX) if described else "",
-            detail=self._call.detail if described else "",
+            name=name,
+            detail=detail,
             admission=admission,
             peek=peek,
             on_record=self._note_record,
             session=state.session,
-            on_unanswered=functools.partial(report_never_started, state) if reports_late and would_start else None,
+            on_unanswered=on_unanswered,
             reports_late=reports_late,
         )
         try:
@@ -322,8 +328,8 @@ class Effect:
         token = current_call.set(Call(f"{self._call.key}/lookup/{attempt.number}"))
         found, self._call.own_error, cancelled = await driver.call(self._turn.changes.watch(self._lookup))
         current_call.reset(token)
-        failure = cancelled or self._call.own_error
-        if failure:
+        failure = first_error(cancelled, self._call.own_error)
+        if failure is not None:
             text = "nobody could find out whether it has happened"
             await driver.finish(self._state.connection.io_thread, lambda: attempt.fail(text, retryable=True))
             raise failure

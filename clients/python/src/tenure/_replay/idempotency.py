@@ -11,6 +11,7 @@ from typing import Any, Literal
 
 from tenure import errors
 from tenure._base.codec.codec import is_tagged
+from tenure._base.raised import first_error
 from tenure._base.runtime.spawned import SpawnTracker
 from tenure._base.serialization import ResultSerializer, Serializer, yields
 from tenure._replay.call_log import current_entry
@@ -124,7 +125,7 @@ async def perform(
         options.policy.prepare(call)
     value, error, cancelled = await driver.call(function)
     leave()
-    failed = error or options.policy.error_in(value, call)
+    failed = options.policy.error_in(value, call) if error is None else error
     if call is not None and call.requests.may_have_written_twice:
         log.warning(
             "%s has repeated an HTTP request whose outcome was unknown, so it may have happened twice. Turn off the "
@@ -153,7 +154,7 @@ async def perform(
         driver.detach(attempt.connection.io_thread, attempt.ending(end))
         raise error
     _, report_error, cancelled_later = await driver.finish(attempt.connection.io_thread, attempt.ending(end))
-    raised = cancelled_later or cancelled or error
+    raised = first_error(cancelled_later, cancelled, error)
     if raised is None:
         return value
     if report_error is not None:

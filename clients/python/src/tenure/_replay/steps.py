@@ -18,6 +18,7 @@ from typing import Any, TypeVar
 
 from tenure import errors
 from tenure._base.codec import codec
+from tenure._base.raised import first_error
 from tenure._base.serialization import return_hint
 from tenure._base.text import shorten
 from tenure._replay import decisions
@@ -187,8 +188,8 @@ class Step:
         arguments = CallArguments(self._state, self._call, self._function)
         function = self._function if self.turn is None else self.turn.changes.watch(self._function)
         value, self._call.own_error, cancelled = await driver.call(function)
-        failure = self._call.own_error or self._call.rejection
-        if failure:
+        failure = first_error(self._call.own_error, self._call.rejection)
+        if failure is not None:
             raise cancelled or failure
         if cancelled is None and not self._keeps(value):
             return value
@@ -199,8 +200,8 @@ class Step:
             arguments.warn_if_changed()
         # Finish saving even if the caller is cancelled, because the result was expensive to compute.
         _, error, cancelled_later = await driver.finish(self._state.connection.io_thread, lambda: self._save(request))
-        raised = cancelled_later or cancelled or error
-        if raised:
+        raised = first_error(cancelled_later, cancelled, error)
+        if raised is not None:
             raise raised
         if self.turn is not None and self.turn.changes.depends_on_order:
             await self._state.replay.save(driver)

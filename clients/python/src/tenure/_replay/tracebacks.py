@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from tenure import errors
+from tenure._base.raised import first_error
 from tenure._base.text import shorten
 
 __all__ = ["describe_error", "format_traceback", "identify_error", "list_causes"]
@@ -49,7 +50,7 @@ def list_causes(error: BaseException) -> list[BaseException]:
     found = [error]
     for each in found:
         members = each.exceptions if isinstance(each, BaseExceptionGroup) else ()
-        cause = each.__cause__ or each.__context__
+        cause = first_error(each.__cause__, each.__context__)
         linked = [other for other in (*members, cause) if other is not None]
         found += linked[: CAUSES_MAX - len(found)]
     return found

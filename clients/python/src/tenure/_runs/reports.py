@@ -37,6 +37,7 @@ from typing import Any
 from tenure import errors
 from tenure._base.marks import HandedOver, Mark
 from tenure._base.notices import warn_once
+from tenure._base.raised import as_exc_info, first_error
 from tenure._base.serialization import encode_value
 from tenure._base.text import shorten
 from tenure._replay.unawaited import CHECKPOINT_CALL
@@ -88,7 +89,7 @@ class Reports:
         suffix = f"; still at work: {', '.join(left)}" if left else ""
         await self._wait_for_effects(run)
         if not outcome.cancelled():
-            run.calls.blame(outcome.exception() or run.root.rejection)
+            run.calls.blame(first_error(outcome.exception(), run.root.rejection))
         if run.requests and not run.interrupted_by_sidecar:
             await self._report_requests(run)
             return
@@ -101,10 +102,10 @@ class Reports:
             cause = run.interrupt_cause or "by its own code"
             await self._report_stopped(run, f"stopped{suffix}", f"cancelled: {cause}{suffix}")
             return
-        error = outcome.exception() or run.root.rejection
+        error = first_error(outcome.exception(), run.root.rejection)
         if error is None:
             error = _check_awaited(run)
-        if not error:
+        if error is None:
             error = await check_success(run)
         is_uncounted = await close_journal(run, error)
         if is_uncounted:
@@ -124,14 +125,14 @@ class Reports:
             text = _format_message(error, "the handler failed for good")
             await self.report_failure(run, text + suffix, retryable=False)
         elif any(isinstance(each, errors.InvalidArgument) for each in found) and not asks_for_retry:
-            log.error("the handler of run %s of %s failed", run.run_id, run.job, exc_info=error)
+            log.error("the handler of run %s of %s failed", run.run_id, run.job, exc_info=as_exc_info(error))
             await self.report_failure(run, errors.format_error(error) + suffix, retryable=False)
         elif asks_for_retry or all(map(is_deferral, found)):
             await self._report_retry(run, error, found, suffix, disturbed=disturbed)
         else:
             # RunEnded means that the handler noticed the end of its run and stopped correctly, so it is not logged.
             if not all(isinstance(each, errors.RunEnded) for each in found):
-                log.error("the handler of run %s of %s failed", run.run_id, run.job, exc_info=error)
+                log.error("the handler of run %s of %s failed", run.run_id, run.job, exc_info=as_exc_info(error))
             await self.report_failure(run, errors.format_error(error) + suffix, disturbed=disturbed)
 
     async def _report_retry(

@@ -13,6 +13,7 @@ from contextlib import suppress
 from typing import Any
 
 from tenure import errors
+from tenure._base.raised import as_exc_info
 from tenure._base.runtime import forks
 from tenure._runs.handlers import SUCCESS, CallerContext, Handler, HandlerCall, is_async
 from tenure._session.connection import causes
@@ -90,7 +91,7 @@ class Term:
         error = None if self.call.outcome.cancelled() else self.call.outcome.exception()
         is_own_loss = isinstance(error, errors.LeaseLost) and error.token == lease.token
         if error is not None and not is_own_loss:
-            log.error("leader %s failed, and steps down", lease.name, exc_info=error)
+            log.error("leader %s failed, and steps down", lease.name, exc_info=as_exc_info(error))
 
     async def _end_leftovers(self) -> None:
         """Cancel the tasks that the function has left, such as the rest of a failed ``gather``, and wait for them."""
@@ -169,8 +170,10 @@ class Term:
         self._mailbox.active_scopes -= 1
         if task.cancelled():
             self._settle(None)
+        elif task.exception() is not None:
+            self._settle(task.exception())
         else:
-            self._settle(task.exception() or task.result())  # A SystemExit arrives as the result.
+            self._settle(task.result())  # A SystemExit arrives as the result.
 
     def _settle(self, error: BaseException | None) -> None:
         if isinstance(error, SystemExit) and error.code in SUCCESS:

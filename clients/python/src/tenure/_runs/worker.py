@@ -29,6 +29,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from tenure import errors
+from tenure._base.raised import first_error
 from tenure._base.runtime.host_process import forced_exit, techniques
 from tenure._base.runtime.loop import wait
 from tenure._base.runtime.scopes import wait_uninterrupted
@@ -747,7 +748,7 @@ def _ran_out_of_time(run: ActiveRun, outcome: asyncio.Future[Any]) -> bool:
     """Return whether the handler failed after its deadline, without choosing an outcome itself."""
     if outcome.cancelled():
         return False
-    error = outcome.exception() or run.root.rejection
+    error = first_error(outcome.exception(), run.root.rejection)
     if error is None or isinstance(error, (Retry, Permanent)):
         return False
     return not run.cancelled and not run.remaining()

@@ -387,7 +387,7 @@ class _Tools(ai.WrapperToolset):
                 with durable_unit_scope():
                     return with_notes(await self.wrapped.call_tool(name, tool_args, noting, tool))
             except ai.ModelRetry as retry:
-                if cause := _find_hidden_failure(retry):
+                if (cause := _find_hidden_failure(retry)) is not None:
                     raise _Unanswered(retry.message) from cause
                 raise
 
@@ -467,7 +467,7 @@ def _is_read_only(definition: ai.ToolDefinition) -> bool:
 def _find_hidden_failure(retry: ai.ModelRetry) -> BaseException | None:
     if retry.__suppress_context__ and isinstance(retry.__context__, TimeoutError):
         return retry.__context__
-    for cause in errors.flatten_group(retry.__cause__ or retry):
+    for cause in errors.flatten_group(retry if retry.__cause__ is None else retry.__cause__):
         is_mcp = any(each.__name__.lower() == "mcperror" for each in type(cause).__mro__)
         if is_mcp and getattr(getattr(cause, "error", None), "code", None) not in INVALID_CALL:
             return cause

@@ -9,6 +9,7 @@ from itertools import count
 from typing import Any, cast
 
 from tenure import errors
+from tenure._base.raised import first_error
 from tenure._replay.drivers import await_if_needed
 
 __all__ = ["Database", "sqlstate_of"]
@@ -109,5 +110,5 @@ def sqlstate_of(error: BaseException | None) -> str:
         state = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
         if state:
             return str(state)
-        error = getattr(error, "orig", None) or error.__cause__
+        error = first_error(getattr(error, "orig", None), error.__cause__)
     return ""

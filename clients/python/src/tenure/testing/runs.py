@@ -16,6 +16,7 @@ from typing import Any, Literal, TypedDict, TypeVar, Unpack, overload
 
 from tenure import errors
 from tenure._api.jobs.calls import FINISH_TIMEOUT
+from tenure._base.raised import result_of
 from tenure._base.serialization import encode_value
 from tenure._extensions.providers.outages import forget_models
 from tenure._runs.handler_specs import specs_of
@@ -354,4 +355,4 @@ def _name_state(outcome: Outcome, last: Attempt) -> State:
 def call_in_thread(function: Callable[..., T], *arguments: Any) -> T:
     """Call a function in a new thread, so that it can run an event loop even if the caller has one."""
     with ThreadPoolExecutor(1) as thread:
-        return thread.submit(contextvars.copy_context().run, function, *arguments).result()
+        return result_of(thread.submit(contextvars.copy_context().run, function, *arguments))

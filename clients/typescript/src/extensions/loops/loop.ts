@@ -72,12 +72,13 @@ export class Loop {
     if (this.#holdsPlace && !this.#stop) await this.#enter("step", NO_PROMPT, (place) => this.#numbering.finish(place));
   }
 
-  /** Frees the loop's number, so that trying it again replays it. With `error`, the run cannot succeed until then. */
-  fail(error?: unknown): void {
+  /** Frees the loop's number, so that trying it again replays it. With `failure`, the run cannot succeed until then. */
+  fail(failure?: { error: unknown }): void {
     const { state } = this.run;
     if (this.#place && this.#holdsPlace) this.#place.isTaken = false;
     this.#holdsPlace = false;
-    if (error) state.resume(this.#scope, () => state.reject(this.#place?.key ?? Symbol(), this.#stop ?? error));
+    if (!failure) return;
+    state.resume(this.#scope, () => state.reject(this.#place?.key ?? Symbol(), this.#stop ?? failure.error));
   }
 
   /** Returns the next turn's stored response, or calls `ask` and stores its result. A stream's error is a stop. */
@@ -165,7 +166,7 @@ export class Loop {
       return await currentRun.run(this.run, () => state.resume(this.#scope, start));
     } catch (error) {
       this.#stop ??= kind === "effect" ? error : findStop(error);
-      this.fail(this.#stop);
+      this.fail(this.#stop ? { error } : undefined);
       throw this.#stop ?? error;
     }
   }

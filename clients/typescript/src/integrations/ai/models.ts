@@ -19,7 +19,8 @@ const PASSING_PART = /^(tool-input-|raw$|ping$)/;
 /** Returns the model that `prepareStep` has named by its ID. Version 7 can only be loaded with `import`. */
 export async function resolveModel(model: Model | string): Promise<Model> {
   if (typeof model !== "string") return model;
-  return (globalThis.AI_SDK_DEFAULT_PROVIDER ?? (await import("ai")).gateway).languageModel(model);
+  const provider = globalThis.AI_SDK_DEFAULT_PROVIDER ?? (await import("ai")).gateway;
+  return provider.languageModel(model);
 }
 
 export function missingFeature(feature: string): Error {
@@ -36,11 +37,8 @@ export function recordModel(model: Model, loop: Loop, calls: OpenCalls, toPrompt
   const { specificationVersion, provider, modelId, supportedUrls } = model;
 
   async function record(request: Request, ask: () => Promise<Turn>, isStream = false): Promise<Turn> {
-    const turn = await loop.turn(
-      toPrompt(request.prompt.map((each) => (each.role === "system" ? each.content : "")).join("")),
-      () => ask().then(countTokens),
-      isStream,
-    );
+    const systemTexts = request.prompt.map((each) => (each.role === "system" ? each.content : ""));
+    const turn = await loop.turn(toPrompt(systemTexts.join("")), () => ask().then(countTokens), isStream);
     calls.clear();
     for (const [index, part] of turn.content.entries()) if (part.type === "tool-call") calls.set(index, part);
     return turn;
@@ -75,7 +73,7 @@ export function recordModel(model: Model, loop: Loop, calls: OpenCalls, toPrompt
         resolve({ stream });
       };
       const fail = (error: unknown): void => {
-        loop.fail(request.abortSignal?.aborted ? undefined : error); // `streamText` hides errors from the handler.
+        loop.fail(request.abortSignal?.aborted ? undefined : { error }); // `streamText` hides errors from the handler.
         if (request.abortSignal?.aborted) writer.abort(error).catch(() => {});
         else emit({ type: "error", error });
         reject(error);
@@ -108,15 +106,21 @@ async function assemble(stream: ReadableStream<Part>, emit: (part: Part) => void
   const texts = new Map<string, { type: string; text: string }>();
   for await (const part of stream) {
     if (part.type === "error") throw part.error;
-    if (held.length || part.type === "finish" || (part.type === "tool-call" && !part.providerExecuted)) held.push(part);
+    const canStartTool = part.type === "finish" || (part.type === "tool-call" && !part.providerExecuted);
+    if (held.length || canStartTool) held.push(part);
     else emit(part);
     const { type, id, delta = "", ...rest } = part as { type: string; id?: string; delta?: string };
     const [, kind, phase] = TEXT_PART.exec(type) ?? [];
     if (kind) {
-      const text = (phase !== "start" && texts.get(`${kind}/${id}`)) || { type: kind, text: "" };
-      if (texts.get(`${kind}/${id}`) !== text) turn.content.push(text);
+      const key = `${kind}/${id}`;
+      let text = texts.get(key);
+      if (!text || phase === "start") {
+        text = { type: kind, text: "" };
+        texts.set(key, text);
+        turn.content.push(text);
+      }
       const given = Object.entries(rest).filter(([, value]) => value != null);
-      texts.set(`${kind}/${id}`, Object.assign(text, Object.fromEntries(given), { text: text.text + delta }));
+      Object.assign(text, Object.fromEntries(given), { text: text.text + delta });
     } else if (type === "response-metadata") Object.assign(turn, { response: { id, ...rest } });
     else if (type === "stream-start" || type === "finish") Object.assign(turn, rest);
     else if (!PASSING_PART.test(type)) turn.content.push(part);

@@ -336,7 +336,7 @@ def _classify(
     if "resend.ResendError" in classes and _get(error, "error_type") == "HttpClientError":
         # The SDK makes up status 500 for any error of its HTTP client.
         inner = error.__context__
-        if inner and depth and _is_not_done(inner, handled, strict, depth - 1):
+        if inner is not None and depth and _is_not_done(inner, handled, strict, depth - 1):
             return NOT_DONE
         return IN_DOUBT
     status = _http_status(error, classes)

@@ -33,6 +33,7 @@ from tenure._base.library_errors.retry_after import (
     read_delay,
     status_of,
 )
+from tenure._base.raised import first_error
 
 __all__ = [
     "LEFT_LIMIT",
@@ -297,8 +298,8 @@ def _causes_of(error: BaseException) -> Iterator[BaseException]:
         if any(each.__module__ in ("tenure", "tenure.errors", "tenure.run") for each in type(error).__mro__):
             return
         yield error
-        cause = error.__cause__ or attribute(error, "original_exception")
-        if cause is None and error.__context__ and _FRAMEWORK.match(_frame_modules(error.__context__)[0]):
+        cause = first_error(error.__cause__, attribute(error, "original_exception"))
+        if cause is None and error.__context__ is not None and _FRAMEWORK.match(_frame_modules(error.__context__)[0]):
             cause = error.__context__
         if isinstance(error, BaseExceptionGroup) or not isinstance(cause, BaseException):
             return

@@ -31,6 +31,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar
 
 from tenure import errors
 from tenure._base.escaping import EscapingFilter
+from tenure._base.raised import result_of
 from tenure._base.runtime import forks
 from tenure._base.runtime.mailbox import CallbackThread, Mailbox
 from tenure._base.runtime.stalls import PING_INTERVAL_S
@@ -378,9 +379,9 @@ def wait(outcome: concurrent.futures.Future[T]) -> T:
     """
     while True:
         with suppress(TimeoutError):
-            return outcome.result(INTERRUPT_SEEN_S)
+            return result_of(outcome, INTERRUPT_SEEN_S)
         if outcome.done():
-            return outcome.result()
+            return result_of(outcome)
 
 
 class _LogOffloader(logging.Filter):

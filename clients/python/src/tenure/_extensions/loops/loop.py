@@ -25,6 +25,7 @@ from typing import Any
 
 from tenure import errors
 from tenure._base.marks import Suspension
+from tenure._base.raised import first_error
 from tenure._extensions.loops.identity import digest_texts
 from tenure._extensions.loops.numbering import Numbering, Place
 from tenure._extensions.loops.prompts import Prompt
@@ -153,7 +154,7 @@ class Loop:
         # A framework may cancel one call, for example after a timeout, and continue.
         stop = find_stop(error)
         if isinstance(stop, Exception | Suspension):
-            self._stop = self._stop or stop
+            self._stop = first_error(self._stop, stop)
             with self._run.replay.lock:  # The handler gets the stop in place of the error that the journal has.
                 raised = self._run.replay.raised
                 raised.setdefault(identify_error(stop), list(raised.get(identify_error(error), ())))

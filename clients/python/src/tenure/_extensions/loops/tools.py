@@ -17,6 +17,7 @@ from typing import Any
 
 from tenure import errors
 from tenure._base.marks import Suspension
+from tenure._base.raised import first_error
 from tenure._base.serialization import ResultSerializer
 from tenure._extensions.providers.wrapped_errors import unwrap
 from tenure._replay.calls import Call, current_call
@@ -189,7 +190,8 @@ class ToolCall:
 
     async def _explain(self, error: Exception) -> Any:
         self._state.calls.current().fail(error)
-        if stop := self._find_stop() or find_stop(error):
+        stop = first_error(self._find_stop(), find_stop(error))
+        if stop is not None:
             raise stop
         # After a timeout, the tool's thread may still run. Its effects must not happen next to the model's next try.
         self._call.is_abandoned = True

@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from tenure._base.library_errors.provider_errors import Verdict, classify, has_left_limit
+from tenure._base.raised import first_error
 from tenure._runs.handler_errors import Retry, verdict_of
 from tenure.v1 import job_pb2
 
@@ -59,7 +60,7 @@ def _handled_error(deferral: Retry) -> BaseException | None:
     """Return the error that the handler was handling, unless it has passed a provider's answer as ``after``."""
     if verdict_of(deferral) is not None:
         return None
-    return deferral.__cause__ or deferral.__context__
+    return first_error(deferral.__cause__, deferral.__context__)
 
 
 def _verdict(deferral: Retry) -> Verdict | None:

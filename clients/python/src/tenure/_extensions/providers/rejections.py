@@ -9,6 +9,7 @@ from contextlib import contextmanager, suppress
 
 from tenure import errors
 from tenure._base.marks import Mark
+from tenure._base.raised import first_error
 
 __all__ = ["add_base", "carried", "rejection_in"]
 
@@ -58,5 +59,5 @@ def rejection_in(error: BaseException) -> errors.TenureError | None:
         # LiteLLM wraps errors without `from`. Elsewhere, a context is an earlier error that was already handled.
         by_litellm = type(seen).__module__.startswith("litellm.")
         context = seen.__context__ if by_litellm else None
-        seen = seen.__cause__ or context
+        seen = first_error(seen.__cause__, context)
     return None

@@ -20,6 +20,7 @@ from langgraph.pregel import Pregel
 
 from tenure import errors
 from tenure._base.library_errors.error_outcomes import IN_DOUBT, outcome_of
+from tenure._base.raised import first_error
 from tenure._extensions.loops.loop import Loop
 from tenure._extensions.loops.tools import find_stop, may_repeat
 from tenure._extensions.providers.rejections import add_base
@@ -82,11 +83,11 @@ def let_stop_pass(error: BaseException) -> None:
 def _unwrap(error: BaseException) -> BaseException:
     """Return the stop, the timeout or the failure of MCP that a ToolException wraps, or else ``error``."""
     is_wrapper = isinstance(error, ToolException)
-    cause = error.__cause__ or error.__context__
-    if not is_wrapper or not cause:
+    cause = first_error(error.__cause__, error.__context__)
+    if not is_wrapper or cause is None:
         return error
-    by_mcp = type(error).__module__.startswith("langchain.mcp") and error.__cause__
-    if by_mcp or find_stop(cause) or outcome_of(cause) == IN_DOUBT:
+    by_mcp = type(error).__module__.startswith("langchain.mcp") and error.__cause__ is not None
+    if by_mcp or find_stop(cause) is not None or outcome_of(cause) == IN_DOUBT:
         return cause
     return error
 
@@ -126,10 +127,10 @@ class Watch:
         return not self.has_started or event.get("parent_run_id") == self.node
 
     def start_tool(self, node: UUID | None) -> None:
-        if self.error is not None and find_stop(self.error):  # Older versions retry after any error.
+        if self.error is not None and find_stop(self.error) is not None:  # Older versions retry after any error.
             raise self.error
         if self.is_effect and self.has_started:
-            if not self.error:
+            if self.error is None:
                 message = "a middleware has called a finished tool again. Put TenureMiddleware last in the list"
                 raise errors.InvalidArgument(message)
             if not may_repeat(self.error):
@@ -187,7 +188,7 @@ class _Observer(BaseCallbackHandler):
 
     def on_llm_error(self, error: BaseException, **_: Any) -> None:
         watch = _watch.get()
-        if watch and watch.call_id is None and find_stop(error):
+        if watch and watch.call_id is None and find_stop(error) is not None:
             let_stop_pass(error)
             watch.loop.fail(error)
 

@@ -78,7 +78,7 @@ class SimulationLoop(asyncio.SelectorEventLoop):
             slow.add_done_callback(lambda _: self._skipping.threads.discard(work))
             return slow
         outcome = self.create_future()
-        super().call_soon(_deliver, outcome, None if error else work.result(), error)
+        super().call_soon(_deliver, outcome, work.result() if error is None else None, error)
         return outcome
 
     def _work(self, context: contextvars.Context, function: Callable[..., Any], args: tuple[Any, ...]) -> Any:
