@@ -70,6 +70,7 @@ export class Agent implements AsyncDisposable {
   readonly #jobs = new Map<string, Job>();
   readonly #leaders = new Map<string, Leader>();
   #worker: Worker | undefined;
+  /** Settles when the worker has stopped. `#running` also includes the closing that follows. */
   #served: Promise<unknown> | undefined;
   #running: Promise<void> | undefined;
   #closed: Promise<void> | undefined;
@@ -97,7 +98,9 @@ export class Agent implements AsyncDisposable {
   job<H extends Handler>(name: string, handler: H): H;
   job<Payload = unknown>(name: string, options: HandlerOptions<Payload>, handler: Handler<Payload>): Handler<Payload>;
   job(given: string, second: HandlerOptions<unknown> | Handler, third?: Handler<never>): Handler<never> {
-    const [options, handler] = typeof second === "function" && !third ? [{}, second] : [second, third];
+    const omitsOptions = typeof second === "function" && !third;
+    const options = omitsOptions ? {} : second;
+    const handler = omitsOptions ? second : third;
     const name = jobName(given, this.#connection.tenant);
     const label = `job ${JSON.stringify(name)}`;
     if (typeof options !== "object" || options === null || typeof handler !== "function") {
@@ -192,7 +195,8 @@ export class Agent implements AsyncDisposable {
     } finally {
       signal?.removeEventListener("abort", stop);
       afterServing();
-      await (worker.replaced && !this.#closed ? this.#disconnect() : this.#close());
+      if (worker.replaced && !this.#closed) await this.#disconnect();
+      else await this.#close();
       afterSignals?.();
     }
   }
@@ -291,10 +295,11 @@ export class Agent implements AsyncDisposable {
   }
 
   #close(): Promise<void> {
+    const isLeading = () => [...this.#leaders.values()].some((each) => each.working);
     this.#closed ??= Promise.allSettled([this.#served, finishCalls(this.#connection, CLOSE_CLEAN_UP_MS)])
       .then(() => stopLeases(this.#connection))
       // If a leader ignores its signal, the forced exit must come before the lease passes on.
-      .then(() => this.#connection.close({ releases: ![...this.#leaders.values()].some((each) => each.working) }));
+      .then(() => this.#connection.close({ releases: !isLeading() }));
     this.#worker?.abortAll(CLOSE_CLEAN_UP_MS);
     return this.#closed;
   }

@@ -93,7 +93,8 @@ function track<T>(connection: Connection, call: Promise<T>): Promise<T> {
   // The caller can also be left over from a run that has ended, or belong to a run of another agent.
   if (run?.connection === connection && run.remainingMs() > 0) return run.track(call);
   const calls = running.get(connection) ?? new Set();
-  running.set(connection, calls.add(call));
+  calls.add(call);
+  running.set(connection, calls);
   return call.finally(() => calls.delete(call));
 }
 
@@ -101,7 +102,9 @@ function track<T>(connection: Connection, call: Promise<T>): Promise<T> {
 export async function finishCalls(connection: Connection, timeoutMs: number): Promise<void> {
   closing.add(connection);
   let timer: NodeJS.Timeout | undefined;
-  const timeout = new Promise((done) => (timer = setTimeout(done, timeoutMs)));
+  const timeout = new Promise((done) => {
+    timer = setTimeout(done, timeoutMs);
+  });
   await Promise.race([Promise.allSettled(running.get(connection) ?? []), timeout]);
   clearTimeout(timer);
 }

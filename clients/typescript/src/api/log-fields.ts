@@ -10,6 +10,7 @@ import { currentRun } from "../replay/current.js";
 export function logFields(): { tenure_job?: string; tenure_occurrence?: string; tenure_attempt?: number } {
   const run = currentRun.getStore()?.context.message;
   if (!run) return {};
-  const occurrence = `${new Date(Number(run.dueWallMs)).toISOString()}${run.sequence ? `#${run.sequence}` : ""}`;
+  const due = new Date(Number(run.dueWallMs)).toISOString();
+  const occurrence = run.sequence ? `${due}#${run.sequence}` : due;
   return { tenure_job: run.job, tenure_occurrence: occurrence, tenure_attempt: run.attempt };
 }

@@ -25,7 +25,10 @@ export function perUnit(amount: (unit: keyof Amount) => number): Amount {
 
 /** Returns the cost of a call that was not processed. It leaves out the same units as `reserved`. */
 export function nothingOf(reserved: Partial<Amount>): Partial<Amount> {
-  return { micros: reserved.micros && 0, tokens: reserved.tokens && 0 };
+  return {
+    micros: reserved.micros === undefined ? undefined : 0,
+    tokens: reserved.tokens === undefined ? undefined : 0,
+  };
 }
 
 /** Rounds up, so that tiny calls are not free, but ignores floating-point noise. */

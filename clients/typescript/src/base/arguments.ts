@@ -30,11 +30,16 @@ export function checkOptions(options: unknown, owner: string, types: Readonly<Re
     if (!known.includes(field)) throw unknownOption(owner, field, known);
     const type = types[field];
     if (value === undefined || type === "any") continue;
-    if (type === "signal" ? !(value instanceof AbortSignal) : typeof value !== type || value === null) {
+    if (!hasType(value, type)) {
       const wanted = type === "signal" ? "AbortSignal" : type;
       throw invalid(field, `the option ${field} of ${owner} must be of type ${wanted}`);
     }
   }
+}
+
+function hasType(value: unknown, type: OptionType | undefined): boolean {
+  if (type === "signal") return value instanceof AbortSignal;
+  return typeof value === type && value !== null;
 }
 
 export function checkChoice(value: unknown, field: string, choices: string[], other = ""): void {

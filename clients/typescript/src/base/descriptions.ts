@@ -9,10 +9,19 @@ export const NOT_STORED_BYTES_MAX = 256;
 const ARGUMENTS_BYTES_MAX = 4_096;
 const TEXT_SHOWN_MAX = 80;
 const ITEMS_SHOWN_MAX = 12;
+/** The depth of a summary and the length of its texts, from the most detailed to the least. */
+const DETAIL_LEVELS = [
+  { depth: 5, length: 3_000 },
+  { depth: 4, length: 400 },
+  { depth: 3, length: 80 },
+  { depth: 2, length: 80 },
+  { depth: 1, length: 80 },
+];
 
 /** Truncates a text to at most `size` bytes of UTF-8. Decoding as a stream leaves out a partial character. */
 export function shorten(text: string, size: number): string {
-  return new TextDecoder().decode(Buffer.from(String(text).slice(0, size)).subarray(0, size), { stream: true });
+  const bytes = Buffer.from(String(text).slice(0, size));
+  return new TextDecoder().decode(bytes.subarray(0, size), { stream: true });
 }
 
 /** Quotes a user's text for a log line, so that it cannot forge another line. */
@@ -39,8 +48,8 @@ export function describeCall(name: string, input: unknown, key: unknown): { name
 export function describeArguments(input: unknown): string {
   let text = "";
   try {
-    for (const [at, length] of [3_000, 400, 80, 80, 80].entries()) {
-      text = JSON.stringify(summarize(input, 5 - at, length, "...")) ?? "";
+    for (const { depth, length } of DETAIL_LEVELS) {
+      text = JSON.stringify(summarize(input, depth, length, "...")) ?? "";
       if (Buffer.byteLength(text) <= ARGUMENTS_BYTES_MAX) break;
     }
   } catch {} // A getter can throw.
@@ -51,8 +60,11 @@ export function describeArguments(input: unknown): string {
 function summarize(value: unknown, depth: number, length = TEXT_SHOWN_MAX, more = ""): unknown {
   if (value === undefined || value === null || typeof value === "boolean" || typeof value === "number") return value;
   const inner = (item: unknown): unknown => summarize(item, depth - 1, length, more);
-  const first = <T>(all: T[], rest: T): T[] =>
-    all.slice(0, ITEMS_SHOWN_MAX).concat(more && all.length > ITEMS_SHOWN_MAX ? [rest] : []);
+  const first = <T>(all: T[], ellipsis: T): T[] => {
+    const shown = all.slice(0, ITEMS_SHOWN_MAX);
+    if (more && all.length > ITEMS_SHOWN_MAX) shown.push(ellipsis);
+    return shown;
+  };
   if (depth && Array.isArray(value)) return first([...maskPairs(value, isSecretName)], more).map(inner);
   if (depth && isPlainObject(value)) {
     const shown = first(Object.entries(value), [more, more]);

@@ -17,8 +17,10 @@ const warned = new WeakMap<Logger, Set<string>>();
 
 export function warnOnce(log: Logger, topic: string, message: string): void {
   const topics = warned.get(log) ?? new Set();
-  if (!topics.delete(topic)) log.warn(message);
-  warned.set(log, topics.add(topic));
+  const hasWarned = topics.delete(topic);
+  if (!hasWarned) log.warn(message);
+  topics.add(topic);
+  warned.set(log, topics);
   if (topics.size > TOPICS_MAX) topics.delete(topics.values().next().value as string);
 }
 

@@ -80,6 +80,7 @@ export class Account implements Costs {
   readonly #finished = new AbortController();
   readonly #unsubscribe: () => void;
   readonly #spent = perUnit(() => 0);
+  /** The sum of the reservations that have not ended. */
   readonly #open = perUnit(() => 0);
   readonly #inDoubt = perUnit(() => 0);
   /** The number of calls with an unconfirmed cost, by the code of their `CostCause`. */
@@ -93,6 +94,7 @@ export class Account implements Costs {
   /** By the key of their step or effect. */
   readonly #failedTries = new Map<string, Amount>();
   #allowance: Share;
+  /** The total and the version of the allowance in the last report that the cluster has answered. */
   #confirmed = { spent: perUnit(() => 0), version: 0n };
   /** Set if the last report found a budget exhausted. */
   #rejection?: { answer: ExtendShareResponse; total: Amount };
@@ -108,10 +110,13 @@ export class Account implements Costs {
     this.#context = context;
     this.#allowance = message.share ?? create(ShareSchema);
     this.#sendsDoubt = supports(message, "detailedReports");
-    this.#unsubscribe = session.subscribe((event) => {
-      const runs = event.case === "attached" ? event.value.runs : event.case === "shareChanged" ? [event.value] : [];
+    const adoptOwnShare = (runs: { runId: string; share?: Share }[]): void => {
       const share = runs.find((run) => run.runId === message.runId)?.share;
       if (share?.version) this.#adopt(share);
+    };
+    this.#unsubscribe = session.subscribe((event) => {
+      if (event.case === "attached") adoptOwnShare(event.value.runs);
+      else if (event.case === "shareChanged") adoptOwnShare([event.value]);
     });
     this.#schedule();
   }
@@ -146,7 +151,9 @@ export class Account implements Costs {
       open = false;
       this.release(reserved, known, {}, entry, cause);
     };
-    const doubt = (cause: string): void => (open ? end({}, cause) : undefined);
+    const doubt = (cause: string): void => {
+      if (open) end({}, cause);
+    };
     const free = (): void => end(nothingOf(reserved));
     const settle = (cost: Cost): void => end(toAmount(cost));
     return { settle, free, doubt: () => doubt("error"), [Symbol.asyncDispose]: async () => doubt("unsettled") };
@@ -168,7 +175,8 @@ export class Account implements Costs {
     // The wait must end before the run times out, because a timeout would use up an attempt.
     const until = performance.now() + Math.min(waitMs, context.remainingMs() / 2);
     const signals = cancel ? [cancel, context.signal] : [context.signal];
-    for (let pauseMs = 50; ; ) {
+    let pauseMs = 50;
+    for (;;) {
       cancel?.throwIfAborted();
       context.throwIfEnded();
       this.#finished.signal.throwIfAborted();
@@ -182,7 +190,8 @@ export class Account implements Costs {
       const hasOpenCalls = UNITS.some((unit) => this.#open[unit] > 0);
       const answer = await unlessAborted(this.#request(needed, true), signals);
       if (!answer.refusedBy) continue;
-      if (!(hasOpenCalls || answer.heldByOthers) || performance.now() + pauseMs > until) {
+      const mayBecomeFree = hasOpenCalls || answer.heldByOthers;
+      if (!mayBecomeFree || performance.now() + pauseMs > until) {
         throw this.#over(answer, needed);
       }
       await unlessAborted(sleep(pauseMs), signals);
@@ -199,7 +208,8 @@ export class Account implements Costs {
     entry = this.#context.callLog.current,
     cause = "no_usage",
   ): void {
-    if (UNITS.some((unit) => known[unit] === undefined && (reserved[unit] || atLeast[unit]))) this.#count(cause);
+    const isUnconfirmed = UNITS.some((unit) => known[unit] === undefined && (reserved[unit] || atLeast[unit]));
+    if (isUnconfirmed) this.#count(cause);
     for (const unit of UNITS) {
       const cost = known[unit] ?? Math.max(reserved[unit] ?? 0, atLeast[unit] ?? 0);
       this.#open[unit] -= reserved[unit] ?? 0;
@@ -245,26 +255,33 @@ export class Account implements Costs {
   /** Closes the account, and returns the final cost. Open reservations count as unconfirmed. */
   finish(hasSucceeded = false): CostReport {
     if (this.#final) return this.#final;
-    const { message, log } = this.#context;
+    const { message } = this.#context;
     this.#finished.abort(new RunEnded(`run ${message.runId} of ${message.job} has ended`, { reason: "RUN_NOT_FOUND" }));
     this.#unsubscribe();
     clearTimeout(this.#timer);
     const total = this.#total();
     const inDoubt = perUnit((unit) => this.#inDoubt[unit] + this.#open[unit]);
     if (UNITS.some((unit) => this.#open[unit])) this.#count("unsettled");
-    const guesses = [this.#allowance.reserved, this.#allowance.fallback, message.share?.fallback].map(fromMessage);
-    for (const unit of total.micros || total.tokens ? UNITS : []) {
-      const assumed = Math.max(this.#limit()[unit], ...guesses.map((guess) => guess[unit]));
-      if (this.#named.has(unit) || assumed === 0 || assumed === Infinity) continue;
-      total[unit] = inDoubt[unit] = assumed;
-      this.#count("unreported");
-      const name = unit === "micros" ? "usd" : "tokens";
-      log.warn(`job ${message.job} has a budget in ${name} and reports none, so its estimate counts. Pass ${name}`);
-    }
+    if (total.micros || total.tokens) this.#assumeUnreported(total, inDoubt);
     // A job that never reports a cost must still be charged for its success, so the cluster decides that case.
     const isFreeReplay = this.hasReplayed && !this.hasPerformed && !hasSucceeded;
     this.#final = this.#named.size || isFreeReplay ? this.#fields(total, inDoubt) : {};
     return this.#final;
+  }
+
+  /** Fills in the estimate for each unit that has a budget, and in which the handler has stated no cost. */
+  #assumeUnreported(total: Amount, inDoubt: Amount): void {
+    const { message, log } = this.#context;
+    const guesses = [this.#allowance.reserved, this.#allowance.fallback, message.share?.fallback].map(fromMessage);
+    for (const unit of UNITS) {
+      const assumed = Math.max(this.#limit()[unit], ...guesses.map((guess) => guess[unit]));
+      if (this.#named.has(unit) || assumed === 0 || assumed === Infinity) continue;
+      total[unit] = assumed;
+      inDoubt[unit] = assumed;
+      this.#count("unreported");
+      const name = unit === "micros" ? "usd" : "tokens";
+      log.warn(`job ${message.job} has a budget in ${name} and reports none, so its estimate counts. Pass ${name}`);
+    }
   }
 
   /** Reports the cost of a lost run, whose whole allowance would otherwise count as spent. Never rejects. */
@@ -309,8 +326,9 @@ export class Account implements Costs {
 
   #fields(spent: Amount, inDoubt: Amount): CostReport {
     const hasDoubt = this.#sendsDoubt && (inDoubt.micros || inDoubt.tokens);
+    if (!hasDoubt) return { spent: toMessage(spent) };
     const causes = [...this.#causes].slice(0, CAUSES_MAX).map(([code, count]) => ({ code, count: BigInt(count) }));
-    return { spent: toMessage(spent), ...(hasDoubt ? { inDoubt: toMessage(inDoubt, causes) } : {}) };
+    return { spent: toMessage(spent), inDoubt: toMessage(inDoubt, causes) };
   }
 
   #over(answer: ExtendShareResponse, total: Amount): OverBudget {
@@ -347,14 +365,15 @@ export class Account implements Costs {
     const spent = { ...this.#spent };
     const total = this.#total();
     const { version, reserved } = this.#allowance;
-    const inUse = perUnit((unit) => (this.#named.has(unit) ? total : fromMessage(reserved))[unit]);
+    const inUse = perUnit((unit) => (this.#named.has(unit) ? total[unit] : fromMessage(reserved)[unit]));
+    const acknowledgement = version ? { shareVersion: version, inUse: toMessage(inUse) } : {};
     const request = {
       runId: message.runId,
       token: message.token,
       needed: toMessage(needed),
       wanted: extend ? toMessage(perUnit((unit) => 2 * needed[unit])) : undefined,
       ...this.#fields(spent, this.#inDoubt),
-      ...(version ? { shareVersion: version, inUse: toMessage(inUse) } : {}),
+      ...acknowledgement,
     };
     try {
       const answer = await session.call("extendShare", request, { signal: this.#finished.signal });
@@ -380,7 +399,8 @@ export class Account implements Costs {
 
   /** Starts reporting after a second, or at once if the allowance is exceeded or has changed. */
   #schedule(): void {
-    if (this.#reporting || !this.#needsReport() || (this.#timer && !this.#isUrgent())) return;
+    if (this.#reporting || !this.#needsReport()) return;
+    if (this.#timer && !this.#isUrgent()) return;
     clearTimeout(this.#timer);
     this.#timer = setTimeout(() => void this.#report(), this.#isUrgent() ? 0 : REPORT_INTERVAL_MS).unref();
   }

@@ -90,7 +90,9 @@ export class Attempt implements RunContext {
   }
 
   remainingMs(): number {
-    return this.#over || this.lost ? 0 : Math.max(Math.min(this.#deadline - now(), this.session.remainingMs()), 0);
+    if (this.#over || this.lost) return 0;
+    const leftMs = Math.min(this.#deadline - now(), this.session.remainingMs());
+    return Math.max(leftMs, 0);
   }
 
   throwIfEnded(): void {
@@ -118,7 +120,8 @@ export class Attempt implements RunContext {
     await turn(); // An interrupt may be queued right behind the run.
     const { remainingMs, deadlineMs } = this.message;
     const age = now() + Number(remainingMs) - this.#deadline;
-    if (age <= Math.min(Math.max(Number(remainingMs) * FRESH_FRACTION, FRESH_MS / 10), FRESH_MS)) return;
+    const toleratedMs = Math.max(Number(remainingMs) * FRESH_FRACTION, FRESH_MS / 10);
+    if (age <= Math.min(toleratedMs, FRESH_MS)) return;
     for (let tries = 1; !this.signal.aborted; tries++) {
       const sentAt = now();
       const answered = await this.#fetch(this.signal);
@@ -221,9 +224,13 @@ export class Attempt implements RunContext {
     return clusterMs ? this.session.localTime(clusterMs) : undefined;
   }
 
+  /** Replaces the pending action. The timer is set again if it fires early, as it does for a very long wait. */
   #at(time: number, action: () => void): void {
     clearTimeout(this.#timer);
-    const check = (): void => (now() >= time ? action() : this.#at(time, action));
+    const check = (): void => {
+      if (now() >= time) action();
+      else this.#at(time, action);
+    };
     this.#timer = setTimeout(check, Math.min(Math.max(time - now(), 1), TIMER_MAX_MS)).unref();
   }
 

@@ -54,30 +54,44 @@ export async function execute(attempt: Attempt, served: Served | undefined, wiri
   const state = new RunState(attempt, new Calls(attempt), costs);
   const outcome = served && (await callHandler(attempt, parts, state, served));
   if (!outcome) costs.noteNotStarted();
-  if (outcome && "error" in outcome && attempt.expired && !attempt.signal.aborted && !isChosen(outcome.error)) {
+  const failure = outcome && "error" in outcome ? outcome : undefined;
+  if (failure && attempt.expired && !attempt.signal.aborted && !isChosen(failure.error)) {
     // The local deadline is earlier than the cluster's. Wait for the interrupt, so that this counts as a timeout.
     await once(attempt.signal, "abort");
   }
   const requests = attempt.interrupted ? [] : chooseRequests(state);
-  const closing = outcome && closeJournal(state, "error" in outcome ? outcome : undefined, attempt.providers);
+  const closing = outcome ? closeJournal(state, failure, attempt.providers) : undefined;
   attempt.end(); // A task that the handler has left behind must not start a call during that save.
   const isUncounted = await closing;
-  if (outcome && "error" in outcome) attempt.callLog.blame(outcome.error, attempt.isSuspended);
+  if (failure) attempt.callLog.blame(failure.error, attempt.isSuspended);
   if (attempt.lost) {
-    const how = !outcome ? "was not started" : "value" in outcome ? "finished anyway" : "has stopped";
-    attempt.log.warn(`${attempt.label} ${how}; it had already been lost: ${attempt.cause}`);
+    attempt.log.warn(`${attempt.label} ${describeLostRun(outcome)}; it had already been lost: ${attempt.cause}`);
     void costs.settleLost();
-  } else if (!outcome) await report.notStarted(served !== undefined);
-  else if (state.approvals.requests.size && !attempt.interrupted) {
+  } else if (!outcome) {
+    await report.notStarted(served !== undefined);
+  } else if (attempt.interrupted) {
+    await reportOutcome(report, outcome);
+  } else if (state.approvals.requests.size) {
     if (requests.length) await report.waiting(requests);
     else if (isUncounted) await report.replayed(`replays before it asks, because ${state.replay.whyUnreplayable}`);
     else await report.withheld(explainWithheld(state));
-  } else if (state.handOver.before && !attempt.interrupted) await report.handedOver(`before ${state.handOver.before}`);
-  else if (isUncounted && !attempt.interrupted)
+  } else if (state.handOver.before) {
+    await report.handedOver(`before ${state.handOver.before}`);
+  } else if (isUncounted) {
     await report.replayed("replayed the errors that an earlier attempt had caught");
-  else if ("value" in outcome) await report.success(outcome.value);
-  else await report.failure(outcome.error);
+  } else {
+    await reportOutcome(report, outcome);
+  }
   attempt.callLog.close();
+}
+
+function reportOutcome(report: Report, outcome: Outcome): Promise<void> {
+  return "value" in outcome ? report.success(outcome.value) : report.failure(outcome.error);
+}
+
+function describeLostRun(outcome: Outcome | undefined): string {
+  if (!outcome) return "was not started";
+  return "value" in outcome ? "finished anyway" : "has stopped";
 }
 
 /** Returns undefined if the run was no longer valid or the replica is stopping, so that the handler was not called. */
@@ -87,7 +101,7 @@ async function callHandler(
   state: RunState,
   served: Served,
 ): Promise<Outcome | undefined> {
-  const { message, log, label, providers } = attempt;
+  const { message, log, label } = attempt;
   const { calls } = state;
   let payload: unknown;
   try {
@@ -108,24 +122,12 @@ async function callHandler(
       state.replay.handlerEnded = state.replay.journal.events;
       const canLeave = () => !attempt.interrupted && !calls.hasCommand && !state.approvals.requests.size;
       await waitForCalls(attempt, () => error instanceof Permanent && canLeave());
-      const isPoll = (each: unknown) => each instanceof NotNow && !providers.isOutage(each);
-      if (state.onlyReplayed && !state.replay.replayed.size && unwrap(error, providers).every(isPoll)) {
-        const problem = `${label} has only replayed steps, and is deferred again`;
-        warnOnce(
-          log,
-          `poll ${message.job}`,
-          `${problem}. A step keeps its first result, so poll with a plain function`,
-        );
-      }
+      warnIfPollingInStep(attempt, state, error);
       throw error;
     }
     calls.returned();
     await waitForCalls(attempt, () => !calls.unfinished);
-    for (const { description, kind, state: progress, error } of calls.unawaited) {
-      const failed = progress === "failed" ? `, which has failed: ${JSON.stringify(describe(error))}` : "";
-      log.warn(`${label} did not await ${JSON.stringify(description)}${failed}. Write \`await\` before it`);
-      if (failed && kind !== "checkpoint") throw error;
-    }
+    checkUnawaited(attempt, calls);
     state.throwIfRejected();
     await checkSuccess(state);
     return value;
@@ -135,14 +137,31 @@ async function callHandler(
   const due = new Date(Number(message.dueWallMs));
   log.info(`${label} starts: attempt ${message.attempt}, due ${due.toISOString()}`);
   try {
-    return {
-      value: await currentRun.run({ context: attempt, state }, () => inSpan(attempt, costs, work)),
-    };
+    const value = await currentRun.run({ context: attempt, state }, () => inSpan(attempt, costs, work));
+    return { value };
   } catch (error) {
     return { error };
   } finally {
     attempt.working = false;
     activeRuns.delete(attempt);
+  }
+}
+
+function warnIfPollingInStep({ message, log, label, providers }: Attempt, state: RunState, error: unknown): void {
+  if (!state.onlyReplayed || state.replay.replayed.size) return;
+  const isPoll = (each: unknown) => each instanceof NotNow && !providers.isOutage(each);
+  if (!unwrap(error, providers).every(isPoll)) return;
+  const problem = `${label} has only replayed steps, and is deferred again`;
+  warnOnce(log, `poll ${message.job}`, `${problem}. A step keeps its first result, so poll with a plain function`);
+}
+
+/** Warns about the calls that the handler has not awaited. Throws the error of one, which a success would hide. */
+function checkUnawaited({ log, label }: Attempt, calls: Calls): void {
+  for (const { description, kind, state, error } of calls.unawaited) {
+    const hasFailed = state === "failed";
+    const failure = hasFailed ? `, which has failed: ${JSON.stringify(describe(error))}` : "";
+    log.warn(`${label} did not await ${JSON.stringify(description)}${failure}. Write \`await\` before it`);
+    if (hasFailed && kind !== "checkpoint") throw error;
   }
 }
 
@@ -168,6 +187,7 @@ async function waitForCalls(attempt: Attempt, isFinal: () => boolean): Promise<v
   }
 }
 
+/** Returns whether the handler has thrown the error to choose how its run ends. */
 function isChosen(error: unknown): boolean {
   return error instanceof Retry || error instanceof NotNow || error instanceof Permanent;
 }

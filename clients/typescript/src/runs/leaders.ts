@@ -87,6 +87,7 @@ export class Leader {
       const error = first && switchedOff(this.#label, first);
       if (error) this.#report("warn", error.message);
       else this.#report("info", `${this.#label} waits for its lease`);
+      // The first call sets the state in which the campaign starts. A change in either direction ends it.
       isOff ??= Boolean(error);
       if (isOff !== Boolean(error)) over.abort(error);
     });

@@ -48,17 +48,21 @@ export async function acquireLimit(
   };
   const timeoutMs = waitMs + RESPONSE_TIMEOUT_MS;
   const taking = connection.unary(LimitService.method.takeFromLimit, request, { timeoutMs, signal: options.signal });
-  await (run?.callLog.waiting(shorten(`limit ${name}`, 128), taking) ?? taking);
+  if (run) await run.callLog.waiting(shorten(`limit ${name}`, 128), taking);
+  else await taking;
   const holds: Promise<unknown>[] = [];
   return {
     name,
     hold(after, reason) {
+      // The async function turns an invalid duration into a rejection.
       const hold = (async () => holdLimit(connection, name, toMs(after, "after"), reason))();
       holds.push(hold.catch(() => {}));
       return hold;
     },
     // The scope ends only after its holds are in place, so that the next request cannot overtake them.
-    [Symbol.asyncDispose]: async () => void (await Promise.all(holds)),
+    [Symbol.asyncDispose]: async () => {
+      await Promise.all(holds);
+    },
   };
 }
 

@@ -59,6 +59,11 @@ interface Fields extends Failure, CostReport {
   detail?: string;
 }
 
+function describeEnding(failure: Failure): string {
+  if (failure.notNow) return "is deferred";
+  return failure.workerStopped ? "is handed back" : "has failed";
+}
+
 export class Report {
   constructor(
     private readonly attempt: Attempt,
@@ -165,7 +170,8 @@ export class Report {
     const implied = deferral.limit === undefined && !provider?.held ? provider?.findLimit(message.limits) : undefined;
     const limit = deferral.limit ?? implied;
     // A handler may choose to wait longer than the provider asks. That does not apply to other jobs.
-    const ms = Math.min(deferral.afterMs, (implied && provider?.afterMs) || deferral.afterMs);
+    let ms = deferral.afterMs;
+    if (implied && provider?.afterMs) ms = Math.min(ms, provider.afterMs);
     if (limit && ms) {
       await holdLimit(connection, limit, ms, String(deferral.message)).catch((error) => {
         log.warn(`could not hold the limit ${JSON.stringify(limit)}: ${describe(error)}`);
@@ -178,8 +184,7 @@ export class Report {
 
   #fail(text: string, failure: Failure): Promise<void> {
     const request = { error: shorten(text, ERROR_BYTES_MAX), retryable: true, ...failure };
-    const ending = failure.notNow ? "is deferred" : failure.workerStopped ? "is handed back" : "has failed";
-    const how = `${ending} (${JSON.stringify(shorten(text, 500))})`;
+    const how = `${describeEnding(failure)} (${JSON.stringify(shorten(text, 500))})`;
     const hasDetails = supports(this.attempt.message, "detailedReports");
     return this.#send("failRun", hasDetails ? request : withoutDetails(request), how);
   }
@@ -209,7 +214,8 @@ export class Report {
         const reason = error instanceof TenureError ? error.reason : "";
         if (error instanceof RunEnded || error instanceof SessionLost || session.signal.aborted) {
           if (!uncertain) log.warn(`${label} ${how}, but was over before that was reported: ${describe(error)}`);
-          return void this.costs.settleLost();
+          void this.costs.settleLost();
+          return;
         }
         if (reason.endsWith("TOO_LARGE") && "result" in request) throw error;
         if (isUnknownField(error) && !downgraded) {

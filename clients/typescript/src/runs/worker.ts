@@ -10,6 +10,7 @@ import { setMaxListeners } from "node:events";
 import { setTimeout as sleep } from "node:timers/promises";
 import { AgentClosed, Indefinite, NotFound, SessionLost, Unavailable } from "../base/errors.js";
 import type { Run as RunMessage } from "../base/generated/tenure/v1/job_pb.js";
+import type { SwitchesChanged } from "../base/generated/tenure/v1/session_pb.js";
 import type { Logger } from "../base/log.js";
 import { persist } from "../session/connection/resending.js";
 import type { Connection, Session, SessionEvent } from "../session/connection/types.js";
@@ -46,6 +47,7 @@ export class Worker {
   /** These two hold run ids of the current session. */
   readonly #byId = new Map<string, Attempt>();
   readonly #started = new Set<string>();
+  /** The jobs without a definition whose names have been looked up. */
   readonly #checked = new Set<string>();
   readonly #leaders = new Set<Leader>();
   readonly #stop = new AbortController();
@@ -145,11 +147,13 @@ export class Worker {
     const over = (): boolean => signal.aborted || session.signal.aborted;
     const free = (): number => Math.max(this.slots - [...this.#runs].filter((each) => each.lost).length, 0);
     if (!this.jobs.size) await this.#until(() => over() || this.jobs.size > 0);
-    for (let deployed = new Set<Job>(); !over(); ) {
+    let deployed = new Set<Job>();
+    while (!over()) {
       const jobs = [...this.jobs];
-      const added = jobs.flatMap(([name, job]) =>
-        job.definition && !deployed.has(job) ? { name, options: job.definition } : [],
-      );
+      const added = [];
+      for (const [name, job] of jobs) {
+        if (job.definition && !deployed.has(job)) added.push({ name, options: job.definition });
+      }
       if (added.length) await this.#unlessStopped(deployJobs(this.connection, session, added, this.log));
       if (over()) return;
       const names = jobs.map(([name]) => name);
@@ -188,16 +192,10 @@ export class Worker {
   }
 
   #onEvent(session: Session, event: SessionEvent): void {
-    const switches = event.case === "attached" ? event.value.switches : event.case === "switches" && event.value;
-    if (switches) {
-      this.#followsPaths = supports(switches, "paths");
-      // The cluster cannot interrupt a lost run, whose effect may still be running.
-      for (const attempt of [...this.#runs].filter((each) => each.lost)) {
-        if (switches.switches.some((each) => kills(each) && appliesTo(each, attempt.message.job)))
-          attempt.abort("killed");
-      }
-    }
-    if (event.case === "attached") {
+    if (event.case === "switches") {
+      this.#onSwitches(event.value);
+    } else if (event.case === "attached") {
+      if (event.value.switches) this.#onSwitches(event.value.switches);
       const listed = new Set(event.value.runs.map((run) => run.runId));
       for (const [id, attempt] of this.#byId) if (!listed.has(id)) attempt.lose("lost");
       for (const run of event.value.runs) this.#onRun(session, run);
@@ -210,6 +208,16 @@ export class Worker {
       this.#byId.get(event.value.runId)?.lose(event.value.cause || "lost");
     }
     this.wake();
+  }
+
+  #onSwitches(message: SwitchesChanged): void {
+    this.#followsPaths = supports(message, "paths");
+    // The cluster cannot interrupt a lost run, whose effect may still be running.
+    const lost = [...this.#runs].filter((each) => each.lost);
+    for (const attempt of lost) {
+      const isKilled = message.switches.some((each) => kills(each) && appliesTo(each, attempt.message.job));
+      if (isKilled) attempt.abort("killed");
+    }
   }
 
   #onRun(session: Session, message: RunMessage): void {
@@ -248,7 +256,8 @@ export class Worker {
     const exact = this.jobs.get(job);
     if (exact) return exact;
     const patterns = [...this.jobs.keys()].filter((name) => name.endsWith("*") && job.startsWith(name.slice(0, -1)));
-    return this.jobs.get(patterns.sort((a, b) => b.length - a.length)[0] ?? "");
+    const [longest] = patterns.sort((a, b) => b.length - a.length);
+    return longest ? this.jobs.get(longest) : undefined;
   }
 
   async #finish(explicitMs: number | undefined): Promise<void> {
@@ -285,7 +294,10 @@ export class Worker {
     if (!session || !this.jobs.size) return;
     const request = { jobs: [...this.jobs.keys()], slots: 0, plainKeys: true, followsPaths: this.#followsPaths };
     const send = () => session.call("serveJobs", request, { timeoutMs: FLUSH_MS });
-    await send().catch(() => void persist(session, send, () => this.working).catch(() => {}));
+    const retryInBackground = (): void => {
+      persist(session, send, () => this.working).catch(() => {});
+    };
+    await send().catch(retryInBackground);
   }
 
   async #stopAfterEffects(): Promise<void> {
@@ -315,7 +327,9 @@ export class Worker {
         this.#waiters.delete(check);
         resolve();
       };
-      const check = (): void => (condition() ? done() : undefined);
+      const check = (): void => {
+        if (condition()) done();
+      };
       // The timer also keeps the process alive while it serves.
       const timer = timeoutMs > TIMER_MAX_MS ? setInterval(check, TIMER_MAX_MS) : setTimeout(done, timeoutMs);
       this.#waiters.add(check);

@@ -27,9 +27,10 @@ export const appliesTo = (each: Switch, job?: string): boolean => each.scope !==
 
 /** Calls `listener` with the switches that apply to a name, at once and after each change. Returns an unsubscribe. */
 export function watchSwitches(session: Session, name: string | undefined, listener: (applying: Switch[]) => void) {
+  const notify = (all: Switch[]) => listener(all.filter((each) => appliesTo(each, name)));
   return session.subscribe((event) => {
-    const list = event.case === "attached" ? event.value.switches : event.case === "switches" ? event.value : undefined;
-    if (list) listener(list.switches.filter((each) => appliesTo(each, name)));
+    if (event.case === "switches") notify(event.value.switches);
+    else if (event.case === "attached" && event.value.switches) notify(event.value.switches.switches);
   });
 }
 
@@ -50,7 +51,9 @@ export async function openGuard(connection: Connection, job?: string, options: G
   let hasStarted = false;
 
   const unsubscribe = watchSwitches(session, name, (applying) => {
-    const forbidding = applying.find(kills) ?? (hasStarted ? undefined : applying[0]);
+    // Any switch keeps work from starting, but only a kill stops it.
+    let forbidding = applying.find(kills);
+    if (!hasStarted) forbidding ??= applying[0];
     if (forbidding) stopped.abort(switchedOff(subject, forbidding));
   });
   const onSessionEnd = (): void => {

@@ -50,14 +50,19 @@ export async function listApprovals(
   const found: Approval[] = [];
   for (const each of await list({ job: job === undefined ? "" : jobName(job, tenant) })) {
     try {
-      found.push(...(each.shortened ? await list({ approvalId: each.approvalId }) : [each]));
+      const complete = each.shortened ? await list({ approvalId: each.approvalId }) : [each];
+      found.push(...complete);
     } catch (error) {
       if (!(error instanceof NotFound)) throw error; // Otherwise it was decided in the meantime.
     }
   }
   return found.map((each) => ({
-    ...{ id: each.approvalId, job: each.job, explanation: each.explanation },
-    ...{ function: each.function, arguments: each.arguments, warnings: each.warnings },
+    id: each.approvalId,
+    job: each.job,
+    explanation: each.explanation,
+    function: each.function,
+    arguments: each.arguments,
+    warnings: each.warnings,
     cause: String(ApprovalCause[each.cause] ?? each.cause).toLowerCase() as ApprovalRequest["cause"],
     due: new Date(Number(each.dueWallMs)),
     deadline: new Date(Number(each.deadlineWallMs)),

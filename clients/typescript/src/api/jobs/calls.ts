@@ -73,7 +73,9 @@ export async function applyJob(
     expectedRevision: expectedRevision == null ? undefined : BigInt(whole(expectedRevision, "expectedRevision")),
   };
   const origin = { actor: actor ?? defaultActor() };
-  return Number((await applyDefinition(await connection.session({ signal }), log, job, origin, { signal })).revision);
+  const session = await connection.session({ signal });
+  const applied = await applyDefinition(session, log, job, origin, { signal });
+  return Number(applied.revision);
 }
 
 /** Triggers a job, and returns the new occurrence without waiting for it. Its idempotency keys are new. */

@@ -74,16 +74,32 @@ const STATES = pb.OccurrenceStateSchema.values.map((each) => each.localName.toLo
 const dateOf = (wallMs: bigint): Date | undefined => (wallMs ? new Date(Number(wallMs)) : undefined);
 const costOf = (cost?: pb.Cost) => ({ usd: Number(cost?.usdMicros ?? 0) / 1e6, tokens: Number(cost?.tokens ?? 0) });
 
+/** A state that only a newer sidecar knows is named by its number. */
+function nameOfState(state: pb.OccurrenceState): OccurrenceState {
+  if (!state) return "forgotten";
+  return (STATES[state] ?? String(state)) as OccurrenceState;
+}
+
 export function toOccurrence(message: pb.Occurrence): Occurrence {
   const { job, reason, attempt, runId, error, held, approvalId, canRetry, whyNoRetry, restored, retries } = message;
   return {
-    ...{ job, reason, attempt, runId, error, held, approvalId, canRetry, whyNoRetry, restored, retries },
+    job,
+    reason,
+    attempt,
+    runId,
+    error,
+    held,
+    approvalId,
+    canRetry,
+    whyNoRetry,
+    restored,
+    retries,
     lostSteps: message.lostSteps,
     repeated: false,
     ref: `${job}@${message.dueWallMs}.${message.sequence}`,
     due: new Date(Number(message.dueWallMs)),
     sequence: Number(message.sequence),
-    state: (message.state ? (STATES[message.state] ?? String(message.state)) : "forgotten") as OccurrenceState,
+    state: nameOfState(message.state),
     ended: dateOf(message.endedWallMs),
     count: Number(message.count),
     cost: costOf(message.cost),
@@ -93,7 +109,14 @@ export function toOccurrence(message: pb.Occurrence): Occurrence {
 function toJobInfo(message: pb.Job): JobInfo {
   const { name, scheduleText, switchId, pending, running, workers, freeSlots, warnings } = message;
   return {
-    ...{ name, scheduleText, switchId, pending, running, workers, freeSlots, warnings },
+    name,
+    scheduleText,
+    switchId,
+    pending,
+    running,
+    workers,
+    freeSlots,
+    warnings,
     revision: Number(message.revision),
     owner: message.spec?.owner ?? "",
     runbookUrl: message.spec?.runbookUrl ?? "",
@@ -144,8 +167,9 @@ export async function* occurrences(
   });
   const since = filter.since ?? new Date(0);
   const sinceMs = since instanceof Date ? time(since, "since") : Date.now() - toMs(since, "since");
+  const jobs = own.includes("*") ? { jobPrefix: own.split("*")[0] } : { job: own };
   const request = {
-    ...(own.includes("*") ? { jobPrefix: own.split("*")[0] } : { job: own }),
+    ...jobs,
     state: states.length === 1 ? states[0] : undefined,
     heldOnly: filter.heldOnly,
     endedSinceWallMs: BigInt(Math.max(sinceMs, 0)),

@@ -59,7 +59,8 @@ export async function waitForResult(
   const { key, timeout = "60s", signal } = options;
   const request = select(occurrence, key, connection.tenant);
   const timeoutMs = timeout === Number.POSITIVE_INFINITY ? timeout : toMs(timeout, "timeout");
-  for (const deadline = now() + timeoutMs; ; await sleep(PAUSE_MS)) {
+  const deadline = now() + timeoutMs;
+  for (;;) {
     const waitMs = Math.ceil(Math.min(Math.max(deadline - now(), 0), POLL_MS));
     const limits = { timeoutMs: waitMs + RESPONSE_MS, signal };
     const response = await connection
@@ -75,6 +76,7 @@ export async function waitForResult(
       const message = `job ${JSON.stringify(request.job)} has no result after ${timeoutMs} ms, and may still get one`;
       throw new ResultTimeout(`${message}: ${response.explanation}`, { reason: "RESULT_TIMEOUT" });
     }
+    await sleep(PAUSE_MS);
   }
 }
 
@@ -89,7 +91,8 @@ function readResult(message: OccurrenceMessage, explanation: string): unknown {
   }
   if (state !== "succeeded") {
     const reason = held ? "HELD" : state.toUpperCase();
-    throw new (ERRORS[state] ?? OccurrenceUnknown)(`occurrence ${ref}: ${explanation}`, { reason, facts });
+    const ErrorClass = ERRORS[state] ?? OccurrenceUnknown;
+    throw new ErrorClass(`occurrence ${ref}: ${explanation}`, { reason, facts });
   }
   return decodeResult(message);
 }

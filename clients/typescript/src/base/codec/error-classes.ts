@@ -25,6 +25,7 @@ const lineages = new WeakMap<object, Lineage>();
 const stored = new Map<string, WeakRef<object>>();
 /** A class that is defined inside a handler is another one in each attempt, and never becomes stable. */
 const found = new Map<string, { prototype: WeakRef<object>; attempt: WeakRef<object>; isStable: boolean }>();
+/** The result of each attempt's search, so that an attempt pays for at most one. */
 const searches = new WeakMap<object, WeakRef<object>[]>();
 
 /** Forgets the results of all searches, because a reload defines the classes again. */
@@ -53,7 +54,8 @@ export function findClasses(lineage: Lineage, attempt: object): object[] {
   const hasSource = (each: object) => String(lineageOf(each)) === id;
   const hasNames = (each: object) => namesOf(lineageOf(each)) === namesOf(lineage);
   const last = found.get(id);
-  const known = FIXED.find(hasSource) ?? (last?.isStable ? last.prototype.deref() : undefined);
+  const stable = last?.isStable ? last.prototype : undefined;
+  const known = FIXED.find(hasSource) ?? stable?.deref();
   if (known) return [known];
   const loaded = searches.get(attempt) ?? search();
   searches.set(attempt, loaded);

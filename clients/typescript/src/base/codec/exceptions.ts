@@ -47,7 +47,8 @@ export interface Rebuilt {
 export async function encodeError(error: unknown): Promise<string> {
   try {
     const response = isResponse(error) ? error : get(error, "response");
-    const bodies = new Map(isResponse(response) ? [[response, await readBody(response)]] : []);
+    const bodies = new Map<Response, string | null>();
+    if (isResponse(response)) bodies.set(response, await readBody(response));
     const text = JSON.stringify(new Encoder(bodies).encode(error));
     return text.length <= LENGTH_MAX ? PREFIX + text : "";
   } catch {
@@ -67,10 +68,14 @@ export function decodeError(text: string, attempt: object, onStub: (part: string
   }
 }
 
-/** Reads a copy of a body, unless it is large or slow. */
+/** Reads a copy of a body. Returns null if it is large, slow or locked, and "" if nothing is left to read. */
 async function readBody(response: Response): Promise<string | null> {
-  const reader = response.bodyUsed || response.body?.locked ? undefined : response.clone().body?.getReader?.();
-  if (!reader) return response.body && !response.bodyUsed ? null : "";
+  const canCopy = !response.bodyUsed && !response.body?.locked;
+  const reader = canCopy ? response.clone().body?.getReader?.() : undefined;
+  if (!reader) {
+    const hasUnreadBody = response.body && !response.bodyUsed;
+    return hasUnreadBody ? null : "";
+  }
   const timeout = delay(BODY_MS, undefined, { ref: false });
   let body = Buffer.alloc(0);
   while (body.length < LENGTH_MAX / 2) {
@@ -84,13 +89,15 @@ async function readBody(response: Response): Promise<string | null> {
 }
 
 class Encoder {
+  /** The objects that enclose the present value. A reference to one of them is a cycle. */
   readonly #open = new Set<object>();
   #count = 0;
 
   constructor(private readonly bodies: Map<Response, string | null>) {}
 
   encode(value: unknown): Stored {
-    if (++this.#count > VALUES_MAX) throw new RangeError("the error has too many values");
+    this.#count += 1;
+    if (this.#count > VALUES_MAX) throw new RangeError("the error has too many values");
     if (typeof value === "string") return maskText(value);
     if (typeof value === "number") return Number.isFinite(value) ? value : ["number", String(value)];
     if (typeof value === "boolean" || value === null) return value;
@@ -111,10 +118,11 @@ class Encoder {
     if (Array.isArray(value)) return ["list", items(maskPairs(value, isCredentialName))];
     if (isDate(value)) return ["date", String(value.getTime())];
     if (isUint8Array(value)) return ["bytes", maskText(Buffer.from(value).toString("latin1"))];
-    if (isSet(value) || isMap(value)) return [isSet(value) ? "set" : "map", items(value)];
+    if (isSet(value)) return ["set", items(value)];
+    if (isMap(value)) return ["map", items(value)];
     if (value instanceof URL) return ["url", maskText(value.href)];
-    if (kind === "Headers" || kind === "AxiosHeaders")
-      return [kind === "Headers" ? "headers" : "axiosHeaders", items(value)];
+    if (kind === "Headers") return ["headers", items(value)];
+    if (kind === "AxiosHeaders") return ["axiosHeaders", items(value)];
     if (kind === "Metadata" && "getMap" in value)
       return ["metadata", items(Object.entries((value as Metadata).getMap()))];
     if (isResponse(value)) {
@@ -126,31 +134,40 @@ class Encoder {
       const { method, url, statusCode, body, headers } = value as Record<string, unknown>;
       return ["object", this.#fields(statusCode ? { statusCode, body, headers } : { method, url })];
     }
+    const isThrownValue = this.#open.size === 1;
     // Such a class is not searched for, so a handler could not recognize it.
-    if (kind && this.#open.size === 1) throw new TypeError("the class does not extend Error");
+    if (kind && isThrownValue) throw new TypeError("the class does not extend Error");
     return ["object", this.#fields(value)];
   }
 
   #fields(value: object): Field[] {
     const fields: Field[] = [];
     for (const key of new Set([...Reflect.ownKeys(value), ...listLostMembers(value)])) {
-      const name = typeof key === "string" ? key : Symbol.keyFor(key)?.replace(/^/, SYMBOL);
+      const name = storedName(key);
       if (name === undefined || LEFT_OUT.test(name)) continue;
       const item: unknown = Reflect.get(value, key);
       const isSecret = isCredentialName(name) && item && (typeof item === "string" || typeof item === "object");
       const stored = isSecret ? MASK : this.encode(item);
-      fields.push(Object.prototype.propertyIsEnumerable.call(value, key) ? [name, stored] : [name, stored, true]);
+      const isHidden = !Object.prototype.propertyIsEnumerable.call(value, key);
+      fields.push(isHidden ? [name, stored, true] : [name, stored]);
     }
     return fields;
   }
+}
+
+/** Returns undefined for a symbol that is not registered, because no other process can name it. */
+function storedName(key: string | symbol): string | undefined {
+  if (typeof key === "string") return key;
+  const registered = Symbol.keyFor(key);
+  return registered === undefined ? undefined : SYMBOL + registered;
 }
 
 /** Returns the getters and methods that a rebuilt value lacks. An error keeps its class, but no private fields. */
 function listLostMembers(value: object): string[] {
   const keepsClass = value instanceof Error || isNativeError(value);
   const members = listClasses(value).flatMap((each) => Object.entries(Object.getOwnPropertyDescriptors(each)));
-  const isLost = (method: unknown) =>
-    typeof method === "function" && (!keepsClass || /\.#|[pP]rivate(Field)?Get/.test(String(method)));
+  const readsPrivateField = (method: unknown) => /\.#|[pP]rivate(Field)?Get/.test(String(method));
+  const isLost = (method: unknown) => typeof method === "function" && (!keepsClass || readsPrivateField(method));
   return members.filter(([, member]) => member.get || isLost(member.value)).map(([name]) => name);
 }
 
@@ -207,7 +224,8 @@ class Decoder {
     // `fetch` loads the classes of its causes with its first request, and no handler can name them.
     if (!prototype && isNested && lineage.length > 1) return this.#error(fields, lineage.slice(1), true);
     const hasBrand = fields.some(([name]) => name.startsWith(SYMBOL));
-    if (!prototype || (copies.length && !hasBrand)) throw new TypeError("the class is missing or ambiguous");
+    const isAmbiguous = copies.length > 0 && !hasBrand;
+    if (!prototype || isAmbiguous) throw new TypeError("the class is missing or ambiguous");
     const blank = prototype === DOMException.prototype ? new DOMException() : new Error();
     const error: Error = this.#assign(Object.setPrototypeOf(blank, prototype), fields);
     error.stack = `${error.name}: ${error.message}\n    at an earlier attempt`;

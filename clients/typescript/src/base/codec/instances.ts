@@ -15,26 +15,35 @@ export function publicData(self: unknown): Record<string, unknown> | undefined {
 
 /** Returns `Placement.arguments`: a digest of each of the first arguments, and one of `this` and the rest. */
 export function digestArguments(values: unknown[], self: unknown): string {
-  const [first] = values;
-  const named =
-    values.length === 1 && isPlainObject(first) && Object.entries(first).filter(([, each]) => each !== undefined);
-  const parts = named ? named.sort(([a], [b]) => (a < b ? -1 : 1)).map(([, each]) => each) : values;
-  const digests = parts.map((each) => looseFingerprint([each], simpleFields));
+  const digests = listArguments(values).map((each) => looseFingerprint([each], simpleFields));
   const rest = looseFingerprint([digests.slice(DIGESTS_MAX), simpleFields(self)]);
   return [...digests.slice(0, DIGESTS_MAX), rest].map((each) => each.slice(0, DIGEST_DIGITS)).join(".");
+}
+
+/** A single plain object stands for named arguments, which are listed in the order of their names. */
+function listArguments(values: unknown[]): unknown[] {
+  const [first] = values;
+  if (values.length !== 1 || !isPlainObject(first)) return values;
+  const named = Object.entries(first).filter(([, each]) => each !== undefined);
+  named.sort(([a], [b]) => (a < b ? -1 : 1));
+  return named.map(([, each]) => each);
 }
 
 /** A module, or the definition of a framework's tool, only holds the function. */
 export function isSubject(self: unknown): self is object {
   if (typeof self !== "object" || self === null || self === globalThis || isModuleNamespaceObject(self)) return false;
-  return !("__esModule" in self) && !(isPlainObject(self) && "inputSchema" in self);
+  if ("__esModule" in self) return false;
+  const isToolDefinition = isPlainObject(self) && "inputSchema" in self;
+  return !isToolDefinition;
 }
 
 const isPublic = (name: string): boolean => name === "_id" || !(name.startsWith("_") || isCredentialName(name));
 
+const isPrimitive = (value: unknown): boolean => Object(value) !== value;
+
 function simpleFields(value: unknown): object {
   const fields = isSubject(value) ? Object.entries(value) : [];
-  return Object.fromEntries(fields.filter(([name, each]) => !name.startsWith("_") && Object(each) !== each));
+  return Object.fromEntries(fields.filter(([name, each]) => !name.startsWith("_") && isPrimitive(each)));
 }
 
 function dataFields(value: object, enclosing: object[]): Record<string, unknown> | undefined {
@@ -52,11 +61,10 @@ function asData(value: unknown, enclosing: object[]): unknown {
   if (typeof value !== "object" || value === null || isDate(value) || isUint8Array(value)) return value;
   if (enclosing.includes(value)) return undefined;
   const inner = [...enclosing, value];
-  if (isMap(value))
-    return asData(
-      [...value].filter(([name]) => isPublic(String(name))),
-      inner,
-    );
+  if (isMap(value)) {
+    const publicEntries = [...value].filter(([name]) => isPublic(String(name)));
+    return asData(publicEntries, inner);
+  }
   if (Array.isArray(value) || isSet(value)) return [...value].map((each) => asData(each, inner));
   const prototype = Object.getPrototypeOf(value);
   const isRecord = isPlainObject(value) || (isPlainObject(prototype) && Reflect.ownKeys(prototype).length === 1);

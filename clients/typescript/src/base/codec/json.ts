@@ -25,7 +25,8 @@ export function isPlainObject(value: unknown): value is Record<string, unknown> 
 }
 
 export function typeName(value: unknown): string {
-  if (typeof value === "object") return value === null ? "null" : value.constructor?.name || "object";
+  if (value === null) return "null";
+  if (typeof value === "object") return value.constructor?.name || "object";
   return typeof value === "number" && !Number.isFinite(value) ? String(value) : typeof value;
 }
 
@@ -39,7 +40,8 @@ export function writeJson(root: unknown, what: string, dialect: Dialect): string
   const quote = (text: string): string => (dialect.ascii ? escapeAscii(JSON.stringify(text)) : JSON.stringify(text));
 
   function write(original: unknown, path: string): string {
-    if (++count > VALUES_MAX) reject(what, `contains more than ${VALUES_MAX} values`);
+    count += 1;
+    if (count > VALUES_MAX) reject(what, `contains more than ${VALUES_MAX} values`);
     const value = dialect.replace ? dialect.replace(original) : original;
     if (value === undefined || value === null) return "null";
     if (typeof value === "string") return quote(value);
@@ -51,17 +53,21 @@ export function writeJson(root: unknown, what: string, dialect: Dialect): string
     if (open.has(original)) reject(path, "refers back to an object that contains it. Remove the cycle");
     if (open.size >= DEPTH_MAX) reject(what, `is nested more than ${DEPTH_MAX} levels deep`);
     open.add(original);
-    const text = Array.isArray(value)
-      ? `[${Array.from(value, (item, index) => write(item, `${path}[${index}]`)).join(",")}]`
-      : writeObject(value, path);
+    const text = Array.isArray(value) ? writeArray(value, path) : writeObject(value, path);
     open.delete(original);
     return text;
+  }
+
+  function writeArray(value: unknown[], path: string): string {
+    const items = Array.from(value, (item, index) => write(item, `${path}[${index}]`));
+    return `[${items.join(",")}]`;
   }
 
   function writeObject(value: object, path: string): string {
     const fields = Object.entries(value).filter(([, item]) => item !== undefined);
     if (dialect.canonical) fields.sort(([left], [right]) => compareCodePoints(left, right));
-    return `{${fields.map(([key, item]) => `${quote(key)}:${write(item, `${path}.${key}`)}`).join(",")}}`;
+    const members = fields.map(([key, item]) => `${quote(key)}:${write(item, `${path}.${key}`)}`);
+    return `{${members.join(",")}}`;
   }
 
   return write(root, what);
@@ -90,6 +96,7 @@ function writeNumber(value: number, canonical = false): string {
   if (Object.is(value, -0)) return "-0.0";
   if (Number.isSafeInteger(value)) return String(value);
   const size = Math.abs(value);
+  // Python switches to an exponent at these sizes, and writes it with at least two digits.
   if (size < 1e-4 || size >= 1e16) return value.toExponential().replace(/(?<=e[+-])\d$/, "0$&");
   return Number.isInteger(value) ? `${value}.0` : String(value);
 }

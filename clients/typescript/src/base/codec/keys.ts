@@ -21,12 +21,11 @@ export function runKey(message: Pick<RunMessage, "idempotencyKey" | "slashKeys">
   const key = message.idempotencyKey;
   if (suffix.length <= PLAIN_MAX && PLAIN.test(suffix)) return `${key}-${suffix}`;
   const characters = [...suffix];
-  const words = characters
-    .slice(0, PLAIN_MAX)
-    .join("")
-    .match(/[A-Za-z0-9]+/g);
-  const hash = Buffer.from(blake2b(Buffer.concat(characters.map(encodeCharacter)), { dkLen: 8 }));
-  return [key, ...(words ?? []), hash.toString("hex")].join("-");
+  const start = characters.slice(0, PLAIN_MAX).join("");
+  const words = start.match(/[A-Za-z0-9]+/g) ?? [];
+  const bytes = Buffer.concat(characters.map(encodeCharacter));
+  const hash = Buffer.from(blake2b(bytes, { dkLen: 8 }));
+  return [key, ...words, hash.toString("hex")].join("-");
 }
 
 /** Encodes a character as UTF-8. A lone surrogate keeps its code, so that different texts stay different. */
@@ -66,13 +65,15 @@ export function checkIdentity(value: unknown, remedy: string, what = "input"): s
 }
 
 export function stepSuffix(name: string, input: unknown, key: unknown): string {
-  const given = key === undefined || key === null ? undefined : ["key", key];
+  const hasKey = key !== undefined && key !== null;
   const remedy = `pass { key } to identify the step ${JSON.stringify(name)}`;
-  const call = [name, given ?? ["arguments", [input === undefined ? [] : [input], {}]]];
+  const positional = input === undefined ? [] : [input];
+  // The empty object stands for Python's keyword arguments.
+  const identity = hasKey ? ["key", key] : ["arguments", [positional, {}]];
   try {
-    return `step-${digest(call)}`;
+    return `step-${digest([name, identity])}`;
   } catch (error) {
-    identify(given ? key : input, remedy); // names the faulty part as the user knows it
+    identify(hasKey ? key : input, remedy); // names the faulty part as the user knows it
     throw error;
   }
 }
@@ -88,7 +89,8 @@ export function numberedStepSuffix(name: string, identity: unknown, enclosingId:
 
 export function decoratedEffectSuffix(name: string, args: unknown[], key: unknown): string {
   const isText = typeof key === "string" || typeof key === "bigint" || Number.isSafeInteger(key);
-  return `${name}/${isText ? key : fingerprint(key ?? args).toString("hex", 0, 12)}`;
+  if (isText) return `${name}/${key}`;
+  return `${name}/${fingerprint(key ?? args).toString("hex", 0, 12)}`;
 }
 
 /** Returns the short id by which an effect's record names a step or an effect that encloses it. */
@@ -116,10 +118,7 @@ function comparable(value: unknown): unknown {
   if (typeof value === "number" && !Number.isFinite(value)) return { $float: nonFiniteName(value) };
   if (typeof value !== "object") return value;
   if (isUint8Array(value)) return { $bytes: createHash("sha256").update(value).digest("hex") };
-  if (isDate(value) && !Number.isNaN(value.getTime())) {
-    const text = value.toISOString().replace("T", " ");
-    return `${value.getUTCMilliseconds() ? `${text.slice(0, -1)}000` : text.slice(0, -5)}+00:00`;
-  }
+  if (isDate(value) && !Number.isNaN(value.getTime())) return formatAsPython(value);
   if (!isCollection(value)) return value;
   // The members are hashed by further calls, so look for a cycle first.
   writeJson(value, "input", { replace: (item) => (isCollection(item) ? [...item] : comparable(item)) });
@@ -130,10 +129,18 @@ function comparable(value: unknown): unknown {
   );
 }
 
+/** Writes a date as Python's `str` does: with microseconds, unless they are 0. */
+function formatAsPython(date: Date): string {
+  const text = date.toISOString().replace("T", " ");
+  if (date.getUTCMilliseconds()) return text.replace("Z", "000+00:00");
+  return text.replace(".000Z", "+00:00");
+}
+
 function isCollection(value: unknown): value is Iterable<unknown> {
   return isSet(value) || isMap(value);
 }
 
 export function nonFiniteName(value: number): string {
-  return Number.isNaN(value) ? "nan" : value > 0 ? "inf" : "-inf";
+  if (Number.isNaN(value)) return "nan";
+  return value > 0 ? "inf" : "-inf";
 }

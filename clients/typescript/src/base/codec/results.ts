@@ -32,12 +32,13 @@ export function storeResult<T>(value: T, kind: "step" | "effect", instances = fa
       const tree = ["instance", 0, "object", ["list"], { status_code: value.status, content: null }];
       return { value, bytes: Buffer.from(PREFIX + JSON.stringify([[RESPONSE_CLASS], tree])) };
     }
-    if (instances && isPlainObject(value) && ["status", "data", "config", "request"].every((name) => name in value)) {
+    if (instances && isAxiosResponse(value)) {
       // A response of axios also holds its socket and its credentials.
       const { status, statusText, data } = value;
       return { ...storeResult({ status, statusText, data }, kind, instances), value };
     }
-    const bytes = Buffer.from(value === undefined ? "" : writeResult(value, kind === "effect", instances));
+    const text = value === undefined ? "" : writeResult(value, { ascii: kind === "effect", instances });
+    const bytes = Buffer.from(text);
     if (bytes.length <= VALUE_BYTES_MAX) return { value: readResult(bytes) as T, bytes };
     return { value, whyNot: `it has ${bytes.length} bytes, and the limit is ${VALUE_BYTES_MAX}` };
   } catch (error) {
@@ -49,14 +50,20 @@ export function isResponse(value: unknown): value is Response {
   return Object.prototype.toString.call(value) === "[object Response]";
 }
 
-function writeResult(value: unknown, ascii: boolean, instances: boolean, mayBePlain = true): string {
+function isAxiosResponse(value: unknown): value is Record<string, unknown> {
+  return isPlainObject(value) && ["status", "data", "config", "request"].every((name) => name in value);
+}
+
+/** Writes plain JSON if no part needs a tag, and otherwise the tagged format. */
+function writeResult(value: unknown, { ascii = false, instances = false, mayBePlain = true }): string {
   const flatten = instances ? asData : (item: unknown) => item;
   let plain = mayBePlain;
   const replace = (item: unknown): unknown => {
     if (Array.isArray(item)) return ["list", ...item];
     const node = tagged(item);
-    plain &&= node === undefined;
-    return node ?? flatten(item);
+    if (node === undefined) return flatten(item);
+    plain = false;
+    return node;
   };
   const tree = writeJson(value, "result", { replace });
   return plain ? writeJson(value, "result", { ascii, replace: flatten }) : `${PREFIX}[[],${tree}]`;
@@ -96,7 +103,9 @@ function tagged(value: unknown): unknown[] | undefined {
   if (isSet(value)) return ["set", ...value];
   if (isMap(value)) return ["dict", ...[...value].flat()];
   if (value === NO_OFFSET) return ["timedelta", 0, 0, 0];
-  if (!isDate(value) || !(value.getUTCFullYear() >= 1 && value.getUTCFullYear() <= 9999)) return undefined;
+  if (!isDate(value)) return undefined;
+  const isYearInPythonRange = value.getUTCFullYear() >= 1 && value.getUTCFullYear() <= 9999;
+  if (!isYearInPythonRange) return undefined;
   const fields = value.toISOString().match(/\d+/g)?.slice(0, 6).map(Number) ?? [];
   return ["datetime", ...fields, value.getUTCMilliseconds() * 1000, 0, null, NO_OFFSET, "UTC"];
 }
@@ -104,10 +113,11 @@ function tagged(value: unknown): unknown[] | undefined {
 export function attachChanges(result: Uint8Array, changes: string): Uint8Array {
   if (!changes) return result;
   const text = Buffer.from(result).toString();
-  const tagged = text.startsWith(PREFIX) ? text : writeResult(readResult(result), false, false, false);
+  const tagged = text.startsWith(PREFIX) ? text : writeResult(readResult(result), { mayBePlain: false });
   const entry = JSON.stringify([result.length ? CHANGES : CHANGES_WITHOUT_RESULT, changes]);
-  const end = tagged.indexOf("],");
-  return Buffer.from(`${tagged.slice(0, end)}${tagged[end - 1] === "[" ? "" : ","}\n${entry}\n${tagged.slice(end)}`);
+  const endOfClasses = tagged.indexOf("],");
+  const separator = tagged[endOfClasses - 1] === "[" ? "" : ",";
+  return Buffer.from(`${tagged.slice(0, endOfClasses)}${separator}\n${entry}\n${tagged.slice(endOfClasses)}`);
 }
 
 /** Returns the changes that are stored with a result, or "". */
@@ -119,17 +129,21 @@ export function readChanges(stored: Uint8Array = new Uint8Array()): string {
 /** Returns a stored result. Throws if it is damaged, or contains a Python type that JavaScript lacks. */
 export function readResult(bytes: Uint8Array): unknown {
   if (bytes.length === 0) return undefined;
-  // Python stores a lone surrogate as three bytes that are not valid UTF-8.
-  const escaped = Buffer.from(bytes)
-    .toString("latin1")
-    .replace(/\xed[\xa0-\xbf][\x80-\xbf]/g, (code) =>
-      escapeAscii(String.fromCharCode(0xd000 | ((code.charCodeAt(1) & 0x3f) << 6) | (code.charCodeAt(2) & 0x3f))),
-    );
-  const text = new TextDecoder("utf-8", { fatal: true }).decode(Buffer.from(escaped, "latin1"));
+  const text = new TextDecoder("utf-8", { fatal: true }).decode(escapeSurrogates(bytes));
   if (!text.startsWith(FAMILY)) return readJson(text);
   if (!text.startsWith(PREFIX)) throw new Error("a newer Tenure client wrote it. Upgrade this client");
   const [classes, tree] = readJson(text.slice(PREFIX.length)) as [string[][], unknown];
   return classes[0]?.[0] === CHANGES_WITHOUT_RESULT ? undefined : decode(tree, classes);
+}
+
+/** Python stores a lone surrogate as three bytes that are not valid UTF-8. This replaces them with a JSON escape. */
+function escapeSurrogates(bytes: Uint8Array): Buffer {
+  const raw = Buffer.from(bytes).toString("latin1");
+  const escaped = raw.replace(/\xed[\xa0-\xbf][\x80-\xbf]/g, (encoded) => {
+    const code = 0xd000 | ((encoded.charCodeAt(1) & 0x3f) << 6) | (encoded.charCodeAt(2) & 0x3f);
+    return escapeAscii(String.fromCharCode(code));
+  });
+  return Buffer.from(escaped, "latin1");
 }
 
 function decode(node: unknown, classes: string[][]): unknown {
@@ -138,7 +152,10 @@ function decode(node: unknown, classes: string[][]): unknown {
   }
   if (!Array.isArray(node)) return node;
   const [tag, ...parts] = node as [string, ...unknown[]];
-  if (tag === "datetime" && Array.isArray(parts[9])) return toDate(parts as number[], parts[9]);
+  if (tag === "datetime") {
+    const utcOffset = parts[9];
+    if (Array.isArray(utcOffset)) return toDate(parts as number[], utcOffset);
+  }
   const items = parts.map((part) => decode(part, classes));
   if (tag !== "instance") return build(tag, items);
   const [index, base, content, state] = items as [number, string, unknown[], Record<string, unknown>];
@@ -159,7 +176,7 @@ function build(tag: string, parts: unknown[]): unknown {
     case "frozenset":
       return new Set(parts);
     case "dict":
-      return new Map(parts.flatMap((key, index) => (index % 2 ? [] : [[key, parts[index + 1]] as const])));
+      return toMap(parts);
     case "bytes":
     case "bytearray":
       return Buffer.from(String(first), "base64");
@@ -181,10 +198,18 @@ function build(tag: string, parts: unknown[]): unknown {
   }
 }
 
+function toMap(keysAndValues: unknown[]): Map<unknown, unknown> {
+  const map = new Map();
+  for (let at = 0; at < keysAndValues.length; at += 2) map.set(keysAndValues[at], keysAndValues[at + 1]);
+  return map;
+}
+
 function toDate([year = 0, month = 0, day, hour, minute, second, micros = 0]: number[], offset: number[]): Date {
   const [, offsetDays = 0, offsetSeconds = 0] = offset;
   const date = new Date(Date.UTC(2000, 0, 1, hour, minute, second, micros / 1000));
-  return new Date(date.setUTCFullYear(year, month - 1, day) - (offsetDays * 86_400 + offsetSeconds) * 1000);
+  date.setUTCFullYear(year, month - 1, day); // `Date.UTC` would add 1900 to a year below 100.
+  const offsetMs = (offsetDays * 86_400 + offsetSeconds) * 1000;
+  return new Date(date.getTime() - offsetMs);
 }
 
 function toResponse(status: number, content: unknown): Response {

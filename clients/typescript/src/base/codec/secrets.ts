@@ -9,6 +9,8 @@ const URL_PASSWORD = /(:\/\/[^\s/:@]*:)[^\s/]+@/g;
 const PARAMETER = /(?<=^|[?&;\s])([\w.-]{1,40})=[^\s&;#"']+/g;
 const JSON_FIELD = /"([\w.-]{1,40})"(\s*:\s*)"[^"\\]*(?:\\.[^"\\]*)*"/g;
 const SCHEME = /\b(Bearer|(?<=[Aa]uthorization: )\w+) [\w.~+/=-]{8,}/g;
+const COMMENT_OR_STRING = /\/\*.*?\*\/|\/\/[^\n]*|(["'`])(?:\\.|(?!\1)[^\\])*\1/gs;
+const BARE_ARROW_PARAMETER = /^(?:async\s+)?([\w$]+)\s*=>/;
 
 /** For text that only people read, where masking too much does no harm. */
 export const isSecretName = (name: string): boolean => SECRET.test(name);
@@ -19,7 +21,8 @@ export const isCredentialName = (name: string): boolean => CREDENTIAL.test(name)
 export function maskText(text: string): string {
   const maskParameter = (all: string, name: string, at: number, whole: string): string => {
     const isInUrl = /[?&]/.test(whole.charAt(at - 1));
-    return isCredentialName(name) || (isInUrl && /^(key|sig)$|signature$/i.test(name)) ? `${name}=${MASK}` : all;
+    const isUrlKey = isInUrl && /^(key|sig)$|signature$/i.test(name);
+    return isCredentialName(name) || isUrlKey ? `${name}=${MASK}` : all;
   };
   return text
     .replace(URL_PASSWORD, `$1${MASK}@`)
@@ -31,13 +34,24 @@ export function maskText(text: string): string {
 /** Masks the value of a pair such as `["Authorization", "..."]`, and those in a flat list of such pairs. */
 export function maskPairs(items: readonly unknown[], isSecret: (name: string) => boolean): readonly unknown[] {
   const isName = (item: unknown) => typeof item === "string" && /^[\w-]{1,40}$/.test(item) && isSecret(item);
-  return items.length % 2 ? items : items.map((item, at) => (at % 2 && isName(items[at - 1]) ? MASK : item));
+  if (items.length % 2 !== 0) return items;
+  const isSecretValue = (at: number) => at % 2 === 1 && isName(items[at - 1]);
+  return items.map((item, at) => (isSecretValue(at) ? MASK : item));
 }
 
 /** Returns the positions of a function's parameters whose names suggest a secret. Minified code has no such names. */
 export function findSecretParameters(source: string): Set<number> {
-  const code = source.replace(/\/\*.*?\*\/|\/\/[^\n]*|(["'`])(?:\\.|(?!\1)[^\\])*\1/gs, "");
-  const list = /^(?:async\s+)?([\w$]+)\s*=>/.exec(code)?.[1] ?? code.slice(code.indexOf("(") + 1);
+  const positions = new Set<number>();
+  for (const [at, name] of listParameters(source).entries()) {
+    if (isSecretName(name)) positions.add(at);
+  }
+  return positions;
+}
+
+/** Returns the names of a function's parameters. A destructured parameter has a blank name. */
+function listParameters(source: string): string[] {
+  const code = source.replace(COMMENT_OR_STRING, "");
+  const list = BARE_ARROW_PARAMETER.exec(code)?.[1] ?? code.slice(code.indexOf("(") + 1);
   let depth = 0;
   let outermost = "";
   for (const character of list) {
@@ -46,5 +60,5 @@ export function findSecretParameters(source: string): Set<number> {
     else if (depth === 0) outermost += character;
     if (depth < 0) break;
   }
-  return new Set(outermost.split(",").flatMap((each, at) => (isSecretName(each.replace(/=.*/s, "")) ? [at] : [])));
+  return outermost.split(",").map((each) => each.replace(/=.*/s, ""));
 }

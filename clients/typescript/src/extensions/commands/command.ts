@@ -81,17 +81,16 @@ async function supervise(
   const exited = await until(() => child.exitCode !== null || child.signalCode !== null);
   await stopGroup(attempt, Number(child.pid));
   // A process that has left the group can keep the pipes open.
-  if (!exited || !(await until(() => !child.stdout?.readable && !child.stderr?.readable))) {
+  const isDrained = exited && (await until(() => !child.stdout?.readable && !child.stderr?.readable));
+  if (!isDrained) {
     for (const stream of child.stdio) stream?.destroy();
     attempt.throwIfEnded();
   }
   const [stdout = "", stderr = ""] = (await Promise.all(chunks)).map((each) => Buffer.concat(each ?? []).toString());
   const result: CommandResult = { status: child.exitCode, signal: child.signalCode, stdout, stderr };
   if (!check || result.status === 0) return result;
-  throw Object.assign(
-    new Error(`${JSON.stringify(program)} ended with ${result.signal ?? `status ${result.status}`}`),
-    result,
-  );
+  const ending = result.signal ?? `status ${result.status}`;
+  throw Object.assign(new Error(`${JSON.stringify(program)} ended with ${ending}`), result);
 }
 
 /** Sends SIGTERM and then SIGKILL to what is left of a process group, and waits until it is gone. */
@@ -104,9 +103,12 @@ async function stopGroup(attempt: Attempt, group: number): Promise<void> {
     }
   };
   let killAt = Number.POSITIVE_INFINITY;
-  for (let left = send("SIGTERM"); left && now() < killAt + KILLED_MS; left = send(now() < killAt ? 0 : "SIGKILL")) {
+  let isAlive = send("SIGTERM");
+  while (isAlive && now() < killAt + KILLED_MS) {
     const ownMs = attempt.lost ? 0 : Math.min(OWN_GRACE_MS, attempt.session.remainingMs());
-    killAt = Math.min(killAt, now() + SIGTERM_SHARE * (attempt.interrupted ? attempt.remainingMs() : ownMs));
+    const graceMs = attempt.interrupted ? attempt.remainingMs() : ownMs;
+    killAt = Math.min(killAt, now() + SIGTERM_SHARE * graceMs);
     await sleep(POLL_MS);
+    isAlive = send(now() < killAt ? 0 : "SIGKILL"); // Signal 0 only checks that the group exists.
   }
 }

@@ -10,16 +10,25 @@ const DEPTH_MAX = 4;
 /** The properties that count in a nested instance, which may as well be a customer as a connection. */
 const NAMES = /^(_?id|uuid|name|email)$|(Id|_id)$/;
 
+/** As milliseconds since 1970, these are the years 2017 to 2096. */
+const mayBeTimestamp = (number: number): boolean => number > 1.5e12 && number < 4e12;
+
 /** Returns the names, numbers and IDs in `data`. Omits clocks, and the changing state of clients and fakes. */
 export function plainValues(data: unknown, depth = DEPTH_MAX): unknown {
-  if (typeof data === "number") return Number.isInteger(data) && !(data > 1.5e12 && data < 4e12) ? data : undefined;
+  if (typeof data === "number") return Number.isInteger(data) && !mayBeTimestamp(data) ? data : undefined;
   if (typeof data === "string" || typeof data === "bigint" || typeof data === "boolean") return data;
   if (!depth || typeof data !== "object" || data === null || ArrayBuffer.isView(data)) return undefined;
   if (isRun(data)) return undefined; // Its ID is new in every attempt.
   const isData = isPlainObject(data) || Array.isArray(data);
+  const isNested = depth !== DEPTH_MAX;
+  const counts = (name: string, value: unknown): boolean => {
+    if (name.startsWith("_") && name !== "_id") return false;
+    if (isData) return true;
+    if (Array.isArray(value)) return false;
+    return !isNested || NAMES.test(name);
+  };
   const found = Object.entries(data)
-    .filter(([name]) => name === "_id" || !name.startsWith("_"))
-    .filter(([name, each]) => isData || (!Array.isArray(each) && (depth === DEPTH_MAX || NAMES.test(name))))
+    .filter(([name, each]) => counts(name, each))
     .map(([name, each]) => [name, plainValues(each, depth - 1)])
     .filter(([, each]) => each !== undefined);
   return found.length ? Object.fromEntries(found) : undefined;

@@ -36,7 +36,8 @@ export function awaitUsage({ account, context }: MeteredRun, key: string, settle
   };
   if (!waiting.has(account)) account.finished.addEventListener("abort", giveUp);
   counted.delete(key);
-  waiting.set(account, own.set(key, settle));
+  own.set(key, settle);
+  waiting.set(account, own);
   if (account.finished.aborted) giveUp();
 }
 
@@ -44,9 +45,18 @@ export function awaitUsage({ account, context }: MeteredRun, key: string, settle
 export function countFinished(key: string, reader: ResponseReader, charge?: (isKnown: boolean) => boolean): void {
   const usage = fields(reader.answer?.usage);
   // A cancelled response may get its usage later.
-  if (!reader.complete || !(usage.input_tokens || usage.total_tokens || reader.reported) || counted.get(key)) return;
-  const own = [...waiting.values()].find((each) => each.has(key));
-  own?.get(key)?.(reader);
-  const isBackground = counted.has(key) || reader.backgroundId !== undefined;
-  if (own?.delete(key) || (isBackground && charge?.(counted.has(key)))) remember(counted, key, true);
+  const hasUsage = usage.input_tokens || usage.total_tokens || reader.reported;
+  if (!reader.complete || !hasUsage || counted.get(key)) return;
+  const reservations = [...waiting.values()].find((each) => each.has(key));
+  if (reservations) {
+    reservations.get(key)?.(reader);
+    reservations.delete(key);
+    remember(counted, key, true);
+    return;
+  }
+  const isKnown = counted.has(key);
+  const isBackground = isKnown || reader.backgroundId !== undefined;
+  if (!isBackground) return;
+  const isCharged = charge?.(isKnown);
+  if (isCharged) remember(counted, key, true);
 }

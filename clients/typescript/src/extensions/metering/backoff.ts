@@ -25,8 +25,10 @@ export class Try {
   readonly #limit: string;
   readonly #model: Model;
   readonly #request: string;
+  /** The numbers of answers that the model had given, and the run had got, when this try started. */
   readonly #modelAnswers: number;
   readonly #runAnswers: number;
+  /** The backoffs that this try probes, often none. Undefined if it is withheld or has ended. */
   #probed: Backoff[] | undefined;
 
   constructor({ context, account }: MeteredRun, url: string, model: string, content: string | Buffer) {
@@ -44,7 +46,8 @@ export class Try {
   }
 
   async isAdmitted(): Promise<boolean> {
-    if (!this.#probed || !this.#model.followsReplicas(this.#request)) return this.#probed !== undefined;
+    if (!this.#probed) return false;
+    if (!this.#model.followsReplicas(this.#request)) return true;
     const { connection, signal } = this.#context;
     try {
       await acquireLimit(connection, this.#limit, { wait: 0, signal });
@@ -82,7 +85,9 @@ export class Try {
 
   /** Takes an abort for a timeout, unless the run was stopped or has got its answer from another request. */
   cancel(): void {
-    if ((this.#context.cause ?? "timeout") !== "timeout") this.skip();
+    const { cause } = this.#context;
+    const isStopped = cause !== undefined && cause !== "timeout";
+    if (isStopped) this.skip();
     // An SDK also aborts at its own timeout, so `patient` must learn of the failure in either case.
     else this.fail({ needsPause: this.#requests.answers === this.#runAnswers });
   }
@@ -90,7 +95,8 @@ export class Try {
   fail({ needsPause }: { needsPause: boolean }): void {
     if (!this.#probed) return;
     const { connection, message, log } = this.#context;
-    this.#requests.failed.set(this.#request, this.#model.noteFailure(this.#request, message.runId));
+    const isAtFault = this.#model.noteFailure(this.#request, message.runId);
+    this.#requests.failed.set(this.#request, isAtFault);
     if (!needsPause) {
       this.skip();
       return;

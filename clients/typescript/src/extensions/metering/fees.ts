@@ -48,36 +48,34 @@ export function unpricedInRequest(path: string, body: Fields): string[] {
   const plugins = entries(body.plugins).filter((plugin) => plugin.enabled !== false);
   const isChat = path.endsWith("/completions");
   const searches = isChat && !body.web_search_options && String(body.model).includes("-search");
-  return [
-    ...PAID_OPTIONS.filter((key) => body[key]).map((key) => `the option ${key}`),
-    ...plugins.map((plugin) => `the plugin ${plugin.id}`),
-    ...(searches ? [`the search of model ${body.model}`] : []),
-    ...unpricedTools(body.tools, !isChat),
-  ];
+  const names = PAID_OPTIONS.filter((key) => body[key]).map((key) => `the option ${key}`);
+  for (const plugin of plugins) names.push(`the plugin ${plugin.id}`);
+  if (searches) names.push(`the search of model ${body.model}`);
+  return [...names, ...unpricedTools(body.tools, !isChat)];
 }
 
 /** Returns the tools and counters that a response has used, and that nothing prices. */
 export function unpricedInResponse(answer: Fields): string[] {
-  const called = entries(answer.output).flatMap((item) =>
-    String(item.type).endsWith("_call") ? { ...item, type: String(item.type).replace(/_call$/, "") } : [],
-  );
+  const calls = entries(answer.output).filter((item) => String(item.type).endsWith("_call"));
+  const called = calls.map((item) => ({ ...item, type: String(item.type).replace(/_call$/, "") }));
   const image = fields(fields(answer.tool_usage).image_gen);
   const lacksUsage = called.some(({ type }) => type === "image_generation") && !image.output_tokens;
-  return [
-    ...unpricedTools(called, true),
-    ...(lacksUsage ? ["the tool image_generation"] : []),
-    ...["usage", "tool_usage"].flatMap((key) => unpricedCounters(answer[key], key, DEPTH_MAX)),
-  ];
+  const tools = unpricedTools(called, true);
+  if (lacksUsage) tools.push("the tool image_generation");
+  const counters = ["usage", "tool_usage"].flatMap((key) => unpricedCounters(answer[key], key, DEPTH_MAX));
+  return [...tools, ...counters];
 }
 
 function unpricedTools(tools: unknown, reportsUse: boolean): string[] {
   const isKnown = (name: string) => FREE_TOOL.test(name) || (reportsUse && PRICED_TOOL.test(name));
-  return hostedTools(tools).flatMap((name) => (isKnown(name) ? [] : `the tool ${name}`));
+  const unknown = hostedTools(tools).filter((name) => !isKnown(name));
+  return unknown.map((name) => `the tool ${name}`);
 }
 
 function unpricedCounters(value: unknown, path: string, depth: number): string[] {
   if (typeof value === "number") return value ? [`the counter ${path}`] : [];
-  return Object.entries(depth ? fields(value) : {}).flatMap(([key, each]) => {
+  if (!depth) return [];
+  return Object.entries(fields(value)).flatMap(([key, each]) => {
     if (KNOWN_COUNTERS.some((known) => known.test(key))) return [];
     return unpricedCounters(each, Array.isArray(value) ? path : `${path}.${key}`, depth - 1);
   });

@@ -200,6 +200,7 @@ export function meteredFetch(options: MeteredFetchOptions = {}): typeof fetch {
       else thisTry.fail({ needsPause: classifyError(error) !== "notDone" });
     };
 
+    // The signature covers the body, so that must not change.
     const isSigned = headers.get("authorization")?.startsWith("AWS4-");
     const bodyWithUsage = isSigned || rejectsStreamOptions.has(endpoint) ? undefined : request.bodyWithUsage;
     if (bodyWithUsage) headers.delete("content-length");
@@ -207,13 +208,9 @@ export function meteredFetch(options: MeteredFetchOptions = {}): typeof fetch {
     try {
       response = await send(input, { ...init, headers: [...headers], body: bodyWithUsage ?? content });
     } catch (error) {
-      account.release(
-        reserved,
-        classifyError(error) === "notDone" ? nothingOf(reserved) : {},
-        {},
-        entry,
-        causeOf(error, context.signal.aborted ? "unsettled" : "timeout"), // SDKs abort a request at their timeout
-      );
+      const known = classifyError(error) === "notDone" ? nothingOf(reserved) : {};
+      const ifAborted = context.signal.aborted ? "unsettled" : "timeout"; // SDKs abort a request at their timeout
+      account.release(reserved, known, {}, entry, causeOf(error, ifAborted));
       noteError(error);
       end(error);
       throw error;
@@ -227,9 +224,7 @@ export function meteredFetch(options: MeteredFetchOptions = {}): typeof fetch {
       };
       reader.onBackground = (id) => awaitUsage(run, `${url.host} ${id}`, settle);
       return observe(response, reader, (ended, thrown) => {
-        const isCut = ended && !(reader.complete || reader.ended);
-        const error =
-          thrown ?? (reader.failed ? "the response is an error" : isCut ? "the response was cut off" : undefined);
+        const error = thrown ?? describeFailedBody(reader, ended);
         // An SDK aborts a stream that its caller stops reading.
         if (error === undefined || fields(thrown).name === "AbortError") thisTry.succeed();
         else noteError(error);
@@ -269,11 +264,18 @@ export function meteredFetch(options: MeteredFetchOptions = {}): typeof fetch {
   return options.record ? withRecording(metered) : metered;
 }
 
+function describeFailedBody(reader: ResponseReader, hasBodyEnded: boolean): string | undefined {
+  if (reader.failed) return "the response is an error";
+  if (hasBodyEnded && !reader.complete && !reader.ended) return "the response was cut off";
+  return undefined;
+}
+
 /** Returns the code of `CostCause` for a request that ended without its usage. */
 function causeOf(error: unknown, ifAborted = "unsettled"): string {
   if (error === undefined) return "no_usage";
   const names = `${fields(error).name} ${fields(fields(error).cause).name}`;
-  return names.includes("Timeout") ? "timeout" : names.includes("Abort") ? ifAborted : "connection";
+  if (names.includes("Timeout")) return "timeout";
+  return names.includes("Abort") ? ifAborted : "connection";
 }
 
 /** Reports a request as a call. Directly inside a loop's turn, it is that turn, which ends when the SDK stops trying. */

@@ -45,8 +45,9 @@ export class Meter {
       const problem = `the usage of a response cannot be read, so its reservation counts: ${fields(error).message}`;
       this.warnOnce(run, problem);
     }
+    const isReportedFree = reported === 0 && Boolean(cost.tokens);
     // The reported charge also counts if the usage is unreadable or filled with zeros.
-    if (reported || (cost.tokens && reported === 0)) cost.micros = Math.max(cost.micros ?? 0, roundUp(reported ?? 0));
+    if (reported || isReportedFree) cost.micros = Math.max(cost.micros ?? 0, roundUp(reported ?? 0));
     if (reported === undefined && run.account.capsDollars) {
       for (const name of unpriced) this.warnOnce(run, unpricedWarning(name));
     }
@@ -59,18 +60,25 @@ export class Meter {
     const calls = readUsage(answer, imageModelOf(answer) ?? request?.imageModel);
     const model = request?.model ?? String(answer.model);
     const tokens = calls.reduce((sum, call) => sum + call.input + call.output + call.unexplained, 0);
+    // One call without a price makes the sum NaN.
     const micros = calls.reduce((sum, call) => sum + (costOf(call, model, pricing, unpriced) ?? Number.NaN), 0);
     unpriced.push(...unpricedInResponse(answer));
     if (request && !isPlain(request.tier) && !calls[0]?.context.service_tier) {
       unpriced.push(`service_tier ${JSON.stringify(request.tier)}`);
     }
     if (Number.isNaN(micros)) unpriced.push(`the model ${model}`);
-    for (const each of complete ? [answer, ...entries(answer.output)] : []) {
-      if (typeof each.id !== "string" || each.id.length > ID_MAX) continue;
-      remember(this.sizes, each.id, (each !== answer && calls[0]?.output) || tokens);
+    if (complete) {
+      this.#rememberSize(answer.id, tokens);
+      const itemTokens = calls[0]?.output || tokens;
+      for (const item of entries(answer.output)) this.#rememberSize(item.id, itemTokens);
     }
     // Some servers fill in zeros for a usage that they do not know.
-    return tokens ? { micros: Number.isNaN(micros) ? undefined : roundUp(micros), tokens } : {};
+    if (!tokens) return {};
+    return { micros: Number.isNaN(micros) ? undefined : roundUp(micros), tokens };
+  }
+
+  #rememberSize(id: unknown, tokens: number): void {
+    if (typeof id === "string" && id.length <= ID_MAX) remember(this.sizes, id, tokens);
   }
 
   #learn(run: MeteredRun, request: ModelRequest, pricing: Pricing, counted: number): void {

@@ -81,11 +81,15 @@ export function checkModels(models: unknown, seller = "openai"): Map<string, str
 export function highestCost(request: ModelRequest, pricing: Pricing): number | undefined {
   const { input, output } = request;
   const { price } = pricing;
-  if (price) return input * Math.max(...Object.values({ ...price, output: 0 })) + output * price.output;
+  if (price) {
+    const inputRate = Math.max(price.input, price.cacheRead, price.cacheWrite, price.cacheWrite1h);
+    return input * inputRate + output * price.output;
+  }
   const listing = lookUp(request.model, pricing);
   if (!listing) return undefined;
   // An account's settings can choose any service tier, and a discount may end before the response arrives.
-  const contexts = [{}, ...(listing.calculate({})?.model.price_variants ?? []).map((variant) => variant.when)];
+  const variants = listing.calculate({})?.model.price_variants ?? [];
+  const contexts = [{}, ...variants.map((variant) => variant.when)];
   const times = [new Date(), new Date(Date.now() + 3_600_000)];
   const lists = contexts.flatMap((each) => times.map((time) => listing.calculate({}, each, time)?.model_price ?? {}));
   return Math.max(...lists.map((prices) => dearest(prices, input, output)));
@@ -93,7 +97,7 @@ export function highestCost(request: ModelRequest, pricing: Pricing): number | u
 
 /** Returns the cost of a call, or undefined if it has no price. Adds what that cost leaves out to `unpriced`. */
 export function costOf(usage: Usage, requested: string, pricing: Pricing, unpriced: string[] = []): number | undefined {
-  const { input, helper, context } = usage;
+  const { helper, context } = usage;
   const fallback = helper === "image" ? IMAGE_MODEL : requested;
   const own = lookUp(usage.model, pricing);
   const listing = own ?? lookUp(fallback, pricing);
@@ -109,15 +113,23 @@ export function costOf(usage: Usage, requested: string, pricing: Pricing, unpric
     const isListed = variants.some(({ when }) => when[key] === value) || (key === "inference_geo" && isUs);
     if (!isListed && !isPlain(value)) unpriced.push(`${key} ${JSON.stringify(value)}`);
   }
+  const fees = feesOf(usage, listed?.model_price ?? {}, unpriced);
+  const factor = isUs ? US_FACTOR : 1;
+  if (price) return givenCost(usage, price) * factor + fees;
+  if (listing) return listedCost(usage, listing) * factor + fees;
+  return undefined;
+}
+
+/** Returns the fees of a call's searches. Adds the tools whose fee is not listed to `unpriced`. */
+function feesOf(usage: Usage, prices: Library.ModelPrice, unpriced: string[]): number {
   let fees = 0;
   for (const [unit, tool] of Object.entries(FEES)) {
     const uses = usage.units[unit] ?? 0;
-    const fee = listed?.model_price[`${unit}_kcount`];
+    const fee = prices[`${unit}_kcount`];
     if (uses && fee === undefined) unpriced.push(`the tool ${tool}`);
-    fees += 1_000 * uses * rate(fee, input);
+    fees += 1_000 * uses * rate(fee, usage.input);
   }
-  const tokens = price ? givenCost(usage, price) : listing && listedCost(usage, listing);
-  return tokens === undefined ? undefined : tokens * (isUs ? US_FACTOR : 1) + fees;
+  return fees;
 }
 
 function givenCost(usage: Usage, price: Required<Price>): number {
@@ -150,9 +162,9 @@ function listedCost(usage: Usage, listing: NonNullable<ReturnType<typeof find>>)
 
 /** A tier for long prompts applies to all tokens of a request. */
 function rate(price: Library.ModelPrice[string], input: number): number {
-  return typeof price === "object"
-    ? (price.tiers.findLast((tier) => input > tier.start)?.price ?? price.base)
-    : (price ?? 0);
+  if (typeof price !== "object") return price ?? 0;
+  const tier = price.tiers.findLast((each) => input > each.start);
+  return tier?.price ?? price.base;
 }
 
 /** Returns the price of a long-lived cache write if a model lists only the short-lived one, and otherwise 0. */
@@ -175,7 +187,10 @@ function lookUp(model: string | undefined, { seller, models }: Pricing) {
   const base = model.replace(VARIANT, "");
   const mapped = models?.get(model) ?? models?.get(base);
   if (mapped) return findMapped(mapped, seller);
-  return find(model, seller) ?? (base === model || model.includes(":free") ? undefined : find(base, seller));
+  const exact = find(model, seller);
+  if (exact) return exact;
+  const isPaidVariant = base !== model && !model.includes(":free");
+  return isPaidVariant ? find(base, seller) : undefined;
 }
 
 /** A mapping may name a model as its maker does, and not as its reseller does. */
@@ -191,7 +206,11 @@ function find(model: string, seller: string) {
   const bare = model.slice(model.lastIndexOf("/") + 1);
   // The SDKs of OpenAI and Anthropic are also used for other models. OpenAI's embeddings match no provider's pattern.
   const providers = provider && !["openai", "anthropic"].includes(provider) ? [provider] : [undefined, "openai"];
-  for (const [providerId, name] of providers.flatMap((id) => [[id, model] as const, [id, bare] as const])) {
+  const candidates = providers.flatMap((providerId) => [
+    { providerId, name: model },
+    { providerId, name: bare },
+  ]);
+  for (const { providerId, name } of candidates) {
     const calculate = (counts: Library.Usage, priceContext?: Library.PriceContext, timestamp?: Date) => {
       try {
         return calcPrice(counts, name, { providerId, priceContext, timestamp });

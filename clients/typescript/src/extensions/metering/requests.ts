@@ -51,7 +51,8 @@ export interface ModelRequest {
 export function kindOf(method: string, path: string): "free" | "model" | "foreign" | "unknown" {
   if (method.toUpperCase() !== "POST" || FREE_PATH.test(path)) return "free";
   if (FOREIGN_PATH.test(path)) return "foreign";
-  return MODEL_PATH.test(path) ? "model" : STORAGE_PATH.test(path) ? "free" : "unknown";
+  if (MODEL_PATH.test(path)) return "model";
+  return STORAGE_PATH.test(path) ? "free" : "unknown";
 }
 
 /** Returns the ID of the stored response that a request fetches or cancels. */
@@ -75,16 +76,56 @@ export function readRequest(
   const hosted = hostedTools(body.tools);
   const unpriced = unpricedInRequest(path, body);
   const named = { model, hosted, unpriced, tier: String(body.service_tier ?? ""), imageModel: imageModelOf(body) };
-  let size = Buffer.byteLength(content);
+  const { size, images, stored, unseen } = measureInput(body, Buffer.byteLength(content), assumed, sizes);
+  const isMini = (models?.get(model) ?? model).includes("gpt-4o-mini");
+  let input = size + stored + unseen + images * (isMini ? MINI_IMAGE_TOKENS : IMAGE_TOKENS);
+  const typical = Math.floor(size / 4) + stored + images * TYPICAL_IMAGE_TOKENS;
+  if (path.endsWith("/embeddings")) return { ...named, input, output: 0, typical, choices: 0 };
+
+  input += TEMPLATE_TOKENS + (body.tools || body.functions ? TOOLS_TOKENS : 0);
+  const prompts = countPrompts(body.prompt);
+  const generated = Math.min((largest(body.n, body.best_of) || 1) * prompts, NUMBER_MAX);
+  const stated = largest(body.max_completion_tokens, body.max_output_tokens, body.max_tokens);
+  // Rejected tokens of a predicted output are billed as output.
+  const predicted = Buffer.byteLength(JSON.stringify(body.prediction) ?? "");
+  const output = generated * ((stated || assumed.output) + predicted);
+  const options = fields(body.stream_options);
+  const lacksUsage = path.endsWith("/completions") && body.stream === true && !options.include_usage;
+  const bodyWithUsage = lacksUsage
+    ? JSON.stringify({ ...body, stream_options: { ...options, include_usage: true } })
+    : undefined;
+  const choices = (largest(body.n) || 1) * prompts;
+  return { ...named, input, output, typical: typical + generated * stated, choices, bodyWithUsage };
+}
+
+interface Input {
+  /** The bytes of the request, without its images and files. */
+  size: number;
+  images: number;
+  /** The model tokens of the earlier responses that it refers to, as far as they are known. */
+  stored: number;
+  /** The assumed model tokens of files, and of other content that only the provider has. */
+  unseen: number;
+}
+
+function measureInput(
+  body: Fields,
+  bytes: number,
+  assumed: { input: number; output: number },
+  sizes: ReadonlyMap<unknown, number>,
+): Input {
+  let size = bytes;
   let images = 0;
   let stored = 0;
   let unseen = hasUnseenContext(body) ? assumed.input : 0;
   const refer = (id: unknown, otherwise: number): void => {
-    stored += sizes.get(id) ?? 0;
-    unseen += sizes.has(id) ? 0 : otherwise;
+    const known = sizes.get(id);
+    if (known === undefined) unseen += otherwise;
+    else stored += known;
   };
   if (body.previous_response_id) refer(body.previous_response_id, assumed.input);
-  for (const pending = [body]; pending.length; ) {
+  const pending = [body];
+  while (pending.length) {
     const part = fields(pending.pop());
     const type = typeof part.type === "string" ? part.type : "";
     const isText = ["text", "content"].includes(fields(part.source).type as string);
@@ -100,25 +141,13 @@ export function readRequest(
       }
     }
   }
-  const isMini = (models?.get(model) ?? model).includes("gpt-4o-mini");
-  let input = size + stored + unseen + images * (isMini ? MINI_IMAGE_TOKENS : IMAGE_TOKENS);
-  const typical = Math.floor(size / 4) + stored + images * TYPICAL_IMAGE_TOKENS;
-  if (path.endsWith("/embeddings")) return { ...named, input, output: 0, typical, choices: 0 };
+  return { size, images, stored, unseen };
+}
 
-  input += TEMPLATE_TOKENS + (body.tools || body.functions ? TOOLS_TOKENS : 0);
+function countPrompts(prompt: unknown): number {
   // A list of numbers is one prompt, given as tokens.
-  const prompts = Array.isArray(body.prompt) && typeof body.prompt[0] !== "number" ? body.prompt.length || 1 : 1;
-  const generated = Math.min((largest(body.n, body.best_of) || 1) * prompts, NUMBER_MAX);
-  const stated = largest(body.max_completion_tokens, body.max_output_tokens, body.max_tokens);
-  // Rejected tokens of a predicted output are billed as output.
-  const output = generated * ((stated || assumed.output) + Buffer.byteLength(JSON.stringify(body.prediction) ?? ""));
-  const options = fields(body.stream_options);
-  const lacksUsage = path.endsWith("/completions") && body.stream === true && !options.include_usage;
-  const bodyWithUsage = lacksUsage
-    ? JSON.stringify({ ...body, stream_options: { ...options, include_usage: true } })
-    : undefined;
-  const choices = (largest(body.n) || 1) * prompts;
-  return { ...named, input, output, typical: typical + generated * stated, choices, bodyWithUsage };
+  if (!Array.isArray(prompt) || typeof prompt[0] === "number") return 1;
+  return Math.max(prompt.length, 1);
 }
 
 /** Returns the model of the tool that generates images, if a request or a response names it. */
@@ -128,7 +157,8 @@ export function imageModelOf(body: Fields): string | undefined {
 }
 
 function largest(...values: unknown[]): number {
-  return Math.ceil(Math.min(Math.max(0, ...values.map((value) => Number(value) || 0)), NUMBER_MAX));
+  const numbers = values.map((value) => Number(value) || 0);
+  return Math.ceil(Math.min(Math.max(0, ...numbers), NUMBER_MAX));
 }
 
 function hasUnseenContext(body: Fields): boolean {

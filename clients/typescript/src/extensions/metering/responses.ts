@@ -14,6 +14,13 @@ export function withBody({ status, statusText, headers, url }: Response, body: R
   return Object.defineProperty(response, "url", { value: url });
 }
 
+/** Returns undefined if the text has only white space or a byte order mark. */
+function detectFormat(text: string): "json" | "events" | undefined {
+  const first = /[^\s\xef\xbb\xbf]/.exec(text)?.[0];
+  if (!first) return undefined;
+  return first === "{" ? "json" : "events";
+}
+
 /** Reads bytes as Latin-1, so that a chunk can end anywhere and the caller gets the same bytes. */
 export class ResponseReader {
   /** The latest object with a usage, in the format of a response that is not streamed. */
@@ -35,6 +42,7 @@ export class ResponseReader {
   backgroundId?: string;
   /** Called once, as soon as that ID is known. */
   onBackground?: (id: string) => void;
+  /** The number of choices that have not stated why they finished. */
   #unfinished: number;
   readonly #hidesUsage: boolean;
   /** The first byte shows the format, because not every server sends the right content type. */
@@ -51,14 +59,14 @@ export class ResponseReader {
   feed(chunk: Uint8Array): Uint8Array {
     if (this.#format === "unread") return chunk;
     const added = Buffer.from(chunk).toString("latin1");
-    const first = this.#format ? undefined : /[^\s\xef\xbb\xbf]/.exec(added)?.[0];
-    if (first) this.#format = first === "{" ? "json" : "events";
+    this.#format ??= detectFormat(added);
     if (!this.#format) return chunk;
     this.#text += added;
     let passed = "";
     if (this.#format === "events" && /[\r\n]/.test(added)) {
       const events = this.#text.split(/(?<=\n\n|\r\r|\r\n\r\n)/);
-      this.#text = /(\n\n|\r\r|\r\n\r\n)$/.test(this.#text.slice(-4)) ? "" : (events.pop() ?? "");
+      const isLastEventWhole = /(\n\n|\r\r|\r\n\r\n)$/.test(this.#text.slice(-4));
+      this.#text = isLastEventWhole ? "" : (events.pop() ?? "");
       passed = events.filter((event) => this.#readEvent(event)).join("");
     }
     const bytes = this.#format === "json" ? chunk : Buffer.from(passed, "latin1");
@@ -82,13 +90,15 @@ export class ResponseReader {
   /** Returns whether the caller gets the event. */
   #readEvent(text: string): boolean {
     const lines = text.replace(/^\xef\xbb\xbf/, "").split(/[\r\n]+/);
-    const data = lines.flatMap((line) => (line.startsWith("data:") ? line.slice(5) : [])).join("\n");
+    const dataLines = lines.filter((line) => line.startsWith("data:"));
+    const data = dataLines.map((line) => line.slice("data:".length)).join("\n");
     const event = fields(parse(data));
     this.failed ||= Boolean(event.error) || event.type === "error" || event.type === "response.failed";
     this.closed ||= data.trim() === "[DONE]" || LAST_EVENTS.includes(event.type);
     this.ended ||= this.closed;
     if (data.trim() === "[DONE]") {
-      this.complete = this.final = this.answer !== undefined && (this.complete || !this.failed);
+      this.complete = this.answer !== undefined && (this.complete || !this.failed);
+      this.final = this.complete;
     } else if (event.type === "message_start") {
       this.#take(fields(event.message));
     } else if (event.type === "message_delta" && event.usage) {
@@ -99,20 +109,29 @@ export class ResponseReader {
       this.final = this.complete;
     } else if (event.response) {
       const response = fields(event.response);
-      if (this.#take(response)) this.complete = this.final = !UNFINISHED.includes(response.status);
+      if (this.#take(response)) {
+        this.complete = !UNFINISHED.includes(response.status);
+        this.final = this.complete;
+      }
     } else {
-      // Some servers report a running total in each chunk of a chat.
-      const choices = entries(event.choices);
-      this.#unfinished -= choices.filter((choice) => choice.finish_reason).length;
-      this.ended ||= this.#unfinished <= 0;
-      if (!this.#take(event)) return true;
-      const onlyUsage = !choices.length && !event.error;
-      this.complete = this.#unfinished <= 0 || (onlyUsage && "choices" in event);
-      return !(onlyUsage && this.#hidesUsage);
+      return this.#readChatChunk(event);
     }
     return true;
   }
 
+  /** Returns whether the caller gets the chunk. Some servers report a running total in each one. */
+  #readChatChunk(chunk: Fields): boolean {
+    const choices = entries(chunk.choices);
+    this.#unfinished -= choices.filter((choice) => choice.finish_reason).length;
+    this.ended ||= this.#unfinished <= 0;
+    const hasUsage = this.#take(chunk);
+    if (!hasUsage) return true;
+    const onlyUsage = !choices.length && !chunk.error;
+    this.complete = this.#unfinished <= 0 || (onlyUsage && "choices" in chunk);
+    return !(onlyUsage && this.#hidesUsage);
+  }
+
+  /** Notes the status, the background ID and the usage of an answer. Returns whether it has a usage. */
   #take(answer: Fields): boolean {
     const hasFailedChoice = entries(answer.choices).some((choice) => choice.finish_reason === "error");
     this.status = hasFailedChoice ? "failed" : (answer.status ?? this.status);

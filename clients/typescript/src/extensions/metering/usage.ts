@@ -50,14 +50,18 @@ export function readUsage(answer: Fields, imageModel?: string): Usage[] {
 
 /** Returns the millionths of a dollar that xAI, Perplexity, OpenRouter or another gateway charges. Never throws. */
 export function reportedCost(usage: Fields): number | undefined {
-  const money = (value: unknown, micros = 1e6): number =>
-    ["number", "string"].includes(typeof value) && Number(value) > 0 ? Math.min(Number(value) * micros, AMOUNT_MAX) : 0;
+  const money = (value: unknown, microsPerUnit = 1e6): number => {
+    if (typeof value !== "number" && typeof value !== "string") return 0;
+    return Number(value) > 0 ? Math.min(Number(value) * microsPerUnit, AMOUNT_MAX) : 0;
+  };
   const cost = money(usage.cost_in_usd_ticks, 1e-4) || money(fields(usage.cost).total_cost ?? usage.cost);
   // Other gateways report 0 for a model that they have no price for.
-  if (usage.is_byok === false) return cost || (usage.cost === 0 ? 0 : undefined);
+  if (usage.is_byok === false) return cost > 0 || usage.cost === 0 ? cost : undefined;
   // With the caller's own key, OpenRouter's cost is only its fee. Otherwise it includes the upstream cost.
   const upstream = money(fields(usage.cost_details).upstream_inference_cost);
-  return cost + (usage.is_byok || upstream > cost ? upstream : 0) || undefined;
+  const isOnlyFee = usage.is_byok || upstream > cost;
+  const total = isOnlyFee ? cost + upstream : cost;
+  return total > 0 ? total : undefined;
 }
 
 function readImageCall(usage: Fields, model?: string): Usage {
@@ -87,16 +91,8 @@ function readCall(usage: Fields, answer: Fields): Usage {
   const total = count(usage.total_tokens);
   const cached = cacheRead + cacheWrite;
   const reasoning = count(outputs.reasoning_tokens);
-  let missing = total - input - output;
-  if (reasoning > output || reasoning === missing || (reasoning < missing && missing !== cached)) output += reasoning;
-  missing = total - input - output;
-  if (missing > 0 && [cached, cacheWrite].includes(missing) && cached <= input + missing) input += missing;
-  else if (cached > input) input += cached;
-  const context: Record<string, string> = {};
-  const tier = usage.service_tier ?? answer.service_tier;
-  if (typeof tier === "string") context[tier === "batch" ? "processing" : "service_tier"] = tier;
-  if (typeof usage.speed === "string") context.speed = usage.speed;
-  if (typeof usage.inference_geo === "string") context.inference_geo = usage.inference_geo;
+  if (isReasoningBeside({ input, output, total, cached }, reasoning)) output += reasoning;
+  input += countCacheBeside({ input, output, total, cached }, cacheWrite);
   return {
     model: typeof answer.model === "string" ? answer.model : undefined,
     helper: usage.type === "advisor_message" ? "advisor" : undefined,
@@ -107,8 +103,36 @@ function readCall(usage: Fields, answer: Fields): Usage {
     longWrite: Math.min(count(hour) + count(half) + count(ttl), cacheWrite),
     unexplained: Math.max(total - input - output, 0),
     units: { input_audio_tokens: count(inputs.audio_tokens), output_audio_tokens: count(outputs.audio_tokens) },
-    context,
+    context: readContext(usage, answer),
   };
+}
+
+type Counts = Record<"input" | "output" | "total" | "cached", number>;
+
+/** Returns whether the output count leaves the reasoning out. */
+function isReasoningBeside({ input, output, total, cached }: Counts, reasoning: number): boolean {
+  const missing = total - input - output;
+  if (reasoning > output || reasoning === missing) return true;
+  const isExplainedByCache = missing === cached;
+  return reasoning < missing && !isExplainedByCache;
+}
+
+/** Returns the cached tokens that the input count leaves out. */
+function countCacheBeside({ input, output, total, cached }: Counts, cacheWrite: number): number {
+  const missing = total - input - output;
+  const isExplainedByCache = missing > 0 && [cached, cacheWrite].includes(missing);
+  if (isExplainedByCache && cached <= input + missing) return missing;
+  return cached > input ? cached : 0;
+}
+
+function readContext(usage: Fields, answer: Fields): Usage["context"] {
+  const context: Record<string, string> = {};
+  const tier = usage.service_tier ?? answer.service_tier;
+  if (tier === "batch") context.processing = tier;
+  else if (typeof tier === "string") context.service_tier = tier;
+  if (typeof usage.speed === "string") context.speed = usage.speed;
+  if (typeof usage.inference_geo === "string") context.inference_geo = usage.inference_geo;
+  return context;
 }
 
 function count(value: unknown): number {

@@ -22,7 +22,8 @@ export function watchWebSockets(): void {
 }
 
 export function warnAboutWebSockets({ account, context }: MeteredRun, apis: Iterable<string> = shared): void {
-  for (const api of account.capsDollars ? apis : []) {
+  if (!account.capsDollars) return;
+  for (const api of apis) {
     warnOnce(context.log, `WebSocket ${api}`, unpricedWarning(`the WebSocket to ${api}`));
   }
 }

@@ -69,7 +69,8 @@ export function patient<A extends unknown[], R>(
     try {
       return await handler(...args);
     } catch (cause) {
-      throw cause instanceof NotNow ? cause : (defer(cause, limit) ?? cause);
+      if (cause instanceof NotNow) throw cause;
+      throw defer(cause, limit) ?? cause;
     }
   };
 }
@@ -81,13 +82,15 @@ function defer(cause: unknown, limit: string | null | undefined): NotNow | undef
   if (known && !known.failed) return deferral;
   const account = currentMeteredRun()?.account;
   const failed = [...(account?.requests.failed.values() ?? [])];
-  if (failed.includes(true)) return undefined;
+  const isRequestAtFault = failed.includes(true);
+  if (isRequestAtFault) return undefined;
   // If each try may be billed, only the backoff of a metered `fetch` makes it safe to keep trying.
   if (!failed.length && account?.hasPaidForFailure) return undefined;
   if (deferral) return asOutage(deferral);
   const errors: unknown[] = cause instanceof AggregateError ? cause.errors : [cause];
   const reasons = errors.map((each) => deferralOf(each)?.reason ?? describeUnanswered(each, failed.length > 0));
-  return reasons[0] && reasons.every(Boolean) ? asOutage(new NotNow({ reason: reasons[0], cause })) : undefined;
+  if (!reasons.length || !reasons.every(Boolean)) return undefined;
+  return asOutage(new NotNow({ reason: reasons[0], cause }));
 }
 
 /** Describes a withheld request, a timeout, a failed connection or a gateway's error. */
@@ -133,10 +136,7 @@ function classify(error: unknown, depth: number): Deferral | undefined {
   const chain = [];
   for (const each of causesOf(error)) {
     if (isOfTenure(each)) break;
-    if (each instanceof AggregateError) {
-      const all = each.errors.map((inner) => (depth ? classify(inner, depth - 1) : undefined));
-      return all.includes(undefined) ? undefined : all.sort((a, b) => (b?.afterMs ?? 0) - (a?.afterMs ?? 0))[0];
-    }
+    if (each instanceof AggregateError) return classifyAll(each.errors, depth);
     chain.push(readError(each));
   }
   const overload = chain.find((each) => each.isOverload) ?? chain.find((each) => each.isModelFailure);
@@ -160,6 +160,15 @@ function classify(error: unknown, depth: number): Deferral | undefined {
   };
 }
 
+/** Returns the longest deferral, if each of the errors means one. */
+function classifyAll(errors: unknown[], depth: number): Deferral | undefined {
+  if (!depth) return undefined;
+  const all = errors.map((each) => classify(each, depth - 1));
+  if (all.includes(undefined)) return undefined;
+  const [longest] = all.sort((a, b) => (b?.afterMs ?? 0) - (a?.afterMs ?? 0));
+  return longest;
+}
+
 /** Reads an error of the OpenAI, Anthropic or AI SDK, one that has a `response`, or a response itself. */
 function readError(error: object) {
   const own = fields(error);
@@ -167,32 +176,43 @@ function readError(error: object) {
   const status = [own.status, own.statusCode, response.status, response.statusCode].find(
     (each): each is number => typeof each === "number" && each >= 400 && each < 600,
   );
-  const given = fields(own.headers ?? own.responseHeaders ?? response.headers);
-  const pairs: [string, unknown][] = typeof given.entries === "function" ? [...given.entries()] : Object.entries(given);
-  const headers = new Map(pairs.map(([name, value]) => [name.toLowerCase(), String(value).trim()]));
+  const headers = readHeaders(own.headers ?? own.responseHeaders ?? response.headers);
   const raw = own.responseBody ?? own.error ?? response.data ?? (error instanceof Error ? undefined : error);
   const body = typeof raw === "string" ? (parse(raw) ?? raw) : raw;
   const shown = typeof body === "string" ? body : JSON.stringify(fields(body).error ?? body);
   const text = (shown ?? String(own.message)).slice(0, TEXT_MAX);
-  const codes = [...codesIn(body, 4), ...(status ? codesIn({ code: own.code, type: own.type }, 1) : [])];
+  const codes = codesIn(body, 4);
+  if (status) codes.push(...codesIn({ code: own.code, type: own.type }, 1));
   const address = String(own.url ?? fields(own.request).url ?? response.url);
-  let sdk = "";
-  for (let kind = Object.getPrototypeOf(error); kind && !sdk; kind = Object.getPrototypeOf(kind)) {
-    if (["OpenAIError", "AnthropicError"].includes(kind.constructor.name)) sdk = kind.constructor.name;
-  }
+  const sdk = findSdkClass(error);
   const isOverload = [String(status), ...codes].some((code) => OVERLOAD_CODE.test(code));
   const forbidden = status === 402 || status === 413 || headers.get("x-should-retry") === "false";
   const isPermanent = forbidden || codes.some((code) => PERMANENT_CODE.test(code)) || PERMANENT_MESSAGE.test(text);
   const url = URL.canParse(address) ? new URL(address) : undefined;
   const servesModels = sdk !== "" || MODEL_PATH.test(url?.pathname ?? "");
   const isOfModel = servesModels || own.name === "AI_APICallError";
-  const isModelFailure =
-    isOfModel && (status ? isOwnError(status, headers) : codes.some((code) => SERVER_CODE.test(code)));
-  const signs = [own.name, error.constructor?.name, own.code, own.name === "TypeError" && own.message];
+  const isServerError = status ? isOwnError(status, headers) : codes.some((code) => SERVER_CODE.test(code));
+  const isModelFailure = isOfModel && isServerError;
+  const signs = [own.name, error.constructor?.name, own.code];
+  if (own.name === "TypeError") signs.push(own.message); // Only the message tells a failed `fetch` from a bug.
   const isUnanswered = status
     ? status >= 500 || status === 408 || status === 499
     : signs.some((each) => UNANSWERED.test(String(each)));
   return { status, headers, text, url, sdk, isOverload, isPermanent, servesModels, isModelFailure, isUnanswered };
+}
+
+function readHeaders(headers: unknown): Map<string, string> {
+  const given = fields(headers);
+  const pairs: [string, unknown][] = typeof given.entries === "function" ? [...given.entries()] : Object.entries(given);
+  return new Map(pairs.map(([name, value]) => [name.toLowerCase(), String(value).trim()]));
+}
+
+/** Returns the name of the SDK's base class that an error extends, or "". */
+function findSdkClass(error: object): string {
+  for (let kind = Object.getPrototypeOf(error); kind; kind = Object.getPrototypeOf(kind)) {
+    if (["OpenAIError", "AnthropicError"].includes(kind.constructor.name)) return kind.constructor.name;
+  }
+  return "";
 }
 
 function codesIn(body: unknown, depth: number): string[] {
@@ -206,16 +226,18 @@ function codesIn(body: unknown, depth: number): string[] {
 
 function findLimit(limits: readonly string[], host: string, sdk: string, servesModels: boolean): string | undefined {
   const wordsOf = (name: string) => PROVIDERS.find(([pattern]) => pattern.test(name))?.[1];
-  const named = (words: string[]) => (limit: string) =>
-    (limit.toLowerCase().match(/[a-z]+/g) ?? []).some((word) => words.includes(word));
+  const mentions = (limit: string, words: string[]): boolean => {
+    const own = limit.toLowerCase().match(/[a-z]+/g) ?? [];
+    return own.some((word) => words.includes(word));
+  };
+  const domain = host.split(".").slice(-2, -1);
   const selfHosted = servesModels ? ["vllm", "ollama", "litellm", "gpu"] : [];
-  const words = wordsOf(host) ?? [...host.split(".").slice(-2, -1), ...(wordsOf(sdk) ?? []), ...selfHosted];
-  let found = limits.filter(named(words));
+  const words = wordsOf(host) ?? [...domain, ...(wordsOf(sdk) ?? []), ...selfHosted];
+  let found = limits.filter((limit) => mentions(limit, words));
   if (!found.length && (servesModels || wordsOf(host))) {
-    const namesProvider = named(PROVIDERS.flatMap(([, each]) => each));
-    found = limits
-      .filter(named(["model", "models", "llm", "llms", "inference"]))
-      .filter((each) => !namesProvider(each));
+    const generalWords = ["model", "models", "llm", "llms", "inference"];
+    const providerWords = PROVIDERS.flatMap(([, each]) => each);
+    found = limits.filter((limit) => mentions(limit, generalWords) && !mentions(limit, providerWords));
   }
   return found.length === 1 ? found[0] : undefined;
 }

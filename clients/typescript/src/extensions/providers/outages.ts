@@ -90,7 +90,10 @@ export class Model {
   /** Notes that a counted failure may have been billed. Returns the pause to share with other replicas, or 0. */
   noteUnconfirmed(request: string, answersBefore: number, now: number): number {
     const failed = this.#failed.get(request);
-    if (failed && ++failed.unconfirmed >= FAILURES_MAX) failed.backoff ??= new Backoff(now);
+    if (failed) {
+      failed.unconfirmed += 1;
+      if (failed.unconfirmed >= FAILURES_MAX) failed.backoff ??= new Backoff(now);
+    }
     const ownPause = failed?.backoff?.pause(now) ?? 0;
     // A request can time out long after the model has recovered.
     if (this.answers > answersBefore) return 0;

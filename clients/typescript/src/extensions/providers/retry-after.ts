@@ -21,7 +21,11 @@ export function readDelay(status: number | undefined, headers: Map<string, strin
     toDelay(headers.get("retry-after"), now) ??
     toDelay(DELAY_IN_TEXT.exec(text)?.[1], now);
   if (asked !== undefined) return { ms: Math.min(asked, DAY_MS), guessed: false };
-  if (status !== 429) return undefined;
+  return status === 429 ? guessFromResets(headers, text, now) : undefined;
+}
+
+/** Guesses the delay from the reset times of the rate limits that the request has hit. */
+function guessFromResets(headers: Map<string, string>, text: string, now: number): Delay | undefined {
   const resets = [...headers.keys()].filter((name) => name.includes("ratelimit") && name.includes("reset"));
   const remaining = resets.map((name) => headers.get(name.replace("reset", "remaining")));
   let hit = resets.filter((_, index) => remaining[index] === "0");
@@ -39,9 +43,13 @@ function toDelay(text: string | undefined, now: number, unitMs = 1_000): number 
   const number = Number(text);
   if (number < 0 || number === Infinity) return undefined; // some providers send -1 for "unknown"
   if (number <= 1e9) return number * unitMs;
-  if (!text.replace(PART, "")) {
-    return [...text.matchAll(PART)].reduce((sum, part) => sum + Number(part[1]) * (UNITS_MS[part[2] ?? ""] ?? 0), 0);
+  const isDuration = text.replace(PART, "") === "";
+  if (isDuration) {
+    let ms = 0;
+    for (const [, count, unit = ""] of text.matchAll(PART)) ms += Number(count) * (UNITS_MS[unit] ?? 0);
+    return ms;
   }
-  const moment = (number > 1e12 ? number : number * 1_000) || Date.parse(text);
+  const timestampMs = number > 1e12 ? number : number * 1_000;
+  const moment = Number.isNaN(number) ? Date.parse(text) : timestampMs;
   return moment ? Math.max(moment - now, 0) : undefined;
 }

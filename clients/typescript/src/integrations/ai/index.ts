@@ -48,6 +48,7 @@ interface Settings {
  * `constant` the instructions of an agent that was built outside the run.
  */
 type Adapt = (settings: Settings, call?: Settings, constant?: unknown) => Settings;
+type Generate = (settings: Settings) => unknown;
 type AgentClass = new (settings: Settings) => { generate(call: object): unknown; stream(call: object): unknown };
 
 const CONTEXTS = ["experimental_context", "runtimeContext", "toolsContext"];
@@ -65,12 +66,14 @@ export function durable<T extends ((settings: never) => unknown) | (new (setting
   if (typeof target !== "function" || adapted.has(target)) {
     throw wrongValue("the argument of durable", "the SDK's own generateText, streamText or ToolLoopAgent", target);
   }
-  const wrapped = get(target, "prototype", "generate")
-    ? wrapAgent(target as AgentClass, options)
-    : (settings: Settings) =>
-        invoke(options, (adapt) => (target as (settings: Settings) => unknown)(adapt?.(settings) ?? settings));
+  const isAgentClass = get(target, "prototype", "generate");
+  const wrapped = isAgentClass ? wrapAgent(target as AgentClass, options) : wrapFunction(target as Generate, options);
   adapted.add(wrapped);
   return wrapped as unknown as T;
+}
+
+function wrapFunction(generate: Generate, options: DurableOptions): Generate {
+  return (settings) => invoke(options, (adapt) => generate(adapt ? adapt(settings) : settings));
 }
 
 function wrapAgent(Agent: AgentClass, options: DurableOptions): AgentClass {
@@ -95,8 +98,10 @@ function wrapAgent(Agent: AgentClass, options: DurableOptions): AgentClass {
     }
 
     #copy(adapt: Adapt) {
-      const prepareCall = async (call: Settings) =>
-        adapt((await this.#settings.prepareCall?.(call)) ?? call, call, this.#constant);
+      const prepareCall = async (call: Settings) => {
+        const prepared = await this.#settings.prepareCall?.(call);
+        return adapt(prepared ?? call, call, this.#constant);
+      };
       return new Agent({ ...this.#settings, prepareCall });
     }
   };
@@ -140,20 +145,26 @@ function startLoop(run: CurrentRun, { name, key }: DurableOptions, settings: Set
     return new Loop(run, agent, ["key", own], true);
   }
   const data = [...CONTEXTS.map((each) => get(settings, each)), get(call, "options")].map((each) => plainValues(each));
-  const { prompt, messages = typeof prompt === "string" ? [{ role: "user", content: prompt }] : prompt } = settings;
+  return new Loop(run, agent, [digestMessages(settings), data], false);
+}
+
+function digestMessages(settings: Settings): string[] {
+  const { prompt } = settings;
+  const promptMessages: Settings["messages"] =
+    typeof prompt === "string" ? [{ role: "user", content: prompt }] : prompt;
+  const { messages = promptMessages } = settings;
   const replace = (_: string, value: unknown) =>
     isAnyArrayBuffer(value) ? Buffer.from(value).toString("base64") : value;
   const texts = (messages ?? [])
     .filter((each) => each.role === "user" || each.role === "assistant")
     .map(({ role, content }) => JSON.stringify(role === "user" ? content : textOf(content), replace));
   // A repeated message counts once, because the application's memory may have stored it.
-  return new Loop(run, agent, [[...new Set(texts.map(digest))], data], false);
+  return [...new Set(texts.map(digest))];
 }
 
 function textOf(content: ModelMessage["content"]): string {
-  return typeof content === "string"
-    ? content
-    : content.map((each) => (each.type === "text" ? each.text : "")).join("");
+  if (typeof content === "string") return content;
+  return content.map((each) => (each.type === "text" ? each.text : "")).join("");
 }
 
 /** Removes constant instructions from a prompt, or from its JSON. They are a text, a message or several messages. */
@@ -182,10 +193,9 @@ function recordCalls(loop: Loop, settings: Settings, constant: unknown): Setting
     name,
     recordTool(name, tool, loop, calls, prompt),
   ]);
-  return {
+  const recording: Settings = {
     ...settings,
     tools: tools && Object.fromEntries(recorded),
-    ...(stopWhen && { stopWhen: [stopWhen].flat().map((each) => recordStop(loop, each)) }),
     async prepareStep(step) {
       loop.check();
       const prepared = await prepare?.(step);
@@ -195,4 +205,6 @@ function recordCalls(loop: Loop, settings: Settings, constant: unknown): Setting
       };
     },
   };
+  if (stopWhen) recording.stopWhen = [stopWhen].flat().map((each) => recordStop(loop, each));
+  return recording;
 }

@@ -20,7 +20,8 @@ export function recordTool(name: string, tool: Tool, loop: Loop, calls: OpenCall
   const { execute: own } = tool;
   if (!own) return tool;
   const isReadOnly = get(tool, "metadata", "annotations", "readOnlyHint") === true;
-  const kind = wrappers.has(own) ? "wrapped" : isReadOnly ? "step" : "effect";
+  const kindIfUnwrapped = isReadOnly ? "step" : "effect";
+  const kind = wrappers.has(own) ? "wrapped" : kindIfUnwrapped;
 
   async function execute(input: unknown, context: ToolExecutionOptions, emit?: (value: unknown) => void) {
     async function invoke(): Promise<unknown> {
@@ -72,11 +73,9 @@ export function recordTool(name: string, tool: Tool, loop: Loop, calls: OpenCall
       return { type: "json", value: result.output ?? null };
     }
   };
-  return {
-    ...tool,
-    execute: isGeneratorFunction(own) ? stream : execute,
-    ...(tool.toModelOutput && { toModelOutput }),
-  } as Tool;
+  const recorded = { ...tool, execute: isGeneratorFunction(own) ? stream : execute } as Tool;
+  if (tool.toModelOutput) recorded.toModelOutput = toModelOutput;
+  return recorded;
 }
 
 /** Returns a call's position and the model's own arguments. IDs can repeat, and a schema may add generated values. */

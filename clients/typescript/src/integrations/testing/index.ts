@@ -142,10 +142,12 @@ async function runAttempts<Payload>(
       }
     };
     const { end, outcome } = await serve(cluster, { handler: watched, schema }, options.logger);
-    for (const action of outcome === "asked" && end.case === "failRun" ? end.value.actions : []) {
+    const actions = outcome === "asked" && end.case === "failRun" ? end.value.actions : [];
+    for (const action of actions) {
       const request: [string, unknown] = [action.function, readJson(action.arguments)];
       approvalRequests.push(request);
-      history.decide(action, typeof approve === "function" ? Boolean(await approve(...request)) : approve);
+      const isApproved = typeof approve === "function" ? Boolean(await approve(...request)) : approve;
+      history.decide(action, isApproved);
     }
     if (outcome === "asked" || outcome === "replayed") uncounted++;
     if (outcome === "retrying") failures++;
@@ -163,11 +165,13 @@ function summarize(history: History, end: End, outcome: Outcome): Omit<HandlerRe
   const spent = end.case === "crash" ? undefined : end.value.spent;
   const state = STATES[outcome];
   const endsAtCap = state === "failed" && failure?.retryable !== false && !history.cap.reached;
+  let error = failure?.error ?? "";
+  if (endsAtCap && history.cap.error) error = history.cap.error;
   return {
     state,
     result: end.case === "completeRun" ? decodeResult(end.value) : undefined,
     notKept: end.case === "completeRun" ? end.value.notKept : "",
-    error: (endsAtCap && history.cap.error) || (failure?.error ?? ""),
+    error,
     attempts: history.run.attempt,
     retryAfterMs: Number(failure?.retryAfterMs ?? 0),
     lastCheckpoint: decodeValue(history.run.checkpoint),
@@ -208,7 +212,7 @@ export function fakeJobs(agent: Agent, handlers: Record<string, Handler<never>>)
       state: OUTCOMES[state] ?? OccurrenceState.FAILED,
       held: state === "held",
       result: encodeValue(result),
-      resultType: ResultType[notKept ? "NOT_KEPT" : result instanceof Uint8Array ? "BYTES" : "UNSPECIFIED"],
+      resultType: chooseResultType(result, notKept),
       error,
     }));
   });
@@ -221,17 +225,27 @@ export function fakeJobs(agent: Agent, handlers: Record<string, Handler<never>>)
   };
 }
 
+function chooseResultType(result: unknown, notKept: string): ResultType {
+  if (notKept) return ResultType.NOT_KEPT;
+  return result instanceof Uint8Array ? ResultType.BYTES : ResultType.UNSPECIFIED;
+}
+
 function check<Payload>(handler: Handler<Payload>, options: RunHandlerOptions<Payload>): void {
   if (typeof handler !== "function") throw new InvalidArgument("runHandler needs a function, which agent.job returns");
   checkOptions(options, "runHandler", {
-    ...{ payload: "any", schema: "any", job: "string", due: "object", zone: "string", timeout: "any" },
-    ...{
-      lastCheckpoint: "any",
-      logger: "object",
-      attempts: "number",
-      approve: typeof options?.approve === "function" ? "any" : "boolean",
-    },
-    ...{ crashAfter: "number", crashInStep: "number", crashInEffect: "number" },
+    payload: "any",
+    schema: "any",
+    job: "string",
+    due: "object",
+    zone: "string",
+    timeout: "any",
+    lastCheckpoint: "any",
+    logger: "object",
+    attempts: "number",
+    approve: typeof options?.approve === "function" ? "any" : "boolean",
+    crashAfter: "number",
+    crashInStep: "number",
+    crashInEffect: "number",
   });
   checkSchema(options.schema);
   for (const field of ["attempts", ...CRASHES] as const) {

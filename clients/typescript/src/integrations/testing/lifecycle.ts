@@ -42,7 +42,9 @@ export function decideOutcome(spec: JobSpec, attempt: Attempt): Outcome {
   const failure = end.value;
   if (failure.providerFailed && (inDoubt || atMostOnce)) return inDoubt ? "held" : "failed";
   const isDisturbed = failure.notNow ? !overCap : failure.workerStopped;
-  if (timedOut ? failure.workerStopped && failure.nothingDone : isDisturbed) {
+  const neverStarted = failure.workerStopped && failure.nothingDone;
+  const isUncounted = timedOut ? neverStarted : isDisturbed;
+  if (isUncounted) {
     if (atMostOnce && !failure.nothingDone) return unknown;
     if (capIsSpent) return inDoubt ? "held" : "failed";
     return failure.notNow ? "deferred" : "stopped";

@@ -132,6 +132,7 @@ export class MemoryCluster {
   }
 
   #reaches(point: keyof Crashes): boolean {
-    return ++this.counts[point] === this.crashes[point];
+    this.counts[point] += 1;
+    return this.counts[point] === this.crashes[point];
   }
 }

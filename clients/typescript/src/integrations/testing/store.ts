@@ -147,7 +147,8 @@ export class Store {
   saveStep(run: RunMessage, { key, result, notStored, journalPage }: SaveStepRequest): void {
     const { steps, pages } = this.of(run.idempotencyKey);
     if (journalPage) {
-      if (journalPage === 1 && Buffer.compare(pages.get(key) ?? new Uint8Array(), result)) pages.clear();
+      const startsNewJournal = journalPage === 1 && Buffer.compare(pages.get(key) ?? new Uint8Array(), result) !== 0;
+      if (startsNewJournal) pages.clear();
       pages.set(key, result);
       this.of(run.idempotencyKey).journalSince ??= ++this.#revision;
       return;

@@ -61,8 +61,9 @@ const count: Convert = (value, option) => whole(value, option, Number.MAX_SAFE_I
 
 const dollars: Convert = (value, option) => {
   if (typeof value !== "number" || !(value >= 0 && value <= 1e9)) throw wrongValue(option, "0 to 1e9 dollars", value);
+  if (value === 0) return value;
   // A cap must not round to 0, which means that there is none.
-  return value && Math.max(1, Math.round(value * 1e6));
+  return Math.max(1, Math.round(value * 1e6));
 };
 
 const schedule: Convert = (value, option): JsonObject => {
@@ -90,7 +91,8 @@ function conversion(field: DescField, path: string): Convert {
   if (field.fieldKind === "list") return texts;
   if (field.scalar === ScalarType.STRING) return text;
   if (field.scalar === ScalarType.BOOL) return flag;
-  if (path.endsWith("_ms")) return path.endsWith("_wall_ms") ? time : duration(path);
+  if (path.endsWith("_wall_ms")) return time;
+  if (path.endsWith("_ms")) return duration(path);
   if (path.endsWith("_micros")) return dollars;
   return field.scalar === ScalarType.INT32 ? whole : count;
 }
@@ -142,7 +144,8 @@ export function buildSpec(options: AppliedOptions): JobSpec {
   if (options.after != null && options.schedule != null) {
     throw new InvalidArgument("schedule and after both set when the job is due: pass only one of them");
   }
-  const given = { ...options, schedule: options.schedule ?? (options.after == null ? "manual" : undefined) };
+  const defaultSchedule = options.after == null ? "manual" : undefined;
+  const given = { ...options, schedule: options.schedule ?? defaultSchedule };
   return fromJson(JobSpecSchema, group(OPTIONS)(given, ""));
 }
 

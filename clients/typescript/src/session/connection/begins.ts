@@ -20,8 +20,9 @@ export class Begins {
   answered(call: number, outcome: OperationResult["outcome"], hasCaller: boolean): void {
     if (outcome.case !== "beginRecord") return;
     const record = outcome.value.outcome === BeginOutcome.NEW ? outcome.value.record : undefined;
-    if (record && hasCaller) this.#working.set(record.key.normalize("NFC"), record.attempt);
-    if (!record || hasCaller) this.#unanswered.delete(call);
+    if (record && !hasCaller) return; // The record has begun, and nobody will do its work.
+    if (record) this.#working.set(record.key.normalize("NFC"), record.attempt);
+    this.#unanswered.delete(call);
   }
 
   ended({ key = "", attempt }: { key?: string; attempt?: number }): void {

@@ -39,9 +39,10 @@ export function metadataOf(settings: Settings): Metadata {
 
 /** Returns the value for `Attach.socket_id`, which asks for the grace rule (requirement 10). */
 export function socketId(address: Address): string {
+  if (!("path" in address)) return "";
   try {
-    const file = "path" in address && statSync(address.path, { bigint: true });
-    return file ? `${file.dev}:${file.ino}:${file.mtimeNs}` : "";
+    const file = statSync(address.path, { bigint: true });
+    return `${file.dev}:${file.ino}:${file.mtimeNs}`;
   } catch {
     return "";
   }
@@ -74,7 +75,8 @@ function probe(address: Address, signal: AbortSignal): Promise<string | Unreacha
       resolve(result);
     };
     signal.addEventListener("abort", giveUp);
-    socket.setTimeout("host" in address && !isIP(address.host) ? LOOKUP_MS : CONNECT_MS, giveUp);
+    const needsLookup = "host" in address && !isIP(address.host);
+    socket.setTimeout(needsLookup ? LOOKUP_MS : CONNECT_MS, giveUp);
     socket.once("lookup", () => socket.setTimeout(CONNECT_MS));
     socket.on("error", (error) => finish(explain(address, error)));
     socket.once("connect", () => {
@@ -120,6 +122,10 @@ export async function openChannel(
   signal.removeEventListener("abort", close);
   if (state === connectivityState.READY && !signal.aborted) return client;
   close();
+  return explainHandshake(address, settings, state);
+}
+
+function explainHandshake(address: Address, settings: Settings, state: connectivityState): Unreachable {
   if (state !== connectivityState.TRANSIENT_FAILURE) return unreachable(address, "connected, but got no answer");
   if ("path" in address) return unreachable(address, "the connection broke; the sidecar is starting or stopping");
   const remedy = settings.tls

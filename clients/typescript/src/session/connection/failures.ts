@@ -58,15 +58,21 @@ export function toError({ kind, message, reason, facts, retryDelayMs }: Failure)
 /** Classifies a rejection. Unless the sidecar calls it definite, a change may have happened (requirement 4). */
 export function fromDetail(code: number, message: string, detail: ErrorDetail | undefined, readOnly: boolean): Failure {
   const reason = detail?.reason ?? "";
-  const known = BY_REASON.find(([pattern]) => pattern.test(reason))?.[1] ?? BY_CODE[code];
-  const open = readOnly ? (known ?? "Unavailable") : "Indefinite";
   return {
-    kind: detail?.outcome === Outcome.DEFINITE ? (known ?? "TenureError") : open,
+    kind: chooseKind(code, reason, detail?.outcome, readOnly),
     message: message || reason || "the sidecar gave no reason",
     reason,
     facts: detail?.facts,
     retryDelayMs: Number(detail?.retryDelayMs ?? 0),
   };
+}
+
+function chooseKind(code: number, reason: string, outcome: Outcome | undefined, readOnly: boolean): Kind {
+  const byReason = BY_REASON.find(([pattern]) => pattern.test(reason))?.[1];
+  const known = byReason ?? BY_CODE[code];
+  if (outcome === Outcome.DEFINITE) return known ?? "TenureError";
+  if (readOnly) return known ?? "Unavailable";
+  return "Indefinite";
 }
 
 export function fromStatus({ code, details, metadata }: StatusObject, readOnly: boolean): Failure {

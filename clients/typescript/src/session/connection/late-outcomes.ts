@@ -48,7 +48,10 @@ export class LateOutcomes {
         return;
       } catch (error) {
         const isTransient = [Unavailable, Indefinite, SessionLost].some((kind) => error instanceof kind);
-        if (!isTransient) return void (this.#remove(outcome) && outcome.onFailure?.(error));
+        if (!isTransient) {
+          if (this.#remove(outcome)) outcome.onFailure?.(error);
+          return;
+        }
       }
       await sleep(RETRY_MS, undefined, { ref: false });
     }

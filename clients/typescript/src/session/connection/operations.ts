@@ -41,10 +41,13 @@ export class Operations {
   /** The reason why no stream is attached. It explains timeouts. */
   problem: Failure | undefined;
   private lastId = 0n;
+  /** The calls whose callers still wait, by their numbers. */
   private readonly awaited = new Map<number, Call>();
   /** The operations without an answer, in the order of their ids. */
   private readonly pending = new Map<bigint, Call>();
+  /** The calls to send with a new id. */
   private readonly unsent = new Set<Call>();
+  /** The calls to send again with the same id, because an earlier try may have happened. */
   private repeats = new Set<Call>();
   private readonly cancelled = new Set<bigint>();
 
@@ -55,18 +58,13 @@ export class Operations {
 
   submit({ call: number, operation, timeoutMs, expiresAt }: ToThread & { type: "call" }): void {
     const { body } = fromBinary(OperationSchema, operation);
-    const deadline = setTimeout(
-      () => {
-        const inDoubt = call.sent > 0 && !isReadOnly(String(body.case));
-        this.post({
-          type: "failure",
-          call: number,
-          failure: timedOut(`${body.case}`, timeoutMs, inDoubt, this.problem),
-        });
-        this.abandon(number);
-      },
-      Math.max(expiresAt - now(), 1),
-    );
+    const timeOut = (): void => {
+      const inDoubt = call.sent > 0 && !isReadOnly(String(body.case));
+      const failure = timedOut(`${body.case}`, timeoutMs, inDoubt, this.problem);
+      this.post({ type: "failure", call: number, failure });
+      this.abandon(number);
+    };
+    const deadline = setTimeout(timeOut, Math.max(expiresAt - now(), 1));
     const size = operation.length;
     const waitsUntil = now() + (body.case === "acquireLease" ? Number(body.value.waitMs ?? 0) : 0);
     const call: Call = {
@@ -148,10 +146,12 @@ export class Operations {
     if (failure.kind === "Unavailable" && call.sent > 1 && !isReadOnly(String(call.body.case))) {
       failure = { ...failure, kind: "Indefinite", message: `${failure.message}; an earlier try may have happened` };
     }
-    const open = failure.kind === "Indefinite";
-    const delayMs = Math.max(retryDelayMs(failure, ++call.rejections), open ? REPEAT_MS : 0);
+    call.rejections += 1;
+    const mayHaveHappened = failure.kind === "Indefinite";
+    const delayMs = Math.max(retryDelayMs(failure, call.rejections), mayHaveHappened ? REPEAT_MS : 0);
     const inTime = !call.abandoned && now() + delayMs < call.expiresAt;
-    const repeat = open && (inTime || needsUndo(call));
+    // A repeat keeps the operation's id, so that it takes effect only once. A retry is a new operation.
+    const repeat = mayHaveHappened && (inTime || needsUndo(call));
     const retry = failure.kind === "Unavailable" && inTime;
     if (!repeat) this.forget(call);
     if (repeat || retry) {
@@ -169,7 +169,10 @@ export class Operations {
 
   private nextCall(): Call | undefined {
     const [repeat] = this.repeats;
-    if (repeat && this.repeats.delete(repeat)) return repeat;
+    if (repeat) {
+      this.repeats.delete(repeat);
+      return repeat;
+    }
     const [call] = this.unsent;
     if (!call || this.pending.size >= PENDING_MAX) return undefined;
     this.unsent.delete(call);

@@ -82,6 +82,20 @@ function isRemote(address: Address): boolean {
   return !(isIP(address.host) && address.host.startsWith("127."));
 }
 
+function readPem(value: unknown, field: string): string {
+  const source = value instanceof Uint8Array ? Buffer.from(value).toString() : text(value, field);
+  if (source.includes("-----BEGIN")) return source;
+  let content: string;
+  try {
+    content = readFileSync(source, "utf8");
+  } catch (error) {
+    // The value is left out, because it may be a damaged key.
+    throw wrong(field, `is neither PEM nor a readable file (${(error as NodeJS.ErrnoException).code})`);
+  }
+  if (!content.includes("-----BEGIN")) throw wrong(field, "names a file that is not PEM");
+  return content;
+}
+
 function readTls(given: TlsOptions | undefined): { ca?: string; cert?: string; key?: string } | undefined {
   const fromEnvironment = TLS_PARTS.map((part) => [part, process.env[`TENURE_TLS_${part.toUpperCase()}`]] as const);
   const parts = given === undefined ? fromEnvironment.filter(([, path]) => path) : entries(given, "tls");
@@ -89,17 +103,9 @@ function readTls(given: TlsOptions | undefined): { ca?: string; cert?: string; k
   const tls: Record<string, string> = {};
   for (const [part, value] of parts) {
     if (!TLS_PARTS.some((known) => known === part)) throw wrong("tls", `has no option ${part}; use ca, cert and key`);
-    if (value === undefined) continue;
-    const source = value instanceof Uint8Array ? Buffer.from(value).toString() : text(value, `tls.${part}`);
-    try {
-      tls[part] = source.includes("-----BEGIN") ? source : readFileSync(source, "utf8");
-    } catch (error) {
-      // The value is left out, because it may be a damaged key.
-      throw wrong(`tls.${part}`, `is neither PEM nor a readable file (${(error as NodeJS.ErrnoException).code})`);
-    }
-    if (!tls[part].includes("-----BEGIN")) throw wrong(`tls.${part}`, "names a file that is not PEM");
+    if (value !== undefined) tls[part] = readPem(value, `tls.${part}`);
   }
-  if (!tls.cert !== !tls.key) throw wrong("tls", "needs both cert and key, or neither");
+  if (Boolean(tls.cert) !== Boolean(tls.key)) throw wrong("tls", "needs both cert and key, or neither");
   try {
     createSecureContext(tls);
   } catch (error) {

@@ -67,6 +67,7 @@ export class ThreadSession implements Session {
   private lastCall = 0;
   problem: Failure | undefined;
   private readonly begins = new Begins();
+  /** The tightest known bound on cluster time: it was at most `clusterMs` at the local time `sentAt`. */
   private observed: { sentAt: number; clusterMs: bigint } | undefined;
   private closing: Promise<void> | undefined;
 
@@ -110,7 +111,9 @@ export class ThreadSession implements Session {
 
   localTime(clusterMs: bigint): number | undefined {
     const { observed } = this;
-    return observed && observed.sentAt + Number(clusterMs - observed.clusterMs) - (now() - observed.sentAt) * DRIFT;
+    if (!observed) return undefined;
+    const driftMs = (now() - observed.sentAt) * DRIFT;
+    return observed.sentAt + Number(clusterMs - observed.clusterMs) - driftMs;
   }
 
   async call<N extends OperationName>(name: N, request: OperationRequest<N>, options: CallOptions = {}) {
@@ -163,9 +166,8 @@ export class ThreadSession implements Session {
     };
     signal?.addEventListener("abort", abort);
     this.port.ref();
-    return new Promise((resolve, reject) => this.callers.set(call, { ...caller, resolve, reject })).finally(() =>
-      signal?.removeEventListener("abort", abort),
-    );
+    const answer = new Promise((resolve, reject) => this.callers.set(call, { ...caller, resolve, reject }));
+    return answer.finally(() => signal?.removeEventListener("abort", abort));
   }
 
   private take(call: number): Caller | undefined {
@@ -250,7 +252,8 @@ export class ThreadSession implements Session {
     const remedy = cause.code === "MODULE_NOT_FOUND" ? '; tell your bundler to leave "tenure" external' : "";
     const message = `the session's thread failed: ${cause.message}${remedy}`;
     // A thread that cannot even open its session would fail again, so that error invites no retry.
-    this.end(new (this.id ? SessionLost : TenureError)(message, { reason: "CLIENT_FAILED", cause }), true);
+    const ErrorClass = this.id ? SessionLost : TenureError;
+    this.end(new ErrorClass(message, { reason: "CLIENT_FAILED", cause }), true);
   }
 
   /** Stops the session's work, and only then lets the cluster release what the session holds. */
@@ -259,7 +262,8 @@ export class ThreadSession implements Session {
     const closed = error instanceof AgentClosed;
     this.closing = Promise.resolve().then(async () => {
       // Without a sidecar, `close` does not wait for one. The session then expires.
-      const retiring = retire && this.id && !(closed && this.problem) ? this.host.retire(this.id) : undefined;
+      const isLeftToExpire = closed && this.problem !== undefined;
+      const retiring = retire && this.id && !isLeftToExpire ? this.host.retire(this.id) : undefined;
       if (closed) await retiring;
       await this.thread.terminate();
     });
@@ -274,6 +278,12 @@ export class ThreadSession implements Session {
     this.port.close();
     if (!this.id || closed) return;
     this.host.log.warn(`${error.message}; its leases and runs are lost`);
+    this.reportNeverStarted();
+    this.host.sendLate();
+  }
+
+  /** Frees the keys whose work has not begun, so that the loss of the session does not leave them in doubt. */
+  private reportNeverStarted(): void {
     for (const key of this.begins.listNeverStarted()) {
       const request = {
         key,
@@ -283,7 +293,6 @@ export class ThreadSession implements Session {
       };
       this.reportLate({ label: JSON.stringify(key), send: (session) => session.call("failRecord", request) });
     }
-    this.host.sendLate();
   }
 }
 

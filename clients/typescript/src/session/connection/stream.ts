@@ -40,7 +40,8 @@ export class Stream {
 
   /** Closes the stream, and ignores whatever still arrives on it. */
   close(): void {
-    this.onMessage = this.onEnd = () => {};
+    this.onMessage = () => {};
+    this.onEnd = () => {};
     this.call.cancel();
     this.client.close();
   }

@@ -53,7 +53,9 @@ class Keeper {
   private link: Link | undefined;
   private nextIndex = addressIndex;
   private dialing = false;
+  /** The address and the time at which a direct stream broke. See `EXIT_NOTICED_MS`. */
   private broken: { index: number; at: number } | undefined;
+  /** The time of the warning that no sidecar answers, until one does. */
   private lostAt: number | undefined;
   private timer: NodeJS.Timeout | undefined;
   private immediate: NodeJS.Immediate | undefined;
@@ -104,7 +106,8 @@ class Keeper {
     const periodMs = stalled ? stallMs / 2 : keepAliveMs;
     if (now() >= link.keptAliveAt + periodMs) {
       link.keptAliveAt = now();
-      link.unanswered.set(++this.keepAliveId, link.keptAliveAt);
+      this.keepAliveId += 1n;
+      link.unanswered.set(this.keepAliveId, link.keptAliveAt);
       link.unanswered.delete(this.keepAliveId - BigInt(UNANSWERED_MAX));
       link.stream.write({ keepAlive: { id: this.keepAliveId }, acknowledgedId: this.operations.acknowledgedId() });
     }
@@ -113,7 +116,8 @@ class Keeper {
       if (!message.operations.length && !message.cancelledIds.length) break;
       link.stream.write(message);
     }
-    return Math.min(link.keptAliveAt + periodMs, stalled ? Number.POSITIVE_INFINITY : this.stallsAt(link));
+    const nextKeepAliveAt = link.keptAliveAt + periodMs;
+    return stalled ? nextKeepAliveAt : Math.min(nextKeepAliveAt, this.stallsAt(link));
   }
 
   private async reattach(): Promise<void> {
@@ -166,7 +170,8 @@ class Keeper {
     const stream = new Stream(client, metadataOf(settings));
     const open = this.sessionId ? undefined : { tenant, requestId: this.openingId, info, ttlMs: BigInt(ttlMs) };
     const sentAt = now();
-    stream.write({ attach: { tenant, sessionId: this.sessionId, generation: ++this.generation, socketId: id, open } });
+    this.generation += 1n;
+    stream.write({ attach: { tenant, sessionId: this.sessionId, generation: this.generation, socketId: id, open } });
     return new Promise((resolve) => {
       const fail = (failure: Failure) => {
         clearInterval(timer);
@@ -176,7 +181,9 @@ class Keeper {
         resolve(failure.reason ? failure : { ...failure, message: `${address.text}: ${failure.message}` });
       };
       const giveUp = () => fail(unreachable(address, "connected, but the sidecar did not attach the session"));
-      const timer = setInterval(() => patient() || giveUp(), dialTimeoutMs(settings));
+      const timer = setInterval(() => {
+        if (!patient()) giveUp();
+      }, dialTimeoutMs(settings));
       stream.onEnd = fail;
       stream.onMessage = (message) => {
         if (!message.attached?.session) return giveUp();
@@ -206,7 +213,9 @@ class Keeper {
       const after = ((now() - this.lostAt) / 1_000).toFixed(1);
       post({ type: "log", level: "info", message: `sidecar ${attached.nodeId} answers after ${after} s` });
     }
-    this.broken = this.lostAt = this.operations.problem = undefined;
+    this.broken = undefined;
+    this.lostAt = undefined;
+    this.operations.problem = undefined;
     post({ type: "clock", sentAt, clusterMs: session.deadlineMs - session.ttlMs });
     // The event goes first, so that the switches are known before anybody can use the session.
     post({ type: "event", event: { case: "attached", value: attached } });
@@ -229,7 +238,10 @@ class Keeper {
       this.validity.renewed(sentAt, Math.min(Number(ack.ttlMs), ttlMs));
       post({ type: "clock", sentAt, clusterMs: ack.clusterMs });
     }
-    for (const result of results) if (!this.operations.receive(result)) this.lose("the cluster has ended it", false);
+    for (const result of results) {
+      const isSessionAlive = this.operations.receive(result);
+      if (!isSessionAlive) this.lose("the cluster has ended it", false);
+    }
     this.wake();
   }
 

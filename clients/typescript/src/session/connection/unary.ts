@@ -81,7 +81,8 @@ export class UnaryCalls {
       const message = `the agent was closed during ${method.localName}; it may have happened`;
       throw inDoubt ? new Indefinite(message, { reason: "CLIENT_CLOSED" }) : stop.signal.reason;
     }
-    throw toError(cause?.reason && !inDoubt ? cause : timedOut(method.localName, timeoutMs, inDoubt, cause));
+    if (cause?.reason && !inDoubt) throw toError(cause);
+    throw toError(timedOut(method.localName, timeoutMs, inDoubt, cause));
   }
 
   private async tryOnce(method: DescMethodUnary, request: Buffer, expiresAt: number, signal: AbortSignal) {
@@ -91,9 +92,14 @@ export class UnaryCalls {
     // A channel that has lost its connection is replaced, so that a failure to connect is never in doubt.
     if (this.client?.getChannel().getConnectivityState(false) !== connectivityState.READY) this.dropClient();
     const opened = this.client ?? (await this.dial(settings.addresses[index] as Address, signal));
-    if (opened instanceof Client && index === this.index && !signal.aborted) this.client ??= opened;
-    const answer = opened instanceof Client ? await this.send(opened, method, request, expiresAt, signal) : opened;
-    if (opened instanceof Client && opened !== this.client) opened.close();
+    let answer: Buffer | Failure;
+    if (opened instanceof Client) {
+      if (index === this.index && !signal.aborted) this.client ??= opened;
+      answer = await this.send(opened, method, request, expiresAt, signal);
+      if (opened !== this.client) opened.close();
+    } else {
+      answer = opened;
+    }
     const failed = !Buffer.isBuffer(answer) && (answer.kind === "Unavailable" || answer.kind === "Indefinite");
     if (failed && index === this.index) this.moveTo((index + 1) % settings.addresses.length);
     return answer;

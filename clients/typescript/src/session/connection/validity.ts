@@ -55,7 +55,8 @@ export class Validity {
 
   private publish(): void {
     if (this.safeUntil === 0) return;
-    this.safeUntil = Math.min(this.renewedUntil, this.cut ? this.cut.first + safe(this.graceMs) : this.renewedUntil);
+    const graceEndsAt = this.cut ? this.cut.first + safe(this.graceMs) : Number.POSITIVE_INFINITY;
+    this.safeUntil = Math.min(this.renewedUntil, graceEndsAt);
     Atomics.store(this.shared, 0, BigInt(Math.floor(this.safeUntil)));
   }
 }

@@ -24,7 +24,8 @@ export async function requestLease(
     } else if (kind === "attached" && value.heldComplete) {
       if (value.held.some((each) => each.name === name && each.token === lease?.token)) return;
       const all = value.switches?.switches ?? [];
-      lease?.lose(all.some((each) => kills(each) && appliesTo(each, name)) ? "killed" : "lost");
+      const isKilled = all.some((each) => kills(each) && appliesTo(each, name));
+      lease?.lose(isKilled ? "killed" : "lost");
     }
   });
   try {

@@ -7,8 +7,11 @@ export class LocalQueue {
   /** Waits for the caller's turn, which it must end with `leave`. Returns false if `signal` aborts first. */
   enter(name: string, signal: AbortSignal): Promise<boolean> {
     const line = this.#waiting.get(name);
-    if (!line) this.#waiting.set(name, new Set());
-    if (!line || signal.aborted) return Promise.resolve(!line);
+    if (!line) {
+      this.#waiting.set(name, new Set());
+      return Promise.resolve(true);
+    }
+    if (signal.aborted) return Promise.resolve(false);
     return new Promise((resolve) => {
       const finish = (): void => {
         line.delete(finish);

@@ -23,9 +23,12 @@ const UNREADABLE_NAME = /^AI_(EmptyResponseBody|InvalidResponseData|JSONParse|Ty
 const HTTP_CLIENT_NAME = /^(APIError|AI_APICallError|AxiosError|ResponseStatusCodeError|ResponseError)$/;
 /** INVALID_ARGUMENT, NOT_FOUND, ALREADY_EXISTS, PERMISSION_DENIED, RESOURCE_EXHAUSTED and the like. */
 const GRPC_REJECTIONS = [3, 5, 6, 7, 8, 9, 10, 11, 12, 16];
+const GRPC_UNAVAILABLE = 14;
 const SMTP_BEFORE_DATA = /^(API|[EL]HLO|HELO|STARTTLS|AUTH|MAIL FROM|RCPT TO|RSET)/;
 /** The codes of a closed connection, a timeout and an internal error. */
 const MCP_UNKNOWN = /^(-3200[01]|-32603|CONNECTION_CLOSED|REQUEST_TIMEOUT)$/;
+/** The codes of a broken connection, an unknown completion, a shutdown, a system error and an internal error. */
+const POSTGRES_UNKNOWN = /^(08|40003|57P|58|XX)/;
 const SLACK_UNKNOWN = /^(internal_error|fatal_error|request_timeout|service_unavailable|)$/;
 
 /**
@@ -61,13 +64,16 @@ export function isErrorStatus(status: number): boolean {
 /** Returns the status of an error response: one of `fetch`, axios or undici, or an SDK's `{ error: { statusCode } }`. */
 export function errorResponse(result: unknown): number | undefined {
   try {
-    const status =
-      httpStatus(get(result, "error")) ??
-      (get(result, "headers") || get(result, "error") ? httpStatus(result) : undefined);
+    let status = httpStatus(get(result, "error"));
+    if (status === undefined && looksLikeResponse(result)) status = httpStatus(result);
     return status && isErrorStatus(status) ? status : undefined;
   } catch {
     return undefined; // a getter of the result has thrown
   }
+}
+
+function looksLikeResponse(result: unknown): boolean {
+  return Boolean(get(result, "headers") || get(result, "error"));
 }
 
 /** Returns whether the error comes from an SDK that retries by default, and reports only its last try. */
@@ -113,7 +119,8 @@ function classifyOne(error: unknown, strict = false): ErrorOutcome | undefined {
   if (failedToConnect(error)) return "notDone";
   if (typeof get(error, "details") === "string" && get(error, "metadata")) return classifyGrpc(error);
   if (text(error, "command") && /^E[A-Z]+$/.test(code)) return classifySmtp(error);
-  if (text(error, "severity") && code.length === 5) return /^(08|40003|57P|58|XX)/.test(code) ? "inDoubt" : "notDone";
+  const isPostgresError = text(error, "severity") && code.length === 5;
+  if (isPostgresError) return POSTGRES_UNKNOWN.test(code) ? "inDoubt" : "notDone";
   if (named(/^(Mcp|Sdk|Protocol)Error$/) && MCP_UNKNOWN.test(String(get(error, "code")))) return "inDoubt";
   if (code === "slack_webapi_platform_error" && SLACK_UNKNOWN.test(text(get(error, "data"), "error"))) return "inDoubt";
   const status = httpStatus(error);
@@ -147,7 +154,9 @@ function httpStatus(error: unknown): number | undefined {
 function classifyGrpc(error: unknown): ErrorOutcome {
   const code = Number(get(error, "code"));
   const details = text(error, "details");
-  if (code === 14) return /^(No connection established|Name resolution failed)/.test(details) ? "notDone" : "inDoubt";
+  if (code === GRPC_UNAVAILABLE) {
+    return /^(No connection established|Name resolution failed)/.test(details) ? "notDone" : "inDoubt";
+  }
   // The server may have processed the request, and only its response exceeded the size limit.
   if (/^Received message.* larger than/.test(details)) return "inDoubt";
   return GRPC_REJECTIONS.includes(code) ? "notDone" : "inDoubt";

@@ -64,9 +64,10 @@ export class RequestLog {
 
   /** True if a request was more than a read, and no read decides in its place. */
   get hasTriedToAct(): boolean {
-    return this.#deciding.length
-      ? this.#deciding[0]?.kind === "write"
-      : this.all.length > 0 && !this.all.some(hasSucceeded);
+    const [first] = this.#deciding;
+    if (first) return first.kind === "write";
+    // Only logins are left.
+    return this.all.length > 0 && !this.all.some(hasSucceeded);
   }
 
   /** The last request that was to change something, if none has succeeded. */
@@ -118,13 +119,15 @@ export class RequestLog {
     const on = (name: string, listener: (message: Message) => void): void =>
       subscribe(name, (message) => listener(message as Message));
     const settle = (request: object, status: number, rejected: boolean): void => {
-      Object.assign(observed.get(request) ?? {}, { status, rejected, hasEnded: true });
+      const entry = observed.get(request);
+      if (entry) Object.assign(entry, { status, rejected, hasEnded: true });
       observed.delete(request);
     };
     const started = ({ request }: Message): void => {
       const all = current.getStore()?.all;
-      const kind = all && kindOf(request);
-      if (!all || !kind || kind === "telemetry") return;
+      if (!all) return;
+      const kind = kindOf(request);
+      if (kind === "telemetry") return;
       const redirected = all.some(({ status }) => status === 307 || status === 308);
       const entry: Request = {
         kind,

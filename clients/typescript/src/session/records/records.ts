@@ -28,6 +28,12 @@ export const ANSWER_MS = 10_000;
 
 type Send = (name: "completeRecord" | "failRecord", fields: object) => Promise<unknown>;
 
+interface Verdict {
+  outcome: ErrorOutcome | "final";
+  /** False if "notDone" is only the policy, and not a finding about this try. */
+  certain?: boolean;
+}
+
 export interface ErrorRules {
   /** Overrides the built-in rules for an error of the function, or returns undefined to apply them. */
   classify?: (error: unknown) => ErrorOutcome | undefined;
@@ -73,12 +79,22 @@ export function replay(key: string, { outcome, record }: BeginRecordResponse): u
   if (record && outcome === BeginOutcome.FAILED && !isMarkedAsDoubt(record.error)) {
     throw new RecordFailed(record.error || `${where} failed permanently`, { reason: "RECORD_FAILED", facts });
   }
-  const which = record?.name ? `${record.name}${record.detail && ` (${record.detail})`}, ${where},` : where;
+  const detail = record?.detail ? ` (${record.detail})` : "";
+  const which = record?.name ? `${record.name}${detail}, ${where},` : where;
   const message =
     `${which} is in doubt: it ended without a clear answer or was lost in a restore, so it may have happened. ` +
     "It is not repeated until someone has checked that, and has recorded it with `tenure dedup resolve`. " +
     "Without a --result, the handler then receives undefined";
   throw new RecordUnknown(message, { reason: "RECORD_UNKNOWN", facts });
+}
+
+/** Calls the user's `classify`, and checks what it returns. */
+function applyOwnRule(rules: ErrorRules, error: unknown): ErrorOutcome | undefined {
+  const chosen: unknown = rules.classify?.(error);
+  if (chosen === undefined || chosen === null) return undefined;
+  if (chosen === "notDone" || chosen === "inDoubt") return chosen;
+  if (chosen instanceof Promise) chosen.catch(() => {}); // An unhandled rejection would end the process.
+  throw new TypeError('classify must return "notDone", "inDoubt" or undefined');
 }
 
 /** The exclusive right to do the work of a key. */
@@ -107,13 +123,10 @@ export class Attempt {
   async perform<T>(work: () => T | PromiseLike<T>, policy: Policy): Promise<T> {
     const { requests } = this;
     const end = (error: unknown): Promise<void> => {
-      const [outcome, certain] = this.classify(error, policy, requests);
+      const { outcome, certain } = this.classify(error, policy, requests);
       const mayOnlyRead = outcome === "inDoubt" && policy.isTool && !requests.hasWritten;
-      return this.fail(
-        errorText(error) + (mayOnlyRead ? ". If this tool only reads, wrap it in step()" : ""),
-        outcome,
-        certain,
-      );
+      const advice = mayOnlyRead ? ". If this tool only reads, wrap it in step()" : "";
+      return this.fail(errorText(error) + advice, outcome, certain);
     };
     let value: T;
     let failure: ResponseError | undefined;
@@ -132,7 +145,8 @@ export class Attempt {
       );
     }
     // Programs rely on `run.once` and `idempotent` to store a rejection that a further try would meet again.
-    if (!failure || (failure.status && failure.status < 500 && failure.status !== 429)) return this.keep(value, policy);
+    const isLastingRejection = failure?.status && failure.status < 500 && failure.status !== 429;
+    if (!failure || isLastingRejection) return this.keep(value, policy);
     this.returnedFailure = failure;
     await end(failure);
     return value;
@@ -197,29 +211,26 @@ export class Attempt {
     }
   }
 
-  /** Returns the outcome, and whether "notDone" is a finding about this try rather than the policy. */
-  private classify(error: unknown, policy: Policy, requests: RequestLog): [ErrorOutcome | "final", boolean?] {
+  private classify(error: unknown, policy: Policy, requests: RequestLog): Verdict {
     try {
-      if (isTurnedBack(error, requests, policy.isTool)) return ["notDone"];
+      if (isTurnedBack(error, requests, policy.isTool)) return { outcome: "notDone" };
       const thrown = !(error instanceof ResponseError); // the caller's own rules know only the function's errors
-      if (thrown && policy.isFinal?.(error) === true) return ["final"];
+      if (thrown && policy.isFinal?.(error) === true) return { outcome: "final" };
       const proven = provesNotDone(error, requests, policy.isTool);
-      if (policy.repeat) return ["notDone", proven];
-      const chosen: unknown = (thrown ? policy.classify?.(error) : undefined) ?? undefined;
-      if (chosen === "notDone" || chosen === "inDoubt") return [chosen];
-      if (chosen instanceof Promise) chosen.catch(() => {});
-      if (chosen !== undefined) throw new TypeError('classify must return "notDone", "inDoubt" or undefined');
-      if (policy.decorated) return [proven ? "notDone" : "inDoubt"];
-      const known = proven && (!thrown || error instanceof NotDone) ? "notDone" : lenientOutcome(error, requests);
-      const outcome = known ?? policy.otherErrors ?? "notDone";
+      if (policy.repeat) return { outcome: "notDone", certain: proven };
+      const chosen = thrown ? applyOwnRule(policy, error) : undefined;
+      if (chosen) return { outcome: chosen };
+      if (policy.decorated) return { outcome: proven ? "notDone" : "inDoubt" };
+      if (proven && (!thrown || error instanceof NotDone)) return { outcome: "notDone" };
+      const outcome = lenientOutcome(error, requests) ?? policy.otherErrors ?? "notDone";
       if (outcome === "notDone" && !proven) {
         const risk = `${this} may be tried again, although its error does not prove that it has not happened`;
         warnOnce(this.log, "no proof", `${risk}. A function wrapped in effect() is held in that case`);
       }
-      return [outcome];
+      return { outcome };
     } catch (failure) {
       this.log.error(`the error of ${this} could not be classified: ${quoted(errorText(failure))}`);
-      return [policy.repeat ? "notDone" : "inDoubt", false];
+      return { outcome: policy.repeat ? "notDone" : "inDoubt", certain: false };
     }
   }
 

@@ -34,17 +34,18 @@ export class ResponseError extends Error {
 
 /** A tool of an agent loop may report a clear rejection to the model as its result. */
 export function failureIn(result: unknown, requests: RequestLog, isTool = false): ResponseError | undefined {
-  const failed = requests.unconfirmedWrite ?? (isTool && !requests.hasWritten ? undefined : requests.failedWrite);
+  const mayReportRejection = isTool && !requests.hasWritten;
+  let failed = requests.unconfirmedWrite;
+  if (!mayReportRejection) failed ??= requests.failedWrite;
   const status = errorResponse(result) ?? failed?.status;
   return status === undefined ? undefined : new ResponseError(result, status);
 }
 
 /** Returns whether a function that has sent nothing was ended by an approval, or is a tool that defers its run. */
 export function isTurnedBack(error: unknown, requests: RequestLog, isTool = false): boolean {
-  return (
-    !requests.hasWritten &&
-    (isWaiting(error) || error instanceof ApprovalRejected || (isTool && error instanceof NotNow))
-  );
+  if (requests.hasWritten) return false;
+  if (isWaiting(error) || error instanceof ApprovalRejected) return true;
+  return isTool && error instanceof NotNow;
 }
 
 /** Returns whether the call that threw `error` is certain to have had no effect. */
@@ -52,19 +53,28 @@ export function provesNotDone(error: unknown, requests: RequestLog, isTool = fal
   if (error instanceof NotDone) return !requests.foreign.has(error);
   const cause = get(error, "cause");
   if (cause instanceof NotDone && !requests.foreign.has(cause) && requests.allRejected) return true;
-  if (!requests.allRejected || (error instanceof ResponseError && !error.reported)) return false;
+  if (!requests.allRejected || isUnreportedFailure(error)) return false;
   // `fetch` does not throw for a status, so an observed rejection usually comes with an error of the function's own.
   if (requests.hasTriedToAct) return error instanceof ResponseError || classifyError(error) !== "inDoubt";
   // An unmarked tool may only read. An effect acts, perhaps by SQL after a 404, and a bug says nothing about a request.
   const isFailedLookup =
     isTool && requests.all.some((each) => each.kind === "read") && !BUGS.includes(get(error, "name"));
   if (isFailedLookup) return classifyError(error) !== "inDoubt";
-  return classifyError(error, true) === "notDone" && !(requests.all.length === 0 && mayHideRetries(error));
+  return classifyError(error, true) === "notDone" && !mayHaveUnseenTries(error, requests);
 }
 
 /** Returns the verdict of `run.once` and `idempotent` on an error without proof, or undefined for an unknown error. */
 export function lenientOutcome(error: unknown, requests: RequestLog): ErrorOutcome | undefined {
   const outcome = classifyError(error);
-  const triesUnseen = outcome === "notDone" && requests.all.length === 0 && mayHideRetries(error);
-  return requests.hasDoubt || triesUnseen || (error instanceof ResponseError && !error.reported) ? "inDoubt" : outcome;
+  if (outcome === "notDone" && mayHaveUnseenTries(error, requests)) return "inDoubt";
+  if (requests.hasDoubt || isUnreportedFailure(error)) return "inDoubt";
+  return outcome;
+}
+
+function isUnreportedFailure(error: unknown): boolean {
+  return error instanceof ResponseError && !error.reported;
+}
+
+function mayHaveUnseenTries(error: unknown, requests: RequestLog): boolean {
+  return requests.all.length === 0 && mayHideRetries(error);
 }

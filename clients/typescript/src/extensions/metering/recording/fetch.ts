@@ -84,7 +84,10 @@ class Recording {
   async #ask(): Promise<Stored | undefined> {
     const { step } = this;
     const { isStream, isBackground, dates } = step.identity;
-    if (isStream) return void this.#accept(await this.send());
+    if (isStream) {
+      this.#accept(await this.send());
+      return undefined;
+    }
     const resumed = isBackground ? await this.#resume() : undefined;
     const tape = resumed ?? (await readWhole(this.#accept(await this.send())));
     const id = isBackground ? tape.reader.backgroundId : undefined;
@@ -101,7 +104,10 @@ class Recording {
     const id = await this.step.loadTicket();
     if (!id) return undefined;
     const response = await this.retrieve(id);
-    if (EXPIRED.includes(response.status)) return void (await response.body?.cancel());
+    if (EXPIRED.includes(response.status)) {
+      await response.body?.cancel();
+      return undefined;
+    }
     const tape = await readWhole(this.#accept(response));
     if (tape.hasFailed) return undefined;
     this.step.reach();
@@ -123,8 +129,9 @@ async function poll(step: RequestStep, endpoint: string, send: () => Promise<Res
     const stored = tape.pack(step.identity.dates, endpoint.split("/").at(-1));
     await step.save(stored);
     background.set(endpoint, stored);
-  } else if ((tape?.hasFailed || EXPIRED.includes(response.status)) && background.delete(endpoint)) {
-    step.fail("the background response has failed");
+  } else if (tape?.hasFailed || EXPIRED.includes(response.status)) {
+    const wasWaiting = background.delete(endpoint);
+    if (wasWaiting) step.fail("the background response has failed");
   }
   return response;
 }

@@ -43,9 +43,9 @@ export function identify(url: string, content: string | Buffer): Identity {
 function numberIds(parts: Fields[], numbers: Map<string, number>): void {
   for (const part of parts) {
     const hasContent = part.type !== "reasoning" && CONTENT_KEYS.some((key) => key in part);
-    for (const key of hasContent ? ID_KEYS : []) {
+    for (const key of ID_KEYS) {
       const id = part[key];
-      if (typeof id !== "string") continue;
+      if (!hasContent || typeof id !== "string") continue;
       if (!numbers.has(id)) numbers.set(id, numbers.size);
       part[key] = numbers.get(id);
     }
