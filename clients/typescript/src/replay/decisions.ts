@@ -47,7 +47,8 @@
  * - Lost turn. A model turn without a stored response is held if effects followed it, because the model may choose
  *   the same work in another form.
  *
- * Success. A handler that returns is held by the rules Loss and Owed effects, and by these:
+ * Success. A handler that returns has not succeeded if one of its calls was held, stopped or left waiting, and the
+ * cluster holds any occurrence with a doubt. A return is also held by the rules Loss and Owed effects, and by these:
  * - Half-done item. It has skipped both an effect and the call before which an earlier attempt was handed over. A live
  *   work list may have dropped an item between its two effects.
  * - Abandoned try. It has skipped an effect whose last try has an unknown outcome. Nobody else would find that out.

@@ -14,7 +14,6 @@ from tenure._base.runtime.host_process.executors import pass_to_thread_pools
 from tenure._base.runtime.host_process.requests import OnRequestEnd, watch_requests
 from tenure._base.runtime.sent_requests import SentRequest
 from tenure._replay.changes.tracker import Change, Root, Watch
-from tenure._replay.facts import show
 from tenure._replay.observed_requests import ObservedRequests
 
 __all__ = ["Call", "LoopScope", "Numbers", "call_id", "current_call"]
@@ -122,7 +121,8 @@ class Call:
         return next(iter(list(self.rejections.values())), None)
 
     def __str__(self) -> str:
-        return show(self)
+        name = self.name or self.key
+        return f"{name} ({self.detail})" if self.detail else name
 
     # ---- HTTP requests -------------------------------------------------------------------------------------------
 
