@@ -171,7 +171,7 @@ class Occurrence(_InStoredOrder, frozen=True, kw_only=True, array_like=True, gc=
     # True while the occurrence waits for a pause or a drain to end. It has no starting deadline meanwhile.
     parked: Annotated[bool, Since(Feature.ACCEPTED_WORK)] = False
     # True if the occurrence was queued to wait briefly for the job's previous run to report its end. If no report
-    # arrives, the two overlap, and the overlap policy skips this occurrence. A start does not clear the field.
+    # arrives, the two overlap, and the overlap policy skips this occurrence. See ``without_report_wait``.
     awaits_report: Annotated[bool, Since(Feature.OVERLAP_WAITS)] = False
     # ``wait`` is set while the occurrence waits for an approval or a budget (gates.py). ``waited`` records that there
     # was such a wait, and stays true until the next attempt starts.

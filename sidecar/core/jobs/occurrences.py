@@ -24,7 +24,7 @@ Rules
     a retry keeps its slot.
   * With the policy SKIP, a scheduled occurrence that overlaps with just one run is not skipped at once. It waits up to
     a second, because that run may have ended and its report may be in flight. If that run has timed out or was
-    interrupted, the occurrence also waits for the run's grace period.
+    interrupted, the occurrence also waits for the run's grace period. Once it starts, it has its usual deadline.
   * An attempt may end with a deferral ("not now"), which does not use up an attempt. The occurrence then waits without
     a run. It must start again within the starting deadline, which does not include the time spent running.
   * An effect is in doubt if nobody knows whether it happened. An occurrence with such an effect does not finish. It is
@@ -555,6 +555,15 @@ class Occurrences(OccurrenceTable):
         running = self.table[(job.tenant, job.name, *position)]
         grace_ends_ms = self._callbacks.run_ends_by(running.run, by_ms)
         return max(by_ms, grace_ends_ms + wait_ms)
+
+    def without_report_wait(self, row: Occurrence, job: Job) -> Occurrence:
+        """Return the row for its start, with the deadline that it would have if it had not waited for a report."""
+        is_waiting = row.awaits_report and row.state is OccurrenceState.PENDING
+        if not is_waiting or not self._context.has(Feature.OWN_DEADLINES):
+            return row
+        late_ms = max(0, row.created_wall_ms - row.due_ms)
+        left_ms = max(0, job.spec.starting_deadline_ms - late_ms)
+        return replace(row, awaits_report=False, start_by_ms=row.created_ms + left_ms)
 
     def is_overtaken(self, row: Occurrence) -> bool:
         """Return whether this occurrence blocks a later scheduled occurrence that is already due."""

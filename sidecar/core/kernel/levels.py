@@ -110,6 +110,7 @@ class Feature(IntEnum):
     JOB_TURNS = 5
     LATE_OUTCOMES = 5
     LEASE_SWITCHES = 5
+    OWN_DEADLINES = 5
 
 
 T = TypeVar("T", bound=msgspec.Struct)

@@ -17,6 +17,8 @@ Features that level 4 lacks
   * LOST_ANSWERS: effects have no argument digests and no ``after_loss``, and there is no hold of a whole path. After an
     eviction, later attempts must reach all effects, even those with a key that finished before the first step.
   * OUTAGES: a deferral for a provider's failure is like any other.
+  * OWN_DEADLINES: an occurrence that starts after a wait for the previous run's report keeps the deadline of that wait,
+    so a deferral may miss or skip it. That stays so for these occurrences after the upgrade.
   * PAST_DOUBTS: a settled doubt leaves no trace once its effect is tried again. Timelines omit the answer.
   * RESOLVED_CALLS: if an operator resolves an occurrence as succeeded, its reported calls give way like those of a
     success only on nodes that have loaded a snapshot since.

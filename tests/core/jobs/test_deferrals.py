@@ -21,14 +21,18 @@ def scheduled(**spec):
     """Start a scheduled occurrence. Unlike a triggered one, it has the job's starting deadline."""
     schedule = Schedule(kind=ScheduleKind.INTERVAL, interval_ms=DAY_MS)
     world = World(**{"retry": Retry(jitter_percent=0), "schedule": schedule, **spec})
-    world.wait(1_000)
+    come_due(world)
+    return world
+
+
+def come_due(world, late_ms=0):
+    world.wait(1_000 + late_ms)
     job = world.machine.job("t", "j")
-    due_ms = EPOCH_MS + world.now_ms
+    due_ms = EPOCH_MS + world.now_ms - late_ms
     where = {"tenant": "t", "name": "j", "revision": job.revision, "settled_ms": job.settled_ms}
     settlement = c.Settlement(**where, through_ms=due_ms, next_due_ms=due_ms + DAY_MS, due=(c.Due(due_ms=due_ms),))
     world.do(c.SettleDue(settlements=(settlement,)))
     world.created = results.OccurrenceCreated(due_ms=due_ms, sequence=0, revision=0)
-    return world
 
 
 def defer(world, after_ms, source=Source.UNKNOWN, **more):
@@ -149,3 +153,45 @@ def test_progress_restarts_the_wait_for_a_provider():
         fail_at_provider(world)
         fail_at_provider(world)
     assert world.row.attempts_counted == 1
+
+
+def started_after_report(level=5, late_ms=0):
+    """Start an occurrence that has waited for the previous run's report. It came due at level 4."""
+    world = scheduled(level=4, starting_deadline_ms=60_000)
+    previous = world.holder
+    come_due(world, late_ms)
+    assert world.row.awaits_report
+    world.upgrade(level)
+    world.do(c.CompleteRun(**previous))
+    assert world.row.state is State.RUNNING
+    return world
+
+
+@pytest.mark.parametrize(
+    ("level", "late_ms", "state"), [(5, 0, State.RETRYING), (5, 40_000, State.MISSED), (4, 0, State.MISSED)]
+)
+def test_deadline_counts_from_the_due_time_after_a_wait_for_a_report(level, late_ms, state):
+    world = started_after_report(level, late_ms)
+    world.fail(not_now=True, retry_after_ms=30_000)
+    assert world.row.state is state
+
+
+def test_outage_uses_no_attempt_after_a_wait_for_a_report():
+    world = started_after_report()
+    fail_at_provider(world)
+    assert (world.row.attempt, world.row.attempts_counted) == (2, 1)
+
+
+@pytest.mark.parametrize("how", [{"handed_over": True}, {"nothing_done": True}])
+def test_returned_run_is_not_skipped_for_its_earlier_wait_for_a_report(how):
+    world = started_after_report()
+    world.serve(world.session, slots=0, plain_keys=True)
+    world.fail(worker_stopped=True, **how)
+    world.wait(5_000)
+    world.serve(world.session, plain_keys=True)
+    assert world.row.state is State.RUNNING
+    world.serve(world.session, slots=0, plain_keys=True)
+    world.fail(not_now=True, retry_after_ms=5_000)
+    assert world.row.state is State.RETRYING
+    world.wait(60_000)
+    assert world.row.state is State.MISSED

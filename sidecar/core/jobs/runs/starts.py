@@ -218,6 +218,7 @@ class RunStarts(Part):
         )
         self._shared_limits.record_start(run.tenant, run.limits)
         row = self._old_keys.mark_start(row, session.session, claimed=claimed)
+        row = self._occurrences.without_report_wait(row, job)
         row = self._as_running(row, run)
         self._occurrences.put(
             self._occurrences.with_timeline_entry(
