@@ -16,9 +16,10 @@ from tenure._base.marks import Suspension
 from tenure._base.runtime.spawned import SpawnTracker
 from tenure._replay.drivers import run_blocking
 from tenure._runs.reports import Reports
+from tenure._runs.views import enter
 from tenure._session.connection import causes
 from tenure._session.connection.connection import Connection
-from tenure.run import Run, SyncRun, enter, state_of
+from tenure.run import Run, SyncRun, state_of
 from tenure.testing._explore.connection import MemoryConnection
 from tenure.testing._explore.loop import SimulationLoop
 from tenure.testing._explore.scenario import Crash
