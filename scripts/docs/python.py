@@ -27,7 +27,8 @@ MAIN = {
     "Leases": "Lease SyncLease",
     "Exceptions to raise": "Retry NotNow Permanent NotDone",
     "Exceptions to catch": (
-        "TenureError ApprovalRejected RecordInProgress OccurrenceFailed ResultTimeout LeaseHeld LeaseLost"
+        "TenureError ApprovalRejected RecordInProgress OccurrenceFailed OccurrenceUnknown ResultTimeout "
+        "LeaseHeld LeaseLost"
     ),
 }
 OLDER = ("once", "Run.step", "Run.once", "SyncRun.step", "SyncRun.once")

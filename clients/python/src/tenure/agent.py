@@ -225,7 +225,7 @@ class Agent(AgentCalls):
     """The entry point of the client. It decorates functions at import time, and connects at first use.
 
     An agent opens one connection per process and event loop. To serve its jobs, call `run` in a dedicated program, use
-    `lifespan` in a web server, or await `work` anywhere else.
+    `lifespan` in a web server, or await `work` anywhere else. Its sidecar's address defaults to TENURE_ADDRESS.
 
     Calls such as `trigger_job` also work in a process that serves nothing. They raise ConnectError if the agent cannot
     connect within ``connect_timeout``. Threads and plain handlers use `trigger_job_sync` and `wait_for_result_sync`.
