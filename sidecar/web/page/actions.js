@@ -112,7 +112,8 @@ async function cancelOccurrences(job, occurrences, by) {
   const keyOf = each => `${each.dueWallMs}/${each.what || each.origin === 'OCCURRENCE_ORIGIN_BACKFILL' ? 'backfill' : each.sequence ?? 0}`
   const wanted = new Set(occurrences.map(keyOf))
   const lists = await Promise.all(['PENDING', 'RUNNING', 'RETRYING'].map(state => listAll('JobService.ListOccurrences', { tenant, job: name, state: `OCCURRENCE_STATE_${state}` }, 'occurrences')))
-  const unfinished = lists.flat(), ours = unfinished.filter(row => wanted.has(keyOf(row)))
+  const unfinished = lists.flat()
+  const ours = unfinished.filter(row => wanted.has(keyOf(row)))
   if (!ours.length) return 'Nothing was undone, because the work has already ended.'
   if (ours.length < unfinished.length) throw new Error('the job has other unfinished work. A kill of the job cancels all of it.')
   if ((await call('JobService.GetJob', { tenant, name })).job.switchId) throw new Error('the job is stopped by a switch. A kill of the job cancels its queued work.')
@@ -184,7 +185,8 @@ export function backfill(job, reload, row) {
         if (count && flag && !confirmations.querySelector(`[name=${flag}]`)) confirmations.append(checkbox(flag, REPEATS[flag]))
         return count ? `${count} left out: ${why}.` : []
       })
-      const created = onlyCreated(due), unneeded = due.filter(each => !LEFT_OUT[each.what]).length - created.length
+      const created = onlyCreated(due)
+      const unneeded = due.filter(each => !LEFT_OUT[each.what]).length - created.length
       if (!created.length) return leftOut.length ? ['Nothing will run.', ...leftOut] : ['Nothing to backfill: every occurrence has succeeded, is running or is waiting.']
       return [h('span', null, `${pluralize(created.length, 'occurrence')} will run, one after another: from `, renderTime(created[0].dueWallMs), ' to ', renderTime(created.at(-1).dueWallMs), '.'),
         unneeded > 0 && `${unneeded} more have already succeeded, are running or are waiting.`, ...leftOut]

@@ -25,7 +25,8 @@ export const canAct = () => !stale && sessionStorage.getItem(TOKEN) !== null
 export class ApiError extends Error {}
 
 export async function call(method, request = {}, timeoutMs = 15_000) {
-  const headers = { 'Content-Type': 'application/json' }, token = sessionStorage.getItem(TOKEN)
+  const headers = { 'Content-Type': 'application/json' }
+  const token = sessionStorage.getItem(TOKEN)
   if (token !== null) headers.Authorization = `Bearer ${token}`
   if (stale) headers['Tenure-Local-Read'] = 'true'
   let response

@@ -15,8 +15,10 @@ function draw(title, ...content) {
 }
 
 function show(approval) {
-  const job = `${approval.tenant}/${approval.job}`, errorText = h('p', { class: 'wrong', role: 'alert' })
-  const actor = h('input', { required: true, maxlength: 60, autocomplete: 'name' }), reason = h('input', { required: true, maxlength: 1000, autocomplete: 'off' })
+  const job = `${approval.tenant}/${approval.job}`
+  const errorText = h('p', { class: 'wrong', role: 'alert' })
+  const actor = h('input', { required: true, maxlength: 60, autocomplete: 'name' })
+  const reason = h('input', { required: true, maxlength: 1000, autocomplete: 'off' })
   async function decide(decision, title, then) {
     if (!form.reportValidity()) return
     form.inert = true

@@ -30,7 +30,9 @@ export const describeUsage = budget => budget.uses.map(use => h('p', null, `Spen
 // Project when the cap runs out, at the average spending rate of the current window. Return Infinity if the cap lasts
 // until the window ends, or if less than a tenth of the window has passed, which is too little data.
 function runsOutAt(use) {
-  const starts = number(use.startsWallMs), ends = number(use.endsWallMs), passed = now() - starts
+  const starts = number(use.startsWallMs)
+  const ends = number(use.endsWallMs)
+  const passed = now() - starts
   const at = starts + passed * capWithRaise(use) / counted(use)
   return passed > (ends - starts) / 10 && at < ends ? at : Infinity
 }
@@ -86,7 +88,8 @@ function bar(kind, most, used, reserved = 0) {
 
 function capUsage(use, { spec, waiting }) {
   const then = WHEN_SPENT[spec.whenSpent] ?? 'wait'
-  const out = runsOutAt(use), kind = isExhausted(use) ? 'failing' : out < Infinity ? 'late' : 'soft'
+  const out = runsOutAt(use)
+  const kind = isExhausted(use) ? 'failing' : out < Infinity ? 'late' : 'soft'
   return h('div', null, h('p', null, h('b', null, (isMoney(use) ? dollars : count)(use.spent)), ` of ${amount(use, capWithRaise(use))} ${WINDOWS[use.cap.window]}`,
     h('span', { class: 'soft' }, number(use.reserved) > 0 && `, ${amount(use, use.reserved)} reserved`, ', resets ', renderTime(use.endsWallMs))),
   bar(kind, capWithRaise(use), counted(use), use.reserved),
@@ -116,7 +119,9 @@ function budget(each, reload) {
 }
 
 function limit(each, reload) {
-  const held = number(each.heldForMs), { operatorHold } = each, operatorMs = number(operatorHold?.remainingMs)
+  const held = number(each.heldForMs)
+  const { operatorHold } = each
+  const operatorMs = number(operatorHold?.remainingMs)
   const uses = Object.entries(each.bounds ?? {}).map(([name, most]) => h('div', null, `${count(each.used?.[name])} of ${count(most)} ${BOUNDS[name]}`,
     bar(number(each.used?.[name]) >= 0.9 * most ? 'late' : 'soft', number(most), each.used?.[name])))
   return h('li', { class: 'limit' }, h('b', null, fullName(each)), h('div', { class: 'uses' }, uses),
@@ -132,7 +137,9 @@ const input = (name, value, step) => h('input', { name, value, step, type: 'numb
 const enteredCost = values => ({ usdMicros: String(Math.round(number(values.usd) * 1e6)), tokens: String(number(values.tokens)) })
 
 export function raise(each, reload) {
-  const of = { tenant: each.tenant, name: each.name }, money = each.uses.find(isMoney), other = each.uses.find(use => !isMoney(use))
+  const of = { tenant: each.tenant, name: each.name }
+  const money = each.uses.find(isMoney)
+  const other = each.uses.find(use => !isMoney(use))
   const suggestRaise = use => number(use.raised) + Math.max(Math.ceil(number(use.cap.amount) / 2), ...each.uses.filter(one => isMoney(one) === isMoney(use)).map(one => number(one.shortfall)))
   confirmAction({
     question: `Raise the budget ${fullName(each)}?`, submitLabel: 'Raise', outcomeText: `The budget ${fullName(each)} is raised.`, reload,

@@ -18,10 +18,13 @@ export const choice = (name, options) => h('select', { name }, Object.entries(op
 // An action with many calls reports them with `progress(done, total)`.
 // It may return an undo as [label, function], or a sentence that describes the outcome. `outcomeText` is the sentence otherwise.
 export function confirmAction({ question, preview, fields = [], submitLabel, outcomeText, perform, reload, needsReason = true }) {
-  const dialog = $('dialog'), errorText = h('p', { class: 'wrong', role: 'alert' }), previewList = h('ul', { 'aria-live': 'polite' })
+  const dialog = $('dialog')
+  const errorText = h('p', { class: 'wrong', role: 'alert' })
+  const previewList = h('ul', { 'aria-live': 'polite' })
   const reason = h('input', { name: 'reason', maxlength: 1000, required: needsReason, autocomplete: 'off' })
   const submit = h('button', { class: 'go' }, submitLabel)
-  const cancel = button('Cancel', () => dialog.close()), progressText = h('p', { class: 'sent', role: 'status' })
+  const cancel = button('Cancel', () => dialog.close())
+  const progressText = h('p', { class: 'sent', role: 'status' })
   function progress(done, total) {
     // Closing the dialog does not stop the calls, so the button must not promise that.
     cancel.textContent = 'Hide'

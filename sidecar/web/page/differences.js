@@ -21,7 +21,8 @@ function flatten(value, name = '') {
 }
 
 export function differences(from, to) {
-  const [before, after] = [flatten(from), flatten(to)]
+  const before = flatten(from)
+  const after = flatten(to)
   const names = Object.keys({ ...before, ...after }).filter(name => before[name] !== after[name]).sort()
   return names.map(name => h('span', { class: 'change' }, h('b', null, name), ' ',
     name in before && h('del', null, before[name]), ' ', name in after && h('ins', null, after[name])))

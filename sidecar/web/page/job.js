@@ -44,7 +44,8 @@ async function loadJob(tenant, name) {
 
 export function show({ job, occurrences, hasOlder, revisions, runs, next, summary, waiting, waitingTotal, held }, reload) {
   document.title = `${job.name} · Tenure`
-  const { spec } = job, total = name => Number(job[`${name}Total`] ?? 0)
+  const { spec } = job
+  const total = name => Number(job[`${name}Total`] ?? 0)
   const wanted = total('succeeded') + total('failed') + total('missed') + total('unknown')
   const about = {
     Owner: spec.owner, 'Last success': renderTime(summary.lastSuccessWallMs, 'never'), 'Next due': renderTime(job.nextDueWallMs, 'not scheduled'),
@@ -100,7 +101,8 @@ function due(job, row, held, reload) {
 }
 
 function definition({ spec, scheduleText }) {
-  const [schedule, ...rules] = scheduleText.split('; '), { attemptsMax = 1 } = spec.retry ?? {}
+  const [schedule, ...rules] = scheduleText.split('; ')
+  const { attemptsMax = 1 } = spec.retry ?? {}
   rules.push(spec.delivery === 'DELIVERY_AT_MOST_ONCE' || attemptsMax === 1 ? 'an occurrence gets one attempt' : `an occurrence gets up to ${attemptsMax} attempts`,
     `an attempt times out after ${duration(Number(spec.timeoutMs))}`)
   return section('Definition', null, h('div', { class: 'definition' }, h('p', null, h('b', null, schedule)), spec.description && h('p', null, spec.description),

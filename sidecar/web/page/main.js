@@ -14,8 +14,13 @@ import * as runbook from './runbook.js'
 import { checkStaleness, isStale } from './stale.js'
 import { setClock, tick, toggleTimeFormat } from './units.js'
 
-const EVERY_MS = 5_000, LIVE_MS = 1_000
-let currentAddress = '', lastResponseAt = 0, latestRequest = 0, liveTimer = 0, redraw = () => {}
+const EVERY_MS = 5_000
+const LIVE_MS = 1_000
+let currentAddress = ''
+let lastResponseAt = 0
+let latestRequest = 0
+let liveTimer = 0
+let redraw = () => {}
 
 function route() {
   const [, page, ...rest] = location.hash.split('/')
@@ -29,7 +34,10 @@ function route() {
 }
 
 async function refresh() {
-  const number = ++latestRequest, [page, ...of] = route(), address = location.hash, started = Date.now()
+  const number = ++latestRequest
+  const [page, ...of] = route()
+  const address = location.hash
+  const started = Date.now()
   if (await checkStaleness()) {
     redraw()
     updateActions()
@@ -66,7 +74,8 @@ function refreshAfterAction() {
 
 function draw(elements, address) {
   const nameOf = element => element.ariaLabel ?? element.textContent
-  const focused = document.activeElement, place = focused.matches('main :is(a, button)') && nameOf(focused)
+  const focused = document.activeElement
+  const place = focused.matches('main :is(a, button)') && nameOf(focused)
   if (currentAddress !== address) $('main').replaceChildren()
   patch($('main'), [elements].flat(Infinity).filter(Boolean))
   if (currentAddress !== address) {
@@ -95,7 +104,8 @@ function updateActions() {
 
 const find = () => $('#search')?.focus()
 function step(by) {
-  const links = [...document.querySelectorAll('main a.job')], at = links.indexOf(document.activeElement)
+  const links = [...document.querySelectorAll('main a.job')]
+  const at = links.indexOf(document.activeElement)
   links[Math.max(0, Math.min(links.length - 1, at + by))]?.focus()
 }
 const KEYS = { '/': find, j: () => step(1), k: () => step(-1), t: toggleTimeFormat, s: () => canAct() && stop(null, refreshAfterAction) }

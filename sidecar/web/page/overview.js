@@ -28,7 +28,8 @@ export async function load() {
 }
 
 export function show(now, reload) {
-  const troubled = Number(now.troubledTotal ?? 0), pending = Number(now.approvalsTotal ?? 0)
+  const troubled = Number(now.troubledTotal ?? 0)
+  const pending = Number(now.approvalsTotal ?? 0)
   const total = (now.teams ?? []).reduce((sum, team) => sum + Number(team.jobs ?? 0), 0)
   const title = !now.status.ready ? 'Tenure is not ready' : troubled ? `${pluralize(troubled, 'job')} ${troubled === 1 ? 'needs' : 'need'} attention`
     : now.attention?.[0].text ?? (total ? 'All jobs are healthy' : now.leases ? 'Nothing needs attention' : 'No jobs yet')
@@ -76,7 +77,8 @@ function summary(now, title) {
 }
 
 function foldedList(rows, total) {
-  const rest = rows.slice(ROWS_MAX), unlisted = Number(total) - rows.length
+  const rest = rows.slice(ROWS_MAX)
+  const unlisted = Number(total) - rows.length
   return [h('ul', null, rows.slice(0, ROWS_MAX)), rest.length > 0 && h('details', { class: 'pages' }, h('summary', null, `${(Number(total) - ROWS_MAX).toLocaleString('en')} more`),
     h('ul', null, rest), unlisted > 0 && h('p', { class: 'soft' }, `${unlisted.toLocaleString('en')} more are not listed here.`))]
 }

@@ -111,8 +111,10 @@ async function listOccurrences(group) {
 
 // Call `send` for each item, and return the messages of the rejections. Stop if the sidecar does not respond.
 export async function sendAll(items, send, progress) {
-  const queue = items.entries(), rejections = []
-  let done = 0, failure = null
+  const queue = items.entries()
+  const rejections = []
+  let done = 0
+  let failure = null
   const work = async () => {
     for (const [index, item] of queue) {
       try {
@@ -154,7 +156,9 @@ export function retryGroup(group, reload) {
         count('repeats') && checkbox('repeat', `Include ${pluralize(count('repeats'), 'occurrence')} of at-most-once jobs`),
         count('restored') && checkbox('restored', `Include ${pluralize(count('restored'), 'occurrence')} that may have run after the backup`),
       ].filter(Boolean))
-      const chosen = choose(values), names = [...new Set(chosen.map(row => row.job))].sort(), paused = chosen.filter(row => row.paused).length
+      const chosen = choose(values)
+      const names = [...new Set(chosen.map(row => row.job))].sort()
+      const paused = chosen.filter(row => row.paused).length
       const blocked = rows.filter(row => !row.canRetry)
       if (!chosen.length) throw new Error(rows.length > blocked.length ? 'These occurrences need the confirmation above.' : `Nothing can be retried: ${blocked[0]?.whyNoRetry ?? 'the group has changed in the meantime'}.`)
       return [`${pluralize(chosen.length, 'occurrence')} of ${pluralize(names.length, 'job')} will continue: ${names.slice(0, 3).join(', ')}${names.length > 3 ? ` and ${(names.length - 3).toLocaleString('en')} more` : ''}.`,

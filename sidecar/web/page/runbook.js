@@ -35,7 +35,8 @@ function inline(text, page) {
 const cells = row => row.replace(/^\||\|$/g, '').split(/(?<!\\)\|/).map(cell => cell.trim().replaceAll('\\|', '|'))
 
 function block(text, page, section) {
-  const lines = text.split('\n'), heading = /^(#+) (.+)/.exec(text)
+  const lines = text.split('\n')
+  const heading = /^(#+) (.+)/.exec(text)
   if (heading) {
     const id = anchor(heading[2])
     return h(`h${heading[1].length}`, { tabindex: -1, 'data-here': id === section }, inline(heading[2], page))

@@ -6,7 +6,9 @@ import { duration } from './units.js'
 
 const STATUS_TIMEOUT_MS = 4_000
 // The latest status, the time of its arrival, and whether the sidecar failed to respond after that.
-let status = null, statusAt = 0, silent = false
+let status = null
+let statusAt = 0
+let silent = false
 
 export const isStale = () => silent || Boolean(status?.stale)
 

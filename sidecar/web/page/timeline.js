@@ -14,7 +14,9 @@ export function timeline(teams, marks) {
   const rows = teams.filter(team => Object.keys(KINDS).some(kind => team.lately?.[kind]?.some(Boolean))).map(separateHeld)
   if (!rows.length) return null
   const { fromWallMs, everyMs, succeeded } = rows[0].lately
-  const from = Number(fromWallMs), every = Number(everyMs), intervals = succeeded.length
+  const from = Number(fromWallMs)
+  const every = Number(everyMs)
+  const intervals = succeeded.length
   const place = (element, column, row, span = 1) => {
     element.style.gridColumn = `${column + 2} / span ${span}`
     element.style.gridRow = row
@@ -23,12 +25,14 @@ export function timeline(teams, marks) {
   const shown = marks.filter(mark => mark.wallMs >= from).slice(0, MARKS_MAX)
   const first = shown.length + 1
   const lines = shown.map((mark, index) => {
-    const at = Math.floor((mark.wallMs - from) / every), late = at > intervals / 2
+    const at = Math.floor((mark.wallMs - from) / every)
+    const late = at > intervals / 2
     return [place(h('span', { class: `mark-text ${late ? 'before' : ''}` }, mark.text), late ? 0 : at, index + 1, late ? at : intervals - at),
       place(h('span', { class: 'mark' }), at, `${index + 1} / span ${rows.length + first - index}`)]
   })
   const cells = rows.map((team, index) => {
-    const row = first + index, { lately } = team
+    const row = first + index
+    const { lately } = team
     return [h('b', { class: 'row', 'data-row': row }, team.tenant), lately.succeeded.map((_, at) => {
       const kinds = Object.keys(KINDS).filter(kind => lately[kind]?.[at])
       // Open occurrences are normal in the latest interval, so prefer any other outcome there.

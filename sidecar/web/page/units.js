@@ -3,13 +3,18 @@
 
 import { h } from './dom.js'
 
-const MINUTE = 60_000, HOUR = 60 * MINUTE, DAY = 24 * HOUR
+const MINUTE = 60_000
+const HOUR = 60 * MINUTE
+const DAY = 24 * HOUR
 const zone = Intl.DateTimeFormat().resolvedOptions().timeZone
 const format = (timeZone, options) => new Intl.DateTimeFormat('en-GB', { timeZone, hourCycle: 'h23', ...options })
 const clock = { hour: '2-digit', minute: '2-digit' }
 const day = { day: 'numeric', month: 'short' }
-const inZone = format(zone, clock), inUtc = format('UTC', clock), toSecond = format(zone, { ...clock, second: '2-digit' })
-const ofDay = format(zone, day), whole = format(zone, { ...day, ...clock, second: '2-digit', weekday: 'short', year: 'numeric' })
+const inZone = format(zone, clock)
+const inUtc = format('UTC', clock)
+const toSecond = format(zone, { ...clock, second: '2-digit' })
+const ofDay = format(zone, day)
+const whole = format(zone, { ...day, ...clock, second: '2-digit', weekday: 'short', year: 'numeric' })
 
 let absolute = false
 // The sidecar's clock minus the browser's clock, in milliseconds.

@@ -2,7 +2,8 @@
 
 import { h, pluralize } from './dom.js'
 
-const SHOWN_MAX = 50_000, INDENT_MAX = 200
+const SHOWN_MAX = 50_000
+const INDENT_MAX = 200
 // The clients' format for values that JSON cannot express (clients/python/src/tenure/_base/codec/codec.py).
 const TAGGED = 'tenure-value:1:'
 const SCALAR = /"[^"\\]*(?:\\.[^"\\]*)*"|[^\s"[\]{},:]+/g
@@ -17,11 +18,14 @@ function parse(text) {
 function print(node, classes, indent = '\n') {
   if (typeof node === 'string') return node
   if (indent.length > INDENT_MAX) throw new RangeError('nested too deeply')
-  const inner = `${indent}  `, nested = each => print(each, classes, inner)
+  const inner = `${indent}  `
+  const nested = each => print(each, classes, inner)
   const enclose = (open, items, close) => items.length ? `${open}${inner}${items.join(`,${inner}`)}${indent}${close}` : open + close
   if (!Array.isArray(node)) return enclose('{', Object.entries(node).filter(([key]) => !classes || !key.startsWith('"__pydantic')).map(([key, each]) => `${key}: ${nested(each)}`), '}')
   if (!classes) return enclose('[', node.map(nested), ']')
-  const tag = JSON.parse(node[0]), parts = node.slice(1), name = () => JSON.parse(classes[parts[0]][1])
+  const tag = JSON.parse(node[0])
+  const parts = node.slice(1)
+  const name = () => JSON.parse(classes[parts[0]][1])
   if (tag === 'enum') return `${name()}.${JSON.parse(parts[1])}`
   if (tag === 'instance') return [name(), parts[2].length > 1 && print(parts[2], classes, indent), print(parts[3], classes, indent)].filter(Boolean).join(' ')
   return tag === 'list' ? enclose('[', parts.map(nested), ']') : `${tag}(${parts.map(each => print(each, classes, indent)).join(', ')})`
@@ -43,7 +47,8 @@ export const block = (text, kind) => h('pre', { tabindex: 0, class: kind }, text
 
 // Return a function that renders a base64 value, so that a redraw does not decode and format it again.
 export function prepareValue(base64) {
-  const raw = atob(base64), bytes = new Uint8Array(raw.length).map((_, at) => raw.charCodeAt(at))
+  const raw = atob(base64)
+  const bytes = new Uint8Array(raw.length).map((_, at) => raw.charCodeAt(at))
   let text = null
   try {
     text = formatJson(new TextDecoder('utf-8', { fatal: true, ignoreBOM: true }).decode(bytes))

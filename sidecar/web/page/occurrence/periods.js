@@ -5,7 +5,10 @@ import { describe, h, icon, pluralize, state, word } from '../dom.js'
 import { clockTime, count, dollars, elapsed, number, renderTimes, unconfirmed } from '../units.js'
 
 // A story with more than UNFOLDED_MAX calls folds the finished ones, except for the last few of its last attempt.
-const UNFOLDED_MAX = 30, LATEST = 6, FOLD_MIN = 3, FOLD_MAX = 100
+const UNFOLDED_MAX = 30
+const LATEST = 6
+const FOLD_MIN = 3
+const FOLD_MAX = 100
 const SHAPES = { running: 'running', done: 'fine', reused: 'reused', failed: 'failing', unfinished: 'failing', 'in doubt': 'held', held: 'held', settled: 'fine' }
 
 const NOTICES = {
@@ -23,9 +26,11 @@ const figures = (ms, cost) => [h('span', { class: 'figure' }, elapsed(ms)),
   h('span', { class: 'figure' }, number(cost?.tokens) > 0 && [count(cost.tokens), h('i', null, ' tokens')]), h('span', { class: 'figure' }, number(cost?.usdMicros) > 0 && dollars(cost.usdMicros, 4))]
 
 export function periods(all, view) {
-  const last = all.findLast(each => each.attempt), isLong = sum(all, each => each.calls?.length) > UNFOLDED_MAX
+  const last = all.findLast(each => each.attempt)
+  const isLong = sum(all, each => each.calls?.length) > UNFOLDED_MAX
   return h('ol', { class: 'periods' }, all.map(period => {
-    const { attempt, calls = [], open } = period, isWait = period.kind === 'PERIOD_KIND_WAIT'
+    const { attempt, calls = [], open } = period
+    const isWait = period.kind === 'PERIOD_KIND_WAIT'
     const shape = isWait ? 'late' : open ? 'running' : period.failed ? 'failing' : period === last && view.succeeded ? 'fine' : 'skipped'
     const span = calls.reduce((most, call) => Math.max(most, endOf(call)), number(period.durationMs) || 1)
     const groups = isLong ? fold(period, period === last, view) : calls.map(call => [call])
@@ -43,7 +48,8 @@ export function periods(all, view) {
 function fold({ attempt, calls = [] }, isLast, { pinned }) {
   const noticed = new Set(calls.filter(call => call.notice).slice(0, UNFOLDED_MAX))
   const isQuiet = (call, at) => !noticed.has(call) && /_(DONE|REUSED)$/.test(call.state) && !pinned.has(`${attempt}/${call.number}`) && !(isLast && at >= calls.length - LATEST)
-  const size = isLast || pinned.has(attempt) ? FOLD_MAX : Infinity, groups = []
+  const size = isLast || pinned.has(attempt) ? FOLD_MAX : Infinity
+  const groups = []
   let previous = null
   calls.forEach((call, at) => {
     const key = isQuiet(call, at) ? Math.floor(at / size) : null
@@ -56,10 +62,15 @@ function fold({ attempt, calls = [] }, isLast, { pinned }) {
 
 // Render one call, or a folded group. Both have the same elements, so the focus stays in place when a group unfolds.
 function callRow(calls, { attempt }, span, view) {
-  const [first] = calls, isGroup = calls.length > 1, key = call => `${attempt}/${call.number}`
-  const start = number(first.offsetMs), ms = calls.reduce((most, call) => Math.max(most, endOf(call)), 0) - start
-  const reused = calls.filter(call => stateOf(call) === 'reused').length, mixed = reused > 0 && reused < calls.length
-  const shape = mixed ? 'fine' : shapeOf(first), names = [...new Set(calls.map(call => call.name))]
+  const [first] = calls
+  const isGroup = calls.length > 1
+  const key = call => `${attempt}/${call.number}`
+  const start = number(first.offsetMs)
+  const ms = calls.reduce((most, call) => Math.max(most, endOf(call)), 0) - start
+  const reused = calls.filter(call => stateOf(call) === 'reused').length
+  const mixed = reused > 0 && reused < calls.length
+  const shape = mixed ? 'fine' : shapeOf(first)
+  const names = [...new Set(calls.map(call => call.name))]
   function unfold(event) {
     event.preventDefault()
     for (const each of calls.length > FOLD_MAX ? [attempt] : calls.map(key)) view.pinned.add(each)

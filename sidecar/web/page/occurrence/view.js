@@ -34,14 +34,17 @@ export async function load(tenant, job, dueWallMs, sequence = '0') {
 }
 
 export function show(data, reload, _, redraw) {
-  const { of, story, isOperator, occurrence: row } = data, job = { tenant: of.tenant, name: of.job }
+  const { of, story, isOperator, occurrence: row } = data
+  const job = { tenant: of.tenant, name: of.job }
   document.title = `${story?.status ?? 'Not found'} · ${of.job} · Tenure`
   const path = h('p', null, h('a', { href: '#/' }, 'All jobs'), ' / ', jobLink(job))
   if (!story) return [path, h('h1', { tabindex: -1 }, 'This occurrence is not in the history'), h('p', { class: 'say' }, 'It may have run. A job keeps only its recent occurrences, so open ', jobLink(job), ' for those.')]
   if (memory.address !== location.hash) memory = { address: location.hash, opened: new Set(), pinned: new Set(), values: new Map() }
   const view = { ...data, ...memory, job, definition: data.job, row, succeeded: row.state === 'OCCURRENCE_STATE_SUCCEEDED', reload, redraw,
     disclose: (...rest) => disclose(view, ...rest), callDetails: (...rest) => callDetails(view, ...rest) }
-  const failed = !data.approval && story.failedCall, all = story.periods ?? [], attempts = all.filter(each => each.attempt)
+  const failed = !data.approval && story.failedCall
+  const all = story.periods ?? []
+  const attempts = all.filter(each => each.attempt)
   // A running or lost attempt can have reported calls whose cost is not yet charged to the occurrence.
   const spent = unit => Math.max(number(row.cost?.[unit]), sumCosts(attempts)[unit])
   const pathHold = pathHolds(row) > 0 && row.progress.entries.find(entry => entry.wholePath)
