@@ -51,6 +51,7 @@ class _Checks:
         return not self.invalid.intersection(names)
 
     def require(self, holds: bool, name: str, allowed: str) -> None:
+        """Record a violation of the setting ``name`` unless ``holds``. ``allowed`` states the requirement."""
         if not holds:
             self.violations.append((name, format_setting(name, getattr(self.settings, name)), allowed))
 
@@ -82,11 +83,13 @@ def _check_identity(s: Settings, checks: _Checks) -> None:
         return
     # A node that joins an existing cluster lists itself and any subset of the members in ``peers``. The length of that
     # list therefore need not be a valid cluster size.
-    joins = not s.bootstrap and s.node_id in s.peers and len(s.peers) <= CLUSTER_SIZES[-1] + 1
-    many = len(s.peers) > CLUSTER_SIZES[-1]
-    hint = "to serve more agents, add relays: 'tenure serve --join'" if many else "a new member must not set bootstrap"
+    may_be_joining = not s.bootstrap and s.node_id in s.peers and len(s.peers) <= CLUSTER_SIZES[-1] + 1
+    too_many = len(s.peers) > CLUSTER_SIZES[-1]
+    hint = (
+        "to serve more agents, add relays: 'tenure serve --join'" if too_many else "a new member must not set bootstrap"
+    )
     allowed = f"must name {_format_choices(CLUSTER_SIZES)} nodes, not {len(s.peers)} ({hint})"
-    checks.require(joins or len(s.peers) in CLUSTER_SIZES, "peers", allowed)
+    checks.require(may_be_joining or len(s.peers) in CLUSTER_SIZES, "peers", allowed)
     checks.require(len(set(s.peers.values())) == len(s.peers), "peers", "must give each node a different address")
     if checks.are_valid("node_id") and s.node_id and s.peers:
         checks.require(s.node_id in s.peers, "peers", f"must include this node, {s.node_id}")
@@ -114,6 +117,7 @@ def _check_timing(s: Settings, checks: _Checks) -> None:
 
 
 def _check_peer_security(s: Settings, checks: _Checks) -> None:
+    """Require certificates between peers, or only loopback addresses if the peers use plaintext."""
     tls = ("peer_tls_cert", "peer_tls_key", "peer_tls_ca")
     if not checks.are_valid("peers", "peer_listen", "insecure", *tls) or len(s.peers) <= 1:
         return
@@ -133,10 +137,11 @@ def _check_peer_security(s: Settings, checks: _Checks) -> None:
 
 
 def _check_agent_side(s: Settings, checks: _Checks) -> None:
+    """Check a voter's sockets, its gRPC listener, and the settings for traces and webhooks."""
     if checks.are_valid(*SOCKETS, "grpc_listen"):
-        some = s.socket or s.agent_socket or s.grpc_listen
+        any_listener = s.socket or s.agent_socket or s.grpc_listen
         name = "agent_socket" if s.operator_socket else "socket"
-        checks.require(bool(some), name, "must be given, or grpc_listen: agents need a listener")
+        checks.require(bool(any_listener), name, "must be given, or grpc_listen: agents need a listener")
     _check_sockets(s, checks)
     _check_groups(s, checks, "socket_group", "operator_group")
     if s.operator_group and checks.are_valid("operator_socket", "data_dir"):
@@ -154,17 +159,18 @@ def _check_agent_side(s: Settings, checks: _Checks) -> None:
         _check_otlp(s, checks)
     _check_file(s, checks, "hooks_key")
     if checks.are_valid("grpc_tls_cert", "grpc_tls_key"):
-        both = (s.grpc_tls_cert is None) == (s.grpc_tls_key is None)
-        checks.require(both, "grpc_tls_cert", "grpc_tls_cert and grpc_tls_key must be set together")
+        both_or_neither = (s.grpc_tls_cert is None) == (s.grpc_tls_key is None)
+        checks.require(both_or_neither, "grpc_tls_cert", "grpc_tls_cert and grpc_tls_key must be set together")
     if s.grpc_listen and checks.are_valid("grpc_listen", "insecure", "grpc_tls_cert") and s.grpc_tls_cert is None:
         _check_plaintext(s, checks)
     if s.grpc_listen and checks.are_valid("grpc_listen", "grpc_tls_client_ca", "grpc_default_role"):
         allowed = "must be given, or grpc_default_role: clients without a certificate need a role"
-        known = s.grpc_tls_client_ca is not None or s.grpc_default_role != "none"
-        checks.require(known, "grpc_tls_client_ca", allowed)
+        clients_get_role = s.grpc_tls_client_ca is not None or s.grpc_default_role != "none"
+        checks.require(clients_get_role, "grpc_tls_client_ca", allowed)
 
 
 def _check_relay(s: Settings, checks: _Checks) -> None:
+    """Check that a relay has no voter settings, a secure way to its voters, and an agent socket."""
     peer_settings = ("peers", "bootstrap", "peer_listen", "peer_tls_cert", "peer_tls_key", "peer_tls_ca")
     for name in (*peer_settings, "grpc_listen", "socket", "operator_socket", "backup_dir"):
         if checks.are_valid("join"):
@@ -181,7 +187,8 @@ def _check_relay(s: Settings, checks: _Checks) -> None:
             checks.require(False, "join", f"must be a list of {ADDRESS_ALLOWED}; {address!r} is not")
         elif plaintext:
             checks.require(is_loopback(host), "insecure", f"plaintext is for loopback only, and join has {address}")
-    for name in () if plaintext else tls:
+    required_files = () if plaintext else tls
+    for name in required_files:
         checks.require(getattr(s, name) is not None, name, "must be given (or insecure = true, on loopback only)")
         _check_file(s, checks, name)
     if s.agent_tenant:
@@ -209,11 +216,12 @@ def _has_otlp() -> bool:
     try:
         return find_spec("opentelemetry.exporter.otlp.proto.http") is not None
     except ModuleNotFoundError:
+        # find_spec raises if a parent package is missing.
         return False
 
 
 def _check_sockets(s: Settings, checks: _Checks) -> None:
-    found: dict[str, str] = {}
+    setting_by_path: dict[str, str] = {}
     for name in SOCKETS:
         path = getattr(s, name)
         if not path or not checks.are_valid(*SOCKETS):
@@ -223,8 +231,8 @@ def _check_sockets(s: Settings, checks: _Checks) -> None:
         checks.require(size <= SOCKET_PATH_BYTES_MAX, name, allowed)
         checks.require(Path(path).is_absolute(), name, "must be an absolute path")
         checks.require("," not in path, name, "must not contain a comma, which separates addresses")
-        checks.require(path not in found, name, f"must differ from {found.get(path)}")
-        found[path] = name
+        checks.require(path not in setting_by_path, name, f"must differ from {setting_by_path.get(path)}")
+        setting_by_path[path] = name
 
 
 def _check_groups(s: Settings, checks: _Checks, *names: str) -> None:
@@ -234,6 +242,7 @@ def _check_groups(s: Settings, checks: _Checks, *names: str) -> None:
 
 
 def _check_plaintext(s: Settings, checks: _Checks) -> None:
+    """Allow ``grpc_listen`` without a certificate only on loopback, and only with ``insecure``."""
     if not is_loopback(split_address(s.grpc_listen)[0]):
         checks.require(False, "grpc_listen", "needs grpc_tls_cert and grpc_tls_key: plaintext is for loopback only")
     else:

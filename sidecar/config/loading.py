@@ -160,19 +160,19 @@ def load(flags: Mapping[str, object] | None = None, file: Path | None = None, *,
     names_a_socket = any(name in values for name in SOCKETS)
     if not names_a_socket and not values.get("join") and _is_from_first_release(values.get("data_dir")):
         values["socket"] = DEFAULT_SOCKET
-    wrong = list(_find_shell_syntax(values, sources))
-    settings, invalid = _validate(
-        {name: value for name, value in values.items() if name not in invalid_names(wrong)}, sources
+    bad_values = list(_find_shell_syntax(values, sources))
+    settings, unparsable = _validate(
+        {name: value for name, value in values.items() if name not in invalid_names(bad_values)}, sources
     )
-    wrong += invalid
-    unread = any(problem.setting == "config" for problem in problems)
-    problems += wrong
-    violations, unprepared = cross_check(settings, invalid_names(wrong), check_only=check_only)
+    bad_values += unparsable
+    file_is_unreadable = any(problem.setting == "config" for problem in problems)
+    problems += bad_values
+    violations, unprepared = cross_check(settings, invalid_names(bad_values), check_only=check_only)
     for name, value, allowed in violations:
         source = sources.get(name, DEFAULT)
         # If the settings file was unreadable, skip problems with default values. The file may set other values for
         # those settings, so the errors would mislead.
-        if source != DEFAULT or not unread:
+        if source != DEFAULT or not file_is_unreadable:
             problems.append(Problem(setting=name, value=value, source=source, allowed=allowed))
     if problems:
         raise ConfigError(problems)
@@ -234,6 +234,7 @@ def _find_shell_syntax(values: Mapping[str, object], sources: Mapping[str, str])
 
 
 def _read_file(file: Path, problems: list[Problem]) -> Mapping[str, object]:
+    """Return the values in the settings file. If it is unusable, append to ``problems`` and return no values."""
     import tomllib  # Imported late because many sidecars have no settings file.
 
     text = ""

@@ -50,6 +50,7 @@ class Setting:
 
 
 def _setting(read: Callable[[object], object], default: object, description: str) -> Any:
+    """Define a setting. The return type is Any, so that the field can be annotated with the type of its value."""
     return Setting(read, default, description)
 
 
@@ -262,6 +263,7 @@ class Settings:
         if unknown := given.keys() - SETTINGS.keys():
             raise TypeError(f"there is no setting {', '.join(sorted(unknown))}")
         given = self._add_listener_defaults(given)
+        # The class is frozen, so its attributes cannot be assigned.
         vars(self).update({name: info.read(given.get(name, info.default)) for name, info in SETTINGS.items()})
         vars(self)["_given"] = frozenset(given)
 

@@ -31,6 +31,7 @@ def split_address(address: str) -> tuple[str, int]:
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
     elif ":" in host:
+        # An IPv6 host without brackets is rejected below.
         host = ""
     is_odd_host = any(character.isspace() or character in "[]" for character in host)
     is_numeric_port = port.isascii() and port.isdigit()
@@ -70,6 +71,7 @@ def parse_bool(value: object) -> bool:
 
 
 def whole_number(value: object) -> int | None:
+    """Return the integer in a value such as 5, 5.0 or "5_000", or None if it is not a whole number."""
     if isinstance(value, str):
         found = _WHOLE.fullmatch(value)
         return int(found[1]) if found else None
@@ -114,6 +116,7 @@ def parse_list(value: object) -> tuple[str, ...]:
 
 
 def parse_mode(value: object) -> int:
+    """Parse a file mode. Text is read as octal. A number, such as TOML's 0o660, is used as it is."""
     if isinstance(value, str) and re.fullmatch(r"0?[0-7]{3}", value):
         return int(value, 8)
     mode = None if isinstance(value, str) else whole_number(value)
@@ -123,6 +126,7 @@ def parse_mode(value: object) -> int:
 
 
 def parse_address(value: object) -> str:
+    """Return ``host:port`` unchanged after validating it. An empty address is allowed."""
     if address := parse_text(value):
         split_address(address)
     return address

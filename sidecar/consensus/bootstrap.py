@@ -95,10 +95,12 @@ class Bootstrap:
         return self._store.amnesiac_term != 0
 
     def may_vote_in(self, term: int) -> bool:
+        """Return True if this node has no voting restriction, or was admitted in a term before ``term``."""
         mark = self._store.amnesiac_term
         return mark is None or 0 < mark < term
 
     def standing(self) -> VotingStatus:
+        """Return the voting status that this node reports to its leader."""
         if self.is_voter():
             return VotingStatus.VOTER
         return VotingStatus.ASKING if self._clock.monotonic_s() >= self._forgotten_after_s else VotingStatus.EMPTY
@@ -130,6 +132,7 @@ class Bootstrap:
         return Hello(self._last_index(), answer, self._start().checksum)
 
     def _in_progress(self) -> bool:
+        """Return True while this node is trying to bootstrap, from a restored state or from an empty log."""
         if self._store.origin is not None:
             return self.restored.is_waiting()
         return self._enabled and not self.is_voter() and self._last_index() == 1
@@ -167,6 +170,7 @@ class Bootstrap:
         return term <= self._start().term or reported_s >= self._forgotten_after_s
 
     def on_connected(self, peer: str) -> None:
+        """Make the next Hello due now. A restored node that is waiting also forgets the peer's earlier report."""
         self._hello_due_s = 0.0
         if self.restored.is_waiting():
             # The peer may be a leader that joined the cluster later, and that the settings do not name.
@@ -175,6 +179,7 @@ class Bootstrap:
             self.restored.on_connected(peer)
 
     def on_hello(self, peer: str, term: int, hello: Hello) -> None:
+        """Record whether ``peer`` has the same starting state as this node, and respond if it requests that."""
         self._unasked.discard(peer)
         self.restored.on_hello(peer, hello)
         start = self._start()

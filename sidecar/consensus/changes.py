@@ -66,6 +66,7 @@ def find_objection(roster: Roster, change: Change) -> str:
 
 
 def apply_change(roster: Roster, change: Change, index: int) -> Roster:
+    """Return the roster that results from ``change``, to be stored in log entry ``index``."""
     addresses = dict(roster.addresses)
     voters = set(roster.voters)
     if change.action is Action.REMOVE:
@@ -110,6 +111,7 @@ class Changes:
         self._asked: tuple[Change, Decided] | None = None
 
     def start(self, change: Change, done: Decided) -> None:
+        """Start a change on the leader, or forward it from a follower. Without a leader, the verdict is LATER."""
         raft = self._raft
         leader = self._raft.leader()
         self._wake()
@@ -127,12 +129,14 @@ class Changes:
         self._begin(change, respond)
 
     def on_response(self, answer: ChangeReply) -> None:
+        """Pass the leader's verdict to the caller, if it concerns the change that this node forwarded last."""
         if self._asked is not None and self._asked[0] == answer.change:
             done = self._asked[1]
             self._asked = None
             self._complete(lambda: done(answer.verdict, answer.reason))
 
     def _begin(self, change: Change, done: Decided) -> None:
+        """Make ``change`` the pending change, which ``advance`` appends, or report why it cannot start."""
         raft = self._raft
         if not self._leads():
             self._complete(lambda: done(ChangeOutcome.LATER, "the cluster is changing its leader"))
@@ -145,9 +149,11 @@ class Changes:
             self._pending = _Pending(change, done, raft.want_round(), raft.commit_index(), deadline_s)
 
     def _leads(self) -> bool:
+        """Return True if this leader may change the membership: it meets rule 2 and is not handing over."""
         return self._raft.commits_in_own_term() and not self._handover.in_progress()
 
     def _is_based_on_latest(self, change: Change) -> bool:
+        """Return True if ``change`` names the latest roster, and that roster is committed (rules 1 and 3)."""
         return change.roster_index == self._raft.roster.index <= self._raft.commit_index()
 
     def advance(self) -> None:
@@ -168,6 +174,7 @@ class Changes:
             if self._clock.monotonic_s() > pending.deadline_s:
                 self._end(pending, *obstacle)
         elif raft.settings.node_id not in roster.voters:
+            # The change removes this leader, so another leader must make it (rule 5).
             successor = next(node for node in roster.voters if self._is_caught_up(pending, node))
             self._handover.start(successor, lambda _: None)
             self._end(
@@ -207,6 +214,7 @@ class Changes:
         return "it has all entries, but has not responded to the leader in time"
 
     def _is_caught_up(self, pending: _Pending, node: str) -> bool:
+        """Return True if ``node`` has responded since the request, and has all entries committed before it."""
         if node == self._raft.settings.node_id:
             return True
         progress = self._raft.progress[node]

@@ -85,6 +85,7 @@ class Compaction:
         self._wanted.append(done)
 
     def start_if_due(self) -> None:
+        """Start writing a snapshot if one was requested or the log is too long."""
         if self._writing:
             return
         if not self._wanted and not self._log_is_long():
@@ -95,6 +96,7 @@ class Compaction:
         self._waiters = self._wanted
         self._wanted = []
         is_covered = snapshot is not None and snapshot.index >= index
+        # There is nothing new to write. Entry 1 is the same in every log and holds no state.
         if index < 2 or is_covered:
             if snapshot is None:
                 self._end(0, 0, "there is no state to snapshot yet")
@@ -144,12 +146,17 @@ class Compaction:
         fraction = 1 if now_s < self._catching_up_until_s else LOG_FRACTION
         bytes_max = max(self._settings.size_bytes, snapshot.size_bytes // fraction if snapshot else 0)
         times_too_long = max(len(self._store) / self._settings.entries, self._store.size_bytes / bytes_max)
-        held = self._raft.transfers() or now_s < self._cooldown_until_s or self.held()
-        fresh = snapshot is not None and snapshot.index >= self._raft.applied_index()
-        times_allowed = HELD_FACTOR if held else 1
-        return times_too_long > times_allowed and not fresh and now_s >= self._retry_s
+        is_postponed = self._raft.transfers() or now_s < self._cooldown_until_s or self.held()
+        snapshot_is_current = snapshot is not None and snapshot.index >= self._raft.applied_index()
+        times_allowed = HELD_FACTOR if is_postponed else 1
+        return times_too_long > times_allowed and not snapshot_is_current and now_s >= self._retry_s
 
     def _on_written(self, result: object | BaseException, replacements: int) -> None:
+        """Compact the log up to the snapshot that was just written, or report why it cannot be used.
+
+        ``replacements`` is the number of repairs of this node's state when the write started. If there has been another
+        repair since, the snapshot holds the diverged state.
+        """
         self._writing = False
         if isinstance(result, StoreError | OSError):
             logger.error("cannot write the snapshot: %s", result)
@@ -172,6 +179,7 @@ class Compaction:
         self._end(result.index, result.size_bytes, None)
 
     def _end(self, index: int, size_bytes: int, error: str | None) -> None:
+        """Report a snapshot's result to all callers that are waiting for it."""
         waiters = self._waiters
         self._waiters = []
         for done in waiters:
@@ -198,6 +206,7 @@ class Compaction:
         self._background(load, self._on_loaded)
 
     def _on_loaded(self, result: object | BaseException) -> None:
+        """Install the snapshot that ``load_incoming`` has loaded, or discard it if the load failed."""
         if isinstance(result, StoreError | OSError):
             self._raft.drop_incoming(result)
             return

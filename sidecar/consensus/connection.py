@@ -154,6 +154,7 @@ class Connection(asyncio.Protocol):
             self.owner.send_hello(self)
 
     def data_received(self, data: bytes) -> None:
+        """Deliver the complete frames, and buffer an incomplete one until the rest arrives."""
         if self.dead:
             return
         self.received_at = self.owner.loop.time()
@@ -185,6 +186,7 @@ class Connection(asyncio.Protocol):
             if length:
                 self.owner.on_frame(self, bytes(data[start + LENGTH_BYTES : stop]))
             elif self.in_use and not self.accepted:
+                # An empty frame is a keepalive. The peer sends those only on its active connection.
                 self.owner.mark_accepted(self)
             start = stop
         return start
@@ -231,6 +233,7 @@ class Connection(asyncio.Protocol):
         return True
 
     def flush(self) -> None:
+        """Write the queued frames, until none is left or asyncio pauses writing."""
         while self.queue and not self._paused and not self.dead and self.transport is not None:
             if self.queue_bytes <= _WRITE_BYTES:
                 data = b"".join(self.queue)
@@ -243,6 +246,7 @@ class Connection(asyncio.Protocol):
             self.transport.write(data)
 
     def _take_batch(self) -> bytes:
+        """Remove and return the front of the queue, up to the piece that reaches ``_WRITE_BYTES``."""
         count = 0
         size = 0
         while size < _WRITE_BYTES and count < len(self.queue):
@@ -253,6 +257,7 @@ class Connection(asyncio.Protocol):
         return data
 
     def use(self) -> None:
+        """End the handshake: mark the connection as active, and allow frames of the full size."""
         self.in_use = True
         self.in_use_since = self.received_at = self.owner.loop.time()
         self._limit = self.owner.settings.frame_bytes_max

@@ -125,8 +125,8 @@ class Digests:
         Without such a majority, a comparison could never identify the correct state.
         """
         needed = first_protocol(StateDigest)
-        able = 1 + sum(self._protocol_with(peer) >= needed for peer in self._raft.members)
-        return able > 1 and able * 2 > self._voters and self._own in self._raft.roster.voters
+        senders = 1 + sum(self._protocol_with(peer) >= needed for peer in self._raft.members)
+        return senders > 1 and senders * 2 > self._voters and self._own in self._raft.roster.voters
 
     def _find_comparison(self, index: int) -> _Comparison | None:
         """Return the comparison at ``index``, creating it if needed. Return None if it is too old to keep."""
@@ -141,6 +141,7 @@ class Digests:
         self._background(lambda: captured.digest(give_way), lambda result: self._on_computed(comparison, result))
 
     def _on_computed(self, comparison: _Comparison, result: object | BaseException) -> None:
+        """Record this node's digest, send it to the other voters, and compare it with theirs."""
         self._computing = False
         if isinstance(result, BaseException):
             raise result
@@ -179,6 +180,7 @@ class Digests:
         elif own == majority_digest:
             self._agree(comparison)
         elif self._wrong is not comparison:
+            # The divergence is new. ``advance`` starts the repair.
             self._wrong = comparison
             self._asked_leader = None
             self._asked_s = 0.0
@@ -195,6 +197,7 @@ class Digests:
             logger.critical("%s; digests: %s", message, comparison.format_digests())
 
     def _agree(self, comparison: _Comparison) -> None:
+        """Clear any divergence, because this node has the majority's digest. Close the comparison if all agree."""
         if self.differs:
             logger.warning("the state of this node matches the majority's again, at entry %d", comparison.index)
         self.differs = ""
@@ -224,6 +227,7 @@ class Digests:
             )
 
     def _forget_wrong(self) -> None:
+        """Cancel the repair of this node's state, if one is in progress."""
         self._wrong = None
         self._raft.wanted_state = None
 
@@ -247,6 +251,7 @@ class Digests:
         if comparison is None:
             return
         if self._replacements != self._raft.replacements:
+            # A repair has just replaced the state. Compute the digest again, to check that it worked.
             self._replacements = self._raft.replacements
             comparison.repairs += 1
             self._compute(comparison, self._application.capture())
@@ -258,11 +263,12 @@ class Digests:
             self._evaluate(comparison)
 
     def _repair(self, comparison: _Comparison) -> None:
+        """Request the correct state from the leader. A diverged leader first hands over to a correct voter."""
         raft = self._raft
         now_s = self._clock.monotonic_s()
         leader = raft.leader()
-        due = leader != self._asked_leader or now_s - self._asked_s > REPAIR_RETRY_S
-        if leader is None or self._computing or not due or comparison.repairs == REPAIRS_MAX:
+        attempt_is_due = leader != self._asked_leader or now_s - self._asked_s > REPAIR_RETRY_S
+        if leader is None or self._computing or not attempt_is_due or comparison.repairs == REPAIRS_MAX:
             return
         majority_digest = comparison.majority_digest(self._voters)
         if raft.leads():
@@ -295,5 +301,6 @@ class Digests:
         def on_written(index: int, size_bytes: int, error: str | None) -> None:
             self._raft.send_state(peer, request.index)
 
+        # If there is no snapshot at that entry yet, write one from the capture and send it afterwards.
         if not self._raft.send_state(peer, request.index) and comparison.captured is not None:
             self._compaction.write(comparison.index, comparison.terms, comparison.captured, on_written)

@@ -90,6 +90,7 @@ def write_all(descriptor: int, data: bytes, offset: int | None = None) -> None:
 
 
 def write_new(path: Path, content: bytes) -> None:
+    """Write and sync a file with mode 0600. An existing file is deleted first, so this is not atomic."""
     path.unlink(missing_ok=True)
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:

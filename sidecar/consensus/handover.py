@@ -77,6 +77,7 @@ class Handover:
         self._cooldown_until_s = -math.inf
 
     def start(self, to: str | None, done: Callable[[str | None], None]) -> None:
+        """Start a transfer, or request it from the leader. ``done`` receives None, or the reason for a failure."""
         self._wake()
         reason = self._begin(to, done) if self._raft.leads() else self._ask(to, done)
         if reason is not None:
@@ -97,6 +98,7 @@ class Handover:
         if not candidates:
             return f"{to} cannot be reached, or cannot lead" if to else "no other node is connected and able to lead"
         deadline_s = self._clock.monotonic_s() + 2 * raft.settings.election_max_s
+        # Choose the candidate that has the most entries.
         _, successor = max(candidates)
         self._request = _Request(raft.settings.node_id, raft.term(), deadline_s, done, to=successor)
         raft.take_entries = False
@@ -119,6 +121,8 @@ class Handover:
         return None
 
     def on_request(self, peer: str, request: HandOver) -> None:
+        """Handle a transfer request that a follower forwarded. Only a failure gets a response."""
+
         def respond(reason: str | None) -> None:
             if reason is not None:
                 refusal = HandOverRejected(request.number, reason)
@@ -131,6 +135,7 @@ class Handover:
             respond(f"{self._raft.settings.node_id} is not the leader")
 
     def on_rejection(self, peer: str, refusal: HandOverRejected) -> None:
+        """Fail the current transfer, if the rejection responds to the request that this node forwarded last."""
         if self._request is not None and (self._request.leader, self._number) == (peer, refusal.number):
             self._end(refusal.reason)
 
@@ -142,6 +147,7 @@ class Handover:
         raft = self._raft
         now = self._clock.monotonic_s()
         if raft.term() != request.term and raft.leader() not in (None, request.leader):
+            # Another node has taken over, so the transfer has succeeded.
             self._end(None)
         elif raft.term() != request.term and raft.leader() == request.leader:
             self._end(f"{request.leader} was elected again")
@@ -152,6 +158,7 @@ class Handover:
             and raft.progress[request.to].match == raft.last_index()
             and now - request.asked_s >= raft.settings.heartbeat_s
         ):
+            # The successor has the whole log. Request its election, at most once per heartbeat interval.
             request.asked_s = now
             raft.send_timeout_now(request.to)
 

@@ -204,18 +204,20 @@ class Handshake:
             self._owner.reject(connection, "garbage", "it sent handshake messages in the wrong order")
 
     def _on_hello(self, connection: Connection, hello: _Hello) -> None:
+        """Check the peer's Hello and continue the handshake. The senior also activates the connection."""
         objection = self._find_objection(connection, hello)
         if objection is not None:
-            notify = (
-                objection[0] == "unknown" and self._owner.contacts.committed_index > 0 and connection.dialed is None
-            )
+            reason, detail = objection
+            # After a membership change, an unknown caller may be a new or a removed node. Report that it is no member.
+            notify = reason == "unknown" and self._owner.contacts.committed_index > 0 and connection.dialed is None
             if notify:
                 connection.put(msgspec.msgpack.encode(_Rejected(no_member=True)))
-            introduce = objection[0] in ("history", "voters") and connection.dialed is not None
+            # The dialled node belongs to another cluster. Send a Hello anyway, so that it detects the conflict too.
+            introduce = reason in ("history", "voters") and connection.dialed is not None
             if introduce:
                 connection.nonce = hello.nonce
                 self.send_hello(connection)
-            self._owner.reject(connection, *objection, gracefully=notify or introduce)
+            self._owner.reject(connection, reason, detail, gracefully=notify or introduce)
             return
         link = connection.link = self._owner.links.setdefault(hello.node_id, Link(hello.node_id, []))
         connection.introduced = True
@@ -244,12 +246,13 @@ class Handshake:
 
     def _reject_wrong_store(self, connection: Connection, link: Link, *, notify: bool) -> bool:
         """Reject a peer that is a duplicate process or has an outdated store. Return True if it was rejected."""
-        met = self._owner.met.get(link.peer, 0)
+        last_met = self._owner.met.get(link.peer, 0)
         if self._is_duplicate(connection, link.current):
             reason = "double"
             detail = "another process with this node id and a different data directory is already connected"
             advice = "stop the wrong process, or give each its own node_id"
-        elif 0 < connection.continues < met != connection.incarnation:
+        elif 0 < connection.continues < last_met != connection.incarnation:
+            # The peer has restarted since this node last met it, with a voter's data from before that meeting.
             reason = "outdated"
             detail = "its data directory is an older copy"
             advice = "restore the newer directory, or empty the directory and start the node without bootstrap"
@@ -298,13 +301,15 @@ class Handshake:
             return "own", (
                 f"it has this node's id {ours.node_id!r}: a peer address points to this node, or two nodes share an id"
             )
-        impostor = self._authenticate(connection, hello)
-        if impostor is None:
+        authentication_failure = self._authenticate(connection, hello)
+        if authentication_failure is None:
+            # Only an authenticated peer's history is checked, because that check can halt this node (history.py).
             reason = self._owner.peer_introduced(hello.node_id, hello.about)
             if reason:
                 return "history", reason
         if not self._owner.contacts.admits(hello.node_id, hello.about):
             return "unknown", f"node {hello.node_id!r} is not in our list of peers"
+        # An empty node that joins after a membership change need not know the initial voters.
         peer_joins = hello.joins and self._owner.contacts.index
         this_node_joins = self._joins() and hello.about.roster_index
         one_joins = peer_joins or this_node_joins
@@ -317,7 +322,7 @@ class Handshake:
                     f"its cluster was bootstrapped by {theirs}, ours by {known}: a new member must start empty",
                 )
             return "voters", f"its peers are {theirs}, ours are {known}: all nodes must have the same list"
-        return impostor
+        return authentication_failure
 
     def _authenticate(self, connection: Connection, hello: _Hello) -> tuple[str, str] | None:
         """Return an objection unless the Hello comes from the node that it names, and that node was meant."""
@@ -330,9 +335,11 @@ class Handshake:
         return None
 
     def _joins(self) -> bool:
+        """Return True if this node is empty and has no stored roster, so it may not know the initial voters."""
         return self._owner.is_empty() and not self._owner.contacts.index
 
     def _has_valid_certificate(self, connection: Connection, hello: _Hello) -> bool:
+        """Return True if the peer's certificate names the node in its Hello, or if peers use plaintext."""
         if not self._owner.uses_tls():
             return True
         assert connection.transport is not None
@@ -340,15 +347,16 @@ class Handshake:
         return ("URI", identity_uri(hello.cluster_id, hello.node_id)) in certificate.get("subjectAltName", ())
 
     def _on_welcome(self, connection: Connection) -> None:
+        """Activate the connection that the senior has chosen, and confirm that with a keepalive."""
         link = connection.link
         assert link is not None
         if self.is_senior_to(link.peer):
             self._owner.reject(
                 connection, "garbage", "it sent a Welcome, which only the node with the smaller id may send"
             )
-        elif not self._reject_wrong_store(
-            connection, link, notify=True
-        ):  # check again: another process with the peer's id may have connected since the Hello
+            return
+        # Check again, because another process with the peer's id may have connected since the Hello.
+        if not self._reject_wrong_store(connection, link, notify=True):
             self._owner.activate(connection, link)
             self.mark_accepted(connection)
             connection.send_keepalive()
@@ -370,35 +378,38 @@ class Handshake:
         # Ignore rejections that are older than ``silence_s``. This node dials more often than that, so a peer that
         # still rejects it would have done so again.
         recent_since = self._owner.loop.time() - self._owner.settings.silence_s
-        by = sorted(link.peer for link in self._owner.links.values() if link.displaced_at > recent_since)
-        if not by:
+        peers = sorted(link.peer for link in self._owner.links.values() if link.displaced_at > recent_since)
+        if not peers:
             return ""
         node_id = self._owner.settings.node_id
-        if all(self._rejections[peer].no_member for peer in by):
+        names = ", ".join(peers)
+        if all(self._rejections[peer].no_member for peer in peers):
             if any(link.current is not None and link.current.accepted for link in self._owner.links.values()):
                 # Another peer accepts this node as a member, so report nothing. The rejecting peers may have an old
                 # member list, or may have been removed themselves.
                 return ""
             return (
-                f"{', '.join(by)} rejected this process: {node_id} is not a member of the cluster. What to do: if it "
+                f"{names} rejected this process: {node_id} is not a member of the cluster. What to do: if it "
                 "was removed, stop it; if it is new, run 'tenure cluster add' on a member"
             )
-        if any(self._rejections[peer].outdated for peer in by):
+        if any(self._rejections[peer].outdated for peer in peers):
             return (
-                f"{', '.join(by)} rejected this process: its data directory is an older copy for node {node_id}, and "
+                f"{names} rejected this process: its data directory is an older copy for node {node_id}, and "
                 "lacks data that the node has acknowledged since. What to do: restore the newer directory. Or, if a "
                 "majority of the cluster is running without this node, move the directory elsewhere and start with "
                 "an empty one and without bootstrap; the node then copies all data from the other nodes"
             )
         return (
-            f"{', '.join(by)} rejected this process: another process is running (or just was) as node {node_id}, with "
+            f"{names} rejected this process: another process is running (or just was) as node {node_id}, with "
             "a different data directory. What to do: stop the wrong process, or give each its own node_id"
         )
 
     def _on_rejection(self, connection: Connection, rejection: _Rejected) -> None:
+        """Record that a peer rejected this node. Call ``on_displaced`` if this process should exit."""
         link = connection.link
         now = self._owner.loop.time()
         assert link is not None
+        # Start a new series of rejections after a gap. Time spent waiting to become a member does not count either.
         if now - link.displaced_at > self._owner.settings.silence_s or self._rejections[link.peer].no_member:
             link.displaced_since = now
         link.displaced_at = now

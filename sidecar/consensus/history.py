@@ -64,12 +64,14 @@ class ListenPeriod:
         self.called_by = ""  # a member of an existing cluster that has called, or empty
 
     def on_call(self, peer: str, about: Introduction) -> None:
+        """Prevent the bootstrap if the calling peer shows that the cluster already exists."""
         # The nodes in the settings may be bootstrapping together with this one. bootstrap.py asks them for their logs.
         is_unlisted_member = has_history(about) and peer not in self._peers
         if about.roster_index > 0 or is_unlisted_member:
             self.called_by = peer
 
     def allows_bootstrap(self) -> bool:
+        """Count the time since the last call as listening. Return True if the period ended and no member called."""
         now = self._clock.monotonic_s()
         if self._checked_s is not None:
             self.left_s -= min(now - self._checked_s, self._step_max_s)

@@ -153,6 +153,7 @@ class StoreJournal(Journal):
         return len(self.store)
 
     def __getitem__(self, item: int | slice) -> Any:
+        """Return one entry or a list of entries, each as pysyncobj's tuple of command, index and term."""
         if isinstance(item, slice):
             start, stop, _ = item.indices(len(self.store))
             return [(entry.command, entry.index, entry.term) for entry in self.store.entries(start, max(start, stop))]

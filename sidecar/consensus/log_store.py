@@ -157,6 +157,7 @@ class SqliteLogStore:
     # -- opening -------------------------------------------------------------------------------------------------------
 
     def _open(self) -> None:
+        """Create the store if it is missing, verify and load it, and durably record a new incarnation."""
         try:
             if not self._path.exists():
                 self._create()
@@ -230,6 +231,7 @@ class SqliteLogStore:
             raise corruption_error(self._path, "the file is missing, but there are snapshots")
 
     def _read_watermark(self) -> int:
+        """Return the number of the last transaction known to be durable. Raise if the file is damaged."""
         try:
             raw = self._watermark_path.read_bytes()
         except FileNotFoundError:
@@ -251,7 +253,10 @@ class SqliteLogStore:
             raise corruption_error(self._path, "it is not an SQLite file, or its first page is truncated")
 
     def _verify(self, mark: int) -> tuple[_State, list[Entry], int]:
-        """Read and verify the whole store through a read-only connection, which writes only to the -shm file."""
+        """Read and verify the whole store through a read-only connection, which writes only to the -shm file.
+
+        ``mark`` is the watermark. Return the state row, the entries, and the lowest index on disk.
+        """
         connection = sqlite3.connect(f"file:{quote(str(self._path))}?mode=ro", uri=True, isolation_level=None)
         try:
             state = self._verify_state(connection, mark)
@@ -269,6 +274,7 @@ class SqliteLogStore:
         return state, entries, lowest_row
 
     def _verify_state(self, connection: sqlite3.Connection, mark: int) -> _State:
+        """Verify and return the state row. It must include transaction ``mark``, which is the watermark."""
         (application,) = connection.execute("PRAGMA application_id").fetchone()
         (version,) = connection.execute("PRAGMA user_version").fetchone()
         if application != _APPLICATION_ID:
@@ -304,6 +310,7 @@ class SqliteLogStore:
         return state
 
     def _verify_entries(self, connection: sqlite3.Connection, state: _State) -> tuple[list[Entry], int]:
+        """Verify the log. Return its entries, and the lowest index on disk, which may be a compacted row's."""
         entries: list[Entry] = []
         expected = state.first_index
         query = "SELECT log_index, term, checksum, command FROM entries WHERE log_index >= ? ORDER BY log_index"
@@ -343,6 +350,7 @@ class SqliteLogStore:
                 raise sqlite3.OperationalError("database is locked")
         except sqlite3.Error as error:
             connection.close()
+            # The "database is locked" error raised above does not come from SQLite, so it has no error code.
             raise self._sqlite_error(error, locked=not hasattr(error, "sqlite_errorcode")) from error
         return connection
 
@@ -446,6 +454,7 @@ class SqliteLogStore:
         self._mark_dirty()
         self._entries.append(entry)
         self._size_bytes += len(entry.command) + _ENTRY_OVERHEAD_BYTES
+        # Consecutive appends share one operation, so that one statement inserts them all.
         if not self._queue or self._queue[-1].kind is not _Kind.APPEND:
             self._queue.append(_Operation(_Kind.APPEND))
         self._queue[-1].entries.append(entry)
@@ -461,6 +470,7 @@ class SqliteLogStore:
             del self._entries[position:]
 
     def truncate_to(self, position: int) -> None:
+        """Drop the entries before ``position``. Later transactions delete their rows gradually."""
         if position >= len(self._entries):
             # Delete all rows at once, and not gradually as compaction usually does. Otherwise, leftover rows could
             # later be mistaken for part of a new log.
@@ -547,8 +557,10 @@ class SqliteLogStore:
         return self._dirty
 
     def take(self) -> Callable[[], None]:
+        """Take the queued writes, and return a function that commits them as one transaction on any thread."""
         self._check_usable()
         if not self._changed:
+            # There is nothing to write, so the returned function only raises if the store has become unusable.
             return self._check_usable
         self._state.transaction += 1
         self._state.first_index = self._entries[0].index if self._entries else 0
@@ -568,8 +580,10 @@ class SqliteLogStore:
         self.take()()
 
     def _commit(self, transaction: int, first_index: int, operations: list[_Operation], body: bytes) -> None:
+        """Durably write ``operations`` and the encoded state row ``body``, and then advance the watermark."""
         with self._commit_lock:
             self._check_usable()
+            # ``_written`` is 0 until this process has committed its first transaction.
             if self._written not in (0, transaction - 1):
                 raise AssertionError(f"transaction {transaction} must not follow {self._written}")
             connection = self._connection
@@ -595,9 +609,11 @@ class SqliteLogStore:
             connection.execute("DELETE FROM entries WHERE log_index >= ?", (operation.index,))
         else:
             connection.execute("DELETE FROM entries")
+            # No row is left. This exceeds every index, so the next append sets the real value.
             self._lowest_row = 1 << 62
 
     def _delete_compacted(self, connection: sqlite3.Connection, first_index: int) -> None:
+        """Delete a bounded number of the rows before ``first_index``, which are no longer part of the log."""
         if self._lowest_row < first_index:
             stop = min(first_index, self._lowest_row + _DELETE_ROWS_MAX)
             connection.execute("DELETE FROM entries WHERE log_index < ?", (stop,))
@@ -616,6 +632,7 @@ class SqliteLogStore:
         return StoreError(self._failed)
 
     def _sqlite_error(self, error: sqlite3.Error, *, locked: bool = False) -> StoreError:
+        """Translate an SQLite error into a StoreError with a remedy. An unrecognized one counts as corruption."""
         code = getattr(error, "sqlite_errorcode", None)
         primary = code & 0xFF if isinstance(code, int) else None
         free_bytes = disk_space(self._folder).free_bytes
@@ -639,6 +656,7 @@ class SqliteLogStore:
         if self._closed:
             return
         try:
+            # Transactions must commit in order, so start none while an earlier one is still unwritten.
             if self._failed is None and self._taken == self._written:
                 self.take()()
         finally:
@@ -688,6 +706,7 @@ def _size_bytes(entries: list[Entry]) -> int:
 
 
 def _encode_watermark(transaction: int) -> bytes:
+    # Cut off the checksum's placeholder, and append the checksum of the remaining bytes.
     body = _WATERMARK.pack(_WATERMARK_MAGIC, transaction, 0)[:-4]
     return body + struct.pack("<I", zlib.crc32(body))
 

@@ -105,6 +105,7 @@ class NodeLoop:
                 self._finished.set_exception(error)
 
     def _begin(self) -> None:
+        """Start a turn, and pass it to the sync thread if it has writes."""
         self._sleep = None
         self._woken = False
         if self._stopping:
@@ -119,6 +120,7 @@ class NodeLoop:
             self._to_sync.put(turn)
 
     def _sync(self) -> None:
+        """Run the sync thread: make each queued turn durable, and let the event loop finish it."""
         while (turn := self._to_sync.get()) is not None:
             assert turn.durable is not None
             try:
@@ -129,6 +131,7 @@ class NodeLoop:
                 self._loop.call_soon_threadsafe(self._step, self._end, turn)
 
     def _end(self, turn: Turn) -> None:
+        """Finish a turn and schedule the next one."""
         sync_s = 0.0 if turn.durable is None else time.perf_counter() - self._sync_began_s
         due_s = self._node.end_turn(turn)
         self.last_turn_s = self._clock.monotonic_s()

@@ -38,6 +38,7 @@ class Contacts(msgspec.Struct, frozen=True):
     identity: str = ""  # the cluster's identity; empty if this node knows none
 
     def admits(self, peer: str, about: Introduction) -> bool:
+        """Return True if ``peer`` may connect: it is a known member, or it has a later roster (rule 4)."""
         if identities_differ(self.identity, about.identity):
             return False
         return peer in self.addresses or about.roster_index > self.committed_index
@@ -64,6 +65,7 @@ class Rosters:
         return self._all[0]
 
     def load(self, of_snapshot: Roster | None, later: Iterable[Entry]) -> None:
+        """Rebuild the list from the snapshot's roster, if it has one, and the log entries after the snapshot."""
         self._all = [of_snapshot or self._configured]
         for entry in later:
             self.on_append(entry.command)
@@ -77,6 +79,7 @@ class Rosters:
             self._all.pop()
 
     def contacts(self, node_id: str, commit_index: int, identity: str = "") -> Contacts:
+        """Return the other members of the latest committed roster and of all later rosters (rule 4)."""
         committed = self.at(commit_index)
         addresses: dict[str, str] = {}
         for roster in self._all:

@@ -338,13 +338,14 @@ def check_command(command: bytes, index: int) -> None:
 
 
 def _check_append(append: Append, term: int) -> None:
+    """Raise MalformedFrame unless the entries are valid, and their terms never decrease or exceed ``term``."""
     if append.previous_index < 1:
         raise MalformedFrame("entries before the first of the log")
-    at_least = append.previous_term
+    prior_term = append.previous_term
     for index, entry in enumerate(append.entries, append.previous_index + 1):
-        if not at_least <= entry.term <= term:
-            raise MalformedFrame(f"term {entry.term} of an entry after term {at_least}, in a message of term {term}")
-        at_least = entry.term
+        if not prior_term <= entry.term <= term:
+            raise MalformedFrame(f"term {entry.term} of an entry after term {prior_term}, in a message of term {term}")
+        prior_term = entry.term
         check_command(entry.command, index)
 
 

@@ -324,8 +324,8 @@ class Node:
             self._compaction.load_incoming()
             self._announce_role()
             durable = self._store.take() if self._store.dirty else None
-            early = durable is not None and self._only_replicates()
-            if early:
+            sends_before_sync = durable is not None and self._only_replicates()
+            if sends_before_sync:
                 self._send_all()
                 # Respond to clients before the disk sync, because the committed entries are already durable.
                 self._answer()
@@ -333,7 +333,7 @@ class Node:
             self._failed = error
             raise
         self._writes_since_s = self._clock.monotonic_s()
-        self._turn = Turn(durable, answered=early)
+        self._turn = Turn(durable, answered=sends_before_sync)
         return self._turn
 
     def end_turn(self, turn: Turn) -> float:
@@ -387,9 +387,10 @@ class Node:
         return due_s + TIMER_GRAIN_S
 
     def _more_to_do(self) -> bool:
+        """Return True if entries can be committed or applied without waiting for a message."""
         raft = self._raft
-        alone = not raft.members and raft.leads() and raft.commit_index() < raft.last_index()
-        return alone or raft.applied_index() < raft.commit_index()
+        sole_voter_can_commit = not raft.members and raft.leads() and raft.commit_index() < raft.last_index()
+        return sole_voter_can_commit or raft.applied_index() < raft.commit_index()
 
     def _feed(self) -> None:
         """Process finished background work and the messages in the inbox.
@@ -420,6 +421,7 @@ class Node:
                 self._raft.on_disconnected(item.peer, item.reset)
 
     def _is_late(self, since_s: float) -> bool:
+        """Return True if ``since_s`` is over a quarter of an election timeout ago, which counts as a pause."""
         return self._clock.monotonic_s() - since_s > self.settings.election_min_ms / 4_000
 
     def _note_current(self) -> None:
@@ -458,6 +460,7 @@ class Node:
             self.read_barrier(on_result)
 
     def _receive(self, item: _Message) -> None:
+        """Pass a message to Raft or its other handler, and keep the leader's commit index for ``_note_current``."""
         envelope = item.envelope
         body = self._raft.receive(item.peer, envelope, item.arrived_s)
         if body is not None:
@@ -489,6 +492,7 @@ class Node:
             self._changes.on_response(body)
 
     def _send_early(self) -> None:
+        """Send the outbox before the disk sync, if that is safe."""
         if self._only_replicates():
             self._send_all()
 
@@ -504,6 +508,7 @@ class Node:
         return raft.leads() and all(isinstance(message.body, Append) for message in raft.outbox)
 
     def _send_all(self) -> None:
+        """Encode and send the outbox. Skip the messages that their receiver's protocol version lacks."""
         if not self._raft.outbox:
             return
         outbox = self._raft.outbox
@@ -519,6 +524,7 @@ class Node:
             protocol = self._versions.protocol_with(message.peer)
             if protocol < newest and first_protocol(type(message.body)) > protocol:
                 continue
+            # A leader often sends the same message to several followers in a row, so reuse its encoding.
             if last is None or protocol != frame_protocol or not message.same_frame(last):
                 frame = encode(message.term, message.round, wall_ms, message.body, protocol)
             last = message
@@ -527,13 +533,17 @@ class Node:
         self._transport.flush()
 
     def _announce_role(self) -> None:
+        """Notify the application if the role, the term or the leader has changed since the last call."""
         now = (self._raft.role(), self._raft.term(), self._raft.leader())
         if now != self._announced:
             self._announced = now
-            logger.info("%s in term %d, leader %s", now[0].name.lower(), now[1], now[2] or "unknown")
-            self._application.role_changed(*now)
+            role, term, leader = now
+            logger.info("%s in term %d, leader %s", role.name.lower(), term, leader or "unknown")
+            self._application.role_changed(role, term, leader)
 
     def _announce_members(self) -> None:
+        """Pass the current members to the version tracker and the transport."""
+        # Remember the latest and the committed roster, so that ``begin_turn`` notices when either changes.
         self._rosters: tuple[Roster, Roster] = (self._raft.roster, self.roster())
         self._versions.set_members((self.settings.node_id, *self._raft.peers()))
         self.on_contacts(self.contacts())
@@ -562,6 +572,7 @@ class Node:
         )
 
     def peer_introduced(self, peer: str, about: Introduction) -> str:
+        """Note a connecting peer's history. Return why it must be rejected as part of another cluster, or ""."""
         self._listening.on_call(peer, about)
         return self.other_clusters.check(peer, self.introduction(), about)
 
@@ -713,6 +724,7 @@ class Node:
         )
 
     def _reason_not_ready(self, now: float) -> str:
+        """Return why this node is not ready, or "" if it is."""
         raft = self._raft
         if trouble := self.other_clusters.second_cluster or self._digests.differs:
             return trouble
@@ -728,6 +740,8 @@ class Node:
         if raft.leads():
             if self.is_leader():
                 return ""
+            # This leader has lost contact with a quorum. Its own slow disk may be the cause. A turn that is in progress
+            # is waiting for a write, so use that write's duration so far.
             usual_s = raft.writes.usual_s or 0.0
             writes_s = usual_s if self._turn is None else now - self._writes_since_s
             slow = is_slow(writes_s, raft)
@@ -743,6 +757,7 @@ class Node:
         return "" if raft.is_voter() else "not a voter yet: it lost its store (or is new) and is catching up"
 
     def _describe_missing_leader(self) -> str:
+        """Return what a node that knows no leader is waiting for."""
         raft = self._raft
         restored_wait = raft.restored.describe_wait() if raft.incoming is None else ""
         if restored_wait:

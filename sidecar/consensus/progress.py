@@ -83,9 +83,11 @@ class Transfer:
         return offset, size
 
     def on_ack(self, offset: int, now_s: float) -> None:
+        """Record that the follower has the first ``offset`` bytes, and stop probing."""
         if offset > self.meta.size_bytes:
             return
         if self.probing or offset < self.received:
+            # Continue from the follower's position. That position falls if it has discarded the partial snapshot.
             self.sent = offset
         if self.probing or offset != self.received:
             self.progress_s = now_s
@@ -116,7 +118,7 @@ class Progress:
         # transfer.
         self.repair: Transfer | None = None
         self.admission: Admission | None = None
-        self._in_flight: deque[tuple[int, int]] = deque()
+        self._in_flight: deque[tuple[int, int]] = deque()  # the round and size of each unacknowledged message
         self._bytes_in_flight = 0
         self._rewound_round = 0
 
@@ -154,6 +156,7 @@ class Progress:
         return self.standing is VotingStatus.VOTER and not needs_more
 
     def has_capacity(self, bytes_max: int) -> bool:
+        """Return True if more entries may be sent now. While probing, only one message may be in flight."""
         if self.probing:
             return not self._in_flight
         return len(self._in_flight) < MESSAGES_IN_FLIGHT_MAX and self._bytes_in_flight < bytes_max
@@ -169,6 +172,7 @@ class Progress:
     def on_commit_sent(self, commit_index: int, last_index: int) -> None:
         """Record that ``commit_index`` was sent to the follower."""
         self.commit_sent = commit_index
+        # Until the whole log is committed, the forwarded request may be in one of the remaining entries.
         self.awaits_commit = self.awaits_commit and commit_index < last_index
 
     def on_sent(self, round_number: int, count: int, size_bytes: int) -> None:
@@ -187,14 +191,18 @@ class Progress:
         self.echoed_round = max(self.echoed_round, round_number)
 
     def on_accepted(self, round_number: int, match: int) -> None:
+        """Record that the follower's log matches up to ``match``, and that this round is no longer in flight."""
         while self._in_flight and self._in_flight[0][0] <= round_number:
-            self._bytes_in_flight -= self._in_flight.popleft()[1]
+            _, size_bytes = self._in_flight.popleft()
+            self._bytes_in_flight -= size_bytes
         self.match = max(self.match, match)
         self.next_index = max(self.next_index, match + 1)
+        # The response to a message from before the last rewind does not confirm the new ``next_index``.
         if round_number > self._rewound_round:
             self.probing = False
 
     def on_rejected(self, round_number: int, match: int, retry_from: int, current_round: int) -> None:
+        """Rewind ``next_index`` and probe again, unless the rejected message was sent before the last rewind."""
         self.match = max(self.match, match)
         if round_number <= self._rewound_round:
             return

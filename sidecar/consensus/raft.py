@@ -126,6 +126,7 @@ class Outgoing(msgspec.Struct, frozen=True):
     body: Body
 
     def same_frame(self, other: Outgoing) -> bool:
+        """Return True if ``other``'s encoded frame can be reused for this message."""
         return self.body is other.body and (self.term, self.round) == (other.term, other.round)
 
 
@@ -259,6 +260,7 @@ class Raft(Library):
         return self.store.entry(-1).term
 
     def term_at(self, index: int) -> int | None:
+        """Return the term of entry ``index``, or None if the log does not hold that entry."""
         position = index - self.first_index()
         return self.store.entry(position).term if 0 <= position < len(self.store) else None
 
@@ -387,6 +389,7 @@ class Raft(Library):
         """Run the timers, commit and apply entries, append at most one new entry, and replicate to the followers."""
         use_clock(self.clock)
         if self._bootstrap.poll():
+            # This node has just become a voter. Campaign after a random delay, or at once if it is the only voter.
             wait_s = self.rng.random() * self.settings.election_min_s if self.members else -math.inf
             self.election_deadline_s = self._now() + wait_s
         self.doTick(0)
@@ -437,6 +440,7 @@ class Raft(Library):
         committed = self.commit_index()
         if applied >= committed:
             return
+        # Never postpone twice in a row. Otherwise a follower that keeps receiving entries would apply none.
         self._applies_later = self.store.dirty and not self.leads() and not self._applies_later
         if self._applies_later:
             return
@@ -445,6 +449,7 @@ class Raft(Library):
         stop = min(committed, applied + APPLY_ENTRIES_PER_TURN) + 1
         for entry in self.store.entries(applied + 1 - first, max(stop - first, 0)):
             if len(entry.command) >= LARGE_ENTRY_BYTES and self.leads():
+                # Send the commit index first, so that the followers apply this large entry in parallel.
                 self._commit_send_due_s = -math.inf
                 self._send_commit_index()
                 self.before_long_apply()
@@ -550,6 +555,7 @@ class Raft(Library):
         return self._dispatch(peer, envelope, arrived_s)
 
     def _dispatch(self, peer: str, envelope: Envelope, arrived_s: float) -> Body | None:
+        """Pass a message to its handler. Return its body if it is meant for ``Node``, or else None."""
         body = envelope.body
         same_term = envelope.term == self.term()
         match body:
@@ -572,6 +578,7 @@ class Raft(Library):
             case Hello():
                 self._bootstrap.on_hello(peer, envelope.term, body)
             case StaleTerm():
+                # Only its term matters, which ``receive`` has handled.
                 pass
             case _:
                 return body
@@ -597,6 +604,7 @@ class Raft(Library):
 
     def _request_snapshot(self, peer: str, append: Append) -> None:
         """Respond like a node with an empty log, so that the leader sends its snapshot."""
+        # An empty log holds only entry 1, so it accepts only a message that continues from there.
         at_start = append.previous_index == 1
         if at_start and append.entries:
             self.restored.on_log_from_start(peer)
@@ -684,16 +692,19 @@ class Raft(Library):
             self._send(peer, PreVoteRequest(self.term() + 1, self.last_index(), self.last_term()))
 
     def _is_quorum(self, others: set[str] | None) -> bool:
+        """Return True if this node and ``others`` together are a majority of the voters."""
         voters = self.roster.voters
         return others is not None and len({self.settings.node_id, *others}.intersection(voters)) * 2 > len(voters)
 
     def _on_pre_vote_request(self, peer: str, request: PreVoteRequest) -> None:
+        """Grant a pre-vote if this node would vote for ``peer``. Only an outdated term gets a rejection."""
         vote_is_taken = request.candidate_term == self.term() and self.voted_for not in (None, peer)
         if request.candidate_term < self.term() or vote_is_taken:
             self._send(peer, StaleTerm())
             return
         if self.leads() or not self._bootstrap.may_vote_in(request.candidate_term) or self._sticks_to_leader(peer):
             return
+        # The candidate's log must be at least as up to date as this node's.
         if (request.last_term, request.last_index) < (self.last_term(), self.last_index()):
             return
         self._send(peer, PreVote(request.candidate_term))
@@ -727,6 +738,7 @@ class Raft(Library):
         return now - self._leader_seen_s < self.settings.election_min_s
 
     def _on_vote_request(self, peer: str, term: int, request: VoteRequest) -> None:
+        """Check the term, leader stickiness and this node's right to vote, and then let pysyncobj decide."""
         if term < self.term():
             self._send(peer, StaleTerm())
             return
@@ -811,6 +823,7 @@ class Raft(Library):
             if self._answering_round != NO_ANSWER:
                 self._answer(peer, accepted=False, match=self.commit_index(), retry_from=self._retry_from(previous))
             return
+        # Skip the entries that the log already has, and write from the first missing or conflicting one.
         for offset, entry in enumerate(entries):
             index = previous + 1 + offset
             if index > last or self.term_at(index) != entry.term:
@@ -836,6 +849,7 @@ class Raft(Library):
         return max(previous, lowest)
 
     def _replace_tail(self, index: int, entries: tuple[LogEntry, ...]) -> None:
+        """Replace the log from ``index`` on with ``entries``, and update the roster accordingly."""
         if index <= self.commit_index():
             raise BrokenInvariant(f"leader {self.leader()} contradicts the committed entry {index}")
         if index <= self.last_index():
@@ -892,28 +906,31 @@ class Raft(Library):
         return self.round + 1
 
     def replicate(self) -> None:
+        """Send one round: entries or chunks to the followers that lack them, and heartbeats if they are due."""
         if not self.leads():
             self._heartbeat_due = False
             self._round_wanted = False
             return
-        everyone = self._heartbeat_due or self._round_wanted
+        to_everyone = self._heartbeat_due or self._round_wanted
         if self._heartbeat_due:
             self._plan_heartbeat()
             self._forget_echoed_rounds()
         self._heartbeat_due = False
         self._round_wanted = False
+        # The messages by their first index. Followers at the same position share one, so it is encoded only once.
         shared: dict[int, Append] = {}
-        sent = everyone
+        sent = to_everyone
         last = self.last_index()
         for peer, progress in self.progress.items():
-            needs_message = everyone or progress.next_index <= last or progress.transfer or progress.repair
+            needs_message = to_everyone or progress.next_index <= last or progress.transfer or progress.repair
             if needs_message and peer in self.connected_peers:
-                sent |= self._replicate_to(peer, progress, everyone, shared)
+                sent |= self._replicate_to(peer, progress, to_everyone, shared)
         self._send_commit_index()
         if sent:
             self.round += 1
             self._rounds_sent_s.append((self.round, self._now()))
         if self.is_idle and self.commit_index() < last:
+            # A new entry has ended the idle period, so return to the usual heartbeat interval.
             self.is_idle = False
             self.heartbeat_due_s = min(self.heartbeat_due_s, self._now() + self.settings.heartbeat_s)
 
@@ -922,7 +939,7 @@ class Raft(Library):
         if not self._can_send_from(progress.next_index):
             return self._send_snapshot(peer, progress, heartbeat)
         progress.transfer = None
-        repairs = progress.repair is not None and self._send_repair(peer, progress, progress.repair, heartbeat)
+        sent_repair = progress.repair is not None and self._send_repair(peer, progress, progress.repair, heartbeat)
         sent = False
         while progress.next_index <= self.last_index() and progress.has_capacity(2 * self.settings.append_bytes_max):
             append = shared.get(progress.next_index)
@@ -935,7 +952,7 @@ class Raft(Library):
             self._send(peer, self._append_from(progress.next_index, empty=True), self.round + 1)
         if sent or heartbeat:
             progress.on_commit_sent(self.commit_index(), self.last_index())
-        return sent or repairs
+        return sent or sent_repair
 
     def _can_send_from(self, index: int) -> bool:
         """Return True if the log still holds the entries from ``index`` on, and the entry before them.
@@ -956,18 +973,18 @@ class Raft(Library):
         """
         now = self._now()
         committed = self.commit_index()
-        late = now >= self._commit_send_due_s
-        pending = False
+        delay_is_over = now >= self._commit_send_due_s
+        any_behind = False
         for peer, progress in self.progress.items():
             if progress.commit_sent >= committed or progress.probing or progress.transfer:
                 continue
             if peer not in self.connected_peers:
                 continue
-            pending = True
-            if late or progress.awaits_commit:
+            any_behind = True
+            if delay_is_over or progress.awaits_commit:
                 self._send(peer, self._append_from(progress.next_index, empty=True), NO_ANSWER)
                 progress.on_commit_sent(self.commit_index(), self.last_index())
-        if late or not pending:
+        if delay_is_over or not any_behind:
             self._commit_send_due_s = math.inf
         elif self._commit_send_due_s == math.inf:
             self._commit_send_due_s = now + COMMIT_DELAY_MAX_S
@@ -994,6 +1011,7 @@ class Raft(Library):
         )
 
     def _append_from(self, index: int, *, empty: bool = False) -> Append:
+        """Build an Append with as many entries from ``index`` on as fit, or with none if ``empty``."""
         previous_term = self.term_at(index - 1)
         assert previous_term is not None
         entries: list[LogEntry] = []
@@ -1017,6 +1035,7 @@ class Raft(Library):
         progress = self.progress[peer]
         body = envelope.body
         assert isinstance(body, (Appended, SnapshotReceived))
+        # Ignore a response to a round that this leader has not sent.
         if envelope.round > self.round:
             return
         progress.set_standing(body.standing)
@@ -1038,6 +1057,7 @@ class Raft(Library):
         else:
             progress.on_rejected(envelope.round, body.match, body.retry_from, self.round)
         if peer in self.members:
+            # pysyncobj commits by these indexes. A node that awaits admission must not count towards a quorum.
             self.match_indexes[self.members[peer]] = progress.match if progress.standing is VotingStatus.VOTER else 0
         if progress.standing is not VotingStatus.VOTER:
             self._admit_if_ready(peer, progress)
@@ -1055,8 +1075,9 @@ class Raft(Library):
             return
         if progress.carried_entries(envelope.round):
             progress.writes.record(arrived_s - sent_s)
-        written_s = (sent_s + arrived_s) / 2
-        progress.offset_ms = envelope.wall_ms - self.clock.wall_ms() + round((self._now() - written_s) * 1000)
+        # Assume that the follower read its wall clock halfway through the round trip.
+        midpoint_s = (sent_s + arrived_s) / 2
+        progress.offset_ms = envelope.wall_ms - self.clock.wall_ms() + round((self._now() - midpoint_s) * 1000)
         if progress.standing is VotingStatus.VOTER and peer in self.members:
             member = self.members[peer]
             contact = min(arrived_s, sent_s + self.settings.election_min_s)
@@ -1064,12 +1085,14 @@ class Raft(Library):
             times[member] = max(times[member], contact)
 
     def _round_sent_s(self, round_number: int) -> float | None:
+        """Return when a round was sent, or None if it is not remembered. Remembered rounds are consecutive."""
         if not self._rounds_sent_s:
             return None
         position = round_number - self._rounds_sent_s[0][0]
         return self._rounds_sent_s[position][1] if 0 <= position < len(self._rounds_sent_s) else None
 
     def _forget_echoed_rounds(self) -> None:
+        """Drop the send times of old rounds, once every follower has responded to a later one."""
         echoed = min((progress.echoed_round for progress in self.progress.values()), default=self.round)
         while self._rounds_sent_s and self._rounds_sent_s[0][0] < echoed:
             self._rounds_sent_s.popleft()
@@ -1115,6 +1138,7 @@ class Raft(Library):
         return sent
 
     def _send_chunks(self, peer: str, transfer: Transfer, heartbeat: bool) -> bool:
+        """Send as many chunks as the transfer's window allows. Return True if any was sent."""
         if heartbeat:
             transfer.probe_if_stalled(self._now())
         meta = transfer.meta
@@ -1142,6 +1166,7 @@ class Raft(Library):
         return True
 
     def _send_repair(self, peer: str, progress: Progress, repair: Transfer, heartbeat: bool) -> bool:
+        """Send the next chunks of the snapshot that repairs a diverged follower. Return True if any was sent."""
         if repair.meta != self.store.snapshot:
             # Abandon the transfer, because its snapshot file may have been deleted. The follower will request the state
             # again.
@@ -1160,10 +1185,15 @@ class Raft(Library):
     # ---- receiving snapshots ---------------------------------------------------------------------------------------
 
     def _on_chunk(self, peer: str, chunk: SnapshotChunk) -> None:
-        needed = self.restored.lineage(peer) is Lineage.UNPROVEN or self._is_requested_repair(chunk.index, chunk.term)
-        have = max(self.commit_index(), chunk.index if self.term_at(chunk.index) == chunk.term else 0)
-        if have >= chunk.index and not needed:
-            self._answer(peer, accepted=True, match=have, retry_from=0)
+        """Store a snapshot chunk if it is the next one, and report to the leader how many bytes have arrived.
+
+        A node that already has the snapshot's entries acknowledges those instead, unless its state must be replaced.
+        """
+        backup_is_unproven = self.restored.lineage(peer) is Lineage.UNPROVEN
+        must_replace = backup_is_unproven or self._is_requested_repair(chunk.index, chunk.term)
+        match = max(self.commit_index(), chunk.index if self.term_at(chunk.index) == chunk.term else 0)
+        if match >= chunk.index and not must_replace:
+            self._answer(peer, accepted=True, match=match, retry_from=0)
             return
         if self.incoming is None or not self.incoming.is_of(chunk):
             if self.incoming is not None and self.incoming.finishing:
@@ -1188,6 +1218,7 @@ class Raft(Library):
             self.snapshots.receive_begin(meta)
         except StoreError as error:
             self.drop_incoming(error)
+            # ``_on_chunk`` needs a transfer to continue with. It stores nothing, and reports 0 bytes to the leader.
             self.incoming = IncomingSnapshot(meta)
 
     def complete_incoming(self) -> IncomingSnapshot | None:
@@ -1223,6 +1254,7 @@ class Raft(Library):
             return False
         swap()
         self.store.set_snapshot(meta)
+        # Keep the log only if it is known to continue the snapshot.
         if replaces_backup or self.term_at(meta.index) != meta.term:
             self.store.reset(sentinels(meta))
         if replaces_backup:
@@ -1274,10 +1306,10 @@ class Raft(Library):
         self.store.set_snapshot(meta)
         # Keep the snapshot's last entry and the one before it, because pysyncobj's log must start with two entries.
         position = meta.index - 1 - self.first_index()
-        kept = 0
+        tail_bytes = 0
         while position > 0 and keep_entries > 0:
-            kept += len(self.store.entry(position - 1).command)
-            if kept > keep_bytes:
+            tail_bytes += len(self.store.entry(position - 1).command)
+            if tail_bytes > keep_bytes:
                 break
             position -= 1
             keep_entries -= 1
@@ -1296,6 +1328,7 @@ class Raft(Library):
         if progress.standing is not VotingStatus.ASKING or not settled:
             return
         if progress.admission is None:
+            # First let a quorum confirm that this node is still the leader. A later response continues below.
             progress.admission = Admission(self.want_round())
             return
         admit = progress.admission.message(
@@ -1305,12 +1338,14 @@ class Raft(Library):
             self._send(peer, admit, self.round)
 
     def _on_admit(self, peer: str, admit: Admit) -> None:
+        """Become a voter, if this node has requested admission and has the leader's log up to ``admit.index``."""
         if peer != self.leader() or self._matched < admit.index:
             return
         if self._bootstrap.standing() is not VotingStatus.ASKING:
             return
         logger.info("admitted by %s in term %d: this node has caught up and can vote", peer, self.term())
         self._bootstrap.admit(self.term())
+        # Report the new voting status to the leader now.
         self._answering_round = 0
         self._answer(peer, accepted=True, match=self.commit_index(), retry_from=0)
 

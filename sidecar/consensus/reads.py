@@ -55,6 +55,7 @@ class Reads:
     # ---- requests and responses ------------------------------------------------------------------------------------
 
     def ask(self, done: Callable[[bool], None]) -> None:
+        """Queue a local read. ``done`` receives True once it is safe to read, or False on a failure."""
         if self.count >= self._reads_max:
             self._complete(lambda: done(False))
             return
@@ -62,6 +63,7 @@ class Reads:
         self._new.append(_Read(self._deadline_s(), done=done))
 
     def on_request(self, peer: str, request: ReadRequest) -> None:
+        """Queue a follower's request for a read index, or reject it by responding with index 0."""
         if not self._raft.leads() or self.count >= self._reads_max:
             self._reply(peer, request.number, 0)
             return
@@ -100,6 +102,7 @@ class Reads:
         term = raft.term()
         leader_changed = (leader, term) != self._asked_leader
         if leader_changed and self._asked:
+            # The previous leader may never respond, so start these reads again, oldest first.
             for number in sorted(self._asked, reverse=True):
                 self._new = self._asked.pop(number) + self._new
         if not self._new:
@@ -130,6 +133,7 @@ class Reads:
                 _, index, reads = self._confirming.popleft()
                 self._applying.extend((index, read) for read in reads)
         else:
+            # This node has lost leadership, so it can no longer confirm these reads.
             while self._confirming:
                 for read in self._confirming.popleft()[2]:
                     self._end(read, 0)
@@ -137,6 +141,7 @@ class Reads:
             applied = raft.applied_index()
             waiting = []
             for index, read in self._applying:
+                # A follower's request (no ``done``) need not wait here, because the follower applies the entry itself.
                 if index <= applied or read.done is None:
                     self._end(read, index)
                 elif read.deadline_s < now:
@@ -147,6 +152,7 @@ class Reads:
         self._expire(now)
 
     def _expire(self, now: float) -> None:
+        """Fail the overdue reads in ``_new`` and ``_asked``. A batch in ``_asked`` expires with its oldest read."""
         if self._new and self._new[0].deadline_s < now:
             for read in self._new:
                 if read.deadline_s < now:
@@ -157,6 +163,7 @@ class Reads:
                 self._end(read, 0)
 
     def _end(self, read: _Read, index: int) -> None:
+        """Finish a read with its read index, or fail it if ``index`` is 0."""
         self.count -= 1
         if read.done is None:
             self._reply(read.peer, read.number, index)

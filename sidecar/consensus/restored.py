@@ -72,6 +72,7 @@ class PeerStartStates:
         self._log_conflict()
 
     def lineage(self, leader: str) -> Lineage:
+        """Return whether ``leader``'s log continues this node's state. The module docstring lists the cases."""
         if not self.is_waiting():
             return Lineage.SHARED
         report = self._reports.get(leader)
@@ -100,6 +101,7 @@ class PeerStartStates:
         return f"restored from a backup: waiting for {missing} to confirm the same backup, or for a leader"
 
     def _index(self) -> int:
+        """Return the index of the backup's last entry."""
         assert self._store.origin is not None
         return self._store.origin.index
 
@@ -125,6 +127,7 @@ class PeerStartStates:
         return ""
 
     def _is_other_backup(self, report: Hello) -> bool:
+        """Return True if a peer's report shows that it was restored from another backup than this node."""
         if report.origin and self.checksum():
             return report.origin != self.checksum()
         # Without both checksums, a longer log may also belong to a cluster that has moved on.

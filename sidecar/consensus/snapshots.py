@@ -84,10 +84,12 @@ class _Receiving:
         self.tail = b""
 
     def add(self, data: bytes) -> None:
+        """Write and hash a chunk, and keep the start of the file for the check of its header."""
         write_all(self.descriptor, data)
         if len(self.head) < _PREFIX.size + _HEADER_BYTES_MAX:
             self.head += data[: _PREFIX.size + _HEADER_BYTES_MAX - len(self.head)]
         self.received_bytes += len(data)
+        # The file ends with its checksum, which is not hashed. So hold the last bytes back until more arrive.
         joined = self.tail + data
         self.hash.update(joined[:-_CHECKSUM_BYTES])
         self.tail = joined[-_CHECKSUM_BYTES:]
@@ -118,6 +120,7 @@ class FileSnapshotStore:
     # -- local snapshots -----------------------------------------------------------------------------------------------
 
     def write(self, index: int, term: int, previous_term: int, payload: Sequence[bytes]) -> SnapshotMeta:
+        """Write a snapshot file durably and return its metadata. Raise StoreError on failure."""
         payload_bytes = sum(map(len, payload))
         head = encode_header(
             Header(
@@ -155,6 +158,7 @@ class FileSnapshotStore:
         return meta
 
     def read(self, meta: SnapshotMeta) -> memoryview:
+        """Return a snapshot's payload, after verifying the file's size, checksum and header against ``meta``."""
         path = self._path(meta)
         try:
             content = path.read_bytes()
@@ -189,6 +193,7 @@ class FileSnapshotStore:
         also kept, because the log store may not have recorded them yet.
         """
         with self._lock:
+            # A file's name starts with the 20 digits of its index.
             newer = {name for name in self._unrecorded if int(name[:20]) > keep.index}
             self._unrecorded = newer
             spared = newer | self._temporary | {keep.file}
@@ -238,6 +243,7 @@ class FileSnapshotStore:
             raise _access_error(receiving.path, error) from error
 
     def receive_end(self) -> SnapshotMeta:
+        """Verify the received snapshot, store it durably under its final name, and return its metadata."""
         receiving = self._receiving
         if receiving is None:
             raise SnapshotRefused("the end of a snapshot arrived before its start")
@@ -247,6 +253,7 @@ class FileSnapshotStore:
         except OSError as error:
             raise _access_error(receiving.path, error) from error
         finally:
+            # After a success the file has been renamed, so this only closes it.
             self.receive_abort()
         return meta
 
@@ -258,6 +265,7 @@ class FileSnapshotStore:
             self._discard(receiving.path, receiving.descriptor)
 
     def _verify_received(self, receiving: _Receiving) -> SnapshotMeta:
+        """Return the received snapshot's metadata with its local file name, or raise SnapshotRefused."""
         meta = receiving.meta
         if receiving.received_bytes != meta.size_bytes:
             raise SnapshotRefused(f"a snapshot that ended at {receiving.received_bytes} of {meta.size_bytes} bytes")
@@ -279,6 +287,7 @@ class FileSnapshotStore:
         return self._folder / meta.file
 
     def _check_header(self, header: Header, start: int, meta: SnapshotMeta, path: Path) -> None:
+        """Raise StoreError unless the header fits this cluster and ``meta``. ``start`` is the payload's offset."""
         if header.cluster_id != self._identity.cluster_id:
             raise wrong_owner_error(path, StoreIdentity(header.cluster_id, header.node_id), self._identity)
         if (header.index, header.term, header.previous_term) != (meta.index, meta.term, meta.previous_term):
@@ -289,6 +298,7 @@ class FileSnapshotStore:
             raise corruption_error(path, "its header and its size disagree")
 
     def _create_temporary(self) -> tuple[Path, int]:
+        """Create a temporary file that ``retain`` does not delete, and return its path and descriptor."""
         with self._lock:
             self._drafts += 1
             name = f"{os.getpid()}-{self._drafts}.tmp"
@@ -310,6 +320,7 @@ class FileSnapshotStore:
         sync_folder(self._folder)
 
     def _discard(self, path: Path, descriptor: int) -> None:
+        """Close a temporary file, and delete it unless ``_publish`` has renamed it."""
         os.close(descriptor)
         _delete(path)
         with self._lock:
@@ -377,6 +388,7 @@ def _parse_head(head: bytes, path: Path) -> tuple[Header, int]:
         raise corruption_error(path, "it is not a Tenure snapshot")
     body = head[_PREFIX.size : _PREFIX.size + length]
     try:
+        # Decode only the format first, because a newer format's header may have other fields.
         version = msgspec.msgpack.decode(body, type=_FormatOnly).format
         if version > FORMAT:
             raise StoreError(

@@ -139,6 +139,7 @@ class TcpPeerTransport:
         return port
 
     def _listen(self, family: int, address: str, port: int) -> int:
+        """Listen on one address and return the port. If ``port`` is 0, the kernel chooses it."""
         try:
             listener = socket.socket(family, socket.SOCK_STREAM)
         except OSError as error:
@@ -263,6 +264,7 @@ class TcpPeerTransport:
             link = self.links.setdefault(peer, Link(peer, []))
             if link.addresses[:1] != [address]:
                 self.set_address(peer, address)
+                # Dials alternate between the address in the roster and the one in the settings.
                 link.addresses.append(self.settings.peers.get(peer, address))
             if link.dialing is None:
                 link.dialing = self._spawn(self._dial_forever(link))
@@ -279,6 +281,7 @@ class TcpPeerTransport:
     # -- dialling and accepting ----------------------------------------------------------------------------------------
 
     async def _dial_forever(self, link: Link) -> None:
+        """Dial the peer, with backoff, whenever there is no active connection to it."""
         while True:
             await link.idle.wait()
             await self._wait_before_dialing(link)
@@ -289,10 +292,12 @@ class TcpPeerTransport:
                     await connection.done
 
     async def _wait_before_dialing(self, link: Link) -> None:
+        """Wait for an exponential backoff with jitter, or until the peer's address changes."""
         settings = self.settings
         delay_s = min(settings.backoff_max_s, settings.backoff_min_s * 2 ** min(link.failures, 16))
         delay_s *= self._rng.uniform(0.5, 1.0)
         if link.failures == 0 and self._handshake.is_senior_to(link.peer):
+            # Both sides dial. The senior (the smaller id) goes first, so that the two dials rarely cross.
             delay_s = self._rng.uniform(0.0, settings.backoff_min_s / 4)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(delay_s):
@@ -300,6 +305,7 @@ class TcpPeerTransport:
         link.hurry.clear()
 
     async def _dial(self, link: Link) -> Connection | None:
+        """Connect to the peer's next address in turn. On failure, log a warning and return None."""
         host, port = link.addresses[(link.failures - 1) % len(link.addresses)]
         reason: Exception = OSError("the name has no address")
         try:
@@ -320,6 +326,7 @@ class TcpPeerTransport:
         return None
 
     async def _connect(self, link: Link, sock: socket.socket, address: Any) -> Connection:
+        """Connect ``sock`` and set up TLS. Return the connection without waiting for the peer's Hello."""
         connection: Connection | None = None
         try:
             sock.setblocking(False)
@@ -327,6 +334,7 @@ class TcpPeerTransport:
             async with asyncio.timeout(self.settings.connect_timeout_s):
                 await self.loop.sock_connect(sock, address)
             connection = self._admit(Connection(self, link))
+            # Unlike ``connection``, this name is never None, which the type checker requires inside the lambda.
             made = connection
             with _guard_ownership(sock):
                 await self.loop.create_connection(
@@ -338,6 +346,7 @@ class TcpPeerTransport:
                     ssl_handshake_timeout=self.settings.introduction_timeout_s if self._client_tls else None,
                 )
         except BaseException as error:
+            # Once a transport exists, it owns the socket and closes it.
             if connection is None or connection.transport is None:
                 sock.close()
             if connection is not None:
@@ -367,6 +376,7 @@ class TcpPeerTransport:
         self._start_inbound(sock)
 
     def _start_inbound(self, sock: socket.socket) -> None:
+        """Start the handshake on an accepted socket. Reject the oldest pending one if there are too many."""
         connection = self._admit(Connection(self, None))
         greeting = self._pending_handshakes[connection] = self._spawn(self._wrap_inbound(connection, sock))
         # Clean up in a callback and not in the task itself. A task that is cancelled before it starts runs no code, so
@@ -376,6 +386,7 @@ class TcpPeerTransport:
             self.reject(next(iter(self._pending_handshakes)), "crowded", "too many handshakes are pending")
 
     async def _wrap_inbound(self, connection: Connection, sock: socket.socket) -> None:
+        """Attach an accepted socket to ``connection``, with TLS if it is configured."""
         try:
             sock.setblocking(False)
             _tune(sock, self.settings)
@@ -389,10 +400,11 @@ class TcpPeerTransport:
             self.reject(connection, "tls" if isinstance(error, ssl.SSLError) else "ended", f"no TLS session: {error}")
 
     def _on_inbound_wrapped(self, connection: Connection, sock: socket.socket, task: asyncio.Task[None]) -> None:
+        """Clean up if ``_wrap_inbound`` failed or was cancelled."""
         if connection.transport is None:
             sock.close()
         elif not task.cancelled():
-            return
+            return  # the connection is established
         self._kill_unfinished(connection)
 
     def _kill_unfinished(self, connection: Connection) -> None:
@@ -404,6 +416,7 @@ class TcpPeerTransport:
         self.loop.call_soon(self.forget, connection)
 
     def _admit(self, connection: Connection) -> Connection:
+        """Track a new connection until ``forget``, so that ``stop`` can close it and wait for it."""
         self._connections.add(connection)
         self._all_closed.clear()
         return connection
@@ -459,9 +472,11 @@ class TcpPeerTransport:
     # -- the active connection -----------------------------------------------------------------------------------------
 
     def activate(self, connection: Connection, link: Link) -> None:
+        """Make ``connection`` the peer's active connection in place of any earlier one, and notify the node."""
         assert self._events is not None
         if link.current is not None:
             self.drop(link.current, "replaced", reset=False)
+        # The node must learn that the old connection has ended before it learns of the new one.
         self._announce_loss(link)
         self._pending_handshakes.pop(connection, None)
         connection.use()
@@ -500,6 +515,7 @@ class TcpPeerTransport:
             self.loop.call_soon(self._announce_loss, link)
 
     def _announce_loss(self, link: Link) -> None:
+        """Report the disconnect that ``drop`` has recorded, unless it has been reported already."""
         reset = link.loss
         link.loss = None
         if reset is not None and not self._stopped:
@@ -550,6 +566,7 @@ class TcpPeerTransport:
                 self._events.peer_silent(link.peer)
             if now - connection.sent_at >= keepalive_s + slack_s and not connection.queue:
                 connection.send_keepalive()
+        # While data arrives, it triggers the checks (``on_activity``), so the timer can wait longer.
         self._schedule_check(keepalive_s + least_slack_s if on_data else settings.sign_of_life_s / 2)
 
     # -- rejecting and logging -----------------------------------------------------------------------------------------

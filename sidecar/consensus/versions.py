@@ -71,9 +71,11 @@ class Versions:
         self._compare()
 
     def _ago_s(self, milliseconds: int) -> float:
+        """Return the monotonic time that lies ``milliseconds`` in the past."""
         return self._clock.monotonic_s() - max(0, milliseconds) / 1000
 
     def _compare(self) -> None:
+        """Recompute the common level and the earliest time since which it has been common, and store them."""
         common = min(version.level for version in self.voters.values())
         known_since_s = self._common_since_s if common == self.common_level else self._ago_s(0)
         self.common_level = common

@@ -167,6 +167,7 @@ class DevCluster:
         return Process(name, command, environment, self.folder.log(name), self._on_exit, folder=examples.parent)
 
     def _on_exit(self, process: Process) -> None:
+        """Report an unexpected exit, and restart the process if it is an agent (rules 1 and 2)."""
         if self._stopping:
             return
         if not process.killed:

@@ -82,6 +82,7 @@ class Controller:
         return self._announce(f"{name} resumed; switch {ended.switch_id} suppressed {ended.suppressed}")
 
     def _job(self, job: str) -> str:
+        """Return ``job``, or the selected job if it is empty."""
         name = job or self._observer.seen.chosen
         if not name:
             raise DevError("no job is known yet")
@@ -127,12 +128,14 @@ class Controller:
         raise DevError(f"unknown command: {command}")
 
     async def _resolve(self, target: str) -> str:
+        """Return the name of the node or agent that ``target`` means. Wait briefly for a leader or a holder."""
         if target not in ("leader", "holder"):
             return f"n{target}" if target.isdigit() else target
         deadline = asyncio.get_running_loop().time() + RESOLVE_TIMEOUT_S
         while True:
             seen = await self._observer.refresh()
-            if found := seen.leader if target == "leader" else seen.holder_agent:
+            found = seen.leader if target == "leader" else seen.holder_agent
+            if found:
                 return found
             # Keep waiting only if the target can still appear. A leader needs a running node, and a holder needs a
             # selected job.

@@ -79,9 +79,11 @@ class EffectHistory:
 
     @property
     def whole(self) -> bool:
+        """True if all parts of the work are done."""
         return self.newest is not None and len(self.done) >= self.newest.parts
 
     def take(self, effect: Effect) -> None:
+        """Add the next effect. A higher fencing token than before starts a new attempt."""
         if self.wrong is None:
             text = self._twice(effect)
             if text:
@@ -98,25 +100,27 @@ class EffectHistory:
         self.result = effect.result or self.result
 
     def _twice(self, effect: Effect) -> str:
+        """Describe how ``effect`` duplicates earlier work (rule 1), or return "" if it does not."""
         newest = self.newest
         agent = effect.agent or "an agent"
         if newest is None:
             return ""
-        before = newest.agent or "another"
+        earlier = newest.agent or "another"
         if effect.token < newest.token:
-            return f"{agent} worked on it with the old token {effect.token}, after {before} had taken over"
+            return f"{agent} worked on it with the old token {effect.token}, after {earlier} had taken over"
         harmless = effect.undone or effect.repeatable
         if self.whole and not harmless:
             return f"it was done, and {agent} worked on it again"
         if effect.token > newest.token:
             if 0 < effect.attempt <= newest.attempt:
-                return f"{agent} worked on attempt {effect.attempt} after {before} had begun attempt {newest.attempt}"
+                return f"{agent} worked on attempt {effect.attempt} after {earlier} had begun attempt {newest.attempt}"
             if effect.part in self.done and not harmless:
                 return f"{agent} repeated part {effect.part} of an earlier attempt, and it is not marked as repeatable"
             return ""
+        # The fencing tokens are equal, so both effects belong to one attempt.
         again = effect.part in self._own and not effect.undone
         if effect.agent != newest.agent:
-            return f"{before} and {agent} worked on it with the same token {effect.token}"
+            return f"{earlier} and {agent} worked on it with the same token {effect.token}"
         return f"{agent} did part {effect.part} two times in one attempt" if again else ""
 
 
@@ -250,6 +254,7 @@ class Effects:
         return sqlite3.connect(f"file:{self._path}?mode=ro", uri=True, timeout=2)
 
     def _read_ledger(self) -> list[Effect]:
+        """Return the new effects of scheduled occurrences in an SQLite ledger. ``_place`` is the last row read."""
         found = []
         fields = ("agent", "attempt", "token", "part", "parts", "at_ms", "result", "undone")
         wanted = f"SELECT number, key, {', '.join(fields)} FROM effects WHERE number > ? ORDER BY number"
@@ -291,10 +296,12 @@ class EffectChecker:
         self._wrong: dict[Count, set[Due]] = {count: set() for count in get_args(Count)}
 
     def take(self, effects: Iterable[Effect]) -> None:
+        """Add each effect to the history of its occurrence, and update the totals."""
         for effect in effects:
             due = (effect.job, effect.due_ms)
             history = self._histories.setdefault(due, EffectHistory())
             self._jobs.add(effect.job)
+            # Count the occurrence anew, because an effect can complete its work or undo it.
             self._done -= history.whole
             history.take(effect)
             self._done += history.whole
@@ -315,6 +322,7 @@ class EffectChecker:
                 yield due, Violation("not-due", "twice", f"{agent} worked on it, and it was not due", history.newest)
 
     def _mark_noted(self, recorded: RecordedOutcomes | None, due: Due) -> RecordedOutcomes | None:
+        """Return ``recorded`` with ``noted`` set if the job has recorded any effect (rule 4)."""
         return recorded._replace(noted=True) if recorded is not None and due[0] in self._jobs else recorded
 
     def tally(self, recorded: Mapping[Due, RecordedOutcomes]) -> Tally:
@@ -326,6 +334,7 @@ class EffectChecker:
         if not self._jobs:
             return Tally()
         for due, each in recorded.items():
+            # Judge the occurrence again with its current effects. Only work that was done twice stays counted.
             for count, wrong in self._wrong.items():
                 if count != "twice":
                     wrong.discard(due)

@@ -65,6 +65,7 @@ class Flow:
         self._open.set()
 
     def shape(self, condition: LinkConditions) -> None:
+        """Apply new conditions. Unless they hold the traffic, deliver the data that has been waiting."""
         self.condition = condition
         self.free_at_s = 0.0
         if condition.held:
@@ -75,6 +76,7 @@ class Flow:
             end.deliver()
 
     async def passing(self) -> None:
+        """Wait as long as a packet would need: until the direction is open, and then for its latency."""
         await self._open.wait()
         await asyncio.sleep(self.condition.latency_ms / 1000)
 
@@ -112,17 +114,18 @@ class Endpoint(asyncio.Protocol):
         self._transport = cast(asyncio.Transport, transport)
 
     def data_received(self, data: bytes) -> None:
+        """Forward the data now if nothing delays it. Otherwise queue it in pieces, each with its delivery time."""
         condition = self._way.condition
         now_s = self._loop.time()
         if condition is HEALTHY and not self._in_flight and self.far and not self._far_is_full:
             self.far.write(data)
             return
         late_s = (condition.latency_ms + random.uniform(0, condition.jitter_ms)) / 1000
-        rate = condition.kbytes_per_s * 1000
-        piece = max(PIECE_BYTES_MIN, int(rate * PIECE_S)) if rate else len(data)
-        for start in range(0, len(data), piece):
-            part = data[start : start + piece]
-            self._way.free_at_s = max(now_s, self._way.free_at_s) + (len(part) / rate if rate else 0)
+        bytes_per_s = condition.kbytes_per_s * 1000
+        piece_bytes = max(PIECE_BYTES_MIN, int(bytes_per_s * PIECE_S)) if bytes_per_s else len(data)
+        for start in range(0, len(data), piece_bytes):
+            part = data[start : start + piece_bytes]
+            self._way.free_at_s = max(now_s, self._way.free_at_s) + (len(part) / bytes_per_s if bytes_per_s else 0)
             self._send(self._way.free_at_s + late_s, part)
         self.deliver()
 
@@ -131,10 +134,12 @@ class Endpoint(asyncio.Protocol):
         return True  # Stay open for writing until the other side learns that the stream has ended.
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Queue the end of the stream behind the data in flight."""
         self._send(self._loop.time() + self._way.condition.latency_ms / 1000, b"")
         self.deliver()
 
     def pause_writing(self) -> None:
+        """Stop the other endpoint from forwarding to this socket, whose write buffer is full."""
         if self.far:
             self.far._far_is_full = True
 
@@ -146,6 +151,7 @@ class Endpoint(asyncio.Protocol):
     # -- forwarding ----------------------------------------------------------------------------------------------------
 
     def _send(self, due_s: float, data: bytes) -> None:
+        """Queue data for delivery at ``due_s``, but never ahead of earlier data (rule 4)."""
         if self._in_flight:
             due_s = max(due_s, self._in_flight[-1][0])
         self._in_flight.append((due_s, data))
@@ -175,6 +181,7 @@ class Endpoint(asyncio.Protocol):
             self._listen(True)
 
     def _listen(self, wanted: bool) -> None:
+        """Resume or pause reading from this socket. A pause eventually blocks the sender."""
         if wanted != self._listening and self._transport and not self._transport.is_closing():
             self._listening = wanted
             if wanted:
@@ -266,6 +273,7 @@ class Link:
         return near
 
     async def _dial(self, near: Endpoint) -> None:
+        """Connect ``near`` to the target, after one round trip as in TCP's handshake. Reset it on failure."""
         try:
             for way in self.ways.values():
                 await way.passing()

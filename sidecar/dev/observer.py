@@ -131,9 +131,8 @@ class Observer:
         self.seen.statuses = {name: status for name, status in zip(NODES, statuses, strict=True) if status}
         if node := self._best():
             await asyncio.gather(self._poll_jobs(node), self._poll_sessions(node))
-        self._checker.take(
-            self._effects.read_new()
-        )  # Read effects after polling the cluster. EffectChecker.tally explains why.
+        # Read effects after polling the cluster. EffectChecker.tally explains why.
+        self._checker.take(self._effects.read_new())
         self.seen.tally = self._checker.tally(self.seen.work.over())
         return self.seen
 
@@ -209,6 +208,7 @@ class Observer:
             await asyncio.sleep(RETRY_S)
 
     def _first_revision(self, name: str) -> int:
+        """Return the revision at which a new watch starts, so that it includes the recent events."""
         return max(1, self.seen.statuses[name].revision - EVENTS_MAX)
 
     async def _watch_on(self, name: str, revision: int) -> int:

@@ -58,6 +58,7 @@ def _release_ports() -> None:
 
 
 def _candidate() -> int:
+    """Return a random port outside the ephemeral range."""
     first, last = _ephemeral_range()
     while True:
         port = random.randint(FIRST_PORT, LAST_PORT)

@@ -76,6 +76,7 @@ class Process:
         self._reaper = loop.create_task(self._reap(self._process, mark))
 
     async def _reap(self, process: asyncio.subprocess.Process, mark: str) -> None:
+        """Wait for the process to exit, kill its descendants, and call ``on_end``."""
         await process.wait()
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(process.pid, signal.SIGKILL)  # Kill the rest of its process group.

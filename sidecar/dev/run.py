@@ -65,6 +65,7 @@ async def running(options: Options) -> AsyncIterator[RunningCluster]:
         observer = Observer(cluster, seen)
         controller = Controller(cluster, observer)
         control = ControlServer(controller, str(folder.control_socket))
+        # This placeholder lets the cleanup cancel ``announcement`` even if the start fails.
         announcement: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         try:
             await cluster.start()

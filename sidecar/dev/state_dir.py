@@ -97,6 +97,7 @@ class StateDir:
         if not keep:
             self._wipe()
         self._give_up_lock()
+        # Also remove the default parent directory, .tenure, if it is now empty.
         if not keep and self.root.parent.name == DEFAULT.parts[0] and not any(self.root.parent.iterdir()):
             self.root.parent.rmdir()
 

@@ -51,14 +51,14 @@ def screen(cluster: DevCluster, seen: Observed, size: tuple[int, int], hint: str
     columns = size[0] - BORDERS
     height = size[1]
     facts = describe(cluster, seen)
-    middle = jobs_lines(facts)
-    rest = height - NODES_LINES - middle - FOOTER_LINES
+    jobs_height = jobs_lines(facts)
+    rest = height - NODES_LINES - jobs_height - FOOTER_LINES
     # On a short terminal, the responses to the user's keys matter more than the events.
     notes_lines = max(PANEL_LINES_MIN, min(7, rest // 2) if rest >= 2 * PANEL_LINES_MIN else rest)
     events_lines = rest - notes_lines
     panels = [
         box(nodes_title(hint, columns), nodes_table(facts, seen), NODES_LINES),
-        box(jobs_title(facts), jobs(facts, columns), middle),
+        box(jobs_title(facts), jobs(facts, columns), jobs_height),
     ]
     if events_lines > 0:
         panels.append(box("cluster events", events(seen, columns, events_lines - 2), events_lines))
@@ -127,19 +127,20 @@ def jobs_title(facts: dict[str, Any]) -> str:
 
 
 def jobs(facts: dict[str, Any], columns: int) -> RenderableType:
+    """Render the jobs panel: the table of jobs, a summary line, and any active switches."""
     shown = facts["jobs"][:JOBS_MAX]
     names = []
     for job in shown:
         marker = ">" if job["chosen"] else " "
         names.append(shorten(f"{marker} {job['name']}", columns // 2))
-    named = max(map(width, [*names, "none yet"]))
+    name_width = max(map(width, [*names, "none yet"]))
     # The cells "now" and "latest" share the columns that are left. The totals appear only if there is space for them.
-    totals = ("ok", "failed", "other") if columns - named >= TOTALS_NEED else ()
-    left = columns - named - DUE_COLUMNS - 3 * GAP - len(totals) * (TOTAL_COLUMNS + GAP)
-    now = max(1, left * 3 // 5)
-    last = max(1, left - now)
+    totals = ("ok", "failed", "other") if columns - name_width >= TOTALS_NEED else ()
+    free_width = columns - name_width - DUE_COLUMNS - 3 * GAP - len(totals) * (TOTAL_COLUMNS + GAP)
+    now_width = max(1, free_width * 3 // 5)
+    last_width = max(1, free_width - now_width)
     table = Table(box=None, pad_edge=False, header_style="dim")
-    for heading, size in (("job", named), ("due", DUE_COLUMNS), ("now", now), ("latest", last)):
+    for heading, size in (("job", name_width), ("due", DUE_COLUMNS), ("now", now_width), ("latest", last_width)):
         table.add_column(heading, no_wrap=True, width=size)
     for heading in totals:
         table.add_column(heading, no_wrap=True, justify="right", width=TOTAL_COLUMNS)
@@ -148,8 +149,8 @@ def jobs(facts: dict[str, Any], columns: int) -> RenderableType:
         failed = job["totals"]["failed"]
         numbers = (succeeded, failed, sum(job["totals"].values()) - succeeded - failed)
         table.add_row(
-            Text(name, style="bold" if job["chosen"] else ""), due_in(job["next_due_ms"]), now_cell(job, now),
-            last_cell(job["last"], last), *map(str, numbers[: len(totals)]),
+            Text(name, style="bold" if job["chosen"] else ""), due_in(job["next_due_ms"]), now_cell(job, now_width),
+            last_cell(job["last"], last_width), *map(str, numbers[: len(totals)]),
         )  # fmt: skip
     if not shown:
         table.add_row("none yet")
@@ -211,6 +212,7 @@ def format_count(value: int | None) -> str:
 
 
 def count(name: str, value: int | None) -> str:
+    """Return the markup for a count of violations: green for none, red for some, and dim if unknown."""
     if value is None:
         style = "dim"
     elif value:
@@ -258,6 +260,7 @@ class PlainView:
         self._last_due: dict[str, int] = {}
 
     def updates(self, cluster: DevCluster, seen: Observed) -> Iterator[str]:
+        """Yield a line for each note and each change since the last call."""
         new = min(seen.noted - self._noted, len(seen.notes))
         yield from list(seen.notes)[len(seen.notes) - new :]
         self._noted = seen.noted
@@ -293,6 +296,7 @@ class PlainView:
             yield switch_line(facts["switches"]) or "no switch is active"
 
     def _changed(self, what: str, value: Any) -> bool:
+        """Remember ``value`` under the key ``what``, and return True if it differs from the previous one."""
         changed = self._printed.get(what) != value
         self._printed[what] = value
         return bool(changed)

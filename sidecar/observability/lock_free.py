@@ -33,6 +33,7 @@ class Buckets:
         self._sum += value
 
     def add_to(self, family: HistogramMetricFamily, **labels: str) -> None:
+        """Add this series to ``family``, with the cumulative bucket counts that Prometheus expects."""
         buckets = list(zip(map(floatToGoString, self._bounds), accumulate(self.counts), strict=True))
         family.add_metric(list(labels.values()), buckets, self._sum)
         family.add_sample(f"{family.name}_created", labels, self.created_s)

@@ -34,6 +34,7 @@ class Log(logging.LoggerAdapter[logging.Logger]):
         super().__init__(logging.getLogger(name))
 
     def process(self, msg: Any, kwargs: MutableMapping[str, Any]) -> tuple[Any, MutableMapping[str, Any]]:
+        """Move the keyword arguments that ``logging`` does not know into the record's ``facts``."""
         facts = {name: value for name, value in kwargs.items() if name not in _LOGGING_KEYWORDS}
         return msg, {name: kwargs[name] for name in kwargs if name in _LOGGING_KEYWORDS} | {"extra": {"facts": facts}}
 
@@ -50,10 +51,12 @@ class RateLimit(logging.Filter):
         self._windows: OrderedDict[tuple[str, int, str], tuple[float, int]] = OrderedDict()
 
     def filter(self, record: logging.LogRecord) -> bool:
+        """Return False to drop the record. A window's first record reports how many the last window dropped."""
         if record.levelno < logging.WARNING:
             return True
         key = (record.name, record.levelno, str(record.msg))
         now_s = self._now_s()
+        # Remove the key and insert it again, so that the least recently used key is evicted first.
         start_s, count = self._windows.pop(key, (now_s, 0))
         left_out = 0
         if now_s - start_s >= WINDOW_S:

@@ -62,6 +62,7 @@ class Spans:
         """
         trace_id, _, flags = _parse(context)
         decision: Any = self._provider.sampler.should_sample(_as_parent(parent), trace_id, "").decision
+        # The last two hexadecimal digits are the flags, and their lowest bit means "sampled".
         return f"{context[:-2]}{flags & ~1 | decision.is_sampled():02x}"
 
     def add(

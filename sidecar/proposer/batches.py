@@ -161,6 +161,7 @@ class AppliedWindow:
         if applied is None or sequence <= applied.floor:
             return False
         if sequence == applied.floor + 1 and not applied.above:
+            # Items usually arrive in order, which needs no bitmap.
             applied.floor = sequence
             return True
         return self._mark(applied, sequence)
@@ -178,8 +179,10 @@ class AppliedWindow:
         return 0 if current is None else self._by_origin[current].incarnation
 
     def _mark(self, applied: _Applied, sequence: int) -> bool:
+        """Set the bit of ``sequence``, and return False if it was already set."""
         offset = sequence - applied.floor - 1
         if offset >= WINDOW_SEQUENCES:
+            # Slide the window forward. The numbers that fall out of it count as applied from now on.
             self._raise_floor(applied, offset - WINDOW_SEQUENCES + 1)
             offset = WINDOW_SEQUENCES - 1
         bit = 1 << offset
@@ -198,6 +201,10 @@ class AppliedWindow:
         applied.above >>= by
 
     def _admit(self, origin: str) -> _Applied | None:
+        """Start a window for a new origin, in place of the window of its node's previous incarnation.
+
+        Return None if the origin is not newer than that incarnation.
+        """
         node, incarnation = parse_origin(origin)
         current = self._origins.get(node)
         if current is not None:
@@ -219,18 +226,20 @@ class AppliedWindow:
         """
         windows = []
         for node, origin in self._origins.items():
-            a = self._by_origin[origin]
-            above = a.above.to_bytes((a.above.bit_length() + 7) // 8, "little")
-            windows.append(AppliedSequenceWindow(node, a.incarnation, a.floor, above))
+            applied = self._by_origin[origin]
+            above = applied.above.to_bytes((applied.above.bit_length() + 7) // 8, "little")
+            windows.append(AppliedSequenceWindow(node, applied.incarnation, applied.floor, above))
         return windows
 
     @classmethod
     def load(cls, windows: Sequence[AppliedSequenceWindow]) -> AppliedWindow:
         loaded = cls()
-        for w in windows:
-            origin = format_origin(w.node, w.incarnation)
-            loaded._origins[w.node] = origin
-            loaded._by_origin[origin] = _Applied(w.incarnation, w.floor, int.from_bytes(w.above, "little"))
+        for window in windows:
+            origin = format_origin(window.node, window.incarnation)
+            loaded._origins[window.node] = origin
+            loaded._by_origin[origin] = _Applied(
+                window.incarnation, window.floor, int.from_bytes(window.above, "little")
+            )
         return loaded
 
 

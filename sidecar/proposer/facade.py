@@ -98,6 +98,8 @@ class AsyncProposer(Proposer):
 
 
 def _make_resolver(future: asyncio.Future[T]) -> Callable[[T], None]:
+    """Return a callback that sets the future's result, unless the future is already done or cancelled."""
+
     def resolve(value: T) -> None:
         if not future.done():
             future.set_result(value)

@@ -350,7 +350,11 @@ class Proposer:
         self._subscriptions += 1
         number = self._subscriptions
         self._subscribers[number] = (subscriber, on_gap, frozenset(kinds))
-        return lambda: self._subscribers.pop(number, None) and None
+
+        def unsubscribe() -> None:
+            self._subscribers.pop(number, None)
+
+        return unsubscribe
 
     def stop(self) -> None:
         """Fail all waiting callers, and reject every later request."""
@@ -372,12 +376,14 @@ class Proposer:
         return Failed(failure=Failure.NO_LEADER, definite=definite, message=self.halted, retry_delay_ms=1_000)
 
     def _make_halt_outcome(self, session: str) -> Outcome:
+        """Return a halted node's response: "session has ended" if it knows the session, or else a failure."""
         # A session that this node does not know may be alive in the other cluster, so it is not reported as ended.
         if self.machine.session(session) is None:
             return self._make_halt_failure(definite=True)
         return _renewal_outcome(session, SessionsRenewed(ended=(session,)))
 
     def _fail_all(self, make_failure: Callable[..., Failed]) -> None:
+        """Fail the renewals that are not proposed yet, and all pending proposals."""
         for part in self._renewals.take(self.settings.renewals_max):
             for _, renewals in part.values():
                 for renewal in renewals:
@@ -398,12 +404,13 @@ class Proposer:
     def check_dry_run(self, command: Command) -> Failed | None:
         """Return the failure that ``submit`` would report for ``command`` regardless of load, or None."""
         tenant = _tenant_of(command)
-        is_barred = type(command) not in STOPS and self.machine.share(tenant, REQUESTS) == 0
+        has_zero_quota = type(command) not in STOPS and self.machine.share(tenant, REQUESTS) == 0
         if failure := self._check_enabled(command):
             return failure
-        return self._check_quota(tenant) if is_barred else None
+        return self._check_quota(tenant) if has_zero_quota else None
 
     def _check_enabled(self, command: Command) -> Failed | None:
+        """Return a failure if this node is halted or the cluster's feature level is too low for ``command``."""
         if self.halted:
             return self._make_halt_failure(definite=True)
         if self.machine.level < LEVEL:
@@ -413,27 +420,28 @@ class Proposer:
         return None
 
     def _check_admission(self, command: Command, timeout_ms: int) -> Failed | None:
+        """Return the failure with which ``command`` must be rejected now, or None if it may be proposed."""
         if self._stopping:
             return self._make_stop_failure(definite=True)
         if timeout_ms <= 0:
             return Failed(failure=Failure.DEADLINE, definite=True, message="the deadline has passed")
         if (failure := self._check_enabled(command)) is not None:
             return failure
-        stops = type(command) in STOPS
+        stops_work = type(command) in STOPS
         tenant = _tenant_of(command)
         limit = self.settings.inflight_max
         # A tenant with few proposals is admitted even if another tenant has filled the node.
-        own = self._pending_of.get(tenant, 0)
+        tenant_pending = self._pending_of.get(tenant, 0)
         reserve = limit // SMALL_TENANT_PART
-        if stops:
+        if stops_work:
             limit += reserve + STOPS_HEADROOM
-        elif own < reserve:
+        elif tenant_pending < reserve:
             limit += reserve
         if len(self._pending) >= limit:
             return self._shed("in_flight")
-        if self._queue.full() and not stops and own >= self.queued // SMALL_TENANT_PART:
+        if self._queue.full() and not stops_work and tenant_pending >= self.queued // SMALL_TENANT_PART:
             return self._shed("queue")
-        if stops or command.IS_DUTY:
+        if stops_work or command.IS_DUTY:
             return None
         # Never reject AttachSession because of load: when a voter is lost, all of its sessions must move at once.
         if self.shedding(tenant) and type(command) is not AttachSession:
@@ -442,19 +450,22 @@ class Proposer:
         return None if type(command) is SetQuotas else self._check_quota(tenant)
 
     def _check_quota(self, tenant: str) -> Failed | None:
-        share = self.machine.share(tenant, REQUESTS)
-        if share is None or not tenant:
+        """Count a request against the tenant's quota for this second, or return a failure if it is used up."""
+        quota = self.machine.share(tenant, REQUESTS)
+        if quota is None or not tenant:
             return None
         now_s = self._clock.monotonic_s()
-        if self._rates.count_for(tenant, now_s) >= share:
+        if self._rates.count_for(tenant, now_s) >= quota:
             self._observer.request_shed("share")
-            message = f"tenant {tenant} has reached its quota of {share} changes per second on this node"
+            message = f"tenant {tenant} has reached its quota of {quota} changes per second on this node"
+            # The count starts again with the next second.
             delay_ms = int((1 - now_s % 1) * 1_000) + 1
             return Failed(failure=Failure.OVERLOADED, definite=True, message=message, retry_delay_ms=delay_ms)
         self._rates.note(tenant, now_s)
         return None
 
     def _shed(self, cause: str) -> Failed:
+        """Count a request that is rejected because of overload, and return its failure."""
         self._observer.request_shed(cause)
         delay_ms = max(self.shedding(), self.pressure.full_delay_ms())
         message = f"this node is overloaded ({cause})"
@@ -477,9 +488,11 @@ class Proposer:
         recall: bool = False,
         by: Author | None = None,
     ) -> Pending:
+        """Create a proposal and send it towards the log, without admission checks. See ``submit``."""
         now_s = self._clock.monotonic_s()
         not_after_ms = LONG_AGO_MS if recall else self.cluster_now_ms() + timeout_ms
         if by is not None and self.machine.level < Feature.ACCESS_CONTROL:
+            # At this level, the cluster may have nodes that do not know the author field.
             by = None
         request = Request(command=command, key=key, not_after_ms=not_after_ms, by=by)
         tenant = _tenant_of(command)
@@ -527,12 +540,15 @@ class Proposer:
         return min(self.settings.renewal_window_ms, known.ttl_ms // 20) if known else self.settings.renewal_window_ms
 
     def _close_window(self, now_s: float) -> None:
+        """Propose the collected renewals once their batching window has ended."""
         if now_s < self._renewals.closes_s:
             return
         for part in self._renewals.take(sessions_max=2_000):
             self._propose_renewals(part, now_s)
 
     def _propose_renewals(self, part: RenewalPart, now_s: float) -> None:
+        """Propose one RenewSessions for all sessions in ``part``, and give each caller its session's outcome."""
+
         def resolve_part(outcome: Outcome) -> None:
             for session, (_, renewals) in part.items():
                 own = _renewal_outcome(session, outcome)
@@ -547,6 +563,7 @@ class Proposer:
         connections = tuple(connection for connection, _ in part.values())
         command = RenewSessions(sessions=tuple(part), connections=connections if any(connections) else ())
         carrier = self._propose(command, resolve_part, timeout_ms, None)
+        # Measure the latency and the wait for a leader from the arrival of the first renewal.
         carrier.submitted_s = min(renewal.submitted_s for renewal in waiters)
         for renewal in waiters:
             renewal.carrier = carrier
@@ -569,17 +586,20 @@ class Proposer:
         self._schedule(self._next_poll_s(now_s))
 
     def _schedule(self, when_s: float) -> None:
+        """Request a poll at ``when_s``, unless an earlier one is already scheduled."""
         if when_s < self._scheduled_s:
             self._scheduled_s = when_s
             self._schedule_poll(when_s)
 
     def _next_poll_s(self, now_s: float) -> float:
+        """Return the earliest time at which ``poll`` may have work to do."""
         due_s = min(self._deadlines.next_s(), self._renewals.closes_s)
         if self._leading:
             # Also poll when the leader's own next command (such as a Tick) is due. If that command is already due, the
             # node has been woken for it. Poll again after a short delay, in case the node could not append it.
             due_s = min(due_s, max(self._own_command_due_s(now_s), now_s + FORWARD_RETRY_S))
         elif self._pending:
+            # A follower checks for overdue results twice per resend interval.
             due_s = min(due_s, now_s + self.settings.resend_ms / 2000)
         if self._outbound:
             due_s = min(due_s, now_s + FORWARD_RETRY_S)
@@ -591,6 +611,7 @@ class Proposer:
         self._deadlines.compact(len(self._pending) + self._renewals.count)
 
     def _expire(self, now_s: float) -> None:
+        """Fail the proposals and renewals whose deadline has passed."""
         self._forget_finished()
         for waiter in self._deadlines.due(now_s):
             if isinstance(waiter, Renewal):
@@ -612,6 +633,7 @@ class Proposer:
         )
 
     def _definite(self, pending: Pending) -> bool:
+        """Return True if the proposal was certainly not applied, and never will be once it fails (rule 4)."""
         if pending.maybe_applied or pending.sequence in self._staged:
             return False
         # A request can no longer be applied if it never reached a log or the network, or if an applied entry is stamped
@@ -622,8 +644,14 @@ class Proposer:
     # ---- without a leader --------------------------------------------------------------------------------------
 
     def _update_leaderless(self, now_s: float) -> None:
-        usable = self._node.is_leader() if self._leading else self._leader is not None and not self._forward_failed
-        if usable:
+        """Track since when this node has had no leader that can take its proposals."""
+        if self._leading:
+            # Having the role is not enough. ``is_leader`` also requires a recent response from a quorum.
+            can_propose = self._node.is_leader()
+        else:
+            knows_leader = self._leader is not None
+            can_propose = knows_leader and not self._forward_failed
+        if can_propose:
             self._leaderless_since_s = None
         elif self._leaderless_since_s is None:
             self._leaderless_since_s = now_s
@@ -632,6 +660,10 @@ class Proposer:
         return now_s + LEADER_GRACE_S / 2
 
     def _fail_leaderless(self, now_s: float) -> None:
+        """Fail the proposals that have waited too long for a leader.
+
+        A patient proposal that may have been applied keeps waiting until its deadline.
+        """
         self._update_leaderless(now_s)
         since_s = self._leaderless_since_s
         if since_s is None or now_s < since_s + LEADER_GRACE_S:
@@ -667,6 +699,7 @@ class Proposer:
                 self._outbound.append(pending)
 
     def _forward(self, now_s: float) -> None:
+        """Send the outbound proposals to the leader, in frames of bounded size. Keep those that cannot be sent."""
         while self._outbound and self._leader is not None:
             frame: list[Pending] = []
             size = 0
@@ -732,6 +765,7 @@ class Proposer:
         return NEVER if is_covered else deadline_ms
 
     def _own_command_due_s(self, now_s: float) -> float:
+        """Return the monotonic time at which this leader should propose SetLimits or a Tick, or NEVER."""
         if self._limits_due() is not None:
             return now_s
         due_ms = self._tick_due_ms()
@@ -740,6 +774,7 @@ class Proposer:
         return max(self._time.until_s(int(due_ms)), self._ticked_s + TICK_SPACING_S)
 
     def next_entry(self) -> bytes | None:
+        """Return the next batch for the log, stamped with cluster time, or None if there is nothing to append."""
         if not self._leading or not self._node.is_leader():
             # Append nothing without a quorum. The entry could not commit now, and another leader might commit it much
             # later.
@@ -755,11 +790,12 @@ class Proposer:
         return encode_batch(Stamp(now_ms, self.wall_ms()), items)
 
     def _fill_batch(self, now_ms: int) -> tuple[list[bytes], int]:
+        """Take the leader's own command and as many queued items as fit. Return them and the batch's size."""
         items: list[bytes] = []
         size = BATCH_OVERHEAD_BYTES
-        duty = self._take_own_command(now_ms)
-        if duty is not None:
-            items.append(encode_item(Item("", 0, Request(command=duty))))
+        own_command = self._take_own_command(now_ms)
+        if own_command is not None:
+            items.append(encode_item(Item("", 0, Request(command=own_command))))
             size += len(items[0])
         while len(items) < self.settings.batch_items_max:
             # Give the first item the full size limit, without subtracting the batch overhead. Its size was checked when
@@ -791,6 +827,7 @@ class Proposer:
                 self._wake()
 
     def _find_drop_cause(self, peer: str, item: Item, encoded: bytes) -> str:
+        """Return the metric label of the reason to drop an item that ``peer`` forwarded, or "" to accept it."""
         if level_of(item.request.command) > self.machine.level:
             return "level"
         try:
@@ -818,6 +855,7 @@ class Proposer:
             own = item.origin == self._origin
             if self._leading and not own:
                 self._queue.mark_applied(item.origin, item.sequence)
+            # Skip an item that is a duplicate or too old. If its caller still waits, ``settle`` proposes it again.
             if item.origin and not self._window.take(item.origin, item.sequence):
                 if own:
                     self._unapplied.append(item.sequence)
@@ -842,6 +880,7 @@ class Proposer:
             self._time.note_applied(stamp_ms)
 
     def received(self, payload: bytes) -> None:
+        """Continue a follower's cluster time from the stamp of an entry that has reached its log."""
         if not self._leading:
             self._time.note_received(decode_stamp(payload).cluster_ms)
 
@@ -878,6 +917,7 @@ class Proposer:
             self._schedule(max(self._own_command_due_s(now_s), now_s + TICK_SPACING_S))
 
     def _deliver(self, pending: Pending, result: Result, now_s: float) -> None:
+        """Pass an applied proposal's result to its caller. Retry or fail it if that result would mislead."""
         recalled = pending.request.not_after_ms == LONG_AGO_MS
         expired = isinstance(result, Rejected) and result.reason is Reason.EXPIRED_REQUEST and not recalled
         if expired and now_s < pending.deadline_s:
@@ -918,9 +958,11 @@ class Proposer:
                 self._repropose(pending)
 
     def role_changed(self, role: Role, term: int, leader: str | None) -> None:
+        """Reset the state that belonged to the previous leader, and dispatch all unapplied proposals again."""
         if (role, term, leader) == self._role:
             return
-        if leader is not None and leader != self._role[2]:
+        _, _, previous_leader = self._role
+        if leader is not None and leader != previous_leader:
             self._observer.leader_learned()
         self._role = (role, term, leader)
         self._leading = role is Role.LEADER
@@ -954,6 +996,7 @@ class Proposer:
         return lambda: self._swap(swap_machine, window)
 
     def _swap(self, swap_machine: Callable[[], None], window: AppliedWindow) -> None:
+        """Switch to a snapshot's state, and retry or fail the proposals whose entries it may have skipped."""
         swap_machine()
         self._window = window
         self._time.note_received(self.machine.stamp.cluster_ms)
@@ -981,6 +1024,10 @@ class Proposer:
     # ---- publishing events and finishing proposals ---------------------------------------------------------------
 
     def _publish(self) -> None:
+        """Notify the listeners of a new feature level, and the subscribers of new events.
+
+        After a snapshot, the skipped events are read from the state. If that is impossible, ``on_gap`` is called.
+        """
         if self._published_level != self.machine.level:
             self._published_level = self.machine.level
             for risen in self.on_level:
@@ -994,8 +1041,8 @@ class Proposer:
             self._restored = False
             # If the snapshot is not newer than the last published revision, it has replaced a state that had diverged
             # from the other nodes. Subscribers then cannot trust the events that they received from that state.
-            wrong = self._restored_revision <= self._published
-            gap = wrong or self.machine.first_revision() > self._published + 1
+            had_diverged = self._restored_revision <= self._published
+            gap = had_diverged or self.machine.first_revision() > self._published + 1
             events = self.machine.events_from(self._published + 1, self.machine.limits.events_max) if not gap else ()
         self._published = self.machine.revision
         kinds = {event.kind for event in events}
@@ -1006,10 +1053,12 @@ class Proposer:
                 subscriber(events)
 
     def _finish(self, pending: Pending) -> None:
+        """Stop tracking a proposal, without calling its ``done``."""
         pending.finished = True
         self._pending.pop(pending.sequence, None)
-        if others := self._pending_of.pop(pending.tenant) - 1:
-            self._pending_of[pending.tenant] = others
+        remaining = self._pending_of.pop(pending.tenant) - 1
+        if remaining:
+            self._pending_of[pending.tenant] = remaining
 
     def _fail(self, pending: Pending, failed: Failed) -> None:
         if not pending.finished:
@@ -1017,6 +1066,7 @@ class Proposer:
             self._resolve(pending, failed)
 
     def _resolve(self, waiter: Pending | Renewal, outcome: Outcome) -> None:
+        """Finish a waiter and call its ``done``, unless it has already finished."""
         if waiter.finished:
             return
         if isinstance(waiter, Pending):

@@ -38,6 +38,7 @@ class Queue:
         return len(self._items) >= items_max or self._bytes >= self._bytes_max
 
     def holds(self, origin: str, sequence: int) -> bool:
+        """Return True if this forwarded item is queued, or is in the log but not applied yet."""
         return (origin, sequence) in self._held
 
     def put(self, queued: Queued) -> None:

@@ -64,6 +64,7 @@ class Deadlines:
         heapq.heappush(self._heap, (waiter.deadline_s, self._order, waiter))
 
     def compact(self, live: int) -> None:
+        """Remove the finished waiters if they outnumber the unfinished ones, of which there are ``live``."""
         if len(self._heap) > 2 * live + self.SLACK:
             self._heap = [entry for entry in self._heap if not entry[2].finished]
             heapq.heapify(self._heap)

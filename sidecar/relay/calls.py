@@ -78,6 +78,7 @@ class Calls(grpc.GenericRpcHandler):
         self._busy_until_s = max(self._busy_until_s, self._now() + seconds)
 
     async def _connect(self, _: object, context: Context) -> None:
+        """Serve an agent's session stream. While draining, accept only streams of existing sessions."""
         try:
             first = await read_first_message(context)
             if self.draining and not first.attach.session_id:
@@ -94,6 +95,7 @@ class Calls(grpc.GenericRpcHandler):
             await rejections.abort(context, error)
 
     async def _forward(self, kind: str, method: str, request: Any, context: Context) -> None:
+        """Forward one call to the current voter, and pass its responses or its error back to the agent."""
         try:
             if method == _OPEN and self.draining:
                 raise rejections.draining()
@@ -115,6 +117,7 @@ class Calls(grpc.GenericRpcHandler):
                 self._voters.request_check()
             await rejections.abort(context, error)
         except asyncio.CancelledError:
+            # Either this task was cancelled, or only the call was, because the relay closed its voter's connection.
             task = asyncio.current_task()
             if task is None or task.cancelling():
                 raise
@@ -122,6 +125,7 @@ class Calls(grpc.GenericRpcHandler):
             await context.abort(Code.UNAVAILABLE, "the relay switched to another voter during this call")
 
     def _record_unary(self, method: str, request: bytes, response: bytes) -> None:
+        """Update the session's streams if this call changed its leases or runs (see ``_TRACKED_CALLS``)."""
         if tracked := _TRACKED_CALLS.get(method.rpartition("/")[2]):
             body, request_type, response_type = tracked
             parsed_request = request_type.FromString(request)

@@ -51,6 +51,7 @@ class KnownCluster:
         return ""
 
     def _has_lost_entries(self, status: GetStatusResponse) -> bool:
+        """Return True if the voter runs alone and lacks entries that this relay has seen committed (rule 2)."""
         return status.ready and not status.peers and status.commit_index < self._commit_index
 
     def learn(self, status: GetStatusResponse) -> None:

@@ -168,7 +168,9 @@ class StreamState:
         return Push(jeopardy=session_pb2.SessionJeopardy(remaining_ms=remaining_ms, cause=cause))
 
     def _hold_runs_back(self, response: ConnectResponse, waiting: list[Push]) -> None:
+        """Move run assignments from ``response`` to ``_waiting``, or release them all into it (rule 6)."""
         pushes = [*waiting, *response.pushes]
+        # At the new voter's first acknowledgement, start waiting for the newest keepalive sent so far.
         if self._awaited is None and self._keepalive is not None and response.keep_alive_acks:
             self._awaited = self._keepalive[0]
         awaited_id = self._awaited or 0
@@ -191,6 +193,7 @@ class StreamState:
         response.pushes.extend(pushes)
 
     def _record_push(self, push: Push) -> None:
+        """Track the leases, runs and jeopardy that the agent learns of through ``push``."""
         match kind := push.WhichOneof("kind"):
             case "granted":
                 self._held.add(_lease_key(push.granted.name, push.granted.token))
@@ -204,21 +207,26 @@ class StreamState:
                 self._in_jeopardy = kind == "jeopardy"
 
     def _reconcile_leases(self, attached: Attached) -> Iterator[Push]:
-        held = {_lease_key(each.name, each.token): each for each in attached.held}
+        """Yield a push for each lease that the session lost or gained during the failover (rules 3 and 4)."""
+        held_now = {_lease_key(each.name, each.token): each for each in attached.held}
         ending = {_lease_key(each.request.name, each.request.token): each for each in self._pending_with(*_ENDS_LEASE)}
+        # A lease that is being acquired has no fencing token yet, so its key uses 0.
         acquiring = {_lease_key(each.request.name, 0) for each in self._pending_with("acquire_lease")}
         killed = any(
             each.mode == switch_pb2.SWITCH_MODE_KILL and each.scope != switch_pb2.SWITCH_SCOPE_JOB
             for each in attached.switches.switches
         )
-        for name, token in sorted(self._held - held.keys()) if attached.held_complete else ():
+        # Only a complete list proves that a lease which it lacks is lost.
+        missing = sorted(self._held - held_now.keys()) if attached.held_complete else []
+        for name, token in missing:
             lost = session_pb2.LeaseLost(name=name, token=token, cause="killed" if killed else "lost")
             yield from _report_or_defer_loss(Push(lease_lost=lost), ending.get((name, token)))
-        for (name, token), lease in held.items():
+        for (name, token), lease in held_now.items():
             if (name, token) not in self._held and (name, 0) not in acquiring:
                 yield Push(granted=lease)
 
     def _reconcile_runs(self, attached: Attached) -> Iterator[Push]:
+        """Yield pushes for the runs lost or gained during the failover, and for allowances and interrupts."""
         ending = {each.request.run_id: each for each in self._pending_with(*_ENDS_RUN)}
         for run_id in sorted(self._runs - {run.run_id for run in attached.runs}):
             lost = session_pb2.RunLost(run_id=run_id, cause="lost")
@@ -251,6 +259,7 @@ def _shorten_timeout(operation: Operation, waited_s: float) -> None:
 
 
 def _report_or_defer_loss(loss: Push, ending: _PendingOperation | None) -> Iterator[Push]:
+    """Yield ``loss``, unless an operation is ending that lease or run. Then keep it in case that fails (rule 4)."""
     if ending is None:
         yield loss
     else:
@@ -258,6 +267,7 @@ def _report_or_defer_loss(loss: Push, ending: _PendingOperation | None) -> Itera
 
 
 def _handle_error(pending: _PendingOperation, result: session_pb2.OperationResult, response: ConnectResponse) -> None:
+    """Adjust the response to a failed operation: add a deferred loss (rule 4), or OUTCOME_UNKNOWN (rule 2)."""
     error = result.error
     if pending.loss is not None:
         response.pushes.append(pending.loss)

@@ -40,6 +40,7 @@ class Identity:
         self.tenant = self.tenant or settings.tenants[0]
 
     def _read(self) -> None:
+        """Load the credentials, and take the cluster and tenant from the certificate. May raise CertificateError."""
         certificate, key, ca = self._files.values()
         uris = [uri for uri in client_uris(certificate, key, ca) if uri.startswith("tenure:")]
         # Agents may be able to read the relay's key, so the certificate must grant no more than the agent role.

@@ -129,6 +129,7 @@ class Relay:
         cleanup.push_async_callback(http.stop)
 
     def _ready(self) -> Health:
+        """Return the readiness. An outage of the voters does not affect it, as the module docstring explains."""
         voter = self.voters.current
         facts: dict[str, object] = {"voter": voter and voter.address, "trouble": self.voters.trouble}
         if self._calls.draining:

@@ -77,6 +77,7 @@ class RelayedStream:
         self._context = context
         self._first = first
         self._agreed = disconnects.agreed_to_grace(first.attach, socket_id)
+        # True once the agent is known to use this stream: it opens its session here, or sends a further request.
         self._adopted = not first.attach.session_id
         if first.HasField("attach"):
             first.attach.ClearField("socket_id")  # An older voter would report the field as ignored.
@@ -95,11 +96,15 @@ class RelayedStream:
         self._attached = False
         self._agent_left = False
         self._sent_session_lost = False
+        # The number of attach requests that no voter has confirmed. Each may still take effect (rule 5).
         self._attaches_in_doubt = 0
 
     async def run(self) -> None:
         """Relay messages until the stream ends. Raise a Rejection if it ends with an error."""
-        tasks = _, relaying = asyncio.create_task(self._read_agent()), asyncio.create_task(self._relay_to_voters())
+        reading = asyncio.create_task(self._read_agent())
+        relaying = asyncio.create_task(self._relay_to_voters())
+        tasks = (reading, relaying)
+        # The end of either task ends the stream.
         for task in tasks:
             task.add_done_callback(lambda _: self._to_agent.put_nowait(None))
         try:
@@ -116,11 +121,16 @@ class RelayedStream:
             raise failures[0]
 
     async def _shut_down(self, relaying: asyncio.Task[None], tasks: tuple[asyncio.Task[None], ...]) -> list[Exception]:
+        """Stop the stream's tasks and return their errors.
+
+        If rule 2 allows it, first close the stream to the voter gracefully, which shortens the session.
+        """
         silent = self._now() - self._last_request_s > SILENCE_MAX_S
-        agent_knows = self._agent_left and self._agreed and self._adopted
+        agent_expects_grace = self._agent_left and self._agreed and self._adopted
         must_abort = self._stopping.is_set() or silent or self._to_voter.full()
-        if agent_knows and self._attached and not must_abort:
+        if agent_expects_grace and self._attached and not must_abort:
             self._to_voter.put_nowait(None)
+            # Unblock ``_deliver``, because nothing is written to the agent any more.
             self._delivered.set()
             await asyncio.wait([relaying], timeout=CLOSE_TIMEOUT_S)
         for task in tasks:
@@ -148,6 +158,7 @@ class RelayedStream:
     # ---- The stream to the voter ----
 
     async def _relay_to_voters(self) -> None:
+        """Relay through one voter after another, until the stream ends normally or with a final error."""
         while not self._agent_left:
             voter = await self._next_voter()
             try:
@@ -166,15 +177,20 @@ class RelayedStream:
             self._attached = False
 
     async def _next_voter(self) -> Voter:
+        """Wait for a voter. Only an agent that is not attached yet gets an error if there is none."""
         if self._voters.current is None:
             self.warn("no voter is reachable")
         try:
             return await self._voters.wait_for_voter(None if self.session else VOTER_WAIT_S)
         except ApiError as error:
-            raise rejection("OUTCOME_UNKNOWN", error.message) if self._attaches_in_doubt else error from None
+            if self._attaches_in_doubt:  # An earlier attach request may have reached a voter.
+                raise rejection("OUTCOME_UNKNOWN", error.message) from None
+            raise error from None
 
     def _is_final(self, error: grpc.aio.AioRpcError) -> bool:
+        """Return True if ``error`` must end the agent's stream, or False if the relay should attach again."""
         if not self.session:
+            # The agent is not attached yet, so pass on a voter's rejection. A connection failure has no details.
             return bool(details_of(error)) or error.code() is Code.RESOURCE_EXHAUSTED
         if self._attached and error.code() is Code.ABORTED and self._attaches_in_doubt:
             self._attaches_in_doubt -= 1
@@ -201,6 +217,7 @@ class RelayedStream:
             call.cancel()
 
     async def _exchange(self, call: Any) -> None:
+        """Attach on ``call``, and then relay in both directions until the voter ends the stream."""
         sent_s = self._now()
         sending = None
         self._attaches_in_doubt += 1
@@ -209,6 +226,7 @@ class RelayedStream:
             while (data := await call.read()) is not grpc.aio.EOF:
                 response = ConnectResponse.FromString(data)
                 if sending is None:
+                    # The first response confirms the attach, so the agent's requests can follow now.
                     self._record_attach(response, sent_s)
                     sending = asyncio.create_task(self._send(call, self._backlog()))
                 await self._deliver(response)
@@ -217,6 +235,7 @@ class RelayedStream:
                 sending.cancel()
 
     def _record_attach(self, response: ConnectResponse, sent_s: float) -> None:
+        """Record that a voter has attached the session, so that later attach requests name the same session."""
         self._attaches_in_doubt -= 1
         failed_over = bool(self.session)
         self.session = response.attached.session.session_id
@@ -237,6 +256,7 @@ class RelayedStream:
         return requests
 
     async def _send(self, call: Any, backlog: list[ConnectRequest]) -> None:
+        """Send the backlog and then the agent's new requests. Close the sending side when the queue ends."""
         for request in backlog:
             if not await _write(call, request):
                 return
@@ -248,6 +268,7 @@ class RelayedStream:
             await call.done_writing()
 
     async def _deliver(self, response: ConnectResponse) -> None:
+        """Pass a voter's response to the agent, and wait until it is written (rule 6)."""
         for push in list(response.pushes):
             self._sent_session_lost |= push.HasField("session_lost")
             # Hide the voter's shutdown notice from the agent. The relay switches to another voter, and the agent keeps

@@ -137,6 +137,7 @@ class Voter:
         return self.cluster.find_objection(status)
 
     async def close(self, after_s: float = 0.0) -> None:
+        """Cancel the open calls and close the channel after ``after_s``, or at once if the wait is cancelled."""
         try:
             if after_s:
                 await asyncio.sleep(after_s)
@@ -210,9 +211,11 @@ class Voters:
                 await self.current.close()
 
     async def _is_healthy(self) -> bool:
+        """Return True if the current voter responds and is ready."""
         if self.current is None or self.trouble:
             return False
         try:
+            # Usually run the cheap health check. One check in CHECKS_PER_STATUS fetches the whole status instead.
             if next(self._checks) % CHECKS_PER_STATUS:
                 return await self.current.is_serving()
             status = await self.current.get_status(CHECK_TIMEOUT_S)
@@ -225,6 +228,7 @@ class Voters:
         return status.ready
 
     async def _recovers(self) -> bool:
+        """Return True if a voter that was ready until now is ready again within RECOVERY_WAIT_S (rule 2)."""
         if self.current is not None and not self.trouble:
             with contextlib.suppress(TimeoutError, grpc.aio.AioRpcError):
                 async with asyncio.timeout(RECOVERY_WAIT_S):
@@ -237,6 +241,7 @@ class Voters:
         return False
 
     async def _search(self) -> None:
+        """Switch to the first ready voter, or else to any that responds (rule 3). Close the other connections."""
         probed: list[Voter] = []
         try:
             found = await self._first_ready(probed)
@@ -249,6 +254,7 @@ class Voters:
             self._switch_to(found)
             self.finds_only_foreign = self.current is None and any(each.is_foreign for each in probed)
         finally:
+            # Skip the voter that the relay has just left, because ``_switch_to`` closes it after a delay.
             unused = [each for each in probed if each is not self.current and not each.left.done()]
             await asyncio.gather(*(each.close() for each in unused))
 
@@ -290,6 +296,7 @@ class Voters:
                 task.cancel()
 
     def _switch_to(self, voter: Voter | None) -> None:
+        """Make ``voter`` the current voter. If it replaces another one, the streams on that one fail over."""
         previous = self.current
         self.current = voter
         if previous is not None and previous is not voter:
@@ -310,6 +317,7 @@ class Voters:
         self._learn_peers(status, voter.address)
 
     def _learn_peers(self, status: GetStatusResponse, address: str) -> None:
+        """Remember the hosts of a voter and its peers for the next search, all with that voter's port (rule 4)."""
         if not status.ready:
             return  # A voter that is not ready may have an outdated list of peers.
         own, _, port = address.rpartition(":")

@@ -118,6 +118,7 @@ class Assembly:
         guard.start()
 
     def _use_contacts(self, contacts: Contacts) -> None:
+        """Give the transport its peers. Once a roster is committed, stop checking the voters in the settings."""
         self.transport.set_contacts(contacts, {peer: split_address(at) for peer, at in contacts.addresses.items()})
         if contacts.committed_index:
             self.store.set_voters_replicated()
@@ -142,18 +143,19 @@ class Assembly:
         Raise TransportError if the node would otherwise bootstrap without having listened.
         """
         settings = self.settings
-        waits = not self.node.status().voter
+        may_bootstrap = not self.node.status().voter
         may_use_plaintext = settings.peers_plaintext and not settings.bootstrap
         if not self._has_tls and not may_use_plaintext:
             return  # A node that is meant to run alone opens no unauthenticated port.
         try:
             self._listen()
         except TransportError as error:
-            if waits and self._has_tls:
+            if may_bootstrap and self._has_tls:
                 raise
             log.warning("other members cannot connect to this node", error=str(error))
 
     def _prepare_for_peer(self, address: str) -> str:
+        """Open the peer port for a new member at ``address``. Return why it could not connect, or ""."""
         if self.settings.peers_plaintext and not is_loopback(split_address(address)[0]):
             return f"the nodes use plaintext, and {address} is not a loopback address. Enable TLS first"
         try:
@@ -188,6 +190,7 @@ class Assembly:
         return transport
 
     def _add_duties(self, proposer: AsyncProposer) -> None:
+        """Create the background tasks, and the ``Runtime`` through which the services use this node."""
         settings = self.settings
         clock = self.clock
         node = self.node

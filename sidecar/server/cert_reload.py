@@ -66,6 +66,7 @@ class CertReload:
                 log.warning("a certificate expires soon or has expired", of=self._of, what=warning)
 
     def _renew(self) -> None:
+        """Reload the certificates if a file has changed. After a failure, the next call tries again."""
         seen = self._stat_files()
         if seen == self._seen:
             return
@@ -92,6 +93,7 @@ class CertReload:
 
 
 def _state(file: Path) -> tuple[int, int, int] | None:
+    """Return values that change when the file is modified or replaced, or None if it is inaccessible."""
     try:
         facts = file.stat()
     except OSError:

@@ -44,4 +44,5 @@ class ExitWhenIdle:
 
 
 def _since(since_s: float, now_s: float, holds: bool) -> float:
+    """Return since when a condition has been true, or infinity if it is false. ``since_s`` is the last result."""
     return min(since_s, now_s) if holds else math.inf

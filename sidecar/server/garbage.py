@@ -16,6 +16,7 @@ def collect_gradually(give_way: Callable[[], object] = snapshots.give_way) -> No
 
     Nothing is modified, so a state that a reader still uses stays intact, and is left to a later collection.
     """
+    # Hold references to the rows while their containers are freed, and then release them one step at a time.
     rows = _rows_in(_find_garbage())
     held = []
     while step := tuple(islice(rows, OBJECTS_PER_STEP)):

@@ -78,6 +78,7 @@ class GrpcServers:
         return server
 
     def _open(self, authenticator: Authenticator, path: str, mode: int, group: str) -> None:
+        """Create a server that listens on the Unix socket ``path``."""
         unix_socket = UnixSocket(path, mode, group)
         self._sockets.callback(unix_socket.close)
         unix_socket.bind(self._server(authenticator))

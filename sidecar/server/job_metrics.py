@@ -88,6 +88,7 @@ class JobMetrics(Collector):
         self._without = machine.counts()["jobs"] - len(self._rows)
 
     def count(self, events: Iterable[Event]) -> None:
+        """Record the lateness of first attempts and the duration of runs in the histograms."""
         for event in events:
             if event.wall_ms < self._since_ms:
                 continue
@@ -101,6 +102,7 @@ class JobMetrics(Collector):
                 self._observe(self._duration, event, event.cluster_ms - self._started.pop(event.run))
 
     def _observe(self, histogram: Histogram, event: Event, took_ms: int) -> None:
+        """Record a duration under the job's tenant and owner, or under empty labels if there are too many owners."""
         job = self._machine().job(event.tenant, event.subject)
         owner_labels = (event.tenant, job.spec.owner if job is not None else "")
         if owner_labels not in self._owners:

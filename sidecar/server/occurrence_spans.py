@@ -73,35 +73,37 @@ class OccurrenceSpans:
                     self._export(row, machine.idempotency_key(row))
 
     def _export(self, row: Occurrence, key: str) -> None:
-        whole = self._spans.sample(traces.context(row, key, row.traceparent), row.traceparent)
+        """Export one span for the occurrence, and a child span for each attempt. ``key`` is its idempotency key."""
+        parent = self._spans.sample(traces.context(row, key, row.traceparent), row.traceparent)
         facts: dict[str, Any] = {"tenure.tenant": row.tenant, "tenure.job": row.job, "tenure.due_ms": row.due_ms}
-        # Whoever reads traces gets no more than a viewer, so the span has the reason but not the agent's error.
+        # Traces reveal no more than the viewer role may see, so the span has the reason but not the agent's error.
         state = row.state.name.lower()
         reason = conceal(mark_stored(row.reason))
         outcome = {"tenure.outcome": state, "tenure.reason": reason}
         error = (reason or state) if row.state in _BROKEN else ""
         began_ms = row.steps[0].wall_ms
-        self._spans.add(f"due {row.job}", whole, row.traceparent, began_ms, row.ended_wall_ms, facts | outcome, error)
+        self._spans.add(f"due {row.job}", parent, row.traceparent, began_ms, row.ended_wall_ms, facts | outcome, error)
         for begun, last in _attempts(row):
             ended = _attempt_outcome(last)
             about = {"tenure.run": begun.run, "tenure.attempt": begun.attempt, "tenure.agent": begun.agent}
             about |= {"tenure.outcome": ended} if ended else {}
             context = traces.context(row, key, row.traceparent, begun.run)
             error = ended if ended in _FAILED_ATTEMPTS else ""
-            self._spans.add(f"attempt {row.job}", context, whole, begun.wall_ms, last.wall_ms, facts | about, error)
+            self._spans.add(f"attempt {row.job}", context, parent, begun.wall_ms, last.wall_ms, facts | about, error)
 
 
 def _attempts(row: Occurrence) -> Iterator[tuple[TimelineEntry, TimelineEntry]]:
     """Yield each attempt's first and last recorded step."""
-    begun = [at for at, step in enumerate(row.steps) if step.what == "assigned" and step.run]
-    for at, after in pairwise([*begun, len(row.steps)]):
-        first = row.steps[at]
-        same_run = [step for step in row.steps[at:after] if step.run == first.run]
+    starts = [position for position, step in enumerate(row.steps) if step.what == "assigned" and step.run]
+    for start, next_start in pairwise([*starts, len(row.steps)]):
+        first = row.steps[start]
+        same_run = [step for step in row.steps[start:next_start] if step.run == first.run]
         yield first, same_run[-1]
 
 
 def _attempt_outcome(last: TimelineEntry) -> str:
     """Return how an attempt ended, or "" if the timeline has dropped its end. The result never has an agent's text."""
+    # "run_ended" records the end of a run, and "ended" the end of the whole occurrence.
     if last.what not in ("run_ended", "ended"):
         return ""
     if last.cause == EndCause.DEFERRED or (last.what, last.reason) == ("ended", reasons.DEFERRED_AT_MOST_ONCE):

@@ -148,6 +148,7 @@ class Sidecar:
         )
 
     def _build(self) -> None:
+        """Load the peer certificates, and assemble the node without starting it."""
         settings = self.settings
         assembly = self._assembly
         tls: PeerContexts | None = None
@@ -354,11 +355,13 @@ class Sidecar:
             log.error("unhandled exception in the event loop", what=message, error=repr(error), exc_info=error)
 
     def _observe_request(self, service: str, method: str, code: str, seconds: float | None) -> None:
+        """Record a finished call in the metrics, and note the time of a session call for ``_agents_gone``."""
         if method in ("OpenSession", "RenewSession"):
             self._session_call_s = self._clock.monotonic_s()
         self.metrics.request_done(service.rpartition(".")[2], method, code, seconds)
 
     def _live(self) -> Health:
+        """Return the liveness, which fails if the node has failed or its loop has stalled."""
         if self._failed():
             return Health(self._why_failed(), {})
         last_s = self._assembly.loop.last_turn_s or self.runtime.started_s
@@ -381,6 +384,7 @@ class Sidecar:
     # ---- drain -----------------------------------------------------------------------------------------------------
 
     async def _drain(self) -> None:
+        """Notify the agents, transfer leadership, and keep serving until no agent needs this node or time is up."""
         runtime = self.runtime
         timeout_s = self.settings.drain_timeout_ms / 1000
         began_s = self._clock.monotonic_s()
@@ -392,12 +396,12 @@ class Sidecar:
             notify(self.settings.drain_timeout_ms)
         # Transfer Raft leadership without waiting for the agents to leave. A follower can serve them just as well.
         handover = asyncio.ensure_future(self._hand_over())
-        served = await self._wait_until(self._agents_gone, timeout_s)
+        agents_gone = await self._wait_until(self._agents_gone, timeout_s)
         await handover
         if self._node.has_other_voters():
             left_s = began_s + timeout_s - self._clock.monotonic_s()
             await self._wait_until(lambda: self._no_reports_expected(began_s, received), left_s)
-        if not served and not self._failed():
+        if not agents_gone and not self._failed():
             log.warning(
                 "shutting down with agents still connected",
                 streams=len(runtime.streams),
@@ -428,11 +432,12 @@ class Sidecar:
         may not know of all runs.
         """
         machine = self.runtime.proposer.machine
-        may_run = machine.counts()["runs"] > 0 or self._node.status().applied_index < received
-        may_stop = may_run and self._clock.monotonic_s() < began_s + STOPPED_TOGETHER_S
-        return not may_stop and not machine.workers_stopping()
+        may_have_runs = machine.counts()["runs"] > 0 or self._node.status().applied_index < received
+        worker_may_start_stopping = may_have_runs and self._clock.monotonic_s() < began_s + STOPPED_TOGETHER_S
+        return not worker_may_start_stopping and not machine.workers_stopping()
 
     async def _hand_over(self) -> None:
+        """Transfer leadership if this node has it. A failure is only logged, so that the shutdown continues."""
         if not self._node.has_other_voters() or not self._node.is_leader():
             return
         done: asyncio.Future[str | None] = asyncio.get_running_loop().create_future()
@@ -449,6 +454,7 @@ class Sidecar:
             )
 
     def _agents_gone(self) -> bool:
+        """Return True if no stream is open, and no unary call has opened or renewed a session recently."""
         quiet = self._clock.monotonic_s() - self._session_call_s > UNARY_QUIET_S
         return not self.runtime.streams and quiet
 

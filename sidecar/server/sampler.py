@@ -112,6 +112,7 @@ class Sampler:
             await asyncio.sleep(pause_s)
             lag_s = max(0.0, loop.time() - due_s)
             self._note_lag(lag_s)
+            # ``probes`` can advance by more than one, so ``% N < step`` tests whether it has passed a multiple of N.
             probes += step
             if probes % DISK_EVERY < step:
                 self.check_disk()
@@ -123,13 +124,15 @@ class Sampler:
             if probes % CERTIFICATES_EVERY < step:
                 self.check_certificates()
             busy = proposer.in_flight or proposer.machine.revision != revision or lag_s > REST_LAG_S
-            step = 1 if busy or self._reason != "" else REST_PROBES
+            is_ready = self._reason == ""
+            step = 1 if busy or not is_ready else REST_PROBES
 
     def _note_lag(self, lag_s: float) -> None:
         self._runtime.proposer.pressure.note_lag(int(lag_s * 1000))
         self._runtime.metrics.loop_lag.set(lag_s)
 
     def check_ready(self) -> None:
+        """Log a change of readiness and notify its listeners."""
         reason = self._runtime.ready()
         if reason == self._reason:
             return
@@ -168,6 +171,7 @@ class Sampler:
             log.warning("the disk is nearly full, and the leadership transfer failed", error=error)
 
     def check_certificates(self) -> None:
+        """Reload renewed certificates, and publish their expiry times."""
         for reload in self._cert_reloads:
             reload.check()
             for setting, validity in reload.validities.items():
@@ -183,6 +187,7 @@ class Sampler:
             log.warning("wall clocks differ", offsets_ms=dict(offsets), allowed_ms=self._runtime.settings.skew_max_ms)
 
     def check_rules(self) -> None:
+        """Log when this node's time-zone rules start or stop differing from the cluster's."""
         if self._runtime.scheduler.other_rules() != self._other_rules:
             self._other_rules = not self._other_rules
             state = self._runtime.proposer.machine.tzdata
@@ -201,6 +206,7 @@ class Sampler:
                     self._runtime.metrics.late_outcomes.labels(event.cause or "completed").inc()
 
     def _count(self, event: Event) -> None:
+        """Update the metric that corresponds to one event of an occurrence or a run."""
         metrics = self._runtime.metrics
         due_s = event.due_ms / 1000
         if event.kind is Kind.OCCURRENCE_ENDED:
@@ -234,7 +240,8 @@ class Sampler:
         contact_ms = status.leader_contact_ms
         metrics.leader_contact.set(contact_ms / 1000 if contact_ms >= 0 else -1)
         metrics.state_differs.set(bool(status.differs))
-        metrics.ready.set(not runtime.ready())
+        not_ready_reason = runtime.ready()
+        metrics.ready.set(not not_ready_reason)
         metrics.log_bytes.set(self._store.size_bytes)
         metrics.log_entries.set(len(self._store))
         metrics.disk_free.set(self._disk().free_bytes)

@@ -40,9 +40,11 @@ class ScheduledBackups:
         runtime.warnings.append(lambda: [self._problem] if self._problem else [])
 
     async def run(self) -> None:
+        """Write a backup whenever one is due and the node is ready, until cancelled."""
         while True:
             await asyncio.sleep(POLL_S)
-            if self._runtime.ready():
+            not_ready_reason = self._runtime.ready()
+            if not_ready_reason:
                 continue
             try:
                 if await self._is_due():
@@ -66,6 +68,7 @@ class ScheduledBackups:
         return await asyncio.to_thread(scan)
 
     def _is_own(self, path: Path, identity: str) -> bool:
+        """Return True if this node wrote the backup in this cluster. A backup without an identity also counts."""
         if not re.fullmatch(self._name, path.name) or not path.is_file():
             return False
         try:
@@ -80,6 +83,7 @@ class ScheduledBackups:
         return datetime.datetime.fromtimestamp(self._runtime.clock.wall_ms() // 1_000, datetime.UTC)
 
     async def _is_due(self) -> bool:
+        """Return True if the newest backup is missing or old enough. Also set the metric of its time."""
         made = await self._list_backups()
         if not made:
             return True
@@ -89,13 +93,14 @@ class ScheduledBackups:
         return self._now() - last >= self._every
 
     async def _save(self) -> None:
+        """Write a backup of the up-to-date state, and delete unfinished files and backups beyond ``backups_kept``."""
         failed = await self._runtime.proposer.read_barrier(CONFIRM_MS)
         if failed is not None:
             raise StoreError(failed.message)
         path = self._directory / f"{self._start}{self._now():{_TIME}}.backup"
-        for rest in self._directory.glob(f"*{UNFINISHED}"):
-            if re.fullmatch(self._name + r"(\.[0-9a-f]{8})?", rest.stem):
-                rest.unlink(missing_ok=True)  # Left behind by a killed process.
+        for draft in self._directory.glob(f"*{UNFINISHED}"):
+            if re.fullmatch(self._name + r"(\.[0-9a-f]{8})?", draft.stem):
+                draft.unlink(missing_ok=True)  # Left behind by a killed process.
         pieces = await self._runtime.backup()
         size_bytes = await asyncio.to_thread(_write, path, pieces)
         log.info("wrote a scheduled backup", file=str(path), size_bytes=size_bytes)

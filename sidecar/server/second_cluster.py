@@ -47,6 +47,7 @@ class SecondClusterGuard:
             self._timer.cancel()
 
     def _listen(self) -> None:
+        """Poll until the listening period ends, and then resume serving unless the other cluster has called."""
         if self._others.is_confirmed:
             return
         if self._listening.allows_bootstrap():
@@ -56,6 +57,7 @@ class SecondClusterGuard:
             self._timer = asyncio.get_running_loop().call_later(POLL_S, self._listen)
 
     def _on_change(self, reason: str) -> None:
+        """Halt the node and write the marker file, or undo both if ``reason`` is empty."""
         self._proposer.halt(reason)
         try:
             if reason:

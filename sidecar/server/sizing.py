@@ -31,6 +31,7 @@ def user_data_bytes(limits: Limits) -> int:
 
 
 def rows(limits: Limits) -> int:
+    """Return the bytes of memory that the maximum number of rows takes, without their user data."""
     others = limits.records_max + limits.leases_max + limits.sessions_max
     return limits.jobs_max * JOB_BYTES + limits.occurrences_max * OCCURRENCE_BYTES + others * OTHER_ROW_BYTES
 

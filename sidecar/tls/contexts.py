@@ -120,6 +120,7 @@ def peer_contexts(
     # Run a trial handshake with this node's certificate on both sides, to catch problems that the checks above miss.
     tried = [_context(protocol, certificate, key, authority) for protocol in PROTOCOLS]
     if at_another_time:
+        # OpenSSL would check the dates against the real time instead of ``now``.
         for context in tried:
             context.verify_flags |= NO_CHECK_TIME
     _run_handshake(tried[0], tried[1], certificate)
@@ -227,6 +228,8 @@ def _certificates(path: Path) -> list[Certificate]:
 
 
 def _check_key(certificate: Path, key: Path) -> None:
+    """Raise CertificateError with the specific cause unless ``key`` is the certificate's unencrypted key."""
+
     def reject_encrypted_key() -> NoReturn:
         raise CertificateError(f"{key}: the key is encrypted. What to do: remove its passphrase")
 

@@ -175,6 +175,7 @@ def _issue(
     may_make_authority: bool,
     new_authority: bool = False,
 ) -> list[Issued]:
+    """Create or renew the CA and the members' certificates as needed. Return them all, with the CA first."""
     now = now or datetime.datetime.now(datetime.UTC)
     if not 1 <= days <= AUTHORITY_DAYS:
         raise CertificateError(f"a certificate must be valid for 1 to {AUTHORITY_DAYS} days, not {days}")
@@ -184,8 +185,10 @@ def _issue(
                 f"{directory} holds the CA of the cluster {owner}, not {cluster_id}. Nothing was changed. What to do: "
                 f"correct the cluster id, or give a new cluster an empty directory"
             )
+        # These nodes have their own directories, with copies of their files.
         copied = [name for name in members if (directory / name / NODE_SETTINGS).is_file()]
         authorities = load_certificates(directory / "ca.pem")
+        # Check every file before writing any, so that a rejection changes nothing.
         for place, name in [(directory, name) for name in members] + [(directory / name, name) for name in copied]:
             uris = members[name].names.get_values_for_type(x509.UniformResourceIdentifier)
             require_replaceable(place / f"{name}.pem", uris, authorities, now)
@@ -219,11 +222,11 @@ def _authority(
     key = load_key(key_path)
     known = [each for each in load_certificates(path) if each.not_valid_after_utc > now]
     links = [each for each in load_certificates(links_path) if each.not_valid_after_utc > now]
-    present = None
+    current_ca = None
     if key is not None:
-        present = next((each for each in known if each.public_key() == key.public_key()), None)
-    if not replace and key is not None and present is not None and _lasts(present, now, RENEW_BEFORE_DAYS):
-        return CertificateAuthority(present, key, links), False
+        current_ca = next((each for each in known if each.public_key() == key.public_key()), None)
+    if not replace and key is not None and current_ca is not None and _lasts(current_ca, now, RENEW_BEFORE_DAYS):
+        return CertificateAuthority(current_ca, key, links), False
     if not may_make:
         raise CertificateError(
             f"{path}: the cluster {cluster_id} has no CA that is valid for {RENEW_BEFORE_DAYS} more days. "
@@ -231,8 +234,8 @@ def _authority(
         )
     new_key = ec.generate_private_key(ec.SECP256R1())
     new = _sign_authority(subject, new_key, new_key, now, now + datetime.timedelta(days=AUTHORITY_DAYS))
-    if key is not None and present is not None:
-        until = present.not_valid_after_utc
+    if key is not None and current_ca is not None:
+        until = current_ca.not_valid_after_utc
         links = [_sign_authority(subject, new_key, key, now, until), *links]
         # Drop any CA certificate that is newer than the CA whose key is on disk. Such a certificate is left over from a
         # rotation that crashed before it wrote the new key, so it cannot be used.
@@ -270,12 +273,13 @@ def _sign_authority(
 def _member(
     directory: Path, authority: CertificateAuthority, name: str, member: Member, days: int, now: datetime.datetime
 ) -> Issued:
+    """Keep a node's or client's certificate if it still fits and is not about to expire, or issue a new one."""
     path = directory / f"{name}.pem"
     key_path = directory / f"{name}.key"
     key = load_key(key_path)
     found = load_certificates(path)
     certificate = found[0] if found else None
-    good = (
+    can_keep = (
         certificate is not None
         and key is not None
         and certificate.public_key() == key.public_key()
@@ -283,7 +287,7 @@ def _member(
         and names_of(certificate) == member.names
         and _lasts(certificate, now, min(RENEW_BEFORE_DAYS, days // 3))
     )
-    if not good or certificate is None:
+    if not can_keep or certificate is None:
         key = ec.generate_private_key(ec.SECP256R1())
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
         expires = min(now + datetime.timedelta(days=days), authority.certificate.not_valid_after_utc)
@@ -299,7 +303,7 @@ def _member(
         # Write the certificate first. After a crash between the writes, it lets the next run replace the pair.
         write_file(path, _pem([certificate, *authority.links]), 0o644)
         write_file(key_path, _pem_of_key(key), 0o600)
-    return Issued(name, path, key_path, certificate.not_valid_after_utc, not good)
+    return Issued(name, path, key_path, certificate.not_valid_after_utc, not can_keep)
 
 
 def _builder(
@@ -353,6 +357,7 @@ def _host(host: str) -> x509.GeneralName:
 
 
 def _lasts(certificate: x509.Certificate, now: datetime.datetime, days: int) -> bool:
+    """Return True if the certificate is valid now and for more than ``days`` further days."""
     left = certificate.not_valid_after_utc - now
     return certificate.not_valid_before_utc <= now and left > datetime.timedelta(days=days)
 
@@ -390,6 +395,7 @@ def _lock_directory(directory: Path) -> Iterator[None]:
 
 
 def write_file(path: Path, content: bytes, mode: int) -> None:
+    """Create or replace a file atomically, with exactly the permissions ``mode``."""
     draft = path.with_name(f".{path.name}.part")
     draft.unlink(missing_ok=True)
     descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)

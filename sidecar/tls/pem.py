@@ -54,6 +54,7 @@ def _certificate(der: bytes) -> Certificate:
 
 
 def _uris(extensions: bytes) -> list[str]:
+    """Return the URIs among the subject alternative names in a certificate's encoded extensions."""
     for extension in _contents(_contents(extensions)[0]):
         kind, *_critical, value = _contents(extension)
         if kind == _ALTERNATIVE_NAMES:
@@ -62,6 +63,7 @@ def _uris(extensions: bytes) -> list[str]:
 
 
 def _time(tag: int, text: str) -> datetime.datetime:
+    """Parse an X.509 time. The short form has a two-digit year, which stands for 1950 to 2049."""
     if tag == _SHORT_TIME:
         text = ("20" if text < "50" else "19") + text
     return datetime.datetime.fromisoformat(f"{text[:8]}T{text[8:]}").replace(tzinfo=datetime.UTC)
