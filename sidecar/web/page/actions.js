@@ -10,18 +10,20 @@ import { duration, renderTime } from './units.js'
 const HOUR = 3_600_000
 const fullName = job => `${job.tenant}/${job.name}`
 
+// Return the buttons that suit the job's condition. `subject` completes their accessible names.
 // `forAll` is a button that stands in for those that concern only one occurrence.
 export function jobActions(job, reload, subject = fullName(job), forAll = null) {
   if (!canAct()) return []
   const condition = job.condition.replace('JOB_CONDITION_', '')
   const action = (text, onclick) => button(text, onclick, subject)
+  const automaticPause = { tenant: job.tenant, job: job.name, switchId: job.switchId, scope: 'SWITCH_SCOPE_JOB', mode: 'SWITCH_MODE_PAUSE' }
   return [
     forAll || job.canRetry && action('Retry…', () => retry(job, job, reload)),
     !forAll && condition === 'HELD' && action('Settle…', () => location.assign(occurrenceUrl({ ...job, job: job.name }))),
     // A range of missed due times cannot be retried, and neither can anything below feature level 3.
     condition === 'MISSED' && !job.canRetry && action('Backfill…', () => backfill(job, reload)),
     condition === 'FAILING' && Number(job.revision) > 1 && action('Roll back…', () => rollBack(job, 0, reload)),
-    job.cause === 'JOB_CAUSE_AUTOMATIC_PAUSE' && action('Resume…', () => resume({ tenant: job.tenant, job: job.name, switchId: job.switchId, scope: 'SWITCH_SCOPE_JOB', mode: 'SWITCH_MODE_PAUSE' }, reload)),
+    job.cause === 'JOB_CAUSE_AUTOMATIC_PAUSE' && action('Resume…', () => resume(automaticPause, reload)),
     // A deleted job, whose holds remain, has no revision.
     !job.switchId && job.revision && action('Stop…', () => stop(job, reload)),
   ].filter(Boolean)
@@ -47,26 +49,35 @@ export async function stop(job, reload) {
     question: job ? `Stop ${fullName(job)}?` : 'Stop jobs?', submitLabel: 'Stop', outcomeText: job ? `${fullName(job)} is stopped.` : 'The jobs are stopped.', reload, needsReason: false, fields,
     preview: async ({ tenant, mode }) => {
       const now = job && (await call('JobService.GetJob', { tenant: job.tenant, name: job.name })).job
-      return [`${pluralize(now ? now.running ?? 0 : await countTenantRuns(tenant), 'active run')} will ${mode === 'KILL' ? 'be interrupted' : 'continue'}.`,
-        `${now ? `The queue has ${pluralize(now.pending ?? 0, 'occurrence')}. ` : ''}${describeQueuedWork(mode, status)}`,
-        job ? await nextDue(job) : mode === 'KILL' ? 'Leaders stop too, and no lease is granted.' : 'Leaders continue, but no standby takes over.',
+      const activeRuns = now ? now.running ?? 0 : await countTenantRuns(tenant)
+      const queueSize = now ? `The queue has ${pluralize(now.pending ?? 0, 'occurrence')}. ` : ''
+      const effectOnLeaders = mode === 'KILL' ? 'Leaders stop too, and no lease is granted.' : 'Leaders continue, but no standby takes over.'
+      return [`${pluralize(activeRuns, 'active run')} will ${mode === 'KILL' ? 'be interrupted' : 'continue'}.`,
+        `${queueSize}${describeQueuedWork(mode, status)}`,
+        job ? await nextDue(job) : effectOnLeaders,
         'Recurring occurrences that become due in the meantime are skipped, and you can backfill them later. New triggers are rejected.']
     },
     perform: async (by, { tenant = job?.tenant, mode }) => {
-      const scope = `SWITCH_SCOPE_${job ? 'JOB' : tenant ? 'TENANT' : 'FLEET'}`
+      let scope = 'SWITCH_SCOPE_FLEET'
+      if (job) scope = 'SWITCH_SCOPE_JOB'
+      else if (tenant) scope = 'SWITCH_SCOPE_TENANT'
       const set = await call('SwitchService.SetSwitch', { ...by, scope, tenant, job: job?.name ?? '', mode: `SWITCH_MODE_${mode}` })
       return ['Resume', undo => call('SwitchService.ClearSwitch', { ...undo, tenant, switchId: set.switch.switchId })]
     },
   })
 }
 
-const countTenantRuns = async tenant => (await call('OverviewService.GetOverview', { tenant, omitTroubled: true })).teams?.reduce((sum, team) => sum + Number(team.runs ?? 0), 0) ?? 0
+async function countTenantRuns(tenant) {
+  const { teams = [] } = await call('OverviewService.GetOverview', { tenant, omitTroubled: true })
+  return teams.reduce((sum, team) => sum + Number(team.runs ?? 0), 0)
+}
 
 async function nextDue(job) {
   const { due = [] } = await call('JobService.PreviewJob', { tenant: job.tenant, name: job.name, count: 1 })
   return due.length > 0 && h('span', null, 'The next occurrence is due ', renderTime(due[0].dueWallMs), '.')
 }
 
+// Open the dialog that ends a switch.
 export function resume(each, reload) {
   const what = [each.tenant, each.job].filter(Boolean).join('/') || 'the whole fleet'
   confirmAction({
@@ -108,10 +119,12 @@ export function trigger(job, reload) {
 // and replaces its pause, so this is done only if the job has no other work and no switch.
 async function cancelOccurrences(job, occurrences, by) {
   const { tenant, name } = job
-  // A backfill reports only its due times, without sequence numbers.
-  const keyOf = each => `${each.dueWallMs}/${each.what || each.origin === 'OCCURRENCE_ORIGIN_BACKFILL' ? 'backfill' : each.sequence ?? 0}`
+  // A backfill reports only its due times (the entries with `what`), without sequence numbers.
+  const isBackfill = each => each.what || each.origin === 'OCCURRENCE_ORIGIN_BACKFILL'
+  const keyOf = each => `${each.dueWallMs}/${isBackfill(each) ? 'backfill' : each.sequence ?? 0}`
   const wanted = new Set(occurrences.map(keyOf))
-  const lists = await Promise.all(['PENDING', 'RUNNING', 'RETRYING'].map(state => listAll('JobService.ListOccurrences', { tenant, job: name, state: `OCCURRENCE_STATE_${state}` }, 'occurrences')))
+  const listInState = state => listAll('JobService.ListOccurrences', { tenant, job: name, state: `OCCURRENCE_STATE_${state}` }, 'occurrences')
+  const lists = await Promise.all(['PENDING', 'RUNNING', 'RETRYING'].map(listInState))
   const unfinished = lists.flat()
   const ours = unfinished.filter(row => wanted.has(keyOf(row)))
   if (!ours.length) return 'Nothing was undone, because the work has already ended.'
@@ -125,7 +138,9 @@ async function cancelOccurrences(job, occurrences, by) {
 // Open the dialog that rolls a job back. Revision 0 means the previous revision.
 export async function rollBack(job, revision, reload) {
   const { revisions = [] } = await call('JobService.ListJobRevisions', { tenant: job.tenant, name: job.name })
-  const target = revisions.find(each => revision ? Number(each.revision) === Number(revision) : Number(each.revision) < Number(revisions[0].revision))
+  const isRequested = each => Number(each.revision) === Number(revision)
+  const isOlderThanCurrent = each => Number(each.revision) < Number(revisions[0].revision)
+  const target = revisions.find(revision ? isRequested : isOlderThanCurrent)
   if (!target) return showNotice(`No older revision of ${fullName(job)} is available.`)
   confirmAction({
     question: `Roll ${fullName(job)} back to revision ${target.revision}?`, submitLabel: 'Roll back', outcomeText: `${fullName(job)} is rolled back.`, reload,
@@ -170,8 +185,10 @@ const REPEATS = { repeatForgotten: 'Also run due times whose outcome is unknown.
 // Open the dialog that backfills one history entry (`row`) or, without an entry, a period that the user chooses.
 export function backfill(job, reload, row) {
   const now = Date.now()
+  // One entry can stand for a range of due times.
+  const rowStart = row && (Number(row.firstDueWallMs) || row.dueWallMs)
   const request = ({ hours, repeatForgotten, repeatAtMostOnce }) => ({
-    tenant: job.tenant, name: job.name, fromWallMs: String(row ? Number(row.firstDueWallMs) || row.dueWallMs : now - hours * HOUR), toWallMs: String(row ? Number(row.dueWallMs) + 1 : now),
+    tenant: job.tenant, name: job.name, fromWallMs: String(row ? rowStart : now - hours * HOUR), toWallMs: String(row ? Number(row.dueWallMs) + 1 : now),
     repeatForgotten: Boolean(repeatForgotten), repeatAtMostOnce: Boolean(repeatAtMostOnce),
   })
   const onlyCreated = due => due.filter(each => each.what === 'created')
@@ -182,6 +199,7 @@ export function backfill(job, reload, row) {
       const { due = [] } = await call('JobService.BackfillJob', { ...request(values), dryRun: true, actor: 'the page', reason: 'preview' })
       const leftOut = Object.entries(LEFT_OUT).flatMap(([what, [why, flag]]) => {
         const count = due.filter(each => each.what === what).length
+        // A checkbox stays once it is offered, so that the user can untick it again.
         if (count && flag && !confirmations.querySelector(`[name=${flag}]`)) confirmations.append(checkbox(flag, REPEATS[flag]))
         return count ? `${count} left out: ${why}.` : []
       })
@@ -227,6 +245,7 @@ export function revokeLease(lease, holder, reload) {
     },
     perform: async by => {
       await call('LeaseService.ReleaseLease', { ...by, ...of, token: holder.token })
+      // The undo takes the lease from the agent that has acquired it in the meantime.
       return ['Return the lease', async undo => {
         const token = (await call('LeaseService.GetLease', of)).lease.holders?.[0]?.token
         if (!token) return 'The lease is free. The agent will get it when it next requests it.'

@@ -52,4 +52,5 @@ export async function listAll(method, request, field) {
   return items
 }
 
+// Browsers offer `randomUUID` only over HTTPS and on localhost.
 export const freshId = () => crypto.randomUUID?.() ?? Array.from(crypto.getRandomValues(new Uint8Array(16)), byte => byte.toString(16)).join('')

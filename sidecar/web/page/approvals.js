@@ -26,6 +26,9 @@ const value = (text = '') => h('pre', null, /^[[{]/.test(text) ? formatJson(text
 export function renderFacts(approval) {
   const { warnings = [], triggeredBy, changedBy = [], changes = [], approvedRevision, revisionsOmitted, changesOmitted } = approval
   const size = Number(approval.payloadSizeBytes ?? 0)
+  const renderChange = each => h('span', { class: 'change' },
+    h('b', null, each.field), ' ', each.before && h('del', null, each.before), ' ', each.after && h('ins', null, each.after))
+  const showsPayload = size > 0 || approval.payloadDiffers
   return h('div', { class: 'approval-facts' },
     approval.function && [h('p', null, 'Call of ', h('b', null, approval.function), ' with these arguments:'), value(approval.arguments)],
     warnings.map(text => h('p', { class: 'wrong' }, 'Warning: ', text)),
@@ -33,16 +36,16 @@ export function renderFacts(approval) {
     changedBy.map(each => h('p', null, `Revision ${each.jobRevision} by `, requester(each))),
     revisionsOmitted && h('p', null, `And ${pluralize(Number(revisionsOmitted), 'revision')} in between.`),
     approvedRevision && h('p', null, `Changes since approved revision ${approvedRevision}:`, !changes.length && ' none.'),
-    changes.length > 0 && h('div', { class: 'diff' }, changes.map(each => h('span', { class: 'change' }, h('b', null, each.field), ' ',
-      each.before && h('del', null, each.before), ' ', each.after && h('ins', null, each.after))), changesOmitted && `And ${pluralize(Number(changesOmitted), 'more field')}.`),
+    changes.length > 0 && h('div', { class: 'diff' }, changes.map(renderChange), changesOmitted && `And ${pluralize(Number(changesOmitted), 'more field')}.`),
     // For an action, the payload is only context, so it is not spread over many lines.
-    (size > 0 || approval.payloadDiffers) && [h('p', null, `Payload (${pluralize(size, 'byte')}):`), approval.function ? h('pre', null, approval.payloadText) : value(approval.payloadText)],
+    showsPayload && [h('p', null, `Payload (${pluralize(size, 'byte')}):`), approval.function ? h('pre', null, approval.payloadText) : value(approval.payloadText)],
     !approval.function && h('p', null, `Estimated cost: ${cost(approval.estimate, '') || 'not known'}.`),
     approval.shortened && h('p', { class: 'soft' }, 'Some facts are shortened here. They are shown in full before a decision.'))
 }
 
 export function approvals(waiting, total, reload) {
-  const actionButton = (approval, verb) => Object.assign(button(`${verb}…`, () => decide(approval, verb, reload)), { ariaLabel: `${verb}… ${approval.tenant}/${approval.job}, ${approval.approvalId}` })
+  const actionButton = (approval, verb) =>
+    button(`${verb}…`, () => decide(approval, verb, reload), `${approval.tenant}/${approval.job}, ${approval.approvalId}`)
   const rows = waiting.map(each => h('li', { class: 'need approval', 'data-key': each.approvalId },
     h('div', null, state('held', 'Pending'), h('div', null, h('a', { href: occurrenceUrl(each) }, 'expires ', renderTime(each.deadlineWallMs)))),
     h('div', null, jobLink({ tenant: each.tenant, name: each.job }), h('div', { class: 'soft' }, 'owner ', each.owner)),
@@ -52,11 +55,12 @@ export function approvals(waiting, total, reload) {
     total > UNFOLDED_MAX ? h('details', { class: 'folded' }, summarize(waiting, total), h('ul', null, rows)) : h('ul', null, rows))
 }
 
+// Render the one row that stands for a folded list.
 function summarize(waiting, total) {
   const jobs = [...new Set(waiting.map(each => `${each.tenant}/${each.job}`))]
-  const first = waiting.reduce((one, other) => Number(other.deadlineWallMs) < Number(one.deadlineWallMs) ? other : one)
+  const mostUrgent = waiting.reduce((one, other) => Number(other.deadlineWallMs) < Number(one.deadlineWallMs) ? other : one)
   return h('summary', null, h('b', null, pluralize(total, 'request')), ` of ${jobs.slice(0, UNFOLDED_MAX).join(', ')}${jobs.length > UNFOLDED_MAX ? ' and others' : ''}. `,
-    h('span', { class: 'soft' }, 'If no one acts on the most urgent: ', describeDefault(first), '.'))
+    h('span', { class: 'soft' }, 'If no one acts on the most urgent: ', describeDefault(mostUrgent), '.'))
 }
 
 export function decide(approval, verb, reload) {
@@ -65,8 +69,9 @@ export function decide(approval, verb, reload) {
     question: `${verb} ${describeSubject(approval)}?`, submitLabel: verb, outcomeText: `The request is ${verb === 'Approve' ? 'approved' : 'rejected'}.`, reload,
     preview: async () => {
       const [now] = (await call('ApprovalService.ListApprovals', { tenant, approvalId })).approvals
+      const runOutcome = verb === 'Approve' ? 'It will run once, as soon as an agent is free.' : 'It will not run. The schedule continues.'
       return [h('span', null, 'The occurrence was due ', renderTime(now.dueWallMs), ': ', renderTimes(now.explanation), '.'), renderFacts(now),
-        now.function ? describeActionOutcome(verb === 'Approve') : verb === 'Approve' ? 'It will run once, as soon as an agent is free.' : 'It will not run. The schedule continues.', 'The decision is final.']
+        now.function ? describeActionOutcome(verb === 'Approve') : runOutcome, 'The decision is final.']
     },
     perform: async by => { await call('ApprovalService.DecideApproval', { ...by, tenant, approvalId, decision: `DECISION_${verb.toUpperCase()}` }) },
   })

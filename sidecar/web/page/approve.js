@@ -19,12 +19,12 @@ function show(approval) {
   const errorText = h('p', { class: 'wrong', role: 'alert' })
   const actor = h('input', { required: true, maxlength: 60, autocomplete: 'name' })
   const reason = h('input', { required: true, maxlength: 1000, autocomplete: 'off' })
-  async function decide(decision, title, then) {
+  async function decide(decision, title, runOutcome) {
     if (!form.reportValidity()) return
     form.inert = true
     try {
       await call('ApprovalService.RedeemApprovalLink', { link: secret, decision, actor: actor.value, reason: reason.value })
-      draw(title, h('p', { class: 'say' }, approval.function ? describeActionOutcome(decision === 'DECISION_APPROVE') : then))
+      draw(title, h('p', { class: 'say' }, approval.function ? describeActionOutcome(decision === 'DECISION_APPROVE') : runOutcome))
     } catch (error) {
       errorText.textContent = error instanceof ApiError ? error.message : `${error.message}. Your decision may have been recorded. It is safe to try again.`
       form.inert = false

@@ -21,15 +21,18 @@ const whatToDo = href => h('a', { href }, 'What to do')
 export const runbookLink = ({ cause }) => cause && whatToDo(SECTIONS[cause.replace('JOB_CAUSE_', '')] ?? '#/oncall/a-job-is-late-or-did-not-run')
 
 const budgetName = (tenant, name) => tenant ? `${tenant}/${name}` : name
-const budgetOf = group => group.budget && budgetName(!group.fleetBudget && group.example.tenant, group.budget)
+// Return the full name of the budget that blocks the group, if there is one.
+const budgetOf = group => group.budget && budgetName(group.fleetBudget ? '' : group.example.tenant, group.budget)
 
 // `showJobs(group)` restricts the table of all jobs to one group.
 export function attentionList({ attention = [], groups = [], groupsTotal, nodes = [], budgets = [] }, showJobs, reload) {
   const named = kind => attention.find(each => each.kind === `ATTENTION_KIND_${kind}`)?.names ?? []
   const findBudget = name => budgets.find(each => budgetName(each.tenant, each.name) === name)
+  // A budget that blocks a group of jobs is shown in that group's row.
+  const hasGroup = name => groups.some(group => budgetOf(group) === name)
   const rows = [
     ...nodes.filter(node => named('NODES').includes(node.nodeId)).map(node => nodeRow(node, nodes)),
-    ...named('BUDGETS').filter(name => !groups.some(group => budgetOf(group) === name)).map(name => budgetRow(name, findBudget(name), reload)),
+    ...named('BUDGETS').filter(name => !hasGroup(name)).map(name => budgetRow(name, findBudget(name), reload)),
     ...groups.map((group, index) => groupRow(group, index, findBudget(budgetOf(group)), showJobs, reload)),
   ]
   const hidden = Number(groupsTotal) > groups.length && h('span', { class: 'soft' }, `${groups.length} of ${pluralize(Number(groupsTotal), 'cause')}. The table of all jobs has the rest.`)
@@ -60,6 +63,7 @@ const budgetRow = (name, budget, reload) => row({
   actions: [raiseButton(budget, name, reload), budgetsLink(), whatToDo(SECTIONS.BUDGET_EXHAUSTED)],
 })
 
+// Render the row for the jobs that share one cause. A group of one job gets that job's own buttons.
 function groupRow(group, index, budget, showJobs, reload) {
   const job = group.example
   const count = Number(group.count)
@@ -68,23 +72,29 @@ function groupRow(group, index, budget, showJobs, reload) {
   const subject = `${jobs}, cause ${index + 1}`
   const action = (text, onclick) => button(text, onclick, subject)
   const isMany = count > 1 || group.occurrences > 1 || job.failedTriggers > 0
-  const forAll = canAct() && isMany && (group.doubt ? action('Review and settle…', () => settleGroup(group, reload)) : group.retryState && action('Retry all…', () => retryGroup(group, reload)))
+  const repairAll = group.doubt
+    ? action('Review and settle…', () => settleGroup(group, reload))
+    : group.retryState && action('Retry all…', () => retryGroup(group, reload))
+  const forAll = canAct() && isMany && repairAll
   const resumeAll = canAct() && job.cause === 'JOB_CAUSE_AUTOMATIC_PAUSE' && action('Resume all…', () => resumeGroup(group, reload))
   const { exampleError } = withoutHidden(group)
   // The explanation is about one occurrence. It would bury the error that many have in common.
   const explains = !group.doubt && !(exampleError && group.occurrences > 1)
+  const jobNames = h('span', { class: 'soft' }, ': ', group.names.join(', '), more > 0 && ` and ${more.toLocaleString('en')} more`)
+  const owners = group.owners > 1 ? `${group.owners} owners` : job.owner && `owner ${job.owner}`
+  const buttons = count > 1 ? [forAll, resumeAll, action('Show jobs', () => showJobs(group))] : jobActions(job, reload, subject, forAll)
   return row({
     key: group.groupId,
     kind: count > 1 ? 'group' : '',
     status: [condition(job), soft(renderTime(group.sinceWallMs, ''))],
     subject: [group.occurrences > 1 && h('div', null, h('b', null, pluralize(number(group.occurrences), 'occurrence'))),
-      count > 1 ? [jobs, h('span', { class: 'soft' }, ': ', group.names.join(', '), more > 0 && ` and ${more.toLocaleString('en')} more`)] : jobLink(job),
-      soft(group.owners > 1 ? `${group.owners} owners` : job.owner && `owner ${job.owner}`)],
+      count > 1 ? [jobs, jobNames] : jobLink(job),
+      soft(owners)],
     diagnosis: [(count > 1 || group.doubt || group.budget) && h('p', null, h('b', null, group.summary)),
       exampleError && h('div', { class: 'wrong' }, group.occurrences > 1 && h('span', { class: 'soft' }, 'Such as '), exampleError),
       h('p', null, count > 1 && ['For example, ', jobLink(job), ': '], explains && [renderTimes(job.explanation), '. '], storyLink(job)),
       budget && describeUsage(budget), soft('If no one acts: ', renderTimes(job.otherwise), '.')],
-    actions: [raiseButton(budget, subject, reload), count > 1 ? [forAll, resumeAll, action('Show jobs', () => showJobs(group))] : jobActions(job, reload, subject, forAll),
+    actions: [raiseButton(budget, subject, reload), buttons,
       h('p', { class: 'links' }, group.budget && budgetsLink(), runbookLink(job), link(job.runbookUrl, 'Job runbook'))],
   })
 }

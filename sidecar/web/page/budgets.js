@@ -15,17 +15,21 @@ const fullName = each => each.tenant ? `${each.tenant}/${each.name}` : `${each.n
 const rowJobLink = row => jobLink({ tenant: row.tenant, name: row.job })
 // A run can be listed under several budgets.
 const uniqueRuns = runs => [...new Map(runs.map(run => [run.runId, run])).values()]
+// A `use` is the spending against one cap of a budget, in the current window.
 const isMoney = use => use.cap.unit === 'BUDGET_UNIT_USD_MICROS'
 const amount = (use, value) => (isMoney(use) ? dollars : tokens)(value)
 const capWithRaise = use => number(use.cap.amount) + number(use.raised)
-const actionButton = (text, what, onclick) => canAct() && Object.assign(button(text, onclick), { ariaLabel: `${text} ${what}` })
+const actionButton = (text, what, onclick) => canAct() && button(text, onclick, what)
 const unconfirmedNote = of => cost(of, '') && h('div', { class: 'soft' }, unconfirmed(of))
 const unconfirmedIn = use => ({ [isMoney(use) ? 'usdMicros' : 'tokens']: use.inDoubt, causes: use.causes })
 // An overrun is spent, but counts only against its own tenant.
 const counted = use => number(use.spent) - number(use.overrun)
 const isExhausted = use => counted(use) >= capWithRaise(use)
 export const isSpent = budget => budget.waiting > 0 || budget.uses.some(isExhausted)
-export const describeUsage = budget => budget.uses.map(use => h('p', null, `Spent ${amount(use, use.spent)} of ${amount(use, capWithRaise(use))} ${WINDOWS[use.cap.window]}${unconfirmed(unconfirmedIn(use), ', where ')}.`))
+export const describeUsage = budget => budget.uses.map(use => {
+  const unconfirmedPart = unconfirmed(unconfirmedIn(use), ', where ')
+  return h('p', null, `Spent ${amount(use, use.spent)} of ${amount(use, capWithRaise(use))} ${WINDOWS[use.cap.window]}${unconfirmedPart}.`)
+})
 
 // Project when the cap runs out, at the average spending rate of the current window. Return Infinity if the cap lasts
 // until the window ends, or if less than a tenth of the window has passed, which is too little data.
@@ -42,10 +46,33 @@ export async function load() {
   return { ...overview, runs: uniqueRuns((listed.budgets ?? []).flatMap(each => each.costliestRuns ?? [])) }
 }
 
+const costliestFirst = (one, other) => number(other.spent?.usdMicros) - number(one.spent?.usdMicros) || number(other.spent?.tokens) - number(one.spent?.tokens)
+
+const unconfirmedRunRow = (run, reload) => [
+  [`${run.runId} of `, rowJobLink(run), run.inDoubt?.causes && h('div', { class: 'soft' }, run.inDoubt.causes.map(each => each.text).join(', '))],
+  renderTime(run.lostWallMs),
+  cost(run.inDoubt),
+  actionButton('Settle…', run.runId, () => settle(run, reload)),
+]
+
+const expensiveRunRow = (run, reload) => [
+  [`${run.runId} of `, rowJobLink(run), unconfirmedNote(run.inDoubt)],
+  renderTime(run.endedWallMs),
+  cost(run.spent),
+  actionButton('Correct…', run.runId, () => settle(run, reload)),
+]
+
+const expensiveJobRow = (job, reload) => [
+  [jobLink(job), unconfirmedNote(job.cost.inDoubt), number(job.cost.unreported) > 0 && h('div', { class: 'late' }, 'This job reports no cost, so its estimate is charged.')],
+  cost(job.cost.last),
+  cost(job.cost.total),
+  actionButton('Stop…', fullName(job), () => stop(job, reload)),
+]
+
 export function show({ budgets = [], sharedLimits: limits = [], costliest = [], runs = [], approvals: pending = [], approvalsTotal, budgetsTotal, sharedLimitsTotal }, reload) {
   document.title = 'Budgets · Tenure'
   const lost = uniqueRuns(budgets.flatMap(each => each.unsettled ?? []))
-  const dearest = runs.toSorted((one, other) => number(other.spent?.usdMicros) - number(one.spent?.usdMicros) || number(other.spent?.tokens) - number(one.spent?.tokens)).slice(0, 10)
+  const dearest = runs.toSorted(costliestFirst).slice(0, 10)
   const none = (text, command) => h('p', { class: 'soft pages' }, text, h('code', null, command), '.')
   const more = (total, shown, command) => number(total) > shown.length && none(`And ${count(number(total) - shown.length)} more: `, command)
   return [
@@ -57,12 +84,11 @@ export function show({ budgets = [], sharedLimits: limits = [], costliest = [], 
           budgets.length ? h('ul', null, budgets.map(each => budget(each, reload))) : none('Add a budget to your job file: ', 'budgets: [{name: all, usd: 10/day, all_jobs: true}]'),
           more(budgetsTotal, budgets, 'tenure budget ls --all-tenants')),
         lost.length > 0 && section('Unconfirmed costs', h('span', { class: 'soft' }, 'they count as spent until they are settled'), table([['Run'], ['Ended', 'wide'], ['Unconfirmed'], ['']],
-          lost.map(run => [[`${run.runId} of `, rowJobLink(run), run.inDoubt?.causes && h('div', { class: 'soft' }, run.inDoubt.causes.map(each => each.text).join(', '))], renderTime(run.lostWallMs), cost(run.inDoubt), actionButton('Settle…', run.runId, () => settle(run, reload))]), 'numbers')),
+          lost.map(run => unconfirmedRunRow(run, reload)), 'numbers')),
         dearest.length > 0 && section('Most expensive runs', null, table([['Run'], ['Ended', 'wide'], ['Cost'], ['']],
-          dearest.map(run => [[`${run.runId} of `, rowJobLink(run), unconfirmedNote(run.inDoubt)], renderTime(run.endedWallMs), cost(run.spent), actionButton('Correct…', run.runId, () => settle(run, reload))]), 'numbers')),
+          dearest.map(run => expensiveRunRow(run, reload)), 'numbers')),
         costliest.length > 0 && section('Most expensive jobs', null, table([['Job'], ['Last run'], ['All runs', 'wide'], ['']],
-          costliest.map(job => [[jobLink(job), unconfirmedNote(job.cost.inDoubt), number(job.cost.unreported) > 0 && h('div', { class: 'late' }, 'This job reports no cost, so its estimate is charged.')],
-            cost(job.cost.last), cost(job.cost.total), actionButton('Stop…', fullName(job), () => stop(job, reload))]), 'numbers'))),
+          costliest.map(job => expensiveJobRow(job, reload)), 'numbers'))),
       section('Shared limits', h('span', { class: 'soft' }, 'last minute'),
         limits.length ? h('ul', null, limits.map(each => limit(each, reload))) : none('Create a limit with ', 'tenure limit set'),
         more(sharedLimitsTotal, limits, 'tenure limit ls --all-tenants'))),
@@ -72,8 +98,9 @@ export function show({ budgets = [], sharedLimits: limits = [], costliest = [], 
 function headline(budgets) {
   const spent = budgets.filter(isSpent)
   if (spent.length) return spent.length > 1 ? `${spent.length} budgets are exhausted` : `Budget ${spent[0].name} is exhausted`
-  const [first] = budgets.flatMap(each => each.uses.map(use => [runsOutAt(use), each])).filter(([at]) => at < Infinity).sort(([one], [other]) => one - other)
-  if (first) return [`Budget ${first[1].name} may run out `, renderTime(first[0])]
+  const projections = budgets.flatMap(each => each.uses.map(use => ({ name: each.name, at: runsOutAt(use) })))
+  const [earliest] = projections.filter(({ at }) => at < Infinity).sort((one, other) => one.at - other.at)
+  if (earliest) return [`Budget ${earliest.name} may run out `, renderTime(earliest.at)]
   return budgets.length ? 'No budget is exhausted' : 'No budgets yet'
 }
 
@@ -86,38 +113,51 @@ function bar(kind, most, used, reserved = 0) {
   }))
 }
 
+// Render the spending against one cap: its figures, its bar and any warnings.
 function capUsage(use, { spec, waiting }) {
   const then = WHEN_SPENT[spec.whenSpent] ?? 'wait'
   const out = runsOutAt(use)
-  const kind = isExhausted(use) ? 'failing' : out < Infinity ? 'late' : 'soft'
-  return h('div', null, h('p', null, h('b', null, (isMoney(use) ? dollars : count)(use.spent)), ` of ${amount(use, capWithRaise(use))} ${WINDOWS[use.cap.window]}`,
-    h('span', { class: 'soft' }, number(use.reserved) > 0 && `, ${amount(use, use.reserved)} reserved`, ', resets ', renderTime(use.endsWallMs))),
-  bar(kind, capWithRaise(use), counted(use), use.reserved),
-  number(use.inDoubt) > 0 && state('late', `${unconfirmed(unconfirmedIn(use))}.`),
-  number(use.overrun) > 0 && state('late', `${amount(use, use.overrun)} of it is beyond tenants' own caps, and counts only against them${
-    (use.overruns ?? []).map((each, at) => `${at ? ',' : ':'} ${each.tenant} ${amount(use, each.amount)}`).join('')}.`),
-  kind !== 'soft' && !waiting && state(kind, isExhausted(use) ? `Exhausted. Runs ${then}.` : ['At this rate it runs out ', renderTime(out), `. Then runs ${then}.`]))
+  let kind = 'soft'
+  if (isExhausted(use)) kind = 'failing'
+  else if (out < Infinity) kind = 'late'
+  const spent = isMoney(use) ? dollars(use.spent) : count(use.spent)
+  const reserved = number(use.reserved) > 0 && `, ${amount(use, use.reserved)} reserved`
+  const overruns = (use.overruns ?? []).map(each => `${each.tenant} ${amount(use, each.amount)}`).join(', ')
+  const outlook = () => isExhausted(use) ? `Exhausted. Runs ${then}.` : ['At this rate it runs out ', renderTime(out), `. Then runs ${then}.`]
+  return h('div', null,
+    h('p', null, h('b', null, spent), ` of ${amount(use, capWithRaise(use))} ${WINDOWS[use.cap.window]}`,
+      h('span', { class: 'soft' }, reserved, ', resets ', renderTime(use.endsWallMs))),
+    bar(kind, capWithRaise(use), counted(use), use.reserved),
+    number(use.inDoubt) > 0 && state('late', `${unconfirmed(unconfirmedIn(use))}.`),
+    number(use.overrun) > 0 && state('late', `${amount(use, use.overrun)} of it is beyond tenants' own caps, and counts only against them${overruns && `: ${overruns}`}.`),
+    kind !== 'soft' && !waiting && state(kind, outlook()))
 }
 
 function settleCommand({ tenant, uses }) {
   const codes = [...new Set(uses.flatMap(use => use.causes ?? []).map(each => each.code))].join(',')
-  return `tenure budget settle --not-billed ${codes && `--cause ${codes} `}${tenant ? `--tenant ${tenant}` : '--all-tenants'} --reason '...'`
+  const causeOption = codes && `--cause ${codes} `
+  const tenantOption = tenant ? `--tenant ${tenant}` : '--all-tenants'
+  return `tenure budget settle --not-billed ${causeOption}${tenantOption} --reason '...'`
 }
 
 function budget(each, reload) {
   const { spec, spenders = [] } = each
+  const about = [spec.owner && `owner ${spec.owner}`, spec.parent && `part of ${spec.parent}`, spec.runbookUrl && link(spec.runbookUrl, 'Budget runbook')]
+  const unlistedRuns = each.unsettled ? number(each.unsettledTotal) - each.unsettled.length : 0
+  const spenderRow = row => h('li', null, rowJobLink(row), ` ${cost(row.spent)}${unconfirmed(row.inDoubt, '; ')}`)
   return h('li', { class: 'budget' },
-    h('div', null, h('b', null, fullName(each)), [spec.owner && `owner ${spec.owner}`, spec.parent && `part of ${spec.parent}`, spec.runbookUrl && link(spec.runbookUrl, 'Budget runbook')].map(line => line && h('div', { class: 'soft' }, line))),
+    h('div', null, h('b', null, fullName(each)), about.map(line => line && h('div', { class: 'soft' }, line))),
     h('div', { class: 'uses' }, each.uses.map(use => capUsage(use, each)),
       each.uses.some(use => number(use.inDoubt) > 0) && h('p', null, 'If the unconfirmed cost was not billed, run: ', h('code', null, settleCommand(each))),
       each.waiting > 0 && state('late', `${pluralize(each.waiting, 'occurrence')} waiting for this budget.`),
-      number(each.unsettledTotal) > each.unsettled?.length && h('p', null, `${count(number(each.unsettledTotal) - each.unsettled.length)} more runs with an unconfirmed cost are listed once these are settled.`),
+      unlistedRuns > 0 && h('p', null, `${count(unlistedRuns)} more runs with an unconfirmed cost are listed once these are settled.`),
       number(each.skippedTotal) > 0 && h('p', null, `${pluralize(number(each.skippedTotal), 'occurrence')} skipped so far.`),
       number(each.raisedUntilWallMs) > 0 && h('p', null, `${each.raisedBy} raised it: `, h('q', null, each.raisedReason), '. The raise ends ', renderTime(each.raisedUntilWallMs), '.'),
-      spenders.length > 0 && h('details', null, h('summary', null, 'Top spenders'), h('ul', null, spenders.map(row => h('li', null, rowJobLink(row), ` ${cost(row.spent)}${unconfirmed(row.inDoubt, '; ')}`))))),
+      spenders.length > 0 && h('details', null, h('summary', null, 'Top spenders'), h('ul', null, spenders.map(spenderRow)))),
     h('div', null, actionButton('Raise…', fullName(each), () => raise(each, reload))))
 }
 
+// Render a shared limit. An operator's hold is always shown, and another hold only if it lasts longer.
 function limit(each, reload) {
   const held = number(each.heldForMs)
   const { operatorHold } = each
@@ -140,13 +180,23 @@ export function raise(each, reload) {
   const of = { tenant: each.tenant, name: each.name }
   const money = each.uses.find(isMoney)
   const other = each.uses.find(use => !isMoney(use))
-  const suggestRaise = use => number(use.raised) + Math.max(Math.ceil(number(use.cap.amount) / 2), ...each.uses.filter(one => isMoney(one) === isMoney(use)).map(one => number(one.shortfall)))
+  // A raise replaces the current one, so start from that. Add half of the cap, or the largest shortfall if that is more.
+  function suggestRaise(use) {
+    const halfCap = Math.ceil(number(use.cap.amount) / 2)
+    const shortfalls = each.uses.filter(one => isMoney(one) === isMoney(use)).map(one => number(one.shortfall))
+    return number(use.raised) + Math.max(halfCap, ...shortfalls)
+  }
+  function describeRaisedCap(use, values) {
+    const added = number(enteredCost(values)[isMoney(use) ? 'usdMicros' : 'tokens'])
+    const allowed = amount(use, number(use.cap.amount) + added)
+    return `The budget will allow ${allowed} ${WINDOWS[use.cap.window]}. Spent so far: ${amount(use, use.spent)}${unconfirmed(unconfirmedIn(use), '; ')}.`
+  }
   confirmAction({
     question: `Raise the budget ${fullName(each)}?`, submitLabel: 'Raise', outcomeText: `The budget ${fullName(each)} is raised.`, reload,
     fields: [money && field('Additional dollars', input('usd', suggestRaise(money) / 1e6, 'any')), other && field('Additional tokens', input('tokens', suggestRaise(other), 1)),
       field('Duration', choice('hours', { 1: 'an hour', 4: '4 hours', 24: 'a day', 168: '7 days' }))].filter(Boolean),
     preview: async values => [
-      ...each.uses.map(use => `The budget will allow ${amount(use, number(use.cap.amount) + number(enteredCost(values)[isMoney(use) ? 'usdMicros' : 'tokens']))} ${WINDOWS[use.cap.window]}. Spent so far: ${amount(use, use.spent)}${unconfirmed(unconfirmedIn(use), '; ')}.`),
+      ...each.uses.map(use => describeRaisedCap(use, values)),
       number(each.raisedUntilWallMs) > 0 && `This replaces the raise by ${each.raisedBy}.`, each.spec.parent && `The parent budget ${each.spec.parent} still applies.`, 'Waiting occurrences will start if the budget covers them.'],
     perform: async (by, values) => {
       await call('BudgetService.RaiseBudget', { ...by, ...of, by: enteredCost(values), forMs: values.hours * HOUR })
@@ -155,11 +205,12 @@ export function raise(each, reload) {
   })
 }
 
+// Open the dialog that sets a run's exact cost. Its fields start with the amounts that are charged now.
 function settle(run, reload) {
-  const most = unit => run.spent ? number(run.spent[unit]) : number(run.reported?.[unit]) + number(run.inDoubt?.[unit])
+  const charged = unit => run.spent ? number(run.spent[unit]) : number(run.reported?.[unit]) + number(run.inDoubt?.[unit])
   confirmAction({
     question: `What did run ${run.runId} of ${run.tenant}/${run.job} cost?`, submitLabel: 'Settle', outcomeText: 'The cost is settled.', reload,
-    fields: [field('Total dollars', input('usd', most('usdMicros') / 1e6, 'any')), field('Total tokens', input('tokens', most('tokens'), 1))],
+    fields: [field('Total dollars', input('usd', charged('usdMicros') / 1e6, 'any')), field('Total tokens', input('tokens', charged('tokens'), 1))],
     preview: async () => [h('span', null, 'The run ended ', renderTime(run.endedWallMs ?? run.lostWallMs), `${unconfirmed(run.inDoubt, '; ')}.`), 'The budget windows that it was charged to will count the new total.'],
     perform: async (by, values) => { await call('BudgetService.SettleRun', { ...by, tenant: run.tenant, runId: run.runId, exact: enteredCost(values) }) },
   })

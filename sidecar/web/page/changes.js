@@ -22,12 +22,16 @@ export function collectChanges({ changes = [], notes = [] }) {
 function describeChange({ wallMs, actor, identity, call, tenant, objects: named = [], reason, detail, arguments: given }) {
   const objects = [...new Set(named)].filter(Boolean)
   const verb = CHANGE_VERBS[call] ?? call
-  const names = `${objects.slice(0, 3).join(', ') || tenant || 'everything'}${objects.length > 3 ? ` and ${objects.length - 3} more` : ''}`
+  const firstNames = objects.slice(0, 3).join(', ') || tenant || 'everything'
+  const others = objects.length > 3 ? ` and ${objects.length - 3} more` : ''
+  const names = `${firstNames}${others}`
   const isJob = tenant && objects.length === 1 && /Job|Switch|InterruptRun|Occurrence/.test(call)
   const subject = isJob ? jobLink({ tenant, name: objects[0] }) : names
+  const withArguments = given ? ` ${given}` : ''
   // The keys of records mean nothing to a reader.
-  const what = call === 'ResolveRecord' && objects.length > 1 ? pluralize(objects.length, 'call') : [subject, detail && ` (${detail}${given ? ` ${given}` : ''})`]
-  return { wallMs, mark: TIMELINE_CALLS.includes(call), text: `${names} ${verb}`, line: [h('b', null, author(identity, actor)), ` ${verb} `, what, reason && [': ', h('q', null, reason)]] }
+  const what = call === 'ResolveRecord' && objects.length > 1 ? pluralize(objects.length, 'call') : [subject, detail && ` (${detail}${withArguments})`]
+  const line = [h('b', null, author(identity, actor)), ` ${verb} `, what, reason && [': ', h('q', null, reason)]]
+  return { wallMs, mark: TIMELINE_CALLS.includes(call), text: `${names} ${verb}`, line }
 }
 
 export function changeList(changes) {

@@ -9,6 +9,13 @@ import { duration, now as clock, renderTime } from './units.js'
 // Count the lost agents by which a tenant is below its peak. One that stopped gracefully, as in a deploy, is not lost.
 export const countMissingAgents = ({ agents = 0, agentsMost = 0, agentsLost = 0 }) => Math.max(0, Math.min(agentsLost, agentsMost - agents))
 
+function describeLostAgent({ wallMs, tenant, agent, host, nodeId, silent }) {
+  const atNode = nodeId ? ` at ${nodeId}` : ''
+  const cause = silent ? ', it or its sidecar stopped responding' : ', connection lost'
+  return [`${tenant}/${agent || 'unnamed agent'} on ${host || 'an unknown host'}${atNode} `, renderTime(wallMs), cause]
+}
+
+// Render the table of each tenant's agents, and name the agents that were lost recently.
 export function teams({ teams: all = [], lost = [] }) {
   const most = `Peak in ${duration(clock() - Number(all[0]?.sinceWallMs ?? 0))}`
   const rows = all.map(team => {
@@ -17,8 +24,7 @@ export function teams({ teams: all = [], lost = [] }) {
   })
   return [
     table([['Tenant'], ['Agents'], [most], ['Lost'], ['Free slots'], ['Runs']], rows, 'numbers'),
-    lost.length > 0 && h('p', { class: 'soft' }, 'Recently lost: ', lost.slice(0, 3).map(({ wallMs, tenant, agent, host, nodeId, silent }, index) =>
-      [index > 0 && '; ', `${tenant}/${agent || 'unnamed agent'} on ${host || 'an unknown host'}${nodeId ? ` at ${nodeId}` : ''} `, renderTime(wallMs), silent ? ', it or its sidecar stopped responding' : ', connection lost']), '.'),
+    lost.length > 0 && h('p', { class: 'soft' }, 'Recently lost: ', lost.slice(0, 3).map((each, index) => [index > 0 && '; ', describeLostAgent(each)]), '.'),
   ]
 }
 
@@ -26,13 +32,26 @@ const formatBytes = bytes => bytes > 5e9 ? `${Math.round(bytes / 1e9)} GB` : `${
 const highlightIf = (text, unhealthy) => unhealthy ? h('b', { class: 'failing' }, text) : text
 const ratio = (part, whole) => Number(whole) ? part / whole : 0
 
+function formatRole(node) {
+  if (!node.connected) return state('failing', 'Unreachable')
+  return node.leader ? 'Leader' : 'Follower'
+}
+
+function formatClockOffset({ clockOffsetMs: ms }) {
+  if (ms == null) return '–'
+  const isLarge = Math.abs(ms) >= 1000
+  const sign = ms > 0 ? '+' : ''
+  const offset = isLarge ? `${Math.round(ms / 1000)} s` : `${ms} ms`
+  return highlightIf(sign + offset, isLarge)
+}
+
 // The rows of the node table. Each function formats one value that a node reports, and highlights it if it is unhealthy.
 const NODE_ROWS = {
-  Role: node => !node.connected ? state('failing', 'Unreachable') : node.leader ? 'Leader' : 'Follower',
+  Role: formatRole,
   Ready: node => node.notReadyReason ? highlightIf(node.notReadyReason, true) : 'yes',
   Version: node => node.release,
   Started: node => renderTime(node.startedWallMs),
-  'Clock offset': node => node.clockOffsetMs == null ? '–' : highlightIf(`${node.clockOffsetMs > 0 ? '+' : ''}${Math.abs(node.clockOffsetMs) < 1000 ? `${node.clockOffsetMs} ms` : `${Math.round(node.clockOffsetMs / 1000)} s`}`, Math.abs(node.clockOffsetMs) >= 1000),
+  'Clock offset': formatClockOffset,
   'Write latency': node => highlightIf(duration(Number(node.writeMs ?? 0)), node.writeMs > 100),
   'Disk free': node => highlightIf(formatBytes(node.diskFreeBytes), ratio(node.diskFreeBytes, node.diskTotalBytes) < 0.1),
   Memory: node => highlightIf(formatBytes(node.memoryBytes), ratio(node.memoryBytes, node.memoryMaxBytes) > 0.8),
@@ -40,11 +59,18 @@ const NODE_ROWS = {
 }
 
 export function cluster({ nodes = [], limits = [], status }, reload) {
-  const rows = Object.entries(NODE_ROWS).map(([name, format]) => [name, ...nodes.map(node => name === 'Role' || (node.connected && node.heardWallMs) ? format(node) : '–')])
-  const full = limits[0] && `Fullest limit: ${limits[0].limit.replaceAll('_', ' ')}, ${Math.round(100 * ratio(limits[0].used ?? 0, limits[0].of))} %${limits[0].tenant ? `, largest user: ${limits[0].tenant}` : ''}.`
+  const hasReported = node => node.connected && node.heardWallMs
+  const rows = Object.entries(NODE_ROWS).map(([name, format]) => {
+    const cells = nodes.map(node => name === 'Role' || hasReported(node) ? format(node) : '–')
+    return [name, ...cells]
+  })
+  const [fullest] = limits
+  const usage = ratio(fullest?.used ?? 0, fullest?.of)
+  const largestUser = fullest?.tenant ? `, largest user: ${fullest.tenant}` : ''
+  const full = fullest && `Fullest limit: ${fullest.limit.replaceAll('_', ' ')}, ${Math.round(100 * usage)} %${largestUser}.`
   return [
     table([[''], ...nodes.map(node => [node.nodeId])], rows, 'nodes'),
-    h('p', { class: ratio(limits[0]?.used ?? 0, limits[0]?.of) > 0.8 ? 'warning' : 'soft' }, full),
+    h('p', { class: usage > 0.8 ? 'warning' : 'soft' }, full),
     canAct() && nodes.length > 1 && h('p', { class: 'pages' }, button('Transfer leadership…', () => transferLeadership(status.leaderId, reload))),
   ]
 }

@@ -53,9 +53,11 @@ export function confirmAction({ question, preview, fields = [], submitLabel, out
   async function onSubmit(event) {
     event.preventDefault()
     if (submit.disabled) return
-    submit.disabled = fieldGroup.inert = true
+    fieldGroup.inert = true
+    submit.disabled = true
     try {
       const outcome = await perform({ actor: ACTOR, reason: reason.value, requestId }, values(), progress)
+      // The user may have hidden this form and opened another one in the same dialog.
       if (form.isConnected) dialog.close()
       if (typeof outcome === 'string') showNotice(`Done. ${outcome}`)
       else showNotice(`Done. ${outcomeText}`, outcome, reload)
@@ -65,7 +67,8 @@ export function confirmAction({ question, preview, fields = [], submitLabel, out
       errorText.textContent = rejected ? error.message : `${error.message}. The action may have taken effect. It is safe to try again.`
       if (!dialog.open || !form.isConnected) showNotice(errorText.textContent)
     } finally {
-      submit.disabled = fieldGroup.inert = false
+      fieldGroup.inert = false
+      submit.disabled = false
     }
   }
   const fieldGroup = h('div', { class: 'fields', onchange: () => { requestId = freshId(); updatePreview() } }, fields)
@@ -78,15 +81,17 @@ export function confirmAction({ question, preview, fields = [], submitLabel, out
   updatePreview()
 }
 
+// Show the result of an action. The optional `undo` is [label, function].
 export function showNotice(text, undo, reload) {
+  const [undoLabel, performUndo] = undo || []
   const onUndo = async () => {
     try {
-      const result = await undo[1]({ actor: ACTOR, reason: 'taken back', requestId: freshId() })
+      const result = await performUndo({ actor: ACTOR, reason: 'taken back', requestId: freshId() })
       showNotice(typeof result === 'string' ? result : 'Undone.')
       reload()
     } catch (error) {
       showNotice(`Could not undo: ${error.message}`)
     }
   }
-  $('#notice').replaceChildren(h('span', null, text), undo ? button(undo[0], onUndo) : '', button('Close', () => $('#notice').replaceChildren()))
+  $('#notice').replaceChildren(h('span', null, text), undo ? button(undoLabel, onUndo) : '', button('Close', () => $('#notice').replaceChildren()))
 }

@@ -15,9 +15,17 @@ function decodePayload(payload) {
 const ENUM_VALUE = /^(?:\w+_POLICY|DELIVERY|JOB_MODE|DECISION|APPROVAL_REQUIRED)_([A-Z_]+)$/
 const inWords = text => text.replace(ENUM_VALUE, (_, value) => value.toLowerCase().replaceAll('_', ' '))
 
+// Return each leaf of a specification as text, under its dotted path: { 'retry.attemptsMax': '3' }.
 function flatten(value, name = '') {
-  if (value === null || typeof value !== 'object') return { [name]: name.startsWith('payload') ? String(value) : inWords(String(value)) }
-  return Object.assign({}, ...Object.entries(value).map(([key, inner]) => flatten(key === 'payload' && !name ? decodePayload(inner) : inner, name ? `${name}.${key}` : key)))
+  if (value === null || typeof value !== 'object') {
+    // A payload is the user's data, even where it looks like an enum value.
+    return { [name]: name.startsWith('payload') ? String(value) : inWords(String(value)) }
+  }
+  const parts = Object.entries(value).map(([key, inner]) => {
+    const path = name ? `${name}.${key}` : key
+    return flatten(path === 'payload' ? decodePayload(inner) : inner, path)
+  })
+  return Object.assign({}, ...parts)
 }
 
 export function differences(from, to) {

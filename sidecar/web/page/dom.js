@@ -43,7 +43,9 @@ export function patch(parent, wanted) {
     return node
   })
   for (const node of [...spare.values()].flat()) node.remove()
-  nodes.forEach((node, at) => parent.childNodes[at] === node || parent.insertBefore(node, parent.childNodes[at]))
+  for (const [at, node] of nodes.entries()) {
+    if (parent.childNodes[at] !== node) parent.insertBefore(node, parent.childNodes[at])
+  }
 }
 
 export const $ = (selector, within = document) => within.querySelector(selector)
@@ -74,9 +76,18 @@ export const describe = entry => `${entry.name || entry.key}${entry.detail ? ` (
 // Build a table. Each heading is [text, class], and the class applies to the whole column.
 export function table(headings, rows, kind) {
   const name = text => `c-${text.replaceAll(' ', '-').toLowerCase()}`
-  return h('table', { class: kind }, h('colgroup', null, headings.map(([text, place]) => h('col', { class: `${place ?? ''} ${name(text)}` }))),
-    h('thead', null, h('tr', null, headings.map(([text, place]) => text ? h('th', { scope: 'col', class: place }, text) : h('td')))),
-    h('tbody', null, rows.map(cells => h('tr', null, cells.map((cell, index) => h(index || kind === 'jobs' ? 'td' : 'th', { class: headings[index][1], scope: !index && kind !== 'jobs' && 'row' }, cell))))))
+  const columns = headings.map(([text, columnClass]) => h('col', { class: `${columnClass ?? ''} ${name(text)}` }))
+  const headers = headings.map(([text, columnClass]) => text ? h('th', { scope: 'col', class: columnClass }, text) : h('td'))
+  function renderCell(content, index) {
+    const [, columnClass] = headings[index]
+    // The table of jobs starts with the state, which does not name the row.
+    const namesRow = index === 0 && kind !== 'jobs'
+    return h(namesRow ? 'th' : 'td', { class: columnClass, scope: namesRow && 'row' }, content)
+  }
+  return h('table', { class: kind },
+    h('colgroup', null, columns),
+    h('thead', null, h('tr', null, headers)),
+    h('tbody', null, rows.map(cells => h('tr', null, cells.map(renderCell)))))
 }
 
 // Each state has its own icon shape, so that colour is never the only indicator.
@@ -98,6 +109,7 @@ const OUTCOME_SHAPES = {
   RUNNING: 'running', PENDING: 'late', RETRYING: 'late',
 }
 
+// Turn an enum value into lower-case words, without its prefix.
 export const word = (name, prefix) => name.replace(prefix, '').toLowerCase().replaceAll('_', ' ')
 
 export function icon(shape) {
@@ -115,18 +127,27 @@ export function condition(job) {
   return state(name, name[0].toUpperCase() + name.slice(1))
 }
 
+// Render an occurrence's state as an icon and a label. `text` replaces the label.
 export function outcome(row, text) {
   const name = row.state.replace('OCCURRENCE_STATE_', '')
-  return state(name === 'SUCCEEDED' ? 'fine' : OUTCOME_SHAPES[name], text ?? (row.held ? 'Held' : name[0] + name.slice(1).toLowerCase()))
+  const shape = name === 'SUCCEEDED' ? 'fine' : OUTCOME_SHAPES[name]
+  const label = row.held ? 'Held' : name[0] + name.slice(1).toLowerCase()
+  return state(shape, text ?? label)
 }
 
 // Render recent outcomes as a row of icons, with a text equivalent for screen readers.
 export function recent({ recent: states = [], recentHeld = [] }) {
   const names = states.map(name => name.replace('OCCURRENCE_STATE_', ''))
-  const spoken = names.length ? `last ${names.length}: ${names.map((name, at) => recentHeld[at] ? 'held' : name).join(', ').toLowerCase()}` : 'none yet'
+  const words = names.map((name, at) => recentHeld[at] ? 'held' : name).join(', ').toLowerCase()
+  const spoken = names.length ? `last ${names.length}: ${words}` : 'none yet'
   return h('span', { class: 'recent' }, names.map(name => icon(OUTCOME_SHAPES[name])), h('span', { class: 'hidden' }, spoken))
 }
 
 // Names who did something. The unverified `actor` is quoted, so that it cannot pass for an authenticated identity.
 // "anybody" is the identity of all callers on a listener without authentication.
-export const author = (identity, actor) => [identity !== 'anybody' && identity, actor && actor !== identity && JSON.stringify(actor)].filter(Boolean).join(' as ') || 'an unknown user'
+export function author(identity, actor) {
+  const names = []
+  if (identity && identity !== 'anybody') names.push(identity)
+  if (actor && actor !== identity) names.push(JSON.stringify(actor))
+  return names.join(' as ') || 'an unknown user'
+}

@@ -48,19 +48,26 @@ export function show({ job, occurrences, hasOlder, revisions, runs, next, summar
   const total = name => Number(job[`${name}Total`] ?? 0)
   const wanted = total('succeeded') + total('failed') + total('missed') + total('unknown')
   const about = {
-    Owner: spec.owner, 'Last success': renderTime(summary.lastSuccessWallMs, 'never'), 'Next due': renderTime(job.nextDueWallMs, 'not scheduled'),
-    Succeeded: wanted ? `${total('succeeded')} of ${wanted}` : 'none yet', Agents: `${job.workers ?? 0}, ${pluralize(job.freeSlots ?? 0, 'slot')} free`, Revision: `${job.revision} by ${author(job.changedIdentity, job.changedBy)}`,
+    Owner: spec.owner,
+    'Last success': renderTime(summary.lastSuccessWallMs, 'never'),
+    'Next due': renderTime(job.nextDueWallMs, 'not scheduled'),
+    Succeeded: wanted ? `${total('succeeded')} of ${wanted}` : 'none yet',
+    Agents: `${job.workers ?? 0}, ${pluralize(job.freeSlots ?? 0, 'slot')} free`,
+    Revision: `${job.revision} by ${author(job.changedIdentity, job.changedBy)}`,
   }
   if (spec.protected) about.Protected = 'Only operators can change it'
   if (job.cost) Object.assign(about, { 'Cost of last run': cost(job.cost.last), 'Total cost': cost(job.cost.total) + unconfirmed(job.cost.inDoubt, '; ') })
   if (job.cost?.budgets) about.Budget = h('a', { href: '#/budgets' }, job.cost.budgets.join(', '))
+  // This view has its own button for a backfill.
   const actions = jobActions(summary, reload).filter(each => each.textContent !== 'Backfill…')
   // Do not offer a trigger or a backfill while an occurrence is held, because either could repeat its effects.
   const mayRun = canAct() && !held.length && !occurrences.some(doubtCount)
+  const runButtons = mayRun && [button('Backfill a period…', () => backfill(job, reload)), button('Run now…', () => trigger(job, reload))]
+  const onlyNeedsApproval = waiting.length > 0 && summary.condition === 'JOB_CONDITION_FINE'
   return [
     h('p', null, h('a', { href: '#/' }, 'All jobs'), ` / ${job.tenant}`),
-    h('div', { class: 'head job-head' }, h('h1', { tabindex: -1 }, job.name), waiting.length > 0 && summary.condition === 'JOB_CONDITION_FINE' ? state('held', 'Needs approval') : condition(summary),
-      h('div', { class: 'acts' }, actions, mayRun && [button('Backfill a period…', () => backfill(job, reload)), button('Run now…', () => trigger(job, reload))], runbookLink(summary), link(spec.runbookUrl, 'Job runbook'))),
+    h('div', { class: 'head job-head' }, h('h1', { tabindex: -1 }, job.name), onlyNeedsApproval ? state('held', 'Needs approval') : condition(summary),
+      h('div', { class: 'acts' }, actions, runButtons, runbookLink(summary), link(spec.runbookUrl, 'Job runbook'))),
     summary.explanation && h('p', { class: 'say' }, renderTimes(summary.explanation), '. If no one acts: ', renderTimes(summary.otherwise), '.'),
     facts(about),
     waiting.length > 0 && approvals(waiting, waitingTotal, reload),
@@ -77,20 +84,25 @@ export function show({ job, occurrences, hasOlder, revisions, runs, next, summar
 function occurrenceList(job, occurrences, held, revisions, next, reload) {
   const oldest = Number(occurrences.at(-1)?.dueWallMs ?? Infinity)
   const changed = revisions.filter(each => Number(each.wallMs) >= oldest)
+  const revisionRow = each => h('li', { class: 'between' }, renderTime(each.wallMs),
+    h('span', { class: 'across' }, `${author(each.identity, each.actor)} applied revision ${each.revision}`, each.reason && [': ', h('q', null, each.reason)]))
+  // Each row is paired with the time by which it is sorted.
   const rows = [
     ...next.map(each => [each.dueWallMs, h('li', null, renderTime(each.dueWallMs), h('span', { class: 'soft' }, 'Due'), '')]),
     [now(), h('li', { class: 'between' }, h('b', null, 'Now'))],
-    ...occurrences.map(row => [row.dueWallMs, due(job, row, held, reload)]),
-    ...changed.map(each => [each.wallMs, h('li', { class: 'between' }, renderTime(each.wallMs), h('span', { class: 'across' }, `${author(each.identity, each.actor)} applied revision ${each.revision}`, each.reason && [': ', h('q', null, each.reason)]))]),
+    ...occurrences.map(row => [row.dueWallMs, occurrenceRow(job, row, held, reload)]),
+    ...changed.map(each => [each.wallMs, revisionRow(each)]),
   ]
   return rows.sort(([one], [other]) => Number(other) - Number(one)).map(([, row]) => row)
 }
 
 const BACKFILLABLE = ['MISSED', 'SKIPPED', 'FAILED', 'CANCELLED']
 
-function due(job, row, held, reload) {
+function occurrenceRow(job, row, held, reload) {
   const subject = nameOccurrence(row)
-  const canBackfill = !row.canRetry && BACKFILLABLE.includes(row.state.replace('OCCURRENCE_STATE_', '')) && !Number(row.sequence) && !held.some(each => each.dueWallMs === row.dueWallMs)
+  const hasNotSucceeded = BACKFILLABLE.includes(row.state.replace('OCCURRENCE_STATE_', ''))
+  const isDueTimeHeld = held.some(each => each.dueWallMs === row.dueWallMs)
+  const canBackfill = !row.canRetry && hasNotSucceeded && !Number(row.sequence) && !isDueTimeHeld
   const actions = [
     row.canRetry && button('Retry…', () => retry(job, row, reload), subject),
     row.held && button('Settle…', () => location.assign(occurrenceUrl(row)), subject),
@@ -103,7 +115,8 @@ function due(job, row, held, reload) {
 function definition({ spec, scheduleText }) {
   const [schedule, ...rules] = scheduleText.split('; ')
   const { attemptsMax = 1 } = spec.retry ?? {}
-  rules.push(spec.delivery === 'DELIVERY_AT_MOST_ONCE' || attemptsMax === 1 ? 'an occurrence gets one attempt' : `an occurrence gets up to ${attemptsMax} attempts`,
+  const hasOneAttempt = spec.delivery === 'DELIVERY_AT_MOST_ONCE' || attemptsMax === 1
+  rules.push(hasOneAttempt ? 'an occurrence gets one attempt' : `an occurrence gets up to ${attemptsMax} attempts`,
     `an attempt times out after ${duration(Number(spec.timeoutMs))}`)
   return section('Definition', null, h('div', { class: 'definition' }, h('p', null, h('b', null, schedule)), spec.description && h('p', null, spec.description),
     h('ul', { class: 'soft' }, rules.map(rule => h('li', null, rule))), canAct() && spec.payload && [h('p', null, 'Payload:'), prepareValue(spec.payload)()]))
@@ -116,8 +129,13 @@ function activeRuns(runs, reload) {
 }
 
 function revisionList(job, revisions, reload) {
-  const rows = revisions.map((revision, index) => h('li', null, h('b', null, revision.revision), ' ', renderTime(revision.wallMs), ` by ${author(revision.identity, revision.actor)} `,
-    revision.reason && h('q', null, revision.reason), revisions[index + 1] && h('div', { class: 'diff' }, differences(revisions[index + 1].spec, revision.spec)),
-    index === 0 ? state('fine', 'Current') : canAct() && button(`Roll back to ${revision.revision}…`, () => rollBack(job, revision.revision, reload))))
+  const rows = revisions.map((revision, index) => {
+    const previous = revisions[index + 1]
+    const rollBackButton = canAct() && button(`Roll back to ${revision.revision}…`, () => rollBack(job, revision.revision, reload))
+    return h('li', null, h('b', null, revision.revision), ' ', renderTime(revision.wallMs), ` by ${author(revision.identity, revision.actor)} `,
+      revision.reason && h('q', null, revision.reason),
+      previous && h('div', { class: 'diff' }, differences(previous.spec, revision.spec)),
+      index === 0 ? state('fine', 'Current') : rollBackButton)
+  })
   return section('Revisions', null, h('ol', { class: 'revisions' }, rows))
 }

@@ -41,8 +41,13 @@ function leaseRow(lease, reload) {
   const subject = `${lease.tenant}/${lease.name}`
   const isActive = holders.some(each => !each.killedBy)
   const role = lease.capacity > 1 ? 'Holder' : 'Leader'
+  const occupancy = isActive ? state('fine', 'Active') : state('late', 'Vacant')
+  function revokeButton(holder) {
+    const label = holders.length > 1 ? `Revoke ${holder.sessionId}…` : 'Revoke…'
+    return button(label, () => revokeLease(lease, holder, reload), `${subject} from ${holder.sessionId}`)
+  }
   return h('li', { class: 'need lease', 'data-key': subject },
-    h('div', null, lease.switchId ? state('stopped', SWITCH_STATES[lease.switchMode.toUpperCase()]) : isActive ? state('fine', 'Active') : state('late', 'Vacant')),
+    h('div', null, lease.switchId ? state('stopped', SWITCH_STATES[lease.switchMode.toUpperCase()]) : occupancy),
     h('div', null, leaseLink(lease)),
     h('div', null,
       !isActive && h('p', null, lease.switchId ? `Nobody leads until switch ${lease.switchId} ends.` : 'Nobody leads.'),
@@ -53,7 +58,7 @@ function leaseRow(lease, reload) {
     h('div', { class: 'acts' }, canAct() && [
       lease.switchId && button('Resume…', () => resumeLease(lease, reload), `the lease ${subject}`),
       lease.switchMode !== 'kill' && canHaveSwitch(lease.name) && button('Kill…', () => killLease(lease, reload), `the lease ${subject}`),
-      holders.map(each => button(holders.length > 1 ? `Revoke ${each.sessionId}…` : 'Revoke…', () => revokeLease(lease, each, reload), `${subject} from ${each.sessionId}`))]))
+      holders.map(revokeButton)]))
 }
 
 // A switch takes only a name that a job could have.

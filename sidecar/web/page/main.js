@@ -22,8 +22,10 @@ let latestRequest = 0
 let liveTimer = 0
 let redraw = () => {}
 
+// Return the view's module for the current URL, followed by the arguments of its `load`.
 function route() {
   const [, page, ...rest] = location.hash.split('/')
+  // Decoding would throw on a % that starts no escape.
   const of = rest.map(part => /%(?![0-9a-f]{2})/i.test(part) ? part : decodeURIComponent(part))
   if (Object.hasOwn(runbook.FILES, page)) return [runbook, page, ...of]
   if (page === 'budgets') return [budgets]
@@ -33,6 +35,7 @@ function route() {
   return page === 'job' && of[1] ? [job, ...of] : [overview]
 }
 
+// Load and draw the current view. The response is dropped if a later refresh has started in the meantime.
 async function refresh() {
   const number = ++latestRequest
   const [page, ...of] = route()
@@ -64,7 +67,9 @@ async function refresh() {
   updateLiveStatus()
 }
 
-const poll = () => document.hidden || refresh()
+function poll() {
+  if (!document.hidden) refresh()
+}
 
 // Refresh twice after an action. The sidecar caches the overview for a second, so the first response may miss the change.
 function refreshAfterAction() {
@@ -72,10 +77,11 @@ function refreshAfterAction() {
   return refresh()
 }
 
+// Update the view in place and keep the focus. After a navigation, start at the top or at the linked heading.
 function draw(elements, address) {
   const nameOf = element => element.ariaLabel ?? element.textContent
   const focused = document.activeElement
-  const place = focused.matches('main :is(a, button)') && nameOf(focused)
+  const focusedName = focused.matches('main :is(a, button)') && nameOf(focused)
   if (currentAddress !== address) $('main').replaceChildren()
   patch($('main'), [elements].flat(Infinity).filter(Boolean))
   if (currentAddress !== address) {
@@ -83,18 +89,20 @@ function draw(elements, address) {
     scrollTo(0, 0)
     if (currentAddress || here) (here ?? $('h1'))?.focus({ preventScroll: true })
     here?.scrollIntoView()
-  } else if (place && place !== nameOf(document.activeElement)) {
+  } else if (focusedName && focusedName !== nameOf(document.activeElement)) {
     // The focused row has moved within its list.
-    [...document.querySelectorAll('main a, main button')].find(each => nameOf(each) === place)?.focus({ preventScroll: true })
+    [...document.querySelectorAll('main a, main button')].find(each => nameOf(each) === focusedName)?.focus({ preventScroll: true })
   }
   currentAddress = address
-  for (const view of document.querySelectorAll('header nav a')) view.ariaCurrent = view.hash === `#/${address.split('/')[1] ?? ''}` ? 'page' : null
+  const currentTab = `#/${address.split('/')[1] ?? ''}`
+  for (const view of document.querySelectorAll('header nav a')) view.ariaCurrent = view.hash === currentTab ? 'page' : null
 }
 
 function updateLiveStatus() {
   const late = Date.now() - lastResponseAt > 3 * EVERY_MS
   $('#live').classList.toggle('lost', late || isStale())
-  $('#live').textContent = late ? `Not updating: ${$('#live').dataset.wrong ?? 'the sidecar is not responding'}` : isStale() ? 'Not live' : 'Live'
+  const freshness = isStale() ? 'Not live' : 'Live'
+  $('#live').textContent = late ? `Not updating: ${$('#live').dataset.wrong ?? 'the sidecar is not responding'}` : freshness
 }
 
 function updateActions() {
@@ -103,6 +111,7 @@ function updateActions() {
 }
 
 const find = () => $('#search')?.focus()
+// Move the focus to the next (1) or the previous (-1) link to a job.
 function step(by) {
   const links = [...document.querySelectorAll('main a.job')]
   const at = links.indexOf(document.activeElement)

@@ -27,13 +27,22 @@ export async function load() {
   return call('OverviewService.GetOverview', { search: filter.search, conditions, pageToken: filter.page, groupId: filter.group?.groupId, omitTroubled: true })
 }
 
+function headline(now, troubled, total) {
+  if (!now.status.ready) return 'Tenure is not ready'
+  if (troubled) return `${pluralize(troubled, 'job')} ${troubled === 1 ? 'needs' : 'need'} attention`
+  const otherProblem = now.attention?.[0].text
+  if (otherProblem != null) return otherProblem
+  if (total) return 'All jobs are healthy'
+  return now.leases ? 'Nothing needs attention' : 'No jobs yet'
+}
+
 export function show(now, reload) {
   const troubled = Number(now.troubledTotal ?? 0)
   const pending = Number(now.approvalsTotal ?? 0)
   const total = (now.teams ?? []).reduce((sum, team) => sum + Number(team.jobs ?? 0), 0)
-  const title = !now.status.ready ? 'Tenure is not ready' : troubled ? `${pluralize(troubled, 'job')} ${troubled === 1 ? 'needs' : 'need'} attention`
-    : now.attention?.[0].text ?? (total ? 'All jobs are healthy' : now.leases ? 'Nothing needs attention' : 'No jobs yet')
-  document.title = `${now.attention ? `(${troubled || now.attention[0].count}) ` : ''}Tenure`
+  const title = headline(now, troubled, total)
+  const badge = now.attention ? `(${troubled || now.attention[0].count}) ` : ''
+  document.title = `${badge}Tenure`
   const showJobs = async group => {
     Object.assign(filter, { search: '', conditions: [], page: '', group })
     await reload()
@@ -76,6 +85,7 @@ function summary(now, title) {
   ]
 }
 
+// Show the first rows, and fold the rest. `total` also counts those that the API has not listed.
 function foldedList(rows, total) {
   const rest = rows.slice(ROWS_MAX)
   const unlisted = Number(total) - rows.length
@@ -92,20 +102,33 @@ function deferredList(jobs, total, reload) {
   return section('Deferred', null, foldedList(rows, total))
 }
 
+function switchTarget({ tenant, job: name, ofLease }) {
+  if (!name) return h('b', null, tenant ? `all jobs of ${tenant}` : 'the whole fleet')
+  return ofLease ? leaseLink({ tenant, name }) : jobLink({ tenant, name })
+}
+
+function describeSwitch(each) {
+  const skipped = !each.ofLease && `${pluralize(Number(each.suppressed ?? 0), 'occurrence')} skipped so far. `
+  const cancelled = Number(each.cancelled) > 0 && `${pluralize(Number(each.cancelled), 'queued occurrence')} cancelled. `
+  const expiry = Number(each.remainingMs) ? ['The switch expires ', renderTime(clock() + Number(each.remainingMs)), '.'] : 'The switch stays active until someone resumes.'
+  return [skipped, cancelled, expiry]
+}
+
 function switchList(switches, total, reload) {
   const rows = switches.map(each => h('li', { class: 'need' },
     h('div', null, state('stopped', SWITCH_STATES[each.mode.replace('SWITCH_MODE_', '')]), h('div', { class: 'soft' }, renderTime(each.setWallMs))),
-    h('div', null, each.job ? (each.ofLease ? leaseLink : jobLink)({ tenant: each.tenant, name: each.job }) : h('b', null, each.tenant ? `all jobs of ${each.tenant}` : 'the whole fleet'), h('div', { class: 'soft' }, 'by ', author(each.identity, each.actor))),
+    h('div', null, switchTarget(each), h('div', { class: 'soft' }, 'by ', author(each.identity, each.actor))),
     h('div', null, h('p', null, each.reason ? h('q', null, each.reason) : 'No reason was given.'),
-      h('p', { class: 'soft' }, !each.ofLease && `${pluralize(Number(each.suppressed ?? 0), 'occurrence')} skipped so far. `, Number(each.cancelled) > 0 && `${pluralize(Number(each.cancelled), 'queued occurrence')} cancelled. `, Number(each.remainingMs) ? ['The switch expires ', renderTime(clock() + Number(each.remainingMs)), '.'] : 'The switch stays active until someone resumes.')),
+      h('p', { class: 'soft' }, describeSwitch(each))),
     h('div', { class: 'acts' }, canAct() && button('Resume…', () => resume(each, reload), `switch ${each.switchId}`))))
   return section('Stopped by a switch', null, foldedList(rows, total))
 }
 
 function jobs(now, reload) {
   const choose = change => { Object.assign(filter, { page: '' }, change); reload() }
+  const isChosen = conditions => !filter.group && filter.conditions.join() === conditions.join()
   const filters = Object.entries(FILTERS).map(([name, conditions]) => h('button', {
-    type: 'button', 'aria-pressed': String(!filter.group && filter.conditions.join() === conditions.join()), onclick: () => choose({ conditions, group: null }) }, name))
+    type: 'button', 'aria-pressed': String(isChosen(conditions)), onclick: () => choose({ conditions, group: null }) }, name))
   const search = h('input', { id: 'search', type: 'search', placeholder: 'Find a job', 'aria-label': 'Find a job', value: filter.search,
     maxlength: 100, onchange: event => choose({ search: event.target.value }) })
   const rows = (now.jobs ?? []).map(job => [condition(job), [jobLink(job), h('div', { class: 'soft small' }, job.owner)], job.scheduleText, recent(job),

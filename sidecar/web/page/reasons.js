@@ -5,6 +5,7 @@ import { pluralize } from './dom.js'
 // Whether an operator has given the occurrence its outcome.
 export const isResolved = ({ reason = '' }) => reason.startsWith('resolved by')
 
+// Return "2 effects not done" for a success that lacks effects, and a falsy value otherwise.
 export function describeNotDone({ state, reason = '' }) {
   const found = state === 'OCCURRENCE_STATE_SUCCEEDED' && !isResolved({ reason }) && /effects_not_done: (\d+)$/.exec(reason)
   return found && `${pluralize(Number(found[1]), 'effect')} not done`

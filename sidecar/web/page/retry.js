@@ -19,6 +19,7 @@ const SAME_WORK = 'keys, payload and checkpoint. Stored steps and completed effe
 const mayHaveStarted = row => row.attempt > 0 || Boolean(row.restored)
 const identify = ({ tenant, job, dueWallMs, sequence, attempt = 0 }) => ({ tenant, job, dueWallMs, sequence, attempt })
 
+const isRejection = error => error instanceof ApiError && error.status < 500
 const dryRun = request => call('JobService.RetryOccurrence', { ...request, dryRun: true, actor: 'the page', reason: 'preview' })
 
 // Give each occurrence its `cautions`. Those that are alike share one dry run, because a group can have thousands.
@@ -30,7 +31,8 @@ async function addCautions(rows) {
       if (!known.has(kind)) known.set(kind, await dryRun({ ...identify(row), repeatAtMostOnce: row.repeats }))
       row.cautions = known.get(kind)
     } catch (error) {
-      if (!(error instanceof ApiError && error.status < 500) || [401, 403].includes(error.status)) throw error
+      // Missing access or a failing sidecar says nothing about this occurrence.
+      if (!isRejection(error) || [401, 403].includes(error.status)) throw error
       Object.assign(row, { canRetry: false, whyNoRetry: error.message })
     }
   }
@@ -79,10 +81,14 @@ export async function retry(job, about, reload, fromStep) {
     preview: async () => {
       const story = await getStory(row)
       const { fromStep: dropped, warnings = [], notes = [] } = await dryRun(request)
-      return [story.laterEffects && effectList('Warning', story.laterEffects), ...dropped ? describeDrop(dropped) : [], h('span', null, 'The occurrence that was due ', renderTime(row.dueWallMs), ` continues with the same ${dropped ? SAME_WORK.replace('Stored', 'Earlier') : SAME_WORK}`),
+      const dropLines = dropped ? describeDrop(dropped) : []
+      const kept = dropped ? SAME_WORK.replace('Stored', 'Earlier') : SAME_WORK
+      const continuation = h('span', null, 'The occurrence that was due ', renderTime(row.dueWallMs), ` continues with the same ${kept}`)
+      const noAgent = !now.workers && 'No agent serves this job. The occurrence will wait for one.'
+      return [story.laterEffects && effectList('Warning', story.laterEffects), ...dropLines, continuation,
         ...notes, ...warnings.map(warning),
         story.cause === 'CAUSE_OLD_CLIENTS' && story.advice,
-        now.switchId ? `It stays queued until switch ${now.switchId} ends.` : !now.workers && 'No agent serves this job. The occurrence will wait for one.']
+        now.switchId ? `It stays queued until switch ${now.switchId} ends.` : noAgent]
     },
     perform: async by => {
       await call('JobService.RetryOccurrence', { ...by, ...request })
@@ -96,21 +102,30 @@ export const listMembers = group => listAll('OverviewService.GetOverview', { ten
 // List the occurrences that have failed, been missed or been held since each job of the group began to need attention.
 async function listOccurrences(group) {
   const filter = { tenant: group.example.tenant, jobPrefix: group.jobPrefix, heldOnly: group.example.cause === 'JOB_CAUSE_HELD', endedSinceWallMs: group.sinceWallMs }
-  const [members, ...rows] = await Promise.all([listMembers(group), ...group.retryStates.map(state => listAll('JobService.ListOccurrences', { ...filter, state }, 'occurrences'))])
+  const listInState = state => listAll('JobService.ListOccurrences', { ...filter, state }, 'occurrences')
+  const [members, ...rows] = await Promise.all([listMembers(group), ...group.retryStates.map(listInState)])
   const jobs = new Map(members.map(job => [job.name, job]))
   // A job can be in several groups: one for its failures, and one for each reason of its holds. No group counts
   // an occurrence that was given up.
   const examples = new Set(members.map(job => occurrenceUrl({ ...job, job: job.name })))
   const reasons = new Set(rows.flat().filter(row => examples.has(occurrenceUrl(row))).map(row => row.reason))
-  const hasSameCause = row => filter.heldOnly ? reasons.has(row.reason) && !row.progress?.effectsInDoubt : !row.held && !isResolved(row)
-  const own = rows.flat().filter(row => jobs.has(row.job) && hasSameCause(row) && Number(row.endedWallMs) >= Number(jobs.get(row.job).sinceWallMs))
+  function hasSameCause(row) {
+    if (filter.heldOnly) return reasons.has(row.reason) && !row.progress?.effectsInDoubt
+    return !row.held && !isResolved(row)
+  }
+  const isRecent = row => Number(row.endedWallMs) >= Number(jobs.get(row.job).sinceWallMs)
+  const own = rows.flat().filter(row => jobs.has(row.job) && hasSameCause(row) && isRecent(row))
   // A backfill shares its key with the scheduled occurrence, so only the newer of the two is retried.
-  return [...new Map(own.reverse().map(row => [`${row.job}/${row.idempotencyKey}`, row])).values()]
-    .map(row => ({ ...row, repeats: Boolean(jobs.get(row.job).atMostOnce) && mayHaveStarted(row), paused: Boolean(jobs.get(row.job).switchId) }))
+  const newestByKey = new Map(own.reverse().map(row => [`${row.job}/${row.idempotencyKey}`, row]))
+  return [...newestByKey.values()].map(row => {
+    const { atMostOnce, switchId } = jobs.get(row.job)
+    return { ...row, repeats: Boolean(atMostOnce) && mayHaveStarted(row), paused: Boolean(switchId) }
+  })
 }
 
 // Call `send` for each item, and return the messages of the rejections. Stop if the sidecar does not respond.
 export async function sendAll(items, send, progress) {
+  // The workers share one iterator, so each item is sent once.
   const queue = items.entries()
   const rejections = []
   let done = 0
@@ -120,7 +135,7 @@ export async function sendAll(items, send, progress) {
       try {
         await send(item, index)
       } catch (error) {
-        if (error instanceof ApiError && error.status < 500) rejections.push(error.message)
+        if (isRejection(error)) rejections.push(error.message)
         else failure = error
       }
       if (failure) return
@@ -132,6 +147,7 @@ export async function sendAll(items, send, progress) {
   return rejections
 }
 
+// Return the preview's warnings about effects that later occurrences of the same jobs have made.
 export async function listLaterEffects(rows) {
   const started = rows.filter(row => row.attempt > 0)
   const found = []
@@ -141,11 +157,13 @@ export async function listLaterEffects(rows) {
     started.length > CHECKED_MAX && `Only the first ${CHECKED_MAX} were checked for effects that later occurrences have made.`]
 }
 
+// Open the dialog that retries a group's occurrences. Those that could repeat work need a ticked checkbox.
 export function retryGroup(group, reload) {
   const confirmations = h('div', { class: 'fields' })
   let rows = null
   let laterEffects = null
-  const choose = values => rows.filter(row => row.canRetry && (!row.repeats || values.repeat) && (!row.restored || values.restored))
+  const isConfirmed = (row, values) => (!row.repeats || values.repeat) && (!row.restored || values.restored)
+  const choose = values => rows.filter(row => row.canRetry && isConfirmed(row, values))
   confirmAction({
     question: `Retry ${pluralize(Number(group.count), 'job')} of ${group.example.tenant}?`, submitLabel: 'Retry all', reload, fields: [confirmations],
     preview: async values => {
@@ -160,8 +178,12 @@ export function retryGroup(group, reload) {
       const names = [...new Set(chosen.map(row => row.job))].sort()
       const paused = chosen.filter(row => row.paused).length
       const blocked = rows.filter(row => !row.canRetry)
-      if (!chosen.length) throw new Error(rows.length > blocked.length ? 'These occurrences need the confirmation above.' : `Nothing can be retried: ${blocked[0]?.whyNoRetry ?? 'the group has changed in the meantime'}.`)
-      return [`${pluralize(chosen.length, 'occurrence')} of ${pluralize(names.length, 'job')} will continue: ${names.slice(0, 3).join(', ')}${names.length > 3 ? ` and ${(names.length - 3).toLocaleString('en')} more` : ''}.`,
+      if (!chosen.length) {
+        if (rows.length > blocked.length) throw new Error('These occurrences need the confirmation above.')
+        throw new Error(`Nothing can be retried: ${blocked[0]?.whyNoRetry ?? 'the group has changed in the meantime'}.`)
+      }
+      const otherJobs = names.length > 3 ? ` and ${(names.length - 3).toLocaleString('en')} more` : ''
+      return [`${pluralize(chosen.length, 'occurrence')} of ${pluralize(names.length, 'job')} will continue: ${names.slice(0, 3).join(', ')}${otherJobs}.`,
         `Each keeps its ${SAME_WORK}`,
         ...listCautions(chosen, 'notes'),
         ...laterEffects,

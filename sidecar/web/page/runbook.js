@@ -13,12 +13,14 @@ export async function load(page, section = '') {
 
 const anchor = heading => heading.toLowerCase().replace(/[^\w\- ]/g, '').replaceAll(' ', '-')
 
+// Return the dashboard's address for a link to a runbook, or false for a document that the dashboard does not serve.
 function resolveLink(target) {
   const [, file, section = ''] = /^([\w.-]*)#?(.*)$/.exec(target) ?? []
   const page = Object.keys(FILES).find(each => FILES[each] === file) ?? (file === '' && 'runbook')
   return page && `#/${page}/${section}`
 }
 
+// Render code, bold text, emphasis and links. The split leaves plain text at the even indexes.
 function inline(text, page) {
   const parts = text.split(/(`[^`]+`|\*\*.+?\*\*|\*[^*\s][^*]*\*|\[[^\]]+\]\([^)]+\))/)
   return parts.map((part, index) => {
@@ -54,6 +56,9 @@ function block(text, page, section) {
 
 export function show({ text, section }, _, page) {
   document.title = 'Runbook · Tenure'
-  const blocks = text.replace(/<!--.*?-->\n?/gs, '').split(/(^```.*?^```)/ms).flatMap((part, index) => index % 2 ? part : part.trim().split(/\n{2,}/))
+  const uncommented = text.replace(/<!--.*?-->\n?/gs, '')
+  // Code blocks land at the odd indexes. They stay whole, because they can contain blank lines.
+  const parts = uncommented.split(/(^```.*?^```)/ms)
+  const blocks = parts.flatMap((part, index) => index % 2 ? part : part.trim().split(/\n{2,}/))
   return [h('p', null, h('a', { href: '#/' }, 'All jobs')), h('article', null, blocks.filter(Boolean).map(each => block(each, page, section)))]
 }

@@ -24,7 +24,8 @@ export async function checkStaleness() {
   }
   setStale(isStale())
   $('#stale').hidden = !isStale()
-  $('#stale').replaceChildren(isStale() ? h('p', null, silent ? describeSilence() : describeLostMajority()) : '')
+  const describeProblem = silent ? describeSilence : describeLostMajority
+  $('#stale').replaceChildren(isStale() ? h('p', null, describeProblem()) : '')
   return isStale() !== before
 }
 

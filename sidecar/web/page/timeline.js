@@ -10,28 +10,34 @@ const minutes = ms => Math.round(ms / 60_000)
 // The API counts held occurrences among the failed ones.
 const separateHeld = ({ tenant, lately }) => ({ tenant, lately: { ...lately, failed: lately.failed.map((count, at) => count - (lately.held?.[at] ?? 0)) } })
 
+// Render a grid with a column for each interval. Its rows are the markers' labels, the tenants, and the axis.
 export function timeline(teams, marks) {
-  const rows = teams.filter(team => Object.keys(KINDS).some(kind => team.lately?.[kind]?.some(Boolean))).map(separateHeld)
+  const hasOccurrences = team => Object.keys(KINDS).some(kind => team.lately?.[kind]?.some(Boolean))
+  const rows = teams.filter(hasOccurrences).map(separateHeld)
   if (!rows.length) return null
   const { fromWallMs, everyMs, succeeded } = rows[0].lately
   const from = Number(fromWallMs)
   const every = Number(everyMs)
   const intervals = succeeded.length
   const place = (element, column, row, span = 1) => {
+    // Grid columns count from 1, and the first holds the tenants' names.
     element.style.gridColumn = `${column + 2} / span ${span}`
     element.style.gridRow = row
     return element
   }
   const shown = marks.filter(mark => mark.wallMs >= from).slice(0, MARKS_MAX)
-  const first = shown.length + 1
+  const firstTenantRow = shown.length + 1
   const lines = shown.map((mark, index) => {
     const at = Math.floor((mark.wallMs - from) / every)
-    const late = at > intervals / 2
-    return [place(h('span', { class: `mark-text ${late ? 'before' : ''}` }, mark.text), late ? 0 : at, index + 1, late ? at : intervals - at),
-      place(h('span', { class: 'mark' }), at, `${index + 1} / span ${rows.length + first - index}`)]
+    // The label goes on the side of its marker that has more space.
+    const isBefore = at > intervals / 2
+    const label = h('span', { class: `mark-text ${isBefore ? 'before' : ''}` }, mark.text)
+    const row = index + 1
+    return [isBefore ? place(label, 0, row, at) : place(label, at, row, intervals - at),
+      place(h('span', { class: 'mark' }), at, `${row} / span ${rows.length + firstTenantRow - index}`)]
   })
   const cells = rows.map((team, index) => {
-    const row = first + index
+    const row = firstTenantRow + index
     const { lately } = team
     return [h('b', { class: 'row', 'data-row': row }, team.tenant), lately.succeeded.map((_, at) => {
       const kinds = Object.keys(KINDS).filter(kind => lately[kind]?.[at])
@@ -42,7 +48,7 @@ export function timeline(teams, marks) {
       return place(h('span', { title: `Due ${describeInterval(lately, at)}: ${counts}` }, icon(KINDS[worst])), at, row)
     })]
   })
-  const grid = h('div', { class: 'timeline', 'aria-hidden': 'true' }, lines, cells, axis(from, every, intervals, first + rows.length, place))
+  const grid = h('div', { class: 'timeline', 'aria-hidden': 'true' }, lines, cells, axis(from, every, intervals, firstTenantRow + rows.length, place))
   for (const name of grid.querySelectorAll('.row')) name.style.gridRow = name.dataset.row
   return [grid, h('ul', { class: 'hidden' }, rows.map(screenReaderSummary))]
 }
@@ -53,13 +59,15 @@ const describeInterval = ({ fromWallMs, everyMs }, at) => `between ${[at, at + 1
 function axis(from, every, intervals, row, place) {
   const hours = [[3, '3 h ago'], [2, '2 h ago'], [1, '1 h ago'], [0, 'now']]
   return hours.map(([ago, text]) => {
-    const at = Math.max(0, Math.min(intervals - 1, Math.floor((now() - ago * 3_600_000 - from) / every)))
+    const interval = Math.floor((now() - ago * 3_600_000 - from) / every)
+    const at = Math.max(0, Math.min(intervals - 1, interval))
     return ago ? place(h('span', { class: 'axis' }, text), at, row, 8) : place(h('span', { class: 'axis before' }, text), at - 5, row, 6)
   })
 }
 
 function screenReaderSummary({ tenant, lately }) {
-  const sums = Object.keys(KINDS).map(kind => [kind, (lately[kind] ?? []).reduce((sum, each) => sum + each, 0)]).filter(([, sum]) => sum)
+  const totalOf = kind => (lately[kind] ?? []).reduce((sum, each) => sum + each, 0)
+  const sums = Object.keys(KINDS).map(kind => [kind, totalOf(kind)]).filter(([, sum]) => sum)
   const last = Math.max((lately.failed ?? []).findLastIndex(Boolean), (lately.missed ?? []).findLastIndex(Boolean))
   return h('li', null, `${tenant}: ${sums.map(([kind, sum]) => `${sum} ${kind}`).join(', ')}`,
     `, in ${minutes(lately.everyMs * lately.succeeded.length)} minutes`, last >= 0 && `. The last failed or missed one was due ${describeInterval(lately, last)}.`)

@@ -50,8 +50,16 @@ export function renderTime(ms, none = '–') {
 }
 
 // Replace the ISO timestamps in a message from the sidecar with <time> elements.
-export const renderTimes = text => text?.split(/(\d{4}-\d\d-\d\d[T ][\d:.]+Z)/).map((part, index) => index % 2 ? renderTime(Date.parse(part.replace(' ', 'T'))) : part.replace(/ at $/, ' '))
+export function renderTimes(text) {
+  const parts = text?.split(/(\d{4}-\d\d-\d\d[T ][\d:.]+Z)/)
+  return parts?.map((part, index) => {
+    const isTimestamp = index % 2 === 1
+    if (isTimestamp) return renderTime(Date.parse(part.replace(' ', 'T')))
+    return part.replace(/ at $/, ' ') // Avoid "at 3 min ago".
+  })
+}
 
+// Update every timestamp on the page, and return the text for the header's clock.
 export function tick() {
   for (const time of document.querySelectorAll('time[data-ms]')) time.textContent = formatTime(Number(time.dataset.ms))
   const utc = `${inUtc.format(now())} UTC`
@@ -69,11 +77,24 @@ export const number = value => Number(value ?? 0)
 // Amounts below one cent keep two significant digits, so that they do not appear as $0.00.
 export function dollars(micros, digits = 2) {
   const usd = number(micros) / 1e6
-  return usd.toLocaleString('en', { style: 'currency', currency: 'USD', minimumFractionDigits: usd < 1 ? digits : 2, ...(usd > 0 && usd < 10 ** -digits && { maximumSignificantDigits: 2 }) })
+  const isTiny = usd > 0 && usd < 10 ** -digits
+  return usd.toLocaleString('en', { style: 'currency', currency: 'USD', minimumFractionDigits: usd < 1 ? digits : 2, ...(isTiny && { maximumSignificantDigits: 2 }) })
 }
 
 export const count = value => Math.round(number(value)).toLocaleString('en', number(value) >= 1e5 ? { notation: 'compact', maximumSignificantDigits: 3 } : {})
 export const tokens = value => `${count(value)} tokens`
-export const cost = (of, none = '–') => [number(of?.usdMicros) && dollars(of.usdMicros), number(of?.tokens) && tokens(of.tokens)].filter(Boolean).join(', ') || none
+
+export function cost(of, none = '–') {
+  const parts = []
+  if (number(of?.usdMicros)) parts.push(dollars(of.usdMicros))
+  if (number(of?.tokens)) parts.push(tokens(of.tokens))
+  return parts.join(', ') || none
+}
+
 // Describe an unconfirmed cost in the words of the CLI, after `before`. Return '' if there is none.
-export const unconfirmed = (of, before = '') => cost(of, '') && `${before}${cost(of)} is unconfirmed${of.causes?.length ? ` (${of.causes.map(each => each.text).join(', ')})` : ''}`
+export function unconfirmed(of, before = '') {
+  const amount = cost(of, '')
+  if (!amount) return ''
+  const causes = of.causes?.length ? ` (${of.causes.map(each => each.text).join(', ')})` : ''
+  return `${before}${amount} is unconfirmed${causes}`
+}

@@ -10,8 +10,9 @@ const SCALAR = /"[^"\\]*(?:\\.[^"\\]*)*"|[^\s"[\]{},:]+/g
 
 // Parse JSON, but keep each key and scalar as source text. JSON.parse alone rounds big integers and sorts numeric keys.
 function parse(text) {
-  JSON.parse(text)
-  return JSON.parse(text.replace(SCALAR, token => JSON.stringify(token[0] === '"' ? JSON.stringify(JSON.parse(token)) : token)))
+  JSON.parse(text) // Throw on invalid JSON, which the quoting below could make valid.
+  const normalizeEscapes = token => token[0] === '"' ? JSON.stringify(JSON.parse(token)) : token
+  return JSON.parse(text.replace(SCALAR, token => JSON.stringify(normalizeEscapes(token))))
 }
 
 // `classes` is set for the tagged format, whose arrays start with their type. That type is printed before the value.
@@ -21,7 +22,11 @@ function print(node, classes, indent = '\n') {
   const inner = `${indent}  `
   const nested = each => print(each, classes, inner)
   const enclose = (open, items, close) => items.length ? `${open}${inner}${items.join(`,${inner}`)}${indent}${close}` : open + close
-  if (!Array.isArray(node)) return enclose('{', Object.entries(node).filter(([key]) => !classes || !key.startsWith('"__pydantic')).map(([key, each]) => `${key}: ${nested(each)}`), '}')
+  if (!Array.isArray(node)) {
+    const isInternal = key => classes && key.startsWith('"__pydantic')
+    const entries = Object.entries(node).filter(([key]) => !isInternal(key))
+    return enclose('{', entries.map(([key, each]) => `${key}: ${nested(each)}`), '}')
+  }
   if (!classes) return enclose('[', node.map(nested), ']')
   const tag = JSON.parse(node[0])
   const parts = node.slice(1)
@@ -31,6 +36,7 @@ function print(node, classes, indent = '\n') {
   return tag === 'list' ? enclose('[', parts.map(nested), ']') : `${tag}(${parts.map(each => print(each, classes, indent)).join(', ')})`
 }
 
+// Indent JSON or a tagged value, which is [classes, value]. Return any other text unchanged.
 export function formatJson(text) {
   try {
     if (text.startsWith(TAGGED)) return print(...parse(text.slice(TAGGED.length)).reverse())

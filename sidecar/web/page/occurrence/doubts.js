@@ -37,9 +37,12 @@ export function confirmAnswer(row, action, reload, { entry, notes = [] } = {}) {
   const needsResult = action.kind === 'NEXT_ACTION_ADD_RESULT'
   // Leaving a field refreshes the preview. A request at that moment would swallow the click on Settle.
   const laterEffects = row.held && (resolveRecord || action.name === 'retry') && warnOfLaterEffects(row)
+  const subject = resolveRecord ? describe(entry) : `this occurrence of ${row.tenant}/${row.job}`
+  const resultLabel = `Result that the handler receives, as JSON${needsResult ? '' : ' (optional)'}`
+  const resultInput = h('input', { name: 'result', required: needsResult, placeholder: '{"id": "…"}', autocomplete: 'off' })
   confirmAction({
-    question: `${label}: ${resolveRecord ? describe(entry) : `this occurrence of ${row.tenant}/${row.job}`}`, submitLabel: 'Settle', reload,
-    fields: takesResult ? [field(`Result that the handler receives, as JSON${needsResult ? '' : ' (optional)'}`, h('input', { name: 'result', required: needsResult, placeholder: '{"id": "…"}', autocomplete: 'off' }))] : [],
+    question: `${label}: ${subject}`, submitLabel: 'Settle', reload,
+    fields: takesResult ? [field(resultLabel, resultInput)] : [],
     preview: async ({ result }) => {
       try {
         if (result) JSON.parse(result)
@@ -51,6 +54,7 @@ export function confirmAnswer(row, action, reload, { entry, notes = [] } = {}) {
     perform: async (by, { result }) => {
       if (resolveRecord) await call('DedupService.ResolveRecord', { ...resolveRecord, ...by, ...result && { result: base64(result) } })
       else await call('JobService.ResolveOccurrence', { ...resolveOccurrence, ...by })
+      // The answer is recorded, so a failure of this read must not look like a failure of the action.
       return explainOccurrence(row).then(describeContinuation, () => '')
     },
   })

@@ -15,11 +15,11 @@ const STATES = ['Held', 'Failed', 'Missed', 'Unknown', 'Pending', 'Running', 'Re
 export const listUrl = ({ job = '', state = '', key = '' }, page = '') => `#/occurrences/${[job, state, key, page].map(encodeURIComponent).join('/')}`.replace(/\/+$/, '')
 
 export async function load(job = '', state = '', key = '', page = '') {
-  const request = {
-    newestFirst: true, triggerKey: key,
-    ...job.endsWith('*') ? { jobPrefix: job.slice(0, -1) } : { job },
-    ...state === 'held' ? { heldOnly: true } : state && { state: `OCCURRENCE_STATE_${state.toUpperCase()}` },
-  }
+  const request = { newestFirst: true, triggerKey: key }
+  if (job.endsWith('*')) request.jobPrefix = job.slice(0, -1)
+  else request.job = job
+  if (state === 'held') request.heldOnly = true
+  else if (state) request.state = `OCCURRENCE_STATE_${state.toUpperCase()}`
   const found = { filter: { job, state, key }, page, rows: [], next: page }
   try {
     for (let sent = 0; sent < REQUESTS_MAX && found.rows.length < PAGE_SIZE; sent++) {
@@ -40,7 +40,10 @@ export async function load(job = '', state = '', key = '', page = '') {
 
 export function show({ filter, page, rows, next, problem }) {
   document.title = 'Occurrences · Tenure'
-  const none = [filter.key && h('b', null, canAct() ? 'Only whole words and numbers of a key match. If a part finds nothing, try the whole key. ' : 'With read-only access, enter the whole key, with any prefix. '),
+  const keyHint = canAct()
+    ? 'Only whole words and numbers of a key match. If a part finds nothing, try the whole key. '
+    : 'With read-only access, enter the whole key, with any prefix. '
+  const none = [filter.key && h('b', null, keyHint),
     `No occurrence matches${next ? ' so far' : ''}. A job keeps only its recent occurrences, so an older one may still have run.`]
   return [h('h1', { tabindex: -1 }, 'Occurrences'), filterForm(filter),
     problem ? h('p', { class: 'wrong pages' }, problem) : !rows.length && h('p', { class: 'pages' }, none),
@@ -69,7 +72,14 @@ export const dueTime = row => h('div', null, renderTime(row.dueWallMs), row.coun
 // Return the link to an occurrence's page, and its totals.
 export function summarize(row) {
   const { steps = 0, effects = 0 } = row.progress ?? {}
-  const totals = [row.attempt > 1 && `${row.attempt} attempts`, steps > 0 && pluralize(Number(steps), 'step'), effects > 0 && pluralize(Number(effects), 'effect'), doubtCount(row) && `${doubtCount(row)} in doubt`, cost(row.cost, ''), unconfirmed(row.inDoubt)]
+  const totals = [
+    row.attempt > 1 && `${row.attempt} attempts`,
+    steps > 0 && pluralize(Number(steps), 'step'),
+    effects > 0 && pluralize(Number(effects), 'effect'),
+    doubtCount(row) && `${doubtCount(row)} in doubt`,
+    cost(row.cost, ''),
+    unconfirmed(row.inDoubt),
+  ]
   // In other states the error is that of an earlier attempt, or of a hold, which the page explains better.
   const error = /_(FAILED|RETRYING)$/.test(row.state) && withoutHidden(row).error
   return [h('a', { href: occurrenceUrl(row) }, error || describeNotDone(row) || 'What happened', h('span', { class: 'hidden' }, `: ${nameOccurrence(row)}`)),

@@ -12,12 +12,16 @@ const formOf = id => id.replace(/\d/g, '0')
 function namedIdsOf(text) {
   const words = wordsOf(text)
   const pairs = words.slice(1).map((word, at) => `${words[at]}-${word}`)
-  return [...words, ...pairs.filter((_, at) => !/\d/.test(words[at]))].filter(id => /^[\p{L}_]+-/u.test(id))
+  // A word with a digit is an id itself, and not the name of the next word.
+  const namedPairs = pairs.filter((_, at) => !/\d/.test(words[at]))
+  const startsWithName = id => /^[\p{L}_]+-/u.test(id)
+  return [...words, ...namedPairs].filter(startsWithName)
 }
 
 // `texts` describes the calls. Return the indexes of those that are named, and the lines that name none.
 export function readPasted(pasted, texts) {
-  const ids = texts.flatMap((text, index) => Array.from(new Set([text, ...wordsOf(text), ...namedIdsOf(text)]), id => ({ id, index })))
+  const idsOf = text => new Set([text, ...wordsOf(text), ...namedIdsOf(text)])
+  const ids = texts.flatMap((text, index) => Array.from(idsOf(text), id => ({ id, index })))
   const owners = Map.groupBy(ids, each => each.id)
   const isUnique = id => owners.get(id)?.length === 1
   const callsOf = some => [...new Set(some.filter(isUnique).map(id => owners.get(id)[0].index))]
@@ -30,7 +34,9 @@ export function readPasted(pasted, texts) {
     const words = wordsOf(line)
     if (words.every(isUnique)) return callsOf(words)
     const named = callsOf(namedIdsOf(line))
-    if (named.length + Number(namedIdsOf(line).some(isUnlisted)) !== 1) return null
+    // A record is about exactly one call, listed or not.
+    const unlistedCount = namedIdsOf(line).some(isUnlisted) ? 1 : 0
+    if (named.length + unlistedCount !== 1) return null
     // In "order 48 and 49", the second number may be a call too. In "size=49", it is known to be something else.
     const rest = line.replace(/\p{L}=\d+/gu, ' ')
     const mentioned = callsOf([...wordsOf(rest), ...rest.match(/\d+/g) ?? []])

@@ -25,21 +25,34 @@ const endOf = call => number(call.offsetMs) + number(call.durationMs)
 const figures = (ms, cost) => [h('span', { class: 'figure' }, elapsed(ms)),
   h('span', { class: 'figure' }, number(cost?.tokens) > 0 && [count(cost.tokens), h('i', null, ' tokens')]), h('span', { class: 'figure' }, number(cost?.usdMicros) > 0 && dollars(cost.usdMicros, 4))]
 
+function periodShape(period, isSuccess) {
+  if (period.kind === 'PERIOD_KIND_WAIT') return 'late'
+  if (period.open) return 'running'
+  if (period.failed) return 'failing'
+  return isSuccess ? 'fine' : 'skipped'
+}
+
+const timeScale = span => h('div', { class: 'line scale', 'aria-hidden': 'true' },
+  h('span', { class: 'track' }, [0, span / 2, span].map(ms => h('span', null, ms ? elapsed(ms) : '0'))))
+
 export function periods(all, view) {
   const last = all.findLast(each => each.attempt)
   const isLong = sum(all, each => each.calls?.length) > UNFOLDED_MAX
   return h('ol', { class: 'periods' }, all.map(period => {
-    const { attempt, calls = [], open } = period
+    const { attempt, calls = [] } = period
     const isWait = period.kind === 'PERIOD_KIND_WAIT'
-    const shape = isWait ? 'late' : open ? 'running' : period.failed ? 'failing' : period === last && view.succeeded ? 'fine' : 'skipped'
+    const shape = periodShape(period, period === last && view.succeeded)
+    // The milliseconds that a full bar stands for. It is a divisor, so it must not be 0.
     const span = calls.reduce((most, call) => Math.max(most, endOf(call)), number(period.durationMs) || 1)
     const groups = isLong ? fold(period, period === last, view) : calls.map(call => [call])
+    const heading = attempt && [h('h3', null, `Attempt ${attempt}`), h('span', { class: 'soft' }, ` ${period.replica ?? ''} · `)]
+    const notes = [period.detail, unconfirmed(period.inDoubt)].map(line => line && h('p', { class: 'soft' }, line))
+    const text = h('span', { class: period.failed && 'wrong' }, renderTimes(period.text))
     return h('li', { class: attempt && 'attempt', 'data-key': period.runId ?? attempt }, clockTime(period.startedWallMs), icon(shape),
       h('div', null,
-        h('div', { class: 'line' }, h('div', { class: 'what' }, attempt && [h('h3', null, `Attempt ${attempt}`), h('span', { class: 'soft' }, ` ${period.replica ?? ''} · `)],
-          h('span', { class: period.failed && 'wrong' }, renderTimes(period.text)), [period.detail, unconfirmed(period.inDoubt)].map(line => line && h('p', { class: 'soft' }, line))), (attempt || isWait) && figures(number(period.durationMs), period.cost)),
+        h('div', { class: 'line' }, h('div', { class: 'what' }, heading, text, notes), (attempt || isWait) && figures(number(period.durationMs), period.cost)),
         period.callsOmitted && h('p', { class: 'line' }, h('span', { class: 'what soft' }, `${pluralize(period.callsOmitted, 'call')} no longer kept.`)),
-        calls.length > 0 && [h('div', { class: 'line scale', 'aria-hidden': 'true' }, h('span', { class: 'track' }, [0, span / 2, span].map(ms => h('span', null, ms ? elapsed(ms) : '0')))),
+        calls.length > 0 && [timeScale(span),
           h('ol', null, groups.map(group => h('li', { 'data-key': group[0].number }, callRow(group, period, span, view))))]))
   }))
 }
@@ -47,7 +60,11 @@ export function periods(all, view) {
 // Group consecutive calls that have finished normally, and that the user has not opened or focused.
 function fold({ attempt, calls = [] }, isLast, { pinned }) {
   const noticed = new Set(calls.filter(call => call.notice).slice(0, UNFOLDED_MAX))
-  const isQuiet = (call, at) => !noticed.has(call) && /_(DONE|REUSED)$/.test(call.state) && !pinned.has(`${attempt}/${call.number}`) && !(isLast && at >= calls.length - LATEST)
+  const isFinished = call => /_(DONE|REUSED)$/.test(call.state)
+  const isPinned = call => pinned.has(`${attempt}/${call.number}`)
+  const isLatest = at => isLast && at >= calls.length - LATEST
+  const isQuiet = (call, at) => !noticed.has(call) && isFinished(call) && !isPinned(call) && !isLatest(at)
+  // An earlier attempt folds without a size limit, until the user unfolds it.
   const size = isLast || pinned.has(attempt) ? FOLD_MAX : Infinity
   const groups = []
   let previous = null
@@ -73,12 +90,18 @@ function callRow(calls, { attempt }, span, view) {
   const names = [...new Set(calls.map(call => call.name))]
   function unfold(event) {
     event.preventDefault()
-    for (const each of calls.length > FOLD_MAX ? [attempt] : calls.map(key)) view.pinned.add(each)
+    // Pinning the attempt splits a large group into groups of FOLD_MAX.
+    const pins = calls.length > FOLD_MAX ? [attempt] : calls.map(key)
+    for (const each of pins) view.pinned.add(each)
     view.redraw()
   }
+  const firstNames = ` ${names.slice(0, 3).join(', ')}${names.length > 3 ? ', …' : ''}`
+  const label = isGroup ? [h('b', null, pluralize(calls.length, 'call')), h('span', { class: 'soft' }, firstNames)] : callName(first)
+  const notice = !isGroup && NOTICES[first.notice]
+  const stateText = mixed ? `${count(reused)} reused` : notice || stateOf(first)
   const line = h('summary', { class: `line ${shape}-call`, onclick: isGroup && unfold, onfocus: !isGroup && (() => view.pinned.add(key(first))) },
-    h('span', { class: 'name', title: describe(first) }, isGroup ? [h('b', null, pluralize(calls.length, 'call')), h('span', { class: 'soft' }, ` ${names.slice(0, 3).join(', ')}${names.length > 3 ? ', …' : ''}`)] : callName(first)),
-    state(shape, mixed ? `${count(reused)} reused` : (!isGroup && NOTICES[first.notice]) || stateOf(first)),
+    h('span', { class: 'name', title: describe(first) }, label),
+    state(shape, stateText),
     h('span', { class: 'track' }, h('span', { class: `span ${kindOf(first)} ${shape}` })), figures(ms, sumCosts(calls)))
   line.style.cssText = `--depth: ${Math.min(first.depth ?? 0, 5)}; --start: ${100 * start / span}%; --width: ${100 * ms / span}%`
   return view.disclose(key(first), line, () => view.callDetails(first, key(first)))

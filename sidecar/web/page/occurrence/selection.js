@@ -32,14 +32,17 @@ export async function settleGroup({ example: { tenant }, doubt, question }, relo
     fields: [h('p', null, [question.text, ...question.notes ?? []].join(' ')), ...controls,
       h('div', { class: 'filters' }, field('Answer for the selected calls', forSelected), field('Answer for the others', forOthers))],
     preview: async () => {
-      const warnings = await (laterEffects ??= listLaterEffects(rows))
+      laterEffects ??= listLaterEffects(rows)
+      const warnings = await laterEffects
       previewed = calls.map(each => ({ ...each, action: answerFor(each) })).filter(each => each.action)
       if (!isUnderstood()) throw new Error('Correct or remove the pasted lines that were not understood. Or empty the field, and tick the calls by hand.')
       if (!forSelected.value) return [...actions.map(action => [h('b', null, `${action.label}: `), action.text]), question.remark]
       // Otherwise a paste that names no call would give all calls the answer for the others.
       if (!calls.some(each => each.box.checked)) throw new Error('Select at least one call.')
       const left = calls.length - previewed.length
-      return [...[...Map.groupBy(previewed, each => each.action)].flatMap(([action, own]) => describeAction(action, `${action.label}, for ${pluralize(own.length, 'call')}. `)),
+      const byAnswer = Map.groupBy(previewed, each => each.action)
+      const answerLines = [...byAnswer].flatMap(([action, own]) => describeAction(action, `${action.label}, for ${pluralize(own.length, 'call')}. `))
+      return [...answerLines,
         previewed.some(each => each.action.takesResult) && 'If a handler needs the result, leave that call held, and settle it on the page of its occurrence.',
         left > 0 && `${pluralize(left, 'call')} will stay held.`, ...warnings, 'Only the calls that are listed here are settled. This cannot be undone.']
     },

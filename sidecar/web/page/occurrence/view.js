@@ -23,7 +23,9 @@ export async function load(tenant, job, dueWallMs, sequence = '0') {
     const [found, access] = await Promise.all([call('StoryService.GetStory', of), call('AccessService.CheckAccess', { call: 'GetStoredValue', jobTenant: tenant, job })])
     const { story, occurrence } = found
     setClock(Number(found.wallMs))
-    for (const each of [story.failedCall ?? {}, ...(story.periods ?? []).flatMap(period => [period, ...period.calls ?? []]), ...occurrence.progress?.entries ?? []]) withoutHidden(each)
+    const periodsAndCalls = (story.periods ?? []).flatMap(period => [period, ...period.calls ?? []])
+    const entries = occurrence.progress?.entries ?? []
+    for (const each of [story.failedCall ?? {}, ...periodsAndCalls, ...entries]) withoutHidden(each)
     // The request may be decided between the two calls. The next refresh then shows that.
     const asked = occurrence.approvalId && await call('ApprovalService.ListApprovals', { tenant, approvalId: occurrence.approvalId }).catch(() => null)
     return { ...found, of, isOperator: access.allowed, approval: asked?.approvals?.[0], live: !number(occurrence.endedWallMs) }
@@ -49,11 +51,17 @@ export function show(data, reload, _, redraw) {
   const spent = unit => Math.max(number(row.cost?.[unit]), sumCosts(attempts)[unit])
   const pathHold = pathHolds(row) > 0 && row.progress.entries.find(entry => entry.wholePath)
   const value = (title, content) => view.disclose(title, h('summary', null, title), content)
+  const untilWallMs = number(row.endedWallMs) || data.wallMs
+  const totals = {
+    Attempts: `${row.attempt ?? 0}`,
+    Duration: attempts.length ? elapsed(untilWallMs - attempts[0].startedWallMs) : '–',
+    Cost: spent('usdMicros') ? dollars(spent('usdMicros'), 4) : '–',
+    Tokens: spent('tokens') ? count(spent('tokens')) : '–',
+  }
   return h('div', { class: 'occurrence', 'data-key': location.hash }, path,
     h('div', { class: 'top' },
       h('div', null, h('div', { class: 'title' }, h('h1', { tabindex: -1 }, of.job), outcome(row, story.status)), h('p', { class: 'soft' }, `Due ${fullTime(row.dueWallMs)}, `, renderTime(row.dueWallMs))),
-      facts({ Attempts: `${row.attempt ?? 0}`, Duration: attempts.length ? elapsed((number(row.endedWallMs) || data.wallMs) - attempts[0].startedWallMs) : '–',
-        Cost: spent('usdMicros') ? dollars(spent('usdMicros'), 4) : '–', Tokens: spent('tokens') ? count(spent('tokens')) : '–' })),
+      facts(totals)),
     h('p', { class: 'say' }, renderTimes(story.explanation)),
     row.inDoubt && h('p', { class: 'note' }, `${unconfirmed(row.inDoubt)}. It counts as spent until it is `, h('a', { href: '#/budgets' }, 'settled'), '.'),
     story.laterEffects && effectList('Warning', story.laterEffects),
@@ -80,8 +88,9 @@ const isStep = each => each.key && each.kind !== 'CALL_KIND_EFFECT'
 // Return the story's questions, and the buttons of its actions. The first is the primary one.
 function nextActions(view) {
   const { row, reload, story: { questions = [], actions = [], afterwards } } = view
-  const isNew = (question, at) => `${question.notes}` !== `${questions[at - 1]?.notes}`
-  return [questions.map((each, at) => renderQuestion(row, each, isNew(each, at), reload)), afterwards && h('p', { class: 'soft' }, afterwards),
+  // Consecutive questions with the same notes show them once.
+  const hasNewNotes = (question, at) => `${question.notes}` !== `${questions[at - 1]?.notes}`
+  return [questions.map((each, at) => renderQuestion(row, each, hasNewNotes(each, at), reload)), afterwards && h('p', { class: 'soft' }, afterwards),
     actions.filter(action => !action.blocked && dialogFor(action)).map(action => button(`${action.label}…`, () => dialogFor(action)(view, action)))]
 }
 
@@ -99,7 +108,8 @@ const DIALOGS = {
     if (active) resume(active, reload)
   },
   RAISE_BUDGET: async ({ row, definition, reload }) => {
-    const own = ((await call('BudgetService.ListBudgets', { tenant: row.tenant })).budgets ?? []).filter(each => definition.cost?.budgets?.includes(each.name))
+    const { budgets = [] } = await call('BudgetService.ListBudgets', { tenant: row.tenant })
+    const own = budgets.filter(each => definition.cost?.budgets?.includes(each.name))
     const budget = own.length === 1 ? own[0] : own.find(isSpent)
     if (budget) raise(budget, reload)
     else location.assign('#/budgets')
@@ -111,27 +121,32 @@ const labelled = (title, content) => content && h('div', { 'data-key': title }, 
 const evidence = ({ arguments: given, traceback }) => [labelled('Arguments', given && block(formatJson(given))),
   labelled('Traceback', traceback && block(traceback, traceback.startsWith('Traceback') && 'tail'))]
 
+// Render the details of an opened call. `place` identifies it on the timeline.
 function callDetails(view, each, place) {
   const { row, job, isOperator, reload } = view
   const question = view.story.questions?.find(one => one.entry.key === each.key)
-  const dropped = isStep(each) && view.succeeded && !row.canRetry ? 'The results of steps are dropped once an occurrence has succeeded.' : 'No result is stored.'
+  const canRetryFromHere = isStep(each) && each.hasResult && row.canRetry
+  const wasDropped = isStep(each) && view.succeeded && !row.canRetry
+  const whyNoResult = wasDropped ? 'The results of steps are dropped once an occurrence has succeeded.' : 'No result is stored.'
   return h('div', { class: 'evidence' }, h('p', null, callName(each), h('span', { class: 'soft' }, `, started ${elapsed(number(each.offsetMs))} into the attempt`)),
     each.error && h('p', { class: 'error' }, each.error), evidence(each),
-    isOperator && each.key && (each.hasResult ? labelled('Stored result', storedValue(view, place, each.key)) : h('p', { class: 'soft' }, dropped)),
-    isOperator && canAct() && h('div', { class: 'acts' }, question && answers(row, question, reload), isStep(each) && each.hasResult && row.canRetry && button('Retry from this step…', () => retry(job, row, reload, each), place)))
+    isOperator && each.key && (each.hasResult ? labelled('Stored result', storedValue(view, place, each.key)) : h('p', { class: 'soft' }, whyNoResult)),
+    isOperator && canAct() && h('div', { class: 'acts' }, question && answers(row, question, reload), canRetryFromHere && button('Retry from this step…', () => retry(job, row, reload, each), place)))
 }
 
 // Render a <details> element, whose content is built only while it is open.
 function disclose({ opened, values, redraw }, place, summary, content) {
   function ontoggle({ target }) {
     if (target.open === opened.has(place)) return
-    opened[target.open ? 'add' : 'delete'](place)
+    if (target.open) opened.add(place)
+    else opened.delete(place)
     values.delete(place)
     redraw()
   }
   return h('details', { open: opened.has(place), 'data-key': place, ontoggle }, summary, opened.has(place) && content())
 }
 
+// Render a stored result, or the payload if `key` is empty. The first call fetches it, and redraws when it arrives.
 function storedValue({ of, values, redraw }, place, key) {
   const note = (text, kind = 'soft') => () => h('p', { class: kind }, text)
   if (!values.has(place)) {
