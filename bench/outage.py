@@ -350,6 +350,7 @@ class Measurement:
 def summarize(fault: str, found: Mapping[str, Sequence[Round]], rates: Mapping[str, int]) -> list[Row]:
     """Return one row for each cluster that completed at least one round."""
     times_ms = {key: sorted(each.took_s * 1_000 for each in rounds) for key, rounds in found.items() if rounds}
+    etcd_p50_ms = percentile(times_ms[Etcd.key], 0.5) if Etcd.key in times_ms else None
     return [
         Row(
             fault=fault,
@@ -361,7 +362,7 @@ def summarize(fault: str, found: Mapping[str, Sequence[Round]], rates: Mapping[s
             p99_ms=percentile(times, 0.99),
             worst_ms=times[-1],
             failed=max(each.failed for each in found[key]),
-            ratio=percentile(times, 0.5) / percentile(times_ms[Etcd.key], 0.5) if Etcd.key in times_ms else None,
+            ratio=None if etcd_p50_ms is None else percentile(times, 0.5) / etcd_p50_ms,
         )
         for key, times in times_ms.items()
     ]

@@ -79,7 +79,10 @@ def related_events(history: History, finding: Finding, most: int) -> list[Event]
 def format_event(event: Event) -> str:
     """Format a cluster event as one line of text."""
     details = [f"{name} {value}" for name, value in (("token", event.token), ("attempt", event.attempt)) if value]
-    details += [f"session {event.session}"] * (event.session not in ("", event.subject)) + [event.why] * bool(event.why)
+    if event.session not in ("", event.subject):
+        details.append(f"session {event.session}")
+    if event.why:
+        details.append(event.why)
     if event.due_ms:
         details.insert(0, f"due {datetime.datetime.fromtimestamp(event.due_ms / 1_000, datetime.UTC):%H:%M:%S} UTC")
     return f"{event.kind}: {event.subject}" + (f" ({', '.join(details)})" if details else "")

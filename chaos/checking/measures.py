@@ -67,11 +67,8 @@ def _others_were_ready(fault: Fault, history: History) -> bool:
 
 def _overlaps_other_fault(fault: Fault, over_us: int, faults: Iterable[Fault]) -> bool:
     """Return whether another fault was active at any time between the start of this fault and ``over_us``."""
-    return any(
-        other.from_us <= over_us and (other.until_us is None or other.until_us > fault.from_us)
-        for other in faults
-        if other is not fault
-    )
+    started = (other for other in faults if other is not fault and other.from_us <= over_us)
+    return any(other.until_us is None or other.until_us > fault.from_us for other in started)
 
 
 def _hits_majority(fault: Fault, nodes: Sequence[str]) -> bool:

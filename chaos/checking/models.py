@@ -32,13 +32,14 @@ def answered_calls(operations: Iterable[Operation]) -> list[Call]:
     Rejected operations had no effect and are omitted. A "lease is held" rejection is kept, because it reveals the
     holder and so acts as a read.
     """
-    return [
-        Call(each.start_us, each.end_us, each)
-        for each in operations
-        if each.end_us is not None
-        and not each.stale_ms
-        and (each.outcome == "done" or (each.outcome == "refused" and each.state == "held" and each.token))
-    ]
+    calls = []
+    for each in operations:
+        if each.end_us is None or each.stale_ms:
+            continue
+        reveals_holder = each.outcome == "refused" and each.state == "held" and each.token
+        if each.outcome == "done" or reveals_holder:
+            calls.append(Call(each.start_us, each.end_us, each))
+    return calls
 
 
 def _unanswered_operations(operations: Iterable[Operation], action: str) -> list[Operation]:

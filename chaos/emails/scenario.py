@@ -52,10 +52,12 @@ async def run_scenario(
                 receipts = await Incidents(fleet, receipt_servers, shell, folder.root, batch_size).run()
     for name, entries in (("mail", servers.emails), ("model", servers.charges), ("receipts", receipt_servers.emails)):
         folder.log(name).write_text("".join(f"{json.dumps(entry._asdict())}\n" for entry in entries))
+    to_customers = [email for email in servers.emails if email.customer != EDITOR]
+    announcements = sum(email.customer == EDITOR for email in servers.emails)
     return Evidence(
         plan=plan,
-        emails=[email for email in servers.emails if email.customer != EDITOR],
-        announcements=sum(email.customer == EDITOR for email in servers.emails) if announces else None,
+        emails=to_customers,
+        announcements=announcements if announces else None,
         charges=servers.charges,
         returned_drafts=fleet.returned_drafts(),
         injected=[*servers.injected, *fleet.injected],

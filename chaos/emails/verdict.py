@@ -104,6 +104,8 @@ def summarize(evidence: Evidence) -> list[str]:
     repeated = find_repeated_charges(evidence)
     kinds = Counter(fault.kind for fault in evidence.injected)
     first, second = count_wordings(evidence)
+    fault_lines = [f"  {count:3} x {kind}" for kind, count in sorted(kinds.items())]
+    receipt_lines = [] if evidence.receipts is None else receipts.summarize(evidence.receipts)
     return [
         f"customers    {len(customers)}: {counts[1]} got one email, {counts[2]} more than one, {counts[0]} none",
         f"deploy       {first} emails in the old wording, {second} in the new, {len(evidence.changed_paths)} held",
@@ -111,6 +113,6 @@ def summarize(evidence: Evidence) -> list[str]:
         f"operator     {settled['completed']} unknown outcomes resolved as completed, {settled['retry']} as retry",
         f"             {evidence.restarts} manual retries after too many lost agents",
         f"faults       {len(evidence.injected)} of {len(evidence.plan.faults)} injected",
-        *(f"  {count:3} x {kind}" for kind, count in sorted(kinds.items())),
-        *([] if evidence.receipts is None else receipts.summarize(evidence.receipts)),
+        *fault_lines,
+        *receipt_lines,
     ]

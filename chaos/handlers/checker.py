@@ -176,10 +176,9 @@ class _Checker:
         # Tenure cannot know what else the function of an outer effect has done before it raised.
         unclear = ERRORS if settled.function == "outer_effect" else ("lose", "time_out")
         earlier = self._events[: self._events.index(settled)]
-        return any(
-            each.kind == "killed" or (each.call[:2] == settled.call[:2] and each.answer.startswith(unclear))
-            for each in earlier
-        )
+        if any(each.kind == "killed" for each in earlier):
+            return True
+        return any(each.call[:2] == settled.call[:2] and each.answer.startswith(unclear) for each in earlier)
 
     # ---- agent loops -----------------------------------------------------------------------------------------------
 

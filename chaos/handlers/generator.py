@@ -71,11 +71,19 @@ class _Generator:
     def draw_case(self) -> Case:
         random = self._random
         body = self._draw_block(_Position())
+        if self._chance(50):
+            body = (*body, *self._draw_effects(_Position()))
+        ending_count = random.choice((0, 0, 1, 1, 1, 2))
+        endings = tuple(random.choice(get_args(Ending)) for _ in range(ending_count))
+        kill_count = random.choice((0, 0, 1, 2))
+        kills = tuple(random.randint(1, 40) for _ in range(kill_count))
+        loss_count = random.choice((0, 0, 0, 0, 1, 2))
+        losses = tuple(random.choice((0, 0, 1, 2, 3)) for _ in range(loss_count))
         return Case(
-            body=(*body, *self._draw_effects(_Position())) if self._chance(50) else body,
-            endings=tuple(random.choice(get_args(Ending)) for _ in range(random.choice((0, 0, 1, 1, 1, 2)))),
-            kills=tuple(random.randint(1, 40) for _ in range(random.choice((0, 0, 1, 2)))),
-            losses=tuple(random.choice((0, 0, 1, 2, 3)) for _ in range(random.choice((0, 0, 0, 0, 1, 2)))),
+            body=body,
+            endings=endings,
+            kills=kills,
+            losses=losses,
             retries_success=self._chance(15),
             timing=random.randrange(100),
         )
@@ -260,11 +268,12 @@ def _correct(node: Node, around: tuple[Node, ...]) -> Node:
             ends_with_effect = bool(node.body) and isinstance(node.body[-1], Effect)
             # Tasks must not outlive the call or the try that has started them.
             must_wait = is_repeated or needs_key or any(isinstance(each, Nested) for each in around)
+            may_shrink = ends_with_effect and not (is_ranked or is_repeated)
             node = replace(
                 node,
                 # Only chance decides the rank of a task that makes no call.
                 other=node.other if is_ranked and _always_calls(node.body) else (),
-                shrinks=node.shrinks and ends_with_effect and not (is_ranked or is_repeated),
+                shrinks=node.shrinks and may_shrink,
                 raises_early=node.raises_early and not must_wait,
             )
     blocks = {name: getattr(node, name) for name in ("body", "other") if hasattr(node, name)}

@@ -131,15 +131,19 @@ class _Occurrence:
             self._store.lose_owner(record)
         last = self._history.end_attempt(report)
         outcome = self._history.outcome
+        has_failed = outcome.state == FAILED
+        in_doubt = self._store.effects_in_doubt(self._key) if outcome.held else ()
+        awaited = last.failure.actions if last.waits else ()
+        loop_notices = [name for notice, name in LOOP_NOTICES.items() if notice in self._notices]
         return Status(
-            state="succeeded" if outcome.state == SUCCEEDED else "failed" if outcome.state == FAILED else "continues",
+            state="succeeded" if outcome.state == SUCCEEDED else "failed" if has_failed else "continues",
             attempt=self._services.attempts,
-            doubts=[describe_doubt(each) for each in self._store.effects_in_doubt(self._key) if outcome.held],
-            requests=[Question(each.key, each.function, each.arguments) for each in last.failure.actions if last.waits],
+            doubts=[describe_doubt(each) for each in in_doubt],
+            requests=[Question(each.key, each.function, each.arguments) for each in awaited],
             has_effects_not_done=last.not_done > 0,
             has_notice=not self._notices.isdisjoint(PATH_NOTICES),
-            loop_notices=[name for notice, name in LOOP_NOTICES.items() if notice in self._notices],
-            is_withheld=outcome.state == FAILED and WITHHELD in last.failure.error,
+            loop_notices=loop_notices,
+            is_withheld=has_failed and WITHHELD in last.failure.error,
         )
 
     def settle(self, key: str, receipt: str | None) -> None:

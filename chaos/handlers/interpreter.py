@@ -94,11 +94,15 @@ def _decorate(name: str, is_sync: bool) -> Callable[..., Any]:
     def is_high(*arguments: Any) -> bool:
         return bool((arguments[0].amount if "method" in name else arguments[2]) > APPROVAL_ABOVE)
 
+    def look_up(*_: Any) -> Any:
+        return _lookup.get()()
+
+    # The words in an effect's name select its options.
     return tenure.effect(
         method if "method" in name else plain,
         name=name,
         key="site" if "keyed" in name else None,
-        in_doubt=adapt(lambda *_: _lookup.get()()) if "lookup" in name else "raise",
+        in_doubt=adapt(look_up) if "lookup" in name else "raise",
         approval=adapt(is_high) if "asks" in name else False,
     )
 

@@ -76,7 +76,10 @@ def _catches(node: Fallback | Retry | Each, state: _State) -> bool:
 
 
 def _starts_with_unread_step(block: Block) -> bool:
-    return len(block) > 1 and isinstance(block[0], Step) and isinstance(block[1], Step) and not block[1].takes_value
+    if len(block) < 2:
+        return False
+    first, second = block[:2]
+    return isinstance(first, Step) and isinstance(second, Step) and not second.takes_value
 
 
 class _Search:
@@ -206,7 +209,9 @@ class _Search:
         self, node: Each, items: str, state: _State, may_repeat: bool, ends: dict[str, _State]
     ) -> Iterator[_State]:
         """Run the items that have no end yet, and then collect their results."""
-        raised = [end for end in ends.values() if end.error and not (node.collects and _catches(node, end))]
+        raised = [end for end in ends.values() if end.error]
+        if node.collects:
+            raised = [end for end in raised if not _catches(node, end)]
         has_no_worker = len(raised) >= {"loop": 1, "workers": POOL_SIZE}.get(node.mode, node.count)
         if has_no_worker or len(ends) == node.count:
             for order in itertools.permutations(ends) if node.other or raised else [tuple(ends)]:

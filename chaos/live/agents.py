@@ -384,14 +384,16 @@ class Agents:
             return file.read_text() if (file := self._folder.with_name(subject)).exists() else ""
         if self._replicas and not subject:
             return self._replicas.store.leader
-        found = [
-            (belief.subject.startswith(STANDBY_SUBJECTS), belief.until_us, name)
-            for name in self.names()
-            for belief in self._current_beliefs(name)
-            if subject == belief.subject
-            or (not subject and (name in self._user_agent_names or not self._user_agent_names))
-        ]
-        return max(found, default=(False, 0, ""))[-1]
+        found = []
+        for name in self.names():
+            is_eligible = name in self._user_agent_names or not self._user_agent_names
+            takes_any_subject = not subject and is_eligible
+            for belief in self._current_beliefs(name):
+                if takes_any_subject or belief.subject == subject:
+                    has_standby = belief.subject.startswith(STANDBY_SUBJECTS)
+                    found.append((has_standby, belief.until_us, name))
+        _, _, chosen = max(found, default=(False, 0, ""))
+        return chosen
 
     def holds(self, name: str) -> str:
         """Return a lease or job that the agent holds and that another agent is waiting to take over, or "" if none.

@@ -174,11 +174,9 @@ async def _run_until_signal(options: argparse.Namespace) -> int:
 async def _campaign(options: argparse.Namespace) -> int:
     """Run the selected scenarios, write the report, and return the worst exit status of all runs."""
     default_group = "against" if options.against else "single" if options.mistakes else "regression"
-    found = [
-        each
-        for each in _load_scenarios(options.scenarios or [default_group])
-        if each[1].mistake or not options.mistakes
-    ]
+    found = _load_scenarios(options.scenarios or [default_group])
+    if options.mistakes:
+        found = [(word, chosen) for word, chosen in found if chosen.mistake]
     external_cluster = await _discover_cluster(options) if options.against else None
     histories = options.report / "histories"
     histories.mkdir(parents=True, exist_ok=True)  # fail before the runs if the directory cannot be created

@@ -149,7 +149,12 @@ async def run_in_background(work: Coroutine[None, None, None]) -> AsyncIterator[
 
 def between(some: Iterable[str], others: Collection[str]) -> list[Direction]:
     """Return both directions of every link between a node in ``some`` and a node in ``others``."""
-    return [pair for one in some for other in others if one != other for pair in ((one, other), (other, one))]
+    directions: list[Direction] = []
+    for one in some:
+        for other in others:
+            if one != other:
+                directions += [(one, other), (other, one)]
+    return directions
 
 
 @fault("isolate", "{targets} partitioned from all other nodes in both directions", "leader")

@@ -186,14 +186,16 @@ def infer_faults(samples: Sequence[Sample]) -> Iterator[Fault]:
             if period[0].ready or not (down or period[-1].at_us - began_us > ELECTION_US):
                 continue
             number += 1
+            recovered_us = after[0][0].at_us if after else None
+            was_leader = index > 0 and periods[index - 1][-1].role == "leader"
             yield Fault(
                 number=number,
                 kind=DOWN if down else CUT_OFF,
                 target=node,
                 from_us=began_us,
-                until_us=after[0][0].at_us if after else None,
+                until_us=recovered_us,
                 about=f"{node} did not respond" if down else f"{node} responded, but had no majority",
-                hit_leader=index > 0 and periods[index - 1][-1].role == "leader",
+                hit_leader=was_leader,
             )
 
 

@@ -183,23 +183,24 @@ class Schedule:
         ``wall_ms_at_zero`` is the wall time at which the history starts. A line has no outcomes if the cluster reported
         none or was unreachable.
         """
-        return [
-            DueTime(
+        lines = []
+        for job, due_ms in self._due():
+            occurrences = self._occurrences.get((job, due_ms), ())
+            if due_ms >= self._certain_until_ms and not occurrences:
+                continue
+            line = DueTime(
                 job=job,
                 due_ms=due_ms,
-                outcomes=tuple(map(outcome_of, self._occurrences.get((job, due_ms), ()))),
-                attempts=max((each.attempt for each in self._occurrences.get((job, due_ms), ())), default=0),
+                outcomes=tuple(map(outcome_of, occurrences)),
+                attempts=max((each.attempt for each in occurrences), default=0),
                 expected_us=int((due_ms - wall_ms_at_zero) * 1_000),
-                result="".join(
-                    each.result.decode(errors="replace") for each in self._occurrences.get((job, due_ms), ())
-                ),
+                result="".join(each.result.decode(errors="replace") for each in occurrences),
                 complete=job not in self._user_jobs or _never_skips(self._user_jobs[job].spec),
                 noted=True,
                 unread=(job, due_ms) not in self._final,
             )
-            for job, due_ms in self._due()
-            if due_ms < self._certain_until_ms or self._occurrences.get((job, due_ms))
-        ]
+            lines.append(line)
+        return lines
 
     # ---- helpers -----------------------------------------------------------------------------------------------
 

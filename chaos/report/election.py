@@ -45,8 +45,9 @@ def election_tables(verdicts: Iterable[Verdict]) -> Iterator[Table]:
 
 def _row(kind: str, failovers: Sequence[Failover]) -> list[str]:
     seconds = [each.leaderless_us / 1_000_000 for each in failovers]
+    label = f"{kind}: {LABELS[kind]}" if kind in LABELS else kind
     return [
-        f"{kind}: {LABELS[kind]}" if kind in LABELS else kind,
+        label,
         str(len(failovers)),
         str(sum(each.overlaps for each in failovers)),
         f"{median(seconds):.2f} s",

@@ -269,12 +269,15 @@ def section(place: int, summary: Summary, history: History) -> Element:
     """Build the detailed section for one run."""
     verdict = summary.verdict
     anchor = f"run{place}"
+    intro = tag("p", summary.about, class_="intro") if summary.about else None
+    no_fault_note = None if summary.faults else tag("p", tag("strong", "No fault was injected in this run."))
+    chart = overview(history, verdict, anchor) if history.operations or history.samples else None
     return tag(
         "section",
         tag("h2", summary.scenario),
-        tag("p", summary.about, class_="intro") if summary.about else None,
-        None if summary.faults else tag("p", tag("strong", "No fault was injected in this run.")),
-        overview(history, verdict, anchor) if history.operations or history.samples else None,
+        intro,
+        no_fault_note,
+        chart,
         tag("div", _outages(verdict.outages), _latencies(verdict.latencies), class_="beside"),
         *_findings(history, verdict, anchor),
         *_facts(summary, history),
@@ -289,15 +292,11 @@ def _outages(outages: Sequence[Outage]) -> Element | None:
     for outage in outages:
         kinds.setdefault(outage.kind if outage.alone else SEVERAL, []).append(outage)
     often = any(len(mine) > 1 for mine in kinds.values())
-    rows = [
-        [
-            kind,
-            format_number(len(mine)),
-            *_percentile_cells([each.leaderless_us for each in mine], often),
-            *_percentile_cells([each.holderless_us for each in mine], often),
-        ]
-        for kind, mine in sorted(kinds.items(), key=lambda item: (item[0] == SEVERAL, item[0]))
-    ]
+    rows = []
+    for kind in sorted(kinds, key=lambda name: (name == SEVERAL, name)):
+        leaderless = _percentile_cells([each.leaderless_us for each in kinds[kind]], often)
+        holderless = _percentile_cells([each.holderless_us for each in kinds[kind]], often)
+        rows.append([kind, format_number(len(kinds[kind])), *leaderless, *holderless])
     heads = ["fault", "times", "no Raft leader", "no holder"]
     if often:
         heads = ["fault", "times", "no Raft leader: median", "99 %", "worst", "no holder: median", "99 %", "worst"]
@@ -371,13 +370,16 @@ def _finding(history: History, finding: Finding, anchor: str, place: int) -> Ele
     marked += [each.due_ms == due_ms for each in effects]
     rows = [_operation_row(each) for each in operations] + [_effect_row(each) for each in effects]
     events = [[format_time(each.at_us, 3), format_event(each)] for each in related_events(history, finding, AROUND_MAX)]
+    chart = closeup(history, finding, operations, effects) if rows else None
+    request_table = table(["at", "client", "request", "node", "response"], rows, 5, marked) if rows else None
+    event_table = table(["at", "cluster event"], events, 2) if events else None
     return tag(
         "article",
         tag("h4", tag("span", str(place), class_="place"), finding.text),
         tag("p", _finding_location(finding), class_="about"),
-        closeup(history, finding, operations, effects) if rows else None,
-        table(["at", "client", "request", "node", "response"], rows, 5, marked) if rows else None,
-        table(["at", "cluster event"], events, 2) if events else None,
+        chart,
+        request_table,
+        event_table,
         class_="finding",
         id=f"{anchor}-{place}",
     )
@@ -425,13 +427,15 @@ def _facts(summary: Summary, history: History) -> list[Element]:
     header = history.header
     looked_at = summary.verdict.looked_at
     unsent = sum(each.dropped + each.missed for each in history.processes)
+    checked = ", ".join(f"{format_number(count)} {what}" for what, count in looked_at.items())
+    versions = ", ".join(f"{what} {version}" for what, version in header.versions.items())
     facts: dict[str, Content] = {
-        "checked": ", ".join(f"{format_number(count)} {what}" for what, count in looked_at.items()) or "nothing",
+        "checked": checked or "nothing",
         "not sent": f"{pluralize(unsent, 'request')}, because no client was free in time" if unsent else "",
         "cluster": header.cluster,
         "machine": f"CPU load {header.cpu_load:.1f} for a capacity of {header.cpus}" if header.cpus else "",
         "nodes": ", ".join(header.nodes),
-        "versions": ", ".join(f"{what} {version}" for what, version in header.versions.items()),
+        "versions": versions,
         "settings": _settings(header.settings) if header.settings else None,
         "seed": str(header.seed),
         "command": tag("code", header.command) if header.command else None,

@@ -73,10 +73,11 @@ def _faults(frame: Frame, faults: Sequence[Fault]) -> list[Row]:
     if len(faults) > FAULTS_NAMED_MAX:
         kinds = sorted({fault.kind for fault in faults})
         return [strip(frame, kind, [_fault(each, frame) for each in faults if each.kind == kind]) for kind in kinds]
-    return [
-        strip(frame, "" if place else "faults", [_fault(each, frame, each.kind) for each in lane], thin=True)
-        for place, lane in enumerate(_lanes(frame, faults))
-    ]
+    rows = []
+    for place, lane in enumerate(_lanes(frame, faults)):
+        label = "faults" if place == 0 else ""
+        rows.append(strip(frame, label, [_fault(each, frame, each.kind) for each in lane], thin=True))
+    return rows
 
 
 def _lanes(frame: Frame, faults: Sequence[Fault]) -> list[list[Fault]]:

@@ -110,7 +110,9 @@ def judge(tree: Path, tests: list[Measured]) -> tuple[Outcome, Measured | None]:
 
     def work(report: Path) -> int:
         # Most mutants fail in the first file, so the other files are imported only afterwards.
-        for batch in ([t for t in tests if t.file == tests[0].file], [t for t in tests if t.file != tests[0].file]):
+        in_first_file = [t for t in tests if t.file == tests[0].file]
+        others = [t for t in tests if t.file != tests[0].file]
+        for batch in (in_first_file, others):
             if batch:
                 plugin = _Judging(batch, report)
                 plugin.start(batch[0], IMPORT_S)

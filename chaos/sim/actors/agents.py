@@ -73,7 +73,9 @@ SidecarCall = Callable[
 
 def _is_definite(outcome: object) -> bool:
     """Return True if the request definitely was not applied and never will be."""
-    return (isinstance(outcome, Failed) and outcome.definite) or (isinstance(outcome, Rejected) and is_expired(outcome))
+    if isinstance(outcome, Failed):
+        return outcome.definite
+    return isinstance(outcome, Rejected) and is_expired(outcome)
 
 
 class SessionOver(Exception):

@@ -95,7 +95,9 @@ class Client:
                 slots = world.between(1, 3)
                 actions_left = world.between(3, 30)
                 working = asyncio.ensure_future(client.work(slots=slots, stop=stop, finish_timeout=3.0))
-                while not (working.done() or self.leaving) and (actions_left or world.calm):
+                while not (working.done() or self.leaving):
+                    if not actions_left and not world.calm:
+                        break
                     await self._sleep(10 * MILLISECOND, 500 * MILLISECOND)
                     if not world.calm:
                         actions_left -= 1

@@ -121,6 +121,7 @@ class SpecMaker:
         misfire = self._one_of(Misfire)
         starting_deadline_ms = self._one_of((2_000, 10_000, 60_000, 4 * 3_600_000))
         losses = (HolderLoss.SKIP, HolderLoss.HOLD_FOR_PERSON) if once else tuple(HolderLoss)
+        timeout_range_ms = (3_000, 8_000) if name.startswith("long") else (1_000, 2_500)
         spec = JobSpec(
             owner="sim",
             runbook_url="https://runbooks.example/sim",
@@ -133,7 +134,7 @@ class SpecMaker:
             overlap=overlap,
             buffer_max=world.between(1, 4),
             concurrent_max=world.between(2, 4) if overlap is Overlap.ALLOW else 1,
-            timeout_ms=world.between(3_000, 8_000) if name.startswith("long") else world.between(1_000, 2_500),
+            timeout_ms=world.between(*timeout_range_ms),
             interrupt_grace_ms=world.between(100, 1_500),
             delivery=Delivery.AT_MOST_ONCE if once else Delivery.AT_LEAST_ONCE,
             on_holder_loss=self._one_of(losses),
@@ -435,7 +436,8 @@ class Operator(Agent):
         world = self._world
         tenant, name = key
         at = BUDGETS.index(key)
-        caps = [Cap(unit, window, amount if tenant else 2 * amount) for unit in Unit for window in Window]
+        cap_amount = amount if tenant else 2 * amount
+        caps = [Cap(unit, window, cap_amount) for unit in Unit for window in Window]
         spec = BudgetSpec(
             caps=tuple(world.rng.sample(caps, world.between(1, 3))),
             parent=world.rng.choice(["", *(parent for owner, parent in BUDGETS[:at] if not owner)]),
@@ -556,7 +558,8 @@ class JobPopulation:
     def __init__(self, world: World, checker: HistoryChecker) -> None:
         shape = world.shape
         names = [f"{_KINDS[number % len(_KINDS)]}{number}" for number in range(shape.job_count)]
-        jobs = [(TENANTS[number % 3 == 2], name) for number, name in enumerate(names)]
+        # Every third job belongs to the second tenant.
+        jobs = [(TENANTS[1 if number % 3 == 2 else 0], name) for number, name in enumerate(names)]
         if len(jobs) > 3:
             # Reuse a job name in the second tenant, to test that tenants' jobs with the same name stay separate.
             jobs.append((TENANTS[1], names[0]))

@@ -176,8 +176,9 @@ class Repairer:
         for row in rows:
             work = Work.of(row.job, row.due_wall_ms, row.sequence)
             which = {"tenant": TENANT, "job": row.job, "due_wall_ms": row.due_wall_ms, "sequence": row.sequence} | _BY
+            retry_per_thousand = 700 if row.held else 300
             with suppress(grpc.aio.AioRpcError):
-                if row.can_retry and (retries_all or world.chance(700 if row.held else 300)):
+                if row.can_retry and (retries_all or world.chance(retry_per_thousand)):
                     vouches = row.restored and self._effects.did_nothing_since_backup(work) and world.chance(700)
                     step = await self._choose_step(row) if not world.calm and world.chance(300) else ""
                     await self._call(

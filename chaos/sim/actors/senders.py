@@ -51,7 +51,10 @@ class Sender(Client):
                 client.job("*")(partial(self._handle, world.now_us // _RELEASE_US))
                 stop = asyncio.Event()
                 working = asyncio.ensure_future(client.work(slots=2, stop=stop, finish_timeout=0.1))
-                while not (working.done() or self.leaving) and (world.calm or world.chance(920)):
+                while not (working.done() or self.leaving):
+                    stays = world.calm or world.chance(920)
+                    if not stays:
+                        break
                     await asyncio.wait([working], timeout=0.5)
                 stop.set()
                 await working

@@ -743,11 +743,14 @@ class Worker(Agent):
             )
             yield from self._report_result(work, acknowledge)
             return
+        retryable = work.stopped or world.chance(850)
+        retry_after_ms = 500 if world.chance(100) else 0
+        may_hand_over = work.stopped and not work.needed and run.feature_level >= 5
         fail = FailRun(
             tenant=run.tenant, session=self._session, run=run.run_id, token=run.token, error="sim",
-            retryable=work.stopped or world.chance(850), retry_after_ms=500 if world.chance(100) else 0,
+            retryable=retryable, retry_after_ms=retry_after_ms,
             worker_stopped=work.stopped and self._level() >= 2,
-            handed_over=work.stopped and not work.needed and run.feature_level >= 5 and run.token % 4 != 0,
+            handed_over=may_hand_over and run.token % 4 != 0,
             spent=work.spent, needed=work.needed, not_now=bool(work.needed),
         )  # fmt: skip
         yield from self._report_result(work, fail)

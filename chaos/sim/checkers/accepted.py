@@ -109,7 +109,9 @@ class AcceptedWorkChecker:
         decision = self._seen.get((Kind.APPROVAL_DECIDED, key))
         if key[:2] not in jobs.jobs:
             return "delete"
-        if jobs.effective(key[:2]) is SwitchMode.KILL or (is_new and not key[3] and self._was_due_under_kill(key)):
+        sequence = key[3]
+        is_newly_due = is_new and not sequence
+        if jobs.effective(key[:2]) is SwitchMode.KILL or (is_newly_due and self._was_due_under_kill(key)):
             return "kill"
         # A rejected approval is a valid reason, with one exception: a request to exceed a budget that no person
         # answered. That work must be held for review, because no job policy allows it to be dropped.

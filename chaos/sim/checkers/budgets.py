@@ -306,7 +306,8 @@ class BudgetChecker:
             new_units[run] = {unit for key in held.budgets for unit, _ in self._caps[key]} - capped
             if new_units[run] and (held.start.tenant, held.start.subject) not in self._deleted:
                 least = held.reported + self._estimate_cost(held.start)
-                held.granted = held.granted.at_least(Cost(*(least.of(u) * (u in new_units[run]) for u in Unit)))
+                amounts = (least.of(unit) if unit in new_units[run] else 0 for unit in Unit)
+                held.granted = held.granted.at_least(Cost(*amounts))
         for run, held in self._held.items():
             budgets, allowed = before[run]
             units = set(new_units[run])
@@ -399,7 +400,8 @@ class BudgetChecker:
         payload = self._payloads.get((event.tenant, event.subject, event.due_ms, event.sequence), job.spec.payload)
         after_change = job.spec.approval is not None and job.spec.approval.required is ApprovalCondition.AFTER_CHANGE
         own_payload = self._level >= 3 and after_change and payload != job.spec.payload
-        if job.unapproved or ((always or own_payload) and not due.approved):
+        needs_approval = always or own_payload
+        if job.unapproved or (needs_approval and not due.approved):
             self._violation("unapproved", host, f"{event.run} of {event.subject} starts without an approval")
         budgets = self._covering(event.tenant, job.spec.budget)
         need = due.asked_for if due.may_exceed else self._estimate_cost(event)
@@ -455,7 +457,8 @@ class BudgetChecker:
         occurrence = (event.tenant, event.subject, event.due_ms, event.sequence)
         if isinstance(command, c.CompleteRun | c.FailRun | c.AcknowledgeInterrupt) and command.run == event.run:
             is_free = occurrence in self._reporting and (event.cause == "succeeded" or self._level >= 5)
-            reused = (is_free or (event.cause == "approval" and self._level >= 5)) and not held.reported
+            awaits_approval = event.cause == "approval" and self._level >= 5
+            reused = (is_free or awaits_approval) and not held.reported
             default_cost = NOTHING if event.cause in ("not_now", "handed_over") or reused else held.granted
             if command.spent is None and default_cost and self._level >= 3:
                 self._charge_in_doubt(event.run, held)

@@ -661,7 +661,8 @@ class JobChecker:
         no_failure = event.cause in ("failed", "not_now") and self._no_failure
         doubted = not run.unacknowledged and self.progress.in_doubt(key)
         is_planned = event.cause in ("approval", "handed_over")
-        if (event.cause == "lost" and self._level >= 2) or no_failure or doubted or is_planned:
+        is_uncounted_loss = event.cause == "lost" and self._level >= 2
+        if is_uncounted_loss or no_failure or doubted or is_planned:
             row.uncounted += 1
         self._check_hand_over(host, event, run)
         if no_failure and self._nothing_done:
@@ -729,11 +730,12 @@ class JobChecker:
             mode = self.effective(key[:2])
             if row.despite_pause and mode is SwitchMode.PAUSE:
                 mode = None
+            retries_under_kill = row.state == "retrying" and mode is SwitchMode.KILL
             if mode not in (None, SwitchMode.KILL) and row.state == "pending" and self.is_accepted(row):
                 self.reach(f"accepted work waits: {mode.name.lower()}")
                 # The starting deadline restarts when the switch ends, so do not report this occurrence's start as late.
                 row.gated = True
-            elif mode is not None and (row.state == "pending" or (row.state == "retrying" and mode is SwitchMode.KILL)):
+            elif mode is not None and (row.state == "pending" or retries_under_kill):
                 self.violation("pending-while-off", host, f"{key} is {row.state}, and its job is {mode.name}")
             if mode is SwitchMode.KILL and row.state == "running" and not self.runs[row.run].cause:
                 self.violation("not-interrupted", host, f"{row.run} of {key}, which is killed")
@@ -797,20 +799,21 @@ class JobChecker:
 
     def list_unsettled(self, wall_ms: int) -> list[str]:
         """Describe each job that has due times up to ``wall_ms`` that the cluster has not processed yet."""
-        return [
-            f"{key[1]}: {_format_due_times(left)}"
-            for key, model in self.jobs.items()
-            if (left := due_times(model.spec.schedule, model.settled_ms, wall_ms))
-        ]
+        lines = []
+        for (_, name), model in self.jobs.items():
+            if left := due_times(model.spec.schedule, model.settled_ms, wall_ms):
+                lines.append(f"{name}: {_format_due_times(left)}")
+        return lines
 
     def list_unfinished(self) -> list[str]:
         """Describe each occurrence that is still open, except those that wait for the end of a switch or a day."""
-        return [
-            f"{key} is {self.occurrences[key].state}"
-            for key in self._open
-            if self.occurrences[key].state == "running"
-            or (self.effective(key[:2]) is None and not self.occurrences[key].waits_a_day)
-        ]
+        lines = []
+        for key in self._open:
+            row = self.occurrences[key]
+            may_wait = self.effective(key[:2]) is not None or row.waits_a_day
+            if row.state == "running" or not may_wait:
+                lines.append(f"{key} is {row.state}")
+        return lines
 
     def compare(self, host: str, machine: Machine) -> None:
         """Check that the state machine's tables match the checker's model."""
@@ -845,7 +848,11 @@ class JobChecker:
             self.violation("history", host, f"job {key[1]} counts {counts}, the history {expected}")
         rows = machine.occurrences(*key, None, 100_000)
         # The limit does not apply to held rows, nor to rows that keep their own payload for a retry.
-        limited = [row for row in rows if not (row.held or ((row.resumable or row.spared) and row.payload is not None))]
+        limited = []
+        for row in rows:
+            keeps_payload = (row.resumable or row.spared) and row.payload is not None
+            if not (row.held or keeps_payload):
+                limited.append(row)
         ended = Counter(row.state.name.lower() for row in limited)
         kept = [count for state, count in ended.items() if state not in OPEN]
         most = max(kept, default=0) if machine.level > 1 else sum(kept)
@@ -926,7 +933,7 @@ class Effects:
 
 
 def serves(patterns: Sequence[str], name: str) -> bool:
-    return any(name == each or (each.endswith("*") and name.startswith(each[:-1])) for each in patterns)
+    return any(name.startswith(each[:-1]) if each.endswith("*") else name == each for each in patterns)
 
 
 def _shortest_delay_ms(command: FailRun) -> int:

@@ -109,12 +109,12 @@ class NodeRunner:
         keeps_bootstrap = shape.recovery == "bootstrap"
         unchanged = all(roster.voters == roster.founders for roster in world.checkers.rosters)
         listening = {"listen_ms": _LISTEN_MS} if keeps_bootstrap else {}
+        other_bootstrap_nodes = tuple(name for name in bootstrap_nodes if name != host.name)
+        peers = other_bootstrap_nodes if is_bootstrap_node else (bootstrap_nodes[0],)
         settings = version.NodeSettings(
             cluster_id="sim",
             node_id=host.name,
-            peers=tuple(name for name in bootstrap_nodes if name != host.name)
-            if is_bootstrap_node
-            else (bootstrap_nodes[0],),
+            peers=peers,
             bootstrap=is_bootstrap_node and (unchanged or keeps_bootstrap),
             heartbeat_ms=shape.heartbeat_ms,
             election_min_ms=shape.election_ms[0],

@@ -233,13 +233,12 @@ class CoreProcess(NodeProcess):
 
     def _count_paused_work(self) -> int:
         machine = self.machine
-        return sum(
-            row.parked
-            for tenant in TENANTS
-            for job in machine.jobs_with_history(tenant, "", "")
-            if machine.effective_switch(tenant, job) is not None
-            for row in machine.occurrences(tenant, job, None, 100_000)
-        )
+        parked = 0
+        for tenant in TENANTS:
+            for job in machine.jobs_with_history(tenant, "", ""):
+                if machine.effective_switch(tenant, job) is not None:
+                    parked += sum(row.parked for row in machine.occurrences(tenant, job, None, 100_000))
+        return parked
 
 
 def limits_of(shape: Shape) -> Limits:

@@ -123,7 +123,9 @@ class MemberUpgrades:
 
     def _upgrade_one(self) -> None:
         world = self._world
-        behind = [name for name, old in self._old.items() if old and (world.calm or name != self._last)]
+        behind = [name for name, old in self._old.items() if old]
+        if not world.calm:
+            behind = [name for name in behind if name != self._last]
         if behind:
             world.hosts[world.rng.choice(behind)].crash("stopped to be upgraded")
         if behind or not world.calm:

@@ -119,9 +119,12 @@ class Checkers:
         checksum = zlib.crc32(command)
         if known is None:
             self._entries[index, term] = (checksum, before)
-        elif known[0] != checksum or (before is not None and known[1] is not None and known[1] != before):
+            return
+        known_checksum, known_before = known
+        knows_both_predecessors = before is not None and known_before is not None
+        if known_checksum != checksum or (knows_both_predecessors and known_before != before):
             self.violation("log-matching", host, f"two different entries at index {index}, term {term}")
-        elif known[1] is None:
+        elif known_before is None:
             self._entries[index, term] = (checksum, before)
 
     def on_truncate(self, host: str, image: LogImage, position: int) -> None:

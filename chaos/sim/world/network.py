@@ -190,8 +190,9 @@ class Network:
         hosts = self.world.hosts
         if hosts[one].state is HostState.DOWN or hosts[two].state is HostState.DOWN:
             return  # the host that is down will dial when it boots
-        links = self.current.get((one, two)), self.current.get((two, one))
-        if links[0] is not None and links[0] is links[1] and links[0].open[one] and links[0].open[two]:
+        forward = self.current.get((one, two))
+        backward = self.current.get((two, one))
+        if forward is not None and forward is backward and forward.open[one] and forward.open[two]:
             return
         if (one, two) in self._blocked or (two, one) in self._blocked:
             self._dial_later(one, two)
@@ -204,7 +205,7 @@ class Network:
             # when the membership changes.
             return
         link = Link(self._links, pair, self.world.now_us, about)
-        for old in links:
+        for old in (forward, backward):
             if old is not None and not old.severed:
                 old.severed = True
         for end in pair:
