@@ -50,6 +50,7 @@ def entry() -> None:
     except SystemExit as end:
         if long_running or not isinstance(end.code, int):
             raise
+        # os._exit does not flush.
         print(end="", file=sys.stderr, flush=True)
         os._exit(end.code)
 

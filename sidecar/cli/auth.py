@@ -96,6 +96,7 @@ async def create(
 async def make_token(
     target: Target, name: str, role: Role, reason: str, actor: str, lasts: float, *, everywhere: bool
 ) -> tuple[str, access_pb2.Token]:
+    """Generate an access token and store its hash. Return the secret, and the cluster's record of the token."""
     token = f"tenure_{secrets.token_urlsafe(TOKEN_BYTES)}"
     request = access_pb2.CreateTokenRequest(
         name=name,
@@ -159,6 +160,7 @@ async def revoke(
     gone = {(request.tenant, name), *((each.tenant, each.name) for each in response.revoked)}
     creators = {(tenant, f"token {each}") for tenant, each in gone}
     remaining = [each for each in tokens if (each.tenant, each.name) not in gone]
+    # A token's creator is a token of the same tenant, or one for all tenants ("").
     created = [each for each in remaining if creators & {(each.tenant, each.made_by), ("", each.made_by)}]
     untracked = [each for each in created if not each.creator_id]
     if target.json:
@@ -189,6 +191,7 @@ def _format_names(tokens: Sequence[access_pb2.Token]) -> str:
 async def _send_revocation(
     target: Target, request: access_pb2.RevokeTokenRequest, tokens: Sequence[access_pb2.Token]
 ) -> access_pb2.RevokeTokenResponse:
+    """Send the request. If the tenant has no such token, look for it among the ``tokens`` of other tenants."""
     name = request.name
     try:
         response: access_pb2.RevokeTokenResponse = await calls.send(target, request)
@@ -228,6 +231,7 @@ def _parse_role(role: str) -> access_pb2.AccessRole.ValueType:
 
 
 def _format_role(number: int) -> str:
+    """Return the name of an AccessRole. Their numbers start at 1, in the order of ``Role``."""
     return [*Role][number - 1] if number else "nobody"
 
 

@@ -70,6 +70,7 @@ def print_budgets(target: Target, budgets: Sequence[budget_pb2.Budget]) -> None:
     target.table(headings, ("when spent", "reserved", "scope", "new window (UTC)")).print(rows)
     output.lines(_describe_overrun(budget, use) for budget, use in uses if use.overrun)
     for budget in budgets:
+        # One line for each budget, about the cap with the largest fraction of unconfirmed cost.
         if use := max(budget.uses, key=lambda each: each.in_doubt / max(1, each.cap.amount), default=None):
             output.lines(_describe_unconfirmed(budget, use))
     _print_settle_advice(target, budgets)
@@ -90,6 +91,7 @@ def _budget_row(budget: budget_pb2.Budget, use: budget_pb2.BudgetUse) -> tuple[o
 
 
 def _print_settle_advice(target: Target, budgets: Sequence[budget_pb2.Budget]) -> None:
+    """If any budget has unconfirmed costs, print one command that settles those of all budgets."""
     affected = [budget for budget in budgets if any(use.in_doubt for use in budget.uses)]
     if not affected:
         return
@@ -140,6 +142,7 @@ async def show(target: Target, name: Name, fleet: Fleet = False) -> None:
 
 
 def _list_details(budget: budget_pb2.Budget, flags: str) -> Iterator[tuple[str, str]]:
+    """Yield the (label, text) lines of 'budget show'. Lines with an empty text are not printed."""
     spec = budget.spec
     yield "covers", "all jobs" if spec.all_jobs else "the jobs that name it, or a budget whose parent it is"
     yield from (("parent", spec.parent), ("zone", spec.zone), ("owner", spec.owner), ("runbook", spec.runbook_url))
@@ -162,8 +165,9 @@ def _list_details(budget: budget_pb2.Budget, flags: str) -> Iterator[tuple[str, 
         first = "If the unconfirmed cost was billed, and you want" if any(use.in_doubt for use in budget.uses) else ""
         yield "do", f"{first} to allow more spending for a while, adapt and run:".strip().capitalize()
         yield "", _raise_command(budget, flags)
-    in_doubt = {run.run_id for run in budget.unsettled}
-    for costly in [each for each in budget.costliest_runs if each.run_id not in in_doubt][:1]:
+    unsettled_ids = {run.run_id for run in budget.unsettled}
+    # The costliest settled run serves as an example. Unsettled runs get their own commands below.
+    for costly in [each for each in budget.costliest_runs if each.run_id not in unsettled_ids][:1]:
         yield "do", "If a run's cost is wrong, set its real total:"
         yield "", _settle_command(costly.run_id, costly.tenant, costly.spent, costly.spent, flags)
     for run in budget.unsettled:
@@ -181,6 +185,7 @@ def _list_details(budget: budget_pb2.Budget, flags: str) -> Iterator[tuple[str, 
 
 def _raise_command(budget: budget_pb2.Budget, flags: str) -> str:
     """Return a command that raises the budget by what waiting work lacks, and at least a tenth of its smallest cap."""
+    # Largest first, so that the smallest cap of each unit is the one that stays in ``more``.
     uses = sorted(budget.uses, key=lambda use: -use.cap.amount)
     # A new raise replaces the current one, so it must include that amount.
     more = {Unit(use.cap.unit): use.raised + max(1, use.cap.amount // 10) for use in uses}
@@ -204,6 +209,7 @@ def _amount_flags(usd_micros: int | None, tokens: int | None) -> str:
 
 def _settle_command(run: str, tenant: str, amounts: job_pb2.Cost, units: job_pb2.Cost, flags: str) -> str:
     """Return the command that sets a run's cost to ``amounts``, in each unit that is not 0 in ``units``."""
+    # The command needs at least one amount, so it uses dollars if both units are 0.
     usd_micros = amounts.usd_micros if units.usd_micros or not units.tokens else None
     amount_flags = _amount_flags(usd_micros, amounts.tokens if units.tokens else None)
     return f"tenure budget settle {run}{amount_flags} --tenant {tenant} --reason '...'{flags}"
@@ -299,6 +305,7 @@ async def settle(
         until_ms = job_helpers.parse_since(until, "", "--until") if until else 0
         found = await _find(target, channel, budget, fleet=fleet) if budget else None
         jobs = await patterns.select(target, channel, job or "*")
+        # A tenant's budget selects the jobs of that tenant. A budget of the fleet does not change the selection.
         tenant = jobs.tenant if found is None else found.tenant or jobs.tenant
         jobs = replace(jobs, tenant="" if everywhere else tenant)
         name = "" if found is None else f"{found.tenant}/{found.name}"

@@ -83,6 +83,7 @@ def dev(
 
 
 def inherited_settings() -> dict[str, str]:
+    """Return the settings in this process's environment that all nodes inherit."""
     from sidecar.config.settings import SETTINGS, variable
 
     names = [variable(name) for name in SETTINGS if not name.startswith(PER_NODE_SETTINGS)]
@@ -110,6 +111,7 @@ def env(
     up = [node["name"] for node in status["nodes"] if node["running"]]
     page_node = up[0] if up else status["nodes"][0]["name"]
     print(export("TENURE_PAGE", status["pages"][page_node]))
+    # If this command was started by its path, make a plain 'tenure' work in that shell too.
     here = Path(sys.argv[0]).absolute().parent
     if shutil.which("tenure") is None and (here / "tenure").exists():
         print(f"export PATH={shlex.quote(str(here))}:$PATH")
@@ -210,6 +212,7 @@ def parse_target(words: list[str]) -> str:
 
 
 def send_order(context: click.Context, what: dict[str, Any]) -> dict[str, Any]:
+    """Send a request to the running 'tenure dev' through its control socket, and return the response."""
     from sidecar.dev.control import send
     from sidecar.dev.state_dir import StateDir
 

@@ -47,19 +47,22 @@ class Filter:
         return doubts
 
     def without_exceptions(self, doubts: Sequence[Doubt], flags: str) -> list[Doubt]:
+        """Return the doubts that no --except names. Raise UsageError if an --except names none of them."""
         # A mistyped exception would settle the very effect that it was meant to spare.
         known = {each.entry.key for each in doubts} | {each.entry.detail for each in doubts}
         if unknown := set(self.exceptions) - known:
             todo = "give a key or a whole call as the preview shows it"
-            closest = list(self.exceptions)
+            corrected = list(self.exceptions)
             if doubts:
-                closest = [_find_closest(each, doubts) if each in unknown else each for each in closest]
-            if unknown.isdisjoint(closest):
-                todo += f". To preview without the most similar:\n{replace(self, exceptions=closest).command(flags)}"
+                corrected = [_find_closest(each, doubts) if each in unknown else each for each in corrected]
+            # Suggest a command only if a similar call was found for every unknown exception.
+            if unknown.isdisjoint(corrected):
+                todo += f". To preview without the most similar:\n{replace(self, exceptions=corrected).command(flags)}"
             raise UsageError(f"--except {display.pasteable(min(unknown))} matches no selected effect", todo=todo)
         return [each for each in doubts if {each.entry.key, each.entry.detail}.isdisjoint(self.exceptions)]
 
     def command(self, flags: str) -> str:
+        """Return the 'tenure dedup resolve' command line that selects with this filter."""
         given = [("job", str(self.jobs)), ("function", self.function), ("cause", self.cause)]
         given += [("except", each) for each in self.exceptions]
         options = "".join(f" --{name} {display.pasteable(value)}" for name, value in given if value is not None)
@@ -119,6 +122,7 @@ async def settle(
 
 
 def _find_closest(given: str, doubts: Sequence[Doubt]) -> str:
+    """Return the call that shares the most words with ``given``, or ``given`` itself if none shares any."""
     words = set(_WORD.findall(given))
     closest = max((each.entry for each in doubts), key=lambda entry: len(words & set(_WORD.findall(entry.detail))))
     return closest.detail if words & set(_WORD.findall(closest.detail)) else given
@@ -135,12 +139,14 @@ def _build_item(template: dedup_pb2.ResolveRecordRequest, doubt: Doubt) -> JobRe
 
 
 def _encode(doubts: Sequence[Doubt]) -> str:
+    """Return the preview code of these doubts: the start of the newest call, and a digest of all attempts."""
     attempts = [(each.tenant, entry.key, entry.record_attempt, entry.started_wall_ms) for each, entry in doubts]
     newest_ms = max((each.entry.started_wall_ms for each in doubts), default=0)
     return f"{newest_ms}-{hashlib.sha256(ascii(attempts).encode()).hexdigest()[:12]}"
 
 
 def _keep_previewed(doubts: Sequence[Doubt], code: str, todo: str) -> list[Doubt]:
+    """Return the doubts that the preview with this ``code`` showed. Raise CliError if they have changed."""
     newest_ms = code.partition("-")[0]
     if not newest_ms.isdecimal():
         raise UsageError(f"--previewed: {code!r} is not the code of a preview", todo=todo)
@@ -152,6 +158,7 @@ def _keep_previewed(doubts: Sequence[Doubt], code: str, todo: str) -> list[Doubt
 
 
 def _list_questions(doubts: Sequence[Doubt]) -> list[story_pb2.Question]:
+    """Return one question for each combination of cause and function among the doubts."""
     from sidecar.story.doubts import ask_group
 
     kinds = dict.fromkeys((each.entry.doubt_cause, facts.function_of(each.entry)) for each in doubts)
@@ -186,6 +193,7 @@ async def _print_doubts(target: Target, channel: Channel, doubts: Sequence[Doubt
 
 
 def _describe_why(entry: job_pb2.ProgressEntry) -> str:
+    """Return why an effect is in doubt: the earlier call that it may repeat, its error, or else its cause."""
     if entry.HasField("stands_for") and not entry.whole_path:
         return f"earlier: {describe(entry.stands_for.name, entry.stands_for.detail)}"
     return sentences.without_command(entry.error) or display.enum(entry, "doubt_cause")

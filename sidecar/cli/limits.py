@@ -43,9 +43,11 @@ async def list_(target: Target, everywhere: AllTenants = False) -> None:
 
 def _format_holds(limit: limit_pb2.Limit) -> str:
     """Describe an operator's hold, and then the longest hold if that is another one."""
-    first = limit.operator_hold
-    holds = [(first.remaining_ms, first.identity, first.actor, first.reason)] if first.remaining_ms else []
-    if limit.held_for_ms > first.remaining_ms:
+    operator_hold = limit.operator_hold
+    holds = []
+    if operator_hold.remaining_ms:
+        holds.append((operator_hold.remaining_ms, operator_hold.identity, operator_hold.actor, operator_hold.reason))
+    if limit.held_for_ms > operator_hold.remaining_ms:
         holds.append((limit.held_for_ms, limit.held_identity, limit.held_by, limit.held_reason))
     # A reason is quoted, so that it cannot pass for a further hold.
     described = (

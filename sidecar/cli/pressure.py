@@ -56,11 +56,12 @@ async def follow(
     hold = limit_pb2.HoldLimitRequest(
         tenant="" if fleet else target.tenant,
         name=name,
+        # Long enough to last until the next renewal, even if reading the metrics times out.
         for_ms=round((2 * every + READ_TIMEOUT_S) * 1_000),
         agent="tenure limit follow",
     )
     async with target.channel() as channel:
-        before = ""
+        previous_state = ""
         warned = False
         # Make one call now, so that a wrong sidecar address fails at startup instead of at the first hold.
         await calls.send(target, limit_pb2.ListLimitsRequest(tenant=target.tenant), channel)
@@ -86,9 +87,9 @@ async def follow(
                         raise
                     state = "not held"
                     reason = f"{reason}, but the sidecar says: {error.details()}"
-            if state != before:
+            if state != previous_state:
                 _print_state(target, name, state, reason or "vLLM has capacity")
-            before = state
+            previous_state = state
             await asyncio.sleep(every)
 
 

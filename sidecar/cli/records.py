@@ -122,6 +122,7 @@ async def get(target: Target, key: Key) -> None:
 
 
 async def _question_lines(target: Target, channel: Channel, record: dedup_pb2.Record) -> list[str]:
+    """Return the question about a record in doubt, with the command for each answer."""
     import grpc
 
     from sidecar.story.doubts import ask
@@ -130,6 +131,7 @@ async def _question_lines(target: Target, channel: Channel, record: dedup_pb2.Re
     with suppress(grpc.RpcError):  # A record can outlive its job.
         if found := await _find_occurrence(target, channel, record):
             occurrence = found[0]
+    # A stand-in, in case the occurrence is gone or does not list this record.
     unlisted = job_pb2.ProgressEntry(
         key=record.key, name=record.name, detail=record.detail, record_attempt=record.attempt, error=record.error,
         whole_path=record.placement.whole_path,
@@ -225,11 +227,13 @@ async def resolve(
 
 
 def _require(values: dict[str, object]) -> None:
+    """Raise a usage error that names every argument whose value is None."""
     if missing := [f"'{name}'" for name, value in values.items() if value is None]:
         raise click.UsageError(f"Missing {', '.join(missing)}.", click.get_current_context())
 
 
 async def _resolve_one(target: Target, request: dedup_pb2.ResolveRecordRequest, as_: ResolveAs, *, yes: bool) -> None:
+    """Settle one record. Print what the answer means for the agent, and whether its occurrence continues."""
     key = request.key
     result = request.result.decode()
     async with target.channel() as channel:
@@ -304,6 +308,7 @@ async def fetch_occurrence(
 async def _find_occurrence(
     target: Target, channel: Channel, record: dedup_pb2.Record
 ) -> tuple[job_pb2.Occurrence, job_pb2.Job] | None:
+    """Return the record's occurrence and job, or None. Among backfills, prefer the held one, then the latest."""
     if not record.job:
         return None
     request = job_pb2.ExplainOccurrenceRequest(tenant=record.tenant, job=record.job, due_wall_ms=record.due_wall_ms)

@@ -87,6 +87,7 @@ def _describe(result: tenant_pb2.HookTest) -> str:
         tenant_pb2.HOOK_TEST_OUTCOME_SKIPPED: "skipped, because a test does not trigger jobs",
         tenant_pb2.HOOK_TEST_OUTCOME_UNKNOWN: f"may have arrived: {result.error}",
     }.get(result.outcome, f"failed: {result.error}")
+    # The target is a job's name, or a URL whose path is hidden behind a placeholder. Drop that placeholder.
     name = result.target.rpartition("/")[0] or f"job {result.target}"
     parts = [f"{name}{' (' + ', '.join(result.options) + ')' if result.options else ''}: {outcome}"]
     if result.retry_after_ms:

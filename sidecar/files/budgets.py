@@ -42,6 +42,7 @@ def parse_amount(unit: Unit, text: str) -> int:
 
 
 def write_amount(unit: Unit, amount: int) -> str:
+    """Format an amount as ``parse_amount`` reads it. Tokens get the largest suffix that is exact, as in 2M."""
     if unit is Unit.USD_MICROS:
         return f"{Decimal(amount) / MICROS:f}"
     for letter in "BMk":
@@ -65,6 +66,7 @@ def read(node: Node, tenant: str, report: Report) -> list[tuple[budget_pb2.Budge
 
 
 def _read_budget(item: Mapping, tenant: str, report: Report) -> budget_pb2.Budget:
+    """Read one budget. If it parses without errors, validate it and fill in defaults as the sidecar would."""
     from tenure.v1 import budget_pb2
 
     from sidecar.services.calls import fields as check
@@ -74,7 +76,7 @@ def _read_budget(item: Mapping, tenant: str, report: Report) -> budget_pb2.Budge
     lines: dict[str, int] = {}
     budget = budget_pb2.Budget(tenant=tenant, source=report.file)
     fields = Fields(report, lines)
-    before = len(report.problems)
+    problems_before = len(report.problems)
     for key, entry in item.entries.items():
         try:
             _read_field(budget, key, entry, fields)
@@ -84,7 +86,7 @@ def _read_budget(item: Mapping, tenant: str, report: Report) -> budget_pb2.Budge
         budget.tenant = ""
     budget.spec.caps.sort(key=lambda cap: cap.unit)
     try:
-        if len(report.problems) == before:
+        if len(report.problems) == problems_before:
             check.job_name(budget.name)
             budget.spec.CopyFrom(budget_message(budget_of(budget.spec, "spec")))
     except ApiError as error:
@@ -111,7 +113,7 @@ def _read_field(budget: budget_pb2.Budget, key: str, entry: Entry, fields: Field
         for word, each in entry.value.entries.items():
             estimate = parse_amount(UNITS[word], fields.text(each, word) or "0")
             setattr(budget.spec.default_estimate, UNITS[word].name.lower(), estimate)
-    elif key != "fleet":
+    elif key != "fleet":  # _read_budget applies that last, because it overrides the tenant.
         fields.fill(budget.spec if key in PLAIN_KEYS else budget, {key: entry}, "", "a budget", {})
 
 

@@ -155,6 +155,7 @@ class Fields:
                 self._set(message, described, self.read(entry, key, form, described.enum_type), entry, key)
 
     def _inner(self, message: Message, described: FieldDescriptor, entry: Entry, path: str) -> None:
+        """Fill a field that is itself a message from a nested mapping. Even an empty mapping makes it present."""
         if not isinstance(entry.value, yaml_nodes.Mapping):
             self._report.add(entry.line, f"{described.name} must be a mapping")
             return
@@ -163,6 +164,7 @@ class Fields:
         self.fill(inner, entry.value.entries, f"{path}{described.name}.", described.name, {})
 
     def _set(self, message: Message, described: FieldDescriptor, meant: Any, entry: Entry, key: str) -> None:
+        """Set a field to a parsed value. None stands for an invalid value that was already reported."""
         if meant is None:
             return
         try:
@@ -183,6 +185,10 @@ class Fields:
         return reads[form](entry, key)
 
     def plain(self, entry: Entry, key: str, wanted: str) -> str | None:
+        """Return the text of a scalar. Reject lists, mappings, null, and text in typographic quotes.
+
+        ``wanted`` describes the expected value in the error.
+        """
         node = entry.value
         if not isinstance(node, Text):
             found = "list" if isinstance(node, Items) else "mapping"
@@ -201,6 +207,7 @@ class Fields:
         return self.plain(entry, key, "text")
 
     def number(self, entry: Entry, key: str) -> int | None:
+        """Parse a whole number. Reject a ``_wall_ms`` timestamp that looks like Unix seconds."""
         text = self.plain(entry, key, "a whole number")
         if text is None:
             return None
@@ -245,6 +252,7 @@ class Fields:
             return None
 
     def choice(self, entry: Entry, key: str, kind: EnumDescriptor) -> int | None:
+        """Parse a word into its enum number. For an unknown word, suggest a synonym or a similar one."""
         text = self.plain(entry, key, "one word")
         if text is None:
             return None

@@ -132,7 +132,7 @@ def parts_of(jobs: Sequence[Located], beside_bytes: int) -> list[list[Located]]:
     ``beside_bytes`` is the size of the other data that is sent with each part.
     """
     parts: list[list[Located]] = []
-    size = PART_BYTES_MAX
+    size = PART_BYTES_MAX  # as if a part were full, so that the first job starts a new one
     for job in jobs:
         own = job.definition.ByteSize() + FRAME_BYTES
         if size + own > PART_BYTES_MAX or len(parts[-1]) == PART_JOBS_MAX:
@@ -149,6 +149,7 @@ def label_of(file: str) -> str:
 
 
 def content_of(file: str) -> bytes:
+    """Read a file or standard input. Stop one byte beyond the size limit, so that callers can detect excess."""
     try:
         if file == STDIN:
             return sys.stdin.buffer.read(yaml_nodes.BYTES_MAX + 1)
@@ -195,18 +196,19 @@ class Reader:
         return sorted(self._report.problems, key=lambda problem: problem.line)
 
     def read(self, content: bytes) -> list[Located]:
-        documents, wrong = formats.documents(content, self._report.file)
-        for error in wrong:
+        documents, parse_errors = formats.documents(content, self._report.file)
+        for error in parse_errors:
             self._report.add(error.line, str(error))
         jobs = [job for document in documents for job in self._document(document)]
         # Broken JSON is often valid YAML with another meaning. Its syntax error then explains the other problems.
-        if self._report.problems and not wrong:
+        if self._report.problems and not parse_errors:
             cause = formats.json_error(content, self._report.file)
             if cause:
                 self._report.add(cause.line, str(cause))
         return jobs
 
     def _document(self, document: Node) -> list[Located]:
+        """Return the jobs of one document, and add its limits and budgets to this reader's."""
         add_problem = self._report.add
         if not isinstance(document, Mapping) or not {"jobs", "budgets"} & document.entries.keys():
             add_problem(document.line, "a document is a mapping with 'jobs:', a list of jobs")
@@ -231,6 +233,10 @@ class Reader:
         return [job for job in parsed if job is not None]
 
     def _job(self, node: Node, tenant: str) -> Located | None:
+        """Read and validate one job. Return None only if the node is not a mapping.
+
+        Keys with a special form are popped from ``entries`` one group at a time. The rest map directly to JobSpec.
+        """
         from tenure.v1 import job_pb2
 
         if not isinstance(node, Mapping):
@@ -238,7 +244,7 @@ class Reader:
             return None
         job = Located(job_pb2.JobDefinition(tenant=tenant), self._report.file, node.line)
         entries = dict(node.entries)
-        before = len(self._report.problems)
+        problems_before = len(self._report.problems)
         named: dict[str, Entry] = {key: entries.pop(key) for key in OWN_KEYS if key in entries}
         self._read_identity(job, named)
         self._payload(job, {key: entries.pop(key) for key in PAYLOADS if key in entries})
@@ -263,10 +269,11 @@ class Reader:
         for key in REQUIRED:
             if key not in node.entries:
                 self._report.add(node.line, f"{job.definition.name or 'this job'} has no {key}; it is required")
-        self._check(job, self._report.problems[before:])
+        self._check(job, self._report.problems[problems_before:])
         return job
 
     def _read_identity(self, job: Located, entries: dict[str, Entry]) -> None:
+        """Read the tenant, the name and the expected revision. A name of the form TENANT/NAME sets both."""
         Fields(self._report, job.lines).fill(job.definition, entries, "", "a job", {})
         if "name" not in entries:
             self._report.add(job.line, "this job has no name; it is required")
@@ -310,6 +317,7 @@ class Reader:
         return None if key is None else (key, entries["values"])
 
     def _payload(self, job: Located, given: dict[str, Entry]) -> None:
+        """Set the payload from the first of the payload keys in ``given``, and report any others as duplicates."""
         for key in list(given)[1:]:
             self._report.add(given[key].line, f"{next(iter(given))} and {key} are the same; use only one")
         for key, entry in list(given.items())[:1]:
@@ -325,6 +333,7 @@ class Reader:
             job.definition.spec.payload = payload
 
     def _bytes(self, key: str, entry: Entry) -> bytes:
+        """Return the payload that one of the keys in PAYLOADS specifies. Raise YamlError if it is invalid."""
         if key == "payload_json":
             return compact_json(yaml_nodes.value(entry.value))
         if not isinstance(entry.value, Text):
@@ -346,6 +355,7 @@ class Reader:
     # ---- the schedule
 
     def _schedule(self, job: Located, entry: Entry, beside: dict[str, Entry]) -> None:
+        """Read the schedule in either form. ``beside`` has its keys that were written at the job's top level."""
         if isinstance(entry.value, Mapping):
             for key in beside.keys() & entry.value.entries.keys():
                 self._report.add(beside[key].line, f"{key} is also set under schedule; set it only once")
@@ -372,14 +382,17 @@ class Reader:
             schedule.cron = text
 
     def _mapping(self, job: Located, entries: dict[str, Entry]) -> None:
+        """Read a schedule that is written as a mapping. It must name exactly one kind of schedule."""
         schedule = job.definition.spec.schedule
         line = job.lines["schedule"]
         flat = {key: entries.pop(key) for key in FLAT_INTERVAL if key in entries}
+        # Together, ``every`` and ``anchor`` count as one kind.
         kinds = [key for key in entries if key in KINDS] + list(flat)[:1]
         if len(kinds) != 1:
             message = f"not {join_names(kinds)}" if kinds else "this one has none of them"
             self._report.add(line, f"a schedule has one of cron, every, once and manual; {message}")
             return
+        # In the API, ``manual`` is an empty message. Files may write "manual: true" instead.
         manual = entries.get("manual")
         if manual is not None and isinstance(manual.value, Text):
             del entries["manual"]
@@ -390,6 +403,7 @@ class Reader:
 
     def _fill_schedule(self, job: Located, entries: dict[str, Entry], interval: dict[str, Entry]) -> None:
         schedule = job.definition.spec.schedule
+        # Read the zone first, because the schedule's local times depend on it.
         zone = Fields(self._report, {}).text(entries["zone"], "zone") if "zone" in entries else None
         fields = Fields(self._report, job.lines, zone)
         fields.fill(schedule, entries, "schedule.", "a schedule", {})
@@ -414,21 +428,23 @@ class Reader:
             job_name(job.definition.name or "none")
         except ApiError as error:
             self._report.add(job.line_of("name"), error.message)
-        tried = job_pb2.JobSpec()
-        tried.CopyFrom(job.definition.spec)
-        kind = tried.schedule.WhichOneof("kind")
-        wrong = problems(as_schedule(tried.schedule)) if kind else []
-        for each in wrong:
+        scratch = job_pb2.JobSpec()
+        scratch.CopyFrom(job.definition.spec)
+        kind = scratch.schedule.WhichOneof("kind")
+        schedule_problems = problems(as_schedule(scratch.schedule)) if kind else []
+        for each in schedule_problems:
             self._report_schedule_problem(job, each, known)
-        if wrong or not kind:
-            tried.schedule.Clear()
-            tried.schedule.manual.SetInParent()
+        # Substitute a valid schedule, so that the other fields can still be checked.
+        if schedule_problems or not kind:
+            scratch.schedule.Clear()
+            scratch.schedule.manual.SetInParent()
         if known:
-            fill_placeholders(tried)
+            fill_placeholders(scratch)
+        # spec_of raises only its first error, so clear that field and repeat. Stop if clearing it did not help.
         seen: set[str] = set()
         while True:
             try:
-                spec_of(tried, "spec")
+                spec_of(scratch, "spec")
                 return
             except ApiError as error:
                 path = dict(error.facts).get("field", "").removeprefix("spec.")
@@ -440,9 +456,10 @@ class Reader:
                 is_new = is_independent and not is_reported_at(known, line)
                 if not known or is_new:
                     self._report.add(line, to_file_notation(error.message.replace("spec.", "")))
-                clear(tried, path)
+                clear(scratch, path)
 
     def _report_schedule_problem(self, job: Located, wrong: ScheduleProblem, known: Sequence[Problem]) -> None:
+        """Report a problem of the schedule in the file's notation, unless its line already has an error."""
         from sidecar.services.translate.job_specs import SCHEDULE_FIELDS
 
         first, _, part = wrong.field.partition(" ")

@@ -77,6 +77,7 @@ def spec_fields(spec: job_pb2.JobSpec) -> dict[str, Any]:
 
 
 def schedule_fields(schedule: job_pb2.Schedule) -> Any:
+    """Return a schedule as a job file has it. The keys of an interval move up, directly under ``schedule``."""
     result = {k: v for described in schedule.DESCRIPTOR.fields for k, v in field_of(schedule, described).items()}
     if schedule.HasField("manual"):
         result["manual"] = True
@@ -86,6 +87,7 @@ def schedule_fields(schedule: job_pb2.Schedule) -> Any:
 
 
 def selector_fields(terms: Sequence[job_pb2.SelectorTerm]) -> Any:
+    """Return a selector as a mapping, or as a list of terms if a key repeats."""
     if len({term.key for term in terms}) < len(terms):
         return [{"key": term.key, "values": list(term.values)} for term in terms]
     return {term.key: list(term.values) for term in terms}
@@ -141,6 +143,7 @@ def dump(value: Any) -> str:
 
 
 def _lines(value: Any) -> list[str]:
+    """Return the YAML lines of a value. Nesting, plain text and integers are written here, the rest by PyYAML."""
     if not value or not isinstance(value, dict | list):
         return _dump_with_pyyaml(value)
     lines: list[str] = []
@@ -160,6 +163,7 @@ def _lines(value: Any) -> list[str]:
         elif item and isinstance(item, dict | list):
             lines += [f"{key}:", *_indent(_lines(item))]
         else:
+            # Dump the value under the dummy key "k", then put the real key in its place.
             first, *others = _dump_with_pyyaml({"k": item})
             lines += [key + first[1:], *others]
     return lines
@@ -244,6 +248,7 @@ def has_placeholders(spec: job_pb2.JobSpec) -> bool:
 
 
 def _secret_fields(spec: job_pb2.JobSpec) -> list[tuple[Message, str]]:
+    """Return (message, field name) for the payload and for each field that can hold a webhook URL."""
     return [
         *((spec, name) for name in ("payload", "on_failure", "on_missed", "on_recovery")),
         (spec.approval, "notify"),

@@ -35,6 +35,7 @@ def parse(text: str) -> tuple[list[Node], list[YamlError]]:
             found.append(parser.value(0))
     except JsonSyntaxError:
         raise
+    # The text is JSON so far, but breaks a rule such as a size limit.
     except YamlError as error:
         parser.problems.append(error)
     return found, parser.problems
@@ -72,6 +73,7 @@ class _Parser:
         return Text(self._line, NODE_WEIGHT + len(literal[0]), text=literal[0], plain=True)
 
     def _container(self, node: Mapping | Items, depth: int) -> Node:
+        """Parse an object or an array into ``node``, from its opening bracket to its closing one."""
         closing = "}" if isinstance(node, Mapping) else "]"
         self._at += 1
         if self._accept(closing):
@@ -108,8 +110,10 @@ class _Parser:
         return Text(self._line, NODE_WEIGHT + len(text), text=text)
 
     def _accept(self, character: str) -> bool:
+        """Consume the character if it comes next, and return whether it did."""
         found = self.peek() == character
-        self._at += found
+        if found:
+            self._at += 1
         return found
 
     def _fail(self, expected: str) -> NoReturn:

@@ -150,6 +150,7 @@ def _local_to_utc(local_ms: int, name: str, text: str) -> int:
     found = zone(name)
     old = found.offset_ms(local_ms - DAY_MS)
     new = found.offset_ms(local_ms + DAY_MS)
+    # An offset fits if it is really in force at the UTC time that it gives.
     fitting = sorted(local_ms - offset for offset in {old, new} if found.offset_ms(local_ms - offset) == offset)
     if not fitting:
         message = f"{text!r} does not exist in {name}: a clock change skips it"

@@ -53,6 +53,8 @@ def parse(text: str) -> tuple[list[Node], list[YamlError]]:
 
 
 class _Float(str):
+    """A float as it is spelled in the file. The type tells it apart from a string."""
+
     __slots__ = ()
 
 
@@ -71,9 +73,17 @@ def _check_size(text: str) -> None:
     depth = 0
     dots = 0
     for token, line in _tokens(text):
-        nodes += token not in ("]", "}", "=", ",", ".", "\n")
-        depth += (token in ("[", "{")) - (token in ("]", "}"))
-        dots = 0 if token in ("=", ",", "\n") else dots + (token == ".")
+        if token in ("[", "{"):
+            nodes += 1
+            depth += 1
+        elif token in ("]", "}"):
+            depth -= 1
+        elif token == ".":  # A dotted key such as a.b.c nests without brackets.
+            dots += 1
+        elif token in ("=", ",", "\n"):
+            dots = 0
+        else:
+            nodes += 1
         if nodes > NODES_MAX:
             raise YamlError(line, f"the file has more than {NODES_MAX} keys and values; split it")
         if max(depth, dots) > DEPTH_MAX:
@@ -91,6 +101,7 @@ class _Locator:
         self._lengths: Counter[KeyPath] = Counter()  # the length of each array of tables
 
     def locate(self) -> dict[KeyPath, int]:
+        """Return the line of each path. A statement is ``key = value``, a [table] or an [[array of tables]]."""
         table: KeyPath = ()
         while self._skip("\n"):
             if self._token != "[":
@@ -111,25 +122,30 @@ class _Locator:
         self._token, self._line = next(self._tokens, ("", self._line))
 
     def _skip(self, *tokens: str) -> str:
+        """Advance past any of these tokens, and return the token after them, or "" at the end."""
         while self._token in tokens:
             self._advance()
         return self._token
 
     def _key(self, path: KeyPath) -> KeyPath:
+        """Consume a dotted key below ``path``, record the line of each part, and return the full path."""
         while self._skip(".") not in ("=", "]", ""):
             if path in self._lengths:  # a key below an array of tables belongs to its latest table
                 path = (*path, self._lengths[path] - 1)
+            # Let tomllib decode a quoted part, so that it equals the key in the parsed document.
             path = (*path, tomllib.loads(f"k={self._token}")["k"] if self._token[0] in "\"'" else self._token)
             self._lines.setdefault(path, self._line)
             self._advance()
         return path
 
     def _pair(self, table: KeyPath) -> None:
+        """Consume ``key = value`` in a table."""
         path = self._key(table)
         self._advance()
         self._value(path)
 
     def _value(self, path: KeyPath) -> None:
+        """Consume a value, and record the lines of the items or keys inside it."""
         self._lines.setdefault(path, self._line)
         opening = self._token
         position = 0
@@ -148,6 +164,7 @@ class _Locator:
 
 
 def _build(value: Any, path: KeyPath, line: int, lines: dict[KeyPath, int]) -> Node:
+    """Convert a parsed value to a node. If ``lines`` lacks its path, it gets its parent's ``line``."""
     line = lines.get(path, line)
     if isinstance(value, dict | list) and len(path) >= DEPTH_MAX:
         raise YamlError(line, f"nested deeper than {DEPTH_MAX} levels")

@@ -38,6 +38,7 @@ class Node:
     height: int = 1
 
     def take(self, child: Node) -> None:
+        """Count a child toward this node's expanded size (``weight``) and nesting depth (``height``)."""
         self.weight += child.weight
         self.height = max(self.height, child.height + 1)
 
@@ -116,6 +117,7 @@ class _Composer:
         self._nodes = 0
 
     def compose(self, text: str) -> Iterator[Node]:
+        """Yield the root node of each document that is not empty."""
         yaml = self._yaml
         for event in yaml.parse(text, Loader=getattr(yaml, "CSafeLoader", yaml.SafeLoader)):
             if isinstance(event, yaml.DocumentStartEvent):
@@ -133,6 +135,7 @@ class _Composer:
                 self._complete(node, anchor)
 
     def _node(self, event: Any) -> None:
+        """Handle the start of a node. An alias or a scalar is complete at once. A list or a mapping stays open."""
         yaml = self._yaml
         line = event.start_mark.line + 1
         self._nodes += 1
@@ -166,11 +169,13 @@ class _Composer:
         return node
 
     def _complete(self, node: Node, anchor: str | None) -> None:
+        """Make a finished node available under its anchor, and add it to its parent."""
         if anchor is not None:
             self._anchors[anchor] = node
         self._add(node, node.line)
 
     def _add(self, node: Node, line: int) -> None:
+        """Add a node to the innermost open list or mapping, or make it the root. Enforce the limits on expansion."""
         if not self._open:
             self._root = node
             return
@@ -186,6 +191,7 @@ class _Composer:
             self._entry(parent, node, line)
 
     def _entry(self, parent: Mapping, node: Node, line: int) -> None:
+        """Take the next node of a mapping. Nodes alternate between a key, which is kept for later, and its value."""
         key = self._keys[-1]
         if key is None:
             if not isinstance(node, Text):
@@ -200,6 +206,7 @@ class _Composer:
         if before is not None and not before.merged:
             self.problems.append(YamlError(key.line, f"key {key.text!r} appears twice, first on line {before.line}"))
             return
+        # Remove a merged entry first, so that the entries stay in file order.
         parent.entries.pop(key.text, None)
         parent.entries[key.text] = Entry(key.line, node)
 
@@ -245,6 +252,7 @@ def _parse_scalar(node: Text) -> Any:
         return text  # not a JSON number; probably a postcode or a phone number, so keep every character
     signs = len(text) - len(digits)
     if signs <= 1 and digits and digits.isascii() and "_" not in digits:
+        # By default, Python's int() rejects more than 4,300 digits.
         if digits.isdigit() and len(digits) < 4_000:
             return int(text)
         if digits[0] in ".0123456789" and set(digits) <= set("0123456789.eE+-"):
@@ -255,6 +263,7 @@ def _parse_scalar(node: Text) -> Any:
 
 
 def _float(node: Text) -> Any:
+    """Return the scalar as a float, or as text if it only resembles one, as 1.2.3 does. Reject an overflow."""
     try:
         number = float(node.text)
     except ValueError:

@@ -62,6 +62,7 @@ HELM = "if it is a template, render it first: helm template CHART | tenure job i
 def read(
     content: bytes, file: str, tenant: str, owner: str, runbook_url: str, zone: str, report: Report
 ) -> list[Imported]:
+    """Convert the CronJobs in a file to jobs. Raise FileError if the file cannot be parsed."""
     nodes, wrong = formats.documents(content, file)
     if wrong:
         details = "\n  ".join(f"{file}:{error.line}: {error}" for error in wrong)
@@ -111,30 +112,31 @@ def as_sequence(value: Any) -> list[Any]:
 
 
 def convert_cronjob(value: Mapping[str, Any], place: str, tenant: str, zone: str, report: Report) -> Imported:
+    """Convert one CronJob, and report the keys that are not carried over. ``place`` names it in the report."""
     from tenure.v1 import job_pb2
 
     metadata = as_mapping(value.get("metadata"))
     spec = as_mapping(value.get("spec"))
     definition = job_pb2.JobDefinition(tenant=tenant, name=valid_name(str(metadata.get("name") or "cronjob")))
     job = Imported(definition, place, [f"from {place}"])
-    of_job = as_mapping(spec.get("jobTemplate"))
-    template = as_mapping(of_job.get("spec"))
-    of_pod = as_mapping(template.get("template"))
-    pod = as_mapping(of_pod.get("spec"))
+    job_template = as_mapping(spec.get("jobTemplate"))
+    job_spec = as_mapping(job_template.get("spec"))
+    pod_template = as_mapping(job_spec.get("template"))
+    pod = as_mapping(pod_template.get("spec"))
     report_unknown_keys(value, {"apiVersion", "kind", "metadata", "spec", "status"}, "the CronJob", place, report)
     report_unknown_keys(metadata, OF_METADATA, "metadata", place, report)
     report_unknown_keys(spec, OF_SPEC, "spec", place, report)
-    for where, holder in (("spec.jobTemplate", of_job), ("spec.jobTemplate.spec.template", of_pod)):
+    for where, holder in (("spec.jobTemplate", job_template), ("spec.jobTemplate.spec.template", pod_template)):
         report_unknown_keys(holder, {"metadata", "spec"}, where, place, report)
         report_unknown_keys(as_mapping(holder.get("metadata")), OF_TEMPLATE, f"{where}.metadata", place, report)
-    report_unknown_keys(template, OF_JOB, "spec.jobTemplate.spec", place, report)
+    report_unknown_keys(job_spec, OF_JOB, "spec.jobTemplate.spec", place, report)
     report_unknown_keys(pod, OF_POD, "spec.jobTemplate.spec.template.spec", place, report)
     import_labels(definition.spec, metadata, place, report)
     import_schedule(definition.spec.schedule, spec, zone, place, report)
     import_policies(job, spec, report)
-    import_attempts(definition.spec, template, pod, place, report)
+    import_attempts(definition.spec, job_spec, pod, place, report)
     import_payload(job, pod, report)
-    if cause := find_suspension(spec, template):
+    if cause := find_suspension(spec, job_spec):
         turn_off(job, cause, report)
     return job
 
@@ -161,13 +163,14 @@ def import_labels(spec: job_pb2.JobSpec, metadata: Mapping[str, Any], place: str
 
 
 def import_schedule(target: job_pb2.Schedule, spec: Mapping[str, Any], zone: str, place: str, report: Report) -> None:
+    """Fill in ``target``. Its zone is the CronJob's timeZone, else a TZ= prefix of its schedule, else ``zone``."""
     from tenure.v1 import job_pb2
 
     text = str(spec.get("schedule") or "").strip()
-    inside = _ZONE.fullmatch(text)
-    if inside is not None:
-        zone = inside[1]
-        text = inside[2]
+    zone_prefix = _ZONE.fullmatch(text)
+    if zone_prefix is not None:
+        zone = zone_prefix[1]
+        text = zone_prefix[2]
     target.zone = str(spec.get("timeZone") or zone)
     if not target.zone:
         report.note(place, "it has no timeZone: Kubernetes used its controller's zone, usually UTC; this job uses UTC")
@@ -177,10 +180,10 @@ def import_schedule(target: job_pb2.Schedule, spec: Mapping[str, Any], zone: str
         report.note(place, "@every counts from 1970 here, so it is due at round times; set anchor to shift them")
     else:
         target.cron = " ".join(text.replace("?", "*").split())
-        as_here = convert_day_fields(target.cron)
-        if as_here != target.cron:
-            report.note(place, f"{target.cron!r} matches either day field in Kubernetes, so it becomes {as_here!r}")
-            target.cron = as_here
+        converted = convert_day_fields(target.cron)
+        if converted != target.cron:
+            report.note(place, f"{target.cron!r} matches either day field in Kubernetes, so it becomes {converted!r}")
+            target.cron = converted
         if target.zone not in ("", "UTC", "Etc/UTC"):
             # Match how Kubernetes handles clock changes. It skips a local time that does not exist, and runs the job
             # twice if the local time occurs twice.
@@ -218,6 +221,7 @@ def normalize_day_field(field: str, first: str, last: str) -> str:
 
 
 def import_policies(job: Imported, spec: Mapping[str, Any], report: Report) -> None:
+    """Set the overlap policy, the misfire policy and the starting deadline to match Kubernetes."""
     from tenure.v1 import job_pb2
 
     target = job.definition.spec
@@ -272,15 +276,16 @@ def turn_off(job: Imported, cause: str, report: Report) -> None:
 def import_attempts(
     target: job_pb2.JobSpec, template: Mapping[str, Any], pod: Mapping[str, Any], place: str, report: Report
 ) -> None:
+    """Set the retries, the timeout and the grace period from the specs of the Job (``template``) and the pod."""
     limit = read_integer(template, "backoffLimit", place, report)
     wanted = (BACKOFF_LIMIT if limit is None else limit) + 1
     target.retry.attempts_max = clamp(wanted, 1, ATTEMPTS_MAX, "backoffLimit + 1", place, report)
     target.retry.initial_ms = BACKOFF_FIRST_MS
     target.retry.max_ms = BACKOFF_MAX_MS
-    own = read_integer(pod, "activeDeadlineSeconds", place, report)
-    whole = read_integer(template, "activeDeadlineSeconds", place, report)
-    seconds = own if own is not None else whole
-    if own is None and whole is not None:
+    pod_deadline = read_integer(pod, "activeDeadlineSeconds", place, report)
+    job_deadline = read_integer(template, "activeDeadlineSeconds", place, report)
+    seconds = pod_deadline if pod_deadline is not None else job_deadline
+    if pod_deadline is None and job_deadline is not None:
         report.note(place, "activeDeadlineSeconds was for all attempts together; timeout is for each of them")
     if seconds is None:
         report.note(place, "it had no activeDeadlineSeconds; timeout is a day: set it to the time that the job needs")

@@ -126,6 +126,7 @@ def unquote(value: str) -> str:
 
 
 def apply_setting(settings: CrontabSettings, name: str, value: str, place: str, report: Report) -> None:
+    """Apply a NAME=value line to the entries below it. Names that cron does not use go to the environment."""
     if name == "CRON_TZ":
         settings.zone = value
         report.note(place, f"CRON_TZ={value} is applied. Debian's cron ignores it and uses its machine's time zone")
@@ -168,6 +169,7 @@ def import_entry(
     command = parts[2]
     if user_field:
         user, command = split_word(command)
+        # An unknown name that is followed by an option is the program, as in "rsync -a".
         if not _USER.fullmatch(user) or (command.startswith("-") and not accounts.is_user(user)):
             report.lose(
                 place, f"{user!r} is not a user name, which --user-field expects; a user's own crontab has none"
@@ -188,20 +190,20 @@ def import_entry(
     if "~" in when:
         report.lose(place, f"{when!r}: random times ('~'); choose one, and set jitter to spread the runs")
         return False
-    command, text = split_input(command)
+    command, stdin = split_input(command)
     if not command:
         report.lose(place, f"{line!r} has no command")
         return False
-    if text is not None:
+    if stdin is not None:
         report.note(place, "input after '%': the printed worker gives it to the command; it is in the payload's stdin")
     spec.schedule.cron = re.sub(r"[ \t]+", " ", when)
     spec.schedule.zone = settings.zone
     spec.jitter_ms = settings.jitter_ms
     set_cron_policies(spec)
-    fill_payload(spec, command, text, settings)
+    fill_payload(spec, command, stdin, settings)
     job.definition.name = valid_name(derive_name(command))
     job.comments.append(f"{place}: {line}")
-    job.command = build_cron_command(command, text, settings.environment)
+    job.command = build_cron_command(command, stdin, settings.environment)
     return True
 
 
@@ -238,6 +240,7 @@ def check_foreign_format(line: str, command: str) -> str:
             "for seconds comes first, one for the year last: remove them. For less than a minute, write a job with "
             "'schedule: every 10s'"
         )
+    # Check only the time fields, because a command may contain any character.
     typed = decoding.lookalike(_ENTRY.sub(r"\1", line))
     return f"not understood: {line!r}: {typed}" if typed else ""
 
@@ -250,6 +253,7 @@ def set_cron_policies(spec: job_pb2.JobSpec) -> None:
     spec.overlap_policy = job_pb2.OVERLAP_POLICY_SKIP
     spec.delivery = job_pb2.DELIVERY_AT_MOST_ONCE
     spec.timeout_ms = TIMEOUT_MS
+    # Otherwise the jitter alone could delay an occurrence beyond its starting deadline.
     if spec.jitter_ms >= STARTING_DEADLINE_MS:
         spec.starting_deadline_ms = spec.jitter_ms + STARTING_DEADLINE_MS
 
@@ -281,25 +285,26 @@ def derive_name(command: str) -> str:
         words = shlex.split(command, comments=False)
     except ValueError:
         words = command.split()
-    wrapper = ""
-    taking = False
+    wrapper = ""  # the wrapper whose arguments are being skipped
+    expects_value = False  # whether the previous word was an option with a value
     for word in words:
         if word == "-":  # as in 'su - user'
             continue
         if not any(c.isalnum() for c in word):  # an operator such as "&&" starts a new command
             wrapper = ""
-            taking = False
+            expects_value = False
             continue
         stem = PurePosixPath(word.rstrip(";")).name
-        skip = taking
-        taking = False
-        if skip or word.startswith("-"):
-            taking = not skip and word in TAKES_VALUE.get(wrapper, ())
-        elif wrapper in TAKES_WORD:
+        if expects_value:  # "www" in 'sudo -u www'
+            expects_value = False
+        elif word.startswith("-"):
+            expects_value = word in TAKES_VALUE.get(wrapper, ())
+        elif wrapper in TAKES_WORD:  # "/srv" in 'cd /srv'
             wrapper = ""
         elif stem in WRAPPERS:
             wrapper = stem
-        elif "=" not in word and not stem.isdigit():
-            # With 'sh -c "..."', the program is inside the quotes.
-            return derive_name(word) if " " in word and word != command else re.sub(r"\.\w{1,4}$", "", stem)
+        elif "=" not in word and not stem.isdigit():  # neither a variable assignment nor a number
+            if " " in word and word != command:
+                return derive_name(word)  # With 'sh -c "..."', the program is inside the quotes.
+            return re.sub(r"\.\w{1,4}$", "", stem)  # Drop the file extension.
     return "job"

@@ -43,6 +43,7 @@ class Report:
     differences: list[str] = field(default_factory=list)
 
     def lose(self, place: str, text: str) -> None:
+        """Report something that is not carried over."""
         self.lost += 1
         self.lines.append(f"{place}: NOT carried over: {text}")
 
@@ -50,6 +51,7 @@ class Report:
         self.lines.append(f"{place}: {text}")
 
     def differ(self, *texts: str) -> None:
+        """Add to ``differences``, without duplicates."""
         self.differences += [text for text in texts if text not in self.differences]
 
 
@@ -131,4 +133,5 @@ def format_worker_hint(job: Imported) -> str:
 def valid_name(text: str) -> str:
     """Convert arbitrary text to a valid job name."""
     kept = re.sub(r"[^A-Za-z0-9._-]", "-", text).strip("-._")
+    # Leave space for the suffix that number_duplicates may add.
     return kept[: NAME_BYTES_MAX - 8].strip("-._") or "job"

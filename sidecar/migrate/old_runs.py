@@ -86,11 +86,13 @@ def _rows(lines: Sequence[str]) -> Iterator[tuple[int, str, Sequence[str]]]:
 
     If a row is malformed, the name or the list of cells is empty.
     """
+    # A spreadsheet can name its separator in a first line such as "sep=;".
     declared = _DECLARED_SEPARATOR.fullmatch(lines[0]) if lines else None
     separators, first = (declared[1], 1) if declared else (SEPARATORS, 0)
     header = _find_header(lines, first, separators)
     if header is not None:
-        if header.name or len(_split(lines[header.line - 1], header.separator)) > 2:
+        name_is_first = header.name == 0
+        if not name_is_first or len(_split(lines[header.line - 1], header.separator)) > 2:
             yield from _table_rows(lines, header)
             return
         # The header has only a name column and a time column. Parse the rows like those of a file without a header,
@@ -125,6 +127,7 @@ def _find_header(lines: Sequence[str], first: int, separators: str) -> _Header |
             cells = _split(line, separator)
             if any(_IS_TIME.fullmatch(cell) for cell in cells[1:]):
                 return None
+            # Normalize the headings: "Started at (UTC)" becomes "startedat".
             headings = [re.sub(r"\([^()]*\)|[\W_]", "", cell.lower()) for cell in cells]
             name = _find_column(headings, NAME_HEADINGS)
             time = _find_column(headings, TIME_HEADINGS)
@@ -151,8 +154,9 @@ def _table_rows(lines: Sequence[str], header: _Header) -> Iterator[tuple[int, st
         except StopIteration:
             return
         except csv.Error:
-            cells = {-1: "malformed"}
+            cells = {-1: "malformed"}  # Not blank, but without a name or a time, so the row is reported.
         line = lines[number - 1].strip()
+        # Skip blank rows and repeats of the header.
         if not any(cells.values()) or _is_blank(line) or line == lines[header.line - 1].strip():
             continue
         name = cells.get(header.name, "")
@@ -168,11 +172,13 @@ def _table_rows(lines: Sequence[str], header: _Header) -> Iterator[tuple[int, st
 
 
 def _blank_comment(line: str) -> str:
+    """Return "" for a comment line. Keep one with a quote, which may close a cell that spans several lines."""
     is_comment = line.lstrip().startswith("#") and '"' not in line
     return "" if is_comment else line
 
 
 def _split_line(line: str, separators: str) -> tuple[str, Sequence[str]]:
+    """Return the name and the time's cells of a line without a header, or ("", []). Try CSV, then free form."""
     for separator in separators:
         padded = [*_split(line, separator), "", "", ""]
         name, time, following = padded[:3]
@@ -193,6 +199,7 @@ def _join_time(time: str, following: str) -> list[str]:
 
 
 def _parse_time(cells: Sequence[str], zone: str | None) -> int:
+    """Parse Unix seconds, Unix milliseconds, or a date and time. An error quotes the cells as the file has them."""
     written = " ".join(cells)
     if _IS_TIME.fullmatch(written) and "-" not in written:
         is_millis = written.isdigit() and len(written) == times.MILLIS_DIGITS

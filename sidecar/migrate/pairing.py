@@ -63,11 +63,13 @@ class Row:
 
 def _find_live_since(revisions: Sequence[job_pb2.JobRevision]) -> int | None:
     """Return the time of the oldest retained revision after which the job was never in shadow mode."""
-    trial = max((each.revision for each in revisions if each.spec.mode == job_pb2.JOB_MODE_SHADOW), default=0)
-    return min((each.wall_ms for each in revisions if each.revision > trial), default=None)
+    last_shadow = max((each.revision for each in revisions if each.spec.mode == job_pb2.JOB_MODE_SHADOW), default=0)
+    return min((each.wall_ms for each in revisions if each.revision > last_shadow), default=None)
 
 
 class Comparison:
+    """One job's due times compared with the old scheduler's ``starts``. The result is in ``rows``."""
+
     def __init__(
         self,
         job: job_pb2.Job,
@@ -80,6 +82,7 @@ class Comparison:
         self._span = span
         self._schedule = compile_schedule(job_specs.schedule_of(job.spec.schedule, "schedule"))
         self._late_ms = span.tolerance_ms + job.spec.jitter_ms
+        # Only scheduled occurrences, which have sequence 0.
         self._history = sorted((each for each in history if not each.sequence), key=lambda each: each.due_wall_ms)
         self._shadow = job.spec.mode == job_pb2.JOB_MODE_SHADOW
         self._live_since_ms = _find_live_since(revisions)
@@ -130,6 +133,7 @@ class Comparison:
         return rows
 
     def _compare_shadow(self) -> list[Row]:
+        """Return a row for each start of the old scheduler, and for each due time that it did not start."""
         rows = []
         paired = set()
         only_old = []
@@ -138,8 +142,8 @@ class Comparison:
             if due is None:
                 only_old.append(at)
                 continue
-            did, wrong = self._describe_outcome(due)
-            rows.append(Row(due, at, did, "the old scheduler started it again" if due in paired else wrong))
+            outcome, problem = self._describe_outcome(due)
+            rows.append(Row(due, at, outcome, "the old scheduler started it again" if due in paired else problem))
             paired.add(due)
         # Ignore due times at the very end of the log, because their starts may not have been logged yet.
         due_times = self._schedule.due(self._span.since_ms - 1, self._span.until_ms - self._late_ms, DUE_TIMES_MAX + 1)
@@ -147,6 +151,8 @@ class Comparison:
             message = f"{self._job.name} is due more than {DUE_TIMES_MAX:,} times in the time that the file covers"
             raise FileError(message, todo="compare a shorter time, with --since")
         only_due = {due for due in due_times if due not in paired}
+        # Pair each remaining start with its nearest due time if that is unpaired, even hours away. A wrong time zone
+        # then shows as one difference instead of two.
         for at in only_old:
             due = min(self._adjacent_due_times(at), key=lambda each: abs(each - at), default=None)
             if due and due not in paired and abs(at - due) <= ZONE_APART_MAX_MS and not self._why_excluded(at):
@@ -198,23 +204,27 @@ class Comparison:
         return state, f"Tenure would not have run it: {why}"
 
     def _why_excluded(self, at: int) -> str:
+        """Return why the job's 'exclude', 'start' or 'end' rules out this time, or "" if none does."""
         spec = self._schedule.spec
         if self._schedule.exclusions.over(at) is not None:
             return "the job's 'exclude' leaves this time out"
         return "this is outside the job's 'start' and 'end'" if at < spec.start_ms or 0 < spec.end_ms <= at else ""
 
     def _why_apart(self, due: int, at: int) -> str:
+        """Describe how far a start is from its due time, with the likely cause."""
         spec = self._schedule.spec
         message = f"the old scheduler was {rounded_duration(abs(at - due))} {'later' if at > due else 'earlier'}"
         if mark := clock_change_marks(self._schedule, due):
             return f"{message}, at a clock change ({mark}): see 'dst_policy'"
         if spec.interval_ms:
             return f"{message}; it counts the interval from another time: set 'anchor', or raise --tolerance"
+        # The distance is about a multiple of 15 minutes, as between time zones.
         if (at - due + EARLY_MS) % ZONE_STEP_MS <= self._span.tolerance_ms + EARLY_MS:
             return f"{message}; it may have another zone than {spec.zone}"
         return f"{message}, which is more than --tolerance"
 
     def _why_not_started(self, due: int) -> str:
+        """Describe a due time at which the old scheduler did not start the job, with the likely cause."""
         if mark := clock_change_marks(self._schedule, due):
             return f"only Tenure, at a clock change ({mark}): see 'dst_policy'"
         if not self._starts:

@@ -51,19 +51,20 @@ def expand_references(text: str, values: Mapping[str, str]) -> str:
     $$ is a literal dollar sign, and a reference to an unknown variable is left unchanged.
     """
     parts = []
-    plain = ""
+    literal = ""
     at = 0
     for found in _REFERENCE.finditer(text):
-        plain += text[at : found.start()]
+        literal += text[at : found.start()]
         at = found.end()
         if found[1] in values:
-            if plain:
-                parts.append(shlex.quote(plain))
+            if literal:
+                parts.append(shlex.quote(literal))
             parts.append(values[found[1]])
-            plain = ""
+            literal = ""
         else:
-            plain += found[0] if found[1] else "$"
-    plain += text[at:]
-    if plain or not parts:
-        parts.append(shlex.quote(plain))
+            # An unknown $(NAME), or $$.
+            literal += found[0] if found[1] else "$"
+    literal += text[at:]
+    if literal or not parts:
+        parts.append(shlex.quote(literal))
     return "".join(parts)

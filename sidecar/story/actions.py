@@ -23,6 +23,7 @@ def is_killed(job: Job) -> bool:
 
 
 def _must_wait(occurrence: Occurrence, job: Job) -> bool:
+    """Return whether a retry must wait for a kill switch to end, or for a doubt to be settled."""
     return is_killed(job) or occurrence.progress.effects_in_doubt > 0
 
 
@@ -65,6 +66,7 @@ def give_up(occurrence: Occurrence) -> Action:
 
 
 def _resolve(action: Action, occurrence: Occurrence, as_: job_pb2.OccurrenceResolution.ValueType, why: str) -> Action:
+    """Give the action a request that settles the occurrence with the outcome ``as_``, and return the action."""
     action.kind = story_pb2.NEXT_ACTION_SETTLE_OCCURRENCE
     action.resolve_occurrence.resolution = as_
     _address(action.resolve_occurrence, occurrence, why)
@@ -74,6 +76,7 @@ def _resolve(action: Action, occurrence: Occurrence, as_: job_pb2.OccurrenceReso
 def _address(
     request: job_pb2.RetryOccurrenceRequest | job_pb2.ResolveOccurrenceRequest, occurrence: Occurrence, reason: str
 ) -> None:
+    """Fill in the reason, and the fields that identify the occurrence and its attempt."""
     for name in ("tenant", "job", "due_wall_ms", "sequence", "attempt"):
         setattr(request, name, getattr(occurrence, name))
     request.reason = reason

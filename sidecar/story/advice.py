@@ -116,6 +116,7 @@ def _advise_unfinished(story: Story, occurrence: Occurrence, job: Job) -> None:
 
 
 def _advise_doubts(story: Story, occurrence: Occurrence, job: Job) -> None:
+    """Add a question for each effect in doubt. If the occurrence has stopped, say what follows the answers."""
     story.next_action = story_pb2.NEXT_ACTION_SETTLE_EFFECT
     story.questions.extend(doubts.ask(occurrence, entry) for entry in facts.list_doubts(occurrence))
     if unlisted := occurrence.progress.effects_in_doubt - len(story.questions):
@@ -125,8 +126,10 @@ def _advise_doubts(story: Story, occurrence: Occurrence, job: Job) -> None:
     answered = "the new path is accepted" if story.cause == story_pb2.CAUSE_LEFT_PATH else "every effect is settled"
     story.afterwards = f"When {answered}, the occurrence {_predict(occurrence, job)}."
     if reasons.parse(occurrence.reason).why is not reasons.Why.IN_DOUBT:
+        # It has stopped for another reason, so the answers alone will not continue it.
         _offer_outcomes(story, occurrence, job)
     elif story.HasField("later_effects") and not occurrence.progress.path_holds:
+        # Later occurrences may have done its work. The question about a path hold already offers this action.
         story.actions.append(actions.give_up(occurrence))
 
 
@@ -144,12 +147,14 @@ def _predict(occurrence: Occurrence, job: Job) -> str:
 
 
 def _offer_outcomes(story: Story, occurrence: Occurrence, job: Job) -> None:
+    """Add the choices for a held occurrence, where they apply: continue it, record a success, or give it up."""
     can_retry = actions.supports_retry(occurrence, job)
     if not job.name:
         story.advice = "The job was deleted, so the occurrence cannot continue. Record its outcome."
     elif can_retry or occurrence.no_retry_cause in ("", "feature_level"):
         if actions.is_killed(job):
             story.actions.append(actions.end_switch(job))
+        # A cluster that is too old for a retry can still continue the occurrence by resolving it.
         build = actions.retry if can_retry else actions.retry_by_resolving
         story.actions.append(build(occurrence, job, "checked that it is safe to continue"))
     else:
@@ -160,6 +165,7 @@ def _offer_outcomes(story: Story, occurrence: Occurrence, job: Job) -> None:
 
 
 def _advise_retry(story: Story, occurrence: Occurrence, job: Job) -> None:
+    """Offer a retry, after whatever must come first: a missing result, the end of a kill, a cost or a budget."""
     story.next_action = story_pb2.NEXT_ACTION_RETRY
     if story.cause == story_pb2.CAUSE_MISSING_RESULT:
         story.next_action = story_pb2.NEXT_ACTION_ADD_RESULT
@@ -185,6 +191,7 @@ def _advise_retry(story: Story, occurrence: Occurrence, job: Job) -> None:
 
 
 def _advise_without_retry(story: Story, occurrence: Occurrence, job: Job) -> None:
+    """Say why a retry is impossible, and offer a new trigger or a backfill instead."""
     why = f"It cannot be retried: {occurrence.why_no_retry or 'that needs a newer release'}."
     if story.cause == story_pb2.CAUSE_EFFECTS_NOT_DONE:
         story.advice = f"{why} Check with the receiver before you submit the rest again."

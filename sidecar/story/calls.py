@@ -43,13 +43,14 @@ def add_stored(attempts: Sequence[Period], entries: Sequence[ProgressEntry], set
     """Complete the calls of the attempts. ``settled`` has the keys of the effects that an operator has resolved."""
     starts = [each.started_wall_ms for each in attempts]
     reported = [{call.key: call for call in each.calls} for each in attempts]
-    latest_ms = [each.calls[-1].offset_ms if each.calls else -1 for each in attempts]
+    last_reported_ms = [each.calls[-1].offset_ms if each.calls else -1 for each in attempts]
     for each in attempts:
+        # Calls are numbered from 1, so the last number is how many there were.
         each.calls_omitted = each.calls[-1].number - len(each.calls) if each.calls else 0
     for entry in entries:
         if entry.whole_path or _is_loop_fact(entry):
             continue
-        # The cluster has the time at which a step was saved, and at which an effect was begun.
+        # Find the attempt that stored the entry. A step is stored when it ends, and an effect when it starts.
         stored_ms = entry.started_wall_ms
         if entry.kind == job_pb2.PROGRESS_KIND_STEP:
             stored_ms += entry.duration_ms
@@ -60,16 +61,19 @@ def add_stored(attempts: Sequence[Period], entries: Sequence[ProgressEntry], set
         offset_ms = max(0, entry.started_wall_ms - starts[at])
         call = reported[at].get(entry.key)
         state = _state_of(entry, entry.key in settled)
-        if call is None and (offset_ms > latest_ms[at] or state in UNSETTLED):
+        # An unreported call from before the last report counts as omitted. List it only if it needs review.
+        if call is None and (offset_ms > last_reported_ms[at] or state in UNSETTLED):
             call = _add_call(attempt, entry, offset_ms)
         if call is None or call.state == job_pb2.CALL_STATE_REUSED:
             continue
         finished_after_all = call.state == UNFINISHED and state == job_pb2.CALL_STATE_DONE
         if call.state == job_pb2.CALL_STATE_RUNNING or finished_after_all:
+            # The report lacks the end of the call, so the stored entry supplies all of it.
             call.state = state
             call.duration_ms = entry.duration_ms
             call.error = entry.error
         elif state not in (job_pb2.CALL_STATE_RUNNING, job_pb2.CALL_STATE_FAILED):
+            # The report has the end, so keep its duration and error.
             call.state = state
             call.error = call.error or entry.error
     for attempt in attempts:
@@ -84,23 +88,26 @@ def mark_doubts(attempts: Sequence[Period], entries: Sequence[ProgressEntry], se
     for at, attempt in enumerate(attempts):
         for call in attempt.calls:
             by_key.setdefault(call.key, []).append((at, call))
+    # Settled doubts: mark the calls between the start of the doubt and its settlement.
     for doubt in settled:
         if doubt.key not in stored:
             continue
         entry = stored[doubt.key]
-        first = bisect_right(starts, doubt.begun_wall_ms) - 1
+        arose_in = bisect_right(starts, doubt.begun_wall_ms) - 1
         # The stored outcome describes only the latest try.
         is_overwritten = doubt.begun_wall_ms != entry.started_wall_ms
-        own = by_key.setdefault(doubt.key, [])
-        if is_overwritten and first >= 0 and all(at != first for at, _ in own):
-            call = _add_call(attempts[first], entry, doubt.begun_wall_ms - starts[first])
+        its_calls = by_key.setdefault(doubt.key, [])
+        if is_overwritten and arose_in >= 0 and all(at != arose_in for at, _ in its_calls):
+            # Neither a report nor the store has the try that was in doubt, so add it.
+            call = _add_call(attempts[arose_in], entry, doubt.begun_wall_ms - starts[arose_in])
             call.state = job_pb2.CALL_STATE_IN_DOUBT
             call.duration_ms = doubt.duration_ms
-        for at, call in own:
-            is_later = at > first or (at == first and is_overwritten)
+        for at, call in its_calls:
+            is_later = at > arose_in or (at == arose_in and is_overwritten)
             precedes_settlement = starts[at] + call.offset_ms < doubt.settled_wall_ms
             if is_later and precedes_settlement and call.state in _NO_OUTCOME:
                 call.state = job_pb2.CALL_STATE_IN_DOUBT
+    # Open doubts: mark the calls of later attempts, which the doubt has stopped.
     for entry in entries:
         if entry.state != job_pb2.PROGRESS_STATE_IN_DOUBT:
             continue
@@ -162,6 +169,7 @@ def find_last_step(attempt: Period) -> Call | None:
 
 
 def _add_call(attempt: Period, entry: ProgressEntry, offset_ms: int) -> Call:
+    """Append a call for a stored entry that was not reported. It is running until the caller sets its state."""
     return attempt.calls.add(
         number=attempt.calls[-1].number + 1 if attempt.calls else 1,
         kind=job_pb2.CALL_KIND_STEP if entry.kind == job_pb2.PROGRESS_KIND_STEP else job_pb2.CALL_KIND_EFFECT,
@@ -180,6 +188,11 @@ def _is_loop_fact(entry: ProgressEntry) -> bool:
 
 
 def _state_of(entry: ProgressEntry, is_settled: bool) -> job_pb2.CallState.ValueType:
+    """Return the call state to show for a stored entry.
+
+    An entry with ``stands_for`` is a changed call that was held before it ran. It is therefore shown as held rather
+    than in doubt, and as settled rather than done.
+    """
     state = _STATES.get(entry.state, job_pb2.CALL_STATE_FAILED)
     if state == job_pb2.CALL_STATE_DONE and (is_settled or entry.HasField("stands_for")):
         return job_pb2.CALL_STATE_SETTLED
@@ -189,6 +202,7 @@ def _state_of(entry: ProgressEntry, is_settled: bool) -> job_pb2.CallState.Value
 
 
 def _finish(attempt: Period) -> None:
+    """Complete an attempt from its calls: time those without an end, adopt the fatal error, and total the cost."""
     usd_micros = 0
     tokens = 0
     for call in attempt.calls:

@@ -27,8 +27,9 @@ def find_cause(story: Story, occurrence: Occurrence, job: Job, same_time: Sequen
     if facts.is_only_path_held(occurrence.progress):
         return story_pb2.CAUSE_LEFT_PATH
     if occurrence.progress.effects_in_doubt:
-        changed = {each.HasField("stands_for") for each in facts.list_doubts(occurrence)}
-        return story_pb2.CAUSE_CHANGED_CALL if changed == {True} else story_pb2.CAUSE_EFFECT_IN_DOUBT
+        doubts = facts.list_doubts(occurrence)
+        only_changed_calls = bool(doubts) and all(each.HasField("stands_for") for each in doubts)
+        return story_pb2.CAUSE_CHANGED_CALL if only_changed_calls else story_pb2.CAUSE_EFFECT_IN_DOUBT
     if occurrence.state < job_pb2.OCCURRENCE_STATE_SUCCEEDED:
         return _why_unfinished(story, occurrence, job)
     if _needs_review(occurrence):
@@ -55,6 +56,7 @@ def why_held(occurrence: Occurrence) -> Cause.ValueType:
 
 
 def waits_for_budget(occurrence: Occurrence) -> bool:
+    """Return whether the timeline ends with a wait for a budget, and the sidecar does not report it as over."""
     if occurrence.HasField("waits_for_budget") and not occurrence.waits_for_budget:
         return False  # The timeline has no entry for the end of a wait.
     changes = (step.what for step in reversed(occurrence.steps) if step.what != "late_outcome")
@@ -74,6 +76,7 @@ def _needs_review(occurrence: Occurrence) -> bool:
 
 
 def _supersedes(other: Occurrence, occurrence: Occurrence) -> bool:
+    """Return whether ``other`` has taken over the same work: it is newer, unfinished, held or successful."""
     has_the_work = _needs_review(other) or other.state <= job_pb2.OCCURRENCE_STATE_SUCCEEDED
     is_later = other.sequence > occurrence.sequence
     return other.idempotency_key == occurrence.idempotency_key and (has_the_work or is_later)

@@ -41,7 +41,7 @@ def list_warnings(occurrence: Occurrence, job: Job) -> list[str]:
 def list_notes(occurrences: Sequence[Occurrence]) -> list[str]:
     """Return the lesser risks, which only a preview shows."""
     has_effects = any(each.progress.effects for each in occurrences)
-    return loss_lines(occurrences) + [FALLBACK] * has_effects
+    return loss_lines(occurrences) + ([FALLBACK] if has_effects else [])
 
 
 def loss_lines(items: Iterable[Occurrence | BackfilledDueTime]) -> list[str]:

@@ -172,6 +172,7 @@ def ask_group(cause: DoubtCause.ValueType, function: str) -> Question:
 
 
 def ask(occurrence: Occurrence, entry: ProgressEntry) -> Question:
+    """Return the question about one effect in doubt, with answers that are ready to send."""
     question = _address(ask_group(cause_of(entry), facts.function_of(entry)), occurrence, entry)
     if entry.whole_path and occurrence.held:
         question.actions.append(actions.give_up(occurrence))
@@ -187,6 +188,7 @@ def ask_for_result(occurrence: Occurrence, entry: ProgressEntry) -> Question:
 
 
 def _address(question: Question, occurrence: Occurrence, entry: ProgressEntry) -> Question:
+    """Point the question and the requests of its answers at this effect's record, and return the question."""
     question.entry.CopyFrom(entry)
     for action in question.actions:
         action.resolve_record.tenant = occurrence.tenant

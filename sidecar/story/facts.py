@@ -31,6 +31,7 @@ def count_doubts(progress: Progress) -> int:
 
 
 def is_only_path_held(progress: Progress) -> bool:
+    """Return whether the only open question is a handler that left its recorded path, with no effect in doubt."""
     return progress.path_holds > 0 and not count_doubts(progress)
 
 

@@ -52,6 +52,7 @@ def list_periods(steps: Sequence[job_pb2.OccurrenceStep], now_ms: int, *, undeci
     ends = (step for step in reversed(steps) if step.what == "ended")
     timeline = _Timeline(next(ends, None) if held else None)
     for at, step in enumerate(steps):
+        # With several approval requests, only the last decision ends the wait.
         more_decisions = steps[at + 1].what in DECISIONS if at + 1 < len(steps) else undecided
         timeline.add(step, more_decisions=more_decisions)
     if timeline.current is not None:
@@ -73,6 +74,10 @@ class _Timeline:
         self._answered_ms: int | None = None
 
     def add(self, step: job_pb2.OccurrenceStep, *, more_decisions: bool) -> None:
+        """Apply one timeline entry, which can start or end an attempt or a wait, or add an event.
+
+        ``more_decisions`` is true if another approval decision follows this entry or is still pending.
+        """
         what = step.what
         is_new_run = step.attempt > self._attempts and step.run_id
         skips_attempts = step.attempt > self._attempts + 1
@@ -80,7 +85,7 @@ class _Timeline:
             self._start_attempt(step)
         attempt = self.current if self.current is not None and self.current.kind == PERIOD_KIND_ATTEMPT else None
         if what == "run_ended" or (what == "ended" and attempt is not None):
-            if attempt is None:
+            if attempt is None:  # Its start is not in the timeline.
                 attempt = self._append(PERIOD_KIND_ATTEMPT, step, "")
             self._end_attempt(attempt, step)
         elif what == "ended":
@@ -98,13 +103,14 @@ class _Timeline:
             self._wait(step, QUEUED)  # The answer has already said who settled it, and why.
         elif what in WAITS:
             self._wait(step, f"{WAITS[what]}: {step.reason}" if step.reason else WAITS[what])
-        elif what != "assigned" and step.cause != Why.TIMEOUT:
+        elif what != "assigned" and step.cause != Why.TIMEOUT:  # The attempt's own row shows those two.
             self._append(PERIOD_KIND_EVENT, step, _describe_event(step))
             decided = what in DECISIONS and not more_decisions
             if decided or what in ("created", "retried") or (what, step.cause) == ("resolved", "retry"):
                 self._wait(step, QUEUED)
 
     def _start_attempt(self, step: job_pb2.OccurrenceStep) -> None:
+        """End the current period and open the step's attempt. Note a gap if the timeline has dropped entries."""
         if step.what != "assigned" or step.attempt > self._attempts + 1:
             # A long timeline keeps only its first and its latest entries.
             if self.current is not None and self.current.kind == PERIOD_KIND_ATTEMPT:
@@ -122,6 +128,7 @@ class _Timeline:
                 attempt.replica += f" on {step.host}"
 
     def _end_attempt(self, attempt: Period, step: job_pb2.OccurrenceStep) -> None:
+        """Close the attempt. Its text is the occurrence's outcome if that ends too, or else why the run ended."""
         self._end_current(step)
         reason = reasons.parse(step.cause)
         attempt.attempt = step.attempt
@@ -158,6 +165,7 @@ def _describe_outcome(step: job_pb2.OccurrenceStep, *, held: bool) -> str:
 
 
 def _describe_event(step: job_pb2.OccurrenceStep) -> str:
+    """Describe an event with its author and reason. The meaning of ``step.cause`` depends on ``step.what``."""
     event = step.cause if step.what == "created" else step.what
     text = EVENTS.get(event) or capitalize(step.what.replace("_", " "))
     if step.what == "resolved":

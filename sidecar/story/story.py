@@ -76,6 +76,10 @@ def build_story(
 def _add_failed_call(
     story: story_pb2.Story, occurrence: Occurrence, attempts: Sequence[story_pb2.Period], rejected: Container[str]
 ) -> None:
+    """Set the call to blame, and whether a reviewer rejected it.
+
+    After a failure of the handler, also set ``last_input``: the last stored step, whose result may be the cause.
+    """
     if facts.is_only_path_held(occurrence.progress):
         return
     if occurrence.state != job_pb2.OCCURRENCE_STATE_SUCCEEDED:
@@ -84,7 +88,8 @@ def _add_failed_call(
         failed = calls.find_not_done(attempts) if facts.count_not_done(occurrence) else None
     if failed is not None:
         story.failed_call.CopyFrom(failed)
-        # A rejection is never retried. A bug in the code that catches it is, and is blamed on the same call.
+        # A bug in the code that catches a rejection is blamed on the same call. Such a bug is retried and a rejection
+        # is not, so only an error that was not retryable counts as the rejection.
         is_final = reasons.parse(occurrence.reason).why is reasons.Why.NOT_RETRYABLE
         story.rejected_by_reviewer = is_final and failed.key in rejected
     has_failed = occurrence.state == job_pb2.OCCURRENCE_STATE_FAILED

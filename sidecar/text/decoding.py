@@ -75,7 +75,12 @@ def decode(content: bytes) -> str:
     if not encoding:
         # Without a byte-order mark, a zero in the first two bytes indicates UTF-16, and its position gives the byte
         # order. UTF-16 encodes every ASCII character with a zero byte, and UTF-8 text has none.
-        encoding = {b"\0": "utf-16-be"}.get(content[:1], "utf-16-le" if content[1:2] == b"\0" else "utf-8")
+        if content[:1] == b"\0":
+            encoding = "utf-16-be"
+        elif content[1:2] == b"\0":
+            encoding = "utf-16-le"
+        else:
+            encoding = "utf-8"
     try:
         text = content[start:].decode(encoding)
     except UnicodeDecodeError as error:
@@ -111,9 +116,10 @@ def guess_cause(text: str, line: int, syntax: str) -> str:
         text = re.sub(_FREE_TEXT[syntax], _blank, text, flags=re.VERBOSE)
     lines = text.split("\n")[:line]
     if syntax == "JSON" and lines[-1].lstrip().startswith(("]", "}")):
-        # The parser notices a trailing comma only at the closing bracket.
+        # The parser notices a trailing comma only at the closing bracket. Move that bracket up behind the comma.
         before = "\n".join(lines[:-1]).rstrip()
         lines = f"{before}]".split("\n") if before.endswith(",") else lines
+    # Check the line of the error, and for YAML also the lines just above it.
     for number in range(len(lines), 0, -1)[: YAML_CAUSE_LINES if syntax == "YAML" else 1]:
         if typed := lookalike(lines[number - 1]):
             return f"; in line {number} {typed}"
@@ -127,6 +133,7 @@ def _blank(found: re.Match[str]) -> str:
     """Remove a comment or the content of a string, and keep the line numbers."""
     text = found[0]
     if found["open"]:
+        # Keep what guess_cause looks for in an unclosed string: its opening quote, and any typographic quotes.
         typographic_quotes = [each for each in text if each in QUOTES and not each.isascii()]
         return '" ' + "".join(typographic_quotes)
     if text.startswith("#"):

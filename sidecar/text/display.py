@@ -101,6 +101,7 @@ def one_line(text: str) -> str:
 
 
 def foreign(text: str, indent: int = 2) -> str:
+    """Make text from another program safe to print: escape control characters, and indent further lines."""
     from tenure._base.escaping import escape_lines
 
     return escape_lines(text, indent)

@@ -89,6 +89,7 @@ def describe_event(kind: str, cause: str, reason: str) -> tuple[str, str]:
 
 
 def _describe_detail(why: Why | None, detail: str) -> str:
+    """Put the detail of a reason into words. It is a known code, another reason, or free text that stays as is."""
     if detail == NO_ACKNOWLEDGEMENT:
         return "the replica did not confirm that, so its work may still be running"
     if why is Why.STARTING_DEADLINE and detail.startswith("not now, said "):

@@ -44,6 +44,7 @@ def wrap(line: str, columns: int) -> list[str]:
         first, *others = _ARGUMENT.findall(line[command.end() :].rstrip())
         *lines, last = _fill([command[0] + first, *others], columns - len(_CONTINUED), command.end() + 2)
         return [*(each + _CONTINUED for each in lines), last]
+    # The label ends at the last run of several spaces in the left half of the terminal.
     indent = max((gap.end() for gap in _GAP.finditer(line) if gap.end() < columns // 2), default=2)
     if introduction := _INTRODUCTION.match(line):
         # The command stays under its label. Otherwise one that an agent's error quotes could pass for Tenure's advice.

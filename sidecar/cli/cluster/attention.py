@@ -51,6 +51,7 @@ def _headline(group: overview_pb2.JobGroup) -> str:
 
 
 def _describe(group: overview_pb2.JobGroup) -> Iterator[str]:
+    """Yield the lines under a group's headline: its cause, its jobs, an example, and what happens if nobody acts."""
     job = group.example
     if group.count > 1 or group.HasField("doubt"):
         yield f"cause   {display.one_line(group.summary)}"

@@ -70,6 +70,7 @@ async def read_chunk(call: Any) -> bytes:
 
 @contextmanager
 def open_output(file: Path) -> Iterator[BinaryIO]:
+    """Open a new file for writing, or standard output for "-". An existing file is never replaced."""
     from sidecar.consensus.files import new_file
 
     if str(file) == "-":

@@ -48,7 +48,7 @@ class _Changer:
         request = cluster_pb2.ChangeMemberRequest(
             action=kind, node_id=node, address=address, actor=self.actor, reason=self.reason
         )
-        started_s = notified_s = busy_s = time.monotonic()
+        started_s = notified_s = last_busy_s = time.monotonic()
         async with self.target.channel() as channel:
             while True:
                 try:
@@ -57,8 +57,9 @@ class _Changer:
                 except grpc.aio.AioRpcError as error:
                     now_s = time.monotonic()
                     rejection = from_rpc_error(error, error.trailing_metadata())
-                    busy_s = now_s if rejection.reason == "MEMBERS_BUSY" else busy_s
-                    end_s = min(started_s + self.wait_s, busy_s + self.target.timeout)
+                    if rejection.reason == "MEMBERS_BUSY":
+                        last_busy_s = now_s
+                    end_s = min(started_s + self.wait_s, last_busy_s + self.target.timeout)
                     if rejection.reason not in TRANSIENT_REASONS or now_s >= end_s:
                         raise
                     if now_s >= notified_s + NOTICE_INTERVAL_S and not self.target.json:

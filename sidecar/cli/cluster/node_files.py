@@ -47,6 +47,7 @@ def init(
     # Where a CA exists, its cluster may be running. A node that bootstrapped could then start a second one.
     joins = os.path.lexists(out / "ca.pem")
     new = {node: [addresses[node][0].strip("[]")] for node in _select_new(list(addresses), out, joins=joins)}
+    # An existing cluster grows one node at a time, and has one node too many during a replacement.
     if len(addresses) not in (range(CLUSTER_SIZES[-1] + 2) if joins else CLUSTER_SIZES):
         raise UsageError(f"a cluster has 1, 3, 5 or 7 nodes, not {len(addresses)}")
     peers = ",".join(f"{node}={host}:{port}" for node, (host, port) in addresses.items())
@@ -126,6 +127,7 @@ def _is_ip_address(host: str) -> bool:
 
 
 def _listeners(host: str, port: int) -> dict[str, str]:
+    """Return the settings for the addresses on which a node listens. A host name becomes all interfaces."""
     # Many hosts resolve their own name to a loopback address, which no peer can reach.
     host = host if host == "localhost" or _is_ip_address(host) else "0.0.0.0"
     return {"peer_listen": f"{host}:{port}", "grpc_listen": f"{host}:{port + 1}"}

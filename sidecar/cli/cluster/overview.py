@@ -85,7 +85,8 @@ def _print_exhausted_budgets(target: Target, now: overview_pb2.GetOverviewRespon
         return
     print("\nexhausted budgets")
     print_budgets(target, exhausted)
-    if len(exhausted) == len(now.budgets):  # These sort first, so otherwise none was left out.
+    # The sidecar lists exhausted budgets first. More can be missing only if all listed ones are exhausted.
+    if len(exhausted) == len(now.budgets):
         _print_rest(now.budgets_total, f" to check: tenure budget ls --all-tenants{flags}", len(exhausted))
 
 
@@ -150,6 +151,7 @@ def _print_unavailable_nodes(now: overview_pb2.GetOverviewResponse) -> None:
 
 
 def _print_rest(total: int, hint: str = "", shown: int = ROWS_MAX) -> None:
+    """Print "and N more" under a list that shows only ``shown`` of ``total`` items."""
     if total > shown:
         output.line(f"and {total - shown} more{hint}")
 
@@ -159,12 +161,12 @@ def _recent_rows(now: overview_pb2.GetOverviewResponse) -> list[tuple[str, ...]]
     rows = []
     for change in now.changes:
         if change.call == "ResolveRecord":  # The keys of records are long, and mean nothing to a reader.
-            of = f"{display.pluralize(len(change.objects), 'call')} of {change.tenant}"
+            objects = f"{display.pluralize(len(change.objects), 'call')} of {change.tenant}"
         else:
-            of = "/".join(filter(None, (change.tenant, ", ".join(change.objects[:3]))))
-            of += f" and {len(change.objects) - 3} more" if len(change.objects) > 3 else ""
+            objects = "/".join(filter(None, (change.tenant, ", ".join(change.objects[:3]))))
+            objects += f" and {len(change.objects) - 3} more" if len(change.objects) > 3 else ""
         author = display.author(change.identity, change.actor)
-        rows.append((change.wall_ms, author, f"{change.call} {of}", change.reason or "-"))
+        rows.append((change.wall_ms, author, f"{change.call} {objects}", change.reason or "-"))
     rows += [(note.wall_ms, "-", note.text, "-") for note in now.notes]
     return [(display.wall(at)[:19], *row) for at, *row in sorted(rows, reverse=True)[:RECENT_MAX]]
 

@@ -153,6 +153,7 @@ def check(context: click.Context) -> None:
 
 
 def _note_unprepared(directories: Sequence[Path]) -> None:
+    """Print a note about configured directories that are missing or not writable."""
     if directories:
         print(
             f"\nNOTE: missing here, or not writable by this user: {', '.join(map(str, directories))}.\n"
@@ -186,6 +187,7 @@ def check_certificates(settings: Settings) -> None:
         if settings.join:
             from sidecar.relay.identity import Identity
 
+            # Loading a relay's identity checks its certificate.
             Identity(settings)
         if certificate and key and authority:
             peer_contexts(certificate, key, authority, cluster_id=settings.cluster_id, node_id=settings.node_id)

@@ -75,6 +75,7 @@ async def status(
 
 
 def _peer_row(peer: cluster_pb2.PeerStatus, *, leads: bool) -> tuple[object, ...]:
+    """Return a peer's table row. Its progress is known only if the node that answered ``leads``."""
     connected = "yes" if peer.connected else "NO"
     stored = peer.match_index if leads else "-"
     last_response = rounded_duration(peer.last_contact_ms) if leads else "-"

@@ -33,6 +33,7 @@ async def show_totals(target: Target) -> None:
 
 
 def print_leases(target: Target, now: overview_pb2.GetOverviewResponse) -> None:
+    """Print a line for each lease, then a command that shows the omitted leases or the first queue."""
     # A sidecar before release 0.5.0 sends only the leases that have waiters.
     for lease in now.leases or now.waited_for:
         output.line(f"lease     {lease_helpers.summarize(lease)}")

@@ -30,8 +30,12 @@ class Change(NamedTuple):
         """Return a copy with placeholders for webhook URLs, because diffs get shared."""
         hidden = Change(copy.deepcopy(self.before), copy.deepcopy(self.after))
         changed = self.before is not None and self.before.spec.notify not in ("", self.after.spec.notify)
-        for budget, placeholder in zip(hidden, (HIDDEN, HIDDEN_CHANGED if changed else HIDDEN), strict=True):
-            for spec in (budget.spec, *(each.spec for each in budget.revisions)) if budget else ():
+        # A changed URL gets another placeholder, so that the diff still shows the change.
+        after_placeholder = HIDDEN_CHANGED if changed else HIDDEN
+        for budget, placeholder in ((hidden.before, HIDDEN), (hidden.after, after_placeholder)):
+            if budget is None:
+                continue
+            for spec in (budget.spec, *(each.spec for each in budget.revisions)):
                 spec.notify = hide_url(spec.notify, placeholder)
         return hidden
 
@@ -46,6 +50,7 @@ class Change(NamedTuple):
         return [*self.diff(), f"{message}changed"] if self.before else [f"{message}created"]
 
     def undo(self) -> str:
+        """Return the command that reverts this change."""
         name = format_arguments(self.after)
         command = f"rollback {name} --to {self.before.revisions[0].revision}" if self.before else f"delete {name}"
         return f"tenure budget {command} --reason '...'"
@@ -90,9 +95,11 @@ async def warn_of_unconfirmed_runs(target: Target, channel: Channel) -> None:
 
 
 def parents_first(budgets: BudgetsByKey) -> list[budget_pb2.Budget]:
+    """Sort the budgets so that each follows its parent. Raise CliError for a missing parent or a cycle."""
     parents = {}
     for key, budget in budgets.items():
         parent = budget.spec.parent
+        # The parent is a budget of the same tenant, or of the fleet ("").
         parents[key] = [each for each in ((budget.tenant, parent), ("", parent)) if each in budgets]
         if parent and not parents[key]:
             message = f"{budget.source}: the parent of budget {budget.name} is {parent}, and there is no such budget"
@@ -130,6 +137,7 @@ def with_spec(budget: budget_pb2.Budget, spec: budget_pb2.BudgetSpec | None) -> 
 
 
 def select_covering(found: BudgetsByKey, jobs: Iterable[job_pb2.Job]) -> list[budget_pb2.Budget]:
+    """Return the budgets that any of the jobs are charged to."""
     keys = set()
     for job in jobs:
         for name in job.cost.budgets:
@@ -145,6 +153,7 @@ def plan_rollback(found: BudgetsByKey, job: job_pb2.Job, wall_ms: int) -> list[C
     """
     wanted = []
     for budget in select_covering(found, [job]):
+        # Revisions are listed newest first.
         then = next((each for each in budget.revisions if each.wall_ms <= wall_ms), None)
         if then is not None and budget.source == job.source:
             wanted.append(with_spec(budget, then.spec))

@@ -63,6 +63,7 @@ async def backfill(
 
 
 def _report(batch: Batch, *details: str) -> None:
+    """Print the result of the backfill, with the due times that it left out."""
     responses = {item.job: item.response for item in batch.items if item.response is not None}
     left_out = []
     for job, response in responses.items():
@@ -85,6 +86,7 @@ def warnings(responses: Sequence[job_pb2.BackfillJobResponse]) -> list[str]:
 def _build_request(
     template: job_pb2.BackfillJobRequest, job: job_pb2.Job, from_ms: int, to_ms: int
 ) -> job_pb2.BackfillJobRequest:
+    """Return the backfill request for one job. It is always a dry run, until ``backfill`` has been confirmed."""
     return job_pb2.BackfillJobRequest(
         tenant=job.tenant, name=job.name, from_wall_ms=from_ms, to_wall_ms=to_ms, actor=template.actor,
         reason=template.reason, dry_run=True, repeat_forgotten=template.repeat_forgotten,

@@ -71,25 +71,25 @@ async def apply(
     """
     from sidecar.files import crowds, job_files
 
-    located, wanted, budgets = job_files.load_all(file, target.tenant)
+    located, wanted_limits, budgets = job_files.load_all(file, target.tenant)
     for each in located:
         each.definition.source = source_label(each.file)
-    for limit in wanted:
+    for limit in wanted_limits:
         limit.source = source_label(limit.source)
     for budget in budgets:
         budget.source = source_label(budget.source)
     async with target.channel() as channel:
         stored = await budget_changes.fetch_budgets(target, channel) if budgets else {}
         changes = budget_changes.find_changes(stored, budgets)
-        limit_changes = await limits.find_changes(target, channel, wanted, dry_run=dry_run)
+        limit_changes = await limits.find_changes(target, channel, wanted_limits, dry_run=dry_run)
         file_request = budget_changes.build_apply_request(changes, actor, reason)
         file_request.limits.extend(limits.build_request(limit, actor, reason) for limit, _ in limit_changes)
         parts = FileParts(target, channel, located, file_request, actor, reason)
         done = await (parts.check() if dry_run else parts.apply())
-        moved = any(job.HasField("before") and job.before.budget != job.after.budget for job in done.jobs)
-        if (changes or moved) and not dry_run:
+        job_changes_budget = any(job.HasField("before") and job.before.budget != job.after.budget for job in done.jobs)
+        if (changes or job_changes_budget) and not dry_run:
             await budget_changes.warn_of_unconfirmed_runs(target, channel)
-    drop_unset_limits(done.jobs, wanted)
+    drop_unset_limits(done.jobs, wanted_limits)
     drop_missing_budgets(done.jobs, changes)
     if crowded := crowds.warning((each.definition for each in located), times.now_ms()):
         target.print_notice(f"tenure: warning: {crowded}")
@@ -150,10 +150,12 @@ def drop_unset_limits(jobs: Sequence[job_pb2.AppliedJob], wanted: Sequence[limit
 def source_label(file: str) -> str:
     """Return the source label stored with a file's jobs. 'tenure job prune -f FILE' finds the jobs by this label."""
     path = "" if file in ("-", "stdin") else os.path.normpath(file)
+    # Keep the end of a long path, and drop a character that the cut splits.
     return path.encode("utf-8", "replace")[-SOURCE_BYTES_MAX:].decode("utf-8", "ignore")
 
 
 def print_applied(jobs: Sequence[job_pb2.AppliedJob], dry_run: bool, other_changes: Sequence[str]) -> None:
+    """Print ``other_changes`` (budgets and limits), each job's diff and warnings, and a summary line."""
     from sidecar.files import job_files, job_yaml
 
     output.lines(other_changes)
@@ -226,6 +228,7 @@ async def fetch_listed(
             yield page
         return
     selection = await patterns.select(target, channel, text)
+    # Unless the text names a tenant, use the caller's choice, which may be all tenants.
     if "/" not in text:
         selection = replace(selection, tenant=tenant)
     request = job_pb2.ListJobsRequest(tenant=selection.tenant, prefix=selection.prefix)
@@ -382,27 +385,28 @@ async def preview(
     """Show the next due times in UTC and in local time. Those affected by a clock change are marked."""
     from sidecar.scheduling import zones
 
+    # Each entry is (title, time zone, request).
     requests: list[tuple[str, str, job_pb2.PreviewJobRequest]] = []
     if bool(job) + bool(file) + bool(cron) != 1:
         raise UsageError("give exactly one of JOB, -f FILE and --cron EXPRESSION")
     async with target.channel() as channel:
         if job:
             tenant, name = job_helpers.split_name(target, job)
-            at = (await job_helpers.get_job(target, channel, tenant, name)).spec.schedule.zone
-            requests.append((job, at, job_pb2.PreviewJobRequest(tenant=tenant, name=name)))
+            job_zone = (await job_helpers.get_job(target, channel, tenant, name)).spec.schedule.zone
+            requests.append((job, job_zone, job_pb2.PreviewJobRequest(tenant=tenant, name=name)))
         for title, schedule in collect_schedules(target, file or [], cron, zone, dst):
             new_request = job_pb2.PreviewJobRequest(tenant=target.tenant, schedule=schedule)
             requests.append((title, schedule.zone, new_request))
-        for message in filter(None, map(zones.warning, sorted({at for _, at, _ in requests}))):
+        for message in filter(None, map(zones.warning, sorted({job_zone for _, job_zone, _ in requests}))):
             target.print_notice(f"tenure: warning: {message}")
         if from_:
             await sidecar_clock.adopt(target, channel)
         previews = []
         for start in range(0, len(requests), CONCURRENT_PREVIEWS_MAX):
             batch = requests[start : start + CONCURRENT_PREVIEWS_MAX]
-            for _, at, request in batch:
+            for _, job_zone, request in batch:
                 request.count = count
-                request.from_wall_ms = job_helpers.parse_time(from_, at, "--from") if from_ else 0
+                request.from_wall_ms = job_helpers.parse_time(from_, job_zone, "--from") if from_ else 0
             found = await asyncio.gather(*(calls.send(target, request, channel) for _, _, request in batch))
             previews += [(title, preview) for (title, _, _), preview in zip(batch, found, strict=True)]
     if target.json:
@@ -416,6 +420,7 @@ async def preview(
 def collect_schedules(
     target: Target, files: Sequence[str], cron: str, zone: str, dst: str
 ) -> list[tuple[str, job_pb2.Schedule]]:
+    """Return (title, schedule) for the --cron expression, or else for each job in the files."""
     from sidecar.files import job_files
     from sidecar.files.job_fields import words_of
 
@@ -505,18 +510,18 @@ async def rollback(
     tenant, name = job_helpers.split_name(target, job)
     async with target.channel() as channel:
         kept = {each.revision: each for each in await fetch_revisions(target, channel, tenant, name)}
-        now = max(kept)
-        wanted = to or now - 1
+        current = max(kept)
+        wanted = to or current - 1
         if wanted not in kept:
             todo = "to list them:\ntenure job history JOB"
             message = (
                 f"revision {wanted} of {job} is not retained; retained revisions: {', '.join(map(str, sorted(kept)))}"
             )
-            if now == 1 and not to:
+            if current == 1 and not to:
                 message = f"{job} has never been changed: there is no older revision than 1"
                 todo = ""
             raise CliError(message, reason="JOB_REVISION_GONE", todo=todo)
-        lines = diff_revisions(f"{tenant}/{name}", kept[now], kept[wanted])
+        lines = diff_revisions(f"{tenant}/{name}", kept[current], kept[wanted])
         found = await job_helpers.get_job(target, channel, tenant, name)
         changes = []
         if found.cost.budgets and found.source and not keep_budgets:
@@ -537,7 +542,7 @@ async def rollback(
             checked = await DryRuns(target, channel).send(file_request if changes else request)
             calls.print_warnings(target, getattr(checked, "warnings", ()))
             print_rollback(
-                target, job, lines, f"would roll back from revision {now} to revision {wanted}", kept[wanted]
+                target, job, lines, f"would roll back from revision {current} to revision {wanted}", kept[wanted]
             )
             return
         if changes:
@@ -546,11 +551,11 @@ async def rollback(
             response = whole.rollback
         else:
             response = await calls.send(target, request, channel)
-        if changes or kept[now].spec.budget != kept[wanted].spec.budget:
+        if changes or kept[current].spec.budget != kept[wanted].spec.budget:
             await budget_changes.warn_of_unconfirmed_runs(target, channel)
     done = response.job
     print_rollback(
-        target, job, lines, f"rolled back from revision {now} to {wanted}, as revision {done.revision}", response
+        target, job, lines, f"rolled back from revision {current} to {wanted}, as revision {done.revision}", response
     )
     from sidecar.files.job_files import to_file_notation
 

@@ -76,6 +76,7 @@ async def explain(
             target.print(as_json(response, stories, flags) | pending)
             return
         listed = job_pb2.ListOccurrencesResponse()
+        # Held occurrences are listed after the latest one. They also rule out the advice to delete the job.
         if not time or lacks_definer(response.job):
             held = job_pb2.ListOccurrencesRequest(tenant=tenant, job=name, held_only=True, page_size=OTHER_HELD_MAX)
             listed = await calls.send(target, held, channel)
@@ -181,7 +182,7 @@ async def resolve_due_time(target: Target, channel: Channel, job: tuple[str, str
         todo = f"to see when it is due:\n{command}{target.connection_flags}"
         raise UsageError(message, todo=todo) from left_out
     except ValueError:
-        pass
+        pass  # parse_time below reports it as a usage error.
     return job_helpers.parse_time(time, zone, "TIME")
 
 
@@ -251,6 +252,7 @@ def occurrence_lines(
     ]
     if progress.steps or progress.effects:
         doubts = f", {count_doubts(progress)} in doubt" if count_doubts(progress) else ""
+        # An entry that holds a whole changed path is stored as an effect, but is not a call of the handler.
         effects = progress.effects - sum(each.whole_path for each in progress.entries)
         counts = f"{display.pluralize(progress.steps, 'step')}, {display.pluralize(effects, 'effect')}"
         lines.append(f"{label('progress')}{counts}{doubts}")
@@ -261,6 +263,7 @@ def occurrence_lines(
     if occurrence.result:
         lines.append(f"{label('result')}{display.content(occurrence.result)}")
     lines += failed_call_lines(story)
+    # The reason for a deferral is already in the timeline, and is not repeated as an error.
     deferrals = (step.reason for step in occurrence.steps if step.cause == EndCause.DEFERRED)
     if occurrence.error not in ("", *deferrals):
         error = sentences.without_command(occurrence.error) if progress.effects else occurrence.error
@@ -272,6 +275,7 @@ def occurrence_lines(
 
 
 def adjacent_due_lines(response: job_pb2.ExplainOccurrenceResponse, zone: str) -> list[str]:
+    """Return the lines for the due times before and after the explained one."""
     lines = []
     # When the output shows an occurrence, omit the previous due time if the job did not exist yet at that time. The
     # user could mistake it for a missed run.
@@ -313,6 +317,7 @@ def advice_lines(
 def story_lines(
     response: job_pb2.ExplainOccurrenceResponse, stories: Sequence[story_pb2.Story], flags: str
 ) -> list[str]:
+    """Return the warnings and the suggested actions of each occurrence, starting with those that are held."""
     lines = []
     asked = set()
     # A backfill shares its effects with the occurrence that it repeats. Ask about them once, for the one that is held.

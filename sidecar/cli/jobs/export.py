@@ -39,6 +39,7 @@ async def export(
     async with target.channel() as channel:
 
         async def whole(job: job_pb2.Job) -> job_pb2.JobDefinition:
+            """Fetch a job's complete definition, including its payload."""
             async with slots:
                 found = await job_helpers.get_job(target, channel, job.tenant, job.name)
             return job_pb2.JobDefinition(tenant=job.tenant, name=job.name, spec=found.spec)

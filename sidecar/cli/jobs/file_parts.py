@@ -51,6 +51,7 @@ class FileParts:
         done = job_pb2.ApplyJobsResponse()
         if self._beside is not None and not self._parts:
             self._keep_warnings(await dry_runs.send(self._beside))
+        # The space that the earlier parts would take, which counts toward the limits of the next part.
         growth: Sequence[job_pb2.JobGrowth] = ()
         for part in self._parts:
             request = self._build_request(part)
@@ -59,6 +60,7 @@ class FileParts:
                 whole = self._with_beside(request) if part is self._parts[0] else None
                 checked = None if whole is None else await dry_runs.send(whole)
                 self._keep_warnings(checked)
+                # Without a result for the combined request, check the jobs alone.
                 request.dry_run = True
                 response = await calls.send(self._target, request, self._channel) if checked is None else checked.apply
             except Exception as error:
@@ -124,6 +126,7 @@ def locate_error(error: Exception, located: Sequence[Located]) -> CliError | Non
             "the job; or give this one another name ('tenure job import' has --prefix) to keep both"
         )
         return CliError(failure.message, reason=failure.reason, status=failure.status, todo=todo, facts=failure.facts)
+    # The sidecar names the field like "jobs[3].spec.timeout_ms": the job's index, then the path within it.
     found = _FIELD.match(failure.facts.get("field", "")) if failure is not None else None
     if failure is None or found is None or int(found[1]) >= len(located):
         return None

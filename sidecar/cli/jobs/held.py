@@ -100,6 +100,7 @@ def group_lines(doubts: Iterable[Doubt], jobs: Selection, flags: str) -> list[st
 
 
 def _other_lines(occurrences: Iterable[job_pb2.Occurrence], flags: str) -> list[str]:
+    """Return a line and a command for each reason that holds occurrences without an effect in doubt."""
     groups = defaultdict(list)
     for each in (one for one in occurrences if not one.progress.effects_in_doubt):
         groups[each.tenant, reasons.parse(each.reason).head].append(each)
@@ -116,11 +117,13 @@ def _name_jobs(occurrences: Iterable[job_pb2.Occurrence]) -> str:
 
 
 async def _print_each(target: Target, channel: Channel, occurrences: Sequence[job_pb2.Occurrence]) -> None:
+    """Print each held occurrence with its warnings and the commands that settle it."""
     if warnings := await later_effects.batch_lines(target, channel, occurrences):
         output.lines(["", *warnings])
     jobs: dict[str, job_pb2.Job] = {}
     for each in occurrences:
         name = f"{each.tenant}/{each.job}"
+        # Unlike GetJob, explain_at also works for a deleted job.
         if name not in jobs:
             jobs[name] = (await job_helpers.explain_at(target, channel, each.tenant, each.job, each.due_wall_ms)).job
         output.lines(["", f"{name}, due {job_helpers.format_utc(each.due_wall_ms)}:"])

@@ -109,6 +109,7 @@ def write_job_file(out: Path, text: str) -> None:
 
 
 def finish(found: list[Imported], report: Report, prefix: str, files: str, out: Path | None, *, json: bool) -> None:
+    """Name and validate the imported jobs, write the job file, and print the report. Fail if no job is left."""
     from sidecar.scheduling import zones
 
     kept = validate_jobs(assign_names(found, prefix, report), report)

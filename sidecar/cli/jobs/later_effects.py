@@ -31,6 +31,7 @@ def warning_lines(occurrence: job_pb2.Occurrence, story: story_pb2.Story, flags:
 
 
 async def fetch_warning(target: Target, channel: Channel, occurrence: job_pb2.Occurrence) -> list[str]:
+    """Return the lines of the warning. There are none with --json, before the first attempt, or without a story."""
     import grpc
 
     if target.json or not occurrence.attempt:

@@ -98,9 +98,12 @@ def list_risks(before: dict[str, Any], after: dict[str, Any], *, created: bool) 
         manual = "manual" in after["schedule"]
         return ["It runs only when it is triggered." if manual else "It starts running on its schedule."]
     changed = [key for key in {**before, **after} if before.get(key) != after.get(key)]
+    # The several keys that can hold a payload count as one change.
     kinds = dict.fromkeys("payload" if key.startswith("payload") else key for key in changed)
-    known = {key: after.get(key, "the default") for key in RISKS}
-    risks = [RISKS.get(kind, f"Its {kind} changes.").format(**known) for kind in kinds if kind not in INFORMATIONAL]
+    new_values = {key: after.get(key, "the default") for key in RISKS}
+    risks = [
+        RISKS.get(kind, f"Its {kind} changes.").format(**new_values) for kind in kinds if kind not in INFORMATIONAL
+    ]
     return risks or ["None: it runs as before."]
 
 
@@ -110,6 +113,7 @@ def format_inline_code(text: str) -> str:
 
 
 def format_code_block(language: str, text: str) -> str:
+    """Format a code block. Its fence is longer than any fence in ``text``, so that the text cannot close it."""
     longest = max((len(run) for run in text.replace("\n", " ").split() if set(run) == {"`"}), default=0)
     marks = "`" * max(3, longest + 1)
     return f"{marks}{language}\n{text}\n{marks}"

@@ -121,6 +121,7 @@ async def fetch_explanation(
     where = {name: getattr(occurrence, name) for name in ("tenant", "job", "due_wall_ms", "sequence")}
     if found := await unless_unsupported(calls.send(target, job_pb2.GetOccurrenceRequest(**where), channel), None):
         return found.occurrence, found.explanation
+    # An older sidecar can only explain a whole due time. Its text is used only if that has a single occurrence.
     response = await job_helpers.explain_at(target, channel, occurrence.tenant, occurrence.job, occurrence.due_wall_ms)
     fitting = [each for each in response.occurrences if each.sequence == occurrence.sequence]
     if not fitting:  # the job was deleted, and its history has expired
@@ -136,29 +137,31 @@ async def wait_for_outcome(
     Print a notice whenever its state, or its reason for waiting, changes.
     """
     until = time.monotonic() + limit_s
-    message = ""
+    printed_gist = ""
     while True:
         occurrence, why = await fetch_explanation(target, channel, occurrence)
         if has_ended(occurrence) or time.monotonic() > until:
             return occurrence, why
         state = f"{display.enum(occurrence, 'state')}, attempt {occurrence.attempt}"
-        waits = "" if occurrence.run_id else why
+        why_waiting = "" if occurrence.run_id else why
         # Print a notice only if more than the digits changed. The explanation contains a countdown, which would
         # otherwise cause a notice on every poll.
-        now = state + re.sub(r"\d+", "", sentences.clauses(waits)[0])
-        if now != message:
-            target.print_notice(f"  {state}" + (f": {waits}" if waits else ""))
-            message = now
+        gist = state + re.sub(r"\d+", "", sentences.clauses(why_waiting)[0])
+        if gist != printed_gist:
+            target.print_notice(f"  {state}" + (f": {why_waiting}" if why_waiting else ""))
+            printed_gist = gist
         await asyncio.sleep(POLL_S)
 
 
 def has_ended(occurrence: job_pb2.Occurrence) -> bool:
+    """Return whether the occurrence has ended. One without a state has ended and left the history."""
     return not occurrence.state or occurrence.state >= job_pb2.OCCURRENCE_STATE_SUCCEEDED
 
 
 def report_triggered(
     target: Target, job: str, occurrence: job_pb2.Occurrence, why: str, *, waited: bool, repeated: bool
 ) -> None:
+    """Print the triggered occurrence and its explanation (``why``). Exit if its status is not 0."""
     if target.json:
         target.print(calls.as_dict(occurrence) | {"repeated": repeated})
     else:
@@ -179,6 +182,7 @@ def report_triggered(
 
 
 def exit_status(occurrence: job_pb2.Occurrence, *, waited: bool) -> int:
+    """Return the exit status of 'job trigger'. Without --wait, an occurrence with no outcome yet is a success."""
     if not occurrence.state or not has_ended(occurrence):
         return UNKNOWN if waited else DONE
     if occurrence.state == job_pb2.OCCURRENCE_STATE_SUCCEEDED:

@@ -55,6 +55,7 @@ def _format_row(entry: job_pb2.ProgressEntry) -> tuple[str, ...]:
 
 
 def _summarize(entries: list[job_pb2.ProgressEntry]) -> list[str]:
+    """Return a line for each of the largest groups of entries with the same kind, state and name."""
     counts: Counter[tuple[str, str, str]] = Counter()
     durations: Counter[tuple[str, str, str]] = Counter()
     for entry in entries:

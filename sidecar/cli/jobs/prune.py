@@ -49,19 +49,20 @@ async def prune(
 
     located, limits_wanted, budgets_wanted = job_files.load_all(file, target.tenant) if file else ([], [], [])
     wanted = {each.name for each in located}
-    named = {each.definition.tenant for each in located} | {limit.tenant for limit in limits_wanted}
-    tenants = sorted(named - {""}) or [target.tenant]
+    named_tenants = {each.definition.tenant for each in located} | {limit.tenant for limit in limits_wanted}
+    tenants = sorted(named_tenants - {""}) or [target.tenant]
     async with target.channel() as channel:
         requests = [job_pb2.ListJobsRequest(tenant=tenant) for tenant in tenants]
         jobs = [job for each in requests for job in await calls.fetch_all(target, each, "jobs", channel)]
         if file:
             sources = {source_label(each) for each in file}
+            # Children first, because a budget cannot be deleted while it is a parent.
             budgets = budget_changes.parents_first(await budget_changes.fetch_budgets(target, channel))[::-1]
-            known = sorted(({job.source for job in jobs} | {budget.source for budget in budgets}) - {""})
-            if not sources & {*known}:
-                todo = f"name the file as 'tenure job apply' did: {', '.join(known)}" if known else ""
+            known_sources = sorted(({job.source for job in jobs} | {budget.source for budget in budgets}) - {""})
+            if not sources & {*known_sources}:
+                todo = f"name the file as 'tenure job apply' did: {', '.join(known_sources)}" if known_sources else ""
                 raise CliError(f"no job was applied from {', '.join(file)}", reason="NOT_FOUND", todo=todo)
-            gone = [job for job in jobs if job.source in sources and f"{job.tenant}/{job.name}" not in wanted]
+            jobs_gone = [job for job in jobs if job.source in sources and f"{job.tenant}/{job.name}" not in wanted]
             kept = {(limit.tenant, limit.name) for limit in limits_wanted}
             found = await limits.fetch_limits(target, channel, tenants)
             limits_gone = [limit for key, limit in found.items() if limit.source in sources and key not in kept]
@@ -72,14 +73,14 @@ async def prune(
         else:
             # Any agent can send a definition for a protected job. That must not get the job pruned.
             of_code = [job for job in jobs if job.defined_by_code and not job.spec.protected]
-            gone = [job for job in of_code if not job.definers and not job.workers]
+            jobs_gone = [job for job in of_code if not job.definers and not job.workers]
             limits_gone = []
             budgets_gone = []
         reason = f"it has left {', '.join(file)}" if file else "it has left the code of the agents"
         is_preview = dry_run or not yes
         removed = "to be removed" if is_preview else "is removed"
         cancels = "would cancel" if is_preview else "cancels"
-        for job in gone:
+        for job in jobs_gone:
             output.line(f"{job.tenant}/{job.name}: {removed}, {reason}")
             if job.pending:
                 waiting = display.pluralize(job.pending, "waiting occurrence")
@@ -88,15 +89,16 @@ async def prune(
             output.line(f"limit {limit.name}: {removed}, {reason}")
         for budget in budgets_gone:
             output.line(f"budget {budget.name}: {removed}, {reason}")
-        count = len(gone) + len(limits_gone) + len(budgets_gone)
+        count = len(jobs_gone) + len(limits_gone) + len(budgets_gone)
         if not count:
             output.line("nothing to remove")
         deletes = [
             job_pb2.DeleteJobRequest(
                 tenant=job.tenant, name=job.name, actor=actor, reason=reason, request_id=calls.new_request_id()
             )
-            for job in gone
+            for job in jobs_gone
         ]
+        # Setting a limit without bounds removes it.
         removals = [
             limits.build_request(type(each)(tenant=each.tenant, name=each.name), actor, reason) for each in limits_gone
         ]
@@ -110,7 +112,8 @@ async def prune(
                 except Exception as error:
                     if reason_of(error) != "BUDGET_IN_USE":
                         raise
-                    await reject_if_still_used(target, channel, budget, gone, budgets_gone)
+                    # The dry run has deleted nothing, so the budget's users may all be part of this prune.
+                    await reject_if_still_used(target, channel, budget, jobs_gone, budgets_gone)
         if dry_run or not count:
             return
         if not yes and not confirm_removal(count):
@@ -124,7 +127,7 @@ async def prune(
             cancelled += response.cancelled
             interrupted += response.interrupted
         await budget_changes.store(target, channel, budgets_gone, actor, reason)
-    target.print_notice(f"removed {display.pluralize(len(gone), 'job')}; their history stays until it expires")
+    target.print_notice(f"removed {display.pluralize(len(jobs_gone), 'job')}; their history stays until it expires")
     if cancelled or interrupted:
         waiting = display.pluralize(cancelled, "waiting occurrence")
         runs = display.pluralize(interrupted, "run")
@@ -146,6 +149,7 @@ async def reject_if_still_used(
     removed = {("job", job.tenant, job.name) for job in jobs_gone}
     removed |= {("budget", each.tenant, each.name) for each in budgets_gone}
     for kind, tenant, name in users:
+        # The name can mean a budget of the user's tenant or of the fleet. Reject only if this is its sole match.
         owners = {owner for owner in (tenant, "") if (owner, budget.name) in budgets}
         if (kind, tenant, name) not in removed and owners == {budget.tenant}:
             message = f"{kind} {name} names budget {budget.name}: change or remove the {kind} first"

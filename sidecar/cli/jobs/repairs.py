@@ -24,6 +24,7 @@ def list_footer(occurrences: Sequence[job_pb2.Occurrence], selection: Selection,
         retryable = [each for each in retryable if has_outcome(each, DEFAULT_OUTCOMES)]
     if not retryable:
         return []
+    # A success can be retried only for its effects not done, and 'job retry --state' calls it that.
     if state == "succeeded":
         state = Outcome.NOT_DONE
     options = "" if selection.is_pattern else " --all"

@@ -116,6 +116,7 @@ async def retry(
             raise _usage(f"{len(found)} occurrences of {selection} match: add --all, or select one with TIME")
         else:
             occurrence = found[0]
+            # With --from-step, retry_one asks, after its preview.
             ask = not (yes or dry_run or from_step)
             if repeat_at_most_once and facts.repeats_at_most_once(occurrence, definition):
                 retry_advice.confirm_repeat(target, ask=ask)
@@ -150,6 +151,7 @@ async def retry_one(
     *,
     yes: bool,
 ) -> None:
+    """Retry one occurrence and print the result. With --from-step, first show what is dropped and ask."""
     import grpc
 
     name = f"{occurrence.tenant}/{occurrence.job} due {format_utc(occurrence.due_wall_ms)}"

@@ -116,12 +116,14 @@ async def _send_all(
     remaining = iter(items)
 
     async def work() -> None:
+        """Send items from the iterator that all workers share. Draining it stops the other workers too."""
         for item in remaining:
             try:
                 request = build_request(template, item.occurrence, dry_run=dry_run)
                 item.occurrence = (await _send_with_backoff(target, channel, request)).occurrence
             except grpc.RpcError as error:
                 item.failure = failures.explain_call(error)
+                # A dry run has changed nothing, so anything but a rejection can fail the whole command.
                 if item.failure is None or (dry_run and item.failure.status != REFUSED):
                     raise
                 if item.failure.status in (UNKNOWN, UNREACHABLE):
@@ -196,6 +198,7 @@ def _cause_lines(target: Target, occurrences: Sequence[job_pb2.Occurrence]) -> l
 
 
 def _cause(occurrence: job_pb2.Occurrence) -> str:
+    """Return the occurrence's state with its error or reason, shortened to one line."""
     state = "held" if occurrence.held else display.enum(occurrence, "state")
     error = sentences.without_command(occurrence.error).partition("\n")[0]
     if error:

@@ -16,7 +16,7 @@ CHOICES_MAX = 10
 
 async def find_step(target: Target, channel: Channel, occurrence: job_pb2.Occurrence, text: str) -> str:
     """Return the key of the one stored step that ``text`` names."""
-    # The list has only the latest steps, so the sidecar checks a key.
+    # Pass a full key on for the sidecar to check. The list below has only the latest steps, and may lack it.
     if text.startswith(occurrence.idempotency_key):
         return text
     request = job_pb2.ExplainOccurrenceRequest(
@@ -48,6 +48,7 @@ def preview_lines(dropped: job_pb2.Progress) -> list[str]:
     steps = [each for each in dropped.entries if each.kind == job_pb2.PROGRESS_KIND_STEP]
     effects = [each for each in dropped.entries if each.kind == job_pb2.PROGRESS_KIND_EFFECT]
     lines = ["These steps are dropped and run again. Earlier steps, also those inside them, keep their results:"]
+    # [1:] drops the line with the totals.
     lines += progress_lines(job_pb2.Progress(steps=dropped.steps, entries=steps))[1:]
     if dropped.effects:
         lines.append(f"{display.pluralize(dropped.effects, 'effect')} followed that step:")

@@ -41,6 +41,7 @@ def is_unsuccessful(occurrence: job_pb2.Occurrence) -> bool:
 
 
 def has_outcome(occurrence: job_pb2.Occurrence, outcomes: Collection[Outcome]) -> bool:
+    """Return whether any of these values of --state selects the occurrence."""
     if count_not_done(occurrence):
         return Outcome.NOT_DONE in outcomes
     selected = display.enum(occurrence, "state") in outcomes or (occurrence.held and Outcome.HELD in outcomes)

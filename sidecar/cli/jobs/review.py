@@ -17,6 +17,7 @@ def diagnose(occurrence: job_pb2.Occurrence, job: job_pb2.Job) -> story_pb2.Stor
 
 
 def advice_lines(story: story_pb2.Story, occurrence: job_pb2.Occurrence, job: job_pb2.Job, flags: str) -> list[str]:
+    """Return the story's advice, its questions about effects in doubt, and its actions with their commands."""
     lines = [f"{label('do')}{display.one_line(story.advice)}"] if story.advice else []
     is_capped = job.spec.max_cost_micros or job.spec.max_tokens
     if is_capped and display.enum(story, "cause") in ("over cap", "unconfirmed cost", "cost settled"):
@@ -34,8 +35,10 @@ def advice_lines(story: story_pb2.Story, occurrence: job_pb2.Occurrence, job: jo
 
 
 def question_lines(question: story_pb2.Question, occurrence: job_pb2.Occurrence, flags: str) -> list[str]:
+    """Return the lines about one effect in doubt: the call, what is known about it, and each answer's command."""
     entry = question.entry
     lines = [label(question.heading) + describe(entry.name or entry.key, entry.detail)]
+    # This call was held before it ran, so show the earlier call that it may repeat.
     if entry.HasField("stands_for") and not entry.whole_path:
         earlier = entry.stands_for
         lines.append(f"{label('earlier')}{describe(earlier.name, earlier.detail)}: {display.enum(earlier, 'state')}")
@@ -69,7 +72,7 @@ def command(action: story_pb2.Action, occurrence: job_pb2.Occurrence, flags: str
             return f"tenure job resolve {_select(occurrence)} --attempt {request.attempt}{options}{flags}"
         case "retry_occurrence":
             retry = action.retry_occurrence
-            options = " --repeat-at-most-once" * retry.repeat_at_most_once
+            options = " --repeat-at-most-once" if retry.repeat_at_most_once else ""
             if retry.drop_from_step:
                 options += f" --from-step {display.pasteable(retry.drop_from_step)}"
             return retry_command(occurrence, flags, options, retry.reason or "...")
@@ -98,8 +101,9 @@ def outcome_of(request: dedup_pb2.ResolveRecordRequest) -> str:
 
 
 def answer_options(action: story_pb2.Action) -> str:
+    """Return the options of 'tenure dedup resolve' that give this answer."""
     # An empty result is no result, so the command is also right if it is pasted unchanged.
-    result = " --result ''" * action.takes_result
+    result = " --result ''" if action.takes_result else ""
     return f" --as {outcome_of(action.resolve_record)}{result} --reason {display.quote(action.resolve_record.reason)}"
 
 
@@ -125,7 +129,9 @@ def preview_command(tenant: str, function: str, cause: job_pb2.DoubtCause.ValueT
 def _backfill_command(request: job_pb2.BackfillJobRequest, flags: str) -> str:
     name = display.quote(f"{request.tenant}/{request.name}")
     start = times.rfc3339(request.from_wall_ms)
-    options = " --repeat-forgotten" * request.repeat_forgotten + " --repeat-at-most-once" * request.repeat_at_most_once
+    options = " --repeat-forgotten" if request.repeat_forgotten else ""
+    if request.repeat_at_most_once:
+        options += " --repeat-at-most-once"
     return f"tenure job backfill {name} {start} {times.rfc3339(request.to_wall_ms)} --reason '...'{options}{flags}"
 
 
@@ -138,6 +144,7 @@ def explain_command(occurrence: job_pb2.Occurrence, flags: str) -> str:
 
 
 def _select(occurrence: job_pb2.Occurrence) -> str:
+    """Return the command-line arguments that select the occurrence."""
     sequence = f" --sequence {occurrence.sequence}" if occurrence.sequence else ""
     return f"{_job(occurrence)} {times.rfc3339(occurrence.due_wall_ms)}{sequence}"
 

@@ -25,11 +25,13 @@ def timeline_lines(story: story_pb2.Story, due_ms: int, explanation: str = "", *
     lines = []
     day = display.wall(due_ms)[:DATE_LENGTH]
     for period in story.periods:
-        before = day
+        previous_day = day
         day, _, time = display.wall(period.started_wall_ms).partition(" ")
-        lines += [f"  {day}"] if day != before else []
+        if day != previous_day:
+            lines.append(f"  {day}")
         lines.append(f"  {time}  {_describe_period(period, explanation)}")
-        lines += [f"    {period.calls_omitted} earlier calls are no longer kept"] if period.calls_omitted else []
+        if period.calls_omitted:
+            lines.append(f"    {period.calls_omitted} earlier calls are no longer kept")
         lines += _call_lines(period.calls, complete=complete)
     return lines
 
@@ -56,11 +58,15 @@ def effect_list_lines(heading: str, listed: story_pb2.EffectList) -> list[str]:
 
 
 def _describe_period(period: story_pb2.Period, explanation: str) -> str:
+    """Return the timeline's text for an event, a wait or an attempt."""
     text = display.one_line(period.text)
-    lasted = rounded_duration(period.duration_ms) + " so far" * period.open
+    lasted = rounded_duration(period.duration_ms)
+    if period.open:
+        lasted += " so far"
     if period.kind == story_pb2.PERIOD_KIND_EVENT:
         return text
     if period.kind == story_pb2.PERIOD_KIND_WAIT:
+        # The occurrence's ``explanation`` is printed below the timeline. Omit a reason that it already gives.
         what, _, why = text.partition(": ")
         return f"{what if why in explanation else text} ({lasted})"
     facts = ", ".join(filter(None, (f"run {period.run_id}", lasted, _cost(period.cost))))
@@ -70,6 +76,7 @@ def _describe_period(period: story_pb2.Period, explanation: str) -> str:
 
 
 def _call_lines(calls: Sequence[job_pb2.Call], *, complete: bool) -> list[str]:
+    """Return a line for each call. For a long list, return totals by group and then a selection (see LISTED_MAX)."""
     if complete or len(calls) <= LISTED_MAX:
         return list(map(_format_call, calls))
     groups: defaultdict[tuple[str, str, str], list[job_pb2.Call]] = defaultdict(list)

@@ -36,12 +36,13 @@ class Filters:
             return False
         ended_ms = run.lost_wall_ms
         if not ended_ms:
-            return True
+            return True  # Still active: the preview lists it, and ``obstacle`` keeps it from being settled.
         if self.until_ms and ended_ms > self.until_ms:
             return False
         return ended_ms >= self.since_ms
 
     def obstacle(self, run: budget_pb2.UnsettledRun) -> str:
+        """Return why a matching run must be left unchanged, or "" if it can be settled."""
         if not run.lost_wall_ms:
             return "still active. Repeat the command when they have ended"
         # The amounts are not kept by cause, and a call that failed in another way may have been billed.
@@ -62,8 +63,10 @@ def parse_causes(text: str) -> frozenset[str]:
 async def settle_all(
     target: Target, channel: Channel, filters: Filters, actor: str, reason: str, *, dry_run: bool, yes: bool
 ) -> None:
+    """Preview the matching runs, ask for confirmation, and set the cost of each to its confirmed part."""
     listed = await _fetch(target, channel, filters.jobs.tenant)
     runs = sorted(filter(filters.matches, listed.values()), key=lambda run: run.lost_wall_ms)
+    # In this batch, an item's ``job`` is the id of a run.
     items = [
         JobRequest(run.run_id, _request(run, actor, reason), unchanged=filters.obstacle(run), note=_describe(run))
         for run in runs
@@ -108,6 +111,7 @@ def _describe(run: budget_pb2.UnsettledRun) -> str:
 
 
 def _total(runs: Iterable[budget_pb2.UnsettledRun]) -> job_pb2.Cost:
+    """Add up the unconfirmed costs of the runs, with their causes. The sums are capped to fit 64-bit fields."""
     costs = [run.in_doubt for run in runs]
     causes = unconfirmed.combine((each.code, each.count) for cost in costs for each in cost.causes)
     return job_pb2.Cost(
@@ -133,6 +137,7 @@ def _describe_unlisted(budgets: Iterable[budget_pb2.Budget], runs: Iterable[budg
     for budget in budgets:
         charged = by_budget.get(f"{budget.tenant}/{budget.name}", ())
         for use in budget.uses:
+            # Leave out the runs that ended before this cap's current window.
             total = _total(run for run in charged if not 0 < run.lost_wall_ms < use.starts_wall_ms)
             if (rest := use.in_doubt - getattr(total, Unit(use.cap.unit).name.lower())) > 0:
                 others = "" if budget.tenant else " need an operator of all tenants and --all-tenants, or"

@@ -91,6 +91,7 @@ async def report(
 
 
 def _read(target: Target, file: str, zone: str, since: str, tolerance: float) -> tuple[Starts, Span]:
+    """Read the old scheduler's file. Return each job's start times, and the span of time to compare."""
     from sidecar.migrate import old_runs
     from sidecar.migrate.pairing import Span
 
@@ -115,6 +116,7 @@ def _mode(job: job_pb2.Job) -> str:
 
 
 def _verdict(name: str, job: job_pb2.Job | None, comparison: Comparison | None, needed_ms: int) -> dict[str, Any]:
+    """Return one job's part of the JSON report: whether it is ready, why not, and the compared due times."""
     if job is None:
         obstacles = ["Tenure has no such job: create it in shadow mode, or correct the name"]
     elif comparison is None:
@@ -135,6 +137,7 @@ def _verdict(name: str, job: job_pb2.Job | None, comparison: Comparison | None, 
 
 
 def _print_job(target: Target, verdict: dict[str, Any], limit: int) -> None:
+    """Print a job's verdict, and up to ``limit`` rows in time order. Prefer differences, then the latest rows."""
     from sidecar.migrate.pairing import NO_RECORD
 
     rows = verdict["rows"]

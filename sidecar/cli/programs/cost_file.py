@@ -51,6 +51,7 @@ class CostFile:
             return False
         more = len(data) == READ_BYTES_MAX
         if more or not final:
+            # Leave the last term for the next read. If it fills a whole read, take it, or reading would never advance.
             unfinished = _UNFINISHED_TERM.match(data[::-1])
             assert unfinished is not None
             if unfinished.end() < READ_BYTES_MAX:
@@ -66,12 +67,14 @@ class CostFile:
         new: dict[str, int] = {}
         for unit, exact in self._sums.items():
             total = math.ceil(min(exact * _SCALES[unit], Decimal(AMOUNT_MAX)))
+            # The default of -1 lets a first total of 0 be reported too.
             if total > self._taken.get(unit, -1):
                 new[unit] = total - self._taken.get(unit, 0)
                 self._taken[unit] = total
         return new.get("usd"), new.get("tokens")
 
     def _read_new(self, file: BinaryIO) -> bytes:
+        """Return the next unread bytes. If the file was rewritten, reset the sums and read from its start."""
         file.seek(self._position - len(self._tail))
         if file.read(len(self._tail)) != self._tail:
             self._position = 0
@@ -81,6 +84,7 @@ class CostFile:
         return file.read(READ_BYTES_MAX) or b""
 
     def _add(self, word: bytes) -> None:
+        """Add a term such as ``usd=0.012`` to the sums. A byte order mark before it is ignored."""
         term = _TERM.fullmatch(word.removeprefix(b"\xef\xbb\xbf"))
         if term is None:
             self.warn(f"{word[:40].decode(errors='replace')!r} is not a cost; write usd=0.012 or tokens=4000")
@@ -89,4 +93,5 @@ class CostFile:
         self._sums[unit] = self._sums.get(unit, Decimal(0)) + Decimal(term[2].decode()) * _FACTORS[term[3]]
 
     def warn(self, problem: str) -> None:
+        """Record a problem, unless one is recorded already."""
         self.problem = self.problem or f"part of TENURE_COST_FILE is not counted: {problem}"

@@ -37,6 +37,7 @@ class CostFollower:
     async def __aexit__(self, *_: object) -> None:
         # Nothing here is awaited, so that a cancellation cannot lose the last costs.
         self._task.cancel()
+        # ``all`` stops at the end of the file, so it is true only if unread data remains.
         if all(self._file.read(final=True) for _ in range(FINAL_READS_MAX)):
             self._file.warn(f"over {FINAL_READS_MAX * READ_BYTES_MAX:,} bytes were unread when the command exited")
         self._charge()
@@ -57,6 +58,7 @@ class CostFollower:
             await asyncio.sleep(0 if more else POLL_S)
 
     def _charge(self) -> tenure.OverBudget | None:
+        """Charge the costs that were read since the last call. Return the error if a budget is exhausted."""
         import tenure
 
         try:

@@ -149,6 +149,7 @@ def find(program: str) -> str:
 
 
 async def run_under_lease(context: AbstractAsyncContextManager[Lease], under: LeasedCommand, wait: float) -> int:
+    """Acquire the lease, run the command, and return its exit status. Map failures to the statuses in HELP."""
     from tenure import errors
 
     try:
@@ -205,6 +206,7 @@ class LeasedCommand:
             try:
                 code = await child.wait()
                 status = code if code >= 0 else 128 - code
+                # An overdue command did not exit by itself: its guard killed it before the lease could expire.
                 if not child.overdue:
                     self.own_status = status
                 await child.wait_descendants()
@@ -225,6 +227,7 @@ class LeasedCommand:
             return status
 
     def _forward(self, child: GuardedChild, number: signal.Signals) -> None:
+        """Pass a signal on to the command. After a stop signal, kill the command if it outlasts --stop-wait."""
         if number == signal.SIGINT and self._with_terminal:
             return  # The terminal has already sent this signal to the command.
         child.send(number)

@@ -155,6 +155,7 @@ class StderrForwarder:
         self._loop.add_reader(source, self._on_readable)
 
     def _on_readable(self) -> None:
+        """Forward a chunk. While the worker's output is full, stop reading instead, so that the program blocks."""
         if not self._onward.full:
             self._read()
             return
@@ -276,13 +277,14 @@ class RunProcess:
         return self._build_outcome(code)
 
     async def _end_leftovers(self, time_left: Callable[[], float]) -> None:
-        over = asyncio.ensure_future(self.child.wait_descendants())
-        await asyncio.wait({over}, timeout=LEFTOVERS_POLL_S)
-        while not over.done() and time_left() > REPORT_S and time.monotonic() < self._kill_at:
-            await asyncio.wait({over}, timeout=LEFTOVERS_POLL_S)
-        if not over.done():
+        """Wait for the descendants of a successful program. Kill them in time to report the success (see REPORT_S)."""
+        all_exited = asyncio.ensure_future(self.child.wait_descendants())
+        await asyncio.wait({all_exited}, timeout=LEFTOVERS_POLL_S)
+        while not all_exited.done() and time_left() > REPORT_S and time.monotonic() < self._kill_at:
+            await asyncio.wait({all_exited}, timeout=LEFTOVERS_POLL_S)
+        if not all_exited.done():
             self.child.stop(0)
-            await asyncio.wait({over}, timeout=min(ABANDON_S, time_left() / 2))
+            await asyncio.wait({all_exited}, timeout=min(ABANDON_S, time_left() / 2))
             self.child.abandon()
 
     def stop(self, within_s: float) -> None:
@@ -291,6 +293,7 @@ class RunProcess:
         self.child.stop(within_s)
 
     def _build_outcome(self, code: int) -> Outcome:
+        """Collect the outcome from the exit code (-n for signal n) and the files that the program wrote."""
         status = code if code >= 0 else 128 - code
         result = b""
         state = None
@@ -318,6 +321,7 @@ class RunProcess:
         return Outcome(status, error, result, state, remark, still_running, self.child.overdue, later, nothing_done)
 
     def _error(self, code: int) -> str:
+        """Return the error message: how the program ended, and as much of the end of its standard error as fits."""
         how = f"exit status {code}" if code >= 0 else f"ended by {signal_name(-code)}"
         if self.child.stuck:
             how += f" ({STILL_AT_WORK}: {'; '.join(self.child.stuck)})"

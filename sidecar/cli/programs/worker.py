@@ -154,6 +154,7 @@ class CommandWorker:
             return await self._run_command(run, deadline)
 
     async def _run_command(self, run: tenure.Run, deadline: RunDeadline) -> bytes:
+        """Run the command to its end. Return its result, or save its checkpoint and raise the error to report."""
         import tenure
         from tenure.run import state_of
 
@@ -186,10 +187,10 @@ class CommandWorker:
             raise failure(ended)
         if not cancelled:
             costs.raise_if_stopped()
-        disturbed = "" if cancelled else await self._disturbance(run, ended)
+        outside_cause = "" if cancelled else await self._disturbance(run, ended)
         # The command is not at fault here, so raise RunEnded, which does not use up one of the job's attempts.
-        if disturbed or (cancelled and ended.still_running):
-            raise tenure.RunEnded(f"cancelled: {disturbed or run.interrupt_cause}; {ended.error}")
+        if outside_cause or (cancelled and ended.still_running):
+            raise tenure.RunEnded(f"cancelled: {outside_cause or run.interrupt_cause}; {ended.error}")
         raise cancelled or failure(ended)
 
     async def _until_ended(
@@ -268,6 +269,7 @@ def failure(ended: Outcome) -> Exception:
     if ended.later is None:
         error_class = tenure.Retry if ended.retryable else tenure.Permanent
         return error_class(ended.error)
+    # ``later`` is the first line of TENURE_NOT_NOW_FILE, such as '30 limit="search api" too many requests'.
     after, named, rest = ended.later.partition("limit=")
     # The name needs a clear end, because viewers can read names, but not the command's other text.
     name = re.match(r'(?:"([^"]+)"|([^\s"]\S*))(?!\S)', rest)
@@ -306,6 +308,7 @@ def jobs_of(target: Target, jobs: list[str]) -> tuple[str, list[str]]:
 
 
 def pair_of(text: str) -> tuple[str, str]:
+    """Split the NAME=VALUE of a --label."""
     name, equals, value = text.partition("=")
     if not name or not equals:
         raise CliError(f"--label is {text!r}; write NAME=VALUE", reason="USAGE", status=USAGE)

@@ -87,6 +87,7 @@ def _plan(template: switch_pb2.SetSwitchRequest, job: str, existing: switch_pb2.
     if existing is None or existing.mode < template.mode:
         return JobRequest(job, request)
     state = reports.format_state(existing.mode)
+    # A duration of 0 means "until cleared".
     if (existing.remaining_ms or math.inf) >= (template.expires_after_ms or math.inf):
         return JobRequest(job, request, unchanged=f"already {state}")
     if existing.mode == template.mode:
@@ -106,9 +107,9 @@ async def _check_capacity(batch: Batch, needed: int) -> None:
     if usage is None:
         return
     tenant, cluster = usage
-    used = tenant.used + needed
-    beyond = cluster.used + needed - cluster.most
-    if used <= tenant.most and (beyond <= 0 or _fits_reserve(used, beyond, cluster.most)):
+    tenant_total = tenant.used + needed
+    excess = cluster.used + needed - cluster.most
+    if tenant_total <= tenant.most and (excess <= 0 or _fits_reserve(tenant_total, excess, cluster.most)):
         return
     free = max(0, min(tenant.most - tenant.used, cluster.most - cluster.used))
     message = f"each of these jobs needs its own switch: {needed} are needed, but the limit leaves only {free}"

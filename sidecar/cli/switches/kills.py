@@ -34,6 +34,7 @@ class KillProgress:
         return self.waited and any(each.runs_left or each.runs_unacknowledged for each in self.switches)
 
     def lines(self, flags: str) -> list[str]:
+        """Describe the combined effect of all the switches, as if they were one."""
         total = switch_pb2.Switch(effect_ms=max((each.effect_ms for each in self.switches), default=0))
         for name in ("runs_at_set", "runs_ended", "runs_unacknowledged", "runs_left"):
             setattr(total, name, sum(getattr(each, name) for each in self.switches))
@@ -130,8 +131,9 @@ async def find_unacknowledged(target: Target, channel: Channel, interrupted: lis
     for run in interrupted:
         response = await job_helpers.explain_at(target, channel, run.tenant, run.job, run.due_wall_ms)
         for occurrence in response.occurrences:
-            unknown = occurrence.state == job_pb2.OCCURRENCE_STATE_UNKNOWN or occurrence.run_id == run.run_id
-            if occurrence.sequence == run.sequence and unknown:
+            ended_unknown = occurrence.state == job_pb2.OCCURRENCE_STATE_UNKNOWN
+            still_running = occurrence.run_id == run.run_id
+            if occurrence.sequence == run.sequence and (ended_unknown or still_running):
                 unacknowledged.append(run)
     return unacknowledged
 
@@ -139,6 +141,7 @@ async def find_unacknowledged(target: Target, channel: Channel, interrupted: lis
 def effect_lines(
     switch: switch_pb2.Switch, unacknowledged: list[job_pb2.Run], *, waited: bool, flags: str = ""
 ) -> list[str]:
+    """Describe how the runs that a kill interrupted have ended, and list those that did not acknowledge it."""
     if not switch.runs_at_set:
         return ["  no runs were in progress"]
     lines = []

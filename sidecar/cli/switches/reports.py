@@ -26,6 +26,7 @@ def format_state(mode: int) -> str:
 
 
 def set_lines(target: Target, scope: Scope, response: switch_pb2.SetSwitchResponse) -> list[str]:
+    """Describe a switch that was just set: its scope, how to end it, and what it did to current work."""
     switch = response.switch
     flags = target.connection_flags
     until = f", expires in {rounded_duration(switch.remaining_ms)}" if switch.remaining_ms else ""

@@ -90,6 +90,7 @@ class Batch:
         remaining = iter(self.active)
 
         async def work() -> None:
+            """Send items from the iterator that all workers share. Draining it stops the other workers too."""
             for item in remaining:
                 await self._send_one(item, call)
                 if item.failure is not None and item.failure.status in (UNKNOWN, UNREACHABLE):
@@ -108,6 +109,7 @@ class Batch:
         await self.send(call)
 
     async def _send_one(self, item: JobRequest, call: Call) -> None:
+        """Send one request, retry it after transient rejections, and store the response or failure in ``item``."""
         import grpc
 
         for attempt in range(1, ATTEMPTS_MAX + 1):
@@ -145,9 +147,11 @@ class Batch:
         if uncertain or UNKNOWN in statuses:
             raise SystemExit(UNKNOWN)
         if statuses:
+            # The other statuses mean that nothing was done, which is untrue once any request has succeeded.
             raise SystemExit(REFUSED if self.active else max(statuses))
 
     def _failure_lines(self, items: Sequence[JobRequest]) -> list[str]:
+        """Describe items that failed for the same reason, with the message and the advice of the first."""
         failure = items[0].failure
         assert failure is not None
         what = "the outcome is unknown" if failure.status == UNKNOWN else f"cannot {self.verb}"
@@ -202,6 +206,7 @@ class Batch:
         uses = []
         for scope in (*own, response.cluster):
             uses += [use for use in scope.uses if use.kind == kind]
+        # If the tenant has no entry of its own, both are the cluster's.
         return (uses[0], uses[-1]) if uses else None
 
 

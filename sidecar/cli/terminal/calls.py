@@ -42,6 +42,7 @@ def calling(function: Callable[Concatenate[Target, P], Coroutine[Any, Any, None]
 
     @functools.wraps(function)
     def command(**given: Any) -> None:
+        """Build the Target from the shared options, run the function, and complete the advice of any error."""
         options = {name: given[name] for name in SHARED_OPTIONS}
         for name in SHARED_OPTIONS:
             if name not in own:
@@ -63,6 +64,7 @@ def calling(function: Callable[Concatenate[Target, P], Coroutine[Any, Any, None]
             failure.todo = advice.complete(failure.todo, target, given.get("job"))
             raise failure from None
 
+    # commands.Command reads these attributes to build the options and the help.
     untyped: Any = command
     untyped.signature_of = functools.partial(signature_of, function)
     untyped.common = [name for name in SHARED_OPTIONS if name not in own]

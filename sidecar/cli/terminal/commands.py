@@ -87,7 +87,9 @@ class ParserType(click.ParamType):  # type: ignore[type-arg]  # generic since cl
 
 
 def build_parameter(parameter: inspect.Parameter) -> click.Parameter:
+    """Build a click option or argument from a parameter of the form ``name: Annotated[type, Option(...)]``."""
     kind, declaration = get_args(parameter.annotation)
+    # Unwrap ``X | None`` and ``list[X]`` to X.
     if get_origin(kind) in (Union, types.UnionType):
         kind = next(each for each in get_args(kind) if each is not type(None))
     repeated = get_origin(kind) is list
@@ -178,10 +180,11 @@ class Command(click.Command):
             )
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parse as click does, but name all missing parameters in one error, instead of only the first."""
         original = list(args)
         try:
             return super().parse_args(ctx, args)
-        except click.MissingParameter:  # report all missing parameters, not only the first
+        except click.MissingParameter:
             values, _, _ = self.make_parser(ctx).parse_args(original)
             needed = (each for each in self.params if each.required)
             missing = [each for each in needed if each.value_is_missing(each.consume_value(ctx, values)[0])]
@@ -192,12 +195,14 @@ class Command(click.Command):
             raise click.UsageError(f"missing {text}", ctx) from None
 
     def invoke(self, ctx: click.Context) -> Any:
+        """Run the command, after applying options from before its name and turning "-o json" into --json."""
         inherit_root_options(ctx)
         form = ctx.params.pop("output") if self.only_json else None
         if form is not None:
             if form != "json":
                 raise click.UsageError(f"'{ctx.command_path}' prints text or JSON", ctx)
             ctx.params["json"] = True
+        # Click passes repeated values as tuples, but the functions declare lists.
         ctx.params = {name: list(v) if isinstance(v, tuple) else v for name, v in ctx.params.items()}
         return super().invoke(ctx)
 
@@ -285,6 +290,7 @@ class Group(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Look up a subcommand. For an unknown one, suggest the groups that have it, or else similar names."""
         typed = args[0]
         found = self.get_command(ctx, typed)
         if found is None and not ctx.resilient_parsing:

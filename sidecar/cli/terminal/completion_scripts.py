@@ -127,6 +127,7 @@ def format_for_bash(value: str, incomplete: str, opened: bool) -> str:
 
 
 def format_for_zsh(found: list[CompletionItem]) -> str:
+    """Return zsh code that offers the completions with their help, or that completes file names if there are none."""
     if not found:
         return "_files"
     import shlex

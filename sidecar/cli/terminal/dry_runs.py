@@ -49,6 +49,7 @@ class DryRuns:
         return None
 
     def _give_up(self) -> None:
+        """Send no more dry runs, and warn once that the sidecar is too old for them."""
         if self._is_supported is not False:
             self._target.print_notice(TOO_OLD)
         self._is_supported = False

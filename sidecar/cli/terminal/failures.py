@@ -169,6 +169,7 @@ def json_wanted(argv: Sequence[str]) -> bool:
 
 
 def explain(error: Exception) -> CliError | None:
+    """Convert an expected error into a CliError. Return None for an unexpected one, which is a bug."""
     from sidecar.dev.errors import DevError
 
     if isinstance(error, FileError):
@@ -204,6 +205,7 @@ def explain_call(error: Exception) -> CliError | None:
         return None
     field = error.facts.get("field", "")
     message = sentences.for_cli(error.message)
+    # If the message starts with an API field, use the name and the units of the command line instead.
     if rest := sentences.after_field(message, field):
         message = cli_name(field) + add_units(field, rest)
     return CliError(

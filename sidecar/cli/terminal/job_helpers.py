@@ -43,6 +43,7 @@ async def get_job(target: Target, channel: Channel, tenant: str, name: str) -> j
 async def explain_at(
     target: Target, channel: Channel, tenant: str, job: str, due_ms: int
 ) -> job_pb2.ExplainOccurrenceResponse:
+    """Fetch the job, its occurrences at ``due_ms`` (0 for the latest), and the sidecar's explanation."""
     request = job_pb2.ExplainOccurrenceRequest(tenant=tenant, job=job, due_wall_ms=due_ms)
     response: job_pb2.ExplainOccurrenceResponse = await stale.call(target, channel, request)
     return response
@@ -142,4 +143,5 @@ def format_cap(spec: job_pb2.JobSpec) -> str:
 
 
 def label(text: str) -> str:
+    """Pad the text to the width of the label column."""
     return f"{text:<{output.INDENT}}"

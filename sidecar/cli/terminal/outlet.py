@@ -69,6 +69,7 @@ class NonBlockingOutput(io.RawIOBase):
                 )
             write_all(self._descriptor, data)
             with self._changed:
+                # Only now, so that ``drain`` also waits for the write in progress.
                 self._bytes -= len(data)
                 self._changed.notify_all()
 

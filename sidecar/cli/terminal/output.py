@@ -66,6 +66,7 @@ class Table:
         self._has_heading = False
 
     def print(self, rows: Iterable[Sequence[object]]) -> None:
+        """Print a batch of rows, with the headings before the first batch. Later batches can widen the columns."""
         cells = [[display.one_line(str(cell)) for cell in row] for row in rows]
         self._widths = [max(column) for column in zip(self._widths, *(map(width, row) for row in cells), strict=True)]
         self._shown = self._shown or self._columns()
@@ -82,6 +83,7 @@ class Table:
             print(self._format(row, widths))
 
     def _columns(self) -> list[int]:
+        """Return the indexes of the columns to show, dropping ``extra`` columns until the table fits."""
         kept = list(range(len(self._headings)))
         for heading in self._extra:
             if self._is_too_wide(self._widths[at] for at in kept):
@@ -101,11 +103,14 @@ class Table:
             return None if len(least) > 1 else least
         widths = {at: min(each, self._limit) for at, each in widths.items()}
         while self._is_too_wide(widths.values()):
-            widths[max((at for at in widths if widths[at] > least[at]), key=widths.__getitem__)] -= 1
+            shrinkable = [at for at in widths if widths[at] > least[at]]
+            widest = max(shrinkable, key=widths.__getitem__)
+            widths[widest] -= 1
         return widths
 
     @staticmethod
     def _format(row: Sequence[str], widths: dict[int, int]) -> str:
+        """Format a row, on several lines if cells must wrap. ``widths`` maps each shown column to its width."""
         wrapped_cells = []
         for column, most in widths.items():
             cell = row[column]

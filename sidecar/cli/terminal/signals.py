@@ -59,6 +59,7 @@ class Signals:
         self._handler(number)
 
     def _end(self, number: signal.Signals) -> None:
+        """Cancel the task on the first signal, and limit the time for its cleanup. Ignore later signals."""
         if self._first is None and self._task is not None:
             self._first = number
             self.end_within(CLEANUP_S, number)

@@ -64,6 +64,7 @@ def allow_fallback(target: Target, command: str) -> Iterator[None]:
     except (Exception, SystemExit) as error:
         if target.stale or not fallback.used:
             raise
+        # The failure rests on stale state, so it becomes a notice, and the command exits with status 4 below.
         if isinstance(error, Exception):
             failure = failures.explain(error)
             if failure is None or not fallback.announced:
@@ -110,6 +111,7 @@ async def call(target: Target, channel: grpc.aio.Channel, request: Any) -> Any:
 
 
 async def _read_locally(target: Target, fallback: _Fallback, channel: grpc.aio.Channel, request: Any) -> Any:
+    """Read from the node's own state, without a majority. The first such read announces the age of that state."""
     local = type(request)()
     local.CopyFrom(request)
     local.consistency = lease_pb2.CONSISTENCY_LOCAL

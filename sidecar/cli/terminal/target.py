@@ -139,14 +139,15 @@ class Target:
                 continue
             listening.append(candidate)
             if not ready or len(candidates) == 1 or await self._is_ready(candidate, credentials):
+                chosen = candidate
                 break
         else:
             if not listening:
                 raise ConnectError("; ".join(missing))
-            listening = listening[:1]
-        async with addresses.open_channel(listening[-1], credentials) as opened:
-            with self.notice_if_slow(str(listening[-1]), self.timeout):
-                await self._wait_until_connected(opened, str(listening[-1]))
+            chosen = listening[0]  # None is ready.
+        async with addresses.open_channel(chosen, credentials) as opened:
+            with self.notice_if_slow(str(chosen), self.timeout):
+                await self._wait_until_connected(opened, str(chosen))
             yield opened
 
     async def _is_ready(self, address: SidecarAddress, credentials: grpc.ChannelCredentials | None) -> bool:
