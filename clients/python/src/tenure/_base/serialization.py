@@ -139,6 +139,7 @@ def _key(name: str, kind: Any) -> object:
 
 
 def _fits(value: Any, kind: Any) -> bool:
+    """Return whether a JSON list or object can stand for the container type ``kind``."""
     if isinstance(value, list):
         return kind in (list, tuple)
     return isinstance(value, dict) and kind is dict

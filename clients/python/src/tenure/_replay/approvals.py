@@ -98,6 +98,7 @@ class Approval:
             raise _rejection(self._call, verdict)
 
     async def _apply_option(self, driver: Driver) -> bool:
+        """Return whether the effect's ``approval`` option, a bool or a function, requires one for this call."""
         if not callable(self._is_needed):
             return self._is_needed
         answer, error, cancelled = await driver.call(self._is_needed)
@@ -110,22 +111,24 @@ class Approval:
         return bool(answer)
 
     def _find_subject(self) -> _Subject:
+        """Return the call's approval key, the arguments to show, and the verdict about them, if any."""
         effect = self._call.key
         verdicts = self._state.decisions
         named, instance = self._arguments()
-        data = plain_data(public_attributes(instance))
+        self_data = plain_data(public_attributes(instance))
         key = digest([effect, named])
-        if data:
-            key = digest([key, sorted(data)])[:KEY_PART_DIGITS] + digest(data)[:KEY_PART_DIGITS]
+        if self_data:
+            key = digest([key, sorted(self_data)])[:KEY_PART_DIGITS] + digest(self_data)[:KEY_PART_DIGITS]
         verdict = verdicts.get(key)
         if verdict is None and instance is not None:
-            released = verdicts.get(released_action_key(effect, named, instance))
-            if released is not None and not released.effect:  # Only an older release has left the effect out.
-                verdict = released
-        shown = {"self": data, **named} if data else named
+            older_verdict = verdicts.get(released_action_key(effect, named, instance))
+            if older_verdict is not None and not older_verdict.effect:  # Only older releases omit ``effect``.
+                verdict = older_verdict
+        shown = {"self": self_data, **named} if self_data else named
         return _Subject(key, shown, verdict)
 
     def _check_self_is_stable(self, key: str) -> None:
+        """Raise if people keep deciding this call, and each verdict is voided by new values of ``self``."""
         answers = filter(decisions.is_from_a_person, self._state.decisions.values())
         count = sum(each.key.startswith(key[:KEY_PART_DIGITS]) for each in answers)
         if count >= CHANGES_OF_SELF_MAX:
@@ -137,6 +140,7 @@ class Approval:
             raise self._state.reject(errors.InvalidArgument(message))
 
     def _request(self, key: str, arguments: str) -> None:
+        """Add a request for approval to the run's report, if it fits, and raise AwaitingApproval."""
         run = self._state
         call = self._call
         acted = next((each for each in call.with_parents() if each.has_written), None)

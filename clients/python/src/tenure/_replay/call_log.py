@@ -131,6 +131,7 @@ class Entry:
             self.log.note_error(self, error)
 
     def _state_after(self, error: BaseException | str) -> job_pb2.CallState.ValueType:
+        """Return whether an error leaves the call unfinished, deferred or failed."""
         if isinstance(error, asyncio.CancelledError | GeneratorExit | errors.RunEnded):
             return job_pb2.CALL_STATE_UNFINISHED
         with suppress(Exception):  # The attributes of a user's exception can raise.
@@ -208,6 +209,7 @@ class CallLog:
     def recording(self, kind: Any, name: str, detail: str, key: str, arguments: object) -> Iterator[Entry]:
         """Enclose a step, an effect or a model's turn."""
         tool = self.current()
+        # A tool and the step or effect that does its work are shown as one call.
         if tool.is_wrapper:
             tool.is_wrapper = False
             tool.message.kind = kind
@@ -268,7 +270,8 @@ class CallLog:
                 message.duration_ms = round(age * 1000)
             is_brief = message.kind == job_pb2.CALL_KIND_WAIT and age < WAIT_MIN_S
             is_left_out = is_brief or entry is self._handler
-            if message.number or entry is self._fatal or not is_left_out:
+            was_queued_before = bool(message.number)
+            if was_queued_before or entry is self._fatal or not is_left_out:
                 self._enqueue(entry)
             was_armed = self._is_armed
             self._is_armed = True
@@ -306,9 +309,10 @@ class CallLog:
         if error is None:
             self._set_fatal(None)
             return
-        found = self._fatal if self._interrupted else None
-        shown = error
-        if not self._interrupted:
+        if self._interrupted:  # `interrupt` has already chosen the call.
+            found = self._fatal
+            shown = error
+        else:
             found, shown = self._find_origin(error)
         if found is None or found is self._handler:
             found = self._handler_entry()
@@ -333,6 +337,7 @@ class CallLog:
         return found, shown
 
     def _set_fatal(self, entry: Entry | None) -> None:
+        """Move the fatal flag to ``entry``, and report both the old and the new holder."""
         before = self._fatal
         self._fatal = entry
         for each in filter(None, (before, entry)):
@@ -343,16 +348,17 @@ class CallLog:
 
     def interrupt(self) -> None:
         """Report the running calls as unfinished at once, because their threads may never return."""
-        found = None
+        innermost = None
         for entry in self._stop_running("it was still running when the run had to stop"):
-            if found is None or entry.is_inside(found):
-                found = entry
-        if found is not None:
+            if innermost is None or entry.is_inside(innermost):
+                innermost = entry
+        if innermost is not None:
             self._interrupted = True
-            self._set_fatal(found)
+            self._set_fatal(innermost)
         self.send()
 
     def _stop_running(self, why: str) -> list[Entry]:
+        """Mark all running calls as unfinished, and return them."""
         stopped = [each for each in list(self.running) if each.message.state == job_pb2.CALL_STATE_RUNNING]
         for entry in stopped:
             entry.fail(why, job_pb2.CALL_STATE_UNFINISHED)
@@ -368,6 +374,8 @@ class CallLog:
             self._timer = asyncio.get_running_loop().call_later(INTERVAL_S, self._tick)
 
     def _tick(self) -> None:
+        """Send the queued changes unless a report is in flight, and schedule the next tick if any work is left."""
+        # A call without a number is a wait that was too brief to report. It may be long enough by now.
         for entry in [each for each in list(self.running) if not each.message.number]:
             self.publish(entry)
         if not self._unanswered:
@@ -395,6 +403,7 @@ class CallLog:
                 report.deliver(None, error)
 
     def on_response(self, entries: list[Entry], error: Exception | None) -> None:
+        """Queue the calls of a report again if it may not have arrived."""
         self._unanswered -= 1
         if isinstance(error, errors.Unavailable | errors.Overloaded | errors.Indefinite):
             for entry in entries:

@@ -118,6 +118,7 @@ class Call:
 
     @property
     def rejection(self) -> BaseException | None:
+        """The first error with which Tenure has rejected a call inside this one, if any."""
         return next(iter(list(self.rejections.values())), None)
 
     def __str__(self) -> str:

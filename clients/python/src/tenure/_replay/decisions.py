@@ -143,6 +143,7 @@ def decide_step(*, was_saved: bool, is_usable: bool) -> Decision:
 
 
 def has_other_arguments(facts: Facts, call: EffectCall) -> bool:
+    """Return whether the effect may have happened under this key, but with different arguments."""
     record = facts.effects.get(call.key)
     if record is None or not may_have_happened(record):
         return False
@@ -220,6 +221,7 @@ def decide_effect(facts: Facts, call: EffectCall, *, may_wait: bool) -> Decision
     first = next(unreached, None)
     if first is None:
         return _RUN
+    # An attempt records only one hold (One hold).
     if facts.hold:
         return Decision(Action.STOP, f"{show(call)} did not start either: {facts.hold}")
     if may_wait:
@@ -235,6 +237,7 @@ def is_earlier_doubt(facts: Facts, call: EffectCall) -> bool:
 
 
 def decide_lookup(facts: Facts, call: EffectCall, answer: Lookup, try_number: int) -> Decision:
+    """Decide by the answer of an effect's ``in_doubt`` function whether it is tried again (Lookup)."""
     if answer is Lookup.NOT_FOUND:
         return _RUN
     if answer is Lookup.FOUND:
@@ -296,6 +299,7 @@ def _iterate_unreached(facts: Facts, call: EffectCall) -> Iterator[Record]:
     if blockers is None:
         blockers = deque(each for each in facts.list_possible() if not _is_excused(facts, each, call))
         facts.blockers[kind] = blockers
+    # An effect stays reached, so the cache can drop it for good.
     while blockers and _is_reached(facts, blockers[0]):
         blockers.popleft()
     call_id = facts.id_of(call.key)
@@ -308,6 +312,7 @@ def _iterate_unreached(facts: Facts, call: EffectCall) -> Iterator[Record]:
 
 
 def _is_reached(facts: Facts, record: Record) -> bool:
+    """Return whether the attempt has called an effect, replayed a call around it, or loaded a later checkpoint."""
     if record.key in facts.reached:
         return True
     if facts.left_out and facts.id_of(record.key) in facts.left_out:
@@ -319,6 +324,7 @@ def _is_reached(facts: Facts, record: Record) -> bool:
 
 
 def _is_excused(facts: Facts, record: Record, call: EffectCall) -> bool:
+    """Return whether ``call`` may start although ``record`` is not reached (Owed effects, Keys)."""
     owed_min = Owed.BESIDE if call.is_retry else Owed.CALL
     if facts.owes(record) >= owed_min and not _follows_loss(facts, record):
         return True
@@ -341,6 +347,7 @@ def _is_known_by_key(facts: Facts, record: Record, call: EffectCall) -> bool:
 def _is_after_try(facts: Facts, record: Record, last_try: Record) -> bool:
     """Return whether the handler may come to ``record`` only after the effect that it now tries again."""
     was_tried = not last_try.placement.stands_for  # A hold has a record, but has never started.
+    # The attempts up to that of a doubtful try may have passed it, and made effects that come later (Another try).
     passed_token = 0 if last_try.rejected else last_try.run_token
     if record.run_token <= passed_token:
         # After a loss, the effects before this one have to show that the handler still has the same answers.
@@ -352,6 +359,7 @@ def _is_after_try(facts: Facts, record: Record, last_try: Record) -> bool:
 
 
 def _follows_loss(facts: Facts, record: Record) -> bool:
+    """Return whether an effect came after a lost step, or after a model request that this attempt has not made."""
     follows_lost_step = record.placement.after_loss or record.begun_ms >= facts.lost_step_ms
     return follows_lost_step or facts.follows_unreached_request(record)
 
@@ -399,6 +407,7 @@ def _explain_loss(facts: Facts, record: Record) -> str:
 
 
 def _explain_replaced_loop(facts: Facts, record: Record) -> str:
+    """Return advice to append to a hold if an agent loop has started again since ``record``, or else ""."""
     for token, agent in list(facts.replaced_loops.items()):
         if record.run_token < token:
             return (

@@ -139,7 +139,10 @@ class Definition:
     def _bind(
         self, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> tuple[inspect.BoundArguments, dict[str, Any], Any]:
-        """Return all arguments, those other than ``self``, and ``self``."""
+        """Return all arguments, those other than ``self``, and ``self``.
+
+        Parts that differ in every attempt, such as a framework's context or a generated ID, get stable stand-ins.
+        """
         try:
             bound = self._signature.bind(*args, **kwargs)
         except TypeError:
@@ -176,6 +179,7 @@ class Definition:
         """Identify a call. Raises TypeError if the function does not take the arguments."""
         bound, named, instance = self._bind(args, kwargs)
         values = _list_values(bound.signature, named)
+        # ``which`` selects the record. ``arguments`` only detects a different call that would share it (`Caller`).
         if self._key is None:
             fields = self._stabilize(comparable_fields(instance))
             which: object = self._list_identifying(instance, fields, values)
@@ -204,6 +208,7 @@ class Definition:
             remedy = "Return plain data" if self.has_key else "Pass key="
             message = f"the {source} of {self._kind} {self.name!r} cannot identify it ({error}). {remedy} that does"
             raise errors.UnsupportedType(message, facts={"field": "key"}) from None
+        # Calls of a step with the same key may share its result, so only their functions are compared.
         if self.has_key and self._kind == "step":
             return Identity(which, text, hashed, detail, Caller(self._inner))
         return Identity(which, text, hashed, detail, Caller(self._inner, self._captured(), instance, arguments))
@@ -277,6 +282,7 @@ def _digest_loosely(value: object, depth: int) -> str:
     if not depth:
         return digest(type(value).__name__)
     parts = dict(enumerate(value)) if isinstance(value, list | tuple) else _named_parts(value)
+    # An object that declares no fields counts by its public attributes, one level deep.
     if parts is None:
         parts = {name: each for name, each in getattr(value, "__dict__", {}).items() if not name.startswith("_")}
         depth = 1

@@ -115,6 +115,7 @@ class Effect:
         return value
 
     async def _replay_or_perform(self, driver: Driver, check: Callable[[], None]) -> Any:
+        """Make the checks that can reject, stop or hold the call. Then replay its record, or start the effect."""
         state = self._state
         call = self._call
         if self._approval is not None:
@@ -171,6 +172,7 @@ class Effect:
     async def _perform(
         self, driver: Driver, attempt: AttemptState, check: Callable[[], None], is_after_request: bool
     ) -> Any:
+        """Finish a begun record: store the result that a lookup finds, or else call the function."""
         state = self._state
         call = self._call
         changes = self._turn.changes
@@ -188,6 +190,7 @@ class Effect:
             self._check_tools_are_running()
             state.raise_if_cancelled()  # The process may have been frozen, or the job killed, in the meantime.
         except BaseException:
+            # The function has not started, so the record is freed instead of being left in doubt.
             state.connection.io_thread.post(attempt.give_up)
             raise
         if state.message.attempt > 1 and attempt.number == 1 and not state.facts.has_path:
@@ -220,6 +223,7 @@ class Effect:
         return replace(begun, result=result)
 
     async def _compare_arguments(self, driver: Driver) -> None:
+        """If the record has other arguments than the call, hold the occurrence or show a notice."""
         state = self._state
         call = self._call
         if not decisions.has_other_arguments(state.facts, call):
@@ -261,6 +265,10 @@ class Effect:
         state.check_not_stopped(call)
 
     async def _check_approval(self, driver: Driver, is_after_request: bool) -> None:
+        """Raise unless the call has the approval that it needs.
+
+        With ``is_after_request``, it also has to wait while other calls' requests for approval are open.
+        """
         if self._approval is not None:
             await self._approval.check(driver)
         if is_after_request:
@@ -311,6 +319,7 @@ class Effect:
         state = self._state
         attempt.persistent = True
         state.last_tries[attempt.key] = attempt.number
+        # A restore may have erased the record of an earlier try.
         attempt.may_repeat |= state.message.restored and self._options.owner_loss == "retry"
         reported = [each for each in list(state.open_effects) if each not in state.connection.attempts]
         state.open_effects.difference_update(reported)
@@ -347,6 +356,7 @@ class Effect:
         return found if action is Action.REPLAY else None
 
     def _replay(self, begun: Known, admission: Admission) -> Any:
+        """Return the recorded result, or raise the recorded failure or doubt."""
         state = self._state
         call = self._call
         state.facts.note_replay(call.key)
@@ -386,6 +396,7 @@ class Effect:
             state.calls.notice(job_pb2.CALL_NOTICE_MERGED, call.name, call.detail, call.key)
 
     def _explain_doubt(self, error: errors.RecordUnknown, admission: Admission) -> errors.RecordUnknown:
+        """Return the error with a message that says how to settle the hold or the doubt."""
         if admission.hold:
             job = shlex.quote(f"{self._state.message.tenant}/{self._state.message.job}")
             message = f"{admission.hold}. `tenure explain {job}` shows how to settle that"

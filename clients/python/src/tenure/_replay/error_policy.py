@@ -53,10 +53,12 @@ class ProofPolicy:
         call.observe_requests()
 
     def error_in(self, value: object, call: Call | None) -> BaseException | None:
+        """Return the failure behind a normal return: a rejected inner call, an error response or a failed request."""
         assert call is not None
         status = status_of(value)
         if call.rejection is not None:
             return call.rejection
+        # 307 and 308 ask for the same request at another address, so it has not been processed.
         if status >= 400 or status in (307, 308):
             return error_for(value)
         may_report_error = self._is_tool and not call.has_written
@@ -114,6 +116,7 @@ def find_unconfirmed_write(call: Call | None) -> errors.Indefinite | None:
 
 def is_proof(error: BaseException, handled: BaseException | None, call: Call | None) -> bool:
     """Return whether ``error`` proves that an effect did not happen. ``call`` has the effect's observed requests."""
+    # NotDone is proof only for the innermost effect. An enclosing one may have acted before it.
     if isinstance(error, errors.NotDone) and not Mark.USED.is_on(error):
         Mark.USED.put_on(error)
         return True

@@ -102,6 +102,7 @@ class Facts:
         self.effects = {each.key: each for each in oldest_first}
 
     def note_call(self, call: EffectCall) -> None:
+        """Reach an effect. The first decorated one lets keys excuse earlier effects, which outdates the cache."""
         self.reached.add(call.key)
         self._admitted.add(call.key)
         if call.decorated and not self.has_decorated_call:
@@ -117,9 +118,11 @@ class Facts:
         if record.state == RECORD_STATE_RETRYABLE:
             self.tried_again.add(self.id_of(key))
         elif stands_for and record.state == RECORD_STATE_COMPLETED:
+            # An operator has settled this hold as being the earlier effect.
             self.reached.add(stands_for)
             self.note_replay(stands_for)
         elif stands_for and record.state == RECORD_STATE_UNKNOWN and not self.hold:
+            # The hold is still open, so it is also this attempt's one hold.
             self.hold = record.error
 
     def note_not_begun(self, key: str) -> None:
@@ -146,7 +149,10 @@ class Facts:
         self.blockers.clear()
 
     def claim_hold(self, why: str) -> bool:
-        """Return whether a hold of the whole path is the first open one, so that one answer covers the occurrence."""
+        """Take this attempt's one hold for the whole path, and return whether it needs a record.
+
+        It needs none if the attempt already has a hold, or an earlier hold of the path is still open.
+        """
         if self.hold:
             return False
         self.hold = why

@@ -38,6 +38,7 @@ async def check_may_start(run: RunState, driver: Driver, call: Call, turn: Turn)
         return
     if stopping.stopped_before or (stopping.wants_hand_over and _can_continue_elsewhere(run, call)):
         await _hand_over(run, driver, call, turn)
+    # The run is cancelled as soon as its begun effects have ended. Wait for that instead of starting more work.
     while stopping.is_overdue:
         if stopping.effects and _blocks_event_loop(driver):
             return  # The begun effects may need this event loop to finish.
@@ -68,6 +69,7 @@ async def _hand_over(run: RunState, driver: Driver, call: Call, turn: Turn) -> N
     is_on_path = not stopping.stopped_before or not turn.may_follow(stopping.stopped_tasks)
 
     def stop() -> HandedOver:
+        """Record that the run stops before this call, and return the exception to raise."""
         stopping.stopped_before = stopping.stopped_before or call.name
         stopping.stopped_tasks.update(turn.lineage)
         if is_on_path:
@@ -88,11 +90,13 @@ async def _hand_over(run: RunState, driver: Driver, call: Call, turn: Turn) -> N
     is_at_rest = not stopping.effects and not stopping.streams
     if stopping.stopped_before or (is_at_rest and _can_continue_elsewhere(run, call)):
         raise stop()
+    # The run continues here after all, so take back the `note_stop`.
     with replay.lock:
         replay.journal.note_reached(turn.entry.group)
 
 
 def _can_continue_elsewhere(run: RunState, call: Call) -> bool:
+    """Return whether another replica could replay this attempt up to ``call``, with nothing left in doubt."""
     if not Feature.HAND_OVERS.is_in(run.message) or run.message.at_most_once:
         return False
     is_written_for_replays = call.decorated or run.facts.has_path or run.stopping.has_loop
@@ -101,6 +105,7 @@ def _can_continue_elsewhere(run: RunState, call: Call) -> bool:
     if run.replay.why_unreplayable or run.facts.doubts or run.facts.why_no_effects or run.requests:
         return False
     owner = current_owner()
+    # An idempotency key that this task has begun itself would be interrupted in the middle of its work.
     other_attempts = (each for each in list(run.connection.attempts) if each not in run.open_effects)
     is_under_a_key = any(each.begun_by(owner) for each in other_attempts)
     return not is_under_a_key and not _has_unrepeatable_error(run)
@@ -110,11 +115,13 @@ def _has_unrepeatable_error(run: RunState) -> bool:
     """Return whether the handler has got an error that a replay would not raise again."""
     replay = run.replay
     with replay.lock:
+        # ``lineages`` has the calls that have raised. If one is still open, the journal lacks its error.
         if any(each.outcome == Outcome.OPEN and not each.inside for each in replay.lineages):
             return True
         failed = [each for each in replay.journal.list_own() if each.outcome == Outcome.ERROR]
         overcome = replay.journal.find_overcome() if failed else {}
     for entry in failed:
+        # A model request's error is not stored, which is harmless only if a later try has succeeded.
         if entry.request:
             if entry not in overcome:
                 return True

@@ -125,6 +125,7 @@ async def perform(
         options.policy.prepare(call)
     value, error, cancelled = await driver.call(function)
     leave()
+    # ``failed`` decides the recorded outcome, also for a returned failure. ``error`` is what the caller gets raised.
     failed = options.policy.error_in(value, call) if error is None else error
     if call is not None and call.requests.may_have_written_twice:
         log.warning(

@@ -51,6 +51,7 @@ def _purpose_of(sent: SentRequest) -> _Purpose:
         return _Purpose.READ
     if _TELEMETRY_PATH.search(path) or sent.headers.get("user-agent", "").startswith("OTel-OTLP"):
         return _Purpose.TELEMETRY
+    # Deleting a token is no login, although it may have the same path.
     if sent.method == "DELETE":
         return _Purpose.WRITE
     if _LOGIN_PATH.search(path) or _LOGIN_FORM.match(sent.body or b""):
@@ -63,7 +64,7 @@ def _identify(sent: SentRequest) -> object:
     if sent.url and sent.method in IDEMPOTENT_METHODS:
         return sent.method, sent.url
     if sent.body is None:
-        return object()
+        return object()  # Without its body, no other request is known to be the same.
     return sent.method, sent.url, hashlib.sha256(sent.body).digest()
 
 
@@ -122,11 +123,13 @@ class ObservedRequests:
 
     @property
     def has_only_failures(self) -> bool:
+        """True if all deciding requests have failed, or all logins if the effect has got no further."""
         requests = self._list_deciding() or self._list(_Purpose.LOGIN)
         return bool(requests) and all(each.has_failed for each in requests)
 
     @property
     def has_unconfirmed_write(self) -> bool:
+        """True if a write has an unknown outcome, and no repeat of it has succeeded."""
         unconfirmed: set[object] = set()
         for write in self._list(_Purpose.WRITE):
             if write.has_succeeded:
@@ -142,6 +145,7 @@ class ObservedRequests:
         return any(not each.is_idempotent for each in unknown) and not self.has_unconfirmed_write
 
     def _list_deciding(self) -> list[_Request]:
+        """Return the requests that decide the outcome: the writes, or the reads if there is no write."""
         return self._list(_Purpose.WRITE) or self._list(_Purpose.READ)
 
     def _list(self, purpose: _Purpose) -> list[_Request]:

@@ -185,6 +185,7 @@ class Order:
             idle = idle + pause if is_stuck and not has_moved else 0.0
 
     def _has_earlier(self, waiter: _Waiter) -> bool:
+        """Return whether an outcome that belongs before the waiter's is expected, or may just be loading."""
         rank = waiter.position[0]
         has_known_place = rank == Rank.NEW or (rank == Rank.JOURNAL and waiter.position[1] in self._expected)
         if self._loading and not has_known_place:
@@ -196,6 +197,7 @@ class Order:
         return first_expected is not None and (Rank.JOURNAL, first_expected) < position
 
     def _give_up(self, position: Position) -> None:
+        """Stop expecting the recorded outcomes before ``position``."""
         with self._lock:
             while self._expects_before(position):
                 self._expected.popitem(last=False)
@@ -211,6 +213,7 @@ class Order:
         return not self._can_others_run(driver)
 
     def _can_others_run(self, driver: Driver) -> bool:
+        """Return whether a load, a call, a task or another thread may still lead to an expected outcome."""
         if self._loading or self._path.has_working_calls or has_runnable_task():
             return True
         states = thread_states(self.threads.copy())
@@ -224,6 +227,7 @@ class Order:
         return count_running_calls() > len(waiting)
 
     async def _let_threads_rest(self, driver: Driver, threads: set[int]) -> None:
+        """Wait briefly until the other threads have used their outcomes, and charge that to the run's allowance."""
         others = (threads & self.threads) - {threading.get_ident()}
         waited = 0.0
         while self._handovers_s > 0 and ThreadState.RUNNING in thread_states(others).values():
@@ -235,6 +239,7 @@ class Order:
         self._handovers_s -= max(waited - HANDOVER_USUAL_S, 0.0)
 
     def _wake(self) -> None:
+        """Count a sign of progress, and let the first waiter check again."""
         self._moves += 1
         if self._queue and not self._queue[0].woken.done():
             self._queue[0].woken.set_result(None)

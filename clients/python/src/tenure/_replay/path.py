@@ -173,6 +173,7 @@ class Path:
             return decisions.decide_effect(self.facts, call, may_wait=True).action
 
     def _hold(self, call: Call, placement: dedup_pb2.Placement, decision: Decision) -> Admission:
+        """Make the decision this attempt's one hold, and return the admission that records the call as in doubt."""
         assert decision.about is not None
         self.facts.hold = decision.why
         placement.stands_for = decision.about.key
@@ -244,9 +245,11 @@ class Path:
         self._wound_down = True
 
     def _has_moved(self, ended_before: int) -> bool:
+        """Return whether an outcome waits for its turn, or a call has ended since the count was ``ended_before``."""
         return self.has_queued_outcomes or self._ended_calls != ended_before
 
     def _is_quiet(self, quiet_s: float, is_busy: Callable[[], bool]) -> bool:
+        """Return whether ``quiet_s`` without progress is long enough. Unfinished work gets the long period."""
         if quiet_s < self._short_quiet_s:
             return False
         if self._working or is_busy():
@@ -254,6 +257,7 @@ class Path:
         return True
 
     def _is_alone(self) -> bool:
+        """Return whether the handler has no other task or thread that could still make a call."""
         return threading.current_thread() is self.handler_thread and runs_alone()
 
     @contextmanager

@@ -76,6 +76,7 @@ class Replay:
         if self._is_loaded:
             return
         pages = await self._pages.load() if self._may_have_pages else []
+        # The effects show which recorded errors are bound.
         needs_effects = bool(pages) or self._has_path
         happened = await self._path.list_happened() if needs_effects else {}
         journal = self.journal

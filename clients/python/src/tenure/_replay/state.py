@@ -175,6 +175,7 @@ class RunState(RunRight):
         token = current_call.set(call)
         self.path.open(call)
         for each in self._enclosing(call.parent):
+            # The call is made again, so its earlier rejection no longer counts.
             each.rejections.pop(call.key, None)
         try:
             shown = self.calls.recording(kind, call.name, call.detail, call.key, arguments) if kind else nullcontext()
@@ -191,6 +192,7 @@ class RunState(RunRight):
             current_call.reset(token)
 
     def _record_rejection(self, call: Call, error: BaseException) -> None:
+        """Keep the enclosing calls from succeeding if the run has ended, or Tenure itself has failed this call."""
         try:
             self.raise_if_cancelled()
         except errors.RunEnded as ended:
@@ -213,6 +215,7 @@ class RunState(RunRight):
         is_completed = record is not None and record.state == dedup_pb2.RECORD_STATE_COMPLETED
         may_start = not admission.hold and not is_completed
         if may_start and not await self.replay.save(driver):
+            # The journal was not stored. Place the effect again, now as one that follows a loss.
             return Admission(admission.key, self.path.place(call))
         return admission
 

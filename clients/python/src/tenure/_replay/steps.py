@@ -86,6 +86,7 @@ class Step:
             await wait_for_cancellation(self._state, driver, self._call)
 
     async def _load_or_perform(self, driver: Driver, check: Callable[[], None]) -> Any:
+        """Wait until no other call with this key is running. Then return the stored result, or call the function."""
         running = self._state.running_steps
         ended = Future[None]()
         while True:
@@ -178,10 +179,12 @@ class Step:
             self._state.check_not_waiting(self._call)
         if self._state.replay.outdated:
             self._state.check_not_stopped(self._call)
+        # Only the journal can show a replay which of several identical calls this result belongs to.
         if self.turn is not None and self.turn.may_be_confused:
             await self._state.replay.save(driver)
 
     async def _perform(self, driver: Driver) -> Any:
+        """Call the function, store its result and return it."""
         await self._prepare(driver)
         self._state.observer.note_performed()
         started = time.monotonic()
@@ -208,6 +211,7 @@ class Step:
         return value
 
     def _request(self, value: object, started: float) -> job_pb2.SaveStepRequest:
+        """Return the request that saves the step, without its result if that cannot be stored."""
         request = job_pb2.SaveStepRequest(
             run_id=self._message.run_id,
             token=self._message.token,
@@ -255,6 +259,7 @@ class Step:
             self._state.replay.has_new_step |= not (self.lost_ms or self.is_dropped)
 
     async def _persist(self, kind: Kind[Any, Any], request: Any, fallback: Callable[..., Awaitable[T]]) -> T:
+        """Send a request until it is answered. ``fallback`` replaces it in a cluster that has no steps."""
         state = self._state
         supported = Feature.STEPS.is_in(self._message)
         send = functools.partial(state.ask, kind) if supported else functools.partial(fallback, state)

@@ -30,6 +30,7 @@ class Stopping:
 
     @contextmanager
     def performing(self, call: Call, owner: object, *, is_repeatable: bool) -> Iterator[None]:
+        """Enclose a begun effect. ``owner`` is its task or thread."""
         if isinstance(owner, asyncio.Task):
             self._tasks_with_effects.add(owner)
             if is_repeatable:

@@ -76,7 +76,8 @@ class Turn:
             raise self._run.reject(error) from None
         if driver is IN_THREAD and asyncio._get_running_loop() is None:
             self._replay.order.threads.update(self._trail.submitters, [threading.get_ident()])
-        # The key of any other call is its own, so no task can have a better claim.
+        # Concurrent tasks can make identical decorated calls, so a guess waits until the others have claimed their
+        # exact entries. Any other call has a unique key.
         has_rivals = self._is_decorated and self._journal.is_concurrent and not self._is_in_loop
         if not self._claim(may_guess=not has_rivals):
             with self._run.path.blocked(current_call.get()):
@@ -143,6 +144,7 @@ class Turn:
         return self._task in tasks or self._is_first_of_task
 
     def _may_store_result(self) -> bool:
+        """Return False if the call will only raise its recorded error again, and so needs no number."""
         if self.entry.outcome != Outcome.ERROR:
             return True
         return decisions.must_try_again(self._run.facts, self.entry, self._describe_failure())
@@ -154,6 +156,7 @@ class Turn:
         """Rebuild the recorded error, and return the facts about it."""
         if self._rebuilt_error is None and self.entry.outcome == Outcome.ERROR:
             self._rebuilt_error = decode_error(self.entry.error)
+        # Only the calls of a loop are tried again by a framework.
         later_tries = [] if self._is_decorated else self._journal.list_unclaimed(self._group)
         return FailedCall(
             is_rebuilt=self._rebuilt_error is not None,
@@ -170,6 +173,7 @@ class Turn:
         self.changes = CallChanges(self._run, call)
         self.changes.open()
         self._open(call)
+        # The place ">LABEL" is inside this call, and "LABEL" is after it.
         current_trail.set(self._trail.advance(f">{self.entry.label}", is_retry=self._is_retry))
         try:
             try:
@@ -196,10 +200,12 @@ class Turn:
         return value
 
     def _open(self, call: Call) -> None:
+        """Count the call as open, and record in its entry the circumstances in which it starts."""
         replay = self._replay
         call.is_retry = self._is_retry or self._trail.is_retry
         call.has_turn = True
         if replay.order.in_use == self._trail.place:
+            # The task that got the last outcome has come to its next call.
             replay.order.in_use = ""
         self._turns_before = replay.order.turns
         self._opened_at = self._run.session.clock()
@@ -216,6 +222,7 @@ class Turn:
             self._note_concurrency(call)
 
     def _note_concurrency(self, call: Call) -> None:
+        """Mark the journal as concurrent if this call shows that, and note when its task has last started a call."""
         replay = self._replay
         own_turns = sum(each.has_turn for each in call.with_parents())
         overlaps = replay.open_turns > own_turns
@@ -251,6 +258,7 @@ class Turn:
             self._journal.bind(self._started)
 
     def _pass_children(self) -> None:
+        """Claim the recorded calls inside this one, and stop expecting them, because its function does not run."""
         with self._replay.lock:
             self._children += self._journal.pass_children(self.entry.call, self.entry)
         for child in self._children:
@@ -290,6 +298,7 @@ class Turn:
             await self.changes.load_or_hold(driver, Stored.decode(self.entry.changes))
 
     async def _await_cancellation(self, driver: Driver, call: Call) -> None:
+        """Wait for the handler to cancel the call, as it did in an earlier attempt. If it does not, try the call."""
         await self._load_changes(driver)
         self._pass_children()
         wait_s = 2 * self.entry.duration_ms / 1000 + CANCEL_MARGIN_S
@@ -301,6 +310,7 @@ class Turn:
         self._try_again()
 
     def _note_replayed(self, call: Call) -> None:
+        """Record that the handler gets this call's recorded error or cancellation again."""
         self._replays_error = True
         self._run.facts.note_failure(call.key, {each.call for each in self._children})
         self._replay.replayed[self.entry] = call.name
@@ -308,6 +318,7 @@ class Turn:
             self._replay.outdated.append(self.entry)
 
     def _try_again(self) -> None:
+        """Treat a call with a recorded failure as new work."""
         self._replay.order.forget(self._journal.positions[self.entry])
         self._position = (Rank.NEW,)
         self._is_recorded = False
@@ -333,9 +344,11 @@ class Turn:
             await self.changes.hold(driver, self._misfit)
 
     def _patience(self) -> float:
+        """Return the seconds for which the call may still wait."""
         return self._run.remaining() if self._run.valid else 0.0
 
     def _record(self, call: Call, error: BaseException | None) -> None:
+        """Restore the call's stored changes and write its outcome to the journal, just before the handler gets it."""
         entry = self.entry
         if error is not None:
             self.changes.note_failure()
@@ -357,6 +370,7 @@ class Turn:
             self._run.reject(errors.RecordUnknown(self._run.facts.why_no_effects, reason="RECORD_UNKNOWN"))
 
     def _end_entry(self, error: BaseException | None) -> None:
+        """End the entry and the replayed ones inside it, and remember which call has raised ``error``."""
         entry = self.entry
         for child in self._children:
             self._journal.end_child(child, entry)
@@ -378,6 +392,7 @@ class Turn:
         if not self._is_decorated and isinstance(error, (errors.RecordUnknown, *call.loop.answers)):
             return Outcome.OPEN  # A hold is settled by a person, and an answer is the framework's own control flow.
         if isinstance(error, asyncio.CancelledError):
+            # After a hand-over, the cancellation may come from HandedOver, and not from the handler's own choice.
             return Outcome.OPEN if self._run.stopping.stopped_before else Outcome.CANCELLED
         return Outcome.ERROR if error is call.own_error else Outcome.OPEN
 
@@ -397,7 +412,10 @@ class Turn:
             entry.duration_ms = round((self._run.session.clock() - started_at) * 1000)
 
     def _absorb_inner_errors(self, error: BaseException) -> None:
-        """Let this call's error stand for those that have ended its function, so that they are tried again with it."""
+        """Discard the recorded errors of the inner calls that have ended this call's function.
+
+        This call's error stands for them, so they are tried again whenever it is.
+        """
         last_call = self._journal.entries.get(find_trail().place)
         for cause in list_causes(error):
             for inner in self._replay.raised.get(identify_error(cause), ()):

@@ -47,6 +47,7 @@ def is_spared(run: RunState) -> bool:
 async def wait_for_effects(run: RunState) -> None:
     """Wait until the handler of a run that is no longer valid may be cancelled."""
     if is_spared(run):
+        # Repeatable effects are cancelled at once, or they would overlap with the next attempt's tries.
         for task in set(run.stopping.repeatable.copy().values()):
             with suppress(RuntimeError):  # Its event loop is closed.
                 task.get_loop().call_soon_threadsafe(task.cancel)

@@ -82,6 +82,7 @@ def needs_confirmation(run: ActiveRun) -> bool:
 
 
 def _is_imprecise(run: ActiveRun) -> bool:
+    """Return whether the converted deadline costs the run too much time, and no confirmation has corrected it yet."""
     if run.confirmed_at >= run.received_at:
         return False
     tolerance = min(max(run.message.remaining_ms / 1000 * TOLERANCE_FRACTION, TOLERANCE_MIN_S), TOLERANCE_MAX_S)
@@ -89,33 +90,45 @@ def _is_imprecise(run: ActiveRun) -> bool:
 
 
 def _slept_since_confirmation(run: ActiveRun) -> bool:
+    """Return whether the process was paused after the last confirmation of both the run and its session."""
     return max(run.confirmed_at, run.session.confirmed_at) < run.connection.woke_at
 
 
 async def confirm(run: ActiveRun) -> None:
-    """Wait until the cluster has confirmed the run, or the run is cancelled. Runs on the I/O thread."""
+    """Wait until the cluster has confirmed the run, or the run is cancelled. Runs on the I/O thread.
+
+    GetRun confirms it with a precise deadline. If that fails, a keepalive of its session confirms it too.
+    """
     session = run.session
-    # Until the overdue timer is replaced, a pause seems to last, and no confirmation would be recent enough.
+    # After a pause, `Connection.woke_at` is always "now" until the late timer is replaced. No confirmation could be
+    # newer than that, so replace the timer first.
     session.hooks.rearm()
     began_at = session.clock()
     while needs_confirmation(run):
-        # An unknown switch state needs no GetRun, because only a keepalive can refresh it.
-        if run.confirmed_at < began_at or _slept_since_confirmation(run):
-            try:
-                async with session.confirming:
-                    if needs_confirmation(run):
-                        await _fetch_run(run)
-                continue
-            except errors.TenureError as error:
-                log.debug("run %s of %s is not confirmed yet: %s", run.run_id, run.job, error)
-                run.connection.check_usable()
-                run.connection.next_channel()
-        if session.confirmed_at >= began_at:
-            # GetRun has failed, but the stream works. Its keepalive confirms the run too, with a less precise deadline.
+        needs_get_run = run.confirmed_at < began_at or _slept_since_confirmation(run)
+        if needs_get_run and await _try_fetch_run(run):
+            continue
+        # GetRun has failed, or only the switch state is unknown. In both cases, a keepalive is needed.
+        has_new_keepalive = session.confirmed_at >= began_at
+        if has_new_keepalive:
             _record_confirmation(run, session.confirmed_at)
         elif session.jeopardy is None:
             session.renew_now()
         await asyncio.sleep(CONFIRM_RETRY_S)
+
+
+async def _try_fetch_run(run: ActiveRun) -> bool:
+    """Confirm the run with GetRun. If that fails, move to the next address and return False."""
+    try:
+        async with run.session.confirming:
+            if needs_confirmation(run):  # That may have changed during the wait for the semaphore.
+                await _fetch_run(run)
+    except errors.TenureError as error:
+        log.debug("run %s of %s is not confirmed yet: %s", run.run_id, run.job, error)
+        run.connection.check_usable()
+        run.connection.next_channel()
+        return False
+    return True
 
 
 async def _fetch_run(run: ActiveRun) -> None:
@@ -146,6 +159,7 @@ async def _fetch_run(run: ActiveRun) -> None:
 
 
 def _record_confirmation(run: ActiveRun, sent_at: float) -> None:
+    """Mark the run as confirmed, and convert its deadline again with the newer reading of the cluster's clock."""
     run.confirmed_at = sent_at
     if run.message.deadline_ms and not run.started:
         set_deadline(run)

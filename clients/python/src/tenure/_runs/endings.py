@@ -84,6 +84,7 @@ async def close_journal(run: ActiveRun, error: BaseException | None) -> bool:
         _release_inside_doubts(run)
         replay.journal.is_uncounted = is_uncounted
         replay.journal.needs_saving |= replay.has_pages
+        # After a success without any failed call, no later attempt needs the journal.
         may_continue = error is not None or any(each.has_failed for each in replay.journal.entries.values())
     if not may_continue:
         return False
@@ -161,6 +162,7 @@ def _is_uncounted(run: ActiveRun, error: BaseException, failures: _Failures, rel
 
 
 def _classify_failures(run: ActiveRun, error: BaseException) -> _Failures:
+    """Sort the attempt's failed calls by their part in ``error``, which the handler has raised."""
     replay = run.replay
     ending = _find_ending(replay, error)
     uncaught = _list_uncaught(replay, ending)

@@ -102,6 +102,7 @@ class EveryReplica:
                 async for event in events:
                     if event.attempt == 1:
                         self._call_once(event.subject, event.due_wall_ms, event.sequence)
+                # `_include` has closed the watch, so resume without a gap. After an error, it starts from now.
                 from_revision = events.revision + 1 if events.revision else 0
                 await events.aclose()
             except errors.Compacted:

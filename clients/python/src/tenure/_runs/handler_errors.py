@@ -39,6 +39,7 @@ class Retry(Exception):
         self.nothing_done = False
         self.limit: str | EllipsisType | None = ...
         self._verdict: Verdict | None = None
+        # Anything but a duration is a provider's response or exception.
         if after is not None and not isinstance(after, (int, float, str, timedelta)):
             if isinstance(after, BaseException) and has_left_limit(after):
                 mark_left_limit(self)
@@ -112,6 +113,7 @@ def is_deferred(error: BaseException, unwrap: Callable[[BaseException], BaseExce
 
 
 def is_deferral(error: BaseException) -> bool:
+    """Return whether one unwrapped error defers the run, rather than failing it."""
     if isinstance(error, errors.LimitReached):
         return error.reason == "LIMIT_REACHED" and error.retry_delay > 0
     if isinstance(error, errors.OverBudget | Suspension):

@@ -107,6 +107,7 @@ class HandlerCall:
             task.cancel()
 
     def settle(self, value: Any, failure: BaseException | None, cancelled: bool = False) -> None:
+        """Set the call's outcome, unless it already has one."""
         if self.outcome.done():
             return
         self.ended_at = time.perf_counter()
@@ -176,6 +177,7 @@ class Handlers:
         return call
 
     def _start_in_thread(self, handler: Handler, run: RunView, call: HandlerCall) -> None:
+        """Queue a thread for a plain handler. If that returns an awaitable, it continues in the caller's event loop."""
         context = call.context
         mailbox = call.caller.mailbox
 
@@ -189,7 +191,7 @@ class Handlers:
                         raise _reject_awaitable(value)
                     make_asynchronous(run)
                     if mailbox.post(_start_in_loop, lambda _: value, run, call, value):
-                        return
+                        return  # The new task settles the call.
                     raise RuntimeError("the event loop of this handler is closed")
             except BaseException as error:  # noqa: BLE001  becomes the run's outcome
                 failure = error

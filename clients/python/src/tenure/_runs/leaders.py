@@ -145,6 +145,7 @@ class _Campaign:
         self._stop_term("the agent is shutting down")
 
     def check_switches(self) -> None:
+        """Leave the queue while any switch applies, and stop a running function only if it may not continue."""
         self._changed.set()
         if self._switches.strongest(self.leader.name) is not None:
             self._leave_queue()
@@ -167,6 +168,7 @@ class _Campaign:
                 await self._wait_for_change(POLL_S)
             elif (lease := await self._acquire()) is not None:
                 await self._lead(lease)
+                # A function that has ended without being asked to must not restart in a tight loop.
                 if lease.dismissal is None:
                     await self._back_off()
 
@@ -178,6 +180,7 @@ class _Campaign:
         return bool(self._connection.session.id) and not self.leader.is_running
 
     async def _acquire(self) -> LeaseState | None:
+        """Wait for the lease. Return None if the campaign has left the queue, or after an error and a backoff."""
         log.info("waiting to lead %s", self.leader.name)
         request = lease_pb2.AcquireLeaseRequest(name=self.leader.name, capacity=1)
         timeout = self._connection.options.timeout
@@ -193,6 +196,7 @@ class _Campaign:
             return None
 
     async def _lead(self, lease: LeaseState) -> None:
+        """Run one term, unless that was forbidden during the wait. Release the lease if the function has ended."""
         leader = self.leader
         try:
             if self.is_stopped or leader.is_running or self._switches.forbids_starting(leader.name):

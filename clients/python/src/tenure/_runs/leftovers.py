@@ -56,25 +56,25 @@ class Leftovers:
         tasks_until = clock() + TASKS_WAIT_S
         delay = POLL_S
         since = call.ended_at
-        reserved = REPORT_S
-        cancelled = False
-        reserved_in_grace: bool | None = None  # An interrupt changes the time left, so `reserved` is computed again.
-        while left := call.tracker.list_unfinished(since):
+        reserved_s = REPORT_S
+        has_cancelled_tasks = False
+        was_interrupted: bool | None = None  # An interrupt changes the time left, so `reserved_s` is computed again.
+        while unfinished := call.tracker.list_unfinished(since):
             since = time.perf_counter()
-            if run.cancelled and not cancelled and not run.stopping.spares_effects:
-                cancelled = True
+            if run.cancelled and not has_cancelled_tasks and not run.stopping.spares_effects:
+                has_cancelled_tasks = True
                 call.cancel()
-            if reserved_in_grace != run.interrupted_by_sidecar:
-                reserved_in_grace = run.interrupted_by_sidecar
-                reserved = min(REPORT_S, run.remaining() / 2)
-            spare = run.remaining() - reserved
-            if not self._keeps_waiting(lost=is_lost(), has_time=spare > 0, tasks_have_time=clock() < tasks_until):
-                log.warning("run %s of %s has ended and left running: %s", run.run_id, run.job, ", ".join(left))
-                return left
+            if was_interrupted != run.interrupted_by_sidecar:
+                was_interrupted = run.interrupted_by_sidecar
+                reserved_s = min(REPORT_S, run.remaining() / 2)
+            spare_s = run.remaining() - reserved_s
+            if not self._keeps_waiting(lost=is_lost(), has_time=spare_s > 0, tasks_have_time=clock() < tasks_until):
+                log.warning("run %s of %s has ended and left running: %s", run.run_id, run.job, ", ".join(unfinished))
+                return unfinished
             self._changed.clear()
             timeout = delay
-            if spare > 0:
-                timeout = max(min(delay, spare), POLL_S)
+            if spare_s > 0:
+                timeout = max(min(delay, spare_s), POLL_S)
             with suppress(TimeoutError):
                 async with asyncio.timeout(timeout):
                     await self._changed.wait()
@@ -82,6 +82,10 @@ class Leftovers:
         return []
 
     def _keeps_waiting(self, *, lost: bool, has_time: bool, tasks_have_time: bool) -> bool:
+        """Return whether the report still waits for the leftovers.
+
+        ``has_time`` is true until only the time for the report is left, and ``tasks_have_time`` for ``TASKS_WAIT_S``.
+        """
         run = self._run
         has_calls = bool(self._call.tracker.calls())
         # If no further attempt follows, stop waiting early enough to send the report in time. This does not apply to a

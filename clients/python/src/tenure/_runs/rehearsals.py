@@ -29,6 +29,7 @@ def choose_requests(run: RunState) -> list[job_pb2.ActionRequest]:
 
 
 def needs_rehearsal(run: RunState) -> bool:
+    """Return whether this attempt has withheld its requests, and was not itself a rehearsal."""
     journal = run.replay.journal
     return bool(journal.withheld) and not journal.last_page.withheld
 

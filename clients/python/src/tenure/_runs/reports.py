@@ -116,6 +116,7 @@ class Reports:
             await self._report_error(run, error, suffix)
 
     async def _report_error(self, run: ActiveRun, error: BaseException, suffix: str) -> None:
+        """Report a handler's error as a stop, a permanent failure, a deferral or a retryable failure."""
         found = [run.extensions.unwrap(each) for each in errors.flatten_group(error)]
         asks_for_retry = any(isinstance(each, Retry) for each in found)
         disturbed = _is_disturbed(run, found)
@@ -170,6 +171,7 @@ class Reports:
         )
 
     async def _report_requests(self, run: ActiveRun) -> None:
+        """File the run's requests for approval. If they are withheld, ask for a rehearsal, or fail after one."""
         requests = choose_requests(run)
         is_rehearsed_next = await close_journal(run, errors.AwaitingApproval())
         if requests:
@@ -193,12 +195,14 @@ class Reports:
         await self._send(run, FAIL_RUN, request)
 
     async def _report_replayed(self, run: ActiveRun, text: str) -> None:
+        """End an attempt that does not count, so that the next one starts at once."""
         text = shorten(text, ERROR_BYTES_MAX)
         request = job_pb2.FailRunRequest(run_id=run.run_id, token=run.token, error=text, retryable=True)
         request.replayed_errors = True
         await self._send(run, FAIL_RUN, request)
 
     async def _wait_for_effects(self, run: ActiveRun) -> None:
+        """Wait until the run's open effects have reported their outcomes, while there is time."""
         while any(effect in self._connection.attempts and effect.at_work for effect in list(run.open_effects)):
             if run.remaining() < EFFECTS_MARGIN_S or run.session.ended is not None:
                 return
@@ -226,6 +230,11 @@ class Reports:
         source: job_pb2.DelaySource.ValueType = job_pb2.DELAY_SOURCE_UNSPECIFIED,
         provider_failed: bool = False,
     ) -> None:
+        """Send FailRun.
+
+        ``disturbed`` means that the handler is not at fault, so the run does not count as an attempt. ``not_now`` makes
+        it a deferral, and ``needed`` is the budget that the next attempt waits for.
+        """
         request = job_pb2.FailRunRequest(
             run_id=run.run_id,
             token=run.token,
@@ -244,6 +253,7 @@ class Reports:
         await self._send(run, FAIL_RUN, request)
 
     async def _report_stopped(self, run: ActiveRun, acknowledgement: str, failure: str) -> None:
+        """Report a cancelled handler: with the first text if the sidecar interrupted it, and else as a failure."""
         if run.interrupted_by_sidecar:
             await self._acknowledge(run, acknowledgement)
         else:
@@ -280,6 +290,7 @@ class Reports:
         await self._send(run, ACKNOWLEDGE, request)
 
     async def _send(self, run: ActiveRun, kind: Kind[Any, Any], request: Any) -> None:
+        """Send a report with the run's cost, until the cluster answers or the session ends. Raises only TooLarge."""
         run.account.close(request)
         uncertain = False  # True once an unanswered try may have ended the run
 

@@ -77,6 +77,7 @@ class Term:
             )
 
     def _keeps_waiting(self) -> bool:
+        """Return False once a closing client can wait no longer. Also log, once, a function that has not stopped."""
         if time.monotonic() >= self._report_stuck_at:
             self._report_stuck_at = math.inf
             log.error(

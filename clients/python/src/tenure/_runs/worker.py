@@ -175,6 +175,7 @@ class Worker(Feed):
         self._connection.io_thread.post(self._on_register, name, define)
 
     def _on_register(self, name: str, define: Define | None) -> None:
+        """Keep a job's definition. If the worker is already serving, define and announce the job now."""
         if define is not None:
             self._definitions[name] = define
         if self._slots:
@@ -220,6 +221,7 @@ class Worker(Feed):
                     except BaseException as error:
                         if ended.done():
                             break
+                        # The wait itself was interrupted. Stop gracefully, then at once, and then give up waiting.
                         interrupt = interrupt or error
                         if self._stop_requests >= 2:
                             raise
@@ -274,6 +276,7 @@ class Worker(Feed):
             running.run.stopping.wants_hand_over = True
 
     async def work(self, slots: int, finish_timeout: float) -> None:
+        """Serve jobs until `stop` is called, and then shut down gracefully. Runs on the I/O thread."""
         self._stopping = asyncio.Event()
         self._rejection = None
         if self._stop_pending:  # `stop` was called before this task started
@@ -353,6 +356,7 @@ class Worker(Feed):
         self._adjust_keepalives(self._connection.session)
 
     async def _drain(self, timeout: float) -> None:
+        """Give runs and leaders ``timeout`` seconds to finish. Begun effects may outlast a default timeout."""
         deadline = asyncio.get_running_loop().time() + timeout
         await self._wait_for_announcement(deadline)
         await self._wait_for_runs(deadline)
@@ -444,6 +448,7 @@ class Worker(Feed):
             self._announcing.add_done_callback(self._announcing_ended)
 
     def _announcing_ended(self, task: asyncio.Task[None]) -> None:
+        """Stop serving if a definition or an announcement was rejected. `work` then raises that error."""
         if not task.cancelled() and task.exception() is not None and self._rejection is None:
             self._rejection = task.exception()
             log.error("stopped serving jobs: %s", self._rejection)
@@ -453,6 +458,7 @@ class Worker(Feed):
         return job in self._definitions
 
     async def _announce_until_known(self) -> None:
+        """Send the definitions that this session lacks, and then announcements until the cluster has the latest."""
         while not self._closing:
             session = self._connection.session
             if session.id != self._defined_in and self._slots:
@@ -471,7 +477,7 @@ class Worker(Feed):
                     return
                 # A request without an answer may still take effect, so the previous announcement no longer counts.
                 self._announced = None
-                if self._slots:  # The next attempts should find the outcomes, and not the doubts.
+                if self._slots:  # Report late outcomes first, or the next attempts would find those effects in doubt.
                     await self._connection.flush_late_reports()
                 await self._serve(session, wanted.jobs, wanted.slots, wanted.follows_paths)
                 self._announced = wanted
@@ -485,6 +491,7 @@ class Worker(Feed):
                 await asyncio.sleep(ANNOUNCE_RETRY_S)
 
     def _log_served(self, jobs: tuple[str, ...], slots: int) -> None:
+        """Log an accepted announcement, and warn once about each served job that does not exist."""
         if slots:
             log.info("serving %s: %d at once", ", ".join(jobs), slots)
         else:
@@ -589,6 +596,7 @@ class Worker(Feed):
         session.hooks.rearm()
 
     def _adjust_keepalives(self, session: Session) -> None:
+        """Send keepalives often enough to keep the switch state fresh, but only while any work depends on it."""
         needed = self._stopping is not None or bool(self._runs) or bool(self.guards)
         within = self._switches.staleness / KEEPALIVES_PER_STALENESS if needed else float("inf")
         session.renew_within(within)
@@ -596,6 +604,7 @@ class Worker(Feed):
     # ---- runs --------------------------------------------------------------------------------------------------
 
     def _on_assigned(self, session: Session, message: job_pb2.Run) -> None:
+        """Start a new run. For a known one, only apply the allowance or the interrupt that its message carries."""
         known = self._runs.get((session, message.run_id))
         if known is not None and message.share.version:
             known.run.account.apply_share(message.share)
@@ -684,6 +693,7 @@ class Worker(Feed):
                 self._announce()
 
     def _stop(self, running: _Running) -> None:
+        """Cancel the handler of a cancelled run: at once, or when its begun effects have ended."""
         running.cancelled.set()
         if running.active:
             log.info("run %s of %s must stop: %s", running.run.run_id, running.run.job, running.run.interrupt_cause)
@@ -698,7 +708,7 @@ class Worker(Feed):
 
     @staticmethod
     def _cancel_handler(running: _Running) -> None:
-        """Cancel a handler, unless that has been done."""
+        """Cancel a handler only once. ``spares_effects`` is true until then."""
         if running.active and running.run.stopping.spares_effects:
             running.call.cancel()
             running.leftovers.wake()

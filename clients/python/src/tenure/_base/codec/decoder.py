@@ -36,6 +36,7 @@ class Decoder:
         }
 
     def decode(self, node: Any) -> Any:
+        """Build the value of a node. A list is a standard type's tag and parts, or a tag, a class index and parts."""
         if type(node) is dict:
             return {key: self.decode(each) for key, each in node.items()}
         if type(node) is not list:
@@ -47,6 +48,7 @@ class Decoder:
         return self._builders[tag](Stored(tag, self._references[class_index], parts[1:]))
 
     def _instance(self, stored: Stored) -> Any:
+        """Rebuild an object from its base type's parts and its attributes. ``names`` are a named tuple's fields."""
         tag, parts, state, *names = stored.parts
         base = BY_TAG[tag]
         cls = self._finder.find(stored.reference)
@@ -87,6 +89,7 @@ class Decoder:
         return stand_in if base.cls is object else content
 
     def _enum(self, stored: Stored) -> Any:
+        """Return the member with the stored name, or else with the stored value, or else a stand-in."""
         name, value = stored.parts
         cls = self._finder.find(stored.reference)
         if cls is not None and issubclass(cls, Enum):

@@ -73,6 +73,7 @@ class Encoder:
             raise TypeError(f"{self._location()} cannot be stored: reading it raised {error!r}.") from error
 
     def _location(self) -> str:
+        """Return the path to the current part, such as ``result['a'][0]``, without the middle of a long one."""
         steps = [form.format(key) for form, key in self._path]
         return "".join(steps if len(steps) <= 12 else [*steps[:8], "...", *steps[-3:]])
 
@@ -103,6 +104,7 @@ class Encoder:
         return node
 
     def _compound(self, value: Any, cls: type) -> Any:
+        """Encode any value that is no JSON scalar. Only lists, and dicts with text keys, keep the result ``plain``."""
         if cls is dict and all(type(key) is str for key in value):
             return {key: self._encode(each, "[{!r}]", key) for key, each in value.items()}
         if cls is not list:
@@ -131,6 +133,7 @@ class Encoder:
         return [stored.tag, self._index(stored.reference), *[self._encode(each, "", None) for each in stored.parts]]
 
     def _index(self, reference: Reference) -> int:
+        """Return a class's position in the class table, and add it if it is new."""
         return self.classes.setdefault(reference, len(self.classes))
 
     def _instance_or_plain_value(self, value: Any, cls: type) -> Any:
@@ -153,6 +156,7 @@ class Encoder:
         return node
 
     def _instance(self, value: Any, cls: type) -> list[Any]:
+        """Encode an object as its class, the parts of its standard base type, and its attributes."""
         if cls not in self._layouts:
             if reason := object_state.obstacle(cls):
                 raise Unsupported(f"{_name(cls)} {reason}")
@@ -194,6 +198,10 @@ class Encoder:
             return None
 
     def _optional(self, name: str, value: object) -> Any:
+        """Encode an attribute, or raise _Omitted if it cannot be stored.
+
+        The limit for the whole value still applies.
+        """
         depth = len(self._path)
         try:
             return self._encode(value, ".{}", name)

@@ -26,6 +26,7 @@ def is_library(module: str) -> bool:
 
 
 def import_library(module: str) -> None:
+    """Import a module of a known library, but never one such as ``__main__``, which would run a program."""
     if module not in sys.modules and is_library(module) and "__" not in module:
         with suppress(ImportError):
             importlib.import_module(module)
@@ -44,6 +45,7 @@ def find_error_class(reference: Reference) -> Any:
     """Return the class of an error. Raises LookupError if this process does not have it."""
     module, name, *bases = reference
     import_library(module)
+    # The class has the name of one of its bases, so the name alone would find the wrong one.
     if bases:
         definitions = _list_definitions(reference)
         return definitions[0] if definitions else _combine(reference, list(map(find_error_class, bases)))

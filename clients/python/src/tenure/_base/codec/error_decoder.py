@@ -44,6 +44,7 @@ class ErrorDecoder(Decoder):
             import_library(module)
 
     def build(self, number: int) -> BaseException:
+        """Return the error of the record with this number. Each is built only once."""
         if number not in self._built:
             record = self._records[number]
             error = create_error(self._find_error_class(record["class"]), self.decode(record["parts"]))
@@ -65,6 +66,7 @@ class ErrorDecoder(Decoder):
         return cls
 
     def _fill(self, error: BaseException, record: dict[str, Any]) -> None:
+        """Give a new error its arguments, causes and attributes, and the facts that came from its traceback."""
         # The descriptors also work for a frozen dataclass.
         fields = vars(BaseException)
         fields["args"].__set__(error, self.decode(record["args"]))
@@ -104,4 +106,5 @@ class ErrorDecoder(Decoder):
         return cls
 
     def _stand_in(self, stored: Stored, fields: dict[str, Any], content: Any = None) -> NoReturn:
+        """Fail instead of using a stand-in: an error whose data has a missing class cannot be rebuilt."""
         raise LookupError(stored.reference)

@@ -58,10 +58,12 @@ class ErrorEncoder(Encoder):
         self._message = ""  # of the current error
 
     def encode_error(self, first: BaseException) -> list[dict[str, Any]]:
+        """Return the records of an error, of the errors among its data, and of their causes."""
         self._number(first)
         # The list grows while it is read, by the errors among the data, such as the members of a group.
         records = [self._record(each, is_cause=False) for each in self._errors]
         required = len(records)
+        # Causes are appended in the same way. They are optional, so one that cannot be stored gets an empty record.
         for number, error in enumerate(self._errors):
             if number >= required:
                 records.append({})
@@ -74,6 +76,7 @@ class ErrorEncoder(Encoder):
         return records
 
     def _number(self, error: BaseException) -> int:
+        """Return the number of an error's record, and queue the error if it is new."""
         if id(error) not in self._numbers:
             self._numbers[id(error)] = len(self._errors)
             self._errors.append(error)
@@ -100,6 +103,7 @@ class ErrorEncoder(Encoder):
         return record
 
     def _encode(self, value: Any, form: str, key: object) -> Any:
+        """Encode one part with its credentials masked. Omit a client, and an optional part that cannot be stored."""
         # A dict's key is passed as its own key, and must not be masked as if it were the credential that it names.
         name = key if isinstance(key, str) and key is not value else ""
         if _is_client(name, value):
@@ -124,9 +128,11 @@ class ErrorEncoder(Encoder):
             self._may_omit = may_omit
 
     def _private(self, name: str, value: object, *, optional: bool) -> Any:
+        """Encode a private attribute like any other, because `_encode` already masks and omits by name."""
         return self._encode(value, ".{}", name)
 
     def _compound(self, value: Any, cls: type) -> Any:
+        """Encode the objects that only errors may contain, such as other errors, classes, requests and responses."""
         if isinstance(value, BaseException):
             return ["error", self._number(value)]
         if isinstance(value, type):
@@ -145,6 +151,7 @@ class ErrorEncoder(Encoder):
             return self._encode(response, "", None)
         name = name_of_pair(value) if cls in (list, tuple) else ""
         if name and self._content_of(name) is _Content.SECRET:
+            # In a pair such as ("Authorization", "..."), the first item names the second, which is then masked.
             return [cls.__name__, self._encode(value[0], "", None), self._encode(value[1], "", name)]
         if isinstance(value, tuple):
             self._find_secrets(dict(zip(getattr(cls, "_fields", ()), value, strict=False)))
@@ -161,6 +168,7 @@ class ErrorEncoder(Encoder):
     # ---- credentials and size --------------------------------------------------------------------------------------
 
     def _content_of(self, name: str) -> _Content:
+        """Return the kind of content of a field with this name, inside the current part."""
         if self._content is _Content.ANSWER:
             return _Content.SECRET if _SECRET_HEADER.fullmatch(name) else _Content.ANSWER
         if self._content is _Content.SECRET or is_credential(name):
@@ -168,11 +176,13 @@ class ErrorEncoder(Encoder):
         return _Content.ANSWER if name in _BODY_NAMES else _Content.OWN
 
     def _find_secrets(self, fields: Any) -> None:
+        """Remember the credentials among some headers or fields, to mask them wherever they are quoted."""
         for name, value in fields.items():
             if isinstance(value, str) and is_credential(str(name)):
                 self._secrets.update(value.split()[-1:])  # without a scheme such as "Bearer"
 
     def _clean(self, value: Any) -> Any:
+        """Mask a text or bytes, and cut it to the limit. Return any other value unchanged."""
         if type(value) is bytes:
             return self._clean(value.decode(errors="surrogateescape")).encode(errors="surrogateescape")
         if type(value) is not str or not value:

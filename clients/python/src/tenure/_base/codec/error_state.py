@@ -27,6 +27,7 @@ def read_parts(error: Any) -> list[Any]:
 
 
 def create_error(cls: Any, parts: list[Any]) -> Any:
+    """Create an error from the result of `read_parts`, still without its attributes."""
     if derives(cls, "pydantic_core", "ValidationError"):
         title, lines, hides_input = parts
         details = list(map(_validation_line, lines))
@@ -38,6 +39,7 @@ def create_error(cls: Any, parts: list[Any]) -> Any:
         error = OSError.__new__(cls)
         find_loaded("urllib.error", "HTTPError").__init__(error, *parts)
         return error
+    # Use the nearest built-in ``__new__``, because one that is written in Python may take other parameters.
     native = cls
     while not isinstance(vars(native).get("__new__"), BuiltinFunctionType):
         native = native.__base__
@@ -45,6 +47,7 @@ def create_error(cls: Any, parts: list[Any]) -> Any:
 
 
 def _validation_line(line: dict[str, Any]) -> dict[str, Any]:
+    """Convert an item of ``ValidationError.errors()`` into the form that ``from_exception_data`` accepts."""
     if "url" in line:  # Only pydantic's own kinds of errors have one.
         return line
     custom_error = find_loaded("pydantic_core", "PydanticCustomError")

@@ -46,6 +46,7 @@ def decode_error(stored: str) -> Exception | None:
 
 
 def _encode(error: Exception) -> str:
+    """Encode an error with ever shorter texts until it fits. Raise if it cannot be stored faithfully."""
     secrets: set[str] = set()
     for limit in TEXT_LIMITS:
         encoder = ErrorEncoder(limit, secrets)

@@ -54,6 +54,7 @@ def _split_request(request: Any) -> list[Any]:
 
 
 def _select(*names: str) -> Callable[[Any], list[Any]]:
+    """Return a ``split`` function whose only part is a dict of these attributes."""
     return lambda value: [{name: getattr(value, name, None) for name in names}]
 
 
@@ -110,6 +111,7 @@ def _build_request_info(cls: Any, method: str, url: Any) -> Any:
 
 
 def _split_future(future: Any) -> list[Any]:
+    """Return the arguments of tenacity's ``Future.construct``. The last one is whether the value is an error."""
     error = future.exception(0)
     if error is None:
         return [future.attempt_number, future.result(0), False]

@@ -55,6 +55,7 @@ def find_loaded(module: str, name: str) -> Any:
 
 
 def derives(cls: type, module: str, name: str) -> bool:
+    """Return whether ``cls`` is or inherits from the named class, without importing its module."""
     return find_loaded(module, name) in cls.__mro__
 
 
@@ -100,6 +101,7 @@ class ClassFinder:
         return self._found[reference]
 
     def _resolve(self, reference: Reference) -> Any:
+        """Find a class by its name. For a generic pydantic model, prefer the variant with the stored type arguments."""
         module, name, *arguments = reference
         cls = self._find_by_name(module, name)
         if cls is None or not arguments or _GENERICS not in vars(cls):
@@ -113,6 +115,7 @@ class ClassFinder:
         return next((each for each in type.__subclasses__(cls) if reference_to(each) == reference), cls)
 
     def _argument(self, reference: Reference) -> Any:
+        """Rebuild one type argument of a generic model. Raise LookupError if its class is not loaded."""
         module, name, *arguments = reference
         if (module, name) == _UNION:
             return reduce(operator.or_, map(self._argument, arguments))

@@ -53,6 +53,7 @@ def obstacle(cls: type) -> str | None:
 
 
 def _is_resource(cls: type) -> bool:
+    """Return whether a class has a finalizer, is an iterator, or can be closed and declares no fields."""
     if has(cls, "__del__") or has(cls, "__next__"):
         return True
     can_close = any(callable(vars(each).get(name)) for each in cls.__mro__ for name in _RESOURCE_METHODS)
@@ -69,12 +70,14 @@ def may_hold_credentials(cls: type, state: dict[str, Any]) -> bool:
 def holds_access(value: object) -> bool:
     """Return whether a value is a client, an open resource, a request or a secret, as opposed to data."""
     cls = type(value)
+    # A plain iterator produces data, although `_is_resource` includes it.
     if has(cls, "__next__") and not has(cls, "__enter__"):
         return False
     return _is_resource(cls) or has(cls, "get_secret_value") or may_hold_credentials(cls, _instance_dict(value) or {})
 
 
 def _own_classes(cls: type) -> list[type]:
+    """Return a class and its bases, without its nearest standard type and the bases of that."""
     inherited = base_of(cls).cls.__mro__
     return [each for each in cls.__mro__ if each not in inherited]
 
@@ -122,6 +125,7 @@ class Layout:
         attributes = _instance_dict(value)
         for name, each in state.items():
             if name == "__dict__":
+                # This is the marker of `read` for a dict that is its own ``__dict__``.
                 object.__setattr__(value, name, value)
             elif name in self._slots:
                 self._slots[name].__set__(value, each)

@@ -52,6 +52,7 @@ _FACTORIES = {
 
 
 def _split_factory(factory: Any) -> str | list[object] | None:
+    """Return the stored form of a ``defaultdict``'s factory: a standard type's name, ``[default]``, or None."""
     if factory is None:
         return None
     if any(factory is each for each in _FACTORIES.values()):
@@ -59,6 +60,7 @@ def _split_factory(factory: Any) -> str | list[object] | None:
     if isinstance(factory, _Default):
         return [factory.value]
     if isinstance(factory, FunctionType) and not factory.__closure__:
+        # A lambda that uses only these names has no side effect, so it can be called to get its value.
         harmless = {*_FACTORIES, "collections", "defaultdict"}
         if factory.__name__ == "<lambda>" and harmless.issuperset(factory.__code__.co_names):
             return [factory()]

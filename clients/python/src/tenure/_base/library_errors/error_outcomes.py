@@ -344,6 +344,7 @@ def _classify(
         return _classify_slack(error)
     if status is not None:
         outcome = _outcome_of_answer(status, error, strict)
+        # Any other library may have retried unseen, so its status can show a doubt, but cannot prove a rejection.
         if packages & HTTP_CLIENTS or isinstance(error, ErrorResponse):
             return outcome
         if status >= 400 and outcome == IN_DOUBT:
@@ -361,6 +362,7 @@ def _classify(
 
 
 def _states_not_done(error: BaseException) -> bool:
+    """Return whether ``error`` is a NotDone that no inner effect has already used as its proof."""
     return isinstance(error, NotDone) and not Mark.USED.is_on(error)
 
 
@@ -436,6 +438,7 @@ def _has_retry_after(error: BaseException | None) -> bool:
 
 
 def _classify_slack(error: BaseException) -> Outcome | None:
+    """Classify the error code that Slack sends with status 200."""
     code = _get(error, "response", "data", "error")
     # For a body that is not JSON, the SDK puts a sentence in place of the code.
     if not isinstance(code, str) or not code.isidentifier() or code in SLACK_DOUBTS:
@@ -454,6 +457,7 @@ def _classify_grpc(error: Any) -> Outcome:
 
 
 def _classify_postgres(error: BaseException, classes: set[str]) -> Outcome | None:
+    """Classify by the SQLSTATE. Without one, the server has not answered, and a connection error is a doubt."""
     if sqlstate := _get(error, "sqlstate") or _get(error, "pgcode"):
         return IN_DOUBT if sqlstate.startswith(SQLSTATES_IN_DOUBT) else NOT_DONE
     readable = hasattr(error, "sqlstate") or hasattr(error, "pgcode")
@@ -482,7 +486,8 @@ def _may_hide_earlier_request(error: BaseException, strict: bool) -> bool:
     for earlier in _urllib3_history(error):
         if earlier.status and _outcome_of_answer(earlier.status, None, strict) == IN_DOUBT:
             return True
-    # A library must show its tries in the errors that it raises. Two libraries raise the errors of others.
+    # If the library that has raised the error shows no readable count of its tries, assume that it has retried.
+    # slack_sdk and tenacity count as raisers too, because they pass on the errors of other libraries.
     raisers = {name.partition(".")[0] for name in _class_names(error)} | {"slack_sdk", "tenacity"}
     for library in _libraries(error) | (raisers & {"stripe"}):
         signs = [sign for sign in _signs_of_earlier_tries(error, library) if sign is not None]

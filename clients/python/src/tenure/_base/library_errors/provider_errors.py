@@ -196,6 +196,7 @@ def _classify(error: BaseException, depth: int) -> Verdict | None:
 
 
 def _classify_group(group: BaseExceptionGroup[BaseException], depth: int) -> Verdict | None:
+    """Return the longest deferral if all members are deferrals, and otherwise the first failure, if any."""
     if not depth:
         return None
     members = [_classify(each, depth - 1) for each in errors.flatten_group(group)]
@@ -229,8 +230,8 @@ def _decide(chain: Sequence[_Facts], *, has_response: bool = True) -> Verdict:
         if any(code in each.text or code in each.headers.values() for each in chain):
             return Verdict(True, None, "the model has not answered recent requests, so this one waits", withheld=code)
     failed = has_response and not overload and inner_first[0].is_model_failure
-    may_pass = overload or failed
-    if permanent or not may_pass:
+    is_temporary = overload or failed
+    if permanent or not is_temporary:
         return Verdict(defer=False, after=None, reason=reason, permanent=permanent is not None, provider=provider)
     verdict = Verdict(defer=True, after=None, reason=reason, provider=provider, failed=failed)
     delay = _best_delay(chain)
@@ -307,6 +308,7 @@ def _causes_of(error: BaseException) -> Iterator[BaseException]:
 
 
 def _read_error(error: BaseException) -> _Facts:
+    """Return the facts of one exception, including the codes that a library has left only in its text or class."""
     facts = _read(error, attribute(error, "response"))
     codes = set(facts.codes)
     text = str(error)[:TEXT_MAX]
@@ -318,8 +320,8 @@ def _read_error(error: BaseException) -> _Facts:
         found = _normalize("".join(groups) for groups in _CODE_IN_TEXT.findall(text))
         # The message of a rejected request may quote that request, so it cannot turn the rejection into a deferral.
         rejected = 400 <= (facts.status or 0) < 500
-        passing = () if rejected else (*_OVERLOAD_CODES, *_SERVER_CODES)
-        codes |= {code for code in found if _PERMANENT_CODE.search(code) or code in passing}
+        temporary_codes = () if rejected else (*_OVERLOAD_CODES, *_SERVER_CODES)
+        codes |= {code for code in found if _PERMANENT_CODE.search(code) or code in temporary_codes}
     class_name = type(error).__name__.lower()
     if module.startswith("litellm") and _PERMANENT_CODE.search(class_name):
         codes.add(class_name)
@@ -363,6 +365,7 @@ def _format_url(url: object) -> str:
 
 
 def _parse_body(body: object) -> object:
+    """Return a body as JSON data, or as text if it is no JSON. Return None for an object that is no body."""
     if not isinstance(body, (str, bytes)):
         return body if isinstance(body, (dict, list)) else None
     try:
@@ -380,6 +383,7 @@ def _format_body(body: object) -> str:
 
 
 def _codes_in(body: object, depth: int = NESTING_MAX) -> Iterator[object]:
+    """Yield the values of all fields of a body that may hold an error code, including None for missing ones."""
     if isinstance(body, list) and depth:
         for each in body[:ERRORS_MAX]:
             yield from _codes_in(each, depth - 1)

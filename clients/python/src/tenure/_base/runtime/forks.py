@@ -158,6 +158,7 @@ def _before_fork() -> None:
             give_up_at = time.monotonic() + GRPC_EXIT_TIMEOUT_S
             while _grpc_running() and time.monotonic() < give_up_at:
                 time.sleep(POLL_S)
+            # Threads that still run belong to another library, so later forks do not wait for them again.
             _used = _grpc_shared = _grpc_running()
 
 

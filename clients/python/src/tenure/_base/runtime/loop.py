@@ -106,6 +106,7 @@ class _RemoteTask(Generic[T]):
         self._task.add_done_callback(self._on_done)
 
     def _on_done(self, task: asyncio.Task[T]) -> None:
+        """Deliver the outcome. Undo it if the caller has stopped waiting, or its event loop is closed."""
         if self._abandoned or self._deliver(task) is False:
             self._undo_result(task)
 
@@ -203,6 +204,7 @@ class IOThread:
             self.post(self._ping_loops, True)
 
     def _ping_loops(self, first: bool = False) -> None:
+        """Ping the event loops that run user code, and repeat while there are any. ``first`` starts such a series."""
         if first and self._pinging:
             return
         # Reset the flag before scanning the loops, so that a handler that starts during the scan restarts the checks.
@@ -226,6 +228,7 @@ class IOThread:
         future: asyncio.Future[T] = mailbox.loop.create_future()
         remote = _RemoteTask(work, functools.partial(mailbox.post, _copy_outcome, future), undo)
         if mailbox.active_scopes > 1 and not self.loop.is_closed():
+            # Other handlers may submit calls in this iteration. Starting them together lets them share a commit.
             self._inbox.add(remote.start)
             mailbox.loop.call_soon(self._flush)
         else:
@@ -332,6 +335,7 @@ class IOThread:
         try:
             return wait(outcome)
         except BaseException:
+            # Unless the coroutine itself has failed, the wait was interrupted.
             if not outcome.done() or outcome.exception() is None:
                 self.post(remote.abandon)
             raise
@@ -380,12 +384,14 @@ def wait(outcome: concurrent.futures.Future[T]) -> T:
     while True:
         with suppress(TimeoutError):
             return result_of(outcome, INTERRUPT_SEEN_S)
+        # The TimeoutError may have been the future's own exception.
         if outcome.done():
             return result_of(outcome)
 
 
 class _LogOffloader(logging.Filter):
     def filter(self, record: logging.LogRecord) -> bool:
+        """Pass a record of the I/O thread to the writer thread, which logs it instead."""
         io_thread = _current
         if io_thread is None or not io_thread.is_current:
             return True

@@ -49,6 +49,7 @@ class Mailbox:
         self._calls.append((function, ()))
 
     def flush(self) -> bool:
+        """Wake the event loop for the queued calls, unless that is under way. Return False if it is found closed."""
         if self._woken or not self._calls:
             return True
         self._woken = True

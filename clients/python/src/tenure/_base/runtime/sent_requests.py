@@ -32,6 +32,7 @@ def note_bytes(connection: object, data: object) -> None:
         if line[1] != b"CONNECT":  # The tunnel to a proxy is opened in the middle of a request.
             vars(connection)[_SENT] = _parse_head(line, line.string)
         return
+    # Any other data continues the body of the last request.
     request = vars(connection).get(_SENT)
     if request is None or request.body is None:
         return
@@ -68,6 +69,7 @@ def _read(request: Any) -> SentRequest:
     headers = {str(name).lower(): str(value) for name, value in request.headers.items()}
     # botocore and aiohttp have `body`. The public attribute of httpx raises for a stream.
     body = (request.body or b"") if hasattr(request, "body") else getattr(request, "_content", None)
+    # aiohttp wraps its bytes in a payload object.
     body = getattr(body, "_value", body)
     if isinstance(body, str):
         body = body.encode(errors="replace")

@@ -58,6 +58,7 @@ class _Signals:
             listener(number)
 
     def _restore(self) -> None:
+        """Put the original handlers back, except where the application has since installed its own."""
         before = self._originals
         self._originals = {}
         for number, handler in before.items():
@@ -70,6 +71,7 @@ class _Signals:
         self.listeners.clear()
 
     def uninstall(self, main: bool) -> None:
+        """Restore the handlers. After a signal, exit the process unless `work` ran in the main task (``main``)."""
         self._restore()
         if self._received and not main:
             asyncio.get_running_loop().call_soon(sys.exit, 128 + self._received[0])

@@ -40,6 +40,7 @@ class Edit(NamedTuple):
 
     @property
     def place(self) -> Path:
+        """The path of the part that the edit changes, or of the whole object if it affects several parts."""
         return (*self.path, self.key) if self.operation in ON_ONE_PART else self.path
 
 
@@ -51,6 +52,7 @@ class Footprint:
         self._above: set[Path] = set()  # the places that contain one of those
 
     def add(self, edits: Iterable[Edit], links: Iterable[Path] = ()) -> None:
+        """Add the places of edits, and of the existing objects that their values refer to (``links``)."""
         for edit in edits:
             if edit.operation not in ("count", "omit"):
                 self._add_use(edit.place, edit.operation)
@@ -98,7 +100,7 @@ def compare(target: object, before: Any, now: Any, changed: Container[int], *, i
 
 
 def count(before: Any, now: Any) -> Iterator[Found]:
-    """Compare the parts of a counter."""
+    """Yield the edits of a counter. Numbers become increments, which can be repeated in any order."""
     if type(now) is list and len(now) > len(before):
         yield "append", len(before), now[len(before) :]
     if type(now) is not dict:
@@ -119,6 +121,7 @@ def _count_same(before: Iterable[object], now: Iterable[object]) -> int:
 
 
 def _compare_lists(before: list[Any], now: list[Any]) -> Iterator[Found]:
+    """Yield one edit: a splice between the common prefix and suffix, or an append if the list has only grown."""
     start = _count_same(before, now)
     if start < len(before):
         tail = _count_same(reversed(before[start:]), reversed(now[start:]))
@@ -130,6 +133,7 @@ def _compare_lists(before: list[Any], now: list[Any]) -> Iterator[Found]:
 def _compare_fields(
     before: dict[Any, Any], now: dict[Any, Any], changed: Container[int], *, has_named_fields: bool
 ) -> Iterator[Found]:
+    """Yield the edits of a dict's items or an object's attributes. Clients and credentials are never stored."""
     for key, old in before.items():
         if key not in now and not is_client(old):
             yield "delete", key, None
@@ -140,9 +144,11 @@ def _compare_fields(
         if is_client(old if value is None else value):
             continue
         if is_secret(key, value):
-            if not (has_named_fields and isinstance(value, str | bytes)):  # It may be data with an unlucky name.
+            is_surely_credential = has_named_fields and isinstance(value, str | bytes)
+            if not is_surely_credential:  # It may be data with an unlucky name, so a replay reports the gap.
                 yield "omit", None, None
             continue
+        # An old value that has itself changed is no reliable base for an addition.
         addition = None if id(old) in changed else _find_addition(old, value)
         if addition:
             yield "grow", key, [len(before[key]), addition]

@@ -63,6 +63,7 @@ def read_parts(value: Any) -> Any:
 
 @functools.lru_cache(maxsize=1_024)
 def _reader_for(cls: type) -> Callable[[Any], Any]:
+    """Return the function that does the work of `read_parts` for instances of a class."""
     base: Any = base_of(cls).cls
     if issubclass(cls, type | ModuleType | Enum) or str(cls.__module__).startswith("tenure."):
         return lambda _: None
@@ -91,11 +92,13 @@ def _read_attributes(layout: Layout, value: object) -> dict[str, Any]:
 
 
 def _sum_buffer(value: Any) -> int:
+    """Return a checksum of an array's bytes, or only its size if it is large."""
     with memoryview(value) as view:
         return zlib.crc32(view.tobytes()) if view.nbytes <= BUFFER_BYTES_MAX else view.nbytes
 
 
 def _sum_table(table: Any) -> int:
+    """Return a checksum of a pandas table. The cells count only if they are few enough and hashable."""
     rows = b""
     with suppress(TypeError):  # A cell may hold a list.
         if table.size <= ITEMS_MAX:
@@ -111,6 +114,7 @@ def list_parts(parts: Any) -> Iterable[tuple[Any, Any]]:
 
 
 def is_same(before: object, now: object) -> bool:
+    """Compare scalars by value, and everything else by identity."""
     if before is now:
         return True
     return type(before) in SCALARS and type(before) is type(now) and before == now
@@ -147,11 +151,12 @@ def _is_client_class(cls: type) -> bool | None:
 
 
 def is_secret(name: object, value: object) -> bool:
-    """Return whether a part is a credential. A cart's number of cookies is none."""
+    """Return whether a part is a credential. A number is none, even with a name such as ``cookies``."""
     return isinstance(name, str) and is_credential(name) and not isinstance(value, int | float | None)
 
 
 def write_part(target: Any, key: Any, value: object) -> None:
+    """Set an item, an attribute or an extra field of a pydantic model, bypassing any override in its class."""
     cls: type = type(target)
     layout = layout_of(cls)
     if isinstance(target, dict | list | deque):
@@ -166,6 +171,7 @@ def write_part(target: Any, key: Any, value: object) -> None:
 
 
 def delete_part(target: Any, key: Any) -> None:
+    """Remove a key, an attribute or an extra field of a pydantic model, if it exists."""
     if isinstance(target, dict):
         base: Any = base_of(type(target)).cls
         base.pop(target, key, None)
@@ -196,23 +202,26 @@ class Walk(NamedTuple):
 
 
 def walk(root: object, limit: int, read: Callable[[Any], Any] = read_parts) -> Walk:
-    """Find up to ``limit`` objects that can change. Large collections come last, so a catalog hides no cart."""
+    """Find up to ``limit`` objects that can change.
+
+    Large collections come last, so that they cannot use up the limit before the small objects beside them are found.
+    """
     found: dict[int, tuple[Any, Path, Any]] = {}
     order = itertools.count()
     # An entry's fan-out is the product of the sizes of the collections on its path. Only the root has no path above it.
     pending: list[tuple[int, int, Path | None, Any]] = [(1, next(order), None, [root])]
     while pending:
-        fan_out, _, above, siblings = heapq.heappop(pending)
+        fan_out, _, parent_path, siblings = heapq.heappop(pending)
         for key, value in list_parts(siblings):
             if type(value) in SCALARS or id(value) in found:
                 continue
-            if above is not None and (is_secret(key, value) or is_client(value)):
+            if parent_path is not None and (is_secret(key, value) or is_client(value)):
                 continue
             if (parts := read(value)) is None:
                 continue
             if len(found) >= limit:
                 return Walk(found, False)
-            path = () if above is None else (*above, key)
+            path = () if parent_path is None else (*parent_path, key)
             found[id(value)] = (value, path, parts)
             if type(parts) in (list, dict):
                 heapq.heappush(pending, (fan_out * len(parts), next(order), path, parts))

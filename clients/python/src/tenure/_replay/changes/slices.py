@@ -23,6 +23,7 @@ COMPARISONS_MAX = 20_000
 
 
 def _note_thread(slices: _Slices, _: object) -> _Slices:
+    """Record that a call has submitted work to a thread pool, so its code can now run at any time."""
     if not slices.has_ended:
         slices.watch.in_threads = True
     return slices
@@ -33,6 +34,8 @@ pass_to_thread_pools(_current, _note_thread)
 
 
 def watch_function(tracker: Tracker, watch: Watch, function: Callable[[], Any]) -> Callable[[], Any]:
+    """Wrap a plain or async function, so that the changes made while it runs are assigned to ``watch``."""
+
     async def await_in_slices(coroutine: Coroutine[Any, Any, Any]) -> Any:
         return await _Slices(tracker, watch, coroutine)
 
@@ -94,6 +97,7 @@ class _Slices:
         return _Transparent(self._run(), self._coroutine)
 
     def _run(self) -> Generator[Any, Any, Any]:
+        """Drive the coroutine as ``await`` does, and notify the tracker whenever it is suspended or resumed."""
         outer = _current.get()
         _current.set(self)
         leave = self._spawned.enter()
@@ -121,6 +125,7 @@ class _Slices:
             _current.set(outer)
 
     def _suspend(self) -> None:
+        """End a slice: charge its two comparisons to the budget, and record whether tasks or threads still run."""
         if self._budget <= 0:
             return
         self._budget -= 2 * sum(each.cost for each in self.watch.roots)
@@ -129,7 +134,10 @@ class _Slices:
         _switch(self._tracker, self.watch, in_tasks=in_tasks, in_threads=in_threads)
 
     def _awaits_anyio_thread(self) -> bool:
-        """`SpawnTracker` can miss a call that its thread is just picking up."""
+        """Return whether the coroutine waits in ``anyio.to_thread``.
+
+        `SpawnTracker` can miss a call that its thread is just picking up.
+        """
         awaited: Any = self._coroutine
         while (frame := getattr(awaited, "cr_frame", None)) is not None:
             if frame.f_globals.get("__name__") == "anyio.to_thread":

@@ -74,6 +74,7 @@ def list_changes(watch: Watch) -> list[StoredChange]:
         stored = StoredChange(change.label, change.number, root.name, change.edits[root], change.links[root])
         if not root.is_counter:
             stored.others = [_list_keys(each, watch) for each in change.owners if not watch.encloses(each)]
+        # The first owner to be stored keeps the values of a shared change. The other calls only refer to it.
         if is_own and change.keeper is None:
             change.keeper = watch
         is_keeper = change.keeper is not None and watch.encloses(change.keeper)
@@ -88,12 +89,16 @@ def list_changes(watch: Watch) -> list[StoredChange]:
 
 
 def _list_keys(owner: Watch, watch: Watch) -> list[str]:
-    """Include the enclosing calls if ``owner`` may have failed, because they then store its changes."""
+    """Return the keys under which a replay of ``watch`` can find the changes of ``owner``.
+
+    They include the enclosing calls if ``owner`` may have failed, because those then store its changes.
+    """
     calls = [owner] if owner.is_stored else owner.with_parents()
     return [each.stored_as for each in calls if not each.encloses(watch)]
 
 
 def attach(result: bytes, changes: str) -> bytes:
+    """Add encoded changes to a result. Plain JSON has no class table, so it is converted to the tagged format."""
     if codec.is_tagged(result):
         classes, tree = _parse(result[len(codec.PREFIX) :])
         return codec.PREFIX + _dump([[*classes, [TAGGED, changes]], tree])
@@ -113,6 +118,7 @@ def detach(data: bytes) -> tuple[bytes, Stored | None]:
 
 
 def _tag_lists(value: object) -> object:
+    """Convert plain JSON data to the tagged format, in which every list starts with its tag."""
     if isinstance(value, dict):
         return {key: _tag_lists(each) for key, each in value.items()}
     return ["list", *map(_tag_lists, value)] if isinstance(value, list) else value

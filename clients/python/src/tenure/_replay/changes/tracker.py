@@ -68,6 +68,7 @@ def _sample(parts: Any) -> object:
 
 
 def _identify(value: object) -> int:
+    """Return an object's id, or 0 for a collection, whose content `walk` finds separately."""
     return 0 if issubclass(type(value), list | dict | set | tuple) else id(value)
 
 
@@ -117,9 +118,11 @@ class Watch:
         return any(each.key == self.key for each in other.with_parents())
 
     def is_beside(self, other: Watch) -> bool:
+        """Return whether neither of the two calls encloses the other."""
         return other not in self.with_parents() and self not in other.with_parents()
 
     def list_ended_changes(self) -> list[Change]:
+        """Return the changes of the tools that have ended in this call's turn, and in the turns around it."""
         ended: list[Change] = []
         for call in self.with_parents():
             for changes in call.ended_tools.values():
@@ -130,6 +133,7 @@ class Watch:
         return [change for change, is_own in self.changes.items() if is_own]
 
     def find_root(self, change: Change) -> Root | None:
+        """Return the first of this call's roots that a change has edited, if any."""
         return next((each for each in self.roots if each in change.edits), None)
 
 
@@ -188,17 +192,23 @@ class Tracker:
         return False
 
     def mark(self, label: str, roots: Sequence[Root], targets: list[object]) -> None:
+        """Record that ``targets`` now have the change with this label, so that a replay does not repeat it there."""
         mark = Mark(_tick(), [each.first_digest for each in roots], [each.value for each in roots], targets)
         self._marks.setdefault(label, []).append(mark)
 
     def list_marks(self, label: str, root: Root) -> list[Mark]:
-        """Return where a change was made. A handler that runs a loop again may have reset its state since."""
+        """Return the marks that show where a change was made.
+
+        A mark is left out if ``root`` was created later with the same initial data: the handler has then reset its
+        state to run the loop again.
+        """
         marks = self._marks.get(label, ())
         return [each for each in marks if each.at > root.created_at or root.first_digest not in each.first_digests]
 
     # ---- calls ---------------------------------------------------------------------------------------------------
 
     def open(self, watch: Watch) -> None:
+        """Start to watch a call's state. The changes so far go to the calls that were already open."""
         for root in watch.roots:
             if not root.watches:
                 self._walk(root)
@@ -216,6 +226,7 @@ class Tracker:
                 watch.changes[change] = True
 
     def note_ended_tool(self, watch: Watch) -> None:
+        """Keep a tool's changes for the other calls of its turn, and after a failure also for parallel loops."""
         own = watch.list_own_changes()
         watch.ended_tools[watch.key] = own
         if not watch.has_failed:
@@ -229,6 +240,7 @@ class Tracker:
                 other.ended_tools[watch.key] = own
 
     def close(self, watch: Watch) -> None:
+        """Pass a call's changes to the enclosing call, and stop watching the roots that no open call uses."""
         if (parent := watch.parent) is not None:
             parent.open_children -= 1
             for change, is_own in watch.changes.items():
@@ -243,27 +255,30 @@ class Tracker:
                 self._set_paths(root, {})
 
     def _read(self, value: object) -> Any:
+        """Return an object's parts as of the last comparison, or its present ones if it is not watched yet."""
         node = self._nodes.get(id(value))
         return read_parts(value) if node is None else node.parts
 
     def _walk(self, root: Root) -> None:
+        """Watch the objects that are now under a root, and estimate the cost of comparing them."""
         found, is_complete = walk(root.value, OBJECTS_MAX, self._read)
         root.is_complete &= is_complete
         if not is_complete:
             warn_once(TOO_LARGE, root.name.partition(":")[2])
         root.cost = len(found)
-        for which, (value, _, parts) in found.items():
+        for object_id, (value, _, parts) in found.items():
             if type(parts) is not int:  # A checksum has no parts to compare.
                 root.cost += len(parts) // PARTS_PER_OBJECT
-            node = self._nodes.setdefault(which, _Node(value, parts, set()))
+            node = self._nodes.setdefault(object_id, _Node(value, parts, set()))
             node.roots.add(root)
-        self._set_paths(root, {which: path for which, (_, path, _) in found.items()})
+        self._set_paths(root, {object_id: path for object_id, (_, path, _) in found.items()})
 
     def _set_paths(self, root: Root, paths: dict[int, Path]) -> None:
-        for which in root.paths.keys() - paths.keys():
-            self._nodes[which].roots.remove(root)
-            if not self._nodes[which].roots:
-                del self._nodes[which]
+        """Replace the objects under a root, and forget those that are no longer under any."""
+        for object_id in root.paths.keys() - paths.keys():
+            self._nodes[object_id].roots.remove(root)
+            if not self._nodes[object_id].roots:
+                del self._nodes[object_id]
         root.paths = paths
 
     # ---- changes -------------------------------------------------------------------------------------------------
@@ -278,16 +293,20 @@ class Tracker:
         self._collect(watch, (id(each) for each in targets if self.is_watching(each)), label)
 
     def _collect(self, watch: Watch, ids: Iterable[int], restored: str) -> None:
-        """Compare the objects with these ids. ``restored`` is the label of a change that a replay has made, or ""."""
+        """Compare the objects with these ids, and give each change to its owners.
+
+        ``restored`` is the label of a change that a replay of ``watch`` has just made, or "".
+        """
         before: dict[int, Any] = {}  # the old parts of the changed objects, by their ids
         groups: dict[frozenset[Root], list[_Node]] = {}  # the changed objects, by their roots
-        for which in dict.fromkeys(ids):
-            node = self._nodes[which]
+        for object_id in dict.fromkeys(ids):
+            node = self._nodes[object_id]
             parts = read_parts(node.value)
             if parts is not None and not has_same_parts(node.parts, parts):
-                before[which] = node.parts
+                before[object_id] = node.parts
                 node.parts = parts
                 groups.setdefault(frozenset(node.roots), []).append(node)
+        # Edits refer to the paths from before the change, which the next walk replaces.
         old_paths = {root: root.paths for roots in groups for root in roots}
         for root in old_paths:
             self._walk(root)
@@ -314,6 +333,7 @@ class Tracker:
     def _describe(
         self, nodes: list[_Node], before: dict[int, Any], paths: dict[Root, dict[int, Path]], owners: list[Watch]
     ) -> Change | None:
+        """Return the edits in ``nodes`` as one change, or None. If a value cannot be stored, all edits are lost."""
         found = [each for node in nodes for each in _list_edits(node, before, list(paths))]
         if not found:
             return None
@@ -354,13 +374,13 @@ def _explain_unstored(found: list[_Found], error: Exception) -> str:
 
 
 def _list_edits(node: _Node, before: dict[int, Any], roots: list[Root]) -> Iterator[_Found]:
-    which = id(node.value)
+    object_id = id(node.value)
     if all(each.is_counter for each in roots):
-        found = count(before[which], node.parts)
+        found = count(before[object_id], node.parts)
     else:
         is_root = any(each.value is node.value for each in roots)
-        found = compare(node.value, before[which], node.parts, before, is_root=is_root)
-    return (_Found(which, *each) for each in found)
+        found = compare(node.value, before[object_id], node.parts, before, is_root=is_root)
+    return (_Found(object_id, *each) for each in found)
 
 
 def _find_owners(watches: list[Watch], *, is_counter: bool) -> list[Watch]:
@@ -378,6 +398,7 @@ def _find_owners(watches: list[Watch], *, is_counter: bool) -> list[Watch]:
 
 
 def _may_own_count(watch: Watch) -> bool:
+    """Return whether a running call can have changed a counter."""
     # A framework counts the end of one tool while the others still run.
     return watch.has_loop or watch.in_slice or watch.in_tasks or not watch.has_overlapped
 
@@ -388,6 +409,7 @@ def _rank_as_owner(watch: Watch) -> tuple[bool, bool]:
 
 
 def _note_changes_beside(owner: Watch, watches: list[Watch]) -> None:
+    """List the changes of parallel calls and ended tools in ``owner``, so that its replay keeps their order."""
     beside: list[Change] = []
     for other in filter(owner.is_beside, watches):
         beside += other.list_own_changes()
@@ -395,7 +417,7 @@ def _note_changes_beside(owner: Watch, watches: list[Watch]) -> None:
     for change in dict.fromkeys(beside + owner.list_ended_changes()):
         # An earlier call of a sub-agent has put a stored change in order. Listing it in each would be quadratic.
         is_stored = all(each.is_stored for each in change.owners)
-        if is_stored and any(each.get(change) is False for each in listed_outside):
+        if is_stored and any(each.get(change) is False for each in listed_outside):  # False: listed as another's
             continue
         root = owner.find_root(change)
         if root and not root.is_counter and not any(each.is_wrapper for each in change.owners):

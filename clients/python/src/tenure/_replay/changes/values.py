@@ -42,6 +42,7 @@ class ValueEncoder:
         return codec.encode(self._convert(values, ())).decode(errors="surrogatepass")
 
     def _convert(self, value: Any, path: Path) -> Any:
+        """Return a value without its credentials and clients, and with references in place of known objects."""
         if path and (is_secret(path[-1], value) or is_client(value)):
             self.has_omitted = True
             return None
@@ -50,6 +51,7 @@ class ValueEncoder:
         parts = self._read(value)
         if parts is None:
             return value
+        # A tuple cannot change, so its identity need not be kept.
         if not isinstance(value, tuple):
             if self._was_in_state(value):
                 self.links.append(value)
@@ -93,6 +95,7 @@ def decode_values(data: str, links: list[object]) -> list[Any]:
 
 
 def _resolve(value: Any, path: Path, links: list[object], seen: dict[Path, object]) -> Any:
+    """Replace the LINK and SAME references in a decoded value with the objects that they stand for."""
     if type(value) in SCALARS:
         return value
     if type(value) is dict and value.keys() == {LINK}:

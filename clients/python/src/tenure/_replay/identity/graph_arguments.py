@@ -80,6 +80,7 @@ def list_configured(config: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def has_throwaway_thread(config: Mapping[str, Any]) -> bool:
+    """Return whether a graph's thread has a generated ID, and no checkpointer keeps it beyond this process."""
     configurable = config.get("configurable", {})
     saver = configurable.get("__pregel_checkpointer")
     is_kept = saver is not None and not derives(type(saver), "langgraph.checkpoint.memory", "InMemorySaver")
@@ -93,11 +94,12 @@ def list_threads(arguments: list[Any]) -> list[str]:
 
 
 def stabilize(value: Any) -> Any:
-    """Apply the rules. Return the value itself if none concerns it."""
+    """Return a value without the parts that differ between attempts, or the value itself if it has none."""
     return replace_parts(value, _stabilize_part) if is_langchain_loaded() else value
 
 
 def _stabilize_part(value: Any) -> Any:
+    """Return a stable replacement for a message or an object of LangGraph, or DESCEND to check a value's parts."""
     if isinstance(value, str | int | float | None):
         return value
     if is_message(value):
@@ -132,13 +134,17 @@ def _data_in(holder: object) -> dict[Any, object]:
 
 
 def describe_objects(arguments: Any) -> Any:
-    """Inside a node, which cannot choose what the graph's state holds, make the other objects comparable too."""
+    """Replace the arguments that `digest` rejects with descriptions, but only inside a graph's node.
+
+    A node cannot choose what the graph's state holds.
+    """
     config = find_loaded("langchain_core.runnables.config", "var_child_runnable_config")
     is_in_node = config is not None and _is_config(config.get())
     return replace_parts(arguments, _describe_object) if is_in_node else arguments
 
 
 def _describe_object(value: Any) -> Any:
+    """Return a value that `digest` accepts: the object, a client's class and names, or its encoding. Else DESCEND."""
     if isinstance(value, list | tuple | dict):
         return DESCEND
     with suppress(TypeError, ValueError, RecursionError):

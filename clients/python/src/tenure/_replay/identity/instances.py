@@ -41,13 +41,14 @@ def plain_data(fields: Mapping[Any, object], enclosing: tuple[int, ...] = ()) ->
     found: dict[Any, object] = {}
     for name, value in list(fields.items()):
         with suppress(TypeError, ValueError, RecursionError):
-            digest(name)
+            digest(name)  # raises for a key that is no plain data
             is_secret = isinstance(name, str) and is_credential(name) and not isinstance(value, int | float)
             found[name] = MASK if is_secret else _plain_value(value, enclosing)
     return found
 
 
 def _plain_value(value: object, enclosing: tuple[int, ...]) -> object:
+    """Return a masked copy, or raise if it is no plain data. ``enclosing`` has the ids of the values around it."""
     if id(value) in enclosing:
         raise ValueError("the value contains itself")
     enclosing = (*enclosing, id(value))
@@ -92,6 +93,7 @@ def _find_tallies(cls: type) -> frozenset[str]:
 
 
 def _list_methods(cls: type) -> Iterator[FunctionType]:
+    """Yield the functions of a class and its bases, including those behind properties and decorators."""
     for base in cls.__mro__:
         for member in list(vars(base).values()):
             candidates = (member, *(getattr(member, name, None) for name in ("fget", "func", "__wrapped__")))
@@ -99,6 +101,7 @@ def _list_methods(cls: type) -> Iterator[FunctionType]:
 
 
 def _updated_by(node: ast.AST) -> ast.AST | None:
+    """Return the ``x`` of ``x += ...`` or ``x.append(...)``, and None for any other node."""
     match node:
         case ast.AugAssign(target=target) | ast.Call(func=ast.Attribute(value=target, attr="append")):
             return target

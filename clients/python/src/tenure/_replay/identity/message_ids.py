@@ -33,6 +33,7 @@ class MessageIds:
         self._positions = {each: at for at, each in enumerate(self._ids) if is_generated(each)}
 
     def _collect(self, value: Any) -> Any:
+        """Note the ID of a message. This is a visitor for `replace_parts` that replaces nothing."""
         if is_message(value):
             self._ids.append(value.id)
         elif is_runtime(value):
@@ -63,10 +64,12 @@ class MessageIds:
         return replace_parts(result, self._resolve) if self._ids else result
 
     def _mark(self, value: Any) -> Any:
+        """Append its message's position to a generated ID."""
         is_reference = type(value) is str and value in self._positions
         return f"{value}{SEPARATOR}{self._positions[value]}" if is_reference else DESCEND
 
     def _resolve(self, value: Any) -> Any:
+        """Replace a marked ID with that of the message which is now at its position."""
         if type(value) is not str:
             return DESCEND
         recorded, _, position = value.partition(SEPARATOR)

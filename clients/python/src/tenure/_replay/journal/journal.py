@@ -102,6 +102,7 @@ class Journal:
             tied.sort(key=lambda entry: [int(part) for part in entry.label.split(".")])
 
     def _find_left_out(self) -> None:
+        """Fill `left_out` with the owed calls whose enclosing call has succeeded in a later attempt without them."""
         successes = (each for each in self.entries.values() if each.outcome == Outcome.RESULT)
         for parent in successes:
             for child in self._children.get(parent.call, ()):
@@ -119,10 +120,10 @@ class Journal:
 
     def _bind_recorded(self, pages: list[Page], happened: dict[str, int]) -> None:
         """Bind the errors that an effect has followed. A page is saved before that effect's outcome is known."""
-        writer = self.last_page.token
+        last_writer_token = self.last_page.token
         reached_at: dict[str, int] = {}
         for page in pages:
-            if page.token == writer:
+            if page.token == last_writer_token:
                 reached_at.update(page.effects)
         effects = sorted((at, call) for call, at in reached_at.items() if call in happened)
         latest = effects[-2:]  # Two are enough, because an error is compared with all effects but its own doubt.
@@ -131,9 +132,9 @@ class Journal:
                 continue
             if entry.request and entry.outcome == Outcome.ERROR:
                 entry.bound = False  # An error response is not stored.
-            elif happened.get(entry.call, 0) > writer and not entry.doubt:
+            elif happened.get(entry.call, 0) > last_writer_token and not entry.doubt:
                 entry.bound = False  # A worker that keeps no journal has tried it again.
-            elif entry.token == writer:
+            elif entry.token == last_writer_token:
                 others = [at for at, call in latest if not (entry.doubt and call == entry.call)]
                 entry.bound |= any(at > entry.ended for at in others)
 
@@ -160,6 +161,7 @@ class Journal:
                 del self.entries[entry.label]
 
     def _index(self, entry: Entry) -> None:
+        """Make a recorded entry available for a call of this attempt to find and claim."""
         self._recorded_sites.add(entry.site)
         self._unclaimed.setdefault(entry.group, {})[entry] = None
         self._by_place.setdefault((entry.group, entry.after), []).append(entry)
@@ -215,6 +217,7 @@ class Journal:
         unclaimed = self._unclaimed.get(group)
         if not unclaimed:
             return None
+        # Calls may have been inserted before this one, so try the earlier places of its task first.
         for earlier in itertools.islice(trail.walk_back(), LOOK_BACK_MAX):
             if earlier.task != trail.task:
                 break
@@ -261,6 +264,7 @@ class Journal:
         return recorded.group == present.group and recorded.number != present.number
 
     def claim(self, entry: Entry) -> None:
+        """Take a recorded entry for a call of this attempt, so that no other call finds it."""
         del self._unclaimed[entry.group][entry]
         self._by_place[entry.group, entry.after].remove(entry)
         if entry.holds_number:
@@ -294,7 +298,10 @@ class Journal:
         return entry
 
     def start(self, entry: Entry, trail: Trail) -> int:
-        """Record where a call starts, and return the count of events. A recorded outcome keeps its rank for now."""
+        """Record where a call starts, and return the count of events.
+
+        An entry with a recorded outcome keeps its old position until `end`. Any other is queued for saving as open.
+        """
         entry.after = trail.place
         entry.task = trail.task
         started = self._count_event()
@@ -312,6 +319,7 @@ class Journal:
         self._unsaved[entry] = None
         if entry.has_failed and not entry.bound:
             self._unbound.append(entry)
+        # Stored results show neither the order of concurrent calls, nor which of several identical steps had which.
         self.needs_saving |= self.is_concurrent or entry.number > 0
 
     def amend(self, entry: Entry) -> None:
@@ -328,12 +336,13 @@ class Journal:
             child.owed = owed
 
     def note_effect(self, call: str) -> None:
-        """Record that the attempt has come to an effect."""
+        """Record when the attempt has come to an effect, if there are errors that this effect may bind."""
         if self._unbound:
             self._unsaved_effects[call] = self._count_event()
             self.needs_saving = True
 
     def note_stop(self, group: str, call: StoppedCall) -> None:
+        """Record that the run is handed over before this call."""
         self.stopped_before[group] = call
         self.needs_saving = True
 
@@ -373,6 +382,7 @@ class Journal:
         return overcome
 
     def _is_next_try(self, entry: Entry, later: Entry) -> bool:
+        """Return whether an identical later call retries a failed one, rather than being parallel or other work."""
         if later.token == entry.token and later.started < entry.ended:
             return False
         if not entry.bare or self._find_before_fallback(later) is entry:

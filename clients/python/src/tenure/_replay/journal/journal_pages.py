@@ -63,6 +63,7 @@ class JournalPages:
 
 
 def _encode(page: Page) -> list[bytes]:
+    """Return a page as one stored part, or as several if it is too large."""
     fields = {each.name: getattr(page, each.name) for each in dataclasses.fields(page)}
     fields["entries"] = [_without_defaults(entry) for entry in page.entries]
     fields["stopped_before"] = {group: dataclasses.asdict(each) for group, each in page.stopped_before.items()}

@@ -37,5 +37,8 @@ class UnreachedRequests:
             self._first_end = min(self._ends.values(), default=math.inf)
 
     def precede(self, effect: str) -> bool:
-        """Return whether one was answered before the effect. An effect without an entry came after the last page."""
+        """Return whether an unreached request was answered before an effect started.
+
+        An effect without an entry came after the last page.
+        """
         return self._first_end < self._starts.get(effect, math.inf)

@@ -54,9 +54,11 @@ class Trail:
             each = each.before
 
     def advance(self, place: str, *, is_retry: bool = False) -> Trail:
+        """Return the trail of the same task after one more call."""
         return Trail(place, self.task, self.owner, self, self.is_retry or is_retry, self.submitters, self.lineage)
 
     def branch(self, name: str, owner: ref[object] | None) -> Trail:
+        """Return the trail of a new task or thread that starts here."""
         lineage = (*self.lineage, object())
         return Trail(f"{self.place}/{name}", f"{self.task}{name}/", owner, self, self.is_retry, lineage=lineage)
 
@@ -85,7 +87,10 @@ def _current_task() -> asyncio.Task[object] | None:
 
 
 def _branch_for_pool(trail: Trail, arguments: Sequence[object]) -> Trail:
-    """Threads reach their first calls in any order, so equal submissions are numbered here."""
+    """Return the trail of a function that is submitted to a thread pool.
+
+    Threads reach their first calls in any order, so equal submissions are numbered here.
+    """
     name = _digest(arguments)
     if trail.submitted is None:
         trail.submitted = Counter()

@@ -23,6 +23,7 @@ OBJECTS_MAX = 100
 
 class CallArguments:
     def __init__(self, run: RunState, call: Call, function: functools.partial[Any]) -> None:
+        """Take a snapshot of the mutable arguments, before the function runs."""
         self._run = run
         self._call = call
         given = [getattr(function.func, "__self__", None), *function.args, *function.keywords.values()]
@@ -39,6 +40,7 @@ class CallArguments:
             self._before |= walk(instance, OBJECTS_MAX, self._read).found  # An API key makes it look like a client.
 
     def _read(self, value: object) -> Any:
+        """Like `read_parts`, but skip a loop's state and context, whose changes a replay does restore."""
         is_restored = issubclass(type(value), self._call.loop.contexts) or self._run.changes.is_watching(value)
         return None if is_restored else read_parts(value)
 
@@ -54,6 +56,7 @@ class CallArguments:
 
 
 def _has_method(value: object, function: functools.partial[Any]) -> bool:
+    """Return whether ``value`` looks like the ``self`` of an unbound method: its class has that function's name."""
     return has(type(value), getattr(function.func, "__name__", "")) and not inspect.ismethod(function.func)
 
 

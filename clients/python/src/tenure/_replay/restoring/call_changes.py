@@ -52,6 +52,7 @@ class CallChanges:
         self.is_lost = False  # True if this call's new changes cannot be stored
 
     def open(self) -> None:
+        """Start to watch the loop's state for changes by this call."""
         call = self._call
         if not self._roots:
             return
@@ -86,6 +87,7 @@ class CallChanges:
 
     @property
     def has_state(self) -> bool:
+        """True if the call can change data other than counters."""
         return self._watch is not None and any(not each.is_counter for each in self._watch.roots)
 
     @property
@@ -97,11 +99,12 @@ class CallChanges:
         return self.has_changes and self._watch is not None and self._watch.has_overlapped
 
     def _notice(self, text: str = "") -> None:
+        """Show that a replay does not restore a change of this call. ``text`` replaces the usual wording."""
         call = self._call
         self._run.calls.notice(job_pb2.CALL_NOTICE_STATE_NOT_RESTORED, call.name, call.detail, call.key, text)
 
     def note_unknown(self) -> None:
-        """Name a call whose result is from a person, a lookup or another occurrence, and so has no changes."""
+        """Report that the changes are unknown: the result is from a person, a lookup or another occurrence."""
         if self.has_state:
             self._is_unknown = True
             self._notice("has its result from elsewhere, so a replay does not restore what it may have changed")
@@ -116,6 +119,7 @@ class CallChanges:
         return watch_function(self._tracker, self._watch, function)
 
     def attach_to(self, result: bytes) -> bytes:
+        """Return a result with the call's changes, and mark the present state as already having them."""
         if not (self.has_changes or self._is_unknown):
             return result
         with self._tracker.lock:
@@ -127,10 +131,12 @@ class CallChanges:
         return self._encode(ERROR_CHANGES_BYTES_MAX) if self.has_changes else ""
 
     def _encode(self, limit: int) -> str:
+        """Return the changes in their stored form. If they exceed ``limit`` bytes, only their places are kept."""
         assert self._watch is not None
         with self._tracker.lock:
             changes = list_changes(self._watch)
         if self._is_unknown:
+            # This placeholder makes every replay show a notice too.
             root = next(name for name, each in self._roots.items() if not each.is_counter)
             changes.append(StoredChange(self._call.key, 0, root, [Edit((), "omit", None)]))
         stored = Stored(self._run.message.idempotency_key, self._run.token, changes)
@@ -172,7 +178,8 @@ class CallChanges:
         self._restorable = []
         if self.has_state and not all(each.is_complete for each in self._roots.values()):
             self._notice("may have changed data that a replay does not restore, because the state is too large")
-        if stored is None or self._call.loop.stand_in is None:
+        is_in_loop = self._call.loop.stand_in is not None
+        if stored is None or not is_in_loop:
             return ""
         if stored.occurrence != self._run.message.idempotency_key:
             self.note_unknown()
@@ -191,6 +198,7 @@ class CallChanges:
         """Hold the occurrence for changes that are not restored. Return if the run may continue without them."""
         run = self._run
         self._notice()
+        # This attempt has made the changes itself, or an operator has accepted a new path.
         if self._token == run.token or run.facts.is_cleared(self._token):
             return
         self._restorable = []
@@ -212,6 +220,7 @@ class CallChanges:
         return True
 
     def _has_been_made(self, label: str, root: Root) -> bool:
+        """Return whether a root already has the change with this label, or all changes of the call with this key."""
         return any(each is root.value for mark in self._tracker.list_marks(label, root) for each in mark.roots)
 
     def restore(self) -> str:
@@ -233,6 +242,7 @@ class CallChanges:
         return self._has_been_made(change.label, root) or self._has_been_made(self._call.key, root)
 
     def _restore(self, watch: Watch, change: StoredChange, root: Root) -> str:
+        """Repeat one change in the objects that lack it. Return where and why it does not fit, or ""."""
         # All paths refer to the state before the change.
         trails = [follow(root.value, each.path) for each in change.edits]
         done = {id(each) for mark in self._tracker.list_marks(change.label, root) for each in mark.targets}
@@ -251,6 +261,10 @@ class CallChanges:
         return ""
 
     def _repeat(self, root: Root, edit: Edit, trail: list[Any], value: Any, beside: Footprint) -> None:
+        """Apply one edit to the last object of ``trail``, or raise if it does not fit.
+
+        An edit that was not stored, or is in an object that other runs may use, gets at most a notice.
+        """
         target = trail[-1]
         exists = len(trail) > len(edit.path)
         if edit.operation in ("omit", "lost") or self._tracker.is_shared(trail):

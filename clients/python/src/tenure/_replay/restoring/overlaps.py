@@ -47,6 +47,7 @@ class Overlaps:
         self._lost: dict[Stored, str] = {}  # the calls that cannot be replayed, and why
 
     async def load(self, driver: Driver) -> None:
+        """Load the changes of the overlapping calls, and work out which of those calls cannot be replayed."""
         group = [self._stored]
         for stored in group:  # The list grows until it has all calls that are linked by shared changes.
             self._by_number[stored] = {(each.label, each.number): each for each in stored.changes}
@@ -110,7 +111,10 @@ class Overlaps:
         return None
 
     async def _load_once(self, driver: Driver, key: str) -> Stored | None:
-        """Keep the first answer, so that all calls of an attempt come to the same decision."""
+        """Return another call's stored changes, if any.
+
+        The first answer is kept, so that all calls of an attempt come to the same decision.
+        """
         run = self._run
         which = f"{self._stored.token} {key}"
         if which not in run.changes.loaded:
@@ -135,6 +139,7 @@ class Overlaps:
         return None
 
     async def _fetch(self, key: str) -> bytes:
+        """Return the stored result of the effect or step with this key, or empty bytes."""
         run = self._run
         if run.facts.effects.get(key) is not None or key in run.facts.finished_effects:
             return bytes((await run.ask(GET_RECORD, dedup_pb2.GetRecordRequest(key=key))).record.result)

@@ -226,6 +226,7 @@ class Connection:
         return task
 
     def _background_done(self, task: asyncio.Task[Any]) -> None:
+        """Report a task's unexpected exception. If that task was the supervisor, the client has failed."""
         self._background.discard(task)
         if task.cancelled() or task.exception() is None or not self.owner.is_current:
             return
@@ -273,6 +274,7 @@ class Connection:
         self._work_until = min(self._work_until, time.monotonic() + seconds)
 
     def too_late(self) -> bool:
+        """Return whether the time that `limit_work` has allowed is over."""
         return time.monotonic() >= self._work_until
 
     # ---- sessions ----------------------------------------------------------------------------------------------
@@ -301,6 +303,7 @@ class Connection:
         self.on_unknown_killed(session, name, token)
 
     def _on_session_end(self, session: Session) -> None:
+        """Replace the ended session with a new one, and queue the old one for closing in the cluster."""
         if session is not self.session or self._closed:
             return
         if session.id:
@@ -322,9 +325,11 @@ class Connection:
     def woke_at(self) -> float:
         """The time at which the last pause of this process ended. Any thread may read it."""
         now = self.options.clock()
+        # An overdue tick shows a pause that the I/O thread has not noticed yet.
         return now if now - self._tick_due_at > PAUSE_THRESHOLD else self._woke_at
 
     def _schedule_tick(self, delay: float) -> None:
+        # Save the end of a pause before replacing the overdue timer that shows it.
         self._woke_at = self.woke_at
         if self._timer is not None:
             self._timer.cancel()
@@ -332,6 +337,7 @@ class Connection:
         self._timer = asyncio.get_running_loop().call_later(delay, self._tick)
 
     def _tick(self) -> None:
+        """Check the session's deadlines, and schedule the next check. After a pause, try to renew the session first."""
         self._tick_requested = False
         if self._closed:
             return
@@ -376,6 +382,7 @@ class Connection:
     # ---- streams -----------------------------------------------------------------------------------------------
 
     async def _keep_attached(self) -> None:
+        """Keep the current session on a working stream until the client closes. This is the supervisor task."""
         while True:
             if self._stream is not None and self._carried is not self.session:
                 await self._drop_stream()
@@ -484,7 +491,8 @@ class Connection:
             if isinstance(stream.error, errors.SessionLost):
                 session.end(causes.SESSION_ENDED)
             elif stream.error is not None and stream.error.reason == TAKEN_OVER:
-                if not self._replacing:  # An abandoned attach has taken the session, and its rule is unknown.
+                if not self._replacing:
+                    # A dial that this client gave up has taken the session. Its end may start the grace period.
                     self._mark_disconnected(None, session)
             elif stream.keeps_ttl:
                 session.on_disconnect(self.options.clock(), shortened=False)
@@ -556,6 +564,7 @@ class Connection:
         return stream
 
     async def _dial(self, address: addresses.Address, session: Session, timeout: float | None) -> Stream:
+        """Open a stream to ``address``, and resume the session on it, or open the session if it has no id yet."""
         found = await addresses.probe(address, PROBE_TIMEOUT)
         if not found.listening:
             self._note_death(address, session, found)
@@ -687,6 +696,7 @@ class Connection:
 
     @staticmethod
     def _delay(error: errors.TenureError, rejections: int) -> float:
+        """Return the seconds before a retry: none for a new session, else the sidecar's delay or a backoff."""
         if isinstance(error, errors.SessionLost):
             return 0.0
         if error.retry_delay > 0:
@@ -694,6 +704,7 @@ class Connection:
         return negative_jitter(min(0.05 * 2 ** min(rejections, 5), 1.0))
 
     def timed_out(self, kind: Kind[Any, Any], sent: bool, timeout: float) -> errors.TenureError:
+        """Return the error for a call without an answer. If a change was sent, its outcome is unknown."""
         why = f": {self.last_error.message}" if self.last_error is not None and self._carried is None else ""
         if kind.mutating and sent:
             return errors.OperationTimeout(
@@ -856,10 +867,12 @@ class _Try(Operation[Response]):
             self.request = self._build_request()
 
     def _check_at(self, at: float) -> None:
+        """Schedule the next check that a sidecar is reachable, or the call's timeout if that comes first."""
         check = self._on_wait_over if at < self.expires_at else self._on_timeout
         self._connection.io_thread.deadlines.add(self, min(at, self.expires_at), check)
 
     def _on_wait_over(self) -> None:
+        """Give up if no sidecar is reachable. Otherwise its answer is due soon, so check again shortly."""
         connection = self._connection
         if not connection.is_unreachable:
             self._check_at(time.monotonic() + REACHABLE_POLL_S)

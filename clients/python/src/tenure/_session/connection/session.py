@@ -321,6 +321,7 @@ class Session:
         return next(iter(self._pending), self._last_id + 1) - 1
 
     def _record_keep_alive(self) -> int:
+        """Note that a keepalive is being sent, and return its id."""
         alive = self._keep_alives
         alive.due = False
         number = alive.next_id
@@ -418,6 +419,7 @@ class Session:
         operation.settle(operation.accept(getattr(result, operation.kind.field)))
 
     def _on_error(self, operation: Operation[Any], rejection: error_pb2.OperationError) -> None:
+        """Resend an operation whose outcome is unknown, or fail it. SessionLost also ends the session."""
         error = errors.from_detail(
             rejection.code, rejection.message, rejection.detail, read_only=not operation.kind.mutating
         )
@@ -443,11 +445,13 @@ class Session:
             self.end(causes.SESSION_ENDED)
 
     def _may_repeat(self, operation: Operation[Any], delay: float) -> bool:
+        """Return whether the outcome is still needed after ``delay``: by the caller, or to undo the operation."""
         if operation.abandoned:
             return operation.undo is not None
         return asyncio.get_running_loop().time() + delay < operation.expires_at
 
     def _repeat(self, operation: Operation[Any]) -> None:
+        """Queue a pending operation again, together with its cancellation if it is an abandoned acquire."""
         if self.ended is None and operation.id in self._pending and operation.id not in self._outbox:
             self._outbox.append(operation.id)
             if operation.abandoned and operation.kind is ACQUIRE:
@@ -517,6 +521,7 @@ class Session:
         now = self.clock()
         if self.ended is not None:
             return 3600.0
+        # A session that is not open yet cannot expire, and needs no keepalives.
         if not self.id:
             return max(self.hooks.feed.tick(self, now) - now, 0.001)
         if now >= self.validity.safe_until:
@@ -534,6 +539,7 @@ class Session:
         return max(nearest - now, 0.001)
 
     def _tick_keep_alive(self, now: float) -> float:
+        """Request a keepalive if one is due, enter jeopardy if an answer is overdue, and return when to check again."""
         alive = self._keep_alives
         overdue_at = self._overdue_at()
         if now >= overdue_at:
@@ -553,6 +559,7 @@ class Session:
         return min(self.timing.keep_alive_ms / 1000, self.keep_alive_within)
 
     def _overdue_at(self) -> float:
+        """Return when the oldest unanswered keepalive times out, or infinity if there is none."""
         oldest = next(iter(self._keep_alives.sent_at.values()), float("inf"))
         return oldest + self.timing.keep_alive_timeout_ms / 1000
 

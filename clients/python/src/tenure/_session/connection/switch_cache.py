@@ -115,6 +115,7 @@ class Switches:
         return self._build_error(job, switch)
 
     def _build_error(self, job: str | None, switch: SwitchInfo | None) -> errors.TenureError | None:
+        """Return the error that forbids work, for an unknown switch state or for ``switch``. None allows the work."""
         what = f"job {job}" if job else "this tenant"
         if self.stops():
             unknown_s = self.staleness + max(self.stops_at() - self.stale_at(), 0)

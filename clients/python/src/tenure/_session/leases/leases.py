@@ -63,6 +63,7 @@ class Leases:
     async def _acquire(
         self, wanted: lease_pb2.AcquireLeaseRequest, wait: float, timeout: float, stop_block: Callable[[], None] | None
     ) -> LeaseState:
+        """Wait for the name among this client's own tasks, and then in the cluster."""
         name = wanted.name
         wait_until = time.monotonic() + wait
 
@@ -88,7 +89,7 @@ class Leases:
                 raise self._locally_held_error(name)
             # One request can wait at most WAIT_MAX in the cluster. If the caller wants to wait longer, the request is
             # repeated.
-            again = wait_left() > WAIT_MAX
+            waits_longer = wait_left() > WAIT_MAX
             time_left = min(wait_left(), WAIT_MAX) + timeout
             leave = self._queue.leave_once(name)
             try:
@@ -104,10 +105,10 @@ class Leases:
             except errors.Definite as error:
                 # `undo` runs later, on the I/O thread. Leave now, or the caller's next acquire could find its own turn.
                 leave()
-                if not (again and isinstance(error, errors.LeaseHeld | errors.Unavailable | errors.Overloaded)):
+                if not (waits_longer and isinstance(error, errors.LeaseHeld | errors.Unavailable | errors.Overloaded)):
                     raise
             except errors.Indefinite:
-                if not again:
+                if not waits_longer:
                     raise
 
     def _new_lease(
@@ -134,6 +135,7 @@ class Leases:
         )
 
     def _accept_transfer(self, session: Session, name: str, token: int) -> None:
+        """Pass a lease that was granted without a request to ``on_granted``, or else release it."""
         if (name, token) in session.leases:
             return
         if not self._queue.try_enter(name):

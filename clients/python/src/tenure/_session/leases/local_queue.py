@@ -35,10 +35,10 @@ class LocalQueue:
                 await turn
         except (TimeoutError, asyncio.CancelledError) as error:
             with self._lock:
-                waited = turn in queue
-                if waited:
+                is_still_queued = turn in queue
+                if is_still_queued:
                     queue.remove(turn)
-            if not waited:
+            if not is_still_queued:
                 # The turn arrived just as the caller gave up, so pass it on.
                 self.leave(name)
             if isinstance(error, TimeoutError):
@@ -69,6 +69,7 @@ class LocalQueue:
         return leave
 
     def leave(self, name: str) -> None:
+        """Pass the turn at ``name`` to the first waiter whose event loop is open, or free the name."""
         while True:
             with self._lock:
                 queue = self._waiting[name]

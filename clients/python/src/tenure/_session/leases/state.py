@@ -133,11 +133,13 @@ class LeaseState:
             stop()
 
     def lose(self, cause: str, current_token: int) -> None:
+        """Handle the loss of the lease: call ``on_lost``, and stop its block."""
         if self.phase == LOST or self.phase == ENDED:
             return
         if self.phase == ENDING:
             # The holder is already releasing or transferring the lease, so do not report a loss or call `on_lost`.
-            if not self._releasing or cause not in SLOT_MAY_BE_RESERVED:
+            release_will_free_slot = self._releasing and cause in SLOT_MAY_BE_RESERVED
+            if not release_will_free_slot:
                 self._end(ENDED)
                 self._free_slot(cause)
             return
@@ -158,6 +160,7 @@ class LeaseState:
             self.lose(lost.cause, 0)
 
     def _end(self, state: str) -> None:
+        """Enter a final phase. A running block keeps the name in this client until `_mark_block_done`."""
         self.phase = state
         self.cancel_event.set()
         self.session.drop(self)
@@ -165,6 +168,7 @@ class LeaseState:
             self._free()
 
     def _free(self) -> None:
+        """Let the next task of this client have the lease's name. Only the first call has an effect."""
         freed = self._freed
         self._freed = None
         if freed is not None:
@@ -182,6 +186,7 @@ class LeaseState:
     def _release_after_block(
         self, reply: Callable[[errors.LeaseLost | None], object], tracker: SpawnTracker | None
     ) -> None:
+        """Do the work of `leave_block` on the I/O thread, and pass its result to ``reply``."""
         self._stop_block = None
         self._check_expiry()
         lost = self.lost
@@ -192,7 +197,7 @@ class LeaseState:
             reply(lost)
             return
 
-        def over(held: bool | None) -> None:
+        def on_released(held: bool | None) -> None:
             # The release was not confirmed in time. Only log that, because the block's work is done and the release is
             # retried in the background.
             if held is None:
@@ -201,20 +206,21 @@ class LeaseState:
             reply(lost)
 
         if self.phase in (HELD, ENDING):
-            self._release(over, self.connection.options.timeout)
+            self._release(on_released, self.connection.options.timeout)
         else:
-            over(False)
+            on_released(False)
 
     async def _leave_later(self, tracker: SpawnTracker) -> None:
         await tracker.wait_for_calls(self.connection.too_late)
         self._release_after_block(lambda _: None, None)
 
     def _mark_block_done(self) -> None:
-        over = self.block_done
+        """Record that the block has ended, and free the slot and the name if they were kept only for it."""
+        block_done = self.block_done
         self.block_done = None
         self._stop_block = None
-        if over is not None:
-            over.set()
+        if block_done is not None:
+            block_done.set()
         if self._lost is not None:
             self._free_slot(self._lost.cause)
         if self.phase in (ENDED, LOST):
@@ -297,6 +303,7 @@ class LeaseState:
             self._release_over(held)
 
     def _release_over(self, held: bool) -> None:
+        """Finish the release, and reply to all that wait for it. ``held`` is whether the lease was still held."""
         if self.phase == ENDING:
             self._end(ENDED)
         if self._was_held is None:
@@ -336,6 +343,7 @@ class LeaseState:
         return await asyncio.shield(self.connection.spawn(self._transfer(to_session, timeout)))
 
     async def _transfer(self, to_session: str, timeout: Seconds | None) -> int:
+        """Return the receiver's fencing token. Keep the lease after a rejection, and release it after a doubt."""
         request = lease_pb2.TransferLeaseRequest(name=self.name, token=self.token, to_session_id=to_session)
         connection = self.connection
         seconds = resolve_timeout(timeout, connection.options.timeout)

@@ -24,6 +24,7 @@ class Waits:
     @asynccontextmanager
     async def until_shutdown(self) -> AsyncIterator[None]:
         """Run a block that `end` cancels. It then raises ClientClosed."""
+        # This timeout has no deadline. `_expire` gives it one, to cancel just this block.
         limit = asyncio.timeout(None)
         try:
             async with limit:

@@ -72,10 +72,12 @@ class AttemptState:
         return f"<Attempt {self.number} at {self.key!r}>"
 
     def begun_by(self, owner: object) -> bool:
+        """Return whether this thread or task has begun the attempt, and is not yet ending it."""
         return self.owner is owner and not self._ending
 
     @property
     def at_work(self) -> bool:
+        """True while an outcome can still come: it is being sent, or the owner's thread or task is running."""
         owner = self.owner
         if self._ending:
             return True
@@ -110,7 +112,9 @@ class AttemptState:
         await self._send(FAIL, self._failure(error, retryable=retryable), timeout)
 
     async def report(self, failure: Failure) -> None:
+        """Record a failure or a doubt. An older sidecar gets the doubt only as a mark in the error text."""
         if not failure.in_doubt:
+            # The record may only state that nothing has happened if no earlier try can have happened either.
             rejected = failure.rejected and self.on_path and not self.may_repeat
             await self._send(FAIL, self._failure(failure.text, retryable=failure.retryable, rejected=rejected))
             return
@@ -159,6 +163,7 @@ class AttemptState:
         return dedup_pb2.FailRecordRequest(key=self.key, attempt=self.number, error=error, **flags)
 
     async def _send(self, kind: Kind[Any, Any], request: Any, timeout: Seconds | None = None) -> None:
+        """Send an outcome, and forget the attempt once it has ended. See ``persistent`` and ``reports_late``."""
         connection = self.connection
         response_timeout = resolve_timeout(timeout, connection.options.timeout)
         while True:
@@ -179,6 +184,7 @@ class AttemptState:
         connection.io_thread.post(connection.attempts.discard, self)
 
     async def _send_late(self, kind: Kind[Any, Any], request: Any) -> None:
+        """Send an outcome in a later session. If the result does not fit, record the success without it."""
         request.lost_session_id = self._session.id
         try:
             await send_in_any_session(self.connection, kind, request)

@@ -145,6 +145,7 @@ async def begin_record(
         return result
 
     def undo(result: BeginResult | None) -> None:
+        """Clean up after a call that has raised or was cancelled. ``result`` is set if it was answered anyway."""
         is_session_lost = session is not None and session.ended and not connection.closed
         # A hold must not become retryable, because later attempts would take that for an operator's permission.
         if admitted.hold and isinstance(result, Attempt):
@@ -160,6 +161,7 @@ async def begin_record(
         result: BeginResult = await connection.call(
             BEGIN, request, timeout=time_left, session=session, accept=accept, undo=undo
         )
+        # One request waits at most WAIT_MAX for another owner, so a longer wait repeats it.
         if not isinstance(result, InProgress) or wait_left() <= 0.01:
             break
     if isinstance(result, Attempt):

@@ -52,6 +52,7 @@ def _wrap_submit(executor: Any, on_submit: OnSubmit) -> None:
 
 
 def _derive_values(submitted: tuple[object, ...]) -> dict[ContextVar[Any], object]:
+    """Return the context variables for a pool's call. ``submitted`` is its function, followed by its arguments."""
     values = {}
     for variable, derive in _passed.items():
         if value := variable.get(None):

@@ -67,7 +67,10 @@ def task_context(task: asyncio.Task[Any]) -> Context | None:
 
 
 def task_arguments(task: asyncio.Task[Any]) -> list[object]:
-    """Return the arguments of the coroutine that a task runs, or else the texts that it has captured."""
+    """Return the values that distinguish a task from its siblings: the arguments of its coroutine.
+
+    A nested function without parameters gets its item from its closure, so its captured texts are returned instead.
+    """
     frame = getattr(task.get_coro(), "cr_frame", None) if enabled("inspection") else None
     if frame is None:
         return []

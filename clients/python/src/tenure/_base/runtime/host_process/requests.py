@@ -64,6 +64,7 @@ def _find_class(library: str, name: str) -> Any:
 
 
 def _wrap_connection(connection: Any) -> None:
+    """Record the bytes that http.client sends, because ``getresponse`` does not know the request."""
     original = connection.send
 
     @functools.wraps(original)
@@ -75,6 +76,7 @@ def _wrap_connection(connection: Any) -> None:
 
 
 def _wrap_aiohttp_request(request: Any) -> None:
+    """Attach each aiohttp request to its response, because ``ClientResponse.start`` does not know the body."""
     original: Any = getattr(request, "send", None)
 
     async def send(self: object, *args: Any, **kwargs: Any) -> Any:
@@ -113,6 +115,10 @@ def _wrap_sender(original: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _start_request(*args: object) -> OnRequestEnd:
+    """Notify the observers of a request, and return the function that passes them its response or error.
+
+    ``args`` are those of the wrapped method: its ``self``, and then the request if it takes one.
+    """
     request = describe_request(*args[:2])
     ends = [observer(request) for observer in _request_observers]
 

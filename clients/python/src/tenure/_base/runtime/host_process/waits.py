@@ -26,6 +26,7 @@ def waits_for_tasks(task: asyncio.Task[Any]) -> bool:
         return False
     if isinstance(waiter, asyncio.Task) or type(waiter).__name__ == "_GatheringFuture":
         return True
+    # A plain future does not show what completes it, so follow the awaits to the innermost coroutine.
     awaited: Any = task.get_coro()
     module = ""
     function = ""
@@ -56,6 +57,7 @@ def thread_states(thread_ids: set[int]) -> dict[int, ThreadState]:
 
 
 def _thread_state(frame: FrameType | None, frames: Mapping[int, FrameType]) -> ThreadState:
+    """Classify a thread by its innermost frame. ``frames`` has those of all other threads, by their ids."""
     if frame is None:
         return ThreadState.FREE
     module = frame.f_globals.get("__name__")
@@ -75,6 +77,7 @@ def _thread_state(frame: FrameType | None, frames: Mapping[int, FrameType]) -> T
 
 
 def _is_users_wait_for_futures(frame: FrameType) -> bool:
+    """Return whether a thread waits in ``concurrent.futures``, called by the application and not by Tenure."""
     modules = (str(each.f_globals.get("__name__")) for each, _ in traceback.walk_stack(frame))
     callers = (each for each in modules if each != "threading")
     if next(callers, "") != "concurrent.futures._base":
@@ -90,4 +93,5 @@ def _is_waking(frame: FrameType, frames: Mapping[int, FrameType]) -> bool:
         other = frames.get(awaited.ident or 0)
         is_ending = other is None or other.f_code.co_name in ("_worker", "run", "_bootstrap_inner", "_delete")
         return is_ending and awaited is not threading.current_thread()
+    # `Condition.notify` removes a waiter from this list when it wakes it.
     return frame.f_locals.get("waiter") not in list(getattr(awaited, "_waiters", ()))
