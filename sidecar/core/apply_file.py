@@ -40,6 +40,7 @@ class Files(Part):
             else:
                 call = "SetLimit"
                 done = limits.set(each)
+            # Each limit and budget gets its own audit row, as if it had been set by a separate call.
             by = self._context.by
             if by is not None:
                 self._context.part(Audit).on_authored(replace(by, call=call, object=each.name), each, done)

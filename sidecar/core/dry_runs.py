@@ -34,6 +34,7 @@ def find_rejection(context: Context, command: c.Command, by: Author, earlier: Gr
 
 
 def _check(context: Context, command: c.Command, by: Author, earlier: Growth) -> object:
+    """Run the checks of the command's handler. Any result other than ``Rejected`` means that they have passed."""
     jobs = context.part(Jobs)
     occurrences = context.part(Occurrences)
     limits = context.part(SharedLimits)

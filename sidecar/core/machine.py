@@ -106,6 +106,7 @@ class Machine(Reads):
         self._use(_build_parts(Context(limits=limits)))
 
     def _use(self, context: Context) -> None:
+        """Make ``context`` the machine's state, and collect the hooks and command handlers of its parts."""
         wiring = context.part(Wiring)
         parts = wiring.parts
         self._bind(context)
@@ -213,6 +214,7 @@ class Machine(Reads):
         return result, context.take_new_events()
 
     def _answer(self, request: Request) -> Result:
+        """Validate a request and return its result, which comes from the cache if the request is a retry."""
         problem = request.problem(self._context.level)
         if problem is not None:
             return reject(Reason.INVALID_COMMAND, problem)
@@ -223,7 +225,8 @@ class Machine(Reads):
         return self._run_as(request, None)
 
     def _answer_once(self, request: Request, key: RequestKey) -> Result:
-        if key.origin:
+        """Run a request and cache its result under ``key``. If the key is known, answer from the cache instead."""
+        if key.origin:  # A stream's results are cached with its session, which must still exist.
             session = self._sessions.find(key.tenant, key.origin)
             if isinstance(session, Rejected):
                 return session
@@ -231,13 +234,13 @@ class Machine(Reads):
         fingerprint = fingerprint_of(command)
         answered = self._requests.recall(key, fingerprint)
         if answered is not None:
-            return self._repeat(command, key, answered)
+            return self._answer_retry(command, key, answered)
         if expired := self._reject_if_expired(request):
             return expired
         if refusal := self._requests.ensure_capacity(key):
             return refusal
         result = self._run_as(request, key)
-        if self._is_remembered(command, key, result):
+        if self._should_cache(command, key, result):
             self._requests.remember(key, fingerprint, _without_payload(result))
         return result
 
@@ -249,10 +252,12 @@ class Machine(Reads):
         return reject(Reason.EXPIRED_REQUEST, message)
 
     def _run_as(self, request: Request, key: RequestKey | None) -> Result:
+        """Call the command's handler on behalf of the request's author, if any, and audit the result."""
         command = request.command
         by = request.by
         self._context.by = by
         if type(command) is AcquireLease:
+            # Only this handler needs the key: when a wait ends, it replaces the cached result.
             result = self._leases.acquire(command, None if key is None else _identity(key))
         else:
             result = self._handlers[type(command)](command)
@@ -262,7 +267,8 @@ class Machine(Reads):
             self._context.by = None
         return result
 
-    def _is_remembered(self, command: Command, key: RequestKey, result: Result) -> bool:
+    def _should_cache(self, command: Command, key: RequestKey, result: Result) -> bool:
+        """Return whether to cache this result for retries."""
         if isinstance(result, Rejected):
             return result.reason not in UNCACHED_REASONS
         if isinstance(result, LeaseQueued) and isinstance(command, AcquireLease):
@@ -273,14 +279,17 @@ class Machine(Reads):
         # A session's cached results are dropped when it ends, so do not cache the result of the request that closed it.
         return not key.origin or key.origin in self._sessions.table
 
-    def _repeat(self, command: Command, key: RequestKey, answered: Result) -> Result:
+    def _answer_retry(self, command: Command, key: RequestKey, answered: Result) -> Result:
         """Return the answer to a retry, given the cached result of the original request."""
         if isinstance(command, AcquireLease) and isinstance(answered, LeaseQueued | LeaseGranted):
+            # The retry has a new waiter name. Move the wait or the grant to that name, so that a late cancellation of
+            # the original call cannot undo it.
             renamed = self._leases.rename(command, _identity(key), answered)
             if renamed is not answered:
                 self._requests.amend(key, renamed)
             return renamed
         if isinstance(command, BeginRecord) and isinstance(answered, RecordBegun) and _has_payload(answered):
+            # The cache omits the record's result and error to save space, so read them from the record again.
             return self._records.refill(command, answered)
         return answered
 
@@ -299,6 +308,7 @@ class Machine(Reads):
         return bool(self._restoration.mark.actor)
 
     def _start_restored_cluster(self, wall_ms: int) -> None:
+        """Start a new cluster from a backup: hold the work that may have run, end all sessions, and pause the fleet."""
         mark = self._restoration.mark
         self._restoration.mark = Restored()
         self._skip_old_counters(mark, wall_ms)
@@ -350,6 +360,7 @@ class Machine(Reads):
         return self._deadline_ms
 
     def _first_deadline_ms(self) -> int | None:
+        """Return the earliest cluster time at which the agenda, a part or an expiring row needs an apply."""
         known = (self._context.agenda.next_ms(), *(part.next_deadline_ms() for part in self._timed_parts))
         deadlines = [at_ms for at_ms in known if at_ms is not None]
         for part in self._expiring_parts:
@@ -369,6 +380,7 @@ class Machine(Reads):
         return self._done_result()
 
     def _set_level(self, command: SetLevel) -> Done:
+        """Raise the feature level, and migrate the existing rows for each feature that this enables."""
         context = self._context
         before = self._context.level
         if command.level > before:
@@ -515,6 +527,7 @@ def _has_payload(begun: RecordBegun) -> bool:
 
 
 def _without_payload(result: Result) -> Result:
+    """Return the form to cache. It omits a record's result and error, which the record itself stores."""
     if isinstance(result, RecordBegun) and _has_payload(result):
         return replace(result, result=b"", error="")
     return result

@@ -317,6 +317,7 @@ class Reads:
         return (0, 0) if index is None else (index.states.total() - index.running, index.running)
 
     def has_definitions_to_block(self, tenant: str, job: str) -> bool:
+        """Return whether agents' code has defined the job, so that deleting it can leave a tombstone."""
         return self._definitions.can_block((tenant, job))
 
     def occurrences_at(self, tenant: str, job: str, due_ms: int) -> list[Occurrence]:
@@ -345,6 +346,7 @@ class Reads:
         """
         index = self._occurrences.by_job.get((job.tenant, job.name))
         positions = [] if index is None else index.undone.get(state, [])
+        # The positions are sorted by end time, so the last ``count`` of them are recent enough.
         count = len(positions) - bisect_left(positions, (since_ms,))
         if not count:
             return 0, []
@@ -382,6 +384,7 @@ class Reads:
         return self._steps.journal_of(progress_key(row))
 
     def sharing_progress(self, row: Occurrence) -> list[Occurrence]:
+        """Return the occurrences that share this one's steps and effects, including itself."""
         return self._occurrences.sharing_progress(progress_key(row))
 
     def calls_of(self, row: Occurrence) -> list[LoggedCall]:
@@ -389,9 +392,11 @@ class Reads:
         return self._context.part(CallLog).of(row_key(row))
 
     def steps_since(self, first: StoredStep) -> list[StoredStep]:
+        """Return a step and those that its occurrence saved after it."""
         return self._steps.since(first)
 
     def loss_of(self, occurrence: ProgressKey) -> Loss | None:
+        """Return which step results of the occurrence were evicted or never stored, or None."""
         return self._steps.losses.get(occurrence)
 
     def effects_of(self, row: Occurrence) -> list[Record]:
@@ -408,6 +413,7 @@ class Reads:
         return self._records.has_records(progress_key(row))
 
     def count_path_holds(self, row: Occurrence) -> int:
+        """Count the open questions to an operator about whether the occurrence may leave its recorded path."""
         return len(self._records.open_path_holds(progress_key(row)))
 
     def has_path(self, row: Occurrence | Run) -> bool:
@@ -445,6 +451,7 @@ class Reads:
             return None
         if row.ready_ms > self._context.now_ms and row.wait is None:
             return Waiting(WaitCause.TIME)
+        # If nothing specific blocks the occurrence, only the start rate or a lack of free slots can.
         otherwise = WaitCause.START_RATE if self._starts.held_back else WaitCause.FREE_SLOT
         return self._starts.waits_for(row) or Waiting(otherwise)
 
@@ -457,6 +464,7 @@ class Reads:
         key = (row.tenant, row.job)
         job = self._jobs.table[key]
         wait, question = row.approval_request()
+        # A request to exceed a budget states its amount. Any other request shows the job's estimate.
         estimate = wait.need or self.spending.estimate(job).granted
         estimate = estimate or self.estimates.next_run(key, job.spec)
         facts = approval_facts.collect(row, job, self._jobs.revisions[key], estimate)
@@ -479,6 +487,7 @@ class Reads:
             _, key = position
             row = self._occurrences.table[key]
             _, own_question = row.approval_request()
+            # An occurrence has either one request for each of its actions, or a single request of its own.
             questions = self._actions.open_requests(row).values() or [own_question]
             for question in questions:
                 if position == start and question.number <= after:
@@ -489,6 +498,7 @@ class Reads:
                     yield row
 
     def count_approvals(self, tenants: Collection[str], job: str = "") -> int:
+        """Count the open approval requests. An occurrence that waits for actions can have several."""
         waiting = sum(len(self._occurrences.approval_order.get((tenant, job), ())) for tenant in tenants)
         return waiting + self._actions.count_further_requests(tenants, job)
 

@@ -292,6 +292,7 @@ class FailRecord(Command, frozen=True, tag=32):
     lost_session: Annotated[SessionId, Since(Feature.LATE_OUTCOMES)] = ""
 
     def problem(self) -> str | None:
+        # An agent that never learned its attempt's number cannot have started the effect (late_outcomes.py).
         is_only_retryable = self.retryable and not self.took_effect and not self.in_doubt
         if self.lost_session and not self.attempt and not is_only_retryable:
             return "a late outcome without its attempt can only be retryable"

@@ -187,6 +187,7 @@ class Leases(Part):
     # ---- commands ------------------------------------------------------------------------------------------------
 
     def acquire(self, command: AcquireLease, request: RequestKey | None) -> Result:
+        """Grant a slot, queue the caller, or reject the call. ``request`` is the key of the call's cached result."""
         session = self._sessions.find(command.tenant, command.session)
         if isinstance(session, Rejected):
             return session
@@ -372,6 +373,7 @@ class Leases(Part):
                 self._end_hold(key, holder, Kind.LEASE_RELEASED, cause="session_closed")
 
     def _end_wait(self, wait: WaiterKey) -> None:
+        """Time out a waiter, and cache the rejection for a retry of its request."""
         key = wait[:2]
         waiter = self.waiters[wait]
         self._remove_waiter(key, waiter)
@@ -381,6 +383,7 @@ class Leases(Part):
         self._drop_if_unused(key)
 
     def _end_delay(self, key: LeaseKey) -> None:
+        """Free the slots whose lock delays have passed, and grant them to waiters."""
         lease = self.table[key]
         left = tuple(end_ms for end_ms in lease.delays if end_ms > self._context.now_ms)
         self.table[key] = replace(lease, delays=left)
@@ -448,6 +451,7 @@ class Leases(Part):
     # ---- reads ---------------------------------------------------------------------------------------------------
 
     def view(self, key: LeaseKey) -> Lease | None:
+        """Return a copy of the lease with its queue, which the stored row lacks."""
         lease = self.table.get(key)
         queue = self._queues.get(key)
         if lease is None or not queue:
@@ -499,11 +503,13 @@ class Leases(Part):
     def killed_by(self, key: LeaseKey, holder: Holder) -> str:
         """Return the id of the kill that makes a holder's fencing token stale, or "" if there is none."""
         lease = self.table.get(key)
+        # The latest kill decides: that of the lease itself, or else that of the tenant or the fleet.
         if lease is not None and lease.kill_floor > self._switches.floor(lease.tenant):
             return self._switches.killed_at(lease.kill_floor, holder.kill_epoch)
         return self._switches.killed_by(key[0], holder.kill_epoch)
 
     def _check_kill(self, key: LeaseKey) -> Rejected | None:
+        """Return a rejection if the fleet, the tenant or the lease is killed. A job of the same name does not count."""
         tenant, name = key
         has_own_switch = self._switches.of_lease(tenant, name) is not None
         return self._switches.check_kill(tenant, name if has_own_switch else "")
@@ -533,6 +539,7 @@ class Leases(Part):
         request: RequestKey | None,
         cause: str = "",
     ) -> int:
+        """Give a free slot to a session, and return its new fencing token."""
         assert _free_slots(lease), f"{lease.name} has no free slot"
         key = (lease.tenant, lease.name)
         token = self.next_token()
@@ -553,6 +560,7 @@ class Leases(Part):
         return token
 
     def _grant_waiter(self, key: LeaseKey, waiter: Waiter, session: Session, cause: str = "") -> int:
+        """Give a free slot to a waiter, cache the grant for its retries, and return the fencing token."""
         self._remove_waiter(key, waiter)
         token = self._grant(
             self.table[key],
@@ -604,6 +612,7 @@ class Leases(Part):
         self._grant_free_slots(key)
 
     def _take_from(self, key: LeaseKey, holder: Holder) -> None:
+        """Remove a holder from the lease, without an event and without granting its slot."""
         lease = self.table[key]
         index = lease.holders.index(holder)
         self.table[key] = replace(lease, holders=lease.holders[:index] + lease.holders[index + 1 :])
@@ -684,6 +693,7 @@ class Leases(Part):
         return LeaseQueued(waiter=waiter.waiter, deadline_ms=waiter.deadline_ms, revision=self._context.revision)
 
     def _held_refusal(self, lease: Lease) -> Rejected:
+        """Build the rejection for a lease without a free slot. It names the lock delay or the newest holder."""
         now_ms = self._context.now_ms
         if lease.delays:
             left_ms = lease.delays[0] - now_ms

@@ -267,6 +267,7 @@ class Records(Part):
     # ---- commands ------------------------------------------------------------------------------------------------
 
     def check_caller(self, command: BeginRecord) -> Rejected | None:
+        """Return a rejection if the caller may begin nothing: it has no session, is killed, or has lost its lease."""
         session = self._sessions.find(command.tenant, command.session)
         if isinstance(session, Rejected):
             return session
@@ -290,6 +291,7 @@ class Records(Part):
         return self._begin_attempt(command, record, earlier_tries)
 
     def _begin_attempt(self, command: BeginRecord, before: Record | None, earlier_tries: int) -> RecordBegun | Rejected:
+        """Store a new running attempt. ``before`` is the key's retryable record, or None for a new key."""
         new_rows = 1 if before is None else 0
         refusal = self._rows.refusal(command.tenant, new_rows)
         if refusal is not None:
@@ -377,6 +379,7 @@ class Records(Part):
         """Mark a record as an effect of an occurrence. ``begun`` is the result of ``begin``, and is returned."""
         record = self.table[(tenant, key)]
         if self._old_doubts.is_stored(record):
+            # An older client reported this doubt as a final failure. Now that it is an effect, make it a doubt.
             record = self._with_outcome(replace(record, effect=effect), RecordState.UNKNOWN, error=record.error)
             self._put(record)
             return self.answer_from(record)
@@ -387,7 +390,7 @@ class Records(Part):
                 # The run has started no attempt, so only note that it has reached the effect.
                 effect = _inherit(replace(record.effect, run=effect.run), record.effect)
             else:
-                return begun
+                return begun  # The run only reuses a known outcome, so the link stays as it is.
         self._put(replace(record, effect=effect))
         return begun
 
@@ -399,6 +402,7 @@ class Records(Part):
         return self.answer_from(record)
 
     def complete(self, command: CompleteRecord) -> RecordCompleted | Rejected:
+        """Store an attempt's result. A late outcome is checked against the lost session, which owns the attempt."""
         record = self._attempt(command.tenant, command.key, command.lost_session or command.session, command.attempt)
         if isinstance(record, Rejected):
             return record
@@ -444,6 +448,7 @@ class Records(Part):
         return self._emit(kind, ended, cause=cause, reason=LATE if command.lost_session else "")
 
     def resolve(self, command: ResolveRecord) -> Done | Rejected:
+        """Apply an operator's decision: forget the record, add its missing result, or give it an outcome."""
         record = self._current(command.tenant, command.key)
         if record is None:
             return _not_found(command.key)
@@ -471,6 +476,7 @@ class Records(Part):
         }[command.resolution]
         effect = record.effect
         if effect is not None:
+            # If the attempt was held for leaving its recorded path, note whether the operator accepts the new path.
             if record.holds_whole_path:
                 effect = replace(effect, cleared=state is not RecordState.FAILED)
             elif state is RecordState.RETRYABLE and effect.placement.stands_for:
@@ -573,6 +579,7 @@ class Records(Part):
         return 0 < record.expires_ms <= self._context.now_ms and not self._is_retained(record)
 
     def _is_retained(self, record: Record) -> bool:
+        """Return whether an occurrence still needs the record, as an effect or a trigger's key, despite its expiry."""
         if record.effect is None:
             return record.triggered in self.occurrences
         return record.effect.occurrence in self.retained or any(each.needs(record) for each in self.followers)
@@ -661,6 +668,7 @@ class Records(Part):
         )
 
     def answer_from(self, record: Record) -> RecordBegun:
+        """Return the result of ``begin`` for a record that permits no new attempt."""
         return RecordBegun(
             outcome=outcome_of(record),
             attempt=record.attempt,
@@ -675,6 +683,7 @@ class Records(Part):
         """Return a copy of the record with its outcome. The retention starts now, unless the outcome is unknown."""
         now_ms = self._context.now_ms
         expires_ms = 0 if state is RecordState.UNKNOWN else now_ms + record.retention_ms
+        # An effect records when a doubt starts, and keeps a trace of a doubt that ends.
         if state is RecordState.UNKNOWN and record.effect is not None:
             record = replace(record, effect=replace(record.effect, stopped_ms=record.ended_ms or now_ms))
         elif record.state is RecordState.UNKNOWN:
@@ -684,13 +693,17 @@ class Records(Part):
             and record.effect is not None
             and self._context.has(Feature.RECORDED_PATHS)
         ):
+            # The revision of the coming event orders the effect among steps and checkpoints.
             record = replace(record, effect=replace(record.effect, ended_revision=self._context.revision + 1))
         return replace(
             record, state=state, ended_ms=now_ms, expires_ms=expires_ms, result=result, error=error, orphaned=False
         )
 
     def _with_past_doubt(self, record: Record) -> Record:
-        """Note that the record's doubt ends now. An effect that stands for another one has never started."""
+        """Return the record with a trace of the doubt that ends now, for the occurrence's story.
+
+        An effect that stands for another one gets no trace, because it has never started.
+        """
         effect = record.effect
         if effect is None or effect.placement.stands_for or not self._context.has(Feature.PAST_DOUBTS):
             return record
@@ -703,6 +716,7 @@ class Records(Part):
         return replace(record, effect=replace(effect, past_doubts=latest))
 
     def _has_ample_capacity(self) -> bool:
+        """Return whether the store is empty enough to give a new record the long retention."""
         return all(usage.total < usage.limit // 4 for usage in (self._rows, self._bytes))
 
     def _check_capacity(self, record: Record, extra: int = 0) -> Rejected | None:
@@ -720,7 +734,7 @@ class Records(Part):
         key = (record.tenant, record.key)
         before = self.table.get(key)
         if before is not None:
-            self._forget_derived(key, before)
+            self._unindex(key, before)
         else:
             self._rows.add(record.tenant, 1)
         self.table[key] = record
@@ -746,13 +760,13 @@ class Records(Part):
 
     def _remove(self, record: Record) -> None:
         key = (record.tenant, record.key)
-        self._forget_derived(key, record)
+        self._unindex(key, record)
         self._rows.add(record.tenant, -1)
         del self.table[key]
         for follower in self.followers:
             follower.on_record_removed(record)
 
-    def _forget_derived(self, key: RecordKey, record: Record) -> None:
+    def _unindex(self, key: RecordKey, record: Record) -> None:
         self._bytes.add(record.tenant, -_size(record))
         self._order[record.state].remove(key)
         self.expiries.disarm(key)
@@ -791,6 +805,7 @@ def _inherit(effect: Effect, earlier: Effect) -> Effect:
 
 
 def _takes_report(record: Record, command: CompleteRecord | FailRecord) -> bool:
+    """Return whether the attempt's owner can still report its outcome."""
     is_late_outcome = record.orphaned and bool(command.lost_session)
     return record.state is RecordState.IN_PROGRESS or is_late_outcome
 
@@ -809,6 +824,7 @@ def _placement_size(placement: Placement) -> int:
 
 
 def _as_required(placement: Placement, *, after_loss: bool) -> Placement:
+    """Return the placement of an effect that later attempts must reach: decorated, and without a key definition."""
     return replace(placement, decorated=True, key_definition="", after_loss=placement.after_loss or after_loss)
 
 

@@ -157,6 +157,7 @@ class Requests(Part):
                 self.unary[(key.tenant, key.name)] = replace(answer, result=result)
 
     def forget(self, key: RequestKey | None) -> None:
+        """Drop a request's cached result, so that a retry counts as a new request."""
         if key is None:
             return
         if not key.origin:
@@ -178,6 +179,7 @@ class Requests(Part):
         self.acknowledged.pop(session, None)
 
     def _acknowledge(self, session: str, acknowledged: int) -> None:
+        """Drop the session's cached results up to the operation ``acknowledged``, which the client has received."""
         before = self.acknowledged.get(session, 0)
         self.acknowledged[session] = acknowledged
         operations = self._operations.get(session, {})
@@ -192,6 +194,7 @@ class Requests(Part):
             self._drop_operation(session, sequence)
 
     def _drop_operation(self, session: str, sequence: int) -> None:
+        """Update the indexes for a result that the caller has removed from ``stream``."""
         operations = self._operations[session]
         del operations[sequence]
         self.used[self._tenant_of[session]] -= 1
@@ -199,6 +202,7 @@ class Requests(Part):
             del self._operations[session], self._tenant_of[session]
 
     def _drop_oldest(self, age_min_ms: int) -> bool:
+        """Drop the oldest unary result if it is at least ``age_min_ms`` old, and return whether one was dropped."""
         if not self._queue:
             return False
         oldest = next(iter(self._queue))

@@ -145,6 +145,7 @@ class Sessions(Part):
         now_ms = self._context.now_ms
         ended: list[str] = []
         superseded: list[str] = []
+        # An empty connection stands for a unary call, which always renews its session.
         connections = command.connections or ("",) * len(command.sessions)
         for session, connection in zip(command.sessions, connections, strict=True):
             row = table.get(session)
@@ -212,6 +213,7 @@ class Sessions(Part):
         return None if row is None else row.deadline_ms
 
     def _replace(self, row: Session, by: Session) -> None:
+        """Replace ``row`` with ``by``, and update the derived data about connections."""
         if row.connection:
             self.connected -= 1
         if by.connection:
@@ -221,6 +223,7 @@ class Sessions(Part):
             self._context.nodes_served[by.node] = None
 
     def _count(self, row: Session, change: int) -> None:
+        """Add a session to the usage counters (``change`` 1) or remove it (-1), and note the node that serves it."""
         if row.connection:
             self.connected += change
         if row.node:

@@ -64,6 +64,7 @@ class StepSpace:
             del self._by_age[group], self._sizes[group]
 
     def grow(self, occurrence: ProgressKey, growth: int) -> None:
+        """Add ``growth`` bytes, which may be negative, to an occurrence's group, and update the order of eviction."""
         group = self._groups[occurrence]
         tenant, need, job = group
         before = self._sizes.get(group, 0)
@@ -87,6 +88,7 @@ class StepSpace:
             return None
         used = self._sizes.get((tenant, Need.RUN, job), 0)
         what = f"unfinished work has {self._unfinished.total} bytes of steps, of which this job has {used}"
+        # Ask for the headroom too, so that one job cannot take all the space that other jobs' runs need.
         return self._unfinished.refusal(tenant, growth + used // HEADROOM_PART, what)
 
     def next_to_evict(self, tenant: str, growth: int) -> ProgressKey | None:
@@ -99,6 +101,7 @@ class StepSpace:
         if evicts_results and largest != tenant:
             # The largest user may have only unfinished work, so take the largest that has steps to give.
             largest = max(self._by_size, key=lambda each: (used[each], each), default=tenant)
+        # Fall back to the tenant's own steps, and never take from a tenant that uses less than it does.
         for owner in (largest, tenant):
             if owner in self._by_size and used[owner] >= used.get(tenant, 0):
                 need, _, job = next(iter(self._by_size[owner]))

@@ -104,7 +104,10 @@ class Steps(Part):
         return occurrence in self._table or occurrence in self._journals
 
     def save(self, step: StoredStep, run: str) -> Rejected | None:
-        """Store a step of a run. If it has no result, that is noted even if the step itself does not fit."""
+        """Store a step, unless its key already has a result. Return a rejection if it does not fit.
+
+        A result that the worker could not store is noted as lost, even if the step itself does not fit.
+        """
         before = self.of(step.occurrence).get(step.key)
         if before is not None and before.result is not None:
             return None
@@ -120,6 +123,7 @@ class Steps(Part):
         return refusal
 
     def save_page(self, page: StoredStep) -> Rejected | None:
+        """Store a page of the journal, or return a rejection if it does not fit. A new page 1 replaces all pages."""
         pages = self.journal_of(page.occurrence)
         before = pages.get(page.key)
         if before is not None and before.result == page.result:
@@ -140,6 +144,7 @@ class Steps(Part):
         return None
 
     def _free_space(self, occurrence: ProgressKey, growth: int) -> Rejected | None:
+        """Evict the steps of ended occurrences until ``growth`` bytes fit. Return a rejection if they do not."""
         tenant, job, _, _ = occurrence
         if refusal := self._space.check_job(tenant, job, growth):
             return refusal
@@ -169,7 +174,7 @@ class Steps(Part):
             may_be_inside_step = bool(placement.inside) and has_steps
             if lost.precedes(record) or may_be_inside_step:
                 self._records.require_path([record], after_loss=self._context.has(Feature.LOST_ANSWERS))
-            elif not placement.key_definition:
+            elif not placement.key_definition:  # Of the effects before the step, only keyed ones are spared.
                 self._records.require_path([record])
 
     def set_need(self, occurrence: ProgressKey, need: Need) -> None:
@@ -195,6 +200,7 @@ class Steps(Part):
         return [*self.of(occurrence).values(), *self.journal_of(occurrence).values()]
 
     def _evict(self, occurrence: ProgressKey) -> None:
+        """Remove an occurrence's steps. If it may run again, note the loss and protect its effects from repeats."""
         if occurrence in self._records.retained:
             if self._context.has(Feature.LOST_ANSWERS):
                 self._require_effects_after(_first_saved(self._rows_of(occurrence)))
@@ -206,6 +212,7 @@ class Steps(Part):
         self.forget(occurrence)
 
     def _note_loss(self, steps: list[StoredStep], run: str) -> None:
+        """Record the number and names of lost results. ``run`` could not store them, or is "" for an eviction."""
         occurrence = steps[0].occurrence
         before = self.losses.get(occurrence)
         count = len(steps)

@@ -205,6 +205,7 @@ class Switches(Part):
         return SwitchIsSet(switch=row.switch, replaced="" if before is None else before.switch, revision=revision)
 
     def check_set(self, command: SetSwitch, by: Author | None) -> Rejected | None:
+        """Return a rejection if a new switch does not fit, or may not replace the active one of its scope."""
         before = self.of_scope(command.tenant, command.job)
         if before is None:
             return self._check_capacity(command, by)
@@ -246,6 +247,7 @@ class Switches(Part):
         return True
 
     def find_changeable(self, tenant: str, switch: str, by: Author | None) -> Switch | Rejected:
+        """Return the switch if it is active and ``by`` may change or clear it, or else a rejection."""
         row = self.find(tenant, switch)
         if row is None:
             message = f"no switch {switch} is known here: it never was, or ended long ago"
@@ -377,6 +379,7 @@ class Switches(Part):
 
     def killed_at(self, floor: int, kill_epoch: int) -> str:
         """Return the id of the kill that set ``floor``, or "" if ``kill_epoch`` is not below it."""
+        # An old kill may have been evicted from the table. Its epoch then stands in for its id.
         return "" if kill_epoch >= floor else self._kills.get(floor, f"epoch {floor}")
 
     def concerning(self, tenant: str) -> list[Switch]:
@@ -460,6 +463,10 @@ class Switches(Part):
         return None if self._usage.fits(command.tenant, 1 - of_agents) else refusal
 
     def _raise_epoch(self, command: SetSwitch) -> None:
+        """Increment the kill epoch. A kill of a tenant or the fleet makes its earlier fencing tokens stale.
+
+        The floor of a single job or lease is in its own row, which ``Machine`` updates.
+        """
         self.kill_epoch += 1
         if not command.tenant:
             # A fleet kill makes the fencing tokens of all tenants stale, so the entries for single tenants are no
@@ -501,6 +508,7 @@ class Switches(Part):
         )
         self._deadlines.disarm(row.switch)
         unindex(self._active, row.tenant, row.job)
+        # Deleting and inserting the row keeps the ended switches in the order in which they ended.
         del self.table[row.switch]
         self._usage.add(row.tenant, -1)
         self.table[row.switch] = ended
@@ -511,6 +519,7 @@ class Switches(Part):
         return ended
 
     def _ended_to_forget(self) -> str:
+        """Return the id of the oldest ended switch of the tenant that has the most."""
         if not self._context.has(Feature.TENANT_ISOLATION):
             return next(iter(self._ended))
         counts = Counter(self.table[switch].tenant for switch in self._ended)

@@ -258,12 +258,14 @@ class Tenants(Part):
         return position
 
     def has_been_quiet(self, tenant: str) -> bool:
+        """Return whether the tenant has started no run for ``QUIET_MS``, and so may use the start rate's reserve."""
         if tenant not in self._turns:
             return True
         _, started_ms = self._turns[tenant]
         return started_ms + QUIET_MS <= self._context.now_ms
 
     def record_start(self, tenant: str) -> None:
+        """Move a tenant that has started a run to the end of the order of turns."""
         if not self.fairness_enabled:
             return
         self._turns.pop(tenant, None)

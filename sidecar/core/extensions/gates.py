@@ -102,12 +102,14 @@ class Gates(Part, StartChecks):
         allowance = self._spending.estimate(job) if self._budgets.table else NO_ALLOWANCE
         if not allowance.budgets:
             return NO_ALLOWANCE if cap == UNCAPPED else Allowance(cap=cap)
+        # Reserve the job's estimate. If a budget stopped the last attempt, the need that it reported applies instead.
         wanted = allowance.granted.at_least(row.needed)
         if self._context.has(Feature.EXACT_NEEDS):
             wanted = row.needed.filled_from(wanted)
         if row.may_exceed:
             wanted = row.needed  # An approval covers only the amount that was requested.
         granted = wanted.at_most(cap)
+        # Even a run that reserves nothing may need its budgets to have something left.
         need = granted.at_least(self._estimates.least_to_start((job.tenant, job.name), job.spec))
         binding = (key for key in allowance.budgets if key not in row.may_exceed)
         shortage = self._budgets.shortage(job.tenant, binding, need)
@@ -126,6 +128,7 @@ class Gates(Part, StartChecks):
 
     def _stop(self, row: Occurrence, job: Job, shortage: Shortage, wait: Wait) -> None:
         """Apply the policy of a budget that has too little left: skip the occurrence, ask a person, or wait."""
+        # If other runs have merely reserved the amount, they may release it, so the occurrence always waits.
         policy = shortage.budget.spec.when_spent if wait.spent else WhenSpent.WAIT
         if wait.spent:
             self._budget_alerts.on_blocked(shortage)
@@ -138,12 +141,17 @@ class Gates(Part, StartChecks):
         else:
             by_ms = self._start_by_ms(row, job)
             if wait.spent and shortage.can_ever_fit:
+                # The run can start in the next window, so its deadline counts from then.
                 by_ms = max(by_ms, self._cluster_ms(shortage.ends_wall_ms) + job.spec.starting_deadline_ms)
             if row.steps[-1].what != Why.OVER_BUDGET:
                 row = self._occurrences.with_timeline_entry(row, Why.OVER_BUDGET.value, reason=shortage.text)
             self._occurrences.set_aside(row, wait, by_ms)
 
     def _start_by_ms(self, row: Occurrence, job: Job) -> int:
+        """Return the deadline of a wait for a budget: the row's starting deadline, or a new one if it has none.
+
+        With ``awaits_report``, the row has only the short deadline of its wait for the previous run.
+        """
         if row.has_deadline and not row.awaits_report:
             return row.start_by_ms
         return self._context.now_ms + self._occurrences.starting_deadline_ms(row, job)
@@ -206,6 +214,7 @@ class Gates(Part, StartChecks):
                 self._occurrences.resume(row)
 
     def _reopen_fitting(self, key: Key) -> None:
+        """Resume a budget's waiters in order, starting each before checking whether enough is left for the next."""
         budget = self._budgets.table[key]
         left: dict[str, tuple[Cost, Cost]] = {}  # by tenant: what is unspent, and what is not reserved either
 
@@ -228,4 +237,4 @@ class Gates(Part, StartChecks):
             if resumes(waiter):
                 self._occurrences.resume(self._occurrences.table[waiter.key])
                 self._starts.assign()
-                left.clear()
+                left.clear()  # A start changes the reservations.

@@ -50,25 +50,27 @@ def outage_left_ms(row: Occurrence, deadline_ms: int, began_ms: int, now_ms: int
 
 
 def _outage_since_ms(row: Occurrence) -> int:
+    """Return when the provider's current outage started, or 0. Progress ends the deferrals in a row, and the outage."""
     return row.outage_since_ms if row.deferrals_in_a_row else 0
 
 
 def delay_ms(row: Occurrence, retry: Retry, command: FailRun, left_ms: int, level: int) -> int:
     """Return the delay before jitter. ``row`` already counts this deferral, and must start within ``left_ms``."""
-    named_ms = command.retry_after_ms
+    requested_ms = command.retry_after_ms
     source = command.delay_source
     if not backs_off(command, level):
-        return max(named_ms or backoff_ms(retry, row, step=row.postponed), DELAY_MIN_MS)
-    is_polling = named_ms >= POLL_MIN_MS and source in (DelaySource.UNKNOWN, DelaySource.HANDLER)
-    if not named_ms:
+        return max(requested_ms or backoff_ms(retry, row, step=row.postponed), DELAY_MIN_MS)
+    is_polling = requested_ms >= POLL_MIN_MS and source in (DelaySource.UNKNOWN, DelaySource.HANDLER)
+    if not requested_ms:
         wanted_ms = backoff_ms(retry, row, step=row.deferrals_in_a_row)
     elif is_polling:
-        wanted_ms = named_ms
+        wanted_ms = requested_ms
     else:
         doubled_ms = DELAY_MIN_MS << min(row.deferrals_in_a_row - 1, DOUBLINGS_MAX)
         longest_ms = max(BACKOFF_MAX_MS, retry.max_ms)
-        wanted_ms = max(named_ms, min(doubled_ms, longest_ms))
+        wanted_ms = max(requested_ms, min(doubled_ms, longest_ms))
     if wanted_ms >= left_ms:
         wanted_ms = left_ms * 3 // 4  # so that one more attempt can start before the deadline
-    required_ms = 0 if source is DelaySource.GUESS else named_ms
+    # A requested delay is a lower bound, even past the deadline, unless the client has only guessed it.
+    required_ms = 0 if source is DelaySource.GUESS else requested_ms
     return max(wanted_ms, required_ms, DELAY_MIN_MS)

@@ -107,6 +107,7 @@ class Definitions(Part):
     # ---- commands ------------------------------------------------------------------------------------------------
 
     def define(self, command: DefineJob) -> JobsApplied | Rejected:
+        """Register a session's definition, and apply the newest one among all live sessions, which may be another."""
         session = self._sessions.find(command.tenant, command.session)
         if isinstance(session, Rejected):
             return session
@@ -136,6 +137,7 @@ class Definitions(Part):
         applied = self._apply_definition(key, newest, winning)
         if isinstance(applied, Rejected):
             return applied
+        # Store the definition only now, so that a rejection changes nothing.
         if received.number not in known:
             self._known.setdefault(key, {})[received.number] = received
             self._bytes.add(received.tenant, size_of(received.spec))
@@ -190,6 +192,7 @@ class Definitions(Part):
             spec = replace(spec, schedule=job.spec.schedule)
         if replaces:
             return spec
+        # Only the fields in which the definition differs from ``base`` change, so edits of other fields survive.
         active = next((row for row in self._known.get(key, {}).values() if row.counts), None)
         if active is not None:
             base = active.spec
@@ -213,11 +216,13 @@ class Definitions(Part):
             self._set_edited(key, lambda row: (*row.edited, *changed))
 
     def _set_edited(self, key: Key, fields_of: Callable[[Definition], Iterable[str]]) -> None:
+        """Set the edited fields of each of the job's definitions to ``fields_of(definition)``."""
         known = self._known.get(key, {})
         for number, row in known.items():
             known[number] = replace(row, edited=tuple(sorted(dict.fromkeys(fields_of(row)))))
 
     def can_block(self, key: Key) -> bool:
+        """Return whether code has defined the job, so that ``block`` has definitions for a tombstone."""
         return key in self._known or self._is_from_code(key) or self._tombstones.get(key) is not None
 
     def block(self, command: DeleteJob) -> bool:
@@ -284,6 +289,7 @@ class Definitions(Part):
         self._of_session.setdefault(definer.session, {})[key] = None
 
     def _activate(self, key: Key, number: int) -> None:
+        """Make the definition with this number the job's only active one."""
         self._known[key] = {each: replace(row, counts=each == number) for each, row in self._known[key].items()}
         self._waiting.pop(key, None)
         self._trim(key)
@@ -323,6 +329,7 @@ def _merge(base: JobSpec, present: JobSpec, new: JobSpec, edited: tuple[str, ...
 
 
 def _with_changes(base: S, present: S, new: S, edited: tuple[str, ...], prefix: str = "") -> S:
+    """Merge one struct as ``_merge`` describes, without validation. ``prefix`` is its path, such as "retry."."""
     changes: dict[str, Any] = {}
     for name in base.__struct_fields__:
         was = getattr(base, name)

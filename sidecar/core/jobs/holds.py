@@ -47,6 +47,7 @@ class Holds(Part):
         return {ResolveOccurrence: self.resolve}
 
     def resolve(self, command: ResolveOccurrence) -> Done | Rejected:
+        """Apply an operator's decision about an unknown outcome: succeeded, failed, or another attempt."""
         row = self._occurrences.table.get((command.tenant, command.job, command.due_ms, command.sequence))
         if row is None:
             return occurrence_not_found(command.job)
@@ -61,6 +62,7 @@ class Holds(Part):
         return Done(revision=self._leave_unknown(row, state, ended_for, command.actor, command.reason))
 
     def _decline_path_holds(self, row: Occurrence, command: ResolveOccurrence) -> None:
+        """Decline the open questions about leaving the recorded path, because the whole occurrence is decided."""
         for hold in self._records.open_path_holds(progress_key(row)):
             decision = ResolveRecord(
                 tenant=hold.tenant,
@@ -74,7 +76,11 @@ class Holds(Part):
             self._records.resolve(decision)
 
     def _leave_unknown(self, row: Occurrence, state: OccurrenceState, ended_for: str, actor: str, reason: str) -> int:
-        """Give an occurrence whose outcome is unknown another attempt (RETRYING), or an outcome."""
+        """Give an occurrence whose outcome is unknown another attempt (RETRYING), or an outcome.
+
+        ``ended_for`` becomes the reason of that outcome. ``actor`` and ``reason`` go into the timeline and the event,
+        whose revision is returned.
+        """
         cause = "retry" if state is OccurrenceState.RETRYING else state.name.lower()
         step = self._occurrences.new_timeline_entry("resolved", row.attempt, cause=cause, actor=actor, reason=reason)
         row = replace(row, held=False, cancelled_for="", steps=append_to_timeline(row.steps, step))
@@ -138,6 +144,7 @@ class Holds(Part):
         return self._check_repeat(row) or self._switches.check_kill(row.tenant, row.job)
 
     def _check_repeat(self, row: Occurrence) -> Rejected | None:
+        """Return a rejection if continuing the occurrence could repeat work of its due time (repeats.py)."""
         if not self._context.has(Feature.SAFE_REPEATS):
             return None
         return self._repeats.refusal(row, self._occurrences.sharing_progress(progress_key(row)), CONFIRMED)

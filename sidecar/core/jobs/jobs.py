@@ -305,6 +305,7 @@ class Jobs(Part):
             sizes.add(tenant, size)
 
         def evict(job: Job) -> None:
+            """Count the capacity that deleting the job would free, without deleting it."""
             if is_idle(job):
                 rows.add(job.tenant, -1)
                 sizes.add(job.tenant, -sum(size_of(each.spec) for each in self.revisions[(job.tenant, job.name)]))
@@ -338,6 +339,7 @@ class Jobs(Part):
         return None if job is None else job.spec
 
     def _resolve(self, definition: JobDefinition, by: Author | None) -> JobDefinition:
+        """Return the definition to store. Its time becomes absolute, and an agent cannot remove its protection."""
         spec = protection.effective_spec(self._spec_of(definition), definition.spec, by)
         return self._with_absolute_time(replace(definition, spec=spec))
 
@@ -355,6 +357,7 @@ class Jobs(Part):
         return replace(definition, spec=replace(definition.spec, schedule=dated))
 
     def _check_revision(self, definition: JobDefinition) -> Rejected | None:
+        """Reject a definition that would change a job that is not at the expected revision (-1 means any)."""
         job = self.table.get((definition.tenant, definition.name))
         if job is not None and job.spec == definition.spec:
             return None
@@ -367,6 +370,7 @@ class Jobs(Part):
         return None
 
     def _apply(self, definition: JobDefinition, command: ApplyJobs, identity: str) -> AppliedJob:
+        """Create or update one job. The caller has checked the definition and the capacity."""
         tenant = definition.tenant
         name = definition.name
         spec = definition.spec
@@ -476,6 +480,7 @@ class Jobs(Part):
         return JobRolledBack(from_revision=job.revision, job_revision=updated.revision, revision=revision)
 
     def find_deletable(self, command: DeleteJob) -> Job | Rejected:
+        """Like ``check_delete``, but also reject the command while the job has unsettled due times."""
         job = self.check_delete(command, self._context.by)
         if isinstance(job, Rejected):
             return job
@@ -593,6 +598,7 @@ class Jobs(Part):
         if before is None or before.next_due_ms != job.next_due_ms:
             if before is not None:
                 self._forget_due(key, before)
+            # ``_due`` lists only computed times. ``_due_of`` also lists NOT_COMPUTED, which is negative.
             if job.next_due_ms > 0:
                 self._due.add((job.next_due_ms, *key))
             if job.next_due_ms:
@@ -630,6 +636,7 @@ class Jobs(Part):
             self.table[key] = replace(job, met_ms=due_ms)
 
     def _forget_due(self, key: Key, job: Job) -> None:
+        """Remove the job from the indexes of due times. A time that is NOT_COMPUTED is only in ``_due_of``."""
         if job.next_due_ms > 0:
             self._due.remove((job.next_due_ms, *key))
         if job.next_due_ms:
@@ -718,6 +725,7 @@ class Jobs(Part):
             job = self.table[(tenant, name)]
             if (tenant, name) in spared or job.spec.protected:
                 continue
+            # Only a tenant that needs the capacity, or the one with the most jobs, loses a job.
             if tenant in rows or tenant == used.largest_user():
                 evict(job)
                 if used.refusal_of(rows) is None:
@@ -755,6 +763,7 @@ def _start_expecting(job: Job) -> Job:
 
 
 def _is_flagged(spec: JobSpec) -> bool:
+    """Return whether the job is in shadow mode or a canary rollout, whose start ``flag_since_ms`` records."""
     return spec.mode is Mode.SHADOW or spec.canary is not None
 
 

@@ -281,6 +281,7 @@ class Occurrence(_InStoredOrder, frozen=True, kw_only=True, array_like=True, gc=
 
     @property
     def disturbed_in_a_row(self) -> int:
+        """The number of attempts whose worker was stopped or lost since the last new step or effect."""
         return self.disturbed - self.disturbed_before_progress
 
     @property
@@ -302,7 +303,9 @@ class Occurrence(_InStoredOrder, frozen=True, kw_only=True, array_like=True, gc=
     def has_deadline(self) -> bool:
         """True if ``start_by_ms`` is currently enforced."""
         if self.parked:
+            # A pause suspends the starting deadline, but not the deadline of an approval request.
             return self.question is not None
+        # An ordinary retry after a failure has no deadline.
         return self.state is OccurrenceState.PENDING or self.waited or self.is_deferred or self.needs_newer_client
 
     @property

@@ -335,6 +335,7 @@ class OccurrenceTable(Part, ABC):
         insort(index.history, position)
         if row.is_undone_trigger:
             insort(index.undone.setdefault(row.state, []), position)
+        # ``history_count`` spares a row that has the only copy of a payload, so that it can still be retried.
         if not row.has_undone_payload:
             insort(index.counted.setdefault(row.state, []), position)
         if _has_droppable_bytes(row):
@@ -342,6 +343,7 @@ class OccurrenceTable(Part, ABC):
         self._arm_expiry(index)
 
     def _add_unfinished(self, index: JobIndex, key: OccurrenceKey, row: Occurrence) -> None:
+        """Index and count an unfinished row, arm its deadlines, and queue it if it is ready to start."""
         position = (row.due_ms, row.sequence)
         self.open[index.key] = None
         if row.awaits_actions:
@@ -397,6 +399,7 @@ class OccurrenceTable(Part, ABC):
         self._arm_expiry(index)
 
     def _remove_unfinished(self, index: JobIndex, key: OccurrenceKey, row: Occurrence) -> None:
+        """Undo ``_add_unfinished``."""
         position = (row.due_ms, row.sequence)
         if row.awaits_actions:
             del index.asking[position]
@@ -449,6 +452,7 @@ class OccurrenceTable(Part, ABC):
                 unindex(self.budget_waiters, wait.budget, group)
 
     def _remove(self, row: Occurrence) -> None:
+        """Delete a row, and release its steps and effects unless another row needs them."""
         key = (row.tenant, row.job, row.due_ms, row.sequence)
         index = self.by_job[row.tenant, row.job]
         self._remove_from_indexes(index, key, row)
@@ -474,6 +478,7 @@ class OccurrenceTable(Part, ABC):
         self.changed[index.key] = None
 
     def _remove_ready(self, index: JobIndex, row: Occurrence) -> bool:
+        """Remove the row from its job's ready lists, and return whether it was listed."""
         lane = lane_of(row)
         position = position_of(row)
         positions = index.ready.get(lane, [])
@@ -511,6 +516,7 @@ class OccurrenceTable(Part, ABC):
         self._remove(self.table[(*key, due_ms, sequence)])
 
     def _arm_expiry(self, index: JobIndex) -> None:
+        """Schedule the expiry of the job's oldest history row, in the cluster's heap and in its tenant's."""
         expires_ms = self._expires_ms(index.key)
         tenant = index.key[0]
         if tenant not in self._expiries_of:
@@ -563,6 +569,7 @@ class OccurrenceTable(Part, ABC):
         rows = self._rows.copy()
         if not rows.tenant_to_evict(tenant, count):
             return None
+        # Simulate the evictions on counts: ``history`` is the number of rows that each tenant could lose.
         history: dict[str, int] = {}
         for (owner, _), index in self.by_job.items():
             history[owner] = history.get(owner, 0) + len(index.history)
@@ -600,6 +607,7 @@ class OccurrenceTable(Part, ABC):
             _, owner, job, due_ms, sequence = next(iter(large))
             row = self.table[owner, job, due_ms, sequence]
             if row.resumable:
+                # Give up the inputs of a retry first. Without its payload, the row counts against ``history_count``.
                 result = row.result if row.state is OccurrenceState.SUCCEEDED else b""
                 self.put(replace(row, result=result, payload=None, checkpoint=b"", resumable=False))
                 self.trim_history((row.tenant, row.job))
@@ -627,6 +635,7 @@ def history_age_ms(spec: JobSpec) -> int:
 
 
 def _need_of(row: Occurrence) -> Need:
+    """Return how much the row needs its stored steps, which decides when they are evicted (step_space.py)."""
     if row.state in UNFINISHED:
         return Need.RUN
     if not row.can_continue:

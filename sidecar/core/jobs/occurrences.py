@@ -184,6 +184,7 @@ class Occurrences(OccurrenceTable):
     # ---- commands ------------------------------------------------------------------------------------------------
 
     def settle(self, command: SettleDue) -> Done:
+        """Create the occurrences and missed ranges that the leader has computed. Ignore outdated settlements."""
         for settlement in command.settlements:
             job = self._jobs.settle(settlement)
             if job is None:
@@ -193,6 +194,7 @@ class Occurrences(OccurrenceTable):
                     listener.on_schedule_failed(job)
             for missed in settlement.missed:
                 self._miss(job, missed.first_due_ms, missed.last_due_ms, missed.count, missed.reason)
+            # A switch also skips a due time within its lifetime if it was cleared before this entry.
             ended = self._switches.ended_since(settlement.settled_ms)
             for due in settlement.due:
                 if (job.tenant, job.name, due.due_ms, 0) not in self.table:
@@ -210,6 +212,7 @@ class Occurrences(OccurrenceTable):
         return Done(revision=self._context.revision)
 
     def trigger(self, command: TriggerJob) -> OccurrenceCreated | Rejected:
+        """Create an occurrence that is due now. A repeat with a known key returns the first occurrence instead."""
         record = self._records.find(command.tenant, command.key) if command.key else None
         if record is not None:
             return self._repeat_trigger(command, record)
@@ -221,6 +224,7 @@ class Occurrences(OccurrenceTable):
             return refusal
         payload = command.payload
         if command.key and payload is None:
+            # With its own payload, the occurrence is always queued, so the overlap policy cannot skip keyed work.
             payload = job.spec.payload
         if refusal := self._reserve(command.tenant, 1, len(payload or b"")):
             return refusal
@@ -259,6 +263,7 @@ class Occurrences(OccurrenceTable):
         return TriggerRepeated(due_ms=due_ms, sequence=sequence, revision=self._context.revision)
 
     def _check_trigger_rights(self, command: TriggerJob, job: Job, *, overrides: bool) -> Rejected | None:
+        """Return a rejection if the caller may not set the payload or, with ``overrides``, override the pauses."""
         by = self._context.by
         if command.payload is not None:
             refusal = protection.check_action(job.name, job.spec, "trigger it with a payload", by)
@@ -269,6 +274,7 @@ class Occurrences(OccurrenceTable):
         return None
 
     def backfill(self, command: BackfillJob) -> Backfilled | Rejected:
+        """Create an occurrence for each due time that may run, and report the obstacle for each of the others."""
         job = self._find_backfillable(command)
         if isinstance(job, Rejected):
             return job
@@ -279,6 +285,7 @@ class Occurrences(OccurrenceTable):
         for due_ms in command.due_ms:
             skipped_for = self.why_no_backfill(job, due_ms, command)
             sequence = 0
+            # Without the feature, the core leaves out only succeeded and unfinished due times (legacy/level_3.py).
             if not self._context.has(Feature.SAFE_REPEATS) and skipped_for not in SUPERSEDED:
                 skipped_for = ""
             if not skipped_for:
@@ -299,6 +306,7 @@ class Occurrences(OccurrenceTable):
         return revision_mismatch(job, command.revision)
 
     def _find_startable(self, tenant: str, name: str, *, despite_pause: bool = False) -> Job | Rejected:
+        """Return the job, or a rejection if it is missing or a switch forbids new occurrences."""
         job = self._jobs.table.get((tenant, name))
         if job is None:
             return job_not_found(name)
@@ -385,8 +393,10 @@ class Occurrences(OccurrenceTable):
         self.emit(Kind.OCCURRENCE_CREATED, row, cause=origin.name.lower(), actor=actor, reason=reason)
         switch = self._switches.effective(job.tenant, job.name) or was_off
         if despite_pause:
+            # The flag allows only one attempt, so set it only if there is a pause to override.
             row = replace(row, despite_pause=switch is not None)
         elif switch is not None and switch.mode is not SwitchMode.KILL and self.is_accepted(row):
+            # Accepted work waits for the end of a pause or a drain, which may already have come.
             row = replace(row, parked=self.is_switched_off(row))
         elif switch is not None:
             self._switches.count_suppressed(switch.switch, 1)
@@ -431,6 +441,7 @@ class Occurrences(OccurrenceTable):
     def _new_row(
         self, job: Job, due_ms: int, sequence: int, origin: Origin, payload: bytes | None, actor: str, reason: str
     ) -> Occurrence:
+        """Build a pending occurrence with its ready time and starting deadline. The caller stores it."""
         spec = job.spec
         now_ms = self._context.now_ms
         wall_ms = self._context.stamp.wall_ms
@@ -480,6 +491,7 @@ class Occurrences(OccurrenceTable):
         return row.origin in (Origin.TRIGGER, Origin.BACKFILL) or row.retries > 0 or row.one_shot or row.asked > 0
 
     def is_one_shot(self, job: Job, due_ms: int) -> bool:
+        """Return whether ``due_ms`` is the single due time of a one-shot job."""
         schedule = job.spec.schedule
         return (
             schedule.kind is ScheduleKind.ONCE and schedule.at_ms == due_ms and self._context.has(Feature.ACCEPTED_WORK)
@@ -505,6 +517,7 @@ class Occurrences(OccurrenceTable):
         return switch is not None and not switch.is_overridden(row.despite_pause)
 
     def _is_payload_trigger(self, origin: Origin, payload: bytes | None) -> bool:
+        """Return whether this is a trigger with its own payload, which the overlap policy never skips."""
         return origin is Origin.TRIGGER and payload is not None and self._context.has(Feature.OVERLAP_WAITS)
 
     def _why_overlap_skips(self, job: Job, row: Occurrence) -> str:
@@ -513,6 +526,7 @@ class Occurrences(OccurrenceTable):
         index = self.by_job.get((job.tenant, job.name))
         if index is None:
             return ""
+        # During a pause the waiting occurrences cannot start, so only runs overlap with a trigger that overrides it.
         others = index.running if row.despite_pause else len(index.unfinished)
         if not others:
             return ""
@@ -578,6 +592,7 @@ class Occurrences(OccurrenceTable):
         return any(due_ms > row.due_ms for due_ms in scheduled_ms)
 
     def _cancel_others(self, job: Job) -> None:
+        """Apply CANCEL_RUNNING for a new occurrence. Spare queued accepted work, and runs that follow approvals."""
         key = (job.tenant, job.name)
         # The rows that ``special`` leaves out are accepted work, which is never cancelled here.
         others = self.special(key) if self._context.has(Feature.ACCEPTED_WORK) else self.unfinished(key)
@@ -645,6 +660,7 @@ class Occurrences(OccurrenceTable):
         return True
 
     def _last_missed_while_full(self, job: Job) -> Occurrence | None:
+        """Return the job's latest history row, if it was missed because the table was full."""
         index = self.by_job.get((job.tenant, job.name))
         if index is None or not index.history:
             return None
@@ -672,8 +688,10 @@ class Occurrences(OccurrenceTable):
         """
         assert row.state in UNFINISHED, f"{row.job} of {row.due_ms} has ended {row.state.name}"
         if row.attempt and state is OccurrenceState.UNKNOWN:
+            # The outcome is unknown anyway, so keep its reason. An effect without an outcome needs a review.
             held = held or self._may_have_doubts(row)
         elif row.attempt and self._records.doubts(progress_key(row)):
+            # Hold the occurrence until its doubts are settled. A cancellation takes effect then (holds.py).
             cancelled = state is OccurrenceState.CANCELLED
             row = replace(row, cancelled_for=str(reason) if cancelled else "")
             state = OccurrenceState.UNKNOWN
@@ -853,6 +871,7 @@ class Occurrences(OccurrenceTable):
     # ---- changes of jobs and switches --------------------------------------------------------------------------------
 
     def on_job_changed(self, job: Job) -> None:
+        """Apply a new revision to the job's occurrences: its canary rollout, approvals, budgets and history limits."""
         key = (job.tenant, job.name)
         index = self.by_job.get(key)
         if index is None:
@@ -934,6 +953,7 @@ class Occurrences(OccurrenceTable):
         """Release the occurrences that waited for a pause or drain to end, unless another switch covers the job."""
         for row in self.unfinished(key):
             if row.parked and not self.is_switched_off(row):
+                # The starting deadline restarts, but an open approval request keeps its own deadline.
                 by_ms = row.start_by_ms if row.question else self._context.now_ms + STARTING_DEADLINE_MAX_MS
                 self.put(replace(row, parked=False, start_by_ms=by_ms))
         self.changed[key] = None

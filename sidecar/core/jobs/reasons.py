@@ -110,6 +110,7 @@ def write(keyword: str, detail: str = "", *, subject: str = "") -> str:
     head = f"{keyword} {subject}" if subject else str(keyword)
     if not detail:
         return head
+    # Every release must write the same bytes, and this one reason has no space after its colon.
     separator = ":" if keyword == Why.AFTER_INTERRUPT else ": "
     return head + separator + detail
 
@@ -141,6 +142,7 @@ class ParsedReason(NamedTuple):
 
     @property
     def is_over_cap(self) -> bool:
+        """True if the job's own cost cap ended the occurrence. After a lost holder, that cause is the detail."""
         return Why.OVER_CAP in (self.why, self.detail)
 
     @property
@@ -150,10 +152,12 @@ class ParsedReason(NamedTuple):
 
 
 def parse(stored: str) -> ParsedReason:
+    """Split a stored reason of the form "keyword subject: detail"."""
     head, _, detail = stored.partition(":")
     word, _, subject = head.partition(" ")
     if word in SWITCHED:
         return ParsedReason(Why(word), head, detail.strip(), subject)
+    # Keywords can contain spaces, so match the whole head. Only "resolved by" has a subject after it.
     why = Why.RESOLVED if head.startswith(Why.RESOLVED) else _KEYWORDS.get(head)
     return ParsedReason(why, head, detail.strip())
 

@@ -123,7 +123,7 @@ class Repeats(Part):
                 cause = "at_most_once"
                 started = "this occurrence has" if row.attempt else "its work may have"
                 message = f"the job is at-most-once and {started} started, so a retry must be confirmed"
-            case _:
+            case _:  # one of SUPERSEDED
                 other = next(each for each in rows if each.state in (*UNFINISHED, OccurrenceState.SUCCEEDED))
                 state = "has succeeded" if other.state is OccurrenceState.SUCCEEDED else "is unfinished"
                 cause = "superseded"
@@ -135,7 +135,7 @@ class Repeats(Part):
         if rows:
             return all(_covers(row.forgotten, due_ms) for row in rows)
         if not self._context.has(Feature.SAFE_REPEATS):
-            return True
+            return True  # Removed rows leave no trace at this level, so any due time may have run.
         key = (job.tenant, job.name)
         spans = self._forgotten.get(key, ())
         if due_ms <= job.created_wall_ms:
@@ -143,10 +143,12 @@ class Repeats(Part):
         return _covers(spans, due_ms)
 
     def forget(self, key: Key, spans: Spans) -> None:
+        """Record that the job's due times in ``spans`` may have run, although their rows are gone."""
         owner: Owner = key if key in self._jobs.table else _bucket(key)
         self._forgotten[owner] = merged(self._forgotten.get(owner, ()) + spans)
 
     def job_gone(self, key: Key) -> None:
+        """Move a deleted job's forgotten due times to its bucket, where a later job of that name finds them."""
         if spans := self._forgotten.pop(key, ()):
             self.forget(key, spans)
 
@@ -172,6 +174,7 @@ def _covers(spans: Spans, due_ms: int) -> bool:
 
 
 def _bucket(key: Key) -> Owner:
+    """Return the bucket for a deleted job's spans. Names share buckets, so that the state stays bounded."""
     tenant, job = key
     return (tenant, spread(BUCKETS - 1, "forgotten", job))
 

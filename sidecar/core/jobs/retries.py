@@ -60,6 +60,7 @@ class Retries(Part):
         return {RetryOccurrence: self.retry}
 
     def retry(self, command: RetryOccurrence) -> Done | Rejected:
+        """Queue an ended occurrence again with all its attempts, after dropping any steps that the command names."""
         by = self._context.by
         now_ms = self._context.now_ms
         role = Role.OPERATOR if by is None else by.role
@@ -67,7 +68,8 @@ class Retries(Part):
         if isinstance(row, Rejected):
             return row
         key = (row.tenant, row.job)
-        if row.state in (OccurrenceState.UNKNOWN, OccurrenceState.SUCCEEDED):  # so that it succeeds only once
+        # The retry withdraws these outcomes from the job's totals, so that no occurrence succeeds twice.
+        if row.state in (OccurrenceState.UNKNOWN, OccurrenceState.SUCCEEDED):
             self._jobs.count(key, row.state.name.lower(), -1)
         step = self._steps.of(progress_key(row)).get(command.drop_from_step)
         dropped = 0
@@ -149,6 +151,7 @@ class Retries(Part):
         return self._repeats.refusal(row, rows, REVIEWED, restored=restored)
 
     def check_drop(self, row: Occurrence, key: str) -> Rejected | None:
+        """Return a rejection if a retry cannot drop the step ``key`` and the steps after it."""
         step = self._steps.of(progress_key(row)).get(key)
         if step is None or step.result is None:
             return not_retryable(
@@ -198,6 +201,7 @@ def _has_inputs(row: Occurrence) -> bool:
 
 
 def _needs_operator(row: Occurrence, command: RetryOccurrence) -> bool:
+    """Return whether an agent may not request this retry, because it risks a repeat or overrides a decision."""
     if command.repeat_at_most_once or command.nothing_since_backup or command.drop_from_step:
         return True
     decided = reasons.parse(row.reason).why in (Why.NOT_APPROVED, Why.RESOLVED)

@@ -262,6 +262,7 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
     @property
     def is_expected(self) -> bool:
+        """True if the job has a deadline for success, after which it is reported as late."""
         return bool(self.expected_by or self.expected_within_ms)
 
 

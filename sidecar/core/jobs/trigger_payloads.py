@@ -18,6 +18,7 @@ _DECODER = msgspec.json.Decoder(float_hook=msgspec.Raw)
 
 
 def fingerprint(context: Context, payload: bytes | None) -> bytes:
+    """Return the hash that is stored with a trigger's key. Equal JSON has the same hash, however it is formatted."""
     if payload and context.has(Feature.UNORDERED_PAYLOADS):
         canonical = _canonical_json(payload)
         if canonical is not None:
@@ -26,7 +27,7 @@ def fingerprint(context: Context, payload: bytes | None) -> bytes:
 
 
 def matches(context: Context, payload: bytes | None, stored: bytes) -> bool:
-    """A key from before UNORDERED_PAYLOADS has the hash of the bytes."""
+    """Return whether a payload has the ``stored`` fingerprint. Before UNORDERED_PAYLOADS, that hashed the raw bytes."""
     return stored in (_hash_bytes(payload), fingerprint(context, payload))
 
 
@@ -46,6 +47,7 @@ def _canonical_json(payload: bytes) -> bytes | None:
 
 def _depth_of(payload: bytes) -> int:
     """Return how deeply JSON is nested, without parsing it."""
+    # Without escaped backslashes and quotes, every second piece between quotes lies outside of strings.
     unescaped = payload.replace(b"\\\\", b"").replace(b'\\"', b"")
     outside_strings = b"".join(unescaped.split(b'"')[::2])
     brackets = outside_strings.translate(None, _NO_BRACKETS)

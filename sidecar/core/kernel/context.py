@@ -60,6 +60,7 @@ class Context:
     # ---- the parts of the machine --------------------------------------------------------------------------------
 
     def add(self, part: object) -> None:
+        """Register a part under its class and each base class, so that it can also be found by its interfaces."""
         for kind in type(part).__mro__:
             self._parts.setdefault(kind, []).append(part)
 
@@ -118,6 +119,7 @@ class Context:
     ) -> int:
         """Add an event to the change stream and return its revision."""
         self.revision += 1
+        # The authenticated identity accompanies an actor's unverified name, so an event has it only with an actor.
         if not actor:
             identity = ""
         elif not identity:
@@ -148,6 +150,10 @@ class Context:
 
     @property
     def _keeps_older_events(self) -> bool:
+        """True if events beyond the cluster's last ``events_max`` are still kept, in a queue for each tenant.
+
+        A busy tenant then cannot evict a quiet tenant's events (event_history.py).
+        """
         return self.has(Feature.TENANT_ISOLATION)
 
 

@@ -60,6 +60,7 @@ class Cost(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return Cost(self.usd_micros or other.usd_micros, self.tokens or other.tokens)
 
     def replacing(self, amounts: Mapping[Unit, int]) -> Cost:
+        """Return this cost with new amounts in the given units."""
         return Cost(*(amounts.get(unit, self.of(unit)) for unit in Unit))
 
     def fits(self, available: Cost) -> bool:
@@ -88,6 +89,7 @@ class Allowance(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def held(self) -> Cost:
+        """The unspent part of the allowance, which stays reserved in the budgets."""
         return self.granted - self.spent
 
 
@@ -129,6 +131,7 @@ def format_amount(unit: int, amount: int) -> str:
 
 
 def costs_problem(*costs: Cost | None, causes: Causes = ()) -> str | None:
+    """Return why a command's amounts or causes are out of bounds, or None."""
     has_valid_causes = all(len(code) <= CAUSE_BYTES_MAX and 0 < count <= SUM_MAX for code, count in causes)
     if len(causes) > CAUSES_MAX or not has_valid_causes:
         return f"causes must be at most {CAUSES_MAX} short codes, each with a positive count"

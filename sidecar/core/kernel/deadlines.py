@@ -61,7 +61,7 @@ class Deadlines(Generic[Key]):
         armed = self._armed
         while heap:
             at_ms, key = heap[0]
-            if armed.get(key) != at_ms:
+            if armed.get(key) != at_ms:  # The key was disarmed, or armed for another time.
                 heapq.heappop(heap)
                 continue
             due_ms = self._due_ms(key)
@@ -71,6 +71,7 @@ class Deadlines(Generic[Key]):
                 heapq.heappop(heap)
                 del armed[key]
                 continue
+            # The owner has postponed the deadline, so move its entry.
             assert due_ms > at_ms, f"{key!r} is due at {due_ms}, before {at_ms} at which it was armed"
             armed[key] = due_ms
             heapq.heapreplace(heap, (due_ms, key))
@@ -87,6 +88,7 @@ class Deadlines(Generic[Key]):
         return bool(self._heap) and self._heap[0][0] <= now_ms
 
     def _compact(self) -> None:
+        """Rebuild the heap without its stale entries, once they far outnumber the valid ones."""
         if len(self._heap) > 2 * len(self._armed) + _SLACK:
             self._heap = [(at_ms, key) for key, at_ms in self._armed.items()]
             heapq.heapify(self._heap)

@@ -98,7 +98,7 @@ class EventHistory:
 
     def first_revision_of(self, tenants: Collection[str]) -> int:
         """Return the revision from which no event of ``tenants`` is missing. No tenants means all."""
-        if not self._since:
+        if not self._since:  # No older event was ever retained.
             return self.first_revision()
         selected = tenants or self._evicted
         last_evicted = max((self._evicted.get(tenant, 0) for tenant in selected), default=0)
@@ -115,6 +115,7 @@ class EventHistory:
         first = self.first_revision()
         if revision >= first:
             return self.events_from(revision, limit)
+        # The revision precedes the recent events, so merge the tenants' queues of older events.
         selected = tenants or self._older
         queues = (self._older[tenant] for tenant in selected if tenant in self._older)
         tails = (islice(queue, bisect_left(queue, revision, key=_REVISION), None) for queue in queues)
@@ -134,7 +135,10 @@ class EventHistory:
             self._enforce_quota(event.tenant, events_max)
 
     def trim(self, events_max: int, keeps_older: bool) -> None:
-        """Evict the events that exceed the limits."""
+        """Move the events beyond the last ``events_max`` to their tenants' older events, and enforce their limits.
+
+        Without ``keeps_older``, drop these events instead.
+        """
         while len(self._recent) - self._start > events_max:
             event = self._recent[self._start]
             self._start += 1

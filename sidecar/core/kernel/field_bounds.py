@@ -130,6 +130,7 @@ def fits(text: str, low: int, high: int) -> bool:
 
 
 def texts_problem(row: object, where: str, checks: tuple[Check, ...]) -> str | None:
+    """Describe the row's first text that fails its check, or return None. ``where`` prefixes the field's name."""
     for name, low, high in checks:
         text = getattr(row, name)
         lacks_required_text = low > 0 and not text.strip()

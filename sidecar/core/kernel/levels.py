@@ -173,6 +173,7 @@ def _layout(kind: type) -> _Layout | None:
 
 
 def _compute_layout(kind: type[msgspec.Struct]) -> _Layout | None:
+    """Read a struct's layout from its annotations. Raise TypeError unless its ``Since`` fields come last."""
     hints = get_type_hints(kind, include_extras=True)
     names = kind.__struct_fields__
     defaults = kind.__struct_defaults__
@@ -194,6 +195,7 @@ def _compute_layout(kind: type[msgspec.Struct]) -> _Layout | None:
 
 
 def _structs_in(hint: Any) -> list[type]:
+    """Return the struct types that a type hint mentions, at any depth of unions and containers."""
     if isinstance(hint, type) and issubclass(hint, msgspec.Struct):
         return [hint]
     return [found for part in get_args(hint) for found in _structs_in(part)]

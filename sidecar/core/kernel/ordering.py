@@ -51,6 +51,7 @@ class Sorted(Generic[Entry]):
             self._chunks = [[key]]
             self._lasts = [key]
             return
+        # The upper bound puts a key that is larger than all others into the last chunk.
         index = bisect_left(self._lasts, key, 0, len(self._lasts) - 1)
         chunk = self._chunks[index]
         insort(chunk, key)

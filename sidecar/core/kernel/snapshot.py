@@ -106,6 +106,7 @@ class Captured:
         return digest.hexdigest()
 
     def _pieces(self, give_way: Callable[[], object], *, share_results: bool) -> Iterator[bytes]:
+        """Yield the encoded snapshot. ``share_results`` avoids copying large results, and gives the same bytes."""
         values = list(self._values)
         tables = list(self._tables)
         _omit_unused(values, tables)

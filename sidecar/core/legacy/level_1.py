@@ -85,12 +85,14 @@ class Level1Keys(OldKeys):
         return session in self._workers.outdated and self._began_with_plain_keys(row)
 
     def _began_with_plain_keys(self, row: Occurrence) -> bool:
+        """Return whether an earlier attempt at this work has used effect keys that an old client cannot form."""
         if not self._context.has(Feature.STABLE_KEYS) or "/" in self._occurrences.key_of(row):
             return False
         begun = [each for each in self._occurrences.sharing_progress(progress_key(row)) if each.attempt]
         return bool(begun) and not any(each.slash_keys for each in begun)
 
     def _gets_slash_keys(self, row: Occurrence, session: str, *, claimed: bool) -> bool:
+        """Return whether a starting occurrence needs slash keys, because an old client runs or may continue it."""
         outdated = self._workers.outdated
         if not outdated or not self._context.has(Feature.UNIQUE_KEYS):
             return False

@@ -44,6 +44,7 @@ class Level3Evidence(OldEvidence):
         return replace(row, forgotten=((row.first_due_ms, row.due_ms),))
 
     def _proves_outcome(self, row: Occurrence) -> bool:
+        """Return whether the row suffices to tell if its due time has run, although other rows may be gone."""
         if row.state not in _UNSUCCESSFUL:
             return True
         if row.attempt:

@@ -145,7 +145,7 @@ class Audit(Part):
         self._total = 0
         self._numbers: list[int] = []  # of all rows, sorted
         for row in self.table.values():
-            self._count(row)
+            self._index(row)
 
     def collect_state(self) -> Saved:
         return {CHANGES: list(self.table.values())}
@@ -154,6 +154,7 @@ class Audit(Part):
         return {AuditOperation: lambda _: Done(revision=self._context.revision)}
 
     def on_authored(self, by: Author, command: Command, result: Result) -> None:
+        """Write a command's audit rows: one for each tenant whose objects it has changed or tried to change."""
         if isinstance(result, TriggerRepeated):
             return
         if isinstance(result, Rejected) and result.reason.name in UNAUDITED_REASONS:
@@ -164,6 +165,7 @@ class Audit(Part):
                 if job.change is not JobChange.UNCHANGED:
                     objects.setdefault(job.tenant, []).append(job.name)
         else:
+            # A rejected apply names its jobs only in the command. Any other command has a single object.
             defined = jobs_by_tenant(command) if self._context.has(Feature.TENANT_ISOLATION) else {}
             objects = defined or {getattr(command, "tenant", ""): [by.object]}
         for tenant, names in objects.items():
@@ -178,6 +180,7 @@ class Audit(Part):
         return (self.table[self._numbers[at]] for at in reversed(range(end)))
 
     def _add(self, by: Author, command: Any, result: Result, tenant: str, objects: tuple[str, ...]) -> None:
+        """Append one row, and evict rows to keep the whole log and the row's partition within their limits."""
         refusal = result.reason.name if isinstance(result, Rejected) else ""
         objects = objects[:REJECTED_OBJECTS_MAX] if refusal else objects
         row = AuditEntry(
@@ -201,19 +204,20 @@ class Audit(Part):
             _, largest, section = next(iter(self._by_size))
             self._evict((largest, section))
         self.table[row.number] = row
-        self._count(row)
+        self._index(row)
         partition = row.partition
         _, section = partition
         limit = capacity_of(section)
         while self._used[partition] > limit and len(self._partitions[partition]) > 1:
             self._evict(partition)
 
-    def _count(self, row: AuditEntry) -> None:
+    def _index(self, row: AuditEntry) -> None:
         self._numbers.append(row.number)
         self._partitions.setdefault(row.partition, deque()).append(row.number)
         self._resize(row.partition, len(row.objects))
 
     def _evict(self, partition: Partition) -> None:
+        """Remove a partition's oldest row. Among recent deletions, remove that of the shortest-lived job instead."""
         numbers = self._partitions[partition]
         number = numbers[0]
         is_recent = self.table[number].wall_ms > self._context.stamp.wall_ms - DELETION_AGE_MS
@@ -230,6 +234,7 @@ class Audit(Part):
             del self._partitions[partition], self._used[partition]
 
     def _resize(self, partition: Partition, change: int) -> None:
+        """Add ``change`` to a partition's size, and update its position among the largest partitions."""
         before = self._used.get(partition, 0)
         now = before + change
         self._used[partition] = now

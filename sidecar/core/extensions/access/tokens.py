@@ -140,10 +140,12 @@ class Tokens(Part):
         return None
 
     def revoke(self, command: RevokeToken) -> Done | TokenRevoked | Rejected:
+        """Remove an access token, and with ``cascade`` its descendants."""
         row = self.table.get((command.tenant, command.name))
         rows = [row] if row is not None and command.token_id in ("", row.id) else []
         ids = [each.id for each in rows]
         if not ids and command.cascade:
+            # The token itself may have expired or been revoked, while its descendants are still valid.
             ids = self._find_ended(command)
         if not ids:
             which = f"{command.name} with the id {command.token_id}" if command.token_id else command.name

@@ -142,6 +142,7 @@ class Actions(JobListener):
     # ---- decisions ---------------------------------------------------------------------------------------------------
 
     def decide(self, approval: str, decision: Decision, actor: str, reason: str) -> ActionDecided:
+        """Store a person's decision about one action, and continue the occurrence if no other request is open."""
         action = self.by_approval[approval]
         approved = decision is Decision.APPROVE
         row = self._occurrences.table[action.occurrence]
@@ -151,6 +152,7 @@ class Actions(JobListener):
         row = self._occurrences.with_timeline_entry(row, word, cause=approval, actor=actor, reason=reason)
         decisions = len(self._table[action.occurrence]) - len(self.open_requests(row))
         if decisions >= FULL_REASONS_MAX:
+            # Each run carries all decisions of its occurrence, so their total size must stay bounded.
             reason = _shorten(reason, SHORT_REASON_BYTES)
         decided = replace(action.closed(), approved=approved)
         if not approved:
@@ -160,6 +162,7 @@ class Actions(JobListener):
         if was_notified:
             # Otherwise a program that decides hundreds of requests would fill the outbox with obsolete notifications.
             self._notifier.withdraw_request(row.tenant, approval)
+            # Only the first NOTIFIED_MAX open requests are notified, and one more may now be among them.
             moved_up = islice(self.open_requests(row).values(), NOTIFIED_MAX - 1, NOTIFIED_MAX)
             self._notify(row, moved_up)
         self._continue_if_decided(row)
@@ -167,6 +170,7 @@ class Actions(JobListener):
         return ActionDecided(summary=f"{word} {approval}: {action.function}", arguments=arguments, revision=revision)
 
     def expire(self, row: Occurrence, reason: str) -> None:
+        """Reject all open requests of an occurrence whose deadline has passed, and continue it."""
         for approval in list(self.open_requests(row)):
             self._occurrences.emit(Kind.APPROVAL_DECIDED, row, cause="rejected", reason=reason)
             self._put(self.by_approval[approval].closed())
@@ -185,6 +189,7 @@ class Actions(JobListener):
     # ---- the table ---------------------------------------------------------------------------------------------------
 
     def on_occurrence_queued(self, job: Job, row: Occurrence) -> None:
+        """Forget the expired requests of a retried occurrence, so that it can ask for them again."""
         if row.asked and row.state is OccurrenceState.PENDING:  # only a retry by command makes it pending again
             self._forget([each for each in self.of(row) if each.is_expired])
 
@@ -218,6 +223,7 @@ class Actions(JobListener):
             self.claims.remove(action)
 
     def _close(self, action: Action) -> None:
+        """Remove an action from the indexes of open requests, if it is one."""
         if action.question is not None:
             del self.by_approval[action.question.approval]
             unindex(self._open, action.occurrence, action.question.approval)

@@ -61,6 +61,7 @@ class Approvals(Part):
         return {DecideApproval: self.decide, AddApprovalLink: self.add_link, TrustApprovalTarget: self.trust_target}
 
     def find(self, approval: str) -> Occurrence | None:
+        """Return the occurrence that waits for this approval, with that request as its ``question``, or None."""
         action = self._actions.by_approval.get(approval)
         if action is not None:
             return self._actions.view(action)
@@ -84,6 +85,7 @@ class Approvals(Part):
 
     def review(self, row: Occurrence, job: Job) -> bool:
         """Request an approval if the job requires one for this occurrence. Return whether a request was made."""
+        # The policy from before an unapproved change applies, so that a change cannot exempt itself.
         policy = job.unapproved or job.spec.approval
         if policy is None or job.spec.mode is Mode.SHADOW or row.approved_revision == job.revision:
             return False
@@ -107,6 +109,7 @@ class Approvals(Part):
         return False
 
     def _has_unapproved_payload(self, row: Occurrence, job: Job) -> bool:
+        """Return whether a payload needs an approval because it would bypass the policy ``after_change``."""
         policy = job.spec.approval
         if (
             not self._context.has(Feature.STRICT_APPROVALS)
@@ -117,6 +120,7 @@ class Approvals(Part):
         return row.payload not in (None, job.spec.payload) and not row.by_operator
 
     def ask_to_exceed(self, row: Occurrence, job: Job, wait: Wait, text: str) -> None:
+        """Request an approval to exceed a budget. A timeout always rejects it, and an agent cannot shorten its time."""
         policy = replace(job.spec.approval or DEFAULT_POLICY, otherwise=Decision.REJECT)
         policy = replace(policy, within_ms=max(policy.within_ms, job.within_floor_ms))
         self._ask(row, job, policy, wait, ApprovalCause.BUDGET, text)
@@ -124,6 +128,7 @@ class Approvals(Part):
     def _ask(
         self, row: Occurrence, job: Job, policy: ApprovalPolicy, wait: Wait, cause: ApprovalCause, text: str
     ) -> None:
+        """Open an approval request, set the occurrence aside until it is decided, and notify each target once."""
         context = self._context
         name = f"a{context.revision + 1}"
         self._occurrences.emit(Kind.APPROVAL_ASKED, row, cause=cause.name.lower(), reason=name)
@@ -200,11 +205,13 @@ class Approvals(Part):
         elif actor:
             self._occurrences.end(row, OccurrenceState.SKIPPED, reasons.write(Why.REJECTED, f"by {actor}"))
         elif question.cause is ApprovalCause.BUDGET and self._occurrences.is_accepted(row):
+            # An exhausted budget must not drop work that no later occurrence would do.
             self._occurrences.end(row, OccurrenceState.UNKNOWN, Why.NOT_APPROVED, held=True)
         else:
             self._occurrences.end(row, OccurrenceState.MISSED, Why.NOT_APPROVED)
 
     def _approve(self, row: Occurrence, job: Job) -> None:
+        """Resume an approved occurrence. The approval of a change also covers the job's revision."""
         wait, question = row.approval_request()
         if wait.budget is not None:
             row = replace(row, may_exceed=(*row.may_exceed, wait.budget), needed=wait.need)

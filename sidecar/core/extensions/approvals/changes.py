@@ -57,6 +57,7 @@ class JobChanges(Part, ChangeReview):
         return policy is not None and policy.required is not ApprovalCondition.OVER_BUDGET
 
     def before_change(self, job: Job) -> Job:
+        """At the first change that needs an approval, remember the approved revision and the policy that judges it."""
         if job.unapproved is not None or not self.is_reviewed(job):
             return job
         approved = job.revision if self._context.has(Feature.AUTHORS) else job.approved_revision
@@ -82,6 +83,7 @@ class JobChanges(Part, ChangeReview):
         has_new_target = before is None or notify != notify_of(before.spec)
         if by_operator and has_new_target and not self._was_untrusted(job, notify):
             trusted = notify
+        # An agent must not shorten the time for decisions about budgets, so the earlier time stays as a minimum.
         if before is not None and within_ms_of(job.spec) != within_ms_of(before.spec):
             if by_operator:
                 floor_ms = 0
@@ -110,7 +112,7 @@ class JobChanges(Part, ChangeReview):
     def mark_approved(self, job: Job) -> Job:
         """Record that the job's current revision is approved. That does not make a new ``approval.notify`` trusted."""
         trusted = job.trusted_notify
-        # A timeout never approves a change that replaces the target, so a person has agreed to that.
+        # If the change replaces the trusted target, that target loses its trust. Only a person approves such a change.
         named_trusted_before = job.unapproved is not None and job.unapproved.notify == trusted
         if named_trusted_before and notify_of(job.spec) != trusted:
             trusted = ""
@@ -119,6 +121,7 @@ class JobChanges(Part, ChangeReview):
         return job
 
     def trust_pattern(self, command: TrustApprovalPattern) -> Done | Rejected:
+        """Trust a target for all jobs with a name prefix. A command without a target withdraws the prefix."""
         new = TrustedPattern(command.name.removesuffix("*"), command.notify)
         if not new.notify:
             return self._withdraw(command.tenant, new.prefix)
@@ -133,6 +136,7 @@ class JobChanges(Part, ChangeReview):
         return Done(revision=self._context.revision)
 
     def _withdraw(self, tenant: str, prefix: str) -> Done | Rejected:
+        """Remove a prefix's patterns. Its jobs stop trusting their targets, unless another pattern covers them."""
         patterns = self.patterns.get(tenant, ())
         targets = [each.notify for each in patterns if each.prefix == prefix]
         if not targets:

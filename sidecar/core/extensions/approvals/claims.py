@@ -36,6 +36,7 @@ class Claims:
         self._scopes: dict[ActionKey, ScopeKey] = {}
 
     def put(self, action: Action) -> None:
+        """Index an action by its effect, so that other occurrences find its claim. An expired one claims nothing."""
         self.remove(action)
         if action.effect and not action.is_expired:
             scope = self._index.scope_of(progress_key(self._occurrences.table[action.occurrence]), action.effect)
@@ -47,6 +48,7 @@ class Claims:
             unindex(self._by_scope, scope, (action.occurrence, action.key))
 
     def on_decided(self, action: Action) -> None:
+        """Store the rejection of an effect with job scope for the whole job. An approval lifts an earlier rejection."""
         scope = self._scopes.get((action.occurrence, action.key))
         if scope is None or not action.job_scope:
             return
@@ -60,7 +62,7 @@ class Claims:
         scope = self._index.scope_of(progress_key(row), key)
         actions = [action for _, action in sorted(self._by_scope.get(scope, {}).items())]
         if any(each.occurrence == row_key(row) for each in actions):
-            return None
+            return None  # The occurrence has its own decision about this effect, which takes precedence.
         for action in actions:
             other = self._occurrences.table[action.occurrence]
             is_open = other.state in UNFINISHED or other.held

@@ -66,6 +66,7 @@ class ApprovalFacts(NamedTuple):
 
 
 def collect(row: Occurrence, job: Job, revisions: Sequence[JobRevision], estimate: Cost) -> ApprovalFacts:
+    """Gather the facts for an occurrence's approver, with warnings about changes that are easy to overlook."""
     payload = job.spec.payload if row.payload is None else row.payload
     warnings = []
     changes = []
@@ -78,6 +79,7 @@ def collect(row: Occurrence, job: Job, revisions: Sequence[JobRevision], estimat
         if approved is None:
             warnings.append("The last approved revision is not known, so the whole definition is shown as changed.")
     notify = notify_of(job.spec)
+    # Warn that the trusted target is gone, unless the list of changes already shows that.
     is_in_diff = job.unapproved is not None and job.unapproved.notify == job.trusted_notify
     if job.trusted_notify not in ("", notify) and not is_in_diff:
         what = "replaced" if notify else "removed"
@@ -119,6 +121,7 @@ def _compare(before: JobSpec | None, after: JobSpec) -> Iterator[FieldChange]:
 
 
 def _flatten(struct: msgspec.Struct, prefix: str = "") -> Iterator[tuple[str, object]]:
+    """Yield the dotted name and the value of each field that is set, including those of nested structs."""
     for name in struct.__struct_fields__:
         value = getattr(struct, name)
         if isinstance(value, msgspec.Struct):
@@ -133,6 +136,7 @@ def _flatten(struct: msgspec.Struct, prefix: str = "") -> Iterator[tuple[str, ob
 
 
 def _format(name: str, value: object) -> str:
+    """Format a field's value for an approver. A duration gets the largest unit that divides it."""
     if value is None:
         return ""
     if isinstance(value, bytes):

@@ -71,6 +71,7 @@ class Account(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fal
         if old.causes != new.causes:
             causes = unconfirmed.combine((*causes, *new.causes), less=old.causes)
             if not causes:
+                # Any amount that is still unconfirmed needs a cause.
                 causes = ((unconfirmed.UNKNOWN, 1),)
         return replace(
             self, spent=self.spent - old.spent + new.spent, in_doubt=in_doubt, causes=causes if in_doubt else ()
@@ -132,6 +133,7 @@ class Budget(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
         return replace(self, accounts=tuple(each.seen_by(tenant) for each in self.accounts))
 
     def most(self, cap: Cap) -> int:
+        """Return a cap's amount, including a temporary raise."""
         return cap.amount + self.raised.by.of(cap.unit)
 
     def remaining_under(self, cap: Cap, reserved: Cost = NOTHING) -> int:
@@ -177,6 +179,7 @@ class Shortage(NamedTuple):
 
     @property
     def can_ever_fit(self) -> bool:
+        """True if a new window, in which nothing is spent, would cover the need."""
         return self.need <= self.cap.amount
 
     @property
@@ -193,6 +196,7 @@ class Shortage(NamedTuple):
 
     @property
     def text(self) -> str:
+        """The explanation for users. It advises settling the unconfirmed cost only if that would let the run start."""
         account = self.budget.account(self.cap)
         note = account.describe_unconfirmed(self.cap.unit)
         advice = f". {unconfirmed.advise(self.budget.tenant, account.causes)}" if note and self.is_unconfirmed else ""
@@ -264,6 +268,7 @@ class Budgets(JobListener):
     # ---- commands ------------------------------------------------------------------------------------------------
 
     def set(self, command: SetBudget) -> Done | Rejected:
+        """Create, change or remove a budget. A change keeps the spending of the current windows."""
         key = (command.tenant, command.name)
         spec = command.spec
         context = self._context
@@ -311,6 +316,7 @@ class Budgets(JobListener):
             self.table = kept
 
     def _check_spec(self, key: Key, spec: BudgetSpec) -> Rejected | None:
+        """Return a rejection if the tenant has too many budgets, or if the parent is missing or would form a cycle."""
         tenant, name = key
         if key not in self.table and sum(each == tenant for each, _ in self.table) >= BUDGETS_MAX:
             return reject_at_capacity(Reason.BUDGETS_FULL, "no room for a budget", "budgets_max", BUDGETS_MAX)
@@ -323,6 +329,7 @@ class Budgets(JobListener):
         return None
 
     def check_removal(self, command: SetBudget) -> Rejected | None:
+        """Return a rejection if the budget is missing, or if a job or another budget depends on it."""
         key = (command.tenant, command.name)
         name = command.name
         if key not in self.table:
@@ -330,6 +337,7 @@ class Budgets(JobListener):
         users = [("budget", *each) for each, row in self.table.items() if row.spec.parent == name]
         users += [("job", *each) for each, job in self._jobs.table.items() if job.spec.budget == name]
         for kind, tenant, user in users:
+            # A tenant and the fleet can both have a budget of this name. The user needs only one of them to remain.
             if self.keys_for_name(tenant, name) == [key]:
                 message = f"{kind} {user} names budget {name}: change or remove the {kind} first"
                 return reject(Reason.BUDGET_IN_USE, message, budget=name)
@@ -350,6 +358,7 @@ class Budgets(JobListener):
         return self._reindex()
 
     def _reindex(self) -> Done:
+        """Rebuild the indexes after a change of definitions or windows, and flag that change for other parts."""
         self.renewed = True
         self._index()
         return Done(revision=self._context.revision)
@@ -363,6 +372,8 @@ class Budgets(JobListener):
             row = before.at(wall_ms, self._context.revision)
             self.table[key] = row
             for old, new in zip(before.accounts, row.accounts, strict=True):
+                # Without ``previous``, the clock has only returned to a window that it had left, and the spending
+                # stays.
                 if new.start_ms > old.start_ms and new.previous is not None:
                     self.portions.close(key, new.window)
             if not row.account(row.spec.caps[0]).spent:
@@ -372,6 +383,7 @@ class Budgets(JobListener):
     # ---- finding the budgets of a job ----------------------------------------------------------------------------
 
     def keys_for_name(self, tenant: str, name: str) -> list[Key]:
+        """Return the existing budgets that a name means for a tenant: its own, the fleet's, or both."""
         return [key for key in dict.fromkeys(((tenant, name), ("", name))) if key in self.table]
 
     def covering(self, tenant: str, name: str) -> tuple[Key, ...]:
@@ -421,6 +433,7 @@ class Budgets(JobListener):
         has_ledger = self._context.has(Feature.COST_LEDGER)
         overrun = NOTHING
         if has_ledger and not amount.fits(reserved):
+            # Unreserved spending beyond the tenant's own caps must not use up a fleet budget for other tenants.
             overrun = overruns.overrun_in(amount, reserved, _own_left(rows))
         for row in rows:
             accounts = [each.rebooked(_UNBOOKED, booked) for each in row.accounts]
@@ -460,11 +473,13 @@ class Budgets(JobListener):
                     is_over = not left or any(overrun.of(unit) for unit in left)
                     accounts[at] = accounts[at].with_overrun(tenant, overrun if is_over else NOTHING)
                 if account.window is row.spec.caps[0].window:
+                    # The spending of each job is tracked only in the window of the first cap.
                     more = new.spent
                     less = old.spent
             self._book(row, accounts, job, more, less)
 
     def _book(self, row: Budget, accounts: Iterable[Account], job: Key, more: Cost, less: Cost) -> None:
+        """Store a budget's new accounts, and change the job's spending from that budget by ``more`` minus ``less``."""
         self.table[row.key] = replace(row, accounts=tuple(accounts))
         self.changed[row.key] = None
         before = self.spenders[row.key].pop(job, None)
@@ -491,6 +506,7 @@ class Budgets(JobListener):
         return min(found, key=lambda s: (not s.is_spent, s.budget.spec.when_spent, -s.ends_wall_ms), default=None)
 
     def _shortages(self, rows: Iterable[Budget], need: Cost, own: Cost) -> Iterator[Shortage]:
+        """Yield each cap that has less than ``need`` left. Report the run's ``own`` reservation as part of its need."""
         for row in rows:
             reserved = self.reserved(row.key)
             for cap in row.spec.caps:
@@ -511,6 +527,7 @@ def _roll_window(old: Account, offsets: windows.Offsets, wall_ms: int, revision:
             return replace(new, spent=old.spent + previous_spent, previous=None, overruns=both)
     if wall_ms < old.start_ms:  # The clock has stepped back, and the spending moves with it.
         return replace(new, previous=(old.start_ms, NOTHING))
+    # A new window starts empty. The old spending is remembered in case the clock steps back.
     new = replace(new, overruns=(), previous_overruns=old.overruns, causes=())
     return replace(new, opened=revision, spent=NOTHING, in_doubt=NOTHING, previous=(old.start_ms, old.spent))
 

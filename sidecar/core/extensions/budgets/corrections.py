@@ -65,7 +65,8 @@ class Corrections(Part):
             if lost_by and charge.budgets:
                 self._costs.put(row)
             return
-        # A run can be lost after it has saved a paid step, and before its first report.
+        # If the handler reports costs, a later attempt without a report has only replayed, and is free (spending.py).
+        # A run can be lost between a paid step and its first report, so the job's earlier runs count as evidence too.
         would_report = lost_by and self._context.has(Feature.FREE_REPLAYS) and self._estimates.history(key[:2]).recent
         if charge.reported or would_report:
             self._note_reports_costs(key)
@@ -85,12 +86,14 @@ class Corrections(Part):
             self._occurrences.put(replace(row, reports_costs=True))
 
     def settle(self, command: SettleRun) -> Done | RunCorrected | Rejected:
+        """Set the cost of an ended run, from the late report of a session that lost it or from an operator."""
         if command.session or not self._context.has(Feature.COST_LEDGER):
             return self._settle_lost(command)
         row = self._costs.get(command.tenant, command.run) or self._find_in_history(command)
         return row if isinstance(row, Rejected) else self._correct(row, _amounts_of(command, row))
 
     def _settle_lost(self, command: SettleRun) -> Done | Rejected:
+        """Replace the allowance that a lost run was charged with its actual cost. This is possible only once."""
         row = self._costs.get(command.tenant, command.run)
         facts = (("run", command.run),)
         if row is None or not row.session:
@@ -135,6 +138,7 @@ class Corrections(Part):
         return Rejected(reason=Reason.RUN_NOT_FOUND, message=message, facts=facts)
 
     def _correct(self, row: RunCost, amounts: dict[Unit, int]) -> RunCorrected:
+        """Set a run's cost to an operator's ``amounts``, which confirms these units, and update all derived totals."""
         before = row.booked
         key = row.occurrence
         in_doubt = before.in_doubt.replacing(dict.fromkeys(amounts, 0))
@@ -148,6 +152,7 @@ class Corrections(Part):
         return RunCorrected(job=key[1], before=before.spent, after=after.spent, revision=self._context.revision)
 
     def _rebook(self, row: RunCost, correction: Correction) -> None:
+        """Store a correction, and apply it to the charged budget windows. The session can no longer settle."""
         new = replace(row, session="", correction=correction)
         changes = {
             budget: [(row.held_by(budget, window), new.held_by(budget, window)) for window in Window]
@@ -167,6 +172,7 @@ class Corrections(Part):
         return job is not None and job.created_wall_ms <= row.wall_ms
 
     def _count_in_occurrence(self, key: OccurrenceKey, before: Cost, after: Cost) -> None:
+        """Change one run's part of its occurrence's cost from ``before`` to ``after``."""
         row = self._occurrences.table.get(key)
         if row is not None and before != after:
             self._occurrences.put(replace(row, cost=row.cost - before + after))
@@ -178,6 +184,7 @@ class Corrections(Part):
             self._occurrences.put(replace(row, lost_allowance=row.lost_allowance - before + after))
 
     def _correct_job(self, row: RunCost, reported: Cost, amounts: dict[Unit, int]) -> None:
+        """Apply a run's corrected cost to its job's total and to the estimate of the next run."""
         job = row.job_key
         occurrence = self._occurrences.table.get(row.occurrence)
         is_last = not any(each.reported for each in self._costs.ended_after(job, row.wall_ms))

@@ -79,6 +79,7 @@ class Coverage(JobListener):
     # ---- changes of budgets and jobs -----------------------------------------------------------------------------
 
     def before_request(self) -> None:
+        """Adjust the runs before the request too, because advancing the time may have ended a temporary raise."""
         self.after_request()
 
     def after_request(self) -> None:
@@ -109,6 +110,10 @@ class Coverage(JobListener):
         return terms
 
     def _adjust(self, runs: list[Run], before: dict[Key, Terms]) -> None:
+        """Move runs to their current budgets, withdraw the allowances that no longer hold, and notify the holders.
+
+        ``before`` has the earlier terms. The sets of units here are ``Cost`` values that serve as flags (``_flags``).
+        """
         # Move all reservations first, so that the decision about one run does not depend on the order of the runs.
         moved = [(run, *self._move(run, before)) for run in runs]
         for old, new, is_moved in moved:
@@ -136,6 +141,7 @@ class Coverage(JobListener):
         granted = share.granted
         new_units = _units(self._terms, keys) - _units(before, share.budgets)
         if new_units and job is not None:
+            # No budget capped these units before, so reserve the job's estimate in them.
             expected = (share.spent + self._spending.estimate(job).granted).at_most(share.cap)
             granted = _choose(new_units, granted.at_least(expected), granted)
         if sorted(keys) != sorted(share.budgets) or granted != share.granted:
@@ -180,10 +186,12 @@ class Coverage(JobListener):
             # Charge the leaving budgets with this report, because the cost may date from before the change.
             self._extend(replace(command, needed=NOTHING, wanted=NOTHING))
             run = self._runs.table[run.run]
+        # Judge the request as if only the reduced allowance were reserved.
         share = replace(run.share, budgets=covering, granted=allowance.at_least(run.share.spent))
         self._set_allowance(run, share, run.change)
         result = self._extend(command, withdrawn=run.share.granted - share.granted)
         run = self._runs.table[run.run]
+        # Then reserve the amount at risk again, without allowing the holder to spend it.
         allowance = run.share.granted
         granted = run.share.granted.at_least(at_risk)
         change = AllowanceChange(version, None if allowance == granted else allowance)
@@ -191,6 +199,7 @@ class Coverage(JobListener):
         return result
 
     def _extend(self, command: ExtendAllowance, withdrawn: Cost = NOTHING) -> AllowanceExtended:
+        """Charge the reported spending, and extend the allowance unless the job's own cap or a budget denies that."""
         run = self._runs.table[command.run]
         job = (run.tenant, run.job)
         needed = command.needed
@@ -198,6 +207,7 @@ class Coverage(JobListener):
         if over is not None:
             command = replace(command, needed=NOTHING, wanted=NOTHING)  # only record the spending
         share, shortage = self._spending.extend(job, run.share, command, withdrawn)
+        # Only a request for more updates ``cap_reached``. A mere report must not erase an earlier denial.
         if over is not None or not needed.fits(run.share.granted):
             share = replace(share, cap_reached=over is not None, capped_by_unconfirmed=False)
         run = self._runs.put(replace(run, share=share))

@@ -98,6 +98,7 @@ class Estimates(JobListener):
         usd_micros = 1 if _caps(budgets, Unit.USD_MICROS) else 0
         tokens = 1 if _caps(budgets, Unit.TOKENS) else 0
         least = Cost(usd_micros, tokens)
+        # A free job needs nothing, except in the units in which its last run had a cost after all.
         return least.at_most(self.history(job).despite_free) if spec.free else least
 
     def is_free(self, job: Key) -> bool:
@@ -203,5 +204,6 @@ def _default_estimate(budgets: Sequence[Budget], unit: Unit) -> int:
 
 
 def _guess(budgets: Sequence[Budget], unit: Unit) -> int:
+    """Return the estimate of last resort: a small part of the smallest cap, or 0 if the unit has no cap."""
     caps = _caps(budgets, unit)
     return max(1, min(caps) // DEFAULT_PART) if caps else 0

@@ -92,10 +92,12 @@ def corrected_portion(portion: Booked, original: Booked, current: Booked) -> Boo
     ``portion`` is the window's part of ``original``. The result does not depend on earlier corrections, so a mistaken
     correction can be undone exactly.
     """
+    # The corrected total covers the certain cost first, then the unconfirmed cost. Any rest is an increase.
     certain = portion.certain.at_most(current.spent)
     confirmed = portion.in_doubt.at_most(current.spent - original.certain)
     increase = current.spent - original.spent  # Like every difference of costs, it is never negative.
     spent = certain + confirmed + increase
+    # The cost that is still unconfirmed is attributed to the other windows first.
     doubt_elsewhere = original.in_doubt - portion.in_doubt
     in_doubt = (current.in_doubt - doubt_elsewhere).at_most(spent)
     causes = portion.causes if portion.causes and current.causes == original.causes else current.causes

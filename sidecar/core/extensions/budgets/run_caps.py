@@ -40,6 +40,7 @@ def exceeded_unit(cap: Cost, needed: Cost) -> Unit | None:
 
 
 def exhausted_unit(spec: JobSpec, row: Occurrence) -> Unit | None:
+    """Return a unit in which the occurrence has nothing left of its cap, or None."""
     left = remaining(spec, row)
     return None if left is UNCAPPED else exceeded_unit(left, Cost(1, 1))
 
@@ -50,6 +51,7 @@ def missing_to_start(unit: Unit, spec: JobSpec, row: Occurrence) -> int:
 
 
 def settling_helps(unit: Unit, missing: int, booked: Booked) -> bool:
+    """Return whether settling the unconfirmed cost as not billed would free the ``missing`` amount."""
     return bool(booked.causes) and booked.in_doubt.of(unit) >= missing
 
 
@@ -71,6 +73,7 @@ def describe_exhaustion(unit: Unit, spec: JobSpec, row: Occurrence, booked: Book
 
 
 def _remedy(unit: Unit, missing: int, tenant: str, booked: Booked) -> str:
+    """Return the end of an error message: settle the unconfirmed cost if that suffices, or else raise the cap."""
     amount = booked.in_doubt.of(unit) if booked.causes else 0
     note = f"; {unconfirmed.describe(format_amount(unit, amount), booked.causes)}" if amount else ""
     if settling_helps(unit, missing, booked):

@@ -79,6 +79,7 @@ class RunCost(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def original(self) -> Booked:
+        """The cost as it was booked when the run ended, before any correction."""
         in_doubt = self.charge.total - self.charge.reported if self.doubt is None else self.doubt
         return Booked(self.charge.total, in_doubt, self.causes)
 
@@ -129,7 +130,7 @@ class RunCosts(JobListener):
         # Derived from both tables: the rows with an unconfirmed cost, by job, occurrence and run.
         self._unconfirmed: dict[Key, dict[OccurrenceKey, dict[str, RunCost]]] = {}
         for row in context.stored.rows(UNSETTLED):
-            self._index(row)
+            self._index_unconfirmed(row)
             self.unsettled.setdefault(row.tenant, {})[row.run] = row
         for row in context.stored.rows(RUN_COSTS):
             self._insert(row)
@@ -174,9 +175,9 @@ class RunCosts(JobListener):
                 yield row
 
     def put(self, row: RunCost) -> None:
-        """Insert or replace a row."""
+        """Insert or replace a row. A new one waits in ``unsettled`` if its run was lost or its cost is unconfirmed."""
         tenant = row.tenant
-        self._index(row)
+        self._index_unconfirmed(row)
         if row.run in self.table:
             self._unrank(self.table[row.run])
             self.table[row.run] = row
@@ -197,7 +198,7 @@ class RunCosts(JobListener):
 
     def _keep(self, row: RunCost) -> None:
         """Move a row into ``table``. Retire the rows whose runs no timeline shows any more."""
-        self._unindex(row)
+        self._unindex_unconfirmed(row)
         if not self._context.has(Feature.COST_LEDGER):
             return
         occurrence = self._occurrences.table.get(row.occurrence)
@@ -212,6 +213,7 @@ class RunCosts(JobListener):
         self._insert(row)
 
     def _retire(self, row: RunCost) -> None:
+        """Keep the cost of a run that no timeline shows any more, if it is among its job's most expensive."""
         if not _peak(row):
             return
         self._expire()
@@ -232,7 +234,10 @@ class RunCosts(JobListener):
         self._evict(runs, len(runs) * 9 // 10)
 
     def _expire(self) -> None:
-        """Remove the rows that retired first while they are too old, because a deleted job retires no further rows."""
+        """Remove the retired rows that are older than ``RETIRED_MS``, in the order in which they retired.
+
+        Otherwise a deleted job's rows would stay, because it retires no further rows that would evict them.
+        """
         since_ms = self._context.stamp.wall_ms - RETIRED_MS
         while self._context.has(Feature.EXPIRING_COSTS) and self._retired_order:
             run = next(iter(self._retired_order))
@@ -253,13 +258,13 @@ class RunCosts(JobListener):
         for run in [each for each in runs if each not in kept]:
             self._remove(run)
 
-    def _index(self, row: RunCost) -> None:
+    def _index_unconfirmed(self, row: RunCost) -> None:
         if row.booked.in_doubt:
             self._unconfirmed.setdefault(row.job_key, {}).setdefault(row.occurrence, {})[row.run] = row
         else:
-            self._unindex(row)
+            self._unindex_unconfirmed(row)
 
-    def _unindex(self, row: RunCost) -> None:
+    def _unindex_unconfirmed(self, row: RunCost) -> None:
         of_job = self._unconfirmed.get(row.job_key, {})
         if row.run in of_job.get(row.occurrence, ()):
             unindex(of_job, row.occurrence, row.run)
@@ -267,7 +272,7 @@ class RunCosts(JobListener):
                 del self._unconfirmed[row.job_key]
 
     def _insert(self, row: RunCost) -> None:
-        self._index(row)
+        self._index_unconfirmed(row)
         self.table[row.run] = row
         self._order.add((row.job_key, row.wall_ms, row.run))
         self._rank(row)
@@ -280,7 +285,7 @@ class RunCosts(JobListener):
 
     def _remove(self, run: str) -> RunCost:
         row = self.table.pop(run)
-        self._unindex(row)
+        self._unindex_unconfirmed(row)
         self._order.remove((row.job_key, row.wall_ms, run))
         self._unrank(row)
         if row.retired:

@@ -87,11 +87,13 @@ class Spending(JobListener):
         if shortage is not None:
             unit = shortage.cap.unit
             if not more.of(unit):
+                # The message should state the amount that was requested, and not that one unit.
                 shortage = shortage._replace(need=asked.of(unit))
             return share, shortage
         if needed and not self._estimates.is_free(job):
             wanted = wanted.at_least(self._estimates.fallback(share.budgets, share.granted + more))
         granted = share.granted + more
+        # Add a spare amount toward ``wanted``, but only a part of what the job's cap and each budget have left.
         spare = (wanted - granted).at_most((share.cap - granted) // SPARE_PART)
         for row in self._budgets.seen_by(tenant, share.budgets):
             left = row.remaining(self._budgets.reserved(row.key)) - more
@@ -99,6 +101,7 @@ class Spending(JobListener):
         return self._exchange(share, replace(share, granted=granted + spare)), None
 
     def _exchange(self, old: Allowance, new: Allowance) -> Allowance:
+        """Replace the reservation of the allowance ``old`` with that of ``new``, and return ``new``."""
         self.hold(old, -1)
         self.hold(new, 1)
         return new
@@ -137,6 +140,10 @@ class Spending(JobListener):
             self._estimates.add_success(job, run, None if spent is None else share.spent, share.in_doubt)
 
     def _is_free_without_report(self, key: OccurrenceKey, end: RunEnd) -> bool:
+        """Return whether a run that reported no cost is charged nothing, instead of its whole allowance.
+
+        If an earlier attempt has reported a cost, the handler does report them, so this run has only replayed.
+        """
         if not self._context.has(Feature.FREE_REPLAYS):
             return end.cause is EndCause.SUCCEEDED and self._occurrences.table[key].reports_costs
         return end.cause is EndCause.ASKED or self._occurrences.table[key].reports_costs
@@ -145,6 +152,7 @@ class Spending(JobListener):
         self.hold(run.share, 1)
 
     def on_run_ended(self, run: Run, end: RunEnd) -> None:
+        """Release the run's reservation and charge its cost. A lost run is charged its whole allowance."""
         self.hold(run.share, -1)
         if end.spent is None and run.share == NO_ALLOWANCE:
             return
@@ -152,6 +160,7 @@ class Spending(JobListener):
         if end.acknowledged:
             self._charge_ended(key, run.share, run.run, end)
         elif run.undelivered:
+            # The worker never received the run, so there is nothing to charge.
             self._budgets.portions.take(run.run)
         else:
             self._charge_allowance(key, run.share, run.run, in_doubt=True, lost_by=run.session)

@@ -69,10 +69,12 @@ class Alerts:
         at_target = self.by_target.get((row.tenant, row.target), {})
         newest = list(islice(reversed(at_target.values()), SEPARATE_MAX))
         start_ms = row.created_ms - SHARING_MS
+        # Jobs share an alert only in a burst, when SEPARATE_MAX alerts have opened within SHARING_MS.
         if len(newest) < SEPARATE_MAX or newest[-1].created_ms <= start_ms:
             return 0
         shared_ms = max(each.shared_ms for each in newest)
         still_accepts_jobs = shared_ms > max(start_ms, 0)
+        # A new shared alert is identified by its time, which must not be 0, because 0 means separate.
         return shared_ms if still_accepts_jobs else max(row.created_ms, 1)
 
     def _put(self, row: Notification) -> None:
@@ -83,6 +85,7 @@ class Alerts:
         self._by_source.setdefault((row.tenant, row.job, row.budget), {})[row.target, row.alert] = row
 
     def _close(self, rows: list[Notification]) -> list[Notification]:
+        """Remove alerts, and return those to resolve in their pagers. A shared one ends with its last member."""
         resolved = []
         for row in rows:
             target = (row.tenant, row.target)

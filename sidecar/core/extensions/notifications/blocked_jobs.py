@@ -83,14 +83,15 @@ class BlockedJobs(JobListener):
     def on_job_paused(self, job: Job, reason: str) -> None:
         # Every automatic pause is news, because a person has ended the previous one.
         self._put(replace(self._watch_of(job), causes=()))
-        self._hold(job, PAUSED, reason)
+        self._report_blocked(job, PAUSED, reason)
 
     def on_schedule_failed(self, job: Job) -> None:
-        self._hold(job, SCHEDULE, "the leader cannot compute the job's due times; its log has the error")
+        self._report_blocked(job, SCHEDULE, "the leader cannot compute the job's due times; its log has the error")
 
     def on_budget_blocked(self, job: Job, row: Occurrence, shortage: Shortage | None) -> None:
+        """Report that a budget blocks a job, unless the wait is short. ``shortage`` is None for a missing budget."""
         if shortage is None:
-            self._hold(job, BUDGET, f"there is no budget {job.spec.budget}", row)
+            self._report_blocked(job, BUDGET, f"there is no budget {job.spec.budget}", row)
             return
         spec = shortage.budget.spec
         has_approver = bool(spec.notify or job.trusted_notify or notify_of(job.spec))
@@ -100,11 +101,12 @@ class BlockedJobs(JobListener):
         if spec.when_spent is WhenSpent.SKIP or not is_short:
             asks = spec.when_spent is WhenSpent.ASK and self._context.has(Feature.NAMED_REQUESTS)
             request = f"it waits for a decision; see 'tenure approval ls --tenant={job.tenant}'. " if asks else ""
-            self._hold(job, BUDGET, request + shortage.text, row)
+            self._report_blocked(job, BUDGET, request + shortage.text, row)
 
     # ---- long waits ----------------------------------------------------------------------------------------------
 
     def on_occurrence_queued(self, job: Job, row: Occurrence) -> None:
+        """Start timing the job's wait. If a limit is already known to block it for long, report that at once."""
         if not self._is_watched(job):
             return
         watch = self._watch_of(job)
@@ -113,7 +115,7 @@ class BlockedJobs(JobListener):
             self._put(replace(watch, check_ms=max(now_ms, row.ready_ms) + LONG_WAIT_MS))
         limit = self._limits.blocking_limit(job.tenant, needed_limits(job))
         if limit is not None and limit.held_until_ms >= now_ms + LONG_WAIT_MS and not row.parked:
-            self._hold(job, LIMIT, f"{limit.name}: {self._limits.describe_block(limit)}", row)
+            self._report_blocked(job, LIMIT, f"{limit.name}: {self._limits.describe_block(limit)}", row)
 
     def on_occurrence_ended(self, row: Occurrence) -> None:
         self._notifier.end_approval_alerts(row)
@@ -130,9 +132,11 @@ class BlockedJobs(JobListener):
             return False
         index = self._occurrences.by_job[key]
         if row.attempt:
+            # A run has started, so the wait of the remaining occurrences counts from now.
             check_ms = self._context.now_ms + LONG_WAIT_MS if index.unfinished else 0
             watch = replace(watch, check_ms=check_ms, dropped=False)
         elif reasons.parse(row.reason).why in OVERLAPPED:
+            # An overlap with a run is normal. An overlap with an occurrence that only waits shows a blocked job.
             watch = replace(watch, dropped=watch.dropped or not index.running)
         elif not index.unfinished:
             watch = replace(watch, check_ms=0, dropped=False)
@@ -142,6 +146,7 @@ class BlockedJobs(JobListener):
         return bool(watch.causes)
 
     def _is_still_held(self, watch: WatchedJob) -> bool:
+        """Return whether a reported pause or exhausted budget still blocks the job."""
         key = (watch.tenant, watch.job)
         if PAUSED in watch.causes and self._switches.of_scope(*key) is not None:
             return True
@@ -154,6 +159,7 @@ class BlockedJobs(JobListener):
         return watch.check_ms if watch is not None and watch.check_ms else None
 
     def _check_wait(self, key: Key) -> None:
+        """Check a job that may have waited for ``LONG_WAIT_MS``, report what blocks it, and schedule the next check."""
         watch = self.table[key]
         index = self._occurrences.by_job.get(key)
         if index is None or not index.unfinished:
@@ -166,17 +172,17 @@ class BlockedJobs(JobListener):
         job = self._jobs.table[key]
         waiting = self._starts.waits_for(row)
         if waiting and waiting.cause is WaitCause.BUDGET:
-            self._hold(job, BUDGET, waiting.detail, row)
+            self._report_blocked(job, BUDGET, waiting.detail, row)
         elif waiting and waiting.cause is WaitCause.LIMIT:
-            self._hold(job, LIMIT, f"{waiting.subject}: {waiting.detail}", row)
+            self._report_blocked(job, LIMIT, f"{waiting.subject}: {waiting.detail}", row)
         elif waiting and waiting.cause is WaitCause.NEWER_CLIENT:
             feature = Feature.RECORDED_PATHS if row.needs_paths else Feature.UNIQUE_KEYS
             too_old = RELEASES[feature - 1]
-            self._hold(job, waiting.cause.value, f"the next attempt needs a client newer than {too_old}", row)
+            self._report_blocked(job, waiting.cause.value, f"the next attempt needs a client newer than {too_old}", row)
         elif watch.dropped:
             otherwise = "it is deferred" if row.is_deferred else "it has not got a worker"
             why = waiting or otherwise
-            self._hold(job, OVERLAP, f"occurrences are dropped while another one only waits ({why})", row)
+            self._report_blocked(job, OVERLAP, f"occurrences are dropped while another one only waits ({why})", row)
 
     def _is_meant_to_wait(self, row: Occurrence) -> bool:
         """Return whether the occurrence waits for a person, or for the job's own jitter or backoff."""
@@ -184,11 +190,13 @@ class BlockedJobs(JobListener):
             return True
         if row.is_deferred:
             return False
+        # The timer of a retry also ran during its attempt and backoff, so count its wait from when it became ready.
         return row.ready_ms + (LONG_WAIT_MS if row.attempt else 0) > self._context.now_ms
 
     # ---- the table -----------------------------------------------------------------------------------------------
 
     def _is_watched(self, job: Job) -> bool:
+        """Return whether the job has an ``on_missed`` target, either its own or a default one."""
         target = job.spec.on_missed
         if not target and self._notifier.scopes:
             target = self._notifier.of(job).on_missed
@@ -197,13 +205,15 @@ class BlockedJobs(JobListener):
     def _watch_of(self, job: Job) -> WatchedJob:
         return self.table.get((job.tenant, job.name)) or WatchedJob(tenant=job.tenant, job=job.name)
 
-    def _hold(self, job: Job, cause: str, detail: str, row: Occurrence | None = None) -> None:
+    def _report_blocked(self, job: Job, cause: str, detail: str, row: Occurrence | None = None) -> None:
+        """Notify the job's ``on_missed`` target that the job is blocked, once for each cause."""
         watch = self._watch_of(job)
         if cause not in watch.causes and self._is_watched(job):
             self._put(replace(watch, causes=(*watch.causes, cause)))
             self._notifier.on_held(job, reasons.write(cause, detail), row)
 
     def _put(self, watch: WatchedJob) -> None:
+        """Store the row and schedule its check. Drop it if it has neither a check nor a reported cause."""
         key = (watch.tenant, watch.job)
         if watch.check_ms or watch.causes:
             self.table[key] = watch

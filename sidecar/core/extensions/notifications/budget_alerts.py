@@ -91,11 +91,13 @@ class BudgetAlerts(Part):
                 if budget is None or all(_key(budget.key, cap) != key for cap in budget.spec.caps):
                     self._end(alert, 0, "the cap was removed")
         keys = budgets.table if budgets.renewed else budgets.changed
+        # The view of tenant "" leaves out all tenants' overruns, which limit nobody else.
         for budget in budgets.seen_by("", keys):
             for cap in budget.spec.caps:
                 self._judge(budget, cap)
 
     def on_blocked(self, shortage: Shortage) -> None:
+        """Judge a cap that has just stopped a run. It can count as exhausted although a little is left."""
         if self._context.has(Feature.ALERTS) and shortage.can_ever_fit:
             budget = self._budgets.table[shortage.budget.key].seen_by("")
             # A tenant may be blocked by its own overrun, which leaves the budget open to others.
@@ -115,6 +117,7 @@ class BudgetAlerts(Part):
         exhausted = blocks or spent >= most
         cap = replace(cap, amount=most)
         if alert is not None:
+            # Update the open alert, and end it if its cause is gone. A new one may still open below.
             was = alert
             alert = replace(alert, cap=cap, start_ms=account.start_ms, end_ms=account.end_ms)
             self.table[key] = alert
@@ -124,6 +127,7 @@ class BudgetAlerts(Part):
         if not warns:
             return
         if alert is not None:
+            # An open alert is sent again only when its warning becomes an exhaustion.
             has_escalated = exhausted and not alert.exhausted
             if not has_escalated:
                 return
@@ -152,6 +156,7 @@ class BudgetAlerts(Part):
         self._notify(alert, BUDGET_RECOVERED, spent, reason)
 
     def _targets(self, budget: Budget) -> tuple[str, ...]:
+        """Return the budget's own target, or else a default one, or else the URLs of its latest spenders."""
         tenant = budget.tenant
         spenders = self._budgets.spenders[budget.key]
         scopes = self._notifier.scopes
@@ -159,6 +164,7 @@ class BudgetAlerts(Part):
         for target in (budget.spec.notify, *defaults):
             if not target:
                 continue
+            # A job that is the only spender would trigger itself in every window.
             is_own_cause = len(spenders) == 1 and (tenant, target) in spenders
             # A fleet budget has no tenant in which a job could be triggered.
             may_trigger = bool(tenant) and not is_own_cause

@@ -94,6 +94,7 @@ class Notification(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
     @property
     def alert(self) -> Alert:
+        """The identity of the alert that this notification opens, repeats or ends. See ``Alert``."""
         if self.budget or self.is_review:
             opened_by = self.ends or self.what
             return self.subject, opened_by

@@ -151,6 +151,7 @@ class Notifications(JobListener):
         return found
 
     def notified_late_ms(self, job: Job) -> int | None:
+        """Return the deadline that the job was last reported late for, 0 if there is none, or None without targets."""
         if not any(self.of(job)):
             return None
         trouble = self.troubles.get((job.tenant, job.name))
@@ -188,6 +189,7 @@ class Notifications(JobListener):
         return self._done_result()
 
     def record_attempt(self, command: RecordDelivery) -> Done:
+        """Record the outcome of one delivery. ``tries`` identifies the attempt, so a repeat changes nothing."""
         row = self.notifications.get(command.number)
         if row is not None and row.tries == command.tries:
             if command.trouble:
@@ -197,6 +199,7 @@ class Notifications(JobListener):
         return self._done_result()
 
     def record_message(self, command: RecordMessage) -> Done:
+        """Record a message's outcome for each notification in it. A success abandons the ones that it has overtaken."""
         for number, tries, times in command.sent:
             row = self.notifications.get(number)
             if row is None or row.tries != tries:
@@ -216,6 +219,7 @@ class Notifications(JobListener):
         return self._done_result()
 
     def _record_failure(self, row: Notification, trouble: str, retry_after_ms: int = 0, *, gone: bool = False) -> None:
+        """Schedule the next delivery with backoff, or abandon the notification by setting ``next_ms`` to -1."""
         now_ms = self._context.now_ms
         backoff_ms = min(BACKOFF_MAX_MS, BACKOFF_MIN_MS << min(row.tries, 20))
         next_ms = now_ms + max(retry_after_ms, backoff_ms)
@@ -233,6 +237,7 @@ class Notifications(JobListener):
     # ---- events of jobs ------------------------------------------------------------------------------------------
 
     def notify_ended(self, row: Occurrence) -> None:
+        """Report an occurrence that has failed, was missed or is held. Any other outcome may be the job's recovery."""
         key = (row.tenant, row.job)
         job = self._jobs.table.get(key)
         what = NEEDS_REVIEW if self._is_held(row) else _EVENT_OF_STATE.get(row.state)
@@ -252,6 +257,7 @@ class Notifications(JobListener):
         self._end_review((row.tenant, row.job))
 
     def _on_success(self, key: Key, row: Occurrence) -> None:
+        """End the job's alerts about failures. Report its recovery too, unless an occurrence is still held."""
         if key not in self.troubles or self._longest_held(key) is None:
             self._recover(key, row)
         else:
@@ -259,6 +265,7 @@ class Notifications(JobListener):
             self._end_failures(key)
 
     def _recover_if_settled(self, key: Key, row: Occurrence) -> None:
+        """Report the job's recovery if only held occurrences were delaying it, and none is left."""
         trouble = self.troubles.get(key)
         if trouble is not None and not trouble.needs_success and self._longest_held(key) is None:
             self._recover(key, row)
@@ -270,6 +277,8 @@ class Notifications(JobListener):
         self._end_failures(key)
 
     def _end_failures(self, key: Key) -> None:
+        """Resolve the job's open alerts, except those about approvals and held occurrences."""
+
         def has_ended(alert: Notification) -> bool:
             if alert.approval or alert.is_review:
                 return False
@@ -306,14 +315,17 @@ class Notifications(JobListener):
             self._resolve(self.alerts.close(row.tenant, row.job, "", has_ended))
 
     def on_held(self, job: Job, reason: str, row: Occurrence | None) -> None:
+        """Report that the job is blocked (blocked_jobs.py). ``row`` is the waiting occurrence, if there is one."""
         self._notify(job, HELD, self._context.stamp.wall_ms if row is None else row.due_ms, row, reason)
 
     def _notify(self, job: Job, what: str, due_ms: int, row: Occurrence | None = None, reason: str = "") -> None:
+        """Open, continue or close the job's incident, and queue a notification to the target for the kind ``what``."""
         key = (job.tenant, job.name)
         hooks = self.of(job)
         if not any(hooks):
             return
-        # Within one ``since_ms``, the same news is only a reminder (duties/outbox.py). So each alert has its own.
+        # ``since_ms`` is when the problem started. The leader treats a repeat with the same value as a mere reminder
+        # (duties/outbox.py), so held occurrences and failures each need their own start time.
         fresh = Incident(tenant=job.tenant, job=job.name, since_ms=self._context.stamp.wall_ms)
         oldest = self._longest_held(key) if what == NEEDS_REVIEW else None
         if what == RECOVERED:
@@ -350,6 +362,7 @@ class Notifications(JobListener):
         approval: str = "",
         reason: str = "",
     ) -> None:
+        """Build and queue a notification about a job, unless it has no target or could make jobs trigger in a loop."""
         if not target:
             return
         is_by_notification = row is not None and _is_by_notification(row)
@@ -403,6 +416,7 @@ class Notifications(JobListener):
         receiver = receiver_of(row.target) if self._context.has(Feature.ALERTS) else Receiver.GENERIC
         if receiver in PAGERS and row.is_ending:
             has_reached_target = self._end_alerts(row)
+            # Resolving an alert has already notified its pager. The recovery of a budget does nothing else there.
             if has_reached_target or row.budget:
                 return
         elif receiver in PAGERS:
@@ -414,22 +428,25 @@ class Notifications(JobListener):
             row = replace(row, takes_repeats=True)
             number = self._repeated.get((row.tenant, row.job), {}).get((row.target, row.what))
             if number is not None:
-                pending = self.notifications[number]
-                self._put(
-                    replace(
-                        pending,
-                        times=pending.times + 1,
-                        wall_ms=row.wall_ms,
-                        due_ms=row.due_ms,
-                        reason=row.reason,
-                        error=row.error,
-                    )
-                )
+                self._merge_repeat(self.notifications[number], row)
                 return
         self._append(row)
 
+    def _merge_repeat(self, pending: Notification, repeat: Notification) -> None:
+        """Count a repeated problem in its undelivered notification, so that an outage does not fill the outbox."""
+        merged = replace(
+            pending,
+            times=pending.times + 1,
+            wall_ms=repeat.wall_ms,
+            due_ms=repeat.due_ms,
+            reason=repeat.reason,
+            error=repeat.error,
+        )
+        self._put(merged)
+
     def _end_alerts(self, ending: Notification) -> bool:
         """Resolve the alerts that a notification ends. Return whether one of them was at its own target."""
+        # Collect the targets here, because ``close`` does not return a shared alert that still has other members.
         ended: list[str] = []
 
         def has_ended(alert: Notification) -> bool:
@@ -441,6 +458,7 @@ class Notifications(JobListener):
         return ending.target in ended
 
     def _resolve(self, alerts: list[Notification]) -> None:
+        """Queue the notifications that resolve these alerts in their pagers."""
         for alert in alerts:
             what = BUDGET_RECOVERED if alert.budget else RECOVERED
             self._append(
@@ -448,7 +466,10 @@ class Notifications(JobListener):
             )
 
     def _stop_repeats(self, key: Key, *, of_review: bool) -> None:
-        """Keep a job's next failure or hold out of the notifications that precede the end of its alert."""
+        """Stop merging repeats into the job's pending notifications about holds (``of_review``) or other problems.
+
+        Their alert is ending, so the next problem needs a new notification that is delivered after that end.
+        """
         for number in list(self._repeated.get(key, {}).values()):
             if self.notifications[number].is_review == of_review:
                 self._put(replace(self.notifications[number], takes_repeats=False))
@@ -456,6 +477,7 @@ class Notifications(JobListener):
     # ---- eviction and cleanup ------------------------------------------------------------------------------------
 
     def _append(self, row: Notification) -> None:
+        """Add a notification to the outbox under the next number. It is due now, unless it is already abandoned."""
         self._evict_if_full(row.tenant)
         self._last += 1
         now_ms = self._context.now_ms
@@ -470,6 +492,7 @@ class Notifications(JobListener):
             self._unlist(row)
 
     def _unlist(self, row: Notification) -> None:
+        """Remove a notification from the index of those that take repeats, unless a newer one has replaced it there."""
         numbers = self._repeated.get((row.tenant, row.job), {})
         if numbers.get((row.target, row.what)) == row.number:
             unindex(self._repeated, (row.tenant, row.job), (row.target, row.what))
@@ -480,6 +503,7 @@ class Notifications(JobListener):
         unindex(self.outboxes, row.tenant, row.number)
 
     def _evict_if_full(self, tenant: str) -> None:
+        """Free capacity for one notification by dropping the oldest. Prefer to keep those that resolve an alert."""
         if self._context.has(Feature.TENANT_ISOLATION):
             # One for one, so that a lowered quota deletes no backlog.
             if len(self.outboxes.get(tenant, ())) >= self.quota(tenant):
@@ -507,6 +531,7 @@ def is_job(target: str) -> bool:
 
 
 def _is_pending_resolve(row: Notification) -> bool:
+    """Return whether the notification has yet to resolve a PagerDuty alert, which nothing else would resolve."""
     return bool(row.ends) and row.next_ms >= 0 and receiver_of(row.target) is Receiver.PAGERDUTY
 
 

@@ -85,6 +85,7 @@ class LimitQueues(Part):
         return {TAKERS: list(self._table.values()), WAKES: sorted(self._wakes_ms.items())}
 
     def take(self, command: TakeFromLimit) -> Done | LimitQueued | Rejected:
+        """Grant a request now, queue it, or reject it if it cannot be granted within its ``wait_max_ms``."""
         key = (command.tenant, command.request)
         now_ms = self._context.now_ms
         if key in self._table:
@@ -96,6 +97,7 @@ class LimitQueues(Part):
             return _limit_reached(
                 command, f"limit {command.name} has no room for this in the next {wait_ms} ms", wait_ms
             )
+        # Queue even a request that cannot wait, so that it does not overtake those that are ahead of it.
         self._add(LimitWaiter(command, self._priority(command), now_ms + command.wait_max_ms))
         self._serve(command.name, key)
         was_granted = key not in self._table
@@ -114,6 +116,7 @@ class LimitQueues(Part):
         return Done(revision=self._context.revision)
 
     def _priority(self, command: TakeFromLimit) -> int:
+        """Return the priority of the requesting run's job, or the request's own priority if there is no such job."""
         run = self._runs.table.get(command.run)
         if run is None or run.tenant != command.tenant:
             return command.priority
@@ -174,6 +177,7 @@ class LimitQueues(Part):
         return self._table[key].until_ms if key in self._table else None
 
     def _end(self, key: Key, cause: str) -> None:
+        """End a wait with an event. A retry then gets the cached grant, or counts as new if nothing was granted."""
         name = self._table[key].wants.name
         tenant, request = key
         asked = RequestKey(tenant, "", request)
@@ -198,7 +202,7 @@ class LimitQueues(Part):
         name = self._table.pop(key).wants.name
         self._timeouts.disarm(key)
         self._waiting[tenant] -= 1
-        self.wake(name)
+        self.wake(name)  # The request may have blocked smaller ones behind it.
         queues = self._queues[name]
         queues[tenant].remove(self._entries.pop(key))
         if not queues[tenant]:

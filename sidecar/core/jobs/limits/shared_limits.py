@@ -206,6 +206,7 @@ class SharedLimits(Part):
         return refusal
 
     def _hold(self, key: Key, for_ms: int, by: str, reason: str, identity: str) -> Rejected | None:
+        """Block one limit for ``for_ms``, unless its current hold ends later. A ``for_ms`` of 0 lifts the hold."""
         row = self._row(key)
         if isinstance(row, Rejected):
             return row
@@ -227,6 +228,7 @@ class SharedLimits(Part):
         return SharedLimit(tenant=tenant, name=name)
 
     def _put(self, row: SharedLimit) -> None:
+        """Store a changed limit, or drop it if it has neither settings nor a hold. Recheck its waiters."""
         key = (row.tenant, row.name)
         self.opened[key] = None
         self._callbacks.on_limit_changed(row.name)
@@ -338,6 +340,7 @@ class SharedLimits(Part):
         return f"{started} of {row.starts_max} starts a minute, which are spread over it"
 
     def _of(self, tenant: str, names: Iterable[str]) -> Iterator[SharedLimit]:
+        """Yield the existing limits with these names that apply to a tenant: its own and the fleet's."""
         if self.table:
             for name in names:
                 for key in ((tenant, name), ("", name)):
@@ -413,6 +416,7 @@ def _fits_ms(used: Used, most: int, amount: int, now_ms: int) -> int:
         return now_ms
     step = now_ms // STEP_MS
     in_step = sum(begun for each, begun in used if each == step)
+    # Usage is spread over the minute. Only an empty step admits more than its part, so that large amounts can pass.
     if in_step and in_step + amount > _step_max(most):
         step += 1
     while used_in_minute(used, step * STEP_MS) + amount > most:

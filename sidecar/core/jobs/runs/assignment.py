@@ -118,6 +118,7 @@ class Groups:
                 unindex(self._exact, (tenant, pattern), key)
 
     def _drop_length(self, tenant: str, length: int) -> None:
+        """Count one prefix of this length less, so that ``serving`` tries only the lengths that are in use."""
         lengths = self._lengths[tenant]
         lengths[length] -= 1
         if not lengths[length]:
@@ -126,6 +127,7 @@ class Groups:
                 del self._lengths[tenant]
 
     def serving(self, tenant: str, job: str) -> list[Group]:
+        """Return the groups that serve a job, by its exact name or by a prefix of it."""
         found: dict[GroupKey, Group] = dict(self._exact.get((tenant, job), ()))
         for length in self._lengths.get(tenant, ()):
             if length <= len(job):
@@ -171,6 +173,7 @@ class Assignment:
     # ---- workers -------------------------------------------------------------------------------------------------
 
     def join(self, session: str, tenant: str, jobs: Iterable[str]) -> None:
+        """Move a worker to the group that serves exactly these job names and prefixes."""
         self.leave(session)
         group = self._group((tenant, tuple(sorted(dict.fromkeys(jobs)))))
         group.members[session] = None
@@ -205,6 +208,7 @@ class Assignment:
         return True
 
     def _group(self, key: GroupKey) -> Group:
+        """Return the group with this key. A new group's queues start with the occurrences that are already ready."""
         group = self.groups.table.get(key)
         if group is None:
             group = self.groups.add(key)
@@ -218,6 +222,7 @@ class Assignment:
             self.groups.remove(group.key)
 
     def _ready_jobs(self, key: GroupKey) -> Iterable[JobIndex]:
+        """Return the indexes of the group's jobs that may have a ready occurrence."""
         by_job = self._occurrences.by_job
         found = dict[Key, JobIndex]()
         tenant, patterns = key
@@ -248,10 +253,10 @@ class Assignment:
                 demand = demand_of(job, canary, row.needs_plain_keys, row.needs_paths)
                 yield _head_of(row, job), demand
 
-    def _of(self, head: Head) -> Occurrence:
+    def _occurrence_of(self, head: Head) -> Occurrence:
         return self._occurrences.table[(head.tenant, head.job, head.due_ms, head.sequence)]
 
-    def _row(self, head: Head, demand: Demand) -> Occurrence | None:
+    def _row_if_current(self, head: Head, demand: Demand) -> Occurrence | None:
         """Return the occurrence that a queue entry refers to, or None if the entry is stale.
 
         An entry is stale if its occurrence is no longer first in its job's ready list, may not start, or now has
@@ -277,9 +282,10 @@ class Assignment:
         return row if self._occurrences.may_start(index, retrying) else None
 
     def _clear_stale(self, group: Group, demand: Demand) -> None:
+        """Rebuild a queue without its stale and duplicate entries, once it has doubled since the last rebuild."""
         queue = group.queues.get(demand, [])
         if len(queue) > group.queues_max.get(demand, _SLACK):
-            queue = [each for each in dict.fromkeys(queue) if self._row(each, demand) is not None]
+            queue = [each for each in dict.fromkeys(queue) if self._row_if_current(each, demand) is not None]
             heapq.heapify(queue)
             group.queues[demand] = queue
             group.queues_max[demand] = 2 * len(queue) + _SLACK
@@ -304,7 +310,7 @@ class Assignment:
     def _head(self, group: Group, demand: Demand) -> Head | None:
         """Return the first valid entry of a queue, and discard the stale entries before it."""
         queue = group.queues.get(demand, [])
-        while queue and self._row(queue[0], demand) is None:
+        while queue and self._row_if_current(queue[0], demand) is None:
             heapq.heappop(queue)
         if queue:
             return queue[0]
@@ -357,7 +363,7 @@ class Assignment:
                 heapq.heapreplace(self._candidates, (current_turn, head, count, key))
                 continue
             _, demand = key
-            row = self._of(head) if head is just_checked else self._row(head, demand)
+            row = self._occurrence_of(head) if head is just_checked else self._row_if_current(head, demand)
             if row is not None and not self._is_limited(key):
                 worker = self._worker_for(row, demand)
                 if worker is not None:
@@ -441,6 +447,7 @@ class Assignment:
                 found = free
             else:
                 passed.append(heapq.heappop(group.free))
+        # Put back the free workers that did not meet this demand, because they may meet another.
         for free in dict.fromkeys(passed):
             heapq.heappush(group.free, free)
         return found
@@ -452,6 +459,7 @@ class Assignment:
         key = (session.tenant, tuple(sorted(dict.fromkeys(jobs))))
         self.offer()
         group = self._group(key)
+        # Move the group to the end of the cache, which evicts the least recently polled one.
         self._polled.pop(key, None)
         self._polled[key] = None
         head = self._best(group, session)
@@ -459,7 +467,7 @@ class Assignment:
             oldest = next(iter(self._polled))
             del self._polled[oldest]
             self._drop_if_unused(self.groups.table[oldest])
-        return None if head is None else self._of(head)
+        return None if head is None else self._occurrence_of(head)
 
     # ---- reads ---------------------------------------------------------------------------------------------------
 
@@ -510,6 +518,7 @@ def fits(session: Session, demand: Demand) -> bool:
 
 
 def _attribute(session: Session, key: str) -> str | None:
+    """Return the session's field or label that a selector's key refers to, or None."""
     if key in ("agent", "version", "host"):
         value: str = getattr(session, key)
         return value

@@ -74,6 +74,7 @@ class CallLog(JobListener):
         return [rows[place] for place in sorted(rows)]
 
     def report(self, command: ReportCalls) -> Done | Rejected:
+        """Store a run's calls, then evict calls until the occurrence and the whole log are within their limits."""
         run = self._runs.held_by(command)
         if isinstance(run, Rejected):
             return run
@@ -89,6 +90,7 @@ class CallLog(JobListener):
         return Done(revision=self._context.revision)
 
     def on_occurrence_ended(self, row: Occurrence) -> None:
+        """Move the calls of a complete success forward in the order of eviction."""
         if not _is_all_done(row):
             return
         if calls := self._table.get(row_key(row)):
@@ -109,6 +111,7 @@ class CallLog(JobListener):
                 del self._ranked[calls.tenant], self._used[calls.tenant]
 
     def _put(self, key: OccurrenceKey, attempt: int, call: Call) -> None:
+        """Store a call, replacing an earlier report with the same attempt and number."""
         calls = self._table.get(key)
         if calls is None:
             succeeded = _is_all_done(self._occurrences.table[key])

@@ -161,6 +161,7 @@ class RunEnds(JobListener):
     def find_not_done(self, row: Occurrence) -> dict[str, None]:
         """Return the record keys of the effects that a success would leave undone."""
         effects = self._records.effects(progress_key(row)) if self._context.has(Feature.RECORDED_PATHS) else ()
+        # An approved effect counts as undone unless its record shows otherwise.
         left = dict.fromkeys(start_checks(self._context).approved_effects(row))
         for record in effects:
             assert record.effect is not None
@@ -172,10 +173,12 @@ class RunEnds(JobListener):
         return {key: None for key in left if not self._scope.is_taken_over(progress_key(row), key)}
 
     def fail(self, command: FailRun) -> RunFailed | Rejected:
+        """Handle a holder's report that its run has ended without success, and return whether a retry follows."""
         run = self._runs.held_by(command)
         if isinstance(run, Rejected):
             return run
-        # The job may have been deleted since the timeout, and then no attempt can follow.
+        # An interrupt decides the outcome, unless the run timed out before any work started. Such an attempt is
+        # repeated like that of a stopped worker, if the job has not been deleted since.
         may_repeat = _timed_out_before_start(run, command) and (run.tenant, run.job) in self._jobs.table
         if run.interrupt_cause and not may_repeat:
             self._end_interrupted(
@@ -203,7 +206,7 @@ class RunEnds(JobListener):
         over_cap = command.not_now and run.share.cap_reached
         if over_cap:  # Waiting cannot help an occurrence that has reached its own cap.
             command = replace(command, not_now=False, worker_stopped=False)
-        may_defer = not row.despite_pause
+        may_defer = not row.despite_pause  # A trigger that overrides a pause gets only one attempt.
         must_not_repeat = job.spec.delivery is Delivery.AT_MOST_ONCE and not command.nothing_done
         wants_repeat = command.not_now or command.worker_stopped
         if must_not_repeat and wants_repeat:
@@ -218,6 +221,7 @@ class RunEnds(JobListener):
             self._retry_or_fail(run, job, command, over_cap=over_cap)
 
     def _retry_or_fail(self, run: Run, job: Job, command: FailRun, *, over_cap: bool) -> None:
+        """End a failed or stopped run. Then retry its occurrence, fail it, or hold it for an effect in doubt."""
         self._runs.end(run, RunEnd(EndCause.FAILED, True, command.spent, command.in_doubt, command.causes))
         row = self._runs.occurrence_of(run)
         if command.worker_stopped:
@@ -259,6 +263,7 @@ class RunEnds(JobListener):
         return command.handed_over and is_repeatable and not self._workers.takes_runs(run.session)
 
     def _hand_over(self, run: Run, command: FailRun) -> None:
+        """End the run of a stopping worker. The attempt does not count, and the occurrence keeps its queue position."""
         cause = EndCause.HANDED_OVER
         self._runs.end(run, RunEnd(cause, True, command.spent or NOTHING, command.in_doubt, command.causes))
         row = self._without_time_running(run)
@@ -271,6 +276,7 @@ class RunEnds(JobListener):
         return replace(row, start_by_ms=row.start_by_ms + self._context.now_ms - run.started_ms)
 
     def _may_wait_for_provider(self, run: Run, job: Job, command: FailRun) -> bool:
+        """Return whether a model provider's failure counts as a deferral: a repeat is safe, and time is left."""
         if job.spec.delivery is Delivery.AT_MOST_ONCE or self._records.doubts(progress_key(run)):
             return False
         row = self._runs.occurrence_of(run)
@@ -285,6 +291,7 @@ class RunEnds(JobListener):
         return self._runs.occurrence_of(run).restarts_in_a_row < RESTARTS_MAX
 
     def _restart(self, run: Run, cause: EndCause, command: FailRun) -> None:
+        """End a run and queue the next attempt at once, without counting this one against ``attempts_max``."""
         self._runs.end(run, RunEnd(cause, True, command.spent or NOTHING, command.in_doubt, command.causes))
         if self._stop_for_doubts(run, command.error):
             return
@@ -316,6 +323,7 @@ class RunEnds(JobListener):
             state = OccurrenceState.UNKNOWN
             reason = reasons.SETTLED_AT_MOST_ONCE
         else:
+            # The doubt was settled after the run had skipped the effect, so another attempt must reach it.
             self._retry(row, run, Why.SETTLED, 0, error=error)
             return True
         held = state is OccurrenceState.UNKNOWN
@@ -323,6 +331,7 @@ class RunEnds(JobListener):
         return True
 
     def _ask(self, run: Run, job: Job, command: FailRun, requests: list[ActionRequest]) -> None:
+        """End a run and make its occurrence wait for the approval of ``requests``. Fail it if they cannot be made."""
         self._runs.end(run, RunEnd(EndCause.ASKED, True, command.spent, command.in_doubt, command.causes))
         if self._stop_for_doubts(run, command.error):
             return
@@ -345,6 +354,7 @@ class RunEnds(JobListener):
             self._hold_limit(run, command)
 
     def _postpone(self, run: Run, job: Job, command: FailRun) -> None:
+        """End a deferred run, and schedule the next attempt without counting this one against ``attempts_max``."""
         self._runs.end(run, RunEnd(EndCause.DEFERRED, True, command.spent or NOTHING, command.in_doubt, command.causes))
         session = self._sessions.table[run.session]
         row = self._occurrences.with_timeline_entry(
@@ -396,6 +406,7 @@ class RunEnds(JobListener):
         return self._why_no_attempt(row, job, begun=not stopped_before_start)
 
     def _why_no_attempt(self, row: Occurrence, job: Job, *, begun: bool = True) -> str:
+        """Return why the occurrence gets no further attempt, or "". ``begun`` is false if the last one did nothing."""
         if job.spec.delivery is Delivery.AT_MOST_ONCE and begun:
             return Why.AT_MOST_ONCE
         if row.despite_pause:
@@ -435,6 +446,7 @@ class RunEnds(JobListener):
         return Done(revision=self._context.revision)
 
     def interrupt(self, name: str, why: Why, *, actor: str = "", reason: str = "", switch: str = "") -> None:
+        """Ask a run to stop, and replace its timeout with the grace period. Only the first interrupt counts."""
         run = self._runs.table[name]
         if run.interrupt_cause:
             return
@@ -479,6 +491,7 @@ class RunEnds(JobListener):
             self.interrupt(run.run, Why.TIMEOUT, reason=f"after {run.timeout_ms} ms")
 
     def ends_by(self, name: str, by_ms: int) -> int:
+        """Return when the run's grace period ends if it is interrupted or times out by ``by_ms``, or else 0."""
         run = self._runs.table[name]
         if run.interrupt_cause:
             return run.deadline_ms
@@ -493,6 +506,7 @@ class RunEnds(JobListener):
                 self._lose(run)
 
     def _lose(self, run: Run) -> None:
+        """End a run whose session has ended. The job's policy decides between a retry and an unknown outcome."""
         self._runs.end(run, RunEnd(EndCause.LOST, acknowledged=False))
         row = self._runs.occurrence_of(run)
         job = self._jobs.table[(run.tenant, run.job)]
@@ -500,6 +514,7 @@ class RunEnds(JobListener):
             row = _count_disturbed(row)
         policy = job.spec.on_holder_loss
         if run.undelivered and row.disturbed_in_a_row < DISTURBED_MAX:
+            # The worker never received the run, so even an at-most-once occurrence can safely start again.
             self._retry(row, run, EndCause.NOT_DELIVERED, 0)
             return
         why_not = self._why_no_attempt(row, job) if policy is HolderLoss.RETRY else ""
@@ -519,6 +534,7 @@ class RunEnds(JobListener):
         reason = reasons.write(Why.RESTORED)
         self._holds.hold_for_operator(reason)
         for run in list(self._runs.table.values()):
+            # The old cluster may have delivered the run after the backup, so its allowance must be charged.
             self._runs.end(replace(run, undelivered=False), RunEnd(EndCause.LOST, acknowledged=False), reason)
         for key in self._occurrences.jobs_with_unfinished("", ""):
             for row in self._occurrences.unfinished(key):

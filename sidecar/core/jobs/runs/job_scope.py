@@ -54,6 +54,7 @@ class JobScope(Part):
         return any(self._index.has_lent(each, occurrence) for each in others)
 
     def begin(self, command: BeginRecord, run: Run | None) -> RecordBegun | Rejected:
+        """Begin an effect with job scope, unless an occurrence of the job has already started or claimed it."""
         if refusal := self._records.check_caller(command):
             return refusal
         if run is None:
@@ -68,7 +69,7 @@ class JobScope(Part):
         for record in others:
             self._records.add_job_scope(record)
         if own is not None and own.state is not RecordState.RETRYABLE:
-            return self._records.begin(command)
+            return self._records.begin(command)  # This starts nothing, and answers from the occurrence's own record.
         if other := self.find_answer(occurrence, command.key):
             return self._share(other, command, occurrence)
         if claim := self._find_claim(run, command.key):
@@ -102,6 +103,7 @@ class JobScope(Part):
         return start_checks(self._context).find_claim(self._runs.occurrence_of(run), key)
 
     def _share(self, record: Record, command: BeginRecord, borrower: ProgressKey) -> RecordShared | Rejected:
+        """Answer ``borrower`` from another occurrence's record. An outcome is then kept for the borrower's replays."""
         assert record.effect is not None
         if record.fingerprint != command.fingerprint:
             return reject_other_payload()

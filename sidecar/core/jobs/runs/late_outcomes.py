@@ -45,6 +45,7 @@ class LateOutcomes(Part):
         return {CompleteRecord: self.report, FailRecord: self.report}
 
     def report(self, command: Report) -> Result:
+        """Store the outcome of an attempt. Ordinary reports, which name no lost session, go straight to ``Records``."""
         before = self._records.find(command.tenant, command.key) if command.lost_session else None
         if before is None:
             return self._store(command)
@@ -63,6 +64,7 @@ class LateOutcomes(Part):
         return self._records.complete(command) if isinstance(command, CompleteRecord) else self._records.fail(command)
 
     def _check_reporter(self, command: Report, record: Record) -> Rejected | None:
+        """Return a rejection if this session may not report a late outcome for the record."""
         session = self._sessions.find(command.tenant, command.session)
         if isinstance(session, Rejected):
             return session
@@ -78,7 +80,10 @@ class LateOutcomes(Part):
         return None
 
     def _may_have_happened_earlier(self, record: Record) -> bool:
-        """Return whether the attempt would have had to look up an earlier one, which a backup may also lack."""
+        """Return whether an earlier attempt, or one that a restore has lost, may have caused the effect.
+
+        That is possible only with the policy RETRY, under which a new attempt starts without an operator's answer.
+        """
         if record.owner_loss is not OwnerLoss.RETRY:
             return False
         if record.attempt > 1:
@@ -89,6 +94,7 @@ class LateOutcomes(Part):
         return self._restoration.covers(due_ms)
 
     def _continue_occurrence(self, before: Record) -> None:
+        """Add a late outcome to the timeline, and continue the occurrence. ``before`` predates the report."""
         outcome = _OUTCOMES.get(self._records.table[before.tenant, before.key].state)
         if before.effect is None or outcome is None:
             return

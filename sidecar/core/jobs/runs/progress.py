@@ -44,6 +44,7 @@ UNRECORDED = "the cluster was restored from a backup, and the effect may have ha
 
 
 def _name_answer(command: ResolveRecord, effect: Effect) -> str:
+    """Return the kind of timeline entry for an operator's answer about an effect."""
     is_changed = bool(effect.placement.stands_for)
     if command.resolution is Resolution.FORGET:
         return "answered_forget"
@@ -78,6 +79,7 @@ class Progress(Part):
         }
 
     def begin_record(self, command: BeginRecord) -> RecordBegun | Rejected:
+        """Begin an idempotency record. If its key belongs to a run of the session, link it to that run as an effect."""
         before = self._records.find(command.tenant, command.key)
         run = self._runs.owner_of_key(command.session, command.key) if self._context.has(Feature.EFFECTS) else None
         if run is not None and self._scope.is_inherited(progress_key(run), command.key):
@@ -106,7 +108,7 @@ class Progress(Part):
         if command.owner_loss is OwnerLoss.RETRY:
             return False
         if before is not None and before.ended_ms > self._restoration.cluster_ms:
-            return False
+            return False  # The record got its outcome after the restore, so it is up to date.
         return self._restoration.may_have_run(self._runs.occurrence_of(run))
 
     def doubt_running_effects(self) -> None:
@@ -117,6 +119,7 @@ class Progress(Part):
                     self._records.put_in_doubt(record.tenant, record.key, UNRECORDED)
 
     def resolve_record(self, command: ResolveRecord) -> Done | Rejected:
+        """Apply an operator's decision about a record. If it is an effect, also update and continue its occurrence."""
         before = self._records.find(command.tenant, command.key)
         if before is not None and before.effect is not None and self._adds_result(command, before):
             return self._add_result(command, before, before.effect.occurrence)
@@ -151,11 +154,13 @@ class Progress(Part):
         assert before.effect is not None
         run = self._runs.table.get(before.effect.run)
         if run is not None and before.state is RecordState.UNKNOWN:
+            # The active run has already passed over this effect, so another attempt must follow it.
             self._runs.put(replace(run, skipped_effect=True))
         if not self._records.doubts(before.effect.occurrence):
             self._holds.on_doubts_settled(before.effect.occurrence, actor, reason)
 
     def _adds_result(self, command: ResolveRecord, record: Record) -> bool:
+        """Return whether the command supplies the missing result of a record that is already completed."""
         if command.resolution is not Resolution.COMPLETED or not self._context.has(Feature.REPAIRS):
             return False
         # Even an empty result changes a record whose error says that its result was not kept.
@@ -163,6 +168,7 @@ class Progress(Part):
         return changes_record and record.lacks_result
 
     def _add_result(self, command: ResolveRecord, record: Record, occurrence: ProgressKey) -> Done | Rejected:
+        """Store an effect's missing result. Later effects may depend on it, so the next attempts must reach them."""
         for row in self._occurrences.sharing_progress(occurrence):
             if row.state is OccurrenceState.RUNNING:
                 message = f"run {row.run} may be working without the result: add it when that run has ended"
@@ -212,6 +218,7 @@ class Progress(Part):
         if refusal is not None:
             return refusal
         updated = self._occurrences.with_timeline_entry(row, "checkpointed", run=run.run, session=run.session)
+        # Only new content is progress, which restarts the backoff of deferrals and gives the checkpoint a new revision.
         has_changed = command.state != row.checkpoint
         in_a_row = 0 if has_changed else row.deferrals_in_a_row
         needs_revision = has_changed or not row.checkpoint_revision

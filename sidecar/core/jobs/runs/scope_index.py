@@ -73,6 +73,7 @@ class ScopeIndex(Part):
         return [record for record in found if record is not None]
 
     def lend(self, record: Record, borrower: ProgressKey) -> Rejected | None:
+        """Keep a record while ``borrower`` can replay its outcome. Return a rejection if the loan does not fit."""
         if record.key in self._loans.get(borrower, ()):
             return None
         refusal = self._bytes.refusal(record.tenant, _loan_size(record.key))
@@ -95,6 +96,7 @@ class ScopeIndex(Part):
     # ---- following the records -----------------------------------------------------------------------------------
 
     def on_record_stored(self, record: Record) -> None:
+        """Add an effect to the index or remove it, depending on whether other occurrences must be able to find it."""
         if record.effect is None:
             return
         is_free_to_try = record.state is RecordState.RETRYABLE and not record.needs_lookup
@@ -112,6 +114,7 @@ class ScopeIndex(Part):
             unindex(self._by_scope, scope, record.key)
 
     def on_retention_changed(self, occurrence: ProgressKey) -> None:
+        """Index an occurrence's effects again. If it can no longer continue, also end its loans."""
         for record in self._records.effects(occurrence):
             self.on_record_stored(record)
         if occurrence not in self._records.retained:
@@ -126,6 +129,7 @@ class ScopeIndex(Part):
             return True
         if key not in self._scopes or record.state is not RecordState.COMPLETED:
             return False
+        # An occurrence whose own try has failed would repeat the effect if this completed record expired.
         tries = (self._records.table[record.tenant, each] for each in self._by_scope[self._scopes[key]])
         return any(each.state is RecordState.RETRYABLE and self._can_continue(each) for each in tries)
 

@@ -97,6 +97,7 @@ class RunStarts(Part):
             self._try_start(row, job, session)
 
     def _try_start(self, row: Occurrence, job: Job, session: Session) -> None:
+        """Start the occurrence on a worker, or record a shadow run. A failed check delays or ends the occurrence."""
         if not self._check_before_start(row, job):
             return
         if job.spec.mode is Mode.SHADOW:
@@ -108,9 +109,11 @@ class RunStarts(Part):
         self._workers.on_assigned(session.session)
 
     def claim(self, command: ClaimRun) -> RunClaimed | Rejected:
+        """Start the next ready occurrence for a polling session. The result names no run if none can start."""
         session = self._sessions.find(command.tenant, command.session)
         if isinstance(session, Rejected):
             return session
+        # An occurrence that gets no run has ended or been delayed, so the next poll does not offer it again.
         while True:
             row = self._assignment.poll(session, command.jobs)
             if row is None:
@@ -264,6 +267,7 @@ class RunStarts(Part):
         return self.has_path(row) and not self._workers.follows_paths(session.session)
 
     def _await_newer_client(self, row: Occurrence, job: Job) -> None:
+        """Store a row that this worker's client cannot continue, with a new deadline for finding one that can."""
         self._occurrences.put(replace(row, start_by_ms=self._context.now_ms + job.spec.starting_deadline_ms))
 
     def has_path(self, row: Occurrence) -> bool:
@@ -271,12 +275,14 @@ class RunStarts(Part):
         return row.asked > 0 or self._records.has_path(progress_key(row))
 
     def _as_running(self, row: Occurrence, run: Run) -> Occurrence:
+        """Return the row as RUNNING, without the fields that applied only to the wait for this start."""
         row = replace(row, state=OccurrenceState.RUNNING, attempt=run.attempt, run=run.run, shadow=False, reason="")
         return replace(
             row, waited=False, needed=NOTHING, may_exceed=(), needs_plain_keys=False, needs_paths=False, forgotten=()
         )
 
     def _find_record(self, row: Occurrence) -> Record | None:
+        """Return the record under the occurrence's own idempotency key, in today's format or else in the older one."""
         record = self._records.find(row.tenant, self._occurrences.key_of(row))
         if record is None:
             return self._records.find(row.tenant, self._old_keys.key_of(row))

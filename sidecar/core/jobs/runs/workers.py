@@ -98,6 +98,7 @@ class Workers(JobListener):
         self.assignment.on_slot_freed(session)
 
     def set_nodes_away(self, command: SetUnreachableNodes) -> Done:
+        """Store the unreachable nodes, and offer work again to the workers of the nodes that are back."""
         before = self._sessions.nodes_away
         self._sessions.nodes_away = command.nodes
         back = [node for node in before if node not in command.nodes]
@@ -115,6 +116,7 @@ class Workers(JobListener):
         return session in self.table and self.table[session].follows_paths
 
     def _free_rank(self, session: str) -> Free | None:
+        """Return the sort key that puts the least busy worker first, or None if this one cannot take a run now."""
         worker = self.table.get(session)
         busy = self._busy.get(session, 0)
         if worker is None or busy >= worker.slots or not self._sessions.can_be_given_work(session):
