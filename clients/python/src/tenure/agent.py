@@ -194,6 +194,7 @@ class _LazyClient:
 
     @property
     def usable(self) -> bool:
+        """True if the agent may keep using this client. Otherwise its next call opens a new one."""
         orphaned = self.connection.orphaned
         redirected = self._override is not addresses.override  # by a test
         return self.open and not orphaned and self.rejection is None and not redirected
@@ -291,6 +292,7 @@ class Agent(AgentCalls):
                 opened.connection.io_thread.post(opened.state.begin_close)
 
     async def _reach(self, wait: float = 0.0) -> _LazyClient:
+        """Return the client of this event loop once it is connected. ``wait`` is that of a lease, if any."""
         opened = self._begin(asyncio.get_running_loop())
         if not opened.attached:
             await opened.connection.io_thread.run_async(lambda: opened.ready_for(wait))
@@ -369,6 +371,7 @@ class Agent(AgentCalls):
     def _make_job_decorator(
         self, name: str, define: JobOptions, decorator: Callable[[Client], JobDecorator]
     ) -> JobDecorator:
+        """Return a decorator that registers a handler with the clients of all event loops, open now or later."""
         own = job_name(name, self._tenant)
         with ShortTraceback():
             spec = handler_spec(own, define) if define else None
@@ -449,6 +452,7 @@ class Agent(AgentCalls):
                 await self._end(lifespan)
 
     async def _end(self, lifespan: _Lifespan) -> None:
+        """Hand over the runs, wait until serving has stopped, and close. A cancellation is raised only after that."""
         opened = self._opened.get(asyncio.get_running_loop())
         if opened is not None:
             opened.state.worker.hand_over()

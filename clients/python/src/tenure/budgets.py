@@ -68,6 +68,7 @@ class Reservation:
         lacks_tokens = tokens is None and self._tokens
         if lacks_usd or lacks_tokens:
             self._account.count_cause("no_usage")
+        # For a unit whose real amount is unknown, the reserved amount becomes an unconfirmed cost.
         if usd is None and self._usd is not None:
             self._charge(self._usd, None, self._usd, 0, in_doubt=True)
             self._usd = None
@@ -86,6 +87,7 @@ class Reservation:
         self._doubt("error")
 
     def _doubt(self, cause: str, *, answered: bool = False) -> None:
+        """End the reservation with its whole amount unconfirmed. ``answered`` means that the call has not failed."""
         self._require_open()
         self._account.count_cause(cause)
         self._end(self._usd, self._tokens, in_doubt=True, failed=not (answered or cause in ANSWERED))
@@ -95,6 +97,7 @@ class Reservation:
             raise RuntimeError("settle a reservation once, inside its with block. run.spend(...) adds further cost")
 
     def _end(self, usd: int | None = None, tokens: int | None = None, **marks: bool) -> None:
+        """Charge a cost, by default none, and free the reserved amount. ``marks`` are the flags of `Account.charge`."""
         self._open = False
         self._requests.is_open = False
         self._charge(usd, tokens, self._usd or 0, self._tokens or 0, **marks)
@@ -114,6 +117,7 @@ class Reservation:
         return self._open
 
     async def _take_more(self) -> None:
+        """Open the reservation with a larger allowance from the cluster. Free it if the run has stopped meanwhile."""
         # The wait must end before the run times out, because a timeout would use up an attempt.
         wait = min(seconds(self._wait, "wait"), self._run.remaining() / 2)
         with self._run.calls.waiting("budget", self._entry):

@@ -185,6 +185,7 @@ def _timeout(given: Seconds | None, name: str) -> float:
 
 
 def _staleness(given: Seconds | None) -> float | None:
+    """Validate ``switch_staleness`` and return it in seconds. Infinity means the maximum."""
     if given is None:
         return None
     staleness = durations.seconds(given, "switch_staleness")

@@ -71,6 +71,7 @@ class ClusterClock:
 
     def observe(self, sent_at: float, cluster_ms: int) -> None:
         """Record that cluster time was at most ``cluster_ms`` at ``sent_at``. Ignore 0, which means unknown."""
+        # Keep the observation that gives the later bound, because that one is more precise.
         if cluster_ms > 0 and sent_at >= self.earliest(cluster_ms, sent_at):
             self._best = (sent_at, cluster_ms)
 
@@ -118,7 +119,7 @@ class Validity:
 
     def sidecar_gone(self, at: float) -> None:
         """Record that the sidecar's process exited at ``at``. That disconnect did not shorten the session."""
-        if self._cut_at == self._suspected_at == at:
+        if self._cut_at == self._suspected_at == at:  # No other disconnect can have shortened the session.
             self._cut_at = None
 
     @property

@@ -69,6 +69,7 @@ def parse_milliseconds(time: Seconds, field: str, most: int) -> int:
     """Convert a duration like `milliseconds`, but treat a number without a unit as milliseconds."""
     if isinstance(time, str) and time.isdecimal():
         time = int(time)
+    # `seconds` is called here to reject an invalid number as it was given, before it is scaled.
     if isinstance(time, (int, float)) and seconds(time, field):
         time = min(time, LONGEST * 1000) / 1000
     return milliseconds(time, field, most)

@@ -64,6 +64,7 @@ def step(function: Any = None, /, *, name: str | None = None, key: Key = None) -
     async def perform(
         run: RunState | None, driver: Driver, args: tuple[Any, ...], kwargs: dict[str, Any], site: Site
     ) -> Any:
+        """Make one call: identify it, number it among identical calls, and run or replay its step."""
         if run is None:
             if has_active_runs():
                 warn_once(
@@ -96,7 +97,7 @@ def step(function: Any = None, /, *, name: str | None = None, key: Key = None) -
             made.turn = turn
             return ids.resolve(await made.run(driver))
         except BaseException:
-            if turn.has_number:
+            if turn.has_number:  # The handler's next try is then the same step, and not a further one.
                 numbers.release(same, number)
             raise
 
@@ -177,6 +178,7 @@ def effect(
     async def perform(
         run: RunState | None, driver: Driver, args: tuple[Any, ...], kwargs: dict[str, Any], _: Site
     ) -> Any:
+        """Make one call: identify it, and run or replay its effect, after an approval if it needs one."""
         if run is None:
             raise _outside_a_run(declared.name, "tenure.effect")
         if not Feature.PATHS.is_in(run.message):
@@ -196,6 +198,7 @@ def effect(
             raise _changed_arguments(run, call, "an earlier call has changed them to these, so it may be the same call")
 
         def digest_now() -> str:
+            """Return the digest of the arguments as they are now, or "" if they can no longer be identified."""
             with suppress(Exception):
                 return definition.identify(args, kwargs).digest
             return ""
@@ -216,6 +219,7 @@ def effect(
         try:
             return ids.resolve(await made.run(driver, check))
         finally:
+            # If the function has changed its arguments, a repeat with the same objects would look like a new effect.
             if call.has_begun:
                 digest_after = digest_now()
                 if digest_after != identity.digest:
@@ -268,6 +272,8 @@ def _defer(method: Any, decorate: Callable[[Any], Any]) -> Any:
 
 
 def _wrap(function: Callable[..., Any], name: str, perform: Perform) -> Callable[..., Any]:
+    """Return the decorated function, which passes each call to ``perform``. It is async if ``function`` is."""
+
     @functools.wraps(function)
     def call_sync(*args: Any, **kwargs: Any) -> Any:
         return run_blocking(perform(find_run(), IN_THREAD, args, kwargs, find_site()))

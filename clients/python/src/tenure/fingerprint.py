@@ -79,6 +79,7 @@ def _has_fields(kind: type) -> bool:
 
 
 def _canonical(value: object, exclude: frozenset[str], path: str) -> object:
+    """Convert a value to the JSON data that is hashed. ``path`` is its dotted position, for ``exclude`` and errors."""
     if value is None or isinstance(value, (bool, int, str)):
         return value
     if isinstance(value, float):

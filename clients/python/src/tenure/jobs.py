@@ -309,6 +309,7 @@ def _name_option_in_errors(name: str, value: object) -> Iterator[None]:
 
 
 def _describe_type(name: str, value: object) -> str:
+    """Return the words that complete "NAME must be ..." for a value that protobuf has rejected."""
     annotation = get_type_hints(JobOptions).get(name, str)
     if annotation is int:
         return "a smaller number" if type(value) is int else "a whole number"
@@ -377,6 +378,7 @@ def wall_ms(name: str, time: datetime, zone: str = "") -> int:
 
 
 def _choice(name: str, value: object, enum: Any) -> int:
+    """Return the number of the protobuf enum value with this short name, such as "skip" for OVERLAP_POLICY_SKIP."""
     prefix = enum.values[0].name.removesuffix("UNSPECIFIED")
     known = {each.name.removeprefix(prefix).lower(): int(each.number) for each in enum.values[1:]}
     if not isinstance(value, str) or value not in known:

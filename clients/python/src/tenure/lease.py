@@ -141,12 +141,12 @@ class Lease:
         # Change the metadata by acquiring the lease again. A current holder keeps its fencing token when it does so.
         again = lease_pb2.AcquireLeaseRequest(name=self.name, capacity=capacity, metadata=metadata)
         granted = await self._connection.call(ACQUIRE, lambda: again, timeout=seconds, session=self._session)
-        if granted.token != self.token:
+        if granted.token != self.token:  # The lease was lost meanwhile, and this call has acquired it anew.
             other = lease_pb2.ReleaseLeaseRequest(name=self.name, token=granted.token)
             await self._connection.call(RELEASE, lambda: other, timeout=seconds, session=self._session)
             raise self._not_held()
         _, stored_metadata = await self._fetch_holder(seconds)
-        if stored_metadata != metadata:
+        if stored_metadata != metadata:  # An older sidecar ignores the new text.
             raise metadata_not_changed()
 
     async def _fetch_holder(self, seconds: float) -> tuple[int, str]:
@@ -218,7 +218,7 @@ class LeaseContext(NeedsAsyncWith):
         assert scope is not None
         if not lease._connection.owner.is_current:
             return  # a forked child is leaving its parent's block, and must not release the parent's lease
-        cut = scope.exit(error)
+        was_cancelled_by_lease = scope.exit(error)
         self._stop_tracking()
         try:
             lost = await lease._state.leave_block(self._tracker)
@@ -227,7 +227,7 @@ class LeaseContext(NeedsAsyncWith):
         if lost is None and not scope.stopped:
             return
         lost = lost or errors.LeaseLost(lease.name, lease.token, causes.INTERRUPTED)
-        if error is None or cut:
+        if error is None or was_cancelled_by_lease:
             raise lost from error
         error.add_note(str(lost))
 

@@ -80,6 +80,7 @@ class Limit(NeedsAsyncWith):
         return lambda: self._take(requests, tokens, wait, entry)
 
     async def _take(self, requests: int, tokens: int, wait: Seconds, entry: Entry | None) -> None:
+        """Wait in the limit's queue in the cluster. ``entry`` is the run's call that is shown as waiting, if any."""
         connection = await self._reach()
         time = seconds(wait, "wait") + RESPONSE_TIMEOUT_S
         # The cluster takes the default priority from the run's job.
@@ -119,6 +120,8 @@ class Limit(NeedsAsyncWith):
     ) -> None:
         if error is None:
             return
+        # Hold this limit for the longest delay that the errors ask for. The mark keeps outer blocks from holding
+        # theirs.
         deferrals = [self._own_deferral(each) for each in errors.flatten_group(error)]
         mark_left_limit(error)
         longest = max(filter(None, deferrals), key=lambda each: each.after, default=None)
@@ -130,6 +133,7 @@ class Limit(NeedsAsyncWith):
         deferral = error if isinstance(error, Retry) else not_now(error)
         if deferral is None or not deferral.not_now or belongs_to_block(deferral):
             return None
+        # ``...`` means that the handler has named no limit.
         return deferral if deferral.limit in (..., self.name) else None
 
 

@@ -109,6 +109,7 @@ def _sync_class(library: Any, options: Options) -> Any:
 
 
 def _client(kind: Any, metered: Any, library: Any, meter: Meter, options: Options) -> Any:
+    """Create an HTTP client of the class ``kind``, with each of its transports wrapped in the class ``metered``."""
     # The timeout keeps its default, because the SDKs then apply their own.
     made = kind(transport=options.get("transport"), limits=_pool(library), follow_redirects=True)
     # A client that is given a transport ignores HTTPS_PROXY, so wrap the transports that it has created itself.
@@ -123,6 +124,7 @@ def _pool(library: Any) -> Any:
 
 
 def _meter(limit: object, price: object, options: Options) -> Meter:
+    """Validate the options of a metered client, and return its `Meter`."""
     if unknown := sorted(options.keys() - Options.__annotations__.keys()):
         raise TypeError(f"unknown option {unknown[0]!r}. Use limit, price, {', '.join(Options.__annotations__)}")
     if price is not None and not isinstance(price, Price):
@@ -176,6 +178,10 @@ def _limit_use(limit: object) -> LimitUse | None:
 
 
 def _library(options: Options, base: str) -> Any:
+    """Import httpx2 or httpx: the one that the options name or that their transport is from, else the SDK's.
+
+    ``base`` names the class that a given transport must have.
+    """
     name: str | None = options.get("library")
     if name is not None and name not in LIBRARIES:
         raise _invalid("library", "'httpx2' or 'httpx'", name)

@@ -80,6 +80,7 @@ class _Patient:
             if len(found) < len(errors.flatten_group(error)):
                 return
             deferral = max(found, key=lambda each: each.after)
+        # Name this block's limit only for a provider's error that no inner code has assigned to a limit.
         if deferral.limit is ... and verdict_of(deferral) is not None and not has_left_limit(deferral):
             deferral.limit = self._limit
         raise deferral from error

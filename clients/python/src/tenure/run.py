@@ -86,6 +86,7 @@ class Run:
         return SyncRun.of(self)
 
     def _make_asynchronous(self) -> None:
+        """Turn a `SyncRun` into a `Run` in place, for a plain handler that has returned an awaitable."""
         self.__class__ = Run
 
     # ---- identity and payload ------------------------------------------------------------------------------------
@@ -327,6 +328,7 @@ class Run:
         await self._save_checkpoint(IN_LOOP, state, timeout)
 
     async def _save_checkpoint(self, driver: Driver, state: object, timeout: Seconds | None) -> None:
+        """Store a checkpoint, unless the run has ended, has stopped or waits for an approval."""
         connection = self._state.connection
         connection.owner.check()
         if self._state.ended:
@@ -500,6 +502,7 @@ class Run:
         in_doubt: InDoubt,
         *rules: Any,
     ) -> Effect:
+        """Build the effect for `once`. ``rules`` are its ``classify`` and ``other_errors``."""
         bound = bind_arguments(function, arguments)
         caller = Caller(function, captured_by(function))
         return once_effect(self._state, name, arguments, bound, caller, key, in_doubt, once_policy(in_doubt, *rules))

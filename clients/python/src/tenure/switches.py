@@ -135,11 +135,11 @@ class Guard(NeedsAsyncWith):
         assert self._scope is not None
         if not self._monitor.in_owner_process:
             return  # a forked child is leaving its parent's block
-        cut = self._scope.exit(error)
+        was_cancelled_by_guard = self._scope.exit(error)
         self._io_thread.post(self._leave)
         if self._why is None:
             return
-        if error is None or cut:
+        if error is None or was_cancelled_by_guard:
             raise self._why from error
         error.add_note(str(self._why))
 

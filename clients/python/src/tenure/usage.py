@@ -66,7 +66,7 @@ class Price:
     def __post_init__(self) -> None:
         names = ("input", "output", "cache_read", "cache_write", "cache_write_1h")
         for name in names:
-            micros(getattr(self, name) or 0, name)
+            micros(getattr(self, name) or 0, name)  # This only validates the price.
         object.__setattr__(self, "_highest", max(getattr(self, name) or 0 for name in names))
         base = float(self.input)
         read = base if self.cache_read is None else float(self.cache_read)
@@ -169,6 +169,7 @@ def read_tokens(usage: object) -> int:
 
 
 def _read(usage: object, provider: str | None) -> list[Call]:
+    """Return the calls in a usage. A format that Tenure does not know is tried with genai-prices."""
     try:
         return read_calls(usage)
     except Exception as error:  # reading runs the properties of objects from other packages
@@ -184,6 +185,10 @@ def _read(usage: object, provider: str | None) -> list[Call]:
 
 
 def _cost(call: Call, price: Price | None, model: str | None, provider: str | None) -> float | None:
+    """Return one call's cost in millionths of a dollar, by ``price`` or else the price list, or None if unknown.
+
+    Fees that cannot be counted are added to ``call.unpriced``.
+    """
     if call.region is not None and call.region not in prices.REGION_FACTORS and price is None:
         call.unpriced += (f"inference_geo {call.region}",)
     if call.image_model is not None:
@@ -207,6 +212,7 @@ def _cost(call: Call, price: Price | None, model: str | None, provider: str | No
 
 
 def _round_up(money: float) -> int:
+    """Round up, but not for floating-point noise: 3.0000000000000004 becomes 3."""
     return math.ceil(money * (1 - 1e-15))
 
 

@@ -35,6 +35,7 @@ class _Backoff:
         self.failures = 0
 
     async def after(self, error: errors.TenureError) -> None:
+        """Switch to the next sidecar, and sleep before the stream is opened again."""
         log_if_exhausted(error)
         self.failures += 1
         self._connection.next_channel()
@@ -78,6 +79,7 @@ class Watch(AsyncIterator[Event]):
 
     @on_io_thread
     async def _fill(self) -> None:
+        """Wait until at least one event is buffered, reconnecting as needed."""
         while not self._events:
             if self._closed:
                 raise StopAsyncIteration
@@ -97,6 +99,7 @@ class Watch(AsyncIterator[Event]):
                 raise
 
     async def _more(self) -> None:
+        """Open the stream if there is none, read one response, and buffer its new events."""
         self._connection.check_usable()
         if self._call is None:
             self._channel = self._connection.channel()
@@ -116,6 +119,7 @@ class Watch(AsyncIterator[Event]):
         self._next_revision = max(self._next_revision, response.revision + 1)
 
     async def _current_revision(self, channel: grpc.aio.Channel) -> int:
+        """Return the cluster's revision. The list of leases is read only because its response states that."""
         request = lease_pb2.ListLeasesRequest(
             tenant=self._request.tenant or self._connection.options.tenant, page_size=1
         )

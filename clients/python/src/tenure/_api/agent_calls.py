@@ -20,6 +20,8 @@ T = TypeVar("T")
 def _forward(
     method: Callable[Concatenate[Client, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[AgentCalls, P], Coroutine[Any, Any, T]]:
+    """Return a method for `Agent` that borrows a client and calls ``method`` on it."""
+
     async def call(self: AgentCalls, /, *args: P.args, **kwargs: P.kwargs) -> T:
         async with self._borrow() as client:
             bound: Callable[P, Coroutine[Any, Any, T]] = getattr(client, method.__name__)
@@ -32,6 +34,8 @@ def _forward(
 def _forward_iterator(
     method: Callable[Concatenate[Client, P], AsyncIterator[T]],
 ) -> Callable[Concatenate[AgentCalls, P], AsyncIterator[T]]:
+    """Like `_forward`, for a method that yields items."""
+
     async def call(self: AgentCalls, /, *args: P.args, **kwargs: P.kwargs) -> AsyncIterator[T]:
         async with self._borrow() as client:
             bound: Callable[P, AsyncIterator[T]] = getattr(client, method.__name__)
@@ -45,6 +49,7 @@ def _forward_iterator(
 def _blocking(
     method: Callable[Concatenate[Client, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[AgentCalls, P], T]:
+    """Like `_forward`, but return the blocking ``NAME_sync`` form."""
     name = method.__name__
 
     def call(self: AgentCalls, /, *args: P.args, **kwargs: P.kwargs) -> T:

@@ -52,6 +52,7 @@ class ClientState:
         return min(durations.resolve_timeout(timeout, self.connection.options.timeout), CALL_MAX)
 
     def need_session(self) -> None:
+        """Raise unless the client is usable and has a session."""
         if self.connection.orphaned:
             raise errors.ClientClosed(
                 "the event loop in which this client was opened has ended, and the client with it: open one in each "

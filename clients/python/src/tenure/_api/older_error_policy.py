@@ -61,6 +61,7 @@ class OlderErrorPolicy:
         """This policy collects no evidence."""
 
     def error_in(self, value: object, call: Call | None) -> BaseException | None:
+        """Return the error to record although the function has returned ``value``, or None if the effect is done."""
         status = status_of(value)
         unconfirmed = find_unconfirmed_write(call)
         if unconfirmed is not None:
@@ -76,6 +77,7 @@ class OlderErrorPolicy:
     def failure(
         self, error: BaseException, handled: BaseException | None, call: Call | None, *, may_repeat: bool
     ) -> Failure:
+        """Decide how to record an exception: as final, as in doubt, or as free to be tried again."""
         text = errors.format_error(error)
         if self._is_final(error):
             return Failure(text)
@@ -95,6 +97,7 @@ class OlderErrorPolicy:
         return any(isinstance(each, self._final_errors) for each in (error, *errors.flatten_group(error)))
 
     def _choose_outcome(self, error: BaseException, handled: BaseException | None, has_proof: bool) -> ErrorOutcome:
+        """Decide by the first rule that applies: ``classify``, a proof, the error's type, ``other_errors``."""
         chosen = self._callers_outcome(error)
         if chosen is not None:
             return chosen

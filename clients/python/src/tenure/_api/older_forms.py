@@ -33,6 +33,7 @@ __all__ = ["bind_arguments", "once_effect", "once_policy", "run_step"]
 async def run_step(
     run: RunState, driver: Driver, name: str, function: Callable[..., Any], args: Any, kwargs: Any, key: object
 ) -> Any:
+    """Implement ``run.step``: return the stored result, or call ``function`` and store its result."""
     require_function(function, "run.step(name, function, *arguments)")
     if not isinstance(name, str) or not name:
         raise errors.InvalidArgument(f"a step's name must be non-empty text, not {name!r}", facts={"field": "name"})
@@ -45,6 +46,7 @@ async def run_step(
     call = Call(run.key(f"step-{identity}"), name, summarize(_choose_shown(args, kwargs), key))
 
     def check() -> None:
+        """Reject a repeated step whose function has captured other values than the first one."""
         # An example is ``run.step("draft", lambda: ask(customer))`` in a loop. All would get the first result.
         first = run.callers.get(call.key)
         if first is not None and first.difference(Caller(None, captured_by(function))):
@@ -57,6 +59,7 @@ async def run_step(
             warn_once("run.step returns the first result of %r again. With @tenure.step, every call counts", name)
 
     value = await Step(run, call, bound).run(driver, check)
+    # Only the captured values can tell such calls apart, so remember them for `check`.
     has_only_a_name = key is None and not args and not kwargs
     if has_only_a_name and call.key in run.saved_steps:
         run.callers.setdefault(call.key, Caller(None, captured_by(function)))
@@ -88,6 +91,7 @@ def once_effect(
     in_doubt: InDoubt,
     policy: OlderErrorPolicy,
 ) -> Effect:
+    """Build the effect for a call of ``run.once`` or of a ``tenure.once`` function, without running it."""
     run.unawaited.reject(arguments)
     try:
         which = fingerprint(arguments).hex()[:FINGERPRINT_DIGITS] if key is None else key

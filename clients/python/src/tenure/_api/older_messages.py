@@ -71,6 +71,7 @@ def _identify(present: Definition, arguments: Arguments) -> Identity | None:
 
 
 def _is_decided(run: RunState, key: str, released: Definition, arguments: Arguments) -> bool:
+    """Return whether a person has decided on this call under the approval key that release 0.4.0 gave it."""
     try:
         decision = run.decisions.get(released_action_key(key, *released.list_arguments(*arguments)))
     except (TypeError, ValueError, RecursionError):

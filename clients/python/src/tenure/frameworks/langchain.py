@@ -81,6 +81,7 @@ class TenureMiddleware(AgentMiddleware):
     awrap_tool_call = awrap_model_call
 
     async def _wrap(self, driver: Driver, request: Any, handler: Handler) -> Any:
+        """Record a model call or a tool call. The first call of a graph starts its loop."""
         if (run := find_run()) is None:
             return await call_either(lambda: handler(request))
         graph = find_graph()
@@ -97,6 +98,7 @@ class TenureMiddleware(AgentMiddleware):
             raise
 
     def _start(self, run: RunState, graph: Chain, request: Any) -> Loop:
+        """Create the loop of a graph, identified by its conversation and its data, or by the user's key."""
         state = request.state
         runtime = request.runtime
         inputs = graph.inputs
@@ -113,6 +115,7 @@ class TenureMiddleware(AgentMiddleware):
             FRAMEWORK, _find_name(graph, config), texts, data, key, state=list_loop_state(runtime, config)
         )
         assert loop is not None
+        # The model's messages may be turns of this loop that a checkpointer has restored.
         if any(each.type == "ai" for each in state["messages"]):
             loop.restored = functools.partial(_list_restored_calls, graph, request, [each.content for each in given])
         return loop
@@ -126,6 +129,7 @@ def _find_name(graph: Chain, config: Any) -> str:
 
 
 def _list_data(run: RunState, request: Any, config: Any) -> dict[str, object]:
+    """Return the data that identifies a loop: configured values, the state without its messages, and the context."""
     passed = {f"config.{name}": each for name, each in list_configured(config).items()}
     channels = stabilize({**request.state, "messages": None, "structured_response": None})
     return {**passed, **channels, "runtime.context": identify_data(run, request.runtime.context)}
@@ -134,7 +138,11 @@ def _list_data(run: RunState, request: Any, config: Any) -> dict[str, object]:
 def _list_restored_calls(
     graph: Chain, request: Any, given: list[Any], response: Any
 ) -> list[tuple[int, str, object]] | None:
-    """Return the finished calls of a turn that the user's own checkpointer has restored. A final answer is replayed."""
+    """Implement `Loop.restored`: return the calls of a stored turn that the graph may not make again.
+
+    Return None if the checkpoint lacks the turn, or if it is a final answer, which is replayed. This also notes in
+    ``graph.repeated`` the ``given`` messages that a later attempt has appended again.
+    """
     message = _restore_first_message(response)
     messages = request.state["messages"]
     if not message.tool_calls or all(each.id != message.id for each in messages):
@@ -150,6 +158,8 @@ def _list_restored_calls(
 async def _call_model(
     loop: Loop, graph: Chain, driver: Driver, request: ModelRequest, handler: Handler, is_agent_new: bool
 ) -> Any:
+    """Run a model call as the loop's next turn, and finish the loop if the response is the final answer."""
+
     async def ask() -> list[Any]:
         kept = [each for each in request.messages if each.id not in graph.repeated]
         response = await Watch(loop).call(handler, request.override(messages=kept))
@@ -187,6 +197,7 @@ def _count_tokens(response: list[Any]) -> int:
 
 
 async def _call_tool(loop: Loop, graph: Chain, driver: Driver, request: ToolCallRequest, handler: Handler) -> Any:
+    """Run a tool call through the loop, together with its writes to the graph's channels."""
     call = request.tool_call
     messages = request.state["messages"]
     kind = find_kind(request.tool, call["args"], driver)
@@ -196,6 +207,7 @@ async def _call_tool(loop: Loop, graph: Chain, driver: Driver, request: ToolCall
     told = []  # the reply into which an error handler or an inner middleware has turned the tool's error
 
     async def invoke() -> Any:
+        """Return the tool's result in storable form. Raise its real error, even if LangChain has made a reply of it."""
         try:
             result = await watch.call(handler, request.override(tool=watch.copy(request.tool)))
         except ToolException:
@@ -215,7 +227,7 @@ async def _call_tool(loop: Loop, graph: Chain, driver: Driver, request: ToolCall
             raise error
         return told[0]
 
-    graph.raised[index] = call
+    graph.raised[index] = call  # It stays there only if the block below raises.
     with channels.recording():
         work = bind_work(driver, invoke)
         value = await loop.tool(driver, index, call["name"], call["args"], kind, work, tell, state=channels.state)

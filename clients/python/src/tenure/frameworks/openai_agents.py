@@ -130,6 +130,7 @@ def _start_loop(agent: Any, messages: list[Any], context: Any, data: object, key
 
 
 def _list_messages(arguments: dict[str, Any]) -> list[Any]:
+    """Return the texts, and the IDs of stored conversations, that identify a loop."""
     items = arguments["input"]
     messages: list[Any] = [items] if isinstance(items, str) else list_contents(items, "user")
     # Two customers who both answer "yes" differ only in what they were asked, or in where that is kept.
@@ -217,6 +218,8 @@ class _Config(agents.RunConfig):
         return responses.Response.model_construct(**stored)
 
     def _follow(self, handoff: Any) -> Any:
+        """Return a copy of a handoff that is recorded, and that updates ``agent``."""
+
         async def invoke(*args: Any) -> Any:
             self.agent = await self._hand_off(handoff, *args)
             return self.agent
@@ -274,6 +277,7 @@ class _Model:
         return live[0] if live else agents.ModelResponse(stored.output, usage, stored.id)
 
     async def stream_response(self, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
+        """Yield a turn's events, live or replayed. The turn runs in its own task, and passes them through a queue."""
         events = asyncio.Queue[Any]()
         completed = list[Any]()
 
@@ -370,6 +374,7 @@ def _raising(tool: Any, **fields: Any) -> Any:
 
 
 async def _invoke(config: _Config, tool: Any, agent: Any, context: Any, text: str) -> Any:
+    """Call the user's tool so that it raises its errors. An ``agent`` behind the tool gets a loop of its own."""
     loop = None if agent is None else _start_loop(agent, [], context, None, config.key)
     if loop is None:
         context.run_config = config.given

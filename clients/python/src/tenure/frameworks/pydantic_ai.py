@@ -125,7 +125,10 @@ class _Unregistered(WrapperAgent):
 
 
 class _Operations(JournalCallableOperationBackend):
+    """Passes the durable operations of other capabilities to the `_Recorder` of their run."""
+
     def bind(self, operation: Any) -> Any:
+        """Make an operation's parameters its cache key, through which they reach `execute`."""
         return super().bind(replace(operation, cache_identity=SimpleNamespace(project=lambda params: (params,))))
 
     async def execute(self, *, name: str, body: Callable[[], Awaitable[Any]], cache_key: Any, **_: Any) -> Any:
@@ -156,6 +159,7 @@ class _Recorder(capabilities.AbstractCapability):
         return capabilities.CapabilityOrdering(position="outermost", wrapped_by=[capabilities.Instrumentation])
 
     async def for_run(self, ctx: ai.RunContext) -> _Recorder:
+        """Return a new recorder with the loops for one run of the agent. Outside a Tenure run, record nothing."""
         if find_run() is None:
             return self
         # With ``tool_error_behavior="error"``, this exception stands for MCP's ``isError``.
@@ -190,6 +194,7 @@ class _Recorder(capabilities.AbstractCapability):
         return result
 
     async def wrap_tool_execute(self, ctx: ai.RunContext, *, args: Any, handler: Callable[[Any], Any], **_: Any) -> Any:
+        """Provide `_until_counted` for one tool call. `_Tools.call_tool` enters `Loop.counting` on it."""
         with ExitStack() as stack:
             stack.callback(_until_counted.reset, _until_counted.set(stack))
             return await handler(args)
@@ -237,6 +242,7 @@ class _Watched(WrapperModel):
                 yield stream
 
     def _watch_inside(self, model: models.Model) -> models.Model:
+        """Return the model, or a copy in which each alternative of a fallback model is watched too."""
         if isinstance(model, FallbackModel):
             model = copy.copy(model)
             model.models = [_Watched(each, self._loop) for each in model.models]
@@ -257,6 +263,7 @@ class _Model(_Watched):
         self._is_replaying = False
 
     def continuation_delay(self, response: ai.ModelResponse) -> Any:
+        """Return the pause before the next poll of a background response. A replay needs none."""
         delay = super().continuation_delay(response)
         return 0.0 if delay and self._is_replaying else delay
 
@@ -308,6 +315,7 @@ class _Model(_Watched):
             turn.cancel()
 
     async def _turn(self, messages: list[ai.ModelMessage], ask: Callable[[], Awaitable[Any]]) -> Any:
+        """Run a request as the loop's next turn. A failed poll discards its background response."""
         is_poll = self._is_pending(messages[-1])
 
         async def ask_or_discard() -> Any:
@@ -371,6 +379,7 @@ class _Tools(ai.WrapperToolset):
     loop: Loop
 
     async def call_tool(self, name: str, tool_args: dict[str, Any], ctx: ai.RunContext, tool: ai.ToolsetTool) -> Any:
+        """Run a tool call through the loop. Return its result or raise its answer, the same live and in a replay."""
         if tool.tool_def.tool_kind in ("tool-search", "capability-load"):  # These only change the run's own state.
             return await self.wrapped.call_tool(name, tool_args, ctx, tool)
         position, call = _find_call(ctx)
@@ -392,6 +401,7 @@ class _Tools(ai.WrapperToolset):
                 raise
 
         async def tell(error: Exception) -> Any:
+            """Return the storable reply to an error. The agent's error hook first gets any that is no answer."""
             if not isinstance(error, (*ANSWERS, _Unanswered)):
                 hook = ctx.root_capability.on_tool_execute_error
                 definition = tool.tool_def
@@ -412,6 +422,7 @@ class _Tools(ai.WrapperToolset):
             value = value["value"]
         if (stack := _until_counted.get()) is not None:
             stack.enter_context(self.loop.counting())
+        # A `Told` has the text of a rejection, an answer from `_store_answer`, or the result of the error hook.
         if not isinstance(result, Told) or isinstance(value, str):
             return value
         for kind in ANSWERS:
@@ -430,6 +441,7 @@ def _store_answer(error: Exception) -> dict[str, Any]:
 
 
 async def _replay_notes(ctx: ai.RunContext, notes: list[Any]) -> None:
+    """Repeat the calls of ``enqueue`` and ``emit`` that `_NotingContext` has noted."""
     for note in notes:
         if isinstance(note, list):
             content, options = note
@@ -465,6 +477,7 @@ def _is_read_only(definition: ai.ToolDefinition) -> bool:
 
 
 def _find_hidden_failure(retry: ai.ModelRetry) -> BaseException | None:
+    """Return the timeout or the MCP error behind a `ModelRetry`, after which the tool may have acted, or None."""
     if retry.__suppress_context__ and isinstance(retry.__context__, TimeoutError):
         return retry.__context__
     for cause in errors.flatten_group(retry if retry.__cause__ is None else retry.__cause__):

@@ -120,6 +120,7 @@ async def fenced_transaction(
 
 
 async def enter_fence(database: Database, right: Right, key: str | None, name: str) -> Done | None:
+    """Call ``tenure.enter`` in the open transaction, and convert its SQL errors. `enter` describes the result."""
     raise_if_over(right)
     await database.refuse_autocommit()
     name = name or fence_name(right)

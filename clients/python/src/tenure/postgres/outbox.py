@@ -70,6 +70,7 @@ async def deliver(connection: Any, right: Right, send: Callable[[Message], Await
     stopped: set[str] = set()  # the lanes in which a message has failed
 
     async def execute_fenced(statement: str, *values: object) -> list[Any]:
+        """Run one statement in its own fenced transaction. Repeat it after a serialization failure."""
         while True:
             try:
                 async with fenced_transaction(database, right, None, ""):

@@ -46,9 +46,9 @@ async def find_keys(redis: Any, fence: str, commands: Sequence[Sequence[object]]
                 continue
             _positions[name] = found
         match _positions[name]:
-            case []:
+            case []:  # The positions depend on the arguments.
                 keys += [command[at] for at in await script(redis, KEYS_OF, [fence], *command)]
-            case [first, last, step] if first:
+            case [first, last, step] if first:  # A command without keys has 0 as its first position.
                 end = None if last == -1 else last + 1  # a negative position counts from the end
                 keys += command[first:end:step]
     return keys

@@ -96,6 +96,7 @@ def once_sync(
 async def _run_fenced(
     redis: Any, right: Right, commands: Sequence[Command], name: str, key: str = "", keep: Seconds = KEEP_S
 ) -> list[Any]:
+    """Run the commands through the script ``FENCED``, and return their replies. With a ``key``, they run only once."""
     for number, command in enumerate(commands, 1):
         if not isinstance(command, (tuple, list)) or not 1 <= len(command) <= WORDS_MAX:
             message = f'command {number} must be a tuple of 1 to {WORDS_MAX} words, such as ("SET", "report", text)'

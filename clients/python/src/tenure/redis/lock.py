@@ -149,6 +149,7 @@ class _Lock(Generic[L]):
         return await borrow_client(self._tenure, blocking=self._threads, wait=wait)
 
     async def _acquire(self, sleep: float, blocking: bool | None, wait: float | None, token: str | bytes) -> bool:
+        """Take the lease, and during a migration also the Redis lock. Return False if the wait ends first."""
         wait = self.blocking_timeout if wait is None else wait
         blocking = self.blocking if blocking is None else blocking
         wait = seconds(wait, "blocking_timeout") if blocking else 0.0
@@ -160,16 +161,16 @@ class _Lock(Generic[L]):
                 hold = _Hold(await await_if_needed(client.acquire(self.name, wait=left, metadata=text(token))))
             except errors.LeaseHeld:
                 return False
-            since = None
+            taken_at = None
             try:
-                since = time.monotonic() if self.redis is None else await self._take_old(hold, sleep, deadline)
+                taken_at = time.monotonic() if self.redis is None else await self._take_old(hold, sleep, deadline)
             finally:
-                if since is None:
+                if taken_at is None:
                     with suppress(RedisError):
                         await hold.release()
-            if since is not None:
+            if taken_at is not None:
                 if self.timeout:
-                    hold.expire_at(since + self.timeout)
+                    hold.expire_at(taken_at + self.timeout)
                 self._local.hold = hold
                 return True
             # The Redis lock was not taken: either time ran out, or the lease was lost during the wait for Redis. If
@@ -221,6 +222,7 @@ class _Lock(Generic[L]):
         return hold.valid
 
     async def _extend(self, more: float | None, replace: bool) -> bool:
+        """Add ``more`` seconds to the timeout, or restart it with ``replace``, both in Redis and for the lease."""
         hold = self._hold
         if self.timeout is None:
             raise LockError(f"the lock {self.name!r} has no timeout, so it needs no extension")

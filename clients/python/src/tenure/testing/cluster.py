@@ -88,6 +88,7 @@ class Cluster:
 
         def advance() -> None:
             self.sidecar.check_advance(round(seconds * 1000))
+            # Renew each session as of the new time first. Otherwise the jump would expire it.
             sessions = [client.connection.session for client in _clients()]
             for session in sessions:
                 session.confirmed_at = clock.now() + seconds

@@ -171,6 +171,8 @@ def spec_of(handler: Callable[[Any], Any], given: Given) -> job_pb2.JobSpec:
 
 @dataclass
 class _Case:
+    """One call of `run`."""
+
     handler: Callable[[Any], Any]
     job: str
     given: Given
@@ -182,6 +184,7 @@ class _Case:
     raised: BaseException | None = None
 
     async def run(self) -> Ended:
+        """Serve the handler with a real client, while the fake sidecar assigns it one attempt after another."""
         async with AsyncExitStack() as stack:
             cluster = present() or stack.enter_context(new_cluster())
             client = await stack.enter_async_context(connect(agent="test"))
@@ -208,6 +211,7 @@ class _Case:
         return ended.result()
 
     def _test_is_broken(self) -> bool:
+        """Return whether the handler has failed an assertion, or made a call that the fake does not support."""
         found = [] if self.raised is None else errors.flatten_group(self.raised)
         return any(isinstance(each, AssertionError) or getattr(each, "reason", "") == UNSUPPORTED for each in found)
 
@@ -250,6 +254,10 @@ class _Case:
     # ---- methods for the I/O thread ----------------------------------------------------------------------------
 
     async def _run_attempts(self, sidecar: PretendSidecar, client: Client) -> Ended:
+        """Assign attempts until the occurrence ends or ``attempts`` are used up.
+
+        An attempt does not count if it asks for an approval, or only replays errors.
+        """
         await until(lambda: any(session == client.session_id for session, _, _ in sidecar.served))
         history = self._new_history(sidecar)
         count = self.given.get("attempts", 1)

@@ -39,6 +39,8 @@ class ApprovalRequest:
 
 
 async def list_approvals(connection: Connection, tenant: str, job: str, timeout: float) -> list[ApprovalRequest]:
+    """Return the pending requests. One that the list has shortened is fetched again, to get its exact arguments."""
+
     async def fetch(**which: str) -> list[approval_pb2.Approval]:
         request = approval_pb2.ListApprovalsRequest(tenant=tenant, **which)  # type: ignore[arg-type]
         stub = approval_pb2_grpc.ApprovalServiceStub

@@ -124,6 +124,7 @@ class JobCalls:
         is_defined = False
 
         async def apply() -> None:
+            """Define the job. A rejection is raised only the first time, so it cannot stop a running worker."""
             nonlocal is_defined
             try:
                 await self._define(own, spec, replace, define)
@@ -331,6 +332,7 @@ class JobCalls:
         actor: str | None = None,
         timeout: Seconds | None = None,
     ) -> Any:
+        """Send one job definition and return the response. Reword a rejection, and log the sidecar's warnings."""
         self._state.need_session()
         definition = job_pb2.JobDefinition(
             tenant=self._connection.options.tenant, name=name, spec=spec, expected_revision=expected_revision
@@ -341,6 +343,7 @@ class JobCalls:
         except errors.InvalidArgument as error:
             raise reword_rejection(error, name, spec, options) from None
         for warning in response.jobs[0].warnings:
+            # Jobs are defined one by one, so a job that this one refers to may simply be next.
             missing = MISSING_JOB.search(warning)
             is_defined_later = from_code and missing and self._worker.defines(missing[1])
             if not is_defined_later:
@@ -390,13 +393,13 @@ class JobCalls:
         The new occurrence has new idempotency keys, so it repeats any effects that a failed occurrence had already
         completed. To avoid that, use `retry_job`.
         """
-        own = None if payload is None else encode_value(payload, "payload")
+        encoded = None if payload is None else encode_value(payload, "payload")
         tenant = self._connection.options.tenant
         fields: dict[str, Any] = {
             "name": job_name(name, tenant),
             "actor": resolve_actor(actor),
             "reason": reason,
-            "payload": own,
+            "payload": encoded,
             "despite_pause": despite_pause,
             "traceparent": current_traceparent(),
         }
@@ -543,6 +546,7 @@ class JobCalls:
         own = job_name(job, self._connection.options.tenant)
         wanted = OccurrenceFilter(own, parse_states(state), parse_since(since), held_only)
         found: list[OccurrenceInfo] = []
+        # A pattern is matched in the client, so a page of ``limit`` rows may have too few matches.
         page_size = PAGE_SIZE_MAX if limit is None or "*" in own else limit
         async for occurrence in iterate_occurrences(self._connection, wanted, page_size, self._state.timeout(timeout)):
             found.append(occurrence)

@@ -65,6 +65,7 @@ def _name_error(job: str) -> errors.InvalidArgument:
 def _name_option(
     error: errors.InvalidArgument, job: str, message: str, options: Mapping[str, object]
 ) -> errors.InvalidArgument:
+    """Return the error with the new message and the job's name. Write ``timeout`` if the caller has used that name."""
     option = option_of(error.field.removeprefix(FIELD_PREFIX))
     if option == "run_timeout" and options.get("timeout") is not None:
         message = message.replace("run_timeout", "timeout")
@@ -132,6 +133,7 @@ def _check_schedule(schedule: job_pb2.Schedule) -> Iterator[Problem]:
 
 
 def _is_exclusion(text: str) -> bool:
+    """Return whether a text is a yearly day ("12-25"), a date, or a period START/END without a time zone."""
     first, _, last = (part.strip() for part in text.partition("/"))
     try:
         if re.fullmatch(r"\d\d-\d\d", text):
@@ -146,6 +148,7 @@ def _is_exclusion(text: str) -> bool:
 
 
 def _check_bounds(spec: job_pb2.JobSpec) -> Iterator[Problem]:
+    """Check each set field against ``RANGES``: a number by its value, a text by its bytes, a list by its length."""
     parts: dict[str, Any] = {"": spec, "schedule.": spec.schedule, "retry.": spec.retry, "approval.": spec.approval}
     values = {path + field.name: value for path, part in parts.items() for field, value in part.ListFields()}
     for field, value in values.items():
@@ -169,6 +172,7 @@ def _size(value: str | bytes) -> int:
 
 
 def _check_names(spec: job_pb2.JobSpec) -> Iterator[Problem]:
+    """Check the texts that need a certain form: ``expected_by``, and the names of limits, budgets and targets."""
     if spec.expected_by and not re.fullmatch(r"([01]?\d|2[0-3]):[0-5]\d", spec.expected_by.strip()):
         yield _wrong("expected_by", spec.expected_by, "a time of day such as '06:00'")
     for index, name in enumerate(spec.limits):

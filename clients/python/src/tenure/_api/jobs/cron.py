@@ -65,6 +65,7 @@ def _parse_field(field: _Field, text: str) -> set[int]:
 
 
 def _values(field: _Field, term: str) -> range:
+    """Return the values that one term matches, such as "5", "MON-FRI" or "*/15". Raise ValueError if it is invalid."""
     if field.special and re.fullmatch(field.special, term):
         # A special term (see `_Field.special`) matches some day in every month. Validation does not need the exact day,
         # so return the field's first value.
@@ -90,6 +91,6 @@ def _values(field: _Field, term: str) -> range:
     step = int(step_text or 1)
     if not field.first <= start <= end <= field.last or not 1 <= step <= field.step_max:
         raise wrong
-    if step_text and start_text and start_text == end_text:
+    if step_text and start_text and start_text == end_text:  # a step over one value, as in "5-5/10"
         raise wrong
     return range(start, end + 1, step)

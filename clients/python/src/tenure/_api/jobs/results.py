@@ -40,6 +40,7 @@ def check_key(key: object) -> str:
 
 
 def select_occurrence(occurrence: OccurrenceInfo | str, key: str | None, tenant: str) -> job_pb2.GetOccurrenceRequest:
+    """Build the request for an occurrence, given as an object, as a ref, or as a job's name with a trigger's key."""
     if isinstance(occurrence, OccurrenceInfo):
         occurrence = occurrence.ref
         key = None
@@ -56,6 +57,7 @@ def select_occurrence(occurrence: OccurrenceInfo | str, key: str | None, tenant:
 async def wait_for_outcome(
     connection: Connection, request: job_pb2.GetOccurrenceRequest, timeout: float
 ) -> job_pb2.GetOccurrenceResponse:
+    """Poll until the occurrence has ended, also across outages of sidecars. Raise ResultTimeout after ``timeout``."""
     deadline = time.monotonic() + timeout
 
     def wait_s() -> float:
@@ -84,6 +86,7 @@ async def wait_for_outcome(
 
 
 def read_result(response: job_pb2.GetOccurrenceResponse) -> Any:
+    """Return the decoded result of an ended occurrence, or raise the error that stands for its outcome."""
     found = occurrence_info(response.occurrence)
     kind = response.occurrence.result_type
     facts = {"ref": found.ref, "state": found.state, "why": found.reason, "error": found.error}
@@ -95,7 +98,7 @@ def read_result(response: job_pb2.GetOccurrenceResponse) -> Any:
         reason = "HELD" if found.held else found.state
         raise _ERRORS.get(found.state, errors.OccurrenceUnknown)(message, reason=reason.upper(), facts=facts)
     value: Any = found.result
-    with suppress(ValueError):  # keeps the last form that was valid
+    with suppress(ValueError):  # Invalid UTF-8 stays bytes, and invalid JSON stays text.
         if kind != job_pb2.RESULT_TYPE_BYTES:
             value = value.decode()
         if kind == job_pb2.RESULT_TYPE_UNSPECIFIED:

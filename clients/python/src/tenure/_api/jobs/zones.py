@@ -32,7 +32,7 @@ def is_surely_unknown_zone(name: str) -> bool:
     """Return whether the zone name is certainly invalid. If in doubt, return False, so that the sidecar decides."""
     if name in ("", "UTC") or is_known_zone(name):
         return False
-    if name.lower() in map(str.lower, zone_names()):
+    if name.lower() in map(str.lower, zone_names()):  # a known zone with wrong capitals
         return True
     # Some distributions ship legacy zone names in a separate package. If that package is missing, an unknown name could
     # be a valid legacy name.

@@ -195,6 +195,7 @@ class GuardedChild:
             os.write(self.commands, f"{line}\n".encode())
 
     def _send_deadline(self) -> None:
+        """Pass the deadline to the guard if it has changed, and schedule the next check."""
         until = self._safe_until()
         if until != self.sent_deadline:
             self.sent_deadline = until
@@ -202,6 +203,7 @@ class GuardedChild:
         self._timer = self._loop.call_later(DEADLINE_UPDATE_S, self._send_deadline)
 
     def _read_reports(self) -> None:
+        """Apply the complete lines that the guard has written. guard.py lists the reports."""
         data = os.read(self._reports, 65_536)
         if not data:
             self._loop.remove_reader(self._reports)
@@ -230,12 +232,14 @@ class GuardedChild:
                 self._settle()
 
     def _settle(self) -> None:
+        """Let `wait` and `wait_descendants` return. A program without a reported status counts as killed."""
         if not self._status.done():
             self._status.set_result(-signal.SIGKILL)
         if not self._over.done():
             self._over.set_result(None)
 
     async def _guard_ended(self) -> None:
+        """Clean up after the guard has closed its pipe, and kill the processes that it has left behind."""
         self._timer.cancel()
         os.close(self._reports)
         os.close(self.commands)

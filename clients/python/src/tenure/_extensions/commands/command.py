@@ -104,6 +104,7 @@ class Command:
     def _tracked(self) -> Iterator[None]:
         """Tell the worker and the enclosing step or effect about the command. Runs in the caller's context."""
         self._validate()
+        # The commands of the enclosing step or effect. Outside of one, this is a set that nothing reads.
         siblings = (current_call.get() or Call("")).commands
         siblings.add(self._gone)
         self.run.running_commands.add(self._gone)
@@ -143,6 +144,7 @@ class Command:
         return run.cancelled or run.reporting or run.ended or self._abandoned.is_set()
 
     def _stopped(self) -> errors.RunEnded:
+        """Return the error that explains why the command was stopped, or was not allowed to start."""
         try:
             self.run.raise_if_cancelled()
         except errors.RunEnded as error:
@@ -152,6 +154,7 @@ class Command:
         return errors.RunEnded(message, reason="RUN_INTERRUPTED")
 
     def _work(self) -> Completed:
+        """Run the command to its end. This is the body of the command's own thread."""
         try:
             with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
                 completed = runner.run(self._supervise())
@@ -162,6 +165,7 @@ class Command:
         return completed
 
     async def _supervise(self) -> Completed:
+        """Start the command under a guard and return its result. Raise RunEnded if it had to be stopped."""
         # Imported here, because the guard needs POSIX signals and a C library.
         from tenure._extensions.commands.child import GuardedChild, NotStarted
         from tenure._extensions.commands.guard import MARGIN_S
@@ -192,6 +196,7 @@ class Command:
                     return subprocess.CompletedProcess(self.args, status, *streams.result())
         except NotStarted as error:
             self._started = False
+            # Raise the system's error, as subprocess.run would. Without one, the guard has found the deadline passed.
             if error.__cause__ is not None:
                 raise error.__cause__ from None
         # The guard acts slightly before the deadline. Let the deadline pass, so that the attempt counts as a timeout.

@@ -183,6 +183,7 @@ class Guard:
     # ---- event handling ------------------------------------------------------------------------------------------
 
     def _reap(self) -> None:
+        """Collect the children that have exited, and report the program's status if it is among them."""
         try:
             # The limit lets the guard check its deadline even if processes fork faster than they are reaped.
             for _ in range(REAPED_MAX):
@@ -196,6 +197,7 @@ class Guard:
             self._childless = True
 
     def _is_finished(self) -> bool:
+        """Return whether the program has exited, and no descendant is left that the guard must wait for."""
         if self._status is None:
             return False
         if self._keep and not self._stopping and not self.ownerless:
@@ -203,6 +205,7 @@ class Guard:
         return self._childless if self._tree else not self._find_running()
 
     def _wait(self) -> None:
+        """Sleep until a child exits, a command arrives or the next deadline is due, for at most ``POLL_S``."""
         next_s = min(self._until - MARGIN_S, self._kill_at) - now()
         timeout_s = min(POLL_S, next_s) if next_s > 0 else POLL_S
         # A closed pipe is always readable, and would end every wait at once.
@@ -238,9 +241,14 @@ class Guard:
         self._kill_at = min(self._kill_at, now() + within_s)
 
     def _enforce_deadlines(self) -> None:
+        """Kill everything if time is up or the owner is dead.
+
+        Otherwise stop the processes that outlived the program.
+        """
         moment = now()
         if self.ownerless or moment >= self._until - MARGIN_S:
-            if self._status is None and moment < self._kill_at:
+            is_being_killed = moment >= self._kill_at
+            if self._status is None and not is_being_killed:
                 self._report("overdue")
             self._stopping = True
             self._kill_at = min(self._kill_at, moment)
@@ -280,6 +288,7 @@ class Guard:
         return found
 
     def _kill_all(self, moment: float) -> None:
+        """Send SIGKILL to all processes. Report once those that are still alive after ``STUCK_S``."""
         self._signal(signal.SIGKILL)
         if self._tree:
             kill_processes(find_descendants(os.getpid()), self._owners_group)
@@ -335,6 +344,7 @@ def send(pid: int, number: int) -> None:
 
 
 def fork_program(program: str, arguments: list[str], report: Callable[[str], None], *, grouped: bool) -> int:
+    """Start the program in a child process and return its pid. On Linux, the program dies if the guard does."""
     guard = os.getpid()
     early = signal.sigpending()
     pid = os.fork()
@@ -344,6 +354,7 @@ def fork_program(program: str, arguments: list[str], report: Callable[[str], Non
             with contextlib.suppress(OSError):
                 os.setpgid(pid, pid)
         return pid
+    # Only the child gets here. It either becomes the program or exits.
     status = NOT_EXECUTABLE
     try:
         if grouped:

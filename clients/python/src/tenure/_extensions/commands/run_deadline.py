@@ -54,6 +54,7 @@ class RunDeadline:
         self._reading.cancel()
 
     async def _read_grace(self) -> None:
+        """Wait until shortly before the run's timeout, and then fetch its job's grace period."""
         from tenure._session.connection.session import GET_JOB
         from tenure.errors import TenureError
         from tenure.v1 import job_pb2

@@ -159,7 +159,7 @@ class Loop:
                 raised = self._run.replay.raised
                 raised.setdefault(identify_error(stop), list(raised.get(identify_error(error), ())))
         if self._place is not None:
-            self._place.is_taken = False
+            self._place.is_taken = False  # If the handler tries the loop again, it replays this one.
 
     @contextmanager
     def watching(self) -> Iterator[None]:
@@ -194,7 +194,8 @@ class Loop:
         """
         run = self._run
 
-        async def decide() -> list[Any]:
+        async def ask_model() -> list[Any]:
+            """Return the turn's result: the fencing token that names its branch, and the model's response."""
             if call.key in run.unstored_results:
                 return run.unstored_results[call.key]
             await self._hold_if_lost(driver, call, step.lost_ms)
@@ -212,7 +213,7 @@ class Loop:
             self._place.is_taken = True
             while True:
                 call = self._next_turn()
-                step = await self._make_step(driver, call, decide)
+                step = await self._make_step(driver, call, ask_model)
                 recorded = await step.run(driver)
                 self._branch, response = recorded
                 if not is_pending(response):
@@ -224,16 +225,18 @@ class Loop:
                 if not await self._was_discarded(driver, call):
                     break
                 self._pending = None
+                # The recorded background response has failed, so ask again on a new branch.
                 self._branch = int(call_id(call.key), 16)  # Any number that no run has as its token will do.
         if step.is_dropped:  # The handler may try the loop again in this attempt.
             run.unstored_results[call.key] = recorded
         self._turn += 1
         return response
 
-    async def _make_step(self, driver: Driver, call: Call, decide: Callable[[], Any]) -> Step:
+    async def _make_step(self, driver: Driver, call: Call, ask_model: Callable[[], Any]) -> Step:
+        """Return the step of a model turn, once it has entered the journal."""
         call.is_model = True
         self._call.ended_tools = {}
-        step = Step(self._run, call, bind_work(driver, decide))
+        step = Step(self._run, call, bind_work(driver, ask_model))
         step.kind = job_pb2.CALL_KIND_MODEL
         step.arguments = None
         step.turn = await Turn(self._run, call.key).enter(driver)
@@ -247,6 +250,7 @@ class Loop:
             await self._discard_step(self._pending).run(driver)
 
     async def _was_discarded(self, driver: Driver, turn: Call) -> bool:
+        """Return whether the background response that ``turn`` has started has failed, and may be requested anew."""
         failed_turn = await self._discard_step(turn).load(driver)
         if failed_turn is MISSING:
             return False
@@ -261,10 +265,12 @@ class Loop:
         return step
 
     def _next_turn(self) -> Call:
+        """Return the call of the next turn. This does not advance the loop."""
         which = digest([self._call.key, self._turn, self._branch])[:32]
         return Call(self._run.key(f"turn-{which}"), self._agent, f"turn {self._turn + 1}")
 
     async def _hold_if_lost(self, driver: Driver, call: Call, lost_ms: int) -> None:
+        """Hold the occurrence and raise RecordUnknown if this turn's response is lost although effects followed it."""
         run = self._run
         # The hold has its own key. Otherwise its record, once settled, would be loaded as the turn's response.
         call = Call(f"{call.key}-lost", call.name, call.detail)
@@ -346,6 +352,7 @@ class Loop:
         await self._enter(driver, Prompt() if is_older else prompt)
 
     async def _enter(self, driver: Driver, prompt: Prompt) -> None:
+        """Give the loop its place among the loops of its identity (numbering.py), unless it has one."""
         self.check()
         # Parallel tools can come first, if the loop continues a conversation. Only one of them may take a place.
         while self._place is None:
@@ -373,12 +380,13 @@ class Loop:
         return any(each.prompt == prompt.digest_for_key() for each in free)
 
     async def _take(self, driver: Driver, prompt: Prompt) -> Place:
+        """Take a recorded or a new place. Show a notice if it was recorded with another prompt."""
         run = self._run
         has_key = self._key is not None
         siblings = list((self._call.parent or run.root).loops.values())
         is_alone = not any(each.has_turns for each in siblings if each is not self._numbering)
         place = await self._numbering.take(run, driver, None if has_key else prompt, is_alone=is_alone)
-        self._name(place)
+        self._adopt_place(place)
         if not has_key and place.has_changed(prompt):
             run.calls.notice(job_pb2.CALL_NOTICE_OTHER_PROMPT, self._agent, "", self._call.key)
         return place
@@ -391,7 +399,7 @@ class Loop:
         self._turn = 0
         self._branch = 0
         for place in await self._numbering.list_free(run, driver):
-            self._name(place)
+            self._adopt_place(place)
             await self._skip_restored_turns(driver)
             if self._turn:
                 place.is_taken = True
@@ -399,6 +407,7 @@ class Loop:
         return None
 
     async def _skip_restored_turns(self, driver: Driver) -> None:
+        """Advance past each recorded turn that the restored conversation already has, and past its tool calls."""
         assert self.restored is not None
         run = self._run
         while True:
@@ -417,7 +426,10 @@ class Loop:
                 self._skip_tool(name, tool_key(run, which))
 
     def _skip_tool(self, name: str, key: str) -> None:
-        """Pass a call that a checkpoint has. That lacks whatever the call has changed in the loop's own state."""
+        """Count a tool call from the framework's checkpoint as replayed.
+
+        The checkpoint lacks the call's changes to the loop's state, so a loop with state shows a notice.
+        """
         run = self._run
         run.facts.note_replay(key)
         if any(not each.is_counter for each in self._roots):
@@ -425,7 +437,7 @@ class Loop:
                 entry.mark_reused()
                 run.calls.notice(job_pb2.CALL_NOTICE_STATE_NOT_RESTORED, name, "", key)
 
-    def _name(self, place: Place) -> None:
+    def _adopt_place(self, place: Place) -> None:
         """Give the loop's call the key and the scope that follow from a place."""
         self._call.key = self._numbering.key_of(place)
         shown = {"loop": self._call.key[:FINGERPRINT_DIGITS], "key": self._key}
@@ -433,6 +445,7 @@ class Loop:
 
     @contextmanager
     def _inside(self, call: Call | None) -> Iterator[None]:
+        """Make ``call`` the current call for the block, and pass the block's error to `fail`."""
         token = current_call.set(call)
         try:
             yield

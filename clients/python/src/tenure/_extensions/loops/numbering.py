@@ -40,6 +40,7 @@ class Place:
     is_withdrawn: bool = False
 
     def has_same_input(self, prompt: Prompt) -> bool:
+        """Return whether a prompt differs from the recorded one only in times, or in the part that is code."""
         present = prompt.digest_parts()
         if present.whole and present.whole == self.digests.whole:
             return True
@@ -72,16 +73,16 @@ class Numbering:
     async def take(self, run: RunState, driver: Driver, prompt: Prompt | None, *, is_alone: bool) -> Place:
         """Take a place. A loop with a key has no ``prompt``. ``is_alone`` is False after loops of other identities."""
         await self._load(run, driver)
-        own = "" if prompt is None else prompt.digest_for_key()
+        own_digest = "" if prompt is None else prompt.digest_for_key()
         prompt = prompt or Prompt()
-        if own not in self._prompts:
-            await self._match(run, driver, own, prompt, is_alone)
+        if own_digest not in self._prompts:
+            await self._match(run, driver, own_digest, prompt, is_alone)
         digests = prompt.digest_parts()
         with self._lock:
-            free = [each for each in self._list_free() if each.prompt == self._prompts[own]]
+            free = [each for each in self._list_free() if each.prompt == self._prompts[own_digest]]
             # Prefer a place with the same dates.
             recorded = min(free, key=lambda each: each.digests.dates != digests.dates, default=None)
-            place = recorded or self._add(self._prompts[own])
+            place = recorded or self._add(self._prompts[own_digest])
             place.is_taken = True
         try:
             if recorded is None:
@@ -94,7 +95,10 @@ class Numbering:
         return place
 
     async def finish(self, run: RunState, driver: Driver, place: Place) -> None:
-        """Record that the handler gets the loop's result. Only a first loop can be the sole one."""
+        """Record that the handler gets the loop's result.
+
+        The end is stored only for number 0: just a sole loop may continue with other input, and only until it ends.
+        """
         if place.number == 0 and place.token and not place.is_finished:
             await self._fact(run, place, "end", True).run(driver)
         place.is_finished = True
@@ -107,6 +111,7 @@ class Numbering:
         return [each for each in list(self._places) if not (each.is_taken or each.is_withdrawn)]
 
     def _add(self, prompt: str) -> Place:
+        """Append a new place. It replaces the first unclaimed one that no other loop of this attempt replaces."""
         replaced = {each.replaces for each in self._places if each.is_taken}
         left = (each.number for each in self._list_unclaimed() if each.number not in replaced)
         place = Place(len(self._places), prompt, replaces=next(left, None))
@@ -115,29 +120,30 @@ class Numbering:
 
     # ---- changed prompts -----------------------------------------------------------------------------------------
 
-    async def _match(self, run: RunState, driver: Driver, own: str, prompt: Prompt, is_alone: bool) -> None:
+    async def _match(self, run: RunState, driver: Driver, own_digest: str, prompt: Prompt, is_alone: bool) -> None:
         """Decide which recorded prompt a prompt of this attempt stands for."""
-        if own in self._prompts.values():
+        if own_digest in self._prompts.values():
             message = f"two loops of agent {self._agent!r} differ only in their system prompts, so one may have the"
             raise run.reject(errors.InvalidArgument(f"{message} other's turns. Pass key= to the adapter"))
-        if self._find_continued(own, prompt, is_alone):
+        if self._find_continued(own_digest, prompt, is_alone):
             # A concurrent loop that starts a little later may have exactly the recorded prompt.
-            self._waiting.add(own)
+            self._waiting.add(own_digest)
             await driver.wait(Future(), run.connection.replay_quiet_s[0])
         with self._lock:
-            continued = self._find_continued(own, prompt, is_alone)
-            self._prompts.setdefault(own, own if continued is None else continued.prompt)
+            continued = self._find_continued(own_digest, prompt, is_alone)
+            self._prompts.setdefault(own_digest, own_digest if continued is None else continued.prompt)
 
     def _list_unclaimed(self) -> list[Place]:
+        """Return the free places whose prompt no prompt of this attempt stands for."""
         claimed = set(self._prompts.values())
         return [each for each in self._list_free() if each.prompt not in claimed]
 
-    def _find_continued(self, own: str, prompt: Prompt, is_alone: bool) -> Place | None:
+    def _find_continued(self, own_digest: str, prompt: Prompt, is_alone: bool) -> Place | None:
         """Return the recorded loop that a loop continues although its prompt differs."""
         unclaimed = self._list_unclaimed()
-        if not unclaimed or any(each.prompt == own for each in unclaimed):
+        if not unclaimed or any(each.prompt == own_digest for each in unclaimed):
             return None
-        is_only_prompt = {own, *self._prompts, *self._waiting} == {own}
+        is_only_prompt = {own_digest, *self._prompts, *self._waiting} == {own_digest}
         alike = [each for each in unclaimed if each.has_same_input(prompt)]
         whole = prompt.digest_parts().whole
         at_other_time = [each for each in alike if whole and each.digests.whole == whole]
@@ -147,17 +153,17 @@ class Numbering:
         is_unambiguous = len({each.prompt for each in alike}) == 1
         if is_unambiguous and (is_only_prompt or prompt.built):
             return alike[0]
-        if confirmed := self._find_confirmed(own, unclaimed):
+        if confirmed := self._find_confirmed(own_digest, unclaimed):
             return confirmed
         is_only_loop = is_alone and is_only_prompt and len(self._places) == 1
         if is_only_loop and not unclaimed[0].is_finished:
             return unclaimed[0]
         return None
 
-    def _find_confirmed(self, own: str, unclaimed: list[Place]) -> Place | None:
+    def _find_confirmed(self, own_digest: str, unclaimed: list[Place]) -> Place | None:
         """Return a recorded loop whose replacement was withdrawn. Prefer a replacement with this prompt."""
         withdrawn = [each for each in self._places if each.is_withdrawn]
-        for replacement in sorted(withdrawn, key=lambda each: each.prompt != own):
+        for replacement in sorted(withdrawn, key=lambda each: each.prompt != own_digest):
             for place in unclaimed:
                 if place.number == replacement.replaces:
                     return place
@@ -197,6 +203,7 @@ class Numbering:
             mine.set_result(None)
 
     async def _load_place(self, run: RunState, driver: Driver, number: int) -> Place | None:
+        """Rebuild the place with this number from its stored steps. Return None if it was never recorded."""
         start = self._step(run, self._start_key(run, number))
         prompt = await start.load(driver)
         if prompt is MISSING:
@@ -214,6 +221,7 @@ class Numbering:
         return place
 
     async def _has_finished(self, run: RunState, driver: Driver, place: Place, started_ms: int) -> bool:
+        """Return whether an earlier attempt got past this loop."""
         if run.facts.has_effect_outside(call_id(self.key_of(place)), started_ms):
             return True  # The handler has moved on, even if the loop has failed or has no record of its end.
         end = self._fact(run, place, "end")
@@ -224,10 +232,12 @@ class Numbering:
         return run.key(f"loop-{self._identity}-{number}")
 
     def _fact(self, run: RunState, place: Place, name: str, value: object = None) -> Step:
-        # A crash can leave a fact without its place, whose number then goes to another prompt.
+        """Return the step that stores a place's "input" or its "end"."""
+        # The key includes the prompt: after a crash before the place is stored, another prompt can get its number.
         return self._step(run, f"{self._start_key(run, place.number)}-{name}-{place.prompt[:8]}", value)
 
     def _step(self, run: RunState, key: str, value: object = None) -> Step:
+        """Return a step that only stores ``value``, and that is not shown among the run's calls."""
         step = Step(run, Call(key, self._agent, "start"), functools.partial(lambda: value))
         step.kind = None
         return step

@@ -67,5 +67,5 @@ def _without_times(text: str) -> str:
 
 
 def _omit_if_now(number: re.Match[str]) -> str:
-    """Keep any other number of that length, which may be an account or a phone number."""
+    """Drop a Unix time within a day of now. Keep any other number, which may be an account or a phone number."""
     return "" if abs(int(number[1]) - time.time()) < DAY_S else number[0]

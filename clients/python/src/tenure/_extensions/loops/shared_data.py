@@ -20,11 +20,12 @@ def identify_data(run: RunState, data: object) -> object:
     parent = current_call.get()
     roots = () if parent is None else parent.loop.roots
     root = next((each for each in roots if each.value is data), None)
-    if parent is None or root is None:
+    if parent is None or root is None:  # No enclosing loop shares this data.
         run.changes.first_values[id(data)] = (data, values)
         return values
     _, first = run.changes.first_values.get(id(data), (data, values))
     assigned = _list_assigned(run, parent, root)
+    # Data without named fields counts as a whole.
     if not (isinstance(first, dict | None) and isinstance(values, dict | None)):
         return values if assigned else first
     kept = {name: each for name, each in (first or {}).items() if name not in assigned}

@@ -45,6 +45,7 @@ def note_older_objects(run: RunState, handler: object) -> None:
 
 
 def _list_reachable(value: Any) -> list[Any]:
+    """Return the objects that a value refers to directly. Skip those that would lead to the whole process."""
     cls = type(value)
     if cls is FunctionType:
         return _list_used(value)
@@ -75,6 +76,7 @@ def _list_used(function: FunctionType) -> list[Any]:
 
 
 def _list_names(code: CodeType) -> Iterable[str]:
+    """Yield the global and attribute names that code uses, including its nested functions."""
     yield from code.co_names
     for each in code.co_consts:
         if isinstance(each, CodeType):

@@ -85,7 +85,7 @@ def may_repeat(error: BaseException) -> bool:
 
 
 def reraise(error: Exception) -> None:
-    """The ``tell`` of a call whose errors reach no model."""
+    """Raise the error. Pass this as ``tell`` to `Loop.tool` if a call's errors must not reach the model."""
     raise error
 
 
@@ -121,14 +121,17 @@ class ToolCall:
         if kind is Kind.STEP and await self._was_effect(driver):
             kind = Kind.EFFECT
         is_effect = kind in (Kind.EFFECT, Kind.REPEATABLE)
+        # Every call runs in a step. A wrapper leaves the result to the effect or decorated function inside it.
         is_wrapper = kind not in (Kind.STEP, Kind.HOOK)
 
         def keeps(value: object) -> bool:
+            """Return whether the step stores this result."""
             if kind is Kind.HOOK:
                 return step.turn is not None and step.turn.changes.has_changes
             return kind is Kind.STEP or _is_told(value)
 
         async def answer() -> Any:
+            """Run the tool and return the reply for the model, or raise the error that stops the loop."""
             self._state.calls.current().is_wrapper = is_wrapper
             try:
                 if is_effect:
@@ -166,6 +169,7 @@ class ToolCall:
         return not await run.path.is_new(driver, effect) or run.facts.effects.get(effect.key) is not None
 
     async def _run_effect(self, driver: Driver, kind: Kind) -> Any:
+        """Run the tool as an effect. An exception that is meant as a reply to the model becomes its result."""
         run = self._state
         name = self._call.name
         if not Feature.PATHS.is_in(run.message):
@@ -189,6 +193,7 @@ class ToolCall:
         return await Effect(run, effect, Caller(None), options, bind_work(driver, act), None).run(driver)
 
     async def _explain(self, error: Exception) -> Any:
+        """Return the reply that the model gets for a tool's error, in stored form. Raise if the loop must stop."""
         self._state.calls.current().fail(error)
         stop = first_error(self._find_stop(), find_stop(error))
         if stop is not None:
@@ -229,6 +234,7 @@ def _is_empty(value: object) -> bool:
 
 
 def _pack(value: Any) -> Any:
+    """Return a tool's result in the form in which it is stored."""
     return {TOLD: value.value} if isinstance(value, Told) else value
 
 

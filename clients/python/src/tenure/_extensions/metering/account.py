@@ -155,6 +155,7 @@ class Account:
         return Cost(*(now - then for now, then in zip(self._answered, before, strict=True)))
 
     def _save(self, cost: Cost) -> None:
+        """Add a cost to the part that the next attempt need not spend again."""
         # Concurrent blocks see each other's costs, so the sum is limited to the total.
         amounts = zip(self._saved, cost, self._answered, strict=True)
         self._saved = Cost(*(min(saved + more, total) for saved, more, total in amounts))
@@ -274,10 +275,16 @@ class Account:
         return self._usd + self._open_usd > usd or self._tokens + self._open_tokens > tokens
 
     def _total(self, usd: int = 0, tokens: int = 0) -> Cost:
+        """Return the sum of the spending, the open reservations and the given amount."""
         with self._lock:
             return Cost(self._usd + self._open_usd + usd, self._tokens + self._open_tokens + tokens)
 
     def _over_budget(self, answer: budget_pb2.ExtendShareResponse, needed: Cost) -> errors.OverBudget:
+        """Return the error for a rejected request.
+
+        Its facts state the amount that the next attempt needs: the unspent part of ``needed``, plus the cost of the
+        calls that it must repeat.
+        """
         amounts = zip(needed, self.spent, self._answered, self._saved, strict=True)
         # A call may have ended since the request, below its reservation.
         usd, tokens = (max(total - spent, 0) + answered - saved for total, spent, answered, saved in amounts)
@@ -398,6 +405,7 @@ class Account:
             self._rejection = None if answer.held_by_others else answer
 
     def _write(self, request: Any, spent: Cost, in_doubt: Cost) -> None:
+        """Put the total into a report. Add the unconfirmed part and its causes, if the cluster accepts them."""
         request.spent.CopyFrom(_message(*spent))
         request.ClearField("in_doubt")
         if any(in_doubt) and self._sends_doubt:
@@ -428,6 +436,7 @@ class Account:
                 self._causes["unsettled"] += 1 if first else 0
             named = (self._usd_named, self._tokens_named)
             estimates = self._estimate_unreported()
+        # If the handler has reported only one unit, the other's estimate counts as an unconfirmed cost.
         for unit, (what, remedy) in enumerate((("money", "usd= or price="), ("tokens", "tokens= or the usage"))):
             is_unreported = any(total) and not named[unit]
             if is_unreported and 0 < estimates[unit] < math.inf:
@@ -464,6 +473,7 @@ class Account:
             self.connection.spawn(self._settle(request))
 
     async def _settle(self, request: budget_pb2.SettleRunRequest) -> None:
+        """Send the cost of a lost run, with one try after each pause of ``SETTLE_AFTER_S``."""
         run = self._run
         time = self.connection.options.timeout
         for pause in SETTLE_AFTER_S:

@@ -62,6 +62,7 @@ def count(key: Key, answer: dict[str, Any], meter: Meter, run: RunState | None, 
 
 
 def _give_up_all(account: Account) -> None:
+    """Stop waiting for the responses of a run that ends. A later run may still count them."""
     with _lock:
         for key, known in list(_responses.items()):
             if isinstance(known, Call) and account_of(known.run) is account:
@@ -70,6 +71,7 @@ def _give_up_all(account: Account) -> None:
 
 
 def _give_up(known: Call | State | None) -> None:
+    """End a reservation that still waits for its response, as an unconfirmed cost."""
     if isinstance(known, Call) and known.is_open:
         known.cause = "background"
         known.finish()
@@ -81,6 +83,7 @@ def _give_up(known: Call | State | None) -> None:
 
 
 def _store(key: Key, value: Call | State) -> None:
+    """Remember a response's state. A reservation that this replaces or evicts is given up."""
     _give_up(_responses.pop(key, None))
     _responses[key] = value
     if len(_responses) > RESPONSES_MAX:

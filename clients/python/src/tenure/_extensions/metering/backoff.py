@@ -43,6 +43,7 @@ class Try:
         self._probed = self._model.admit(self._request, run.session.clock())
 
     async def is_admitted(self, driver: Driver) -> bool:
+        """Return whether the request may be sent, given this replica's backoff and those of the others."""
         if self._probed is None:
             return False
         if not self._model.follows_replicas(self._request):
@@ -59,6 +60,7 @@ class Try:
         return True
 
     def withheld_response(self, library: Any) -> Any:
+        """Return the 503 that stands in for a request that was not sent. ``library`` is httpx or httpx2."""
         code = RETRY_WITHHELD if self._requests.failed else WITHHELD
         message = f"Tenure has not sent this request, because {REASON}. It tries again after a pause ({code})"
         return library.Response(
@@ -88,6 +90,7 @@ class Try:
         self.skip()
 
     def fail(self, *, is_free: bool) -> None:
+        """Count a failure. One that may have been billed can start a pause, which other replicas then share."""
         if self._probed is None:
             return
         self._requests.failed[self._request] = self._model.note_failure(self._request, self._run.run_id)
@@ -100,6 +103,7 @@ class Try:
                 self._run.connection.io_thread.post(self._share, pause)
 
     def _share(self, pause: float) -> None:
+        """Hold the model's shared limit, so that other replicas pause too. Runs on the I/O thread."""
         if not self._run.connection.closed:
             self._run.connection.spawn(try_hold(self._limit, pause, REASON))
 

@@ -39,7 +39,8 @@ class EventStream:
                 return
             size, headers, _ = PRELUDE.unpack_from(self._buffer)
             self._broken = size < PRELUDE.size + headers + CHECKSUM_BYTES
-            if self._broken or len(self._buffer) < size <= FRAME_BYTES_MAX:
+            needs_more_bytes = len(self._buffer) < size <= FRAME_BYTES_MAX
+            if self._broken or needs_more_bytes:
                 return
             self._skip = size
             if size <= FRAME_BYTES_MAX:

@@ -52,6 +52,7 @@ def warn_unpriced(name: str) -> None:
 
 
 def unpriced_in_request(path: str, body: dict[str, Any]) -> Iterator[str]:
+    """Yield a phrase for each option, plugin, model variant and tool of a request that may have an unknown fee."""
     for option in PAID_OPTIONS:
         if body.get(option) not in (None, False):
             yield f"the option {option}"
@@ -72,6 +73,7 @@ def unpriced_in_request(path: str, body: dict[str, Any]) -> Iterator[str]:
 
 
 def _tool_names(body: dict[str, Any]) -> Iterator[str]:
+    """Yield the kinds of tools that a request offers, without versions. Omit some that are known to be free."""
     for tool in _objects(body.get("tools")):
         kind = tool.get("type")
         if kind == "shell" and _is_local(tool.get("environment")):
@@ -113,6 +115,7 @@ def unpriced_counters(counters: object, path: str) -> Iterator[str]:
 
 
 def _has_positive_number(value: object, depth: int) -> bool:
+    """Return whether a value is a number above zero, or contains one within ``depth`` levels. True is no number."""
     if isinstance(value, (int, float)):
         return value > 0 and value is not True
     inner = value if isinstance(value, list) else (each for _, each in _items(value))

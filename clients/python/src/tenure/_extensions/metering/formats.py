@@ -91,7 +91,7 @@ def read_calls(value: object, depth: int = 0) -> list[Call]:
         calls = read_calls(inner, depth + 1)
         hidden = getattr(value, "_hidden_params", None) if type(value).__name__ == "ModelResponse" else None
         if isinstance(hidden, dict):
-            _describe(calls, provider=hidden.get("custom_llm_provider"))  # LiteLLM strips it from the model's name
+            _fill_missing(calls, provider=hidden.get("custom_llm_provider"))  # LiteLLM strips it from the model's name
         return _add_response(calls, get, depth)
     total = get("total_tokens")
     if total is not None and get("output_tokens") is None:
@@ -138,7 +138,7 @@ def _add_response(calls: list[Call], get: Fields, depth: int) -> list[Call]:
     calls = _prefer_original_usage(calls, metadata, depth)
     model = get("model") or get("model_name") or get("modelVersion") or get("model_version")
     tier = get("service_tier") or metadata("service_tier") or get("serviceTier") or metadata("serviceTier")
-    _describe(
+    _fill_missing(
         calls,
         model=model or metadata("model_name") or metadata("model") or metadata("model_id"),
         provider=get("pricing_provider") or get("provider_name") or metadata("model_provider"),
@@ -171,6 +171,7 @@ def _prefer_original_usage(calls: list[Call], metadata: Fields, depth: int) -> l
 
 
 def _check_anthropic_stream(call: Call, get: Fields, metadata: Fields) -> None:
+    """Reject the end of an Anthropic stream that lacks the input. Warn if it may hide one-hour cache writes."""
     # LangChain reads only the last event of an Anthropic stream, in which some servers omit the input.
     if metadata("model_provider") == "anthropic" and call.output and not call.input:
         raise UnreadableUsage("has the output of a stream without its input")
@@ -217,7 +218,7 @@ def _has_input(usage: object) -> bool:
     return get("input_tokens") is not None or get("prompt_tokens") is not None
 
 
-def _describe(calls: list[Call], **facts: object) -> None:
+def _fill_missing(calls: list[Call], **facts: object) -> None:
     """Give each call the facts that it lacks."""
     for name, value in facts.items():
         if value and isinstance(value, str):
@@ -227,6 +228,7 @@ def _describe(calls: list[Call], **facts: object) -> None:
 
 
 def _add_searches(call: Call, get: Fields, metadata: Fields) -> None:
+    """Count a response's web and file searches, which are billed apart from its tokens."""
     web = 0
     files = 0
     # OpenAI's responses list their searches, also in a LangChain message and in a result of the Agents SDK.
@@ -299,6 +301,7 @@ def _messages(get: Fields) -> list[Call]:
     _add_details(call, get, inputs, get("output_tokens_details") or get("output_token_details"))
     _reconcile(call, get("total_tokens"))
     if iterations := get("iterations"):
+        # The outer counts include the iterations in ``inside``. Those in ``beside`` are billed on top.
         inside = list[Call]()
         beside = list[Call]()
         for entry in _entries(iterations):
@@ -306,7 +309,7 @@ def _messages(get: Fields) -> list[Call]:
                 inside.append(_iteration(entry))
             else:
                 beside.append(_iteration(entry))
-        _describe(beside, tier=call.tier, speed=call.speed, region=call.region)
+        _fill_missing(beside, tier=call.tier, speed=call.speed, region=call.region)
         return _split(call, inside) + beside
     if get("requests") and not call.tokens:  # the OpenAI Agents SDK fills in zeros
         raise UnreadableUsage("has requests without usage")
@@ -316,6 +319,7 @@ def _messages(get: Fields) -> list[Call]:
 
 
 def _iteration(get: Fields) -> Call:
+    """Read one of Anthropic's iterations: a model call that the provider has made within a single request."""
     call = Call(_count(get("input_tokens")), _count(get("output_tokens")), is_part=True)
     _add_details(call, get, None, None)
     model = _text(get("model"))
@@ -338,13 +342,17 @@ def _split(whole: Call, parts: list[Call]) -> list[Call]:
         part.long_write = part.long_write + moved
         missing = missing - moved
     _add_unit(parts[0], "web_searches", whole.units.get("web_searches"))
-    _describe(parts, tier=whole.tier, speed=whole.speed, region=whole.region)
+    _fill_missing(parts, tier=whole.tier, speed=whole.speed, region=whole.region)
     parts[0].is_part = False
     parts[0].reported = whole.reported
     return parts
 
 
 def _add_details(call: Call, get: Fields, input_details: object, output_details: object) -> None:
+    """Add all but the two main counts to ``call``: cache use, reasoning, modalities, searches, tier and cost.
+
+    Providers and frameworks name each of them differently, so several fields are tried in turn.
+    """
     read = _count(get("cache_read_input_tokens"))
     written = _count(get("cache_creation_input_tokens"))
     retention = get("cache_creation")
@@ -403,12 +411,14 @@ def _reported(get: Fields) -> float | None:
 
 
 def _add_modalities(call: Call, key: str, details: Fields) -> None:
+    """Add the audio, image and video tokens. ``key`` is the unit's name, with ``{}`` for the modality."""
     for modality in MODALITIES:
         if count := details(f"{modality}_tokens") or details(modality):
             _add_unit(call, key.format(modality), count)
 
 
 def _pydantic_ai(get: Fields) -> list[Call]:
+    """Read pydantic-ai's usage of one request or of a whole run. An advisor's work becomes a second call."""
     call = Call(
         input=_count(get("input_tokens")),
         output=_count(get("output_tokens")),
@@ -486,6 +496,7 @@ def _gemini_interaction(get: Fields) -> list[Call]:
 
 
 def _add_modality_list(call: Call, key: str, details: object) -> None:
+    """Like `_add_modalities`, for Gemini's list with one entry for each modality."""
     for entry in _entries(details):
         modality = (_name(entry("modality")) or "").replace("document", "image")
         if modality in MODALITIES:
@@ -531,10 +542,12 @@ def _reconcile(call: Call, reported_total: object) -> Call:
     total = _count(reported_total)
     cached = call.cache_read + call.cache_write
     missing = total - call.tokens
+    # Reasoning is beside the output if it cannot fit into it, or if it explains the gap to the total.
     may_be_among_missing = call.reasoning < missing and missing != cached  # unless the cache explains them all
     if call.reasoning > call.output or call.reasoning == missing or may_be_among_missing:
         call.output += call.reasoning
     missing = total - call.tokens
+    # Cached tokens are beside the input if they explain the remaining gap, or if they cannot fit into it.
     if missing > 0 and missing in (cached, call.cache_write) and cached <= call.input + missing:
         call.input += missing
     elif cached > call.input:
@@ -572,6 +585,7 @@ def _get_nested(get: Fields, outer: str, inner: str) -> Any:
 
 @lru_cache(maxsize=256)
 def _is_plain_model(kind: type) -> bool:
+    """Return whether a class is a pydantic model whose usage is in stored fields, and not behind properties."""
     computed = any(hasattr(kind, name) for name in ("usage", "prompt_tokens", "input_tokens"))
     return hasattr(kind, "__pydantic_fields__") and hasattr(kind, "model_dump") and not computed
 
@@ -581,6 +595,7 @@ def _entries(values: object) -> Iterator[Fields]:
 
 
 def _count(value: object) -> int:
+    """Return a field's value as a count, 0 if it is missing. Raise UnreadableUsage if it is no valid count."""
     if value is None:
         return 0
     if type(value) is not int:
@@ -594,6 +609,7 @@ def _count(value: object) -> int:
 
 
 def _first(get: Fields, *names: str) -> int:
+    """Return the count in the first of these fields that is set and not zero, or 0."""
     for name in names:
         if value := get(name):
             return _count(value)

@@ -103,6 +103,7 @@ class Meter:
         log.warning("%s", text)
 
     def remember(self, answer: dict[str, Any], tokens: int) -> None:
+        """Note the sizes of a response and its items, to bound later requests that refer to them by ID."""
         with self._lock:
             for name, size in stored_sizes(answer, tokens):
                 self._sizes[name] = size
@@ -115,6 +116,7 @@ class Meter:
         return fee if time.monotonic() - seen < FEE_AGE_S else 0
 
     def learn_fee(self, kind: int, fee: int) -> None:
+        """Note that a request has cost ``fee`` more than its tokens' bound. The highest recent fee is kept."""
         with self._lock:
             if fee > 0 and fee >= self.fee_of(kind):
                 self._fees[kind] = fee, time.monotonic()
@@ -183,6 +185,7 @@ class Meter:
         run.calls.current().charge(usd, tokens)
 
     def stop_asking_for_usage(self, url: str) -> None:
+        """Note that an endpoint rejects `stream_options`, unless too many such endpoints are known."""
         if len(self.without_stream_options) < NOTES_MAX:
             self.without_stream_options.add(url)
 
@@ -329,6 +332,7 @@ def notice_websocket(path: str) -> None:
 
 
 def _names_tier(answer: dict[str, Any]) -> bool:
+    """Return whether a response states the service tier that has served it."""
     holders = (answer, as_object(answer.get("usage")), as_object(answer.get("usageMetadata")))
     return any(each.get(key) for each in holders for key in ("service_tier", "serviceTier", "trafficType"))
 

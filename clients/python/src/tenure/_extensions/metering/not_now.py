@@ -22,6 +22,7 @@ def not_now(error: BaseException) -> NotNow | None:
     if isinstance(error, (Retry, Permanent)):
         return error if isinstance(error, NotNow) else None
     verdict = classify(error)
+    # A request to slow down always defers. For a failure, the run's other requests decide.
     if verdict is not None and verdict.defer and not (verdict.failed or verdict.withheld):
         return NotNow(verdict.reason, after=error)
     run = current_run()

@@ -65,6 +65,7 @@ def image_cost(call: Call) -> float | None:
 
 
 def listed_cost(call: Call, listing: Listing) -> float:
+    """Return the cost of a call's tokens and searches at the listed prices."""
     prices = _prices_for(call, listing)
     counts = {
         "input_tokens": call.input,
@@ -85,6 +86,7 @@ def listed_cost(call: Call, listing: Listing) -> float:
         money = call.input * dearest_input + call.output * dearest_output
     else:
         if prices.cache_write_1h_mtok is None and prices.cache_write_mtok is not None:
+            # The list has priced long-lived cache writes as short-lived ones, so add the difference.
             money += call.long_write * (_long_write(prices, call.input) - _rate(prices.cache_write_mtok, call.input))
     highest = max(_rate(prices.input_mtok, call.input), _rate(prices.output_mtok, call.input))
     money += call.unexplained * highest
@@ -93,6 +95,7 @@ def listed_cost(call: Call, listing: Listing) -> float:
 
 
 def search_fees(call: Call, listing: Listing | None) -> float:
+    """Return the cost of a call's searches. An unknown fee counts as 0."""
     money = 0.0
     for key in SEARCHES:
         if count := call.units.get(key):
@@ -102,7 +105,7 @@ def search_fees(call: Call, listing: Listing | None) -> float:
                 warn_once(text, listing.model.id if listing else call.model)
             elif call.is_grounded and listing and listing.model.id.startswith(("gemini-1", "gemini-2")):
                 count = 1  # before Gemini 3, Google bills each grounded prompt instead of each query
-            money += count * _rate(fee, call.input) * 1000
+            money += count * _rate(fee, call.input) * 1000  # The fee is in dollars for 1,000 searches.
     return money
 
 
@@ -128,6 +131,7 @@ def highest_rates(model: str | None, provider: str | None, input_tokens: int) ->
 
 
 def _prices_for(call: Call, listing: Listing) -> Any:
+    """Return the model's prices for the call's service tier and speed, or the standard ones if none are listed."""
     context = {}
     if call.tier == "batch":
         context["processing"] = call.tier
@@ -205,6 +209,7 @@ def is_listed(model: str) -> bool:
 def _find(
     answered: str | None, requested: str | None, provider: str | None, hint: str | None, _: datetime
 ) -> Listing | None:
+    """Do the lookup of `find`. The last argument only keys the cache."""
     names = [name.lower() for name in (answered, requested) if name]
     # Bedrock relays Anthropic's name for a model, but bills by its own ID.
     names.sort(key=lambda name: BEDROCK_ID.search(name) is None)
@@ -236,6 +241,7 @@ def _candidates(names: list[str], seller: Any) -> Iterator[tuple[Any, str]]:
     if is_reseller:
         yield from ((seller, name) for name in bare)
     yield from prefixed
+    # The maker's price does not stand in for a reseller's, except on Bedrock.
     if is_reseller and seller.id != "aws":
         return
     for name in bare:

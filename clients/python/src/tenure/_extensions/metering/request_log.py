@@ -50,6 +50,7 @@ class RequestLog:
 
 
 def _record_request(sent: SentRequest) -> OnRequestEnd | None:
+    """Count a request as billable in all open logs. Return a callback that undoes this if it is rejected."""
     logs = [log for log in current_logs.get() if log.is_open]
     request = object()
     for log in logs:

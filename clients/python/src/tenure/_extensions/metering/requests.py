@@ -190,6 +190,7 @@ def _measure_input(
             else:
                 unseen += assumed.output
             continue
+        # Images and files are not billed by their bytes, so a fixed number of tokens replaces their size.
         size -= sum(len(each) for each in _strings(part))
         if kind == "image":
             images += 1
@@ -213,6 +214,7 @@ def _summarize_tool(tool: dict[str, Any]) -> dict[str, str]:
 
 
 def count_choices(body: dict[str, Any]) -> int:
+    """Return the number of answers that a request asks for, over all its prompts."""
     candidates = _number(_object(body, *CONFIG_KEYS), "candidateCount", "candidate_count")
     return (_number(body, "n") or candidates or 1) * _prompts(body)
 
@@ -230,6 +232,7 @@ def as_object(value: object) -> dict[str, Any]:
 
 
 def _object(holder: dict[str, Any], *names: str) -> dict[str, Any]:
+    """Return the first of these fields that holds a JSON object, or an empty one."""
     return next((holder[name] for name in names if isinstance(holder.get(name), dict)), {})
 
 
@@ -247,6 +250,7 @@ def _prompts(body: dict[str, Any]) -> int:
 
 
 def _has_unseen_context(body: dict[str, Any]) -> bool:
+    """Return whether the provider may add input that the request does not contain."""
     stored_prompt = isinstance(body.get("prompt"), dict)
     hosted = bool(_hosted(body))
     # A compaction is a further model call, whose summary is billed as output and then as input.
@@ -262,9 +266,11 @@ def _hosted(body: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def _is_hosted(tool: dict[str, Any]) -> bool:
+    """Return whether the provider runs a tool itself."""
     kind = tool.get("type")
     if isinstance(kind, str):
         return not CALLER_TOOLS.match(kind)
+    # Without a type, the caller's functions have a name (Anthropic) or only declarations (Gemini).
     return "name" not in tool and not tool.keys() <= FUNCTION_KEYS
 
 
@@ -282,6 +288,7 @@ def _attachments(body: dict[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
             is_text = _object(value, "source").get("type") in ("text", "content")
             if media:
                 mime = str(media.get("mimeType") or media.get("mime_type"))
+                # Inline text is already bounded by the size of the body.
                 if not (mime.startswith("text/") and "data" in media):
                     yield ("image" if mime.startswith("image/") else "file"), media
             elif "source" in bedrock_media:
@@ -297,6 +304,7 @@ def _attachments(body: dict[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
 
 
 def _strings(value: object) -> Iterator[str]:
+    """Yield all texts in a JSON value, at any depth, without the keys."""
     pending = [value]
     while pending:
         value = pending.pop()
@@ -307,6 +315,7 @@ def _strings(value: object) -> Iterator[str]:
 
 
 def _ask_for_usage(path: str, body: dict[str, Any]) -> bytes | None:
+    """Return a body that makes a completion stream report its usage, or None if no change is needed."""
     options = _object(body, "stream_options")
     if not path.endswith("/completions") or body.get("stream") is not True or options.get("include_usage"):
         return None

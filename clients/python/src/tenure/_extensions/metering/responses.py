@@ -71,6 +71,7 @@ class Document:
             return "[DONE]" if self._text.strip() == b"[DONE]" else None
 
     def _prune(self, data: bytes) -> None:
+        """Append data, but leave long strings and arrays empty. The scan jumps between quotes and brackets."""
         at = 0
         while at < len(data) and not self._broken:
             if self._escaped:
@@ -87,6 +88,7 @@ class Document:
                 self._mark(found[0])
 
     def _keep(self, data: bytes) -> None:
+        """Append data, unless the open string, the open array or the whole document would be too long."""
         size = len(self._text) + len(data)
         if self._long_string or self._long_array:
             return
@@ -100,6 +102,7 @@ class Document:
             self._text += data
 
     def _mark(self, sign: bytes) -> None:
+        """Track a backslash, a bracket or a quote. Empty a string or an array that closes and was too long."""
         if sign == b"\\":
             self._escaped = True
         elif sign == b"[":
@@ -111,9 +114,10 @@ class Document:
             if self._long_array and not self._depth:
                 self._text[self._array :] = b"]"
                 self._long_array = False
-        elif self._string is None:
+        elif self._string is None:  # an opening quote
             self._string = len(self._text)
         else:
+            # This is a closing quote.
             if self._long_string:
                 self._text[self._string :] = b'"'
                 self._long_string = False
@@ -151,8 +155,8 @@ class ResponseReader:
         self._document = Document()
         self._field = b""  # the first bytes of the current line
         self._after_cr = False
-        self._hidden = False  # True if the last event only reports usage
-        self._passing = False  # True while an event passes that is too large to withhold
+        self._is_usage_only = False  # True if the last event only reports usage
+        self._is_oversized = False  # True while an event passes that is too large to withhold
         self._withheld = bytearray()  # the current event, until its end shows whether the caller gets it
 
     def feed(self, chunk: bytes) -> bytes:
@@ -176,6 +180,10 @@ class ResponseReader:
         return self._feed_events(chunk)
 
     def _feed_events(self, chunk: bytes) -> bytes:
+        """Read server-sent events, and return the bytes for the caller.
+
+        With ``hide_usage``, each event is withheld until its end, and dropped if it only reports usage.
+        """
         passed = bytearray()
         for line in LINE.findall(chunk):
             # A chunk can end between the two bytes of a line break.
@@ -185,14 +193,14 @@ class ResponseReader:
             if not self._hide_usage:
                 continue
             self._withheld += line
-            completes_blank_line = rest_of_break and len(self._withheld) == 1 and not self._passing
+            completes_blank_line = rest_of_break and len(self._withheld) == 1 and not self._is_oversized
             between_events = ended or completes_blank_line
-            if between_events or self._passing or len(self._withheld) > WITHHELD_BYTES_MAX:
-                is_dropped = between_events and self._hidden and not self._passing
+            if between_events or self._is_oversized or len(self._withheld) > WITHHELD_BYTES_MAX:
+                is_dropped = between_events and self._is_usage_only and not self._is_oversized
                 if not is_dropped:
                     passed += self._withheld
                 self._withheld.clear()
-                self._passing = not between_events
+                self._is_oversized = not between_events
         return bytes(passed) if self._hide_usage else chunk
 
     def end(self) -> bytes:
@@ -200,7 +208,7 @@ class ResponseReader:
 
         A stream also ends cleanly if a proxy cuts it, so its end alone does not complete the usage.
         """
-        self._hidden = False
+        self._is_usage_only = False
         value = self._document.parse()
         if self._events:
             self._read_event(value)
@@ -214,16 +222,17 @@ class ResponseReader:
             self.ended = True
             self.complete = self._take(value) and value.get("status") not in UNFINISHED
         self._document = Document()
-        return b"" if self._hidden else bytes(self._withheld)
+        return b"" if self._is_usage_only else bytes(self._withheld)
 
     def _read_line(self, line: bytes) -> bool:
         """Read a line or a part of one. Return whether it ends an event."""
         text = line.rstrip(b"\r\n")
+        # A chunk can end inside "data:", so the first bytes of a line are collected across calls.
         missing = len(DATA) - len(self._field)
         self._field += text[:missing]
         if self._field == DATA:
             self._document.add(line[missing:])
-        if len(text) == len(line):
+        if len(text) == len(line):  # The line continues in the next chunk.
             return False
         is_blank = not self._field
         self._field = b""
@@ -246,7 +255,8 @@ class ResponseReader:
             self.final = True
 
     def _read_event(self, event: Any) -> None:
-        self._hidden = False
+        """Update the usage and the state of the stream from one parsed event of any provider."""
+        self._is_usage_only = False
         if event == "[DONE]":
             self.ended = True
             self.closed = True
@@ -293,8 +303,8 @@ class ResponseReader:
         if self._unfinished <= 0:
             self.ended = True
         if self._take(event):
-            self._hidden = "usage" in event and not choices and not event.get("error")
-            self.complete = self._unfinished <= 0 or (self._hidden and "choices" in event)
+            self._is_usage_only = "usage" in event and not choices and not event.get("error")
+            self.complete = self._unfinished <= 0 or (self._is_usage_only and "choices" in event)
 
     def _note_failed_choice(self, choices: object) -> None:
         if isinstance(choices, list) and any(as_object(each).get("finish_reason") == "error" for each in choices):

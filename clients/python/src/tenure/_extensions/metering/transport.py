@@ -82,7 +82,7 @@ class Exchange:
         return self._try.withheld_response(self._library)
 
     def outgoing(self, call: Call) -> Any:
-        """Return the request to send."""
+        """Return the request to send. A stream also asks for its usage, unless a new body would break a signature."""
         request = self._request
         body = call.request.body_with_usage
         headers = request.headers.copy()
@@ -121,6 +121,7 @@ class Exchange:
         is_own = is_own_error(status, response.headers)
         outcome = NOT_DONE if is_own else outcome_of_status(status)
         _end(call, outcome)
+        # A failure counts toward the model's backoff. A rejection, such as a 400 or a 429, does not.
         if is_own or outcome != NOT_DONE:
             self._try.fail(is_free=is_own)
         else:
@@ -139,9 +140,11 @@ class Exchange:
         if not (self._asked_for_usage and status in (400, 422) and REJECTS_USAGE.search(body)):
             return False
         self._meter.stop_asking_for_usage(self._url)
+        # The set is bounded. If the URL did not fit, the next try would add the field again.
         return self._url in self._meter.without_stream_options
 
     def wrap(self, response: Any, body: Body) -> Any:
+        """Return the response for the caller, which reads through ``body``."""
         headers = [(name, value) for name, value in response.headers.raw if name.lower() not in ENCODING_HEADERS]
         extensions = dict(response.extensions)
         if self._meter.limit is not None and not response.is_success:
@@ -149,6 +152,7 @@ class Exchange:
         return self._library.Response(response.status_code, headers=headers, stream=body, extensions=extensions)
 
     def feed(self, chunk: bytes) -> bytes:
+        """Read a chunk of the response. Return the bytes for the caller."""
         if self._reader is None:
             return chunk
         chunk = self._reader.feed(chunk)
@@ -159,6 +163,7 @@ class Exchange:
         return chunk
 
     def end(self) -> bytes:
+        """Finish the exchange at the end of the body. Return the remaining bytes for the caller."""
         if (reader := self._reader) is None:
             return b""
         rest = reader.end()
@@ -170,6 +175,7 @@ class Exchange:
         return rest
 
     def _notice_background(self) -> None:
+        """Once a response turns out to run in the background, leave its reservation to background.py."""
         call = self._call
         reader = self._reader
         if call is None or reader is None or self._stored:
@@ -180,6 +186,11 @@ class Exchange:
             background.expect(self._stored, call)
 
     def finish(self, error: BaseException | None = None) -> None:
+        """Report the outcome, and charge the usage that has been read.
+
+        Repeating this charges nothing twice. There is no reader after an error status, which `receive` has handled.
+        There is no call if the request only fetches a stored response.
+        """
         call = self._call
         reader = self._reader
         if reader is None:
@@ -201,6 +212,7 @@ class Exchange:
             call.finish(reader.answer, complete=reader.complete)
 
     def _note_end(self, reader: ResponseReader, error: BaseException | None) -> None:
+        """Pass the outcome to the model's backoff."""
         if reader.failed:
             self._try.fail(is_free=False)
         elif error is not None:
@@ -209,6 +221,7 @@ class Exchange:
             self._try.succeed()
 
     def __del__(self) -> None:
+        """Charge a response that the caller has dropped without closing it."""
         if self._reader is not None and self._call is not None and self._stored is None:
             self._call.abandon(self._reader.answer, complete=self._reader.complete)
 
@@ -251,6 +264,7 @@ class Body:
         self._failure = list[Exception]()
 
     def _take_ahead(self) -> bytes:
+        """Return the bytes that were read ahead, once. After them, raise the error that ended that reading."""
         ahead = self._ahead
         self._ahead = b""
         if not ahead and self._failure:
@@ -258,6 +272,7 @@ class Body:
         return ahead
 
     def _pass(self, chunk: bytes | None) -> bytes:
+        """Give the exchange a chunk, or None at the end of the body. Return the bytes for the caller."""
         self._ended = chunk is None
         return self._exchange.end() if chunk is None else self._exchange.feed(chunk)
 
@@ -268,6 +283,7 @@ class SyncBody(Body):
         self._chunks: Iterator[bytes] = response.iter_bytes()
 
     def read_ahead(self) -> bytes:
+        """Return the start of an error response. The caller can still read the whole body."""
         try:
             while len(self._ahead) < ERROR_BYTES_MAX:
                 chunk = next(self._chunks, None)
@@ -306,6 +322,7 @@ class AsyncBody(Body):
         self._chunks: AsyncIterator[bytes] = response.aiter_bytes()
 
     async def read_ahead(self) -> bytes:
+        """Return the start of an error response. The caller can still read the whole body."""
         try:
             while len(self._ahead) < ERROR_BYTES_MAX:
                 chunk = await anext(self._chunks, None)

@@ -64,6 +64,7 @@ def _handled_error(deferral: Retry) -> BaseException | None:
 
 
 def _verdict(deferral: Retry) -> Verdict | None:
+    """Return the verdict on the provider's error behind a deferral, or None if no provider has asked to wait."""
     handled = _handled_error(deferral)
     verdict = verdict_of(deferral) if handled is None else classify(handled)
     return verdict if verdict is not None and verdict.defer else None

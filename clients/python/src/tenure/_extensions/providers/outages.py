@@ -45,6 +45,7 @@ class _Backoff:
     until: float = 0.0
 
     def pause(self, now: float) -> float:
+        """Start the next pause, and return its length in seconds."""
         seconds = min(max(now - self.since, PAUSE_MIN_S), PAUSE_MAX_S)
         self.until = now + seconds
         return seconds
@@ -105,7 +106,8 @@ class Model:
         """Count a failure of any kind. Return whether the request is at fault."""
         with _lock:
             failed = _remember(self._failed, request, _FailedRequest(self._balance, run_id))
-            if failed.run_id != run_id and self._balance > failed.balance:
+            has_mostly_answered_since = self._balance > failed.balance
+            if failed.run_id != run_id and has_mostly_answered_since:
                 failed.faults += 1
             self._balance -= 1
             failed.balance = self._balance
@@ -143,6 +145,7 @@ def forget_models(connection: object) -> None:
 
 
 def _remember(known: OrderedDict[K, V], key: K, new: V) -> V:
+    """Return the value of ``key``, which becomes ``new`` if it is missing. Evict the least recently used if full."""
     value = known.setdefault(key, new)
     known.move_to_end(key)
     if len(known) > REMEMBERED_MAX:

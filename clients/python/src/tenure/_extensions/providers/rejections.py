@@ -41,6 +41,7 @@ def add_base(error: BaseException, base: type[Exception]) -> None:
 
 @functools.cache
 def _combine(ours: type[BaseException], theirs: type[Exception]) -> type[BaseException]:
+    """Return a subclass of both classes that is named like ours, and that is pickled as ours alone."""
     members = {"__module__": ours.__module__, "__reduce__": lambda self: (ours, self.args, self.__dict__)}
     return type(ours.__name__, (ours, theirs), members)
 

@@ -18,7 +18,10 @@ def unwrap(error: BaseException) -> BaseException:
 
 
 def _defer_withheld(error: BaseException) -> NotNow | None:
-    """A run that has not been allowed to try the model uses up no attempt, even without `patient`."""
+    """Return a deferral if the backoff has withheld the request, or else None.
+
+    A run that has not been allowed to try the model uses up no attempt, even without `patient`.
+    """
     verdict = classify(error)
     if verdict is None or verdict.withheld != WITHHELD:
         return None

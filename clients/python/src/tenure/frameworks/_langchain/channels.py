@@ -22,6 +22,7 @@ READ = "__pregel_read"
 
 
 def list_loop_state(runtime: Any, config: Mapping[str, Any]) -> dict[str, object]:
+    """Return the objects that all tools of a loop can change: the context, configured values and a memory store."""
     state = {f"config.{name}": each for name, each in list_configured(config).items()}
     if isinstance(runtime.store, InMemoryStore):
         state["store"] = getattr(runtime.store, "_data", None)
@@ -51,6 +52,7 @@ class Channels:
 
     @contextmanager
     def recording(self) -> Iterator[None]:
+        """Route the tool's reads and writes of channels through this object for the block."""
         configurable = self._original | {SEND: self._send, READ: self._read}
         self._config["configurable"] = configurable
         token = var_child_runnable_config.set({**get_config(), "configurable": configurable})
@@ -62,6 +64,7 @@ class Channels:
             self._send_restored()
 
     def _send(self, writes: Iterable[tuple[str, Any]]) -> None:
+        """Pass writes on to the graph, and keep them for a replay."""
         with self._lock:
             self._send_restored()
             for channel, value in writes:
@@ -76,6 +79,7 @@ class Channels:
         return self._original[READ](*args, **kwargs)
 
     def _send_restored(self) -> None:
+        """Give the graph the writes that a replay has put into the list."""
         with self._lock:
             for write in [each for each in self._writes if id(each) not in self._sent]:
                 self._sent.add(id(write))

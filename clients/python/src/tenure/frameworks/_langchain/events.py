@@ -127,6 +127,7 @@ class Watch:
         return not self.has_started or event.get("parent_run_id") == self.node
 
     def start_tool(self, node: UUID | None) -> None:
+        """Note that the tool starts. Raise if an inner middleware repeats an effect that may already have acted."""
         if self.error is not None and find_stop(self.error) is not None:  # Older versions retry after any error.
             raise self.error
         if self.is_effect and self.has_started:
@@ -143,6 +144,8 @@ class Watch:
         """Return the tool with error handlers that note what they get, because no callback sees that."""
 
         def noting(name: str, flag: Any) -> Callable[[Exception], Any]:
+            """Return a handler that notes the error, and then replies as ``flag`` would: True, a text or a function."""
+
             def handle(error: Exception) -> Any:
                 self.error = _unwrap(error)
                 if flag is True:
@@ -168,6 +171,7 @@ class _Observer(BaseCallbackHandler):
             _chains[run_id] = Chain(parent_run_id, inputs, _find_starting_graph())
 
     def on_chain_end(self, _: Any, *, run_id: UUID, **__: Any) -> None:
+        """Finish the graph's loop unless it was interrupted. Raise the error that has stopped it, if any."""
         chain = _chains.pop(run_id, None)
         if chain and chain.loop:
             chain.loop.check()
@@ -175,6 +179,7 @@ class _Observer(BaseCallbackHandler):
                 run_blocking(chain.loop.finish(IN_THREAD))
 
     def on_chain_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
+        """Pass the error of a graph, or the interrupt of one of its nodes, to the graph's loop."""
         chain = _chains.pop(run_id, None)
         if chain and not chain.loop and isinstance(error, GraphInterrupt):  # The graph will end without an error.
             chain = _chains.get(chain.parent)
@@ -187,6 +192,7 @@ class _Observer(BaseCallbackHandler):
             chain.loop.fail(error)
 
     def on_llm_error(self, error: BaseException, **_: Any) -> None:
+        """Stop the loop if Tenure has rejected a turn's request. Only the watch of a tool has a call ID."""
         watch = _watch.get()
         if watch and watch.call_id is None and find_stop(error) is not None:
             let_stop_pass(error)

@@ -30,6 +30,7 @@ def restore(value: Any, conversation: Sequence[BaseMessage] = ()) -> Any:
 
 
 def _store_message(value: Any, conversation: Sequence[BaseMessage]) -> Any:
+    """Return a message's position in the conversation, if it has one, and its fields unless they are unchanged."""
     if not isinstance(value, BaseMessage):
         return DESCEND
     at = _find_position(value, conversation)
@@ -47,6 +48,7 @@ def _find_position(message: BaseMessage, conversation: Sequence[BaseMessage]) ->
 
 
 def _restore_message(value: Any, conversation: Sequence[BaseMessage]) -> Any:
+    """Undo `_store_message`. A changed message gets the ID that its original has in this attempt."""
     if not (isinstance(value, dict) and MESSAGE in value):
         return DESCEND
     at = value[MESSAGE]

@@ -16,7 +16,7 @@ __all__ = ["describe_prompt"]
 
 
 class _ThreadPrompt(Prompt):
-    """Every thread's ID tells loops apart, also one that is no input."""
+    """A prompt whose key always includes the LangGraph thread's ID, even if that ID does not count as input."""
 
     keyed_text: str
 
@@ -25,22 +25,26 @@ class _ThreadPrompt(Prompt):
 
 
 async def describe_prompt(loop: Loop, driver: Driver, request: Any, agent: Any, *, is_agent_new: bool) -> Prompt:
+    """Return a model call's prompt: its system prompt, the conversation's system messages and the thread's ID."""
     config = get_config()
     system = str(request.system_prompt or "")
     thread = str(config["configurable"].get("thread_id", ""))
     # A checkpointer may have stored the same message in an earlier attempt.
-    given = "\n".join(dict.fromkeys(each.text for each in request.messages if _is_instruction(each)))
+    instructions = "\n".join(dict.fromkeys(each.text for each in request.messages if _is_instruction(each)))
     # Release 0.4.0 has ignored system messages.
-    if given and await loop.is_recorded_without_input(driver, Prompt(f"{system} {thread}")):
-        given = ""
-    named = "" if has_throwaway_thread(config) else thread
+    if instructions and await loop.is_recorded_without_input(driver, Prompt(f"{system} {thread}")):
+        instructions = ""
+    lasting_thread = "" if has_throwaway_thread(config) else thread
     added = system.replace(_find_constant(agent), "", 1)
-    prompt = _ThreadPrompt(f"{system}{given} {named}", f"{added}{given} {named}".strip(), is_agent_new)
-    prompt.keyed_text = f"{system}{given} {thread}"
+    prompt = _ThreadPrompt(
+        f"{system}{instructions} {lasting_thread}", f"{added}{instructions} {lasting_thread}".strip(), is_agent_new
+    )
+    prompt.keyed_text = f"{system}{instructions} {thread}"
     return prompt
 
 
 def _is_instruction(message: Any) -> bool:
+    """Return whether a message is a system message of the application, and not one that LangChain has added."""
     is_system = getattr(message, "role", message.type) in ("system", "developer")
     return is_system and "lc_source" not in message.additional_kwargs
 

@@ -39,6 +39,7 @@ def is_delegation(tool: Any) -> bool:
 
 
 def _is_declared_safe(tool: Any) -> bool:
+    """Return whether a tool's metadata marks it as read-only, or as a handoff to another agent."""
     metadata = getattr(tool, "metadata", None) or {}
     hints = metadata | metadata.get("mcp", {}).get("tool", {}).get("annotations", {})
     reads = hints.get("readOnlyHint") is True or hints.get("read_only_hint") is True

@@ -43,6 +43,8 @@ class Guardrails(list[Any]):
             raise self._failure
 
     def _watch(self, guardrail: Any) -> Any:
+        """Return a copy of a guardrail that notes its start, its end and its failure for `wait`."""
+
         async def run(*args: Any, **kwargs: Any) -> Any:
             end = asyncio.Event()
             self._ends.append(end)

@@ -19,6 +19,7 @@ def list_contents(items: object, *roles: str) -> list[Any]:
 
 
 def read_prompt(loop: Loop, agent: Any, instructions: str | None, template: object, items: object) -> Prompt:
+    """Return a turn's prompt. Whatever differs from the agent's constant attributes counts as built in the run."""
     messages = list_contents(items, "system", "developer")
     built = [
         None if instructions == agent.instructions else instructions,

@@ -49,7 +49,8 @@ class RecordedSession:
         if self._history is None:
             self._history = list(items)
             self._limit = limit
-            # The lost process may have had these from earlier occurrences. A database was emptied on purpose.
+            # A session in memory has lost its history with its process, so refill it from the replayed read.
+            # A session in a database can only have been emptied on purpose.
             if items and self._is_in_memory and not await self._session.get_items(1):
                 await self._session.add_items(items)
         return items
@@ -66,6 +67,7 @@ class RecordedSession:
         return item
 
     async def _write(self, method: str, shown: object, *args: object) -> Any:
+        """Call a method of the session as an effect. Repeat a replayed write if the session has lost it."""
         has_run = False
 
         async def write() -> Any:
@@ -79,6 +81,7 @@ class RecordedSession:
         return result
 
     async def _lacks_next_write(self) -> bool:
+        """Return whether the session is empty, or still ends where it did before the write that is being replayed."""
         if not self._is_behind and self._limit != 0:
             present = list(await self._session.get_items(self._limit))
             history = self._history or []
@@ -86,6 +89,10 @@ class RecordedSession:
         return self._is_behind
 
     async def _record(self, method: str, kind: Kind, shown: object, invoke: Callable[[], Any]) -> Any:
+        """Record a call of the session like a tool call.
+
+        ``shown`` stands for its arguments. Equal calls are numbered.
+        """
         if not self._calls:
             await self._loop.enter(IN_LOOP, await self._preview())
         which = f"{method} {shown}"

@@ -21,6 +21,7 @@ def list_contents(messages: list[ai.ModelMessage], kind: Any) -> list[Any]:
 
 
 def read_prompt(agent: ai.Agent, is_agent_new: bool, messages: list[ai.ModelMessage]) -> Prompt:
+    """Return a turn's prompt. Its built part is the text that remains after removing the agent's constant texts."""
     texts = [*list_contents(messages, ai.SystemPromptPart), getattr(messages[-1], "instructions", None)]
     text = "\n".join(filter(None, texts))
     built = f"\n{text}\n"
@@ -32,6 +33,7 @@ def read_prompt(agent: ai.Agent, is_agent_new: bool, messages: list[ai.ModelMess
 
 
 def _find_constants(agent: ai.Agent) -> Iterator[str]:
+    """Yield the system prompts and instructions that the agent has as plain text, and not as functions."""
     for name in CONSTANTS:
         for each in getattr(agent, name, None) or ():
             instruction = getattr(each, "instruction", each)

@@ -75,6 +75,11 @@ class Expectation:
         self._required = counts[0] if runs_agree else Counter()
 
     def _identifying_paths(self, runs: list[list[Event]], same_count: list[list[Event]]) -> list[str]:
+        """Choose the fields that tell instances apart, the most distinctive first, among those that never vary.
+
+        ``runs`` has the events of the undisturbed runs, and ``same_count`` those of interrupted runs with as many.
+        """
+
         def values(events: list[Event], paths: Sequence[str]) -> Counter[object]:
             return Counter(tuple(self._fields_of(event).get(path) for path in paths) for event in events)
 
@@ -98,6 +103,7 @@ class Expectation:
         return chosen
 
     def _identify(self, event: Event) -> object:
+        """Return the instance that an event belongs to, by the test's key function or by the identifying fields."""
         value = event.value
         if self._key is not None:
             return repr(self._key(*value.args, **value.kwargs) if isinstance(value, Call) else self._key(value))
@@ -115,6 +121,7 @@ class Expectation:
         return None
 
     def _identify_fully(self, event: Event) -> object:
+        """Like `_identify`, but by all fields that do not vary, which also tells unexpected instances apart."""
         if self._key is not None or not self.fixed_count:
             return self._identify(event)
         fields = self._fields_of(event)
@@ -122,6 +129,7 @@ class Expectation:
 
     @functools.cached_property
     def _varying_paths(self) -> set[str]:
+        """The paths of the fields whose values differ between undisturbed runs."""
         first, *others = map(self._collect_fields, self._runs)
         varying: set[str] = set()
         for fields in others:
@@ -133,6 +141,7 @@ class Expectation:
 
     @functools.cached_property
     def _most_by_full_identity(self) -> Counter[object]:
+        """Each instance's highest count in any undisturbed run, by `_identify_fully`."""
         return functools.reduce(operator.or_, (Counter(map(self._identify_fully, events)) for events in self._runs))
 
     def check(self, scenario: Scenario) -> Iterator[Finding]:
@@ -146,6 +155,7 @@ class Expectation:
             yield loss
 
     def _find_excess(self, events: list[Event], groups: dict[object, list[Event]]) -> Finding | None:
+        """Return a finding if an instance, or the effect as a whole, has happened more often than expected."""
         for instance, group in groups.items():
             most = max(self._most[instance], 1)
             if len(group) <= most:
@@ -158,6 +168,7 @@ class Expectation:
         return None
 
     def _find_loss(self, events: list[Event], groups: dict[object, list[Event]]) -> Finding | None:
+        """Return a finding if an instance, or the effect as a whole, has happened less often than expected."""
         for instance, required in self._required.items():
             if len(groups.get(instance, ())) >= required:
                 continue
@@ -187,6 +198,7 @@ class Checker:
         self._scenarios = scenarios
         self._keys = keys
         self._may_repeat = may_repeat
+        # Group the scenarios by the undisturbed run that is closest to them.
         followers: dict[Plan, list[Scenario]] = {plan: [] for plan in references.runs}
         for scenario in scenarios:
             followers[references.list_plans(scenario)[0]].append(scenario)
@@ -206,8 +218,10 @@ class Checker:
             self._found.setdefault((finding.kind, finding.effect, finding.hint), []).append((scenario, finding))
 
     def _check(self, scenario: Scenario) -> list[Finding]:
+        """Return a scenario's problems: those noted while it ran, and its differences from the undisturbed runs."""
         candidates = [self._expectations[plan] for plan in self._references.list_plans(scenario)]
         if self._references.has_own_fallback(scenario) or self._references.has_changed_answer(scenario):
+            # No undisturbed run has taken this path, so other effects may be right, and only repeats are wrong.
             differences = self._find_repeats(scenario, candidates[0])
         else:
             # It is enough to match one candidate. Otherwise, report the differences from the closest one.

@@ -66,6 +66,7 @@ class InlineIOThread(threading.local):
             self.run(work)
 
     def run(self, work: Callable[[], Coroutine[Any, Any, T]], undo: object = None) -> T:
+        """Run a coroutine to its end without an event loop. Raise NotImplementedError if it has to wait."""
         coroutine = work()
         before = self.blocking
         self.blocking = True
@@ -175,13 +176,14 @@ class MemoryConnection:
             response = self._apply(operation, request)
             if has_turn and operation == "begin_record" and response.outcome == dedup_pb2.BEGIN_OUTCOME_NEW:
                 self._holding_turn[request.key] = thread
-                has_turn = False
+                has_turn = False  # The effect now owns the lock, so `finally` must not release it.
             return response
         finally:
             if has_turn:
                 self._turn.release()
 
     def _apply(self, operation: str, request: Any) -> Any:
+        """Keep the run's final report, or pass any other operation to the method with its name."""
         if operation in ("complete_run", "fail_run", "acknowledge_interrupt"):
             self._scenario.reach("end", "after the handler has ended, before the cluster knows it")
             self.report = request
@@ -230,6 +232,7 @@ class MemoryConnection:
         return dedup_pb2.GetRecordResponse(record=self._store.find(request.key))
 
     def _begin_record(self, request: dedup_pb2.BeginRecordRequest) -> dedup_pb2.BeginRecordResponse:
+        """Begin an effect. Only a call whose function may really run adds interruption points."""
         begin = functools.partial(self._store.begin, request, self._run.tenant, self.session.id, self._run)
         record = self._store.find(request.key)
         is_known = record is not None and record.state != dedup_pb2.RECORD_STATE_RETRYABLE
@@ -241,7 +244,7 @@ class MemoryConnection:
             self._scenario.poll()
             return begin()
         label = f"effect {_label(request.name, request.detail)}"
-        if request.placement.whole_path:
+        if request.placement.whole_path:  # This record only holds the occurrence.
             return begin()
         self._scenario.note_try(CallId(request.name, request.key, request.placement.arguments))
         self._scenario.reach("before effect", f"before {label}", ("crash", "deferral", "shutdown"))
@@ -259,6 +262,7 @@ class MemoryConnection:
         self._scenario.path_hold = PathHold(request.name, in_thread=self.io_thread.blocking)
 
     def _report_whole_path_hold(self, hold: dedup_pb2.Record) -> None:
+        """Report a hold of the whole occurrence as a problem, with the hint that fits its cause."""
         about = self._store.find(hold.placement.stands_for)
         has_happened = about is not None and about.state == dedup_pb2.RECORD_STATE_COMPLETED
         follows_loss = about is not None and about.placement.after_loss
@@ -284,6 +288,7 @@ class MemoryConnection:
         return dedup_pb2.CompleteRecordResponse()
 
     def _fail_record(self, request: dedup_pb2.FailRecordRequest) -> dedup_pb2.FailRecordResponse:
+        """Record an effect's failure. Report a problem if the handler has turned a clear rejection into a doubt."""
         self._scenario.poll()
         record = self._store.records[request.key]
         self._store.fail(record, request)

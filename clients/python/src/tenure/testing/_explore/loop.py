@@ -65,6 +65,7 @@ class SimulationLoop(asyncio.SelectorEventLoop):
         self.observe()
 
     def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:  # type: ignore[override]
+        """Block the loop while the function runs, for up to ``THREAD_TURN_S``, so that the order is repeatable."""
         if isinstance(executor, concurrent.futures.ThreadPoolExecutor | None):
             context = contextvars.copy_context()
             work = (executor or self._pool).submit(self._work, context, func, args)
@@ -100,6 +101,7 @@ class SimulationLoop(asyncio.SelectorEventLoop):
 
 
 def _deliver(outcome: asyncio.Future[Any], value: object, error: BaseException | None) -> None:
+    """Pass a thread's outcome to a future. A future rejects StopIteration, so that becomes a RuntimeError."""
     if outcome.done():
         return
     if error is None:

@@ -82,6 +82,7 @@ class LostState:
         return None
 
     def _add_references(self, pairs: int) -> None:
+        """Play undisturbed runs until there are this many pairs of them."""
         while len(self._references) < 2 * pairs:
             first = self._play((), is_undisturbed=True)
             # A crash before any work shows which fields depend only on the attempt.
@@ -89,12 +90,14 @@ class LostState:
             self._references += [first, self._play(at_start, is_undisturbed=True)]
 
     def _list_missing(self, outcome: _Outcome) -> set[Fact]:
+        """Return the facts that every reference has more often than this outcome."""
         if outcome.scenario.ending in ("stopped", "held"):  # A hold may only be due to the hurried wait for tasks.
             return set()
         expected = functools.reduce(operator.and_, (each.count_facts() for each in self._references))
         return set(expected - outcome.count_facts())
 
     def _describe(self, outcome: _Outcome, missing: set[Fact]) -> Finding:
+        """Return the finding for one lost effect. Edit the story to show the effects that were sent in its place."""
         reference = self._references[0].sent
         arrived = [each.facts for each in outcome.sent.values()]
         concerned = (event for event, sent in reference.items() if not missing.isdisjoint(sent.facts))
@@ -107,6 +110,7 @@ class LostState:
         return Finding("never", lost.source, summary, hint=explain(self._suspects))
 
     def _play(self, plan: Plan, *, is_undisturbed: bool = False) -> _Outcome:
+        """Play a scenario in which each new process gets the suspects as they were when the first one started."""
         sent: dict[Event, _Sent] = {}
         at_start: list[Snapshot] = []
 
@@ -127,6 +131,7 @@ class LostState:
             suspect.variable.restore(snapshot)
 
     def _collect(self, scenario: Scenario, sent: dict[Event, _Sent]) -> None:
+        """Add the new real-world effects to ``sent``, before a reset of the suspects can change their values."""
         for name, events in scenario.events.items():
             if name in self._may_repeat:
                 continue

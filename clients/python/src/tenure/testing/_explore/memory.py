@@ -113,10 +113,12 @@ class MemoryWatch:
         return any(each.is_durable for each in (*self._users[suspect.variable.name], *suspect.writers))
 
     def _list_parts(self, container: object) -> list[int]:
+        """Return the ids of the containers inside durable state. An effect's list contributes none."""
         # An effect's entry may be the handler's own object.
         return [] if id(container) in self._world.lists else list(Snapshot(container).containers)
 
     def _passes_data(self, suspect: Suspect) -> bool:
+        """Return whether a recorded call changes the variable, and other code uses it in another way."""
         users = {*self._users[suspect.variable.name], *suspect.writers}
         if self._has_durable_user(suspect) or not any(each.call for each in suspect.writers):
             return False
@@ -142,6 +144,7 @@ class MemoryWatch:
             self._attribute_changes(actor)
 
     def _enter(self, frame: FrameType, stack: list[tuple[FrameType, _Actor]]) -> None:
+        """Handle a call of user code. If a library has called it, it starts a new actor."""
         code = frame.f_code
         # Libraries generate code, such as the methods of dataclasses, whose file is "<string>".
         is_generated = code.co_filename == "<string>" and code.co_name.startswith(("__", "<"))
@@ -157,6 +160,7 @@ class MemoryWatch:
             self._discover(frame, actor, is_stand_in=_is_in_test(frame) and not _is_in_test(first_frame))
 
     def _discover(self, frame: FrameType, actor: _Actor, *, is_stand_in: bool) -> None:
+        """Note the actor as a user of each variable that a function names, and start to watch the new ones."""
         code = frame.f_code
         for name in code.co_cellvars:
             self._locals.add((code.co_filename, name))
@@ -170,6 +174,7 @@ class MemoryWatch:
             self._watched[variable.key].is_of_stand_in |= is_stand_in
 
     def _attribute_changes(self, actor: _Actor) -> None:
+        """Note the actor as a writer of each variable that has changed since the last check."""
         for each in self._watched.values():
             value = each.variable.read()
             if not each.latest.is_current(value):
@@ -183,6 +188,7 @@ def _is_in_test(frame: FrameType) -> bool:
 
 
 def _identify_actor(code: CodeType, caller: FrameType) -> _Actor:
+    """Return the actor for user code that a library has just called, from the enclosing step, tool or effect."""
     # A new process imports its modules again, which a simulated one cannot do.
     if caller.f_code is FunctionSource.read_new.__code__ or code.co_name == "<module>":
         return _Actor("", is_durable=True)

@@ -124,6 +124,10 @@ class Occurrence:
         return following._run_attempts(runs_next=False)
 
     def _run_attempts(self, *, runs_next: bool) -> str:
+        """Run attempts, settle their doubts, and return the ending.
+
+        With ``runs_next``, the job's next occurrence runs while this one first waits for a person.
+        """
         scenario = self._scenario
         history = self._history
         for _ in range(RUNS_MAX):
@@ -145,6 +149,7 @@ class Occurrence:
         return self._end()
 
     def _run_attempt(self) -> Attempt:
+        """Run the next attempt, and do the cluster's bookkeeping before and after it."""
         scenario = self._scenario
         history = self._history
         check_starting_deadline(history.spec, history.attempts)
@@ -180,6 +185,7 @@ class Occurrence:
             return "stopped"
         if outcome.state == SUCCEEDED:
             return "succeeded"
+        # If a job with default options would be retried here, this job's own options have ended the occurrence.
         defaults = job_pb2.JobSpec(retry=job_pb2.RetryPolicy(attempts_max=history.spec.retry.attempts_max))
         could_continue = decide_outcome(defaults, history.attempts).state == RETRYING
         is_stopped_by_options = could_continue or last.over_cap or last.cap_error
@@ -205,6 +211,7 @@ class Occurrence:
             self._scenario.add_sentence(f"The attempt fails: {shorten(report.error)}", essential=True)
 
     def _resolve_doubt(self, record: dedup_pb2.Record) -> None:
+        """Settle an effect as an operator would who knows what has happened. Report one that happened only in part."""
         tries = [each for each in self._scenario.effects if each.key == record.key]
         effect = next((each for each in reversed(tries) if each.events), tries[-1])
         record.resolved = True
@@ -286,6 +293,7 @@ class Occurrence:
         return outcome
 
     def _call_handler(self, run: RunState) -> Any:
+        """Call the handler with the current run, and drive it on the simulated loop if it is async."""
         seen: Any = current.get()
         if len(self._history.attempts) > 1:
             note_older_objects(run, self._job.handler)
@@ -316,6 +324,7 @@ class Occurrence:
             return work()
 
     def _stop(self, run: RunState, fault: Fault) -> None:
+        """Stop the run as a kill, a shutdown or a crash would."""
         if fault == "kill":
             self._history.run.interrupted = True
             self._history.run.interrupt_cause = causes.KILLED

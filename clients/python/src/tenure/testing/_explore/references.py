@@ -43,7 +43,8 @@ class References:
     def has_changed_answer(self, scenario: Scenario) -> bool:
         """Return whether a call that the undisturbed runs give up was tried again before anything depended on that."""
         for call, effects_before in scenario.tries.items():
-            if len(effects_before) <= 1 or effects_before[0] != effects_before[-1]:
+            is_retried_before_any_effect = len(effects_before) > 1 and effects_before[0] == effects_before[-1]
+            if not is_retried_before_any_effect:
                 continue
             has_acted = any(each.key == call.key and each.events for each in scenario.effects)
             is_given_up = all(call in each.tries and call not in each.finished for each in self.baselines)
@@ -60,4 +61,5 @@ class References:
 
 
 def _does_more(scenario: Scenario, runs: Sequence[Scenario]) -> bool:
+    """Return whether the scenario has more of some call or real-world effect than each of ``runs``."""
     return any(count > max(each.work[what] for each in runs) for what, count in scenario.work.items())

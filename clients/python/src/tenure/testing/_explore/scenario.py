@@ -239,6 +239,7 @@ class Scenario:
             self.further += [Point(fault, site, visit) for fault in possible]
 
     def _inject(self, site: str, visit: int, where: str, faults: Collection[Fault]) -> None:
+        """Inject the next planned fault if it belongs to this visit of the site. ``where`` completes its sentence."""
         if self.crashed:
             raise Crash
         if not self.pending:
@@ -275,6 +276,7 @@ class Scenario:
             raise Crash
 
     def _arm(self) -> None:
+        """Arm the tripwire only if the next fault is at a polled effect. A mock reports its calls itself."""
         self.tripwire.armed = bool(self.pending) and self.pending[0].source in self._world.polled
 
     # ---- real-world effects ------------------------------------------------------------------------------------
@@ -298,6 +300,10 @@ class Scenario:
                 self._inject_after(("crash", "shutdown", "kill"))
 
     def _read(self) -> bool:
+        """Record the new entries of all polled sources, and return whether there were any.
+
+        A nested call does nothing.
+        """
         if self._polling:
             return False
         self._polling = True
@@ -312,6 +318,7 @@ class Scenario:
         return found
 
     def _record(self, source: str, value: object) -> None:
+        """Add a real-world effect to the scenario, and offer the interruption points before and after it."""
         event = Event(source, value)
         self.events[source].append(event)
         self.story.append(Line(event))
@@ -327,6 +334,7 @@ class Scenario:
         self._offer(f"after:{source}", visit, ("crash", "timeout", "unreadable", "shutdown", "kill"))
 
     def _inject_after(self, faults: Collection[Fault] = FAULTS) -> None:
+        """Inject the next planned fault if it follows a real-world effect that has now happened."""
         if not self.pending:
             return
         _, site, visit = self.pending[0]

@@ -174,6 +174,7 @@ class _Search:
         return self.references.baselines
 
     def run(self, interruptions: int, limit: int, seed: int) -> Exploration:
+        """Play the undisturbed runs and then the interrupted ones, and compare them."""
         with closing(self.loop), self.world.intercept_mocks(), wall_clock.movable():
             memory = MemoryWatch(self.world)
             with memory.watching():
@@ -196,6 +197,7 @@ class _Search:
         return Exploration(checker.problems(), count, len(checker.failing), used_seed, (*checker.notes(), *self.notes))
 
     def _check(self, scenarios: list[Scenario]) -> Checker:
+        """Check the scenarios. If any fails, check again with more undisturbed runs, to rule out chance."""
         checker = Checker(self.references, scenarios, self.keys, self.may_repeat)
         if not checker.failing:
             return checker
@@ -207,6 +209,7 @@ class _Search:
         return Checker(self.references, scenarios, self.keys, self.may_repeat)
 
     def _check_variables(self, checker: Checker, scenarios: list[Scenario], suspects: list[Suspect]) -> None:
+        """Check whether a crash loses data in the suspect variables. Add at most one problem or note."""
         failing = set(checker.failing)
         plans = choose_plans([each for each in scenarios if each not in failing])
         certain = [each for each in suspects if not each.may_be_fake]
@@ -261,6 +264,7 @@ class _Search:
         if not in_sequence:
             self.notes.append(NEXT_OCCURRENCE_FAILS)
             return 0
+        # Each occurrence is meant to make all the effects, so an overlap cannot repeat one wrongly.
         if all(map(self._repeats_all_effects, in_sequence)):
             return 0
         overlaps = [self._play(plan, "during_wait") for plan in plans.values()]
@@ -285,6 +289,7 @@ class _Search:
         return pairs if all(each.ending == "succeeded" for each in pairs) else []
 
     def _add_baselines(self, count: int) -> None:
+        """Play and keep more uninterrupted runs. Raise AssertionError if one of them fails."""
         for _ in range(count):
             scenario = self._play(())
             if scenario.ending != "succeeded":
@@ -333,6 +338,7 @@ class _Search:
         return scenarios, sampled
 
     def _play(self, plan: Plan, next_occurrence: NextOccurrence = "never") -> Scenario:
+        """Play a scenario with the hurried wait. Repeat it with a longer wait if that may have caused a hold."""
         scenario = self._play_once(plan, HURRIED_S, next_occurrence)
         hold = scenario.path_hold
         if hold is not None and hold.effect not in self.confirmed_holds:

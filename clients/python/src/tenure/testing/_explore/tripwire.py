@@ -63,6 +63,7 @@ class Tripwire:
                 sys.setprofile(previous if callable(previous) else None)
 
     def _profile(self, frame: FrameType, event: str, argument: Any) -> None:
+        """Handle an event of ``sys.setprofile``. For a "c_" event, ``argument`` is the built-in function."""
         if event == "call":
             return
         if not self.armed:

@@ -35,6 +35,7 @@ class Snapshot:
             unvisited += self._visit(unvisited.pop())
 
     def _visit(self, value: Any) -> list[Any]:
+        """Note a container's items, and return the values to visit next. Objects of libraries are not entered."""
         kind: type = type(value)
         if issubclass(kind, tuple):
             return list(value[: self._items_max])
@@ -55,6 +56,7 @@ class Snapshot:
         return value is self.value and all(itertools.starmap(_has_items, self.containers.values()))
 
     def refill(self) -> None:
+        """Put the noted items back into each container that has changed."""
         for container, items in self.containers.values():
             if _has_items(container, items):  # It may be read-only.
                 continue
@@ -99,6 +101,7 @@ def list_variables(frame: FrameType) -> Iterator[Variable]:
 
 @functools.lru_cache(maxsize=1_000)
 def _list_assigned(code: CodeType) -> set[str]:
+    """Return the names of the closure variables that the code assigns."""
     return {each.argval for each in dis.get_instructions(code) if each.opname == "STORE_DEREF"}
 
 
@@ -123,6 +126,7 @@ def _has_items(container: Any, items: list[Any]) -> bool:
 
 
 def _list_items(container: Any) -> list[Any]:
+    """Return a container's items as a flat list, in which a dict's keys and values alternate."""
     return list(itertools.chain.from_iterable(container.items()) if isinstance(container, dict) else container)
 
 

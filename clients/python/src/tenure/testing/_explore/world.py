@@ -44,6 +44,7 @@ class FunctionSource:
         self._seen: Counter[str] = Counter()
 
     def read_new(self) -> list[Any]:
+        """Return the entries that were added since the last call. They are counted by their ``repr``."""
         entries = self._read()
         if not isinstance(entries, Iterable) or isinstance(entries, str | bytes):
             raise TypeError(f"effect {self._name!r} returned {entries!r}; it must return a list of what has happened")
@@ -127,6 +128,7 @@ class World:
         for name, mock in self.mocks.items():
             mock.reset_mock()
             if isinstance(self._scripts[name], Iterator):
+                # Give each scenario the mock's scripted results from their start.
                 self._scripts[name], mock.side_effect = itertools.tee(self._scripts[name])
         if self._setup is not None:
             self._setup()
@@ -146,10 +148,13 @@ class World:
             yield
 
     def _finish(self) -> None:
+        """Reset the test's objects a last time, without calling its ``setup``."""
         self._setup = None
         self.reset()
 
     def _intercept(self, name: str, original: Callable[..., Any], is_async: bool) -> Callable[..., Any]:
+        """Return a ``__call__`` for a mock that notifies the observer. A call that ends in doubt counts as happened."""
+
         @contextmanager
         def observe_call(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Iterator[None]:
             observer = self.observer

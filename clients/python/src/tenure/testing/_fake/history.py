@@ -60,6 +60,7 @@ class History:
         return decide_outcome(self.spec, self.attempts)
 
     def start_attempt(self, token: int, session_id: str = "") -> job_pb2.Run:
+        """Derive the next run from the latest one, and return it."""
         run = copy.deepcopy(self.run)
         self.run = run
         if run.token:  # the first run has its number already
@@ -100,6 +101,7 @@ class History:
         return last
 
     def _decide_requests(self, report: job_pb2.FailRunRequest) -> None:
+        """Answer each approval request at once with the test's ``approve``. The next run gets the decisions."""
         for action in report.actions:
             arguments = json.loads(action.arguments)
             self.requests.append((action.function, arguments))
@@ -110,6 +112,7 @@ class History:
                 self.store.scope.requested.add(action.effect)
 
     def _count_not_done(self) -> int:
+        """Count the effects that have failed, or were approved and never begun, unless another occurrence has them."""
         effects = self.store.effects(self.run.idempotency_key)
         # A hold that was never tried does not count.
         left = {each.key for each in effects if each.state in _NOT_DONE and not each.placement.stands_for}

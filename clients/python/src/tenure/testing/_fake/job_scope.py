@@ -65,6 +65,7 @@ class JobScope:
         return max((each.attempt for each in with_lookup if not each.rejected), default=0)
 
     def is_taken_over(self, run: job_pb2.Run, key: str) -> bool:
+        """Return whether another occurrence has done this effect for the whole job, or may be doing it."""
         other = self.find_answer(run, key)
         return other is not None and other.placement.job_scope and other.state != dedup_pb2.RECORD_STATE_FAILED
 

@@ -82,6 +82,7 @@ class FakeJobs(FakeRuns):
         check_spec(wanted.spec, "jobs[0].spec")
         self._claim(session.tenant, "job", name)
         revision = 0 if known is None else self._revisions.get(name, 1)
+        # Code may replace a definition from code, whatever its revision, but not one that `apply_job` has set.
         if wanted.HasField("expected_revision") and wanted.expected_revision != revision:
             if not request.from_code:
                 raise conflict("JOB_REVISION_MISMATCH", f"job {name} has revision {revision}", job=name)
@@ -198,10 +199,12 @@ class FakeJobs(FakeRuns):
         return job_pb2.ListOccurrencesResponse(occurrences=map(self._describe_occurrence, found))
 
     def _is_plain_success(self, occurrence: job_pb2.Occurrence) -> bool:
+        """Return whether the occurrence has succeeded with all its effects done, which leaves nothing to retry."""
         history = self._triggered[occurrence.sequence - 1].history
         return occurrence.state == SUCCEEDED and not history.attempts[-1].not_done
 
     def _find_retry_obstacle(self, occurrence: job_pb2.Occurrence) -> Exception | None:
+        """Return the error with which a retry would be rejected, or None."""
         if occurrence.state in _UNFINISHED:
             return _not_retryable("state", "the occurrence has not ended")
         if self._is_plain_success(occurrence):
@@ -244,11 +247,13 @@ class FakeJobs(FakeRuns):
         return job_pb2.TriggerJobResponse(occurrence=self._trigger(session.tenant, request))
 
     async def _call_trigger_job_once(self, request: job_pb2.TriggerJobOnceRequest, context: Any) -> Any:
+        """Trigger a job unless the key is known. A repeat returns the first occurrence, and needs the same payload."""
         check_key(request.key)
         key = (request.tenant, request.name, request.key)
         payload = request.payload if request.HasField("payload") else None
         repeated = key in self._keys
         if not repeated:
+            # Always set a payload, because `_trigger` then queues the occurrence and never skips it.
             request.payload = self._spec(request.name).payload if payload is None else payload
             self._keys[key] = (payload, self._trigger(request.tenant, request))
         first_payload, occurrence = self._keys[key]
@@ -257,6 +262,7 @@ class FakeJobs(FakeRuns):
         return job_pb2.TriggerJobOnceResponse(occurrence=self._describe_occurrence(occurrence), repeated=repeated)
 
     async def _call_get_occurrence(self, request: job_pb2.GetOccurrenceRequest, context: Any) -> Any:
+        """Find an occurrence by its trigger's key or its due time, and wait up to ``wait_ms`` for its end."""
         wanted = (request.due_wall_ms, request.sequence)
         if request.HasField("key"):
             if (known := self._keys.get((request.tenant, request.job, request.key))) is None:
@@ -271,6 +277,7 @@ class FakeJobs(FakeRuns):
         return job_pb2.GetOccurrenceResponse(occurrence=found, explanation=explanation)
 
     def _trigger(self, tenant: str, request: Any) -> job_pb2.Occurrence:
+        """Create an occurrence and return it. Without a payload, it is skipped if another one is unfinished."""
         name = request.name
         spec = self._spec(request.name)
         check_sizes(request, payload=65_536)
@@ -352,6 +359,7 @@ class FakeJobs(FakeRuns):
         self._schedule_after(wait_ms, ready)
 
     def _on_record_resolved(self, record: dedup_pb2.Record) -> None:
+        """Continue the effect's occurrence if it was held, or mark its running attempt as having skipped the effect."""
         for each in self._triggered:
             if each.occurrence.idempotency_key == self.store.occurrence_of.get(record.key):
                 if each.occurrence.state == RUNNING:

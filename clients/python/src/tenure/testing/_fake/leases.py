@@ -61,6 +61,7 @@ class FakeLeases(FakeSwitches):
         return next((held for held in self.holders(name) if held.session_id == session_id), None)
 
     def _capacity(self, name: str) -> int:
+        """Return a lease's capacity. A lease without holders or waiters is back at the default of 1."""
         return self._capacities.get(name, 1) if name in self.leases or self.waiting.get(name) else 1
 
     def _current_token(self, name: str) -> int:
@@ -99,6 +100,7 @@ class FakeLeases(FakeSwitches):
             self._perform(waiter.session, waiter.number, "acquire_lease", waiter.request)
 
     def _end_wait(self, waiter: Waiter, error: error_pb2.OperationError | None = None) -> None:
+        """Reject a request that is still queued, by default because the lease is held."""
         name = waiter.request.name
         if waiter in self.waiting[name]:
             self.waiting[name].remove(waiter)
@@ -125,6 +127,7 @@ class FakeLeases(FakeSwitches):
         self._claim(tenant, "lease", name)
 
     def _acquire_lease(self, session: Session, number: int, request: lease_pb2.AcquireLeaseRequest) -> Any:
+        """Grant the lease, or return an error. Return None if the request is queued, and gets its response later."""
         name = request.name
         capacity = request.capacity if request.HasField("capacity") else 1
         self._check_name(session.tenant, name)
@@ -155,6 +158,7 @@ class FakeLeases(FakeSwitches):
         return None
 
     def _holder(self, name: str, token: int) -> Held:
+        """Return the holder of a fencing token, or reject the token as stale or unknown."""
         check_range(token, "token", 1, TOKEN_MAX)
         held = next((held for held in self.holders(name) if held.token == token), None)
         if held is None:
@@ -252,6 +256,7 @@ class FakeLeases(FakeSwitches):
                 self._release(name, held)
 
     def _kill(self, job: str) -> None:
+        """Make the fencing tokens of the lease named ``job`` stale, and notify its holders. "" means all leases."""
         for name in [name for name in self.leases if job in ("", name) and self._find_kill(name)]:
             for held in self.holders(name):
                 held.killed = True

@@ -75,10 +75,12 @@ class Attempt:
 
     @property
     def is_counted(self) -> bool:
+        """True if a failure of this attempt counts against ``attempts_max``."""
         return not (self.blameless or self.has_doubts or self.waits or self.only_replayed or self.exempt)
 
     @property
     def has_doubts(self) -> bool:
+        """True if the attempt has reported its end with an effect that is in doubt, or was until it was resolved."""
         return self.report is not None and (self.in_doubt or self.skipped_effect)
 
 
@@ -125,6 +127,7 @@ def _after_success(last: Attempt) -> Outcome:
 
 
 def _after_failure(spec: job_pb2.JobSpec, attempts: Sequence[Attempt]) -> Outcome:
+    """Return what follows an error or an interrupt: a retry with backoff, or the end of the occurrence."""
     last = attempts[-1]
     failures = sum(each.is_counted for each in attempts)
     reason = _why_no_retry(spec, last, failures)
@@ -141,6 +144,7 @@ def _after_failure(spec: job_pb2.JobSpec, attempts: Sequence[Attempt]) -> Outcom
 
 
 def _after_doubts(spec: job_pb2.JobSpec, last: Attempt) -> Outcome:
+    """Hold the occurrence while an effect is in doubt. Once all are settled, let it continue if it may."""
     cancelled = last.cause not in ("", TIMEOUT)
     if last.in_doubt:
         reason = "effect_in_doubt: cancelled" if cancelled else "effect_in_doubt"
@@ -171,6 +175,7 @@ def _after_disturbance(spec: job_pb2.JobSpec, attempts: Sequence[Attempt]) -> Ou
 
 
 def _why_no_retry(spec: job_pb2.JobSpec, last: Attempt, failures: int) -> str:
+    """Return the reason why a failed attempt is the last one, or "" if another follows."""
     retry = spec.retry
     if last.cause:
         retries_timeouts = retry.on_timeout if retry.HasField("on_timeout") else True
@@ -205,6 +210,7 @@ def _backoff_ms(retry: job_pb2.RetryPolicy, step: int) -> float:
 
 
 def _deferral_ms(retry: job_pb2.RetryPolicy, report: job_pb2.FailRunRequest, in_a_row: int) -> float:
+    """Return the delay after a deferral. Repeats back off, unless the handler polls at a long enough interval."""
     named_ms = report.retry_after_ms
     if not named_ms:
         return max(_backoff_ms(retry, in_a_row), DELAY_MIN_MS)

@@ -71,6 +71,7 @@ class FakeRecords(FakeLeases):
                 self._perform(session, number, "begin_record", request)
 
     def _stop_waiting(self, session: Session, number: int) -> None:
+        """End the wait of a ``begin_record`` by running it again without a wait, which gives it a response."""
         if (session, number) in self._waiting_begins:
             request, _ = self._waiting_begins.pop((session, number))
             last_try = dedup_pb2.BeginRecordRequest()

@@ -93,6 +93,7 @@ class FakeRuns(FakeRecords):
         return run
 
     def _call_hook(self, hooks: dict[str, Callable[[job_pb2.Run], object]], run: job_pb2.Run) -> None:
+        """Call the test's callback for a run, if any. Reject the operation if the callback has ended the run."""
         if run.run_id in hooks:
             hooks[run.run_id](run)
             self._find_run(run.run_id)
@@ -150,6 +151,7 @@ class FakeRuns(FakeRecords):
     # ---- for tests ---------------------------------------------------------------------------------------------
 
     def assign(self, session_id: str, job: str = "digest", *, push: bool = True, **fields: Any) -> job_pb2.Run:
+        """Give a session a run that belongs to no occurrence. ``fields`` replace the run's defaults."""
         self.last_token += 1
         values: dict[str, Any] = {
             "run_id": f"r{self.last_token}", "tenant": "default", "job": job, "session_id": session_id,

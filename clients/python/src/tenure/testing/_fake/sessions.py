@@ -96,6 +96,7 @@ class FakeSessions:
         await self._server.start()
 
     def _handler_for(self, path: str) -> Any:
+        """Return the gRPC handler for a path such as "/tenure.v1.LeaseService/ListLeases"."""
         service, name = path.strip("/").split("/")
         if name == "Connect":
             return grpc.stream_stream_rpc_method_handler(
@@ -139,6 +140,7 @@ class FakeSessions:
     async def _connect(
         self, request_iterator: AsyncIterator[session_pb2.ConnectRequest], context: Any
     ) -> AsyncIterator[session_pb2.ConnectResponse]:
+        """Serve one Connect stream: attach its session, and then send the outbox while a task reads the requests."""
         first = await anext(aiter(request_iterator))
         self.attaches.append(first.attach)
         if self.mute or not self.acknowledge:
@@ -169,6 +171,7 @@ class FakeSessions:
                 session.stream = None
 
     async def _attach(self, attach: session_pb2.Attach, context: Any) -> Session:
+        """Resume the named session, or open one. A repeated request to open gets the same session."""
         if attach.session_id:
             if attach.session_id not in self.sessions:
                 await self._abort(context, refusal(grpc.StatusCode.NOT_FOUND, "SESSION_NOT_FOUND"))
@@ -212,6 +215,7 @@ class FakeSessions:
         """Cancel a waiting operation. Subclasses extend this."""
 
     def _start(self, session: Session, operation: session_pb2.Operation) -> None:
+        """Perform an operation, unless it is a repeat, which gets its saved result, or the test rejects it."""
         if operation.id in session.answers:
             self._send(session, session.answers[operation.id])
         elif (error := self.refuse(operation)) is not None:
@@ -223,6 +227,7 @@ class FakeSessions:
             self._perform(session, operation.id, body, getattr(operation, body))
 
     def _perform(self, session: Session, number: int, body: str, request: Any) -> None:
+        """Call the method of the operation named ``body``. Send its response or error, unless it responds later."""
         try:
             outcome = getattr(self, f"_{body}")(session, number, request)
         except Rejected as rejected:

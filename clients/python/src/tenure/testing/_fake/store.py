@@ -61,6 +61,7 @@ class Store:
         if record is not None and record.fingerprint != request.fingerprint:
             raise conflict("RECORD_MISMATCH", "the key was already used with a different payload")
         if run is not None and request.placement.job_scope:
+            # A deploy may have added job scope, which then also applies to the effect's existing records.
             for each in filter(None, (record, *self.scope.list_records(run, request.key))):
                 each.placement.job_scope = True
         if record is not None and record.state != RECORD_STATE_RETRYABLE:
@@ -130,6 +131,7 @@ class Store:
         state = _RESOLVED[request.resolution]
         record.rejected = False
         record.resolved = True
+        # ``cleared`` means that the operator lets the occurrence leave its recorded path.
         if record.placement.whole_path:
             record.cleared = state != RECORD_STATE_FAILED
         elif record.placement.stands_for and state == RECORD_STATE_RETRYABLE:
@@ -137,6 +139,7 @@ class Store:
         if state != RECORD_STATE_COMPLETED or record.placement.whole_path:
             self.finish(record, state, error=request.error)
             return
+        # A held effect that is settled as done, without a result, gets that of the effect that it stands for.
         earlier = self.records.get(record.placement.stands_for)
         if request.result or earlier is None or earlier.state != RECORD_STATE_COMPLETED:
             self.finish(record, state, result=request.result)
@@ -164,6 +167,7 @@ class Store:
         """Save a step or a page of the journal. The first stored result of a step is kept."""
         if request.journal_page:
             pages = self.pages.setdefault(run.idempotency_key, {})
+            # A different first page starts the journal anew.
             if request.journal_page == 1 and pages.get(request.key) != request.result:
                 pages.clear()
             pages[request.key] = request.result
@@ -194,6 +198,7 @@ class Store:
             del steps[key]
 
     def _require_effects_after(self, occurrence: str, lost_revision: int) -> None:
+        """Make later attempts reach the effects that may rest on lost steps, and all effects without a key."""
         for record in self.effects(occurrence):
             may_be_inside_step = bool(record.placement.inside and self.steps.get(occurrence))
             has_ended_before = 0 < record.ended_revision < lost_revision
@@ -218,6 +223,7 @@ class Store:
 
 
 def _answer_with(record: Record) -> dedup_pb2.BeginRecordResponse:
+    """Return the response for a record that exists. One that is completed without its result counts as failed."""
     has_no_result = record.state == RECORD_STATE_COMPLETED and record.error
     outcome = dedup_pb2.BEGIN_OUTCOME_FAILED if has_no_result else _OUTCOMES[record.state]
     return dedup_pb2.BeginRecordResponse(outcome=outcome, record=record)

@@ -39,6 +39,7 @@ class FakeSwitches(FakeSessions):
         return max(applying, key=lambda each: each.mode, default=None)
 
     def _is_job(self, name: str) -> bool:
+        """Return whether a switch's name means a job, and not a lease. `FakeJobs` overrides this."""
         return False
 
     def _find_kill(self, lease: str = "") -> switch_pb2.Switch | None:
@@ -76,6 +77,7 @@ class FakeSwitches(FakeSessions):
             check_range(request.expires_after_ms, "expires_after_ms", 1_000, 31 * DAY_MS)
         if request.tenant and any(session.tenant != request.tenant for session in self.sessions.values()):
             raise unsupported_error("a switch for one of several tenants")
+        # The new switch replaces one with the same scope, unless that is stronger.
         for other in self._active_switches():
             if (other.scope, other.job) == (request.scope, request.job):
                 if other.mode > request.mode:

@@ -32,6 +32,7 @@ class Identity(NamedTuple):
 
 
 def identify(url: str, content: bytes) -> Identity:
+    """Return a request's identity. A body that is no JSON object counts byte for byte."""
     body = as_object(parse_json(content))
     operation = url.rpartition("/")[2].rpartition(":")[2]  # such as converse-stream or streamGenerateContent
     is_stream = body.get("stream") is True or "stream" in operation
@@ -71,6 +72,7 @@ def _number_ids(parts: list[dict[str, Any]], numbers: dict[str, int]) -> None:
 
 
 def _without_times(value: object, dates: list[str]) -> object:
+    """Replace each text in ``value`` by a digest that omits times. Append the digests of its dates to ``dates``."""
     if isinstance(value, str):
         digests = Prompt(value).digest_parts()
         dates.append(digests.dates)

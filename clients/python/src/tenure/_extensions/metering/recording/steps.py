@@ -122,12 +122,14 @@ class RequestStep:
         self.run.path.note_request_reached(self.key)
 
     def _note_replay(self, stored: Stored) -> None:
+        """Account for a stored response. Show a notice if its system prompt had other dates."""
         self.reach()
         account_of(self.run).charge(0, 0)  # A run that reports no cost would be charged its allowance.
         if stored["dates"] != self.identity.dates:
             self.run.calls.notice(job_pb2.CALL_NOTICE_OTHER_PROMPT, NAME, "", f"{NAME}-{stored['dates']}")
 
     def _notice_changed_request(self) -> None:
+        """Warn, once in an attempt, if a request was sent while one of the last attempt has not been replayed."""
         run = self.run
         missed = run.facts.unreached_requests.of_last_attempt - {call_id(self.key)}
         if not missed or run.message.checkpoint_revision or self.memory.has_warned:
@@ -149,6 +151,7 @@ class RequestStep:
         undated = self.run.key(f"request-{digest}")
         dated = f"{undated}-{dates}"
         is_first = self.memory.first_dates.setdefault(digest, dates) == dates
+        # Requests may arrive in another order in a replay, so the stored steps overrule which one is first.
         if dates and self.run.message.may_have_steps:
             dated_step = await self._peek(driver, dated)
             if dated_step.saved_ms:
@@ -160,6 +163,7 @@ class RequestStep:
         return undated if is_first else dated
 
     async def _peek(self, driver: Driver, group: str) -> Any:
+        """Fetch the first stored step of a group, without replaying it."""
         run = self.run
         ask = functools.partial(run.ask, GET_STEP, job_pb2.GetStepRequest(run_id=run.run_id, key=f"{group}-0"))
         with run.replay.order.loading():
@@ -195,6 +199,7 @@ class RequestStep:
         self.run.replay.note_unreplayable(f"the stream of model {self._detail} was closed before its end")
 
     def _free_number(self) -> None:
+        """Release the request's number, so that the next identical request gets the same key."""
         if self._turn.has_number:
             self._turn.has_number = False
             self.run.root.numbers.release(self._group, self._turn.entry.number)
@@ -214,6 +219,7 @@ class RequestStep:
         return self._fact(f"{self.key}-background-{self._tickets}", "start", response_id)
 
     def _fact(self, key: str, detail: str, value: object) -> Step:
+        """Return a step that only stores ``value``, and that is not shown among the run's calls."""
         step = Step(self.run, Call(key, NAME, detail), functools.partial(lambda: value))
         step.kind = None
         return step

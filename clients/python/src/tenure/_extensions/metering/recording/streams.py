@@ -19,6 +19,8 @@ async def close_response(driver: Driver, response: Any) -> None:
 
 
 class LiveStream:
+    """A stream from the provider, which is recorded while the caller reads it."""
+
     def __init__(self, driver: Driver, step: RequestStep, response: Any) -> None:
         self._driver = driver
         self._step = step
@@ -48,6 +50,7 @@ class LiveStream:
         return chunk
 
     async def _record(self) -> bytes:
+        """Read until there are bytes for the caller. The last ones are returned only after the stream is stored."""
         tape = self._tape
         step = self._step
         passed = b""
@@ -77,12 +80,15 @@ class LiveStream:
 
 
 class StoredStream:
+    """A replayed stream."""
+
     def __init__(self, driver: Driver, step: RequestStep, stored: Stored) -> None:
         self._driver = driver
         self._step = step
         self._parts = deque(split_body(stored))
 
     async def read(self) -> bytes:
+        """Return the next bytes, which are empty at the end. The last part waits for its turn in the journal."""
         while self._parts:
             part = self._parts.popleft()
             if not self._parts:

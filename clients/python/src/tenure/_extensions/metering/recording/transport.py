@@ -47,6 +47,7 @@ class Recording:
         self._response: Any = None
 
     async def handle(self) -> Any:
+        """Record or replay a model request, or a fetch of its background response. Send any other request as it is."""
         request = self._request
         run = find_run()
         if run is not None and not request.extensions.get(METERED):
@@ -63,6 +64,7 @@ class Recording:
         return await await_if_needed(self._send(request))
 
     async def _record(self, run: RunState) -> Any:
+        """Run a model request as a step. Return the provider's response, or one that is rebuilt from the store."""
         step = RequestStep(run, identify(self._url, await self._read(self._request)))
         try:
             stored = await step.begin(self._driver, functools.partial(self._ask, step))
@@ -75,7 +77,8 @@ class Recording:
         if stored is None and step.identity.is_stream:
             return self._with_body(self._stream(LiveStream(self._driver, step, self._response)))
         step.shown.end()
-        if stored is None or self._response is not None:
+        is_live = self._response is not None
+        if stored is None or is_live:
             return self._response
         if stored["background"]:
             step.memory.background[f"{self._url}/{stored['background']}"] = stored
@@ -84,6 +87,10 @@ class Recording:
         return self._rebuild(stored)
 
     async def _ask(self, step: RequestStep) -> Stored | None:
+        """Send the request and return the result to store.
+
+        Return None for a stream or a pending background response, which are stored when they end.
+        """
         if step.identity.is_stream:
             await self._open(self._request)
             return None
@@ -124,6 +131,7 @@ class Recording:
         return tape
 
     async def _poll(self, step: RequestStep) -> Any:
+        """Fetch a pending background response. If it has ended, store it or fail the step that has started it."""
         background = step.memory.background
         try:
             with account_of(step.run).around_call(step.key):
@@ -143,11 +151,13 @@ class Recording:
     # ---- the HTTP library --------------------------------------------------------------------------------------------
 
     async def _open(self, request: Any) -> None:
+        """Send a request and keep its response, with the body unread. Raise RequestFailed for an error status."""
         self._response = await await_if_needed(self._send(request))
         if not self._response.is_success:
             raise RequestFailed(f"HTTP {self._response.status_code} {self._response.reason_phrase}")
 
     async def _fetch(self, request: Any) -> Tape:
+        """Send a request and read its whole body. The caller can still read that from ``_response``."""
         await self._open(request)
         try:
             body = await self._read(self._response)
@@ -162,6 +172,7 @@ class Recording:
         return content
 
     def _stream(self, source: LiveStream | StoredStream) -> Any:
+        """Wrap a source in the stream class that the HTTP library accepts."""
         if self._driver is IN_THREAD:
             return bind(SyncStream, self._library.SyncByteStream)(source)
         return bind(AsyncStream, self._library.AsyncByteStream)(source)
