@@ -168,6 +168,7 @@ export class Agent implements AsyncDisposable {
     return this.#running;
   }
 
+  /** Runs a worker until it stops, and then closes the agent. One that a reload has replaced is only disconnected. */
   async #serve(
     finishMs: number | undefined,
     { signal, handleSignals = true, forceExit = true }: ServeOptions,
@@ -294,6 +295,7 @@ export class Agent implements AsyncDisposable {
     if (!this.#closed) acceptCalls(this.#connection);
   }
 
+  /** Starts closing, once: ends the handlers and idempotent calls, then the leases, and last the connection. */
   #close(): Promise<void> {
     const isLeading = () => [...this.#leaders.values()].some((each) => each.working);
     this.#closed ??= Promise.allSettled([this.#served, finishCalls(this.#connection, CLOSE_CLEAN_UP_MS)])

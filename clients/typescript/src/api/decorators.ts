@@ -127,6 +127,7 @@ interface Invocation<A, This> {
   key: unknown;
 }
 
+/** Returns the wrapper for `step` or `effect`. In a run, it describes each call and passes it to `perform`. */
 function wrap<A extends unknown[], T, This>(
   kind: "step" | "effect",
   name: string,
@@ -147,10 +148,13 @@ function wrap<A extends unknown[], T, This>(
   const visible = hasFixedParameters ? fn.length : undefined;
   const secrets = findSecretParameters(source);
 
+  /** Identifies and performs one call. It is rejected if the arguments that identify it change before `fn` starts. */
   async function start(state: RunState, self: This, args: A): Promise<Awaited<T>> {
+    // A trailing `undefined` counts as an argument that was left out.
     const lastGiven = args.slice(0, visible).findLastIndex((each) => each !== undefined);
     const seen = args.slice(0, lastGiven + 1);
     const values = seen.map(standIn);
+    // People see a single argument without brackets, and never a framework's context.
     const list = (all: unknown[]): unknown => {
       const listed = all.filter((_, index) => !toolContexts.has(seen[index] as object));
       return listed.length === 1 ? listed[0] : listed;
@@ -235,6 +239,7 @@ function standIn(argument: unknown): unknown {
   return toolContexts.has(argument as object) ? { $loop: toolContexts.get(argument as object) } : argument;
 }
 
+/** Checks the option `key`, and returns a function that computes a call's key. Without the option, returns none. */
 function keyFunction<A extends unknown[], This>(label: string, key: KeyOptions<A, This>["key"]) {
   if (key === undefined) return undefined;
   const names = [key].flat();

@@ -86,6 +86,7 @@ export function idempotent<A extends unknown[], T>(
   };
 }
 
+/** Keeps a hand-over, a run's report and `close` from cutting off a call whose function has started. */
 function track<T>(connection: Connection, call: Promise<T>): Promise<T> {
   const { context: run, state } = currentRun.getStore() ?? {};
   state?.handOver.unfinished.add(call);
@@ -111,7 +112,10 @@ export async function finishCalls(connection: Connection, timeoutMs: number): Pr
 
 export const acceptCalls = (connection: Connection): boolean => closing.delete(connection);
 
-/** Python compares arguments by name, so `charge({ order, amount })` equals its `charge(order, amount)`. */
+/**
+ * Returns the data that calls with one key must share. Python compares arguments by name, so `charge({ order, amount
+ * })` equals its `charge(order, amount)`.
+ */
 function defaultPayload(args: unknown[]): unknown {
   if (args.length === 0) return {};
   return args.length === 1 && isPlainObject(args[0]) ? args[0] : args;

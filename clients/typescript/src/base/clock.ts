@@ -11,6 +11,7 @@ const CHECK_EVERY_MS = 1_000;
 const SHARED_KEY = "tenure.clock";
 
 const awake = (): number => Number(process.hrtime.bigint()) / 1e6;
+/** Returns how far the uptime is ahead of `awake`. That grows by the length of each suspension. */
 const uptimeLead = (): number => (process.platform === "linux" ? uptime() * 1_000 - awake() : 0);
 
 // Worker threads inherit this value, so that every thread reads the same time.

@@ -56,7 +56,7 @@ export function describeArguments(input: unknown): string {
   return shorten(text, ARGUMENTS_BYTES_MAX);
 }
 
-/** `more` marks a collection whose further items are left out. */
+/** Returns a shortened copy with secrets masked. `more` marks a collection whose further items are left out. */
 function summarize(value: unknown, depth: number, length = TEXT_SHOWN_MAX, more = ""): unknown {
   if (value === undefined || value === null || typeof value === "boolean" || typeof value === "number") return value;
   const inner = (item: unknown): unknown => summarize(item, depth - 1, length, more);

@@ -86,7 +86,7 @@ export class Account implements Costs {
   /** The number of calls with an unconfirmed cost, by the code of their `CostCause`. */
   readonly #causes = new Map<string, number>();
   /** The units in which the handler has stated a cost. */
-  readonly #named = new Set<keyof Amount>();
+  readonly #statedUnits = new Set<keyof Amount>();
   /** The total without failed calls, which the next attempt need not repeat. */
   readonly #answered = perUnit(() => 0);
   /** The part of that which it need not repeat either: see `checkpointed` and `saving`. */
@@ -166,7 +166,7 @@ export class Account implements Costs {
     const total = this.#total();
     // A reservation that has since ended below its amount may have left enough of the budget.
     if (rejection && UNITS.every((unit) => total[unit] >= rejection.total[unit]))
-      throw this.#over(rejection.answer, total);
+      throw this.#overBudget(rejection.answer, total);
   }
 
   /** Sets `amount` aside, and first asks for a larger allowance if that is necessary. */
@@ -180,7 +180,7 @@ export class Account implements Costs {
       cancel?.throwIfAborted();
       context.throwIfEnded();
       this.#finished.signal.throwIfAborted();
-      for (const unit of UNITS) if (amount[unit] !== undefined) this.#named.add(unit);
+      for (const unit of UNITS) if (amount[unit] !== undefined) this.#statedUnits.add(unit);
       const needed = this.#total(amount);
       if (this.#fits(needed)) break;
       if (this.#inFlight) {
@@ -188,11 +188,12 @@ export class Account implements Costs {
         continue;
       }
       const hasOpenCalls = UNITS.some((unit) => this.#open[unit] > 0);
+      // If the cluster grants the larger allowance, the next round finds that the amount fits.
       const answer = await unlessAborted(this.#request(needed, true), signals);
       if (!answer.refusedBy) continue;
       const mayBecomeFree = hasOpenCalls || answer.heldByOthers;
       if (!mayBecomeFree || performance.now() + pauseMs > until) {
-        throw this.#over(answer, needed);
+        throw this.#overBudget(answer, needed);
       }
       await unlessAborted(sleep(pauseMs), signals);
       pauseMs = Math.min(2 * pauseMs, 1_000);
@@ -209,7 +210,7 @@ export class Account implements Costs {
     cause = "no_usage",
   ): void {
     const isUnconfirmed = UNITS.some((unit) => known[unit] === undefined && (reserved[unit] || atLeast[unit]));
-    if (isUnconfirmed) this.#count(cause);
+    if (isUnconfirmed) this.#countCause(cause);
     for (const unit of UNITS) {
       const cost = known[unit] ?? Math.max(reserved[unit] ?? 0, atLeast[unit] ?? 0);
       this.#open[unit] -= reserved[unit] ?? 0;
@@ -217,7 +218,7 @@ export class Account implements Costs {
       if (known[unit] !== undefined || ANSWERED.includes(cause)) this.#answered[unit] += cost;
       entry.charge(unit, cost);
       if (known[unit] === undefined) this.#inDoubt[unit] += cost;
-      else this.#named.add(unit);
+      else this.#statedUnits.add(unit);
     }
     this.#schedule();
   }
@@ -232,7 +233,10 @@ export class Account implements Costs {
     this.#failedTries.clear();
   }
 
-  /** Runs a step or an effect. The next attempt repeats only its last try, and only if that try failed. */
+  /**
+   * Runs a step or an effect, and adds to `#saved` the costs that the next attempt will not have. That attempt repeats
+   * only the last try, and only if it failed.
+   */
   async saving<T>(key: string, work: () => Promise<T>): Promise<T> {
     const save = (cost?: Amount): void => {
       // Concurrent steps see each other's costs, so the sum is limited to the total.
@@ -261,11 +265,11 @@ export class Account implements Costs {
     clearTimeout(this.#timer);
     const total = this.#total();
     const inDoubt = perUnit((unit) => this.#inDoubt[unit] + this.#open[unit]);
-    if (UNITS.some((unit) => this.#open[unit])) this.#count("unsettled");
+    if (UNITS.some((unit) => this.#open[unit])) this.#countCause("unsettled");
     if (total.micros || total.tokens) this.#assumeUnreported(total, inDoubt);
     // A job that never reports a cost must still be charged for its success, so the cluster decides that case.
     const isFreeReplay = this.hasReplayed && !this.hasPerformed && !hasSucceeded;
-    this.#final = this.#named.size || isFreeReplay ? this.#fields(total, inDoubt) : {};
+    this.#final = this.#statedUnits.size || isFreeReplay ? this.#toReport(total, inDoubt) : {};
     return this.#final;
   }
 
@@ -275,10 +279,10 @@ export class Account implements Costs {
     const guesses = [this.#allowance.reserved, this.#allowance.fallback, message.share?.fallback].map(fromMessage);
     for (const unit of UNITS) {
       const assumed = Math.max(this.#limit()[unit], ...guesses.map((guess) => guess[unit]));
-      if (this.#named.has(unit) || assumed === 0 || assumed === Infinity) continue;
+      if (this.#statedUnits.has(unit) || assumed === 0 || assumed === Infinity) continue;
       total[unit] = assumed;
       inDoubt[unit] = assumed;
-      this.#count("unreported");
+      this.#countCause("unreported");
       const name = unit === "micros" ? "usd" : "tokens";
       log.warn(`job ${message.job} has a budget in ${name} and reports none, so its estimate counts. Pass ${name}`);
     }
@@ -304,11 +308,13 @@ export class Account implements Costs {
     }
   }
 
-  #count(cause: string): void {
+  /** Counts one more call whose cost is unconfirmed for this cause. */
+  #countCause(cause: string): void {
     if (!supports(this.#context.message, "costCauses")) return;
     this.#causes.set(cause, (this.#causes.get(cause) ?? 0) + 1);
   }
 
+  /** Returns the allowance. A unit that no budget limits is infinite. */
   #limit(): Amount {
     return {
       micros: Number(this.#allowance.usdMicros ?? Infinity),
@@ -324,14 +330,15 @@ export class Account implements Costs {
     return UNITS.every((unit) => total[unit] <= this.#limit()[unit]);
   }
 
-  #fields(spent: Amount, inDoubt: Amount): CostReport {
+  #toReport(spent: Amount, inDoubt: Amount): CostReport {
     const hasDoubt = this.#sendsDoubt && (inDoubt.micros || inDoubt.tokens);
     if (!hasDoubt) return { spent: toMessage(spent) };
     const causes = [...this.#causes].slice(0, CAUSES_MAX).map(([code, count]) => ({ code, count: BigInt(count) }));
     return { spent: toMessage(spent), inDoubt: toMessage(inDoubt, causes) };
   }
 
-  #over(answer: ExtendShareResponse, total: Amount): OverBudget {
+  /** Returns the error for a rejected `total`. Its facts say how much the next attempt needs to get past this point. */
+  #overBudget(answer: ExtendShareResponse, total: Amount): OverBudget {
     // A call may have ended since the request, below its reservation.
     const more = perUnit((unit) => Math.max(total[unit] - this.#spent[unit], 0));
     const needed = toMessage(perUnit((unit) => more[unit] + this.#answered[unit] - this.#saved[unit]));
@@ -344,6 +351,7 @@ export class Account implements Costs {
     return new OverBudget(answer.explanation, { reason: "OVER_BUDGET", facts });
   }
 
+  /** Takes the cluster's allowance, unless it is outdated. A newer version ends an earlier rejection. */
   #adopt(share: Share): void {
     if (share.version < this.#allowance.version) return;
     if (share.version > this.#allowance.version) this.#rejection = undefined;
@@ -360,19 +368,21 @@ export class Account implements Costs {
     return answer;
   }
 
+  /** Sends one report, and adopts the allowance in its answer. With `extend`, it also asks for a spare amount. */
   async #send(needed: Amount, extend: boolean): Promise<ExtendShareResponse> {
     const { message, session } = this.#context;
     const spent = { ...this.#spent };
     const total = this.#total();
     const { version, reserved } = this.#allowance;
-    const inUse = perUnit((unit) => (this.#named.has(unit) ? total[unit] : fromMessage(reserved)[unit]));
+    // In a unit that the handler has not reported, all that the cluster has reserved counts as in use.
+    const inUse = perUnit((unit) => (this.#statedUnits.has(unit) ? total[unit] : fromMessage(reserved)[unit]));
     const acknowledgement = version ? { shareVersion: version, inUse: toMessage(inUse) } : {};
     const request = {
       runId: message.runId,
       token: message.token,
       needed: toMessage(needed),
       wanted: extend ? toMessage(perUnit((unit) => 2 * needed[unit])) : undefined,
-      ...this.#fields(spent, this.#inDoubt),
+      ...this.#toReport(spent, this.#inDoubt),
       ...acknowledgement,
     };
     try {
@@ -388,6 +398,7 @@ export class Account implements Costs {
     }
   }
 
+  /** Returns whether the allowance is exceeded, or has a new version that no report has acknowledged. */
   #isUrgent(): boolean {
     return !this.#fits(this.#total()) || this.#confirmed.version < this.#allowance.version;
   }

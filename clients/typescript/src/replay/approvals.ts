@@ -112,6 +112,7 @@ export class Approvals {
     return ids.some((id) => this.#begun.has(id));
   }
 
+  /** Returns whether the effect's function is running, and no call inside it waits for an approval. */
   #isActing(id: string): boolean {
     return this.#begun.has(id) && !this.#waiting.has(id);
   }
@@ -126,6 +127,7 @@ export class Approvals {
     try {
       described = describe(site, approval);
     } catch (error) {
+      // Arguments that cannot be shown matter only if an approver has to see them.
       if (isNeeded) throw error;
       return false;
     }
@@ -152,6 +154,7 @@ export class Approvals {
     }
   }
 
+  /** Adds a request to this attempt's report. If the report is full, a later attempt files it. */
   #addRequest({ name, key, hasJobScope }: Site, action: Action): void {
     if (supports(this.context.message, "jobScope")) {
       action.effect = key;
@@ -177,6 +180,7 @@ interface Described {
   fieldsKey: string;
 }
 
+/** Returns the request that an approver sees, and the keys by which verdicts are matched to it. */
 function describe({ name, key }: Site, { values, shown, self }: Approval): Described {
   const exact = identify(values, `remove what an approver of ${quoted(name)} cannot be shown`, "arguments");
   const data = publicData(self);
@@ -184,6 +188,7 @@ function describe({ name, key }: Site, { values, shown, self }: Approval): Descr
   const fieldsKey = digest([argumentsKey, Object.keys(data ?? {}).sort()]);
   const named = isPlainObject(shown) && !("this" in shown) ? shown : { arguments: shown };
   const action = {
+    // A method's key starts with `fieldsKey`, so that `#checkMayAsk` finds the verdicts about other field values.
     key: data ? fieldsKey + digest(data) : argumentsKey,
     function: shorten(name, 128),
     arguments: writeJson(data ? { this: data, ...named } : shown, "arguments", { replace: asJson }),

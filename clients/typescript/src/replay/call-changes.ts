@@ -57,6 +57,7 @@ export class Recording implements ChangingCall {
     await settleChanges(this.state, isEarlierInTool);
   }
 
+  /** Runs the call's function, and collects the changes that it makes. */
   record<T>(work: () => T | PromiseLike<T>): Promise<T> {
     this.state.restorer.loops.set(this.about.key, this.loop.key);
     this.#isRunning = true;
@@ -64,12 +65,12 @@ export class Recording implements ChangingCall {
   }
 
   startSlice(): void {
-    this.#forEachRunning((call) => call.#refresh());
+    this.#forEachRunning((call) => call.#refreshSnapshot());
   }
 
   endSlice(): void {
     this.state.restorer.slice++;
-    this.#forEachRunning((call) => call.#compare(this));
+    this.#forEachRunning((call) => call.#addPatch(this));
   }
 
   /** Returns the result to store. Without changes, that is `result` itself. */
@@ -79,7 +80,10 @@ export class Recording implements ChangingCall {
     return attachChanges(result, changes);
   }
 
-  /** Returns the changes as text, or "". `measure` returns the bytes that their record would have. */
+  /**
+   * Returns the changes as JSON, or why they are lost, or "" if there are none. `measure` returns the bytes that their
+   * record would have.
+   */
   encode(measure: (text: string) => number): string {
     const { context, restorer, replay } = this.state;
     const [conflict] = restorer.settle((call) => call.lineage.includes(this));
@@ -108,6 +112,7 @@ export class Recording implements ChangingCall {
     if (!text || firstLoop !== this.loop.key) return;
     restorer.loops.set(this.about.key, this.loop.key);
     const { occurrence, token, patches, lost = "", shared }: Changes = JSON.parse(text);
+    // An effect with job scope may have happened in another occurrence, whose state is not this one's.
     if (occurrence !== callId(context.message.idempotencyKey)) return this.notice();
     if (shared) this.notice();
     if (patches) restorer.add({ call: this, token, patches });
@@ -133,10 +138,12 @@ export class Recording implements ChangingCall {
     throw await holdPath(state, this.about, `${why}. Accept the new path to continue without them`);
   }
 
+  /** Reports that some of the call's changes are not restored. */
   notice(): void {
     this.state.notices.add(CallNotice.STATE_NOT_RESTORED, this.about, this.#entry);
   }
 
+  /** Applies `action` to this call and those around it. A hook must not throw, so an error only loses the changes. */
   #forEachRunning(action: (call: Recording) => void): void {
     for (const call of this.lineage) {
       try {
@@ -147,7 +154,8 @@ export class Recording implements ChangingCall {
     }
   }
 
-  #refresh(): void {
+  /** Brings the snapshot up to date as a slice starts, so that the changes of other calls are not recorded here. */
+  #refreshSnapshot(): void {
     const { context, restorer } = this.state;
     const { parent, loop } = this;
     // An enclosing call of the same loop has just refreshed its snapshot.
@@ -165,8 +173,8 @@ export class Recording implements ChangingCall {
     queueMicrotask(warn); // A logger must not run inside a hook.
   }
 
-  /** `writer` is the innermost call of the slice. */
-  #compare(writer: Recording): void {
+  /** Adds a patch with what the slice has changed. `writer` is the innermost call of the slice. */
+  #addPatch(writer: Recording): void {
     if (!this.#snapshot) return;
     const { restorer } = this.state;
     const differences = new Differences(this.#snapshot);

@@ -218,12 +218,14 @@ export function isEarlierDoubt(facts: Facts, call: EffectCall): boolean {
   return call.decorated && !facts.doubts.has(call.key);
 }
 
+/** Decides by the answer of an effect's `inDoubt` function whether try number `tryNumber` runs. */
 export function decideLookup(facts: Facts, call: EffectCall, answer: Lookup, tryNumber: number): Decision {
   if (answer === "not_found") return RUN;
   if (answer === "found") return REPLAY;
   const record = facts.effects.get(call.key);
   // If a person has answered for the last try, asking again would never end.
   if (record?.resolved && record.attempt === tryNumber - 1) return RUN;
+  // The older forms take an unclear answer for the result.
   return call.decorated ? { action: "hold", why: "" } : REPLAY;
 }
 
@@ -267,6 +269,7 @@ export function listSkipped(facts: Facts): Record[] {
 
 /** Yields the earlier effects that the attempt must still reach before `call` may start. */
 function* iterateUnreached(facts: Facts, call: EffectCall): Generator<Record> {
+  // `isExcused` reads only these three fields of a call, so calls that agree in them share a cached set.
   const kind = `${call.isRetry}/${call.keyDefinition}/${call.name}`;
   let blockers = facts.blockers.get(kind);
   if (!blockers) {
@@ -286,6 +289,7 @@ function* iterateUnreached(facts: Facts, call: EffectCall): Generator<Record> {
   }
 }
 
+/** Returns whether the attempt has called the effect, replayed a call around it, or loaded a later checkpoint. */
 function isReached(facts: Facts, record: Record): boolean {
   if (facts.reached.has(record.key)) return true;
   if (facts.leftOut.size && facts.leftOut.has(facts.idOf(record.key))) return false;
@@ -294,6 +298,7 @@ function isReached(facts: Facts, record: Record): boolean {
   return facts.hasLoadedCheckpoint && hasEnded && record.endedRevision <= facts.run.checkpointRevision;
 }
 
+/** Returns whether `call` need not wait for the record, by the rules Owed effects and Keys. */
 function isExcused(facts: Facts, record: Record, call: EffectCall): boolean {
   const owedMin = call.isRetry ? Owed.BESIDE : Owed.CALL;
   if (facts.owes(record) >= owedMin && !followsLoss(facts, record)) return true;
@@ -314,6 +319,7 @@ function isKnownByKey(facts: Facts, record: Record, call: EffectCall): boolean {
 function isAfterTry(facts: Facts, record: Record, lastTry: Record): boolean {
   // A hold has a record, but has never started.
   const wasTried = !lastTry.placement?.standsFor && lastTry.begunMs > 0n;
+  // The attempts up to this token have come past the effect, so their other effects may follow it.
   const passedToken = lastTry.rejected ? 0n : lastTry.runToken;
   if (record.runToken <= passedToken) {
     // After a loss, the effects before this one have to show that the handler still has the same answers.
@@ -324,6 +330,7 @@ function isAfterTry(facts: Facts, record: Record, lastTry: Record): boolean {
   return wasTried && enclosingIds(record).some((id) => facts.isTriedAgain(id));
 }
 
+/** Returns whether the effect may rest on an answer that this attempt lacks. See the rule Loss. */
 function followsLoss(facts: Facts, record: Record): boolean {
   const followsLostStep = record.placement?.afterLoss || record.begunMs >= facts.lostStepMs;
   return followsLostStep || facts.followsUnreachedRequest(record);
@@ -331,6 +338,7 @@ function followsLoss(facts: Facts, record: Record): boolean {
 
 // ---- holds, and their explanations
 
+/** Returns the hold of a new effect, which stands for the most similar of the unreached ones. */
 function holdNewEffect(facts: Facts, call: EffectCall, unreached: Record[]): Hold {
   const closest = unreached.reduce((best, each) => (likeness(call, each) > likeness(call, best) ? each : best));
   const missing = unreached.length === 1 ? "the earlier effect" : `${unreached.length} earlier effects, such as`;
@@ -368,6 +376,7 @@ function explainLoss(facts: Facts, record: Record): string {
   return facts.followsUnreachedRequest(record) ? AFTER_REQUEST : AFTER_LOSS;
 }
 
+/** Returns further sentences for a hold if an agent's loop has started again since the record, or else "". */
 function explainReplacedLoop(facts: Facts, record: Record): string {
   for (const [token, agent] of facts.replacedLoops) {
     if (record.runToken >= token) continue;

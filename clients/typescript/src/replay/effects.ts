@@ -77,9 +77,11 @@ class Effect<T> {
     };
   }
 
+  /** Returns the effect's result, and notes what its outcome means for the attempt's other calls. */
   async run(): Promise<T> {
     const { state, key } = this;
     this.#checkCall();
+    // While it runs, the effect counts as a doubt for a tool that ends without waiting for it.
     const running = { error: `${quoted(this.call.name)} still runs`, inside: this.#effect.inside };
     state.doubts.set(key, running);
     try {
@@ -93,10 +95,12 @@ class Effect<T> {
       if (isDecision && !this.state.hasStoppedEffects) this.turn.ownErrors.add(error);
       throw error;
     } finally {
+      // `#perform` may have replaced the entry with a real doubt, which stays.
       if (state.doubts.get(key) === running) state.doubts.delete(key);
     }
   }
 
+  /** Throws if the effect cannot be called in this place or in this cluster. */
   #checkCall(): void {
     const { state, call, key } = this;
     const { message } = state.context;
@@ -113,6 +117,7 @@ class Effect<T> {
     state.claim(call, key, this.rules.keyDefinition !== "");
   }
 
+  /** Takes the call through the checks that can reject, delay or hold it, and then to its record. */
   async #replayOrPerform(): Promise<T> {
     const { key, rules } = this;
     const { context, facts, path, approvals, handOver } = this.state;
@@ -126,8 +131,8 @@ class Effect<T> {
     // Ask before the record is begun, so that a crash cannot leave in doubt what was never approved.
     const mayWait = rules.approval || approvals.requests.size;
     if (mayWait && (await path.isNew(key))) {
-      const waits = await this.#mustWait({ isAfterRequest: true });
-      if (waits) await this.#wait();
+      const waits = await this.#mustAwaitApproval({ isAfterRequest: true });
+      if (waits) await this.#awaitApproval();
     }
     // An effect that has come this far before a request may continue.
     const isAfterRequest = approvals.requests.size > 0;
@@ -147,12 +152,14 @@ class Effect<T> {
     return !this.state.facts.hasOutcome(this.key);
   }
 
+  /** Begins the record. Replays its answer if it has one, and otherwise holds or performs the effect. */
   async #beginAndEnd({ hold, standsFor }: Admission, isAfterRequest: boolean): Promise<T> {
     const { key } = this;
     const { context, facts, replay } = this.state;
     const earlier = facts.effects.get(key);
     const isStored = earlier?.state === RecordState.COMPLETED;
     replay.journal.noteEffect(callId(key));
+    // The journal is saved first, so that a replay after a crash takes the branch that has led to this effect.
     if (!hold && !isStored) await replay.save();
     const begun = await (isStored ? replay.order.loading(this.#begin()) : this.#begin({ standsFor }));
     if (isStored) this.turn.noteStored(earlier.endedMs, earlier.endedRevision);
@@ -166,6 +173,9 @@ class Effect<T> {
     return value;
   }
 
+  /**
+   * If the effect has happened with other arguments, holds the occurrence, or adds a notice if its key excuses that.
+   */
   async #compareArguments(): Promise<void> {
     const { state, key, turn } = this;
     if (!hasOtherArguments(state.facts, this.#effect)) return;
@@ -199,13 +209,15 @@ class Effect<T> {
     state.throwIfStopped(show(this.#effect));
   }
 
-  #mustWait({ isAfterRequest }: { isAfterRequest: boolean }): Promise<boolean> {
+  /** Returns whether this call's approval, or that of another call, keeps the effect from starting. */
+  #mustAwaitApproval({ isAfterRequest }: { isAfterRequest: boolean }): Promise<boolean> {
     const { approval } = this.rules;
     const watched = approval && { ...approval, isNeeded: () => this.own(approval.isNeeded) };
     return this.state.approvals.mustWait(this.#effect, watched, isAfterRequest);
   }
 
-  #wait(): Promise<never> {
+  /** Ends the attempt. A later one continues after the verdict. */
+  #awaitApproval(): Promise<never> {
     this.turn.bindEarlierErrors();
     return this.state.approvals.wait(this.#effect);
   }
@@ -249,6 +261,7 @@ class Effect<T> {
     return { ...placement, arguments: digests, afterLoss: path.stepNotStored, jobScope: hasJobScope };
   }
 
+  /** Puts the begun record in doubt without calling the function, so that a person decides about it. */
   async #hold(attempt: Attempt, why: string): Promise<never> {
     await attempt.fail(why, "held");
     this.state.stopEffects(why);
@@ -279,15 +292,16 @@ class Effect<T> {
       this.turn.changes?.notice(); // What the earlier try had changed is unknown.
       return attempt.keep(found as T, rules.policy);
     }
+    // No earlier try can have happened, or the lookup has ruled that out.
     attempt.untried = supports(message, "paths") && (!mayHaveHappened || rules.lookup !== undefined);
-    const waits = await this.#mustWait({ isAfterRequest }).catch(giveUp);
+    const waits = await this.#mustAwaitApproval({ isAfterRequest }).catch(giveUp);
     try {
       call.check?.();
       context.throwIfEnded(); // the process may have been frozen while it waited
     } catch (error) {
       return giveUp(error);
     }
-    if (waits) await attempt.fail("the run waits for an approval", "notDone").then(() => this.#wait());
+    if (waits) await attempt.fail("the run waits for an approval", "notDone").then(() => this.#awaitApproval());
     return this.#perform(attempt);
   }
 
@@ -308,6 +322,7 @@ class Effect<T> {
     return await this.own(() => new RequestLog().observe(look));
   }
 
+  /** Calls the effect's function, records its outcome, and notes a doubt that it leaves. */
   async #perform(attempt: Attempt): Promise<T> {
     const { state, call, key, turn } = this;
     const work = () => state.approvals.enclose(this.#effect, attempt.requests, () => turn.invoke(call.work));
@@ -325,6 +340,7 @@ class Effect<T> {
     }
   }
 
+  /** Returns the record's stored result, or throws its failure or its doubt. */
   async #replay(begun: BeginRecordResponse): Promise<T> {
     const { state, call, key } = this;
     const { callLog } = state.context;

@@ -111,6 +111,7 @@ export class Facts {
     }
   }
 
+  /** Reaches the call's effect. Keys excuse effects only from the first decorated call on, so that resets the cache. */
   noteCall(call: EffectCall): void {
     this.reached.add(call.key);
     this.#admitted.add(call.key);
@@ -120,7 +121,10 @@ export class Facts {
     }
   }
 
-  /** Notes what follows from the earlier record of an effect that the attempt calls. */
+  /**
+   * Applies an earlier hold of this effect. A completed one reaches the effect that it stands for. An open one counts
+   * as this attempt's hold.
+   */
   noteRecord(key: string): void {
     const record = this.effects.get(key);
     const standsFor = record?.placement?.standsFor;
@@ -164,7 +168,10 @@ export class Facts {
     this.blockers.clear();
   }
 
-  /** Returns whether a hold of the whole path is the first open one, so that one answer covers the occurrence. */
+  /**
+   * Takes the attempt's one hold. Returns false if it is taken, or an earlier hold of the whole path is still open, so
+   * that one answer covers the occurrence.
+   */
   claimHold(why: string): boolean {
     if (this.hold) return false;
     this.hold = why;

@@ -59,6 +59,7 @@ export class HandOver {
   async admit({ description, shown, isWrapper }: Call<unknown>, turn: OpenCall): Promise<void> {
     const { context, scope } = this.state;
     const { inside } = scope;
+    // Tenure's own steps are no place to stop, and an effect that has begun must finish with all its parts.
     if (!shown || isWrapper || context.effects.encloses(inside)) return;
     const ids = [...inside, turn.entry.call];
     if (context.valid && (this.#deciding || this.#isPossible())) {
@@ -67,6 +68,7 @@ export class HandOver {
       await this.#waitForDecision(ids);
     }
     if (!context.isOverdue) return;
+    // The shutdown waits only for the open effects, and then aborts the run. No new work starts until then.
     if (!context.signal.aborted) await once(context.signal, "abort");
     context.throwIfEnded();
   }
@@ -82,12 +84,14 @@ export class HandOver {
     if (this.#waiting.some(isEnclosed)) await this.#waitForDecision([...scope.inside, ...own]);
   }
 
+  /** Waits for `#decide`. Throws `RunEnded` unless the run continues here. */
   async #waitForDecision(ids: string[]): Promise<void> {
     if (this.#deciding) await this.state.path.blocked(ids, this.#deciding);
     if (this.before) throw new RunEnded(`the run is handed over before ${this.before}`, { reason: "HANDED_OVER" });
     this.state.context.throwIfEnded();
   }
 
+  /** Returns whether a hand-over is wanted, and a replay on another replica would come to the same point. */
   #isPossible(): boolean {
     const { context, replay, approvals, facts, hasStoppedEffects } = this.state;
     if (!context.shouldHandOver || !(this.isExpected || context.message.hasPath)) return false;
@@ -96,16 +100,18 @@ export class HandOver {
     return this.#canReplayErrors();
   }
 
-  /** The handler may have acted on an error that a replay would not throw. */
+  /** Returns whether a replay would throw every error that the handler has got, and may have acted on. */
   #canReplayErrors(): boolean {
     const { context, replay } = this.state;
     const overcome = replay.journal.findOvercome();
+    // A model request's error is not stored, so it is harmless only if a retry has succeeded.
     const isReplayed = (each: Entry) =>
       each.request ? overcome.has(each) : decodeError(each.error, this.state, (part) => new Error(part));
     const hasUnrecorded = context.valid && [...replay.thrown.values()].flat().some((each) => each.outcome === "open");
     return !hasUnrecorded && replay.journal.listOwn().filter(hasFailed).every(isReplayed);
   }
 
+  /** Lets the running calls finish. Then aborts the run for the hand-over, or lets the waiting calls start. */
   async #decide(): Promise<void> {
     const { context, calls, path, replay } = this.state;
     const { journal } = replay;

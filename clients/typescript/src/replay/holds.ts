@@ -30,6 +30,7 @@ export async function holdPath(state: RunState, about: Subject, why: string): Pr
   return error;
 }
 
+/** Begins the subject's record and ends it as held. Does nothing if the record already has an answer. */
 export async function putInDoubt({ session, log }: RunContext, subject: Subject, why: string): Promise<void> {
   const { key, name, detail, placement } = subject;
   const request = { key, name, detail, placement, ownerLoss: OwnerLossPolicy.UNKNOWN };

@@ -35,6 +35,7 @@ export class Notices {
 
   constructor(private readonly context: RunContext) {}
 
+  /** Logs and reports a notice, once for each key. */
   add(
     notice: keyof typeof TEXTS,
     { key, name, detail }: { key: string; name: string; detail: string },

@@ -21,7 +21,10 @@ export class OpenEffects {
     return [...this.#open].some((each) => each.isProtected);
   }
 
-  /** They share one signal, so an effect that must stop with its session takes the others with it. */
+  /**
+   * True if the open effects may finish after the session is lost. They share one signal, so an effect that must stop
+   * with its session takes the others with it.
+   */
   get mayOutliveSession(): boolean {
     return this.hasProtected && ![...this.#open].some((each) => each.mayRepeat);
   }

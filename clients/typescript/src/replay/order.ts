@@ -64,6 +64,7 @@ export class Order {
     private readonly journal: Journal,
   ) {}
 
+  /** Sets the recorded events that later outcomes wait for: the ends of calls, and starts after a plain `await`. */
   expect(entries: Entry[]): void {
     for (const entry of entries) {
       if (entry.late_ms) this.#expected.push({ entry, position: positionOf(entry, "started"), isStart: true });
@@ -74,6 +75,7 @@ export class Order {
     if (retried) this.#firstRetry = positionOf(retried);
   }
 
+  /** Stops expecting the events of an entry. */
   forget(entry: Entry): void {
     this.#forgotten.add(entry);
   }
@@ -114,6 +116,7 @@ export class Order {
     });
   }
 
+  /** Releases the waiters, one in each turn of the event loop, until the queue is empty. */
   async #serve(): Promise<void> {
     this.#isServing = true;
     while (this.#queue.length) {
@@ -140,6 +143,7 @@ export class Order {
     const [rank] = first.position;
     const mayFollowARead = rank !== Rank.NEW || this.journal.recorded.size > 0;
     if (this.#reads.size && mayFollowARead) return undefined;
+    // Go through the events that are expected before `first`, and drop those that have come or are overdue.
     for (; ; this.#expected.pop()) {
       const next = this.#expected.at(-1);
       if (!next || compare(next.position, first.position) >= 0) return first;
@@ -151,6 +155,7 @@ export class Order {
       this.#hasMissed = true;
       const guess = this.#queue.find((each) => each.wants === entry);
       if (guess) return guess;
+      // After a whole quiet period in vain, no other recorded call is waited for.
       if (patienceMs >= this.path.quietMs) this.#expected.length = 0;
       this.forget(entry);
     }
@@ -163,6 +168,7 @@ export class Order {
     // The call has come, and runs again because its result is lost.
     if (!missing) return this.path.isWorking() ? quietMs : 0;
     const previous = this.journal.entries.get(missing.task);
+    // The call that has to start before it was given up, so it cannot come.
     if (previous && this.journal.isUnclaimed(previous)) return 0;
     const momentMs = Math.min(TOGETHER_MS, quietMs / 2);
     const followsRetry = compare(positionOf(missing, "started"), this.#firstRetry) > 0;

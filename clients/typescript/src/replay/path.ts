@@ -77,17 +77,17 @@ export class Path {
   /** Encloses all the work of one call, including its replay. */
   during<T>(key: string, work: () => Promise<T>): Promise<T> {
     const ids = [callId(key)];
-    count(this.facts.open, ids, 1);
+    addToCounts(this.facts.open, ids, 1);
     return work().finally(() => {
-      count(this.facts.open, ids, -1);
+      addToCounts(this.facts.open, ids, -1);
       this.#endedCalls++;
     });
   }
 
   /** Keeps waiting calls from counting as work that may still reach an effect. */
   blocked(ids: readonly string[], waiting: Promise<void>): Promise<void> {
-    count(this.#blocked, ids, 1);
-    return waiting.finally(() => count(this.#blocked, ids, -1));
+    addToCounts(this.#blocked, ids, 1);
+    return waiting.finally(() => addToCounts(this.#blocked, ids, -1));
   }
 
   /** Returns the last run's token for each effect that may have happened, by its id. */
@@ -125,6 +125,7 @@ export class Path {
     return action === "hold" ? this.#hold(why, about) : undefined;
   }
 
+  /** Takes the attempt's one hold, and returns it for the call's record. */
   #hold(why: string, about: Record | undefined): Admission {
     this.facts.hold = why;
     return { hold: why, standsFor: about?.key };
@@ -151,6 +152,7 @@ export class Path {
     });
   }
 
+  /** Waits while other tasks may still reach the earlier effects, for at most half of the run's remaining time. */
   async #waitForReplays(call: EffectCall): Promise<void> {
     const mustWait = () => decideEffect(this.facts, call, { mayWait: true }).action === "wait";
     await this.#wait({
@@ -162,11 +164,12 @@ export class Path {
     this.context.throwIfEnded();
   }
 
+  /** Polls until `isOver`, `mostMs` or the end of the run. Meanwhile the calls in `ids` do not count as working. */
   async #wait({ ids, mostMs, isBusy, isOver }: Wait): Promise<void> {
     // Count the polls instead of reading a clock, so that a frozen process does not use up its quiet period.
     let leftMs = mostMs;
     let quietMs = 0;
-    count(this.#blocked, ids, 1);
+    addToCounts(this.#blocked, ids, 1);
     while (leftMs > 0 && this.context.valid && !isOver(quietMs)) {
       const endedBefore = this.#endedCalls;
       await delay(POLL_MS);
@@ -174,9 +177,10 @@ export class Path {
       quietMs = hasMoved ? 0 : quietMs + POLL_MS;
       leftMs -= POLL_MS;
     }
-    count(this.#blocked, ids, -1);
+    addToCounts(this.#blocked, ids, -1);
   }
 
+  /** Returns whether any open call is not waiting, and so may still reach an effect. */
   isWorking(): boolean {
     for (const id of this.facts.open.keys()) if (!this.#blocked.has(id)) return true;
     return false;
@@ -213,7 +217,8 @@ export function holdError(text: string): RecordUnknown {
   return new RecordUnknown(`${text}. \`tenure explain\` shows how to settle that`, { reason: "RECORD_UNKNOWN" });
 }
 
-function count(counts: Map<string, number>, ids: readonly string[], change: number): void {
+/** Adds `change` to the number of calls with each id. An id without calls is removed, so `has` means "any". */
+function addToCounts(counts: Map<string, number>, ids: readonly string[], change: number): void {
   for (const id of ids) {
     const total = (counts.get(id) ?? 0) + change;
     if (total) counts.set(id, total);

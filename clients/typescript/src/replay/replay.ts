@@ -63,12 +63,14 @@ export class Replay {
   async save(): Promise<boolean> {
     if (this.isOn && (this.journal.needsSaving || this.#pages.unsent.length)) {
       const save = () => this.#save();
+      // Saves take turns, whether or not the one before has failed.
       this.#saving = this.#saving.then(save, save);
       await this.#saving;
     }
     return !this.#isFull;
   }
 
+  /** Restores the journal, and copies into the facts what this attempt will overwrite in its entries. */
   async #load(): Promise<void> {
     const { journal, path } = this;
     const { facts } = path;
@@ -87,6 +89,7 @@ export class Replay {
     if (journal.isConcurrent) this.order.expect(this.expected);
   }
 
+  /** Sends the unsaved changes. Once the cluster rejects a page, the attempt continues without saving any more. */
   async #save(): Promise<void> {
     if (this.#isFull) return;
     if (this.journal.needsSaving) this.#pages.add(this.journal.takePage());

@@ -129,13 +129,17 @@ export class RunState {
     }
   }
 
+  /** Objects to two different calls that share a key: throws for a decorated call, and warns for the older forms. */
   conflict({ name, description, decorated }: Call<unknown>, what: string, remedy: string): void {
     const problem = `${quoted(name)} (${quoted(description.detail)}) was called with ${what}, which would share one result`;
     if (decorated) throw invalid("key", `${problem}. ${remedy}`);
     warnOnce(this.context.log, `shared ${name}`, `${problem}. A function wrapped in effect() throws in that case`);
   }
 
-  /** Runs a call, and remembers if it was rejected or aborted, until the same call is made again. */
+  /**
+   * Runs a call, and remembers if it was rejected or aborted, until the same call is made again. `work` passes the
+   * user's code through `own`, whose errors are no rejections.
+   */
   async watch<T>(
     call: Call<T>,
     kind: CallKind,
@@ -175,6 +179,7 @@ export class RunState {
     }
   }
 
+  /** Records that Tenure has rejected a call, so that the attempt fails even if the handler catches the error. */
   reject(key: unknown, error: unknown): void {
     this.#rejected.set(key, { error, inside: this.scope.inside });
   }

@@ -37,6 +37,7 @@ export async function performNumberedStep<T>(
   try {
     return await performInTurn(state, call, number ? keyOf(number) : kind, turn, () => state.claim(call, kind));
   } catch (error) {
+    // A failed call frees its number, so that a retry stores its result under the same key.
     if (turn.hasNumber) numbers.delete(number);
     throw error;
   }
@@ -45,12 +46,14 @@ export async function performNumberedStep<T>(
 /** Gets the maker of the call that has stored or replayed a step earlier in the attempt, and may throw. */
 type Check = (first?: Maker) => void;
 
+/** Performs a step whose key is given. Tenure's own steps are not `shown`, and get no entry in the journal. */
 export async function performStep<T>(state: RunState, call: Call<T>, key: string, check?: Check): Promise<T> {
   const turn = call.shown && new Turn(state, call, key);
   await turn?.enter();
   return performInTurn(state, call, key, turn, check);
 }
 
+/** Returns the step's stored result, or calls its function and stores the result. `turn` is already entered. */
 export function performInTurn<T>(state: RunState, call: Call<T>, key: string, turn?: Turn, check?: Check): Promise<T> {
   const { context, facts, path, steps, replay, handOver } = state;
   const { log } = context;
@@ -76,6 +79,7 @@ export function performInTurn<T>(state: RunState, call: Call<T>, key: string, tu
     return await perform(own, !decision.isLoss);
   }
 
+  /** Calls the step's function once it may start. `isNew` is false if it only replaces a lost result. */
   async function perform(own: Own, isNew: boolean): Promise<T> {
     if (replay.outdated.size) state.throwIfStopped(name);
     if (turn?.mayBeConfused) await replay.save();
@@ -105,6 +109,7 @@ export function performInTurn<T>(state: RunState, call: Call<T>, key: string, tu
     }
   }
 
+  /** Stores the result, or else the reason why it is not stored. Returns the value for the caller. */
   async function keep(value: T, durationMs: number, isNew: boolean): Promise<T> {
     const stored = storeResult(value, "step", call.decorated);
     const fields = { key, ...call.description, durationMs: BigInt(Math.round(durationMs)) };
@@ -126,6 +131,7 @@ export function performInTurn<T>(state: RunState, call: Call<T>, key: string, tu
     return stored.value;
   }
 
+  /** Notes that the step has a stored result, which identical calls of this attempt then load. */
   function remember(value: T): T {
     step.first ??= call.maker;
     return value;
@@ -142,6 +148,7 @@ export function performInTurn<T>(state: RunState, call: Call<T>, key: string, tu
   });
 }
 
+/** Reads a step from the cluster. Skips the request if neither an earlier attempt nor this one can have stored it. */
 export async function loadStep({ context, steps, replay }: RunState, key: string): Promise<Partial<GetStepResponse>> {
   const { message } = context;
   const mayBeStored = message.mayHaveSteps || !supports(message, "steps") || steps.get(key)?.first;

@@ -85,6 +85,7 @@ export class Turn implements OpenCall {
     if (numbering && !hasFailed(this.entry)) this.#takeNumber(numbering.taken);
   }
 
+  /** Takes the recorded entry or adds a new one, and starts the call in the journal. */
   #claim(recorded: Entry | undefined): void {
     const entry = recorded ?? this.#journal.add(this.#group);
     if (recorded) {
@@ -101,14 +102,16 @@ export class Turn implements OpenCall {
     this.#started = this.#journal.start(entry, this.trail);
   }
 
-  /** New work inside a recorded call must not wait for the outcomes that wait for that call. */
+  /** The position of new work. Inside a recorded call, it must not wait for the outcomes that wait for that call. */
   get #newPosition(): Position {
     const [parent] = this.#ancestors;
     return parent ? parent.#position : [Rank.NEW];
   }
 
+  /** Registers the call as open, and records whether it overlaps another call. */
   #open(): void {
     const { entry, trail } = this;
+    // How long the oldest open call has been running, apart from those that enclose this one.
     let overlapMs = 0;
     for (const [other, startedAt] of this.#replay.open) {
       if (this.#ancestors.some((each) => each.entry === other)) continue;
@@ -124,6 +127,7 @@ export class Turn implements OpenCall {
     for (const each of this.#ancestors) each.#lastInnerStart = this.#started;
   }
 
+  /** Prepares a call that failed in an earlier attempt to throw that error again, to be tried again, or to be held. */
   #decideAboutError(): void {
     const { entry, state } = this;
     if (this.#isStillInDoubt) return;
@@ -139,6 +143,7 @@ export class Turn implements OpenCall {
     if (action === "run") this.#tryAgain();
   }
 
+  /** Holds the occurrence when the handler reads a part that a replayed error lacks. Returns the error to throw. */
   #holdForMissingPart(part: string): RecordUnknown {
     const { state, call } = this;
     const why = `the handler uses ${part} of an earlier attempt's error of ${show(call.description)}, which is not stored`;
@@ -146,6 +151,7 @@ export class Turn implements OpenCall {
     return holdError(why);
   }
 
+  /** Turns a recorded failure into new work. */
   #tryAgain(): void {
     const { entry } = this;
     this.#replay.order.forget(entry);
@@ -231,6 +237,7 @@ export class Turn implements OpenCall {
     this.#journal.bind(this.#started);
   }
 
+  /** Claims the entries inside a replayed call. Its function does not run, so those calls will not come. */
   #passChildren(): void {
     this.#children = this.#journal.listChildren(this.entry);
     for (const child of this.#children) {
@@ -239,6 +246,7 @@ export class Turn implements OpenCall {
     }
   }
 
+  /** Throws the recorded error, or holds the occurrence if that cannot be rebuilt. */
   async #failAgain(): Promise<never> {
     const { state, entry } = this;
     const about = { ...this.call.description, key: this.#key };
@@ -258,9 +266,11 @@ export class Turn implements OpenCall {
     throw this.#rebuilt.error;
   }
 
+  /** Returns the outcome for the journal. "open" keeps nothing, so the next attempt makes the call again. */
   #classify(ending: Ending<unknown>): Outcome {
     if (!("error" in ending)) return "result";
     const { error } = ending;
+    // The cluster gives these answers again, so the journal treats them like results.
     const isStoredAnswer = error instanceof RecordFailed || error instanceof ApprovalRejected;
     if (!this.ownErrors.has(error)) return isStoredAnswer ? "result" : "open";
     const isKept = this.call.keepsError?.(error) ?? this.call.isWrapped;
@@ -268,6 +278,7 @@ export class Turn implements OpenCall {
     return isKept && !wasCutShort ? "error" : "open";
   }
 
+  /** Ends the call's entry, and those inside it if it is replayed. A replayed error keeps its recorded outcome. */
   #record(ending: Ending<unknown>, outcome: Outcome, encoded: string): void {
     const { entry, state } = this;
     if (!this.#replaysError) {
@@ -285,6 +296,7 @@ export class Turn implements OpenCall {
     if ("error" in ending) this.#noteThrown(ending.error, outcome);
   }
 
+  /** Remembers which call has thrown `error`, for runs/endings.ts. An outdated error stops the attempt. */
   #noteThrown(error: unknown, outcome: Outcome): void {
     const { entry, state } = this;
     if (outcome === "error") this.#absorbInnerErrors(error);

@@ -71,6 +71,7 @@ export class Attempt implements RunContext {
     this.callLog = new CallLog(this, currentRun);
     setMaxListeners(0, this.signal, this.cancellation); // A handler may pass it to any number of calls at once.
     const latest = this.receivedAt + Number(message.remainingMs);
+    // Without cluster time, the run counts as expired until `confirm` has fetched its deadline.
     this.#deadline = Math.min(latest, this.#toLocal(message.deadlineMs) ?? Number.NEGATIVE_INFINITY);
     this.#at(latest + DEADLINE_SLACK_MS, () => this.abort("timeout"));
   }
@@ -97,8 +98,8 @@ export class Attempt implements RunContext {
 
   throwIfEnded(): void {
     this.signal.throwIfAborted();
-    if (this.#over) throw this.#ended("its handler has returned. Await every step and effect in the handler");
-    if (!this.valid) throw this.#ended(this.expired ? "its deadline has passed" : "its session may have expired");
+    if (this.#over) throw this.#endedError("its handler has returned. Await every step and effect in the handler");
+    if (!this.valid) throw this.#endedError(this.expired ? "its deadline has passed" : "its session may have expired");
   }
 
   isDeferredBy(error: unknown): boolean {
@@ -119,6 +120,7 @@ export class Attempt implements RunContext {
   async confirm(): Promise<void> {
     await turn(); // An interrupt may be queued right behind the run.
     const { remainingMs, deadlineMs } = this.message;
+    // How long ago the sidecar may have computed `remainingMs`.
     const age = now() + Number(remainingMs) - this.#deadline;
     const toleratedMs = Math.max(Number(remainingMs) * FRESH_FRACTION, FRESH_MS / 10);
     if (age <= Math.min(toleratedMs, FRESH_MS)) return;
@@ -146,7 +148,7 @@ export class Attempt implements RunContext {
     this.#deadline = Math.min(latest, local ?? now());
     if (local === undefined) void this.#fetch(); // An older sidecar sends no cluster time.
     this.abort(cause, reason);
-    this.cause = cause;
+    this.cause = cause; // The sidecar's cause replaces that of an earlier, local abort.
     this.#at(latest, () => this.warnIfStuck());
     this.onChange();
   }
@@ -170,20 +172,23 @@ export class Attempt implements RunContext {
     else this.log.info(`${this.label} delays the shutdown until its effects have ended`);
   }
 
+  /** Resumes a cancellation or a shutdown that has waited for the last protected effect. */
   #onEffectEnd(): void {
     if (this.effects.hasProtected) return;
     if (this.cause !== undefined) this.abort(this.cause);
     else if (this.isOverdue) setTimeout(() => this.stopAfterEffects(), AFTER_EFFECTS_MS).unref();
   }
 
+  /** Aborts `signal`, which stops new calls. The handler's own signal is left to `abort`. */
   #invalidate(cause: string, reason: string): void {
     this.cause = cause;
     if (this.working) this.log.info(`${this.label} must stop: ${cause}`);
     if (!this.isSuspended) this.callLog.interrupt();
-    this.#abort.abort(this.#ended(reason ? `${cause} (${JSON.stringify(reason)})` : cause));
+    this.#abort.abort(this.#endedError(reason ? `${cause} (${JSON.stringify(reason)})` : cause));
     this.onChange();
   }
 
+  /** Aborts a run that has ended in the cluster. */
   lose(cause = SESSION_ENDED): void {
     this.lost = true;
     this.abort(cause);
@@ -211,6 +216,7 @@ export class Attempt implements RunContext {
       const { run } = await this.connection.unary(JobService.method.getRun, { runId: this.message.runId }, options);
       if (!run) return false;
       if (run.interrupted) this.interrupt(run.interruptCause, run.interruptReason, run.remainingMs, run.deadlineMs);
+      // An answer from before an interrupt must not extend the grace period.
       if (run.interrupted === this.interrupted) this.#deadline = sentAt + Number(run.remainingMs);
       return true;
     } catch (error) {
@@ -220,11 +226,14 @@ export class Attempt implements RunContext {
     }
   }
 
+  /** Converts a cluster time to this process's clock. Returns undefined if the sidecar has sent none. */
   #toLocal(clusterMs: bigint): number | undefined {
     return clusterMs ? this.session.localTime(clusterMs) : undefined;
   }
 
-  /** Replaces the pending action. The timer is set again if it fires early, as it does for a very long wait. */
+  /**
+   * Schedules `action` in place of the pending one. The timer is set again if it fires early, as in a very long wait.
+   */
   #at(time: number, action: () => void): void {
     clearTimeout(this.#timer);
     const check = (): void => {
@@ -234,7 +243,7 @@ export class Attempt implements RunContext {
     this.#timer = setTimeout(check, Math.min(Math.max(time - now(), 1), TIMER_MAX_MS)).unref();
   }
 
-  #ended(why: string): RunEnded {
+  #endedError(why: string): RunEnded {
     return new RunEnded(`${this.label} must stop: ${why}`, { reason: "RUN_INTERRUPTED" });
   }
 }

@@ -1,9 +1,16 @@
 /**
  * Decides what the end of a handler means for the errors that it has caught, and whether its return is a success.
  *
- * The error that ended an attempt is tried again. So are all replayed errors, if the attempt made no progress and the
- * handler failed or deferred by itself, which is how a batch that collects its failures recovers. Such an attempt has
- * tried nothing, so it does not count. After a stop by Tenure, or the uncaught error of a later call, they stay.
+ * A handler that catches a call's error may then start other effects. Later attempts get the same error *replayed*, so
+ * that they take the same branch. A replayed error never heals, so this file chooses the errors to *release*: the next
+ * attempt really tries those calls again. The calls that followed them are then *owed*: it has to come back to them.
+ *
+ * Rules
+ * - The error that ended an attempt is tried again, or the occurrence could never recover.
+ * - So are all replayed errors, if the attempt made no progress and the handler failed or deferred by itself. That is
+ *   how a batch that collects its failures recovers. Such an attempt has tried nothing, so it does not count.
+ * - A stop by Tenure and the uncaught error of a later call say nothing about the caught errors, which stay.
+ * - A handler that returns has succeeded, unless `decideReturn` (replay/decisions.ts) holds it.
  */
 
 import { callId } from "../base/codec/keys.js";
@@ -48,6 +55,7 @@ export async function closeJournal(
   journal.isUncounted = isUncounted;
   releaseInsideDoubts(state);
   journal.needsSaving ||= replay.hasPages && journal.entries.size > 0;
+  // Only a later attempt reads the journal. An operator can also retry a success that has caught errors.
   const mayContinue = failure || state.approvals.requests.size > 0 || [...journal.entries.values()].some(hasFailed);
   if (!mayContinue) return false;
   // If this fails, the saved pages still cover every effect, as they do after a crash.
@@ -75,68 +83,87 @@ interface Failures {
 function releaseErrors(state: RunState, error: unknown, providers: ProviderErrors): boolean {
   const { replay, path } = state;
   const { journal } = replay;
-  if (!state.context.valid || state.approvals.requests.size) return false;
+  if (!state.context.valid || state.approvals.requests.size) return false; // Tenure has stopped the attempt.
   if (replay.outdated.size) {
+    // An operator has settled or retried these calls.
     journal.release(replay.outdated, Owed.ARGUMENTS, path.withOtherArguments);
     return true;
   }
   const failures = classifyFailures(state, error, providers);
-  // New effects can shrink the work list, so only an attempt without progress shows which calls are owed.
-  const released = hasProgressed(replay) ? [] : chooseReleased(replay, failures);
+  const released = chooseReleased(replay, failures);
   journal.release([...failures.uncaught].filter(hasFailed), Owed.BESIDE);
   journal.release(released, Owed.ARGUMENTS, path.withOtherArguments);
-  const followsUncounted = journal.lastPage?.uncounted ?? false;
+  return isUncountedFailure(replay, failures, released, () => isDeferred(error, providers));
+}
+
+/** Returns whether the attempt has failed for errors that it only replayed, and so uses up no attempt. */
+function isUncountedFailure(replay: Replay, failures: Failures, released: Entry[], defers: () => boolean): boolean {
+  const followsUncounted = replay.journal.lastPage?.uncounted ?? false;
   if (followsUncounted && failures.hasNew) return false; // Calls that keep failing must use up the attempts.
   if (released.length || failures.ending.some((each) => replay.replayed.has(each))) return true;
   // A batch may have recovered from its last failures, which no effect had followed, and not yet tried the others.
   const hasTriedAPart = failures.isOwnFailure && failures.caught.length > 0 && replay.hasRetried;
-  return hasTriedAPart && !isDeferred(error, providers) && !followsUncounted;
+  return hasTriedAPart && !defers() && !followsUncounted;
 }
 
+/** Sorts the calls that have thrown by the part that they played in the handler's `error`. */
 function classifyFailures(state: RunState, error: unknown, providers: ProviderErrors): Failures {
   const { replay } = state;
   const ending = listCauses(error).flatMap((each) => replay.thrown.get(each) ?? []);
   const uncaught = listUncaught(replay, ending);
 
   // A step that collects the failures of the calls inside it is like a handler that does, so its error is left out.
-  const collectors = new Set([...replay.replayed].flatMap((each) => each.inside.split("/")));
+  const collectors = new Set([...replay.replayed].flatMap(enclosingCalls));
   const thrown = [...replay.thrown.values()].flat();
   const hasNew = thrown.some((each) => !replay.replayed.has(each) && !collectors.has(each.call));
   const passedOn = ending.filter((each) => !collectors.has(each.call));
   const isFromACall = passedOn.some((each) => uncaught.has(each));
   const isOwnFailure = !isFromACall && !state.facts.doubts.size && !isStop(state, error, ending, providers);
 
-  const overcome = replay.journal.findOvercome();
-  const replayed = [...replay.replayed].filter((each) => !uncaught.has(each));
-  let caught = replayed.filter((each) => !overcome.has(each) || ending.includes(each));
-  if (!caught.length && state.context.message.retries && !isDeferred(error, providers)) {
-    // A batch whose items start with the same step looks like a retry loop. It needs an operator's retry.
-    caught = replayed.filter((each) => each.bare);
-  }
+  const caught = listCaught(state, ending, uncaught, () => isDeferred(error, providers));
   return { ending, passedOn, uncaught, caught, hasNew, isOwnFailure };
 }
 
-/** Returns the errors to try again. A handler that throws a call's error has said which place it is about. */
+/** Returns the replayed errors that the handler has caught, except those that its own retry loop has overcome. */
+function listCaught(state: RunState, ending: Entry[], uncaught: Set<Entry>, defers: () => boolean): Entry[] {
+  const { replay } = state;
+  const overcome = replay.journal.findOvercome();
+  const replayed = [...replay.replayed].filter((each) => !uncaught.has(each));
+  const caught = replayed.filter((each) => !overcome.has(each) || ending.includes(each));
+  if (!caught.length && state.context.message.retries && !defers()) {
+    // A batch whose items start with the same step looks like a retry loop. It needs an operator's retry.
+    return replayed.filter((each) => each.bare);
+  }
+  return caught;
+}
+
+/** Returns the caught errors to try again. */
 function chooseReleased(replay: Replay, { caught, ending, passedOn, isOwnFailure }: Failures): Entry[] {
+  // New effects can shrink the work list, so only an attempt without progress shows which calls are owed.
+  if (hasProgressed(replay)) return [];
   if (!isOwnFailure) return caught.filter((each) => ending.includes(each));
+  // A handler that throws a caught error later has shown which line its failure is about.
   const thrown = passedOn.filter(hasFailed);
   return thrown.length ? listAlike(replay, caught, thrown) : caught;
 }
 
-/** Returns the errors that come from the same lines as the thrown ones, and have led to no other calls than those. */
+/** Returns the `errors` that the handler has treated like the `thrown` ones, such as those of the same batch. */
 function listAlike(replay: Replay, errors: Entry[], thrown: Entry[]): Entry[] {
   const own = replay.journal.listOwn();
-  const labels = new Set(thrown.map((each) => each.label));
-  const lines = new Set(thrown.map(lineOf));
-  const nextSites = new Set(own.filter((each) => labels.has(each.after)).map((each) => each.site));
-  const handled = new Set(own.filter((each) => !nextSites.has(each.site)).map((each) => each.after));
-  return errors.filter((each) => lines.has(lineOf(each)) && !handled.has(each.label));
+  const thrownLabels = new Set(thrown.map((each) => each.label));
+  const thrownLines = new Set(thrown.map(lineOf));
+  const callsAfterThrown = own.filter((each) => thrownLabels.has(each.after));
+  const sitesAfterThrown = new Set(callsAfterThrown.map((each) => each.site));
+  // An error that has led to a call from any other site was handled in another way, for example by a fallback.
+  const otherCalls = own.filter((each) => !sitesAfterThrown.has(each.site));
+  const handledLabels = new Set(otherCalls.map((each) => each.after));
+  return errors.filter((each) => thrownLines.has(lineOf(each)) && !handledLabels.has(each.label));
 }
 
 /** Releases the errors with which an effect's function has failed again. A person decides whether it runs again. */
 function releaseInsideDoubts({ replay, facts }: RunState): void {
   const doubts = new Set([...facts.doubts.keys()].map(callId));
-  const inside = [...replay.replayed].filter((each) => each.inside.split("/").some((id) => doubts.has(id)));
+  const inside = [...replay.replayed].filter((each) => enclosingCalls(each).some((id) => doubts.has(id)));
   const errors = inside.filter((each) => hasFailed(each) && !replay.overcome.has(each));
   if (errors.length && !hasProgressed(replay)) replay.journal.release(errors, Owed.CALL);
 }
@@ -146,6 +173,7 @@ function listUncaught(replay: Replay, ending: Entry[]): Set<Entry> {
   const own = replay.journal.listOwn();
   const awaited = own.filter((each) => each.ended <= replay.handlerEnded);
   const lastStart = awaited.reduce((latest, each) => Math.max(latest, each.started), 0);
+  // No call that the handler awaited has started after these errors.
   const uncaught = ending.filter((each) => each.ended > lastStart);
   // `Promise.all` drops the errors of its other tasks unseen.
   const later = own.filter((each) => hasFailed(each) && each.ended > lastStart);
@@ -158,11 +186,16 @@ function isStop(state: RunState, error: unknown, ending: Entry[], providers: Pro
   return !ending.some(hasFailed) && unwrap(error, providers).some((each) => each instanceof TenureError);
 }
 
+/** Returns whether the attempt has added an effect, a checkpoint or a step. */
 function hasProgressed(replay: Replay): boolean {
   if (replay.hasNewEffect || replay.hasNewCheckpoint) return true;
   // A step whose arguments differ in every attempt is always new, but only takes the place of the last one.
   const lastRun = replay.journal.lastPage?.token;
-  return replay.hasNewStep && !replay.expected.some((each) => each.token === lastRun && !isNewWork(each));
+  const hasSkippedACall = replay.expected.some((each) => each.token === lastRun && !isNewWork(each));
+  return replay.hasNewStep && !hasSkippedACall;
 }
 
+/** Returns the digest of the source line that has made the call. See `digestSite`. */
 const lineOf = (each: Entry) => each.site.split(".")[0];
+
+const enclosingCalls = (each: Entry) => each.inside.split("/");

@@ -94,7 +94,10 @@ function describeLostRun(outcome: Outcome | undefined): string {
   return "value" in outcome ? "finished anyway" : "has stopped";
 }
 
-/** Returns undefined if the run was no longer valid or the replica is stopping, so that the handler was not called. */
+/**
+ * Calls the handler, waits for its calls, and returns its outcome. Returns undefined without calling it if the run is
+ * no longer valid or the replica is stopping.
+ */
 async function callHandler(
   attempt: Attempt,
   { costs, createRun }: RunParts,
@@ -120,6 +123,7 @@ async function callHandler(
       value = await startTrail(() => served.handler(run as never));
     } catch (error) {
       state.replay.handlerEnded = state.replay.journal.events;
+      // No attempt follows `Permanent`, so none can overlap the calls that are left running.
       const canLeave = () => !attempt.interrupted && !calls.hasCommand && !state.approvals.requests.size;
       await waitForCalls(attempt, () => error instanceof Permanent && canLeave());
       warnIfPollingInStep(attempt, state, error);
@@ -147,6 +151,7 @@ async function callHandler(
   }
 }
 
+/** Warns if a handler defers after only replaying steps. It would get the same results and defer forever. */
 function warnIfPollingInStep({ message, log, label, providers }: Attempt, state: RunState, error: unknown): void {
   if (!state.onlyReplayed || state.replay.replayed.size) return;
   const isPoll = (each: unknown) => each instanceof NotNow && !providers.isOutage(each);

@@ -31,6 +31,7 @@ export function isDeferred(error: unknown, providers: ProviderErrors): boolean {
   return unwrap(error, providers).every((each) => isDeferral(each) && !isCapped(each));
 }
 
+/** Returns whether one unwrapped error asks to wait. A full quota is also `LimitReached`, but names no such wait. */
 export function isDeferral(error: unknown): boolean {
   if (error instanceof LimitReached) return error.reason === "LIMIT_REACHED" && error.retryDelayMs > 0;
   return error instanceof NotNow || error instanceof OverBudget;

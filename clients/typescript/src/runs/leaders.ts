@@ -119,6 +119,7 @@ export class Leader {
     return isByChoice ? backoffMs() : RETRY_MS;
   }
 
+  /** Calls the leader's function. Logs an error if it fails, or keeps running after the lease is lost. */
   async #call(lease: HeldLease): Promise<void> {
     const { fn } = this;
     let timer: NodeJS.Timeout | undefined;

@@ -44,6 +44,7 @@ export async function acquireLimit(
     tokens: BigInt(whole(options.tokens ?? 0, "tokens", Number.MAX_SAFE_INTEGER)),
     waitMs: BigInt(waitMs),
     priority: whole(options.priority ?? 0, "priority"),
+    // The cluster takes the job's priority from the run.
     runId: options.priority == null ? run?.message.runId : undefined,
   };
   const timeoutMs = waitMs + RESPONSE_TIMEOUT_MS;
@@ -69,6 +70,7 @@ export async function acquireLimit(
 /** Blocks a limit on all replicas, for at most a day. */
 export async function holdLimit(connection: Connection, name: string, ms: number, reason = ""): Promise<void> {
   const line = text(reason, "reason").replace(/[\s\p{C}]+/gu, " ");
+  // `read` is the length of the longest start of the line that fits, without cutting a character.
   const { read } = new TextEncoder().encodeInto(line, new Uint8Array(REASON_BYTES_MAX));
   const forMs = BigInt(Math.min(Math.max(Math.ceil(ms), 1), DAY_MS));
   const request = { name, forMs, reason: line.slice(0, read).trim() || "too many requests" };

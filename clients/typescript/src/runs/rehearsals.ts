@@ -23,6 +23,7 @@ export function chooseRequests({ approvals, replay }: RunState): Action[] {
   return rehearsed;
 }
 
+/** Returns whether this attempt has withheld its requests, and was not itself a rehearsal. */
 export function needsRehearsal({ replay: { journal } }: RunState): boolean {
   return journal.withheld.length > 0 && !journal.lastPage?.withheld?.length;
 }

@@ -70,6 +70,7 @@ export class Report {
     private readonly costs: Costs,
   ) {}
 
+  /** Reports a success with its result, or with the reason why that cannot be stored. */
   async success(value: unknown): Promise<void> {
     let problem: string;
     try {
@@ -86,11 +87,13 @@ export class Report {
     await this.#send("completeRun", { notKept: shorten(problem, NOT_STORED_BYTES_MAX) }, "has succeeded");
   }
 
+  /** Reports the handler's error. Of several, a permanent one wins, and the run is deferred only if all defer it. */
   async failure(error: unknown): Promise<void> {
     const { attempt } = this;
     if (attempt.interrupted) return this.#acknowledge(describe(error));
     const found = unwrap(error, attempt.providers, this.costs);
     const blameless = found.every((each) => NOT_THE_HANDLERS_FAULT.some((kind) => each instanceof kind));
+    // Such an attempt does not count: a shutdown has aborted it, or the cluster did not answer while it had time left.
     const workerStopped = attempt.cause === undefined ? blameless && !attempt.expired : attempt.cause === "stopped";
     const permanent = found.find((each) => each instanceof Permanent || each instanceof ApprovalRejected);
     const delays = found.filter((each) => each instanceof Retry || each instanceof NotNow);
@@ -148,6 +151,7 @@ export class Report {
     return this.#fail(`not started: ${why}`, { workerStopped: hasHandler, nothingDone: true });
   }
 
+  /** Reports a deferral. The longest delay and the largest needed amounts among the errors apply. */
   async #defer(found: unknown[], failure: Failure): Promise<void> {
     const deferrals = found.filter((each) => each instanceof NotNow).sort((a, b) => a.afterMs - b.afterMs);
     let delaySource = DelaySource.UNSPECIFIED;
@@ -194,7 +198,9 @@ export class Report {
     return this.#send("acknowledgeInterrupt", fields, "has stopped as requested");
   }
 
-  /** Rejects only if a result is too large for the cluster. */
+  /**
+   * Sends the report until it is answered or the run is over. Rejects only if a result is too large for the cluster.
+   */
   async #send(name: Name, fields: Fields, how: string): Promise<void> {
     const { session, message, log, label, receivedAt } = this.attempt;
     let request: Fields = {
@@ -213,6 +219,7 @@ export class Report {
       } catch (error) {
         const reason = error instanceof TenureError ? error.reason : "";
         if (error instanceof RunEnded || error instanceof SessionLost || session.signal.aborted) {
+          // After a try with an unknown outcome, this very report may have ended the run.
           if (!uncertain) log.warn(`${label} ${how}, but was over before that was reported: ${describe(error)}`);
           void this.costs.settleLost();
           return;

@@ -168,7 +168,7 @@ export class Worker {
     }
   }
 
-  /** With a misspelled name, a handler would silently never run. */
+  /** Warns once if the cluster has no such job. With a misspelled name, a handler would silently never run. */
   #warnIfUnknown(session: Session, name: string): void {
     if (name.endsWith("*") || this.#checked.has(name)) return;
     this.#checked.add(name);
@@ -179,6 +179,7 @@ export class Worker {
     });
   }
 
+  /** Subscribes to a new session's events, and marks its runs as lost when it ends. */
   #follow(session: Session): void {
     this.#session = session;
     this.#byId.clear();
@@ -220,6 +221,7 @@ export class Worker {
     }
   }
 
+  /** Starts a run unless it has started before, and applies an interrupt that its message carries. */
   #onRun(session: Session, message: RunMessage): void {
     const { runId, job } = message;
     // An entry without a job is a summary. The full run follows in a push.
@@ -260,6 +262,10 @@ export class Worker {
     return longest ? this.jobs.get(longest) : undefined;
   }
 
+  /**
+   * Shuts down in stages: lets the runs finish, aborts the rest, and waits for their reports and late outcomes. Without
+   * an explicit time, open effects may finish past the deadline.
+   */
   async #finish(explicitMs: number | undefined): Promise<void> {
     const finishMs = explicitMs ?? FINISH_MS;
     const deadline = performance.now() + finishMs;
@@ -281,6 +287,7 @@ export class Worker {
     for (const attempt of this.#runs) attempt.abort("stopped");
     await this.#until(() => !this.working, this.#cleanUpMs);
     for (const attempt of this.#runs) attempt.warnIfStuck();
+    // Wait for the reports, until only the runs with stuck handlers are left.
     await this.#until(() => withdrawn && [...this.#runs].every((attempt) => attempt.working), FLUSH_MS);
     const late = this.connection.lateOutcomes?.ended();
     if (!late) return;
@@ -300,6 +307,7 @@ export class Worker {
     await send().catch(retryInBackground);
   }
 
+  /** Aborts each run once its open effects have ended, and waits for that. */
   async #stopAfterEffects(): Promise<void> {
     for (const attempt of this.#runs) attempt.stopAfterEffects();
     const isOver = (attempt: Attempt) => attempt.cancellation.aborted || !attempt.working;
@@ -310,6 +318,7 @@ export class Worker {
     await this.#untilSettled(work, () => this.#stop.signal.aborted);
   }
 
+  /** Waits for `work` and passes its error on. Returns without an error at the timeout, or once `givesUp`. */
   async #untilSettled(work: Promise<unknown>, givesUp: () => boolean, timeoutMs?: number): Promise<void> {
     let settled = false;
     void Promise.allSettled([work]).then(() => {
@@ -320,6 +329,7 @@ export class Worker {
     if (settled) await work;
   }
 
+  /** Resolves at the timeout, or once `condition` holds, which each `wake` checks. */
   #until(condition: () => boolean, timeoutMs = Number.POSITIVE_INFINITY): Promise<void> {
     return new Promise((resolve) => {
       const done = (): void => {

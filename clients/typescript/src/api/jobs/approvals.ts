@@ -50,6 +50,7 @@ export async function listApprovals(
   const found: Approval[] = [];
   for (const each of await list({ job: job === undefined ? "" : jobName(job, tenant) })) {
     try {
+      // A list shortens large requests. An approver needs the exact arguments, so those are fetched one by one.
       const complete = each.shortened ? await list({ approvalId: each.approvalId }) : [each];
       found.push(...complete);
     } catch (error) {

@@ -114,7 +114,10 @@ export async function triggerJob(
   return found;
 }
 
-/** If only other occurrences are due at `due`, this returns one of them, so that the sidecar explains the rejection. */
+/**
+ * Returns the job's latest occurrence without success. If only other occurrences are due at `due`, this returns one of
+ * them, so that the sidecar explains the rejection.
+ */
 async function findUnsuccessful(connection: Connection, job: string, options: RetryOptions): Promise<Occurrence> {
   if (job.endsWith("*")) {
     throw new InvalidArgument("retryJob continues one occurrence: list a pattern with occurrences(), and retry each");

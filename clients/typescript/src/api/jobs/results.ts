@@ -39,6 +39,7 @@ const ERRORS: Record<string, typeof TenureError> = {
   forgotten: ResultNotKept,
 };
 
+/** Returns the fields of a request that name the occurrence: its job with a trigger's key, or the parts of its ref. */
 function select(occurrence: Occurrence | string, key: string | undefined, tenant: string) {
   if (typeof occurrence === "string" && key !== undefined) return { job: jobName(occurrence, tenant), key };
   const ref = typeof occurrence === "string" ? occurrence : occurrence?.ref;
@@ -80,6 +81,7 @@ export async function waitForResult(
   }
 }
 
+/** Returns the result of an occurrence that has ended, or throws the error for its outcome. */
 function readResult(message: OccurrenceMessage, explanation: string): unknown {
   const { ref, state, reason: why, error, held } = toOccurrence(message);
   const facts = { ref, state, why, error };

@@ -42,6 +42,7 @@ export function listClasses(value: object): object[] {
   return prototypes;
 }
 
+/** Returns the lineage of an error's class, and remembers that class for `findClasses`. */
 export function describeClass(error: object): Lineage {
   const [prototype = Error.prototype] = listClasses(error);
   stored.set(String(lineageOf(prototype)), new WeakRef(prototype));
@@ -61,6 +62,7 @@ export function findClasses(lineage: Lineage, attempt: object): object[] {
   searches.set(attempt, loaded);
   const all = new Set([...loaded, stored.get(id)].flatMap((each) => each?.deref() ?? []));
   const named = [...all].filter(hasNames);
+  // A deploy may have changed the source. The names alone decide then.
   const classes = named.some(hasSource) ? named.filter(hasSource) : named;
   const [only] = classes;
   if (only && classes.length === 1) {
@@ -85,6 +87,7 @@ function namesOf(lineage: Lineage): string {
   return lineage.map(([name]) => name).join();
 }
 
+/** Returns the prototypes of all loaded error classes, or only the fixed ones if the inspector is unavailable. */
 function search(): WeakRef<object>[] {
   let prototypes = FIXED;
   const receive = (objects: object[]): void => {
@@ -98,6 +101,7 @@ function search(): WeakRef<object>[] {
     session.connect();
     const prototypeObjectId = post(session, "Runtime.evaluate", { expression: "Error.prototype" });
     const objectId = post(session, "Runtime.queryObjects", { prototypeObjectId });
+    // The inspector returns only ids, so an event carries the objects themselves to `receive`.
     const functionDeclaration = `function () { process.emit("${EVENT}", this); }`;
     post(session, "Runtime.callFunctionOn", { objectId, functionDeclaration });
   } catch {

@@ -111,6 +111,7 @@ class Encoder {
     return stored;
   }
 
+  /** Encodes an object by its type. Of a request or a socket, only a few harmless fields are kept. */
   #encodeObject(value: object): Stored {
     const items = (all: unknown) => [...(all as Iterable<unknown>)].map((each) => this.encode(each));
     const kind = isPlainObject(value) ? "" : (Reflect.get(value, Symbol.toStringTag) ?? value.constructor?.name);
@@ -140,6 +141,7 @@ class Encoder {
     return ["object", this.#fields(value)];
   }
 
+  /** Encodes an object's properties, and the members that rebuilding would lose, with credentials masked. */
   #fields(value: object): Field[] {
     const fields: Field[] = [];
     for (const key of new Set([...Reflect.ownKeys(value), ...listLostMembers(value)])) {
@@ -219,10 +221,12 @@ class Decoder {
     }
   }
 
+  /** Rebuilds an error as an instance of its class. A nested one whose class is not loaded gets a base class. */
   #error(fields: Field[], lineage: Lineage, isNested: boolean): Error {
     const [prototype, ...copies] = findClasses(lineage, this.attempt);
     // `fetch` loads the classes of its causes with its first request, and no handler can name them.
     if (!prototype && isNested && lineage.length > 1) return this.#error(fields, lineage.slice(1), true);
+    // An error that its library recognizes by a symbol works with any copy of its class.
     const hasBrand = fields.some(([name]) => name.startsWith(SYMBOL));
     const isAmbiguous = copies.length > 0 && !hasBrand;
     if (!prototype || isAmbiguous) throw new TypeError("the class is missing or ambiguous");
@@ -232,6 +236,7 @@ class Decoder {
     return error;
   }
 
+  /** Rebuilds a response. If its body was not stored, reading it calls a stub. */
   #response(init: ResponseInit & { url?: string }, text: string | null): Response {
     const body = text ?? new ReadableStream({ pull: this.#stub("the response's body") }, { highWaterMark: 0 });
     return Object.defineProperty(new Response(body || null, init), "url", { value: init.url });

@@ -29,7 +29,10 @@ function listArguments(values: unknown[]): unknown[] {
   return named.map(([, each]) => each);
 }
 
-/** A module, or the definition of a framework's tool, only holds the function. */
+/**
+ * Returns whether `this` is an object that the call acts on. A module, or the definition of a framework's tool, only
+ * holds the function.
+ */
 export function isSubject(self: unknown): self is object {
   if (typeof self !== "object" || self === null || self === globalThis || isModuleNamespaceObject(self)) return false;
   if ("__esModule" in self) return false;
@@ -54,7 +57,10 @@ function dataFields(value: object, enclosing: object[]): Record<string, unknown>
   return fields.length ? Object.fromEntries(fields) : undefined;
 }
 
-/** An instance with methods may be a client, whose state differs in every attempt. */
+/**
+ * Returns the plain data in a value, or undefined. An instance with methods may be a client, whose state differs in
+ * every attempt.
+ */
 function asData(value: unknown, enclosing: object[]): unknown {
   if (typeof value === "string") return maskText(value);
   if (typeof value === "function" || typeof value === "symbol") return undefined;
@@ -67,6 +73,7 @@ function asData(value: unknown, enclosing: object[]): unknown {
   }
   if (Array.isArray(value) || isSet(value)) return [...value].map((each) => asData(each, inner));
   const prototype = Object.getPrototypeOf(value);
+  // A prototype whose only key is `constructor` belongs to a class without methods.
   const isRecord = isPlainObject(value) || (isPlainObject(prototype) && Reflect.ownKeys(prototype).length === 1);
   return isRecord ? dataFields(value, inner) : undefined;
 }

@@ -91,6 +91,7 @@ export function escapeAscii(text: string): string {
   return text.replace(/[^ -~]/g, (unit) => `\\u${unit.charCodeAt(0).toString(16).padStart(4, "0")}`);
 }
 
+/** Writes a number as Python does. An integer that is not safe is written as a float. */
 function writeNumber(value: number, canonical = false): string {
   if (canonical && Number.isInteger(value) && Math.abs(value) <= 2 ** 53) return String(value);
   if (Object.is(value, -0)) return "-0.0";

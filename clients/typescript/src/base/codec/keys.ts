@@ -20,6 +20,7 @@ export function runKey(message: Pick<RunMessage, "idempotencyKey" | "slashKeys">
   if (oldKey) return oldKey;
   const key = message.idempotencyKey;
   if (suffix.length <= PLAIN_MAX && PLAIN.test(suffix)) return `${key}-${suffix}`;
+  // Any other suffix is reduced to its first words, and a hash keeps the key unique.
   const characters = [...suffix];
   const start = characters.slice(0, PLAIN_MAX).join("");
   const words = start.match(/[A-Za-z0-9]+/g) ?? [];
@@ -64,6 +65,7 @@ export function checkIdentity(value: unknown, remedy: string, what = "input"): s
   }
 }
 
+/** Returns the end of the key of a `run.step`. */
 export function stepSuffix(name: string, input: unknown, key: unknown): string {
   const hasKey = key !== undefined && key !== null;
   const remedy = `pass { key } to identify the step ${JSON.stringify(name)}`;
@@ -78,6 +80,7 @@ export function stepSuffix(name: string, input: unknown, key: unknown): string {
   }
 }
 
+/** Returns the end of the key of a `run.once`. */
 export function effectSuffix(name: string, input: unknown, key: string | undefined): string {
   const remedy = `pass { key } to identify the effect ${JSON.stringify(name)}`;
   return `${name}/${key ?? identify(input, remedy).toString("hex", 0, 12)}`;

@@ -93,6 +93,7 @@ export function asData(value: unknown): unknown {
 /** The UTC offset of a stored Date. */
 const NO_OFFSET = Symbol("no offset");
 
+/** Returns the node `[tag, ...parts]` for a value that JSON lacks, or undefined if no tag applies. */
 function tagged(value: unknown): unknown[] | undefined {
   if (typeof value === "number" && !Number.isFinite(value)) return ["float", nonFiniteName(value)];
   // Plain JSON would turn a small bigint into a number, and Python does not parse very long decimal integers.
@@ -110,6 +111,7 @@ function tagged(value: unknown): unknown[] | undefined {
   return ["datetime", ...fields, value.getUTCMilliseconds() * 1000, 0, null, NO_OFFSET, "UTC"];
 }
 
+/** Returns the result in the tagged format, with the changes as the last entry among its classes. See `CHANGES`. */
 export function attachChanges(result: Uint8Array, changes: string): Uint8Array {
   if (!changes) return result;
   const text = Buffer.from(result).toString();
@@ -146,6 +148,7 @@ function escapeSurrogates(bytes: Uint8Array): Buffer {
   return Buffer.from(escaped, "latin1");
 }
 
+/** Rebuilds a node of the tagged format. A Python object refers to its class by an index into `classes`. */
 function decode(node: unknown, classes: string[][]): unknown {
   if (isPlainObject(node)) {
     return Object.fromEntries(Object.entries(node).map(([key, item]) => [key, decode(item, classes)]));
@@ -166,6 +169,7 @@ function decode(node: unknown, classes: string[][]): unknown {
   return { ...Object.fromEntries(fields), ...(state.__pydantic_extra__ as object | undefined) };
 }
 
+/** Returns the JavaScript counterpart of the Python type `tag`, made from its decoded parts. */
 function build(tag: string, parts: unknown[]): unknown {
   const [first] = parts;
   switch (tag) {

@@ -34,6 +34,7 @@ export interface CommandResult {
   stderr: string;
 }
 
+/** Runs a command beside a watcher process, which keeps it from outliving this one. */
 export async function runCommand(
   attempt: Attempt,
   signal: AbortSignal,
@@ -57,6 +58,7 @@ export async function runCommand(
   }
 }
 
+/** Spawns the command in a process group of its own, and stops that group when the command exits or the run ends. */
 async function supervise(
   attempt: Attempt,
   signal: AbortSignal,
@@ -107,6 +109,7 @@ async function stopGroup(attempt: Attempt, group: number): Promise<void> {
   while (isAlive && now() < killAt + KILLED_MS) {
     const ownMs = attempt.lost ? 0 : Math.min(OWN_GRACE_MS, attempt.session.remainingMs());
     const graceMs = attempt.interrupted ? attempt.remainingMs() : ownMs;
+    // An interrupt or a lost session can shorten the grace period during this wait.
     killAt = Math.min(killAt, now() + SIGTERM_SHARE * graceMs);
     await sleep(POLL_MS);
     isAlive = send(now() < killAt ? 0 : "SIGKILL"); // Signal 0 only checks that the group exists.

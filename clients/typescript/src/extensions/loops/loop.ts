@@ -94,6 +94,7 @@ export class Loop {
         return [String(context.message.token), await ask()];
       };
       const call = { name: this.agent, description, decorated: true, maker: [Loop], work } as const;
+      // Holds the occurrence if effects followed a lost response. Once a turn was asked anew, no later one can be lost.
       const onMissing = async (lostMs: bigint): Promise<void> => {
         if (place.unstored.has(key) || this.#hasAsked) return;
         // The hold has its own key. Otherwise its record, once settled, would be loaded as the turn's response.
@@ -118,7 +119,7 @@ export class Loop {
     });
   }
 
-  /** Forgets the errors that the framework's own retries overcome, because the handler never sees them. */
+  /** Awaits one try of a turn. A success forgets the failed tries, which the framework has hidden from the handler. */
   async #tryTurn<T>(response: Promise<T>): Promise<T> {
     const { thrown, journal } = this.run.state.replay;
     try {
@@ -150,6 +151,7 @@ export class Loop {
     });
   }
 
+  /** Runs `work` inside the loop's place, which the first call takes. An error frees it, and may stop the loop. */
   async #enter<T>(kind: "step" | "effect", systemPrompt: Prompt, work: (place: Place) => Promise<T>): Promise<T> {
     const { state } = this.run;
     const inLoop = async (): Promise<T> => {
@@ -165,6 +167,7 @@ export class Loop {
       const start = () => state.calls.start(`the loop of ${this.agent}`, inLoop, kind);
       return await currentRun.run(this.run, () => state.resume(this.#scope, start));
     } catch (error) {
+      // A tool throws only what must end the loop. A model's ordinary error is left to the framework's retries.
       this.#stop ??= kind === "effect" ? error : findStop(error);
       this.fail(this.#stop ? { error } : undefined);
       throw this.#stop ?? error;

@@ -57,6 +57,7 @@ export class Numbering {
     private readonly isAlone: () => boolean,
   ) {}
 
+  /** Takes the recorded place that a loop continues, or a new one. Adds a notice if the prompt has changed. */
   async take(prompt: Prompt): Promise<Place> {
     this.#loaded ??= this.#load();
     await this.#loaded;
@@ -90,6 +91,7 @@ export class Numbering {
     return this.#places.filter((each) => !each.isTaken && !each.isWithdrawn);
   }
 
+  /** Returns the free places whose prompt no prompt of this attempt stands for. */
   #listUnclaimed(): Place[] {
     const claimed = new Set(this.#prompts.values());
     return this.#listFree().filter((each) => !claimed.has(each.prompt));
@@ -105,6 +107,7 @@ export class Numbering {
   /** Returns the recorded prompt that a prompt of this attempt stands for. */
   async #match(own: string, digests: PromptDigests): Promise<string> {
     const prompts = this.#prompts;
+    // A loop with another prompt has already taken the turns that were recorded for this one.
     if (!prompts.has(own) && [...prompts.values()].includes(own)) {
       const problem = `two loops of agent ${quoted(this.agent)} differ only in their system prompts`;
       throw invalid("key", `${problem}, so one may have the other's turns. Pass { key } to the adapter`);
@@ -148,7 +151,10 @@ export class Numbering {
     return undefined;
   }
 
-  /** A constant prompt needs no digests, which saves its loop two commits. */
+  /**
+   * Stores a new place. It replaces the first unclaimed one that no other loop replaces. A constant prompt needs no
+   * digests, which saves its loop two commits.
+   */
   async #saveNew(place: Place, digests: PromptDigests): Promise<void> {
     const replaced = new Set(this.#places.filter((each) => each.isTaken).map((each) => each.input?.replaces));
     const replaces = this.#listUnclaimed().find((each) => !replaced.has(each.number))?.number;
@@ -159,6 +165,7 @@ export class Numbering {
     await this.#save(place.number, place.prompt);
   }
 
+  /** Rebuilds the recorded places from their steps. Only the first can be a sole loop, so only its end is read. */
   async #load(): Promise<void> {
     const { path, replay } = this.state;
     await replay.load();
@@ -191,9 +198,13 @@ export class Numbering {
   }
 }
 
-/** A crash can leave a fact without its place, whose number then goes to another prompt. */
+/**
+ * Names the step with a place's "input" or "end". That includes the prompt, because after a crash before the place is
+ * stored, another prompt can get its number.
+ */
 const factOf = ({ number, prompt }: Place, name: string): string => `${number}-${name}-${prompt.slice(0, 8)}`;
 
+/** Returns whether a prompt differs from the recorded one only in times, or in the part that is code. */
 function hasSameInput({ input }: Place, { whole, built }: PromptDigests): boolean {
   return (whole !== "" && whole === input?.whole) || built === (input?.built ?? "");
 }

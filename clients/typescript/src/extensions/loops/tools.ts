@@ -53,7 +53,10 @@ export function findStop(error: unknown): unknown {
   return unwrap(error, providerErrors).find((each) => isOurs(each) && !isRefusal(each));
 }
 
-/** A run cannot succeed after a stop. Its replay would only end in a second try, beside the handler's fallback. */
+/**
+ * Returns whether the journal may replay an error, which it never does for a stop. A run cannot succeed after a stop.
+ * Its replay would only end in a second try, beside the handler's fallback.
+ */
 export const keepsError = (error: unknown): boolean => !findStop(error);
 
 /** Returns the tool's result or a `Told`. Whatever it throws must end the loop. */
@@ -68,7 +71,7 @@ export function performTool(state: RunState, which: string, { name, input, kind,
     maker: [performTool],
   } as const;
 
-  /** The tool's own effect is the only one that may still run, and only around the caller. */
+  /** Throws if a call inside the tool was rejected, is in doubt or still runs, except an effect around this check. */
   function throwIfStopped(): void {
     state.throwIfRejected(key);
     for (const [other, { error, inside }] of state.doubts) {
@@ -78,6 +81,7 @@ export function performTool(state: RunState, which: string, { name, input, kind,
     }
   }
 
+  /** Returns the stored form of an error for the model, or throws if the loop must stop. */
   function tell(error: unknown): Told {
     callLog.current.fail(error);
     throwIfStopped();
@@ -89,6 +93,7 @@ export function performTool(state: RunState, which: string, { name, input, kind,
     return { $told: { name: "Error", message: describe(error) } };
   }
 
+  /** Calls the tool. The final rejection or failure of an effect inside it becomes its result. */
   async function act(): Promise<unknown> {
     const value = await invoke().catch((error) => (isRefusal(error) ? tell(error) : Promise.reject(error)));
     throwIfStopped(); // A replay of this result would hide the doubt.

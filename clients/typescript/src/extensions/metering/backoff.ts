@@ -45,6 +45,7 @@ export class Try {
     this.#probed = this.#model.admit(this.#request, now());
   }
 
+  /** Returns whether the request may be sent, given this replica's backoff and those of the others. */
   async isAdmitted(): Promise<boolean> {
     if (!this.#probed) return false;
     if (!this.#model.followsReplicas(this.#request)) return true;
@@ -62,6 +63,7 @@ export class Try {
     return this.#probed !== undefined;
   }
 
+  /** Returns the 503 that stands in for a request that was not sent. */
   withheldResponse(): Response {
     const code = this.#requests.failed.size ? RETRY_WITHHELD : WITHHELD;
     const message = `Tenure has not sent this request, because ${REASON}. It tries again after a pause`;
@@ -92,6 +94,7 @@ export class Try {
     else this.fail({ needsPause: this.#requests.answers === this.#runAnswers });
   }
 
+  /** Counts a failure. One that may have been billed can start a pause, which other replicas then share. */
   fail({ needsPause }: { needsPause: boolean }): void {
     if (!this.#probed) return;
     const { connection, message, log } = this.#context;

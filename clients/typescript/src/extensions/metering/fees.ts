@@ -72,6 +72,7 @@ function unpricedTools(tools: unknown, reportsUse: boolean): string[] {
   return unknown.map((name) => `the tool ${name}`);
 }
 
+/** Names the numbers above 0 in a nested usage that are not in `KNOWN_COUNTERS`. */
 function unpricedCounters(value: unknown, path: string, depth: number): string[] {
   if (typeof value === "number") return value ? [`the counter ${path}`] : [];
   if (!depth) return [];

@@ -136,6 +136,7 @@ export function meteredFetch(options: MeteredFetchOptions = {}): typeof fetch {
     return observe(response, reader, () => countFinished(key, reader, charge));
   }
 
+  /** Sends one request. For a model, it reserves the highest cost first, and settles that however the request ends. */
   const metered: typeof fetch = async (input, init) => {
     const original = typeof input === "object" && "url" in input ? input : undefined;
     const url = new URL(original?.url ?? String(input));
@@ -283,6 +284,7 @@ function showRequest(callLog: CallLog, model: string): { entry: Entry; end(error
   const turn = callLog.current;
   const name = shorten(model || "model", 128);
   if (turn.shown.kind === CallKind.MODEL) {
+    // This replaces the model that an earlier try of the turn has added.
     turn.shown.detail = `${turn.shown.detail?.split(",")[0]}, ${name}`;
     return { entry: turn, end() {} };
   }

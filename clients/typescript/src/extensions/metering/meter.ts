@@ -40,7 +40,7 @@ export class Meter {
     const unpriced = [...(request?.unpriced ?? [])];
     let cost: Partial<Amount> = {};
     try {
-      if (answer) cost = this.#count(reader, pricing, unpriced, request);
+      if (answer) cost = this.#priceUsage(reader, pricing, unpriced, request);
     } catch (error) {
       const problem = `the usage of a response cannot be read, so its reservation counts: ${fields(error).message}`;
       this.warnOnce(run, problem);
@@ -51,11 +51,12 @@ export class Meter {
     if (reported === undefined && run.account.capsDollars) {
       for (const name of unpriced) this.warnOnce(run, unpricedWarning(name));
     }
-    if (request && cost.micros) this.#learn(run, request, pricing, cost.micros);
+    if (request && cost.micros) this.#learnSurcharge(run, request, pricing, cost.micros);
     return { known: complete ? cost : {}, atLeast: cost };
   }
 
-  #count(reader: ResponseReader, pricing: Pricing, unpriced: string[], request?: ModelRequest): Partial<Amount> {
+  /** Returns the cost of a response's usage, and remembers its size. Adds what has no price to `unpriced`. */
+  #priceUsage(reader: ResponseReader, pricing: Pricing, unpriced: string[], request?: ModelRequest): Partial<Amount> {
     const { answer = {}, complete } = reader;
     const calls = readUsage(answer, imageModelOf(answer) ?? request?.imageModel);
     const model = request?.model ?? String(answer.model);
@@ -81,7 +82,8 @@ export class Meter {
     if (typeof id === "string" && id.length <= ID_MAX) remember(this.sizes, id, tokens);
   }
 
-  #learn(run: MeteredRun, request: ModelRequest, pricing: Pricing, counted: number): void {
+  /** Keeps the highest recent cost beyond a request's bound, so that later calls of its kind reserve that too. */
+  #learnSurcharge(run: MeteredRun, request: ModelRequest, pricing: Pricing, counted: number): void {
     const micros = counted - roundUp(highestCost(request, pricing) ?? counted);
     const kind = kindOfCall(run, request);
     if (micros <= 0 || micros < this.#surcharge(kind)) return;

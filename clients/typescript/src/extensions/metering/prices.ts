@@ -42,6 +42,7 @@ const FEES = { web_searches: "web_search", storage_searches: "file_search" };
 
 let library: typeof Library | null | undefined;
 
+/** Checks a user's price, and fills in the default rates of the cache. */
 export function completePrice(price: Price): Required<Price> {
   const number = "number";
   checkOptions(price, "price", {
@@ -127,11 +128,13 @@ function feesOf(usage: Usage, prices: Library.ModelPrice, unpriced: string[]): n
     const uses = usage.units[unit] ?? 0;
     const fee = prices[`${unit}_kcount`];
     if (uses && fee === undefined) unpriced.push(`the tool ${tool}`);
+    // The fee is in dollars for 1,000 searches.
     fees += 1_000 * uses * rate(fee, usage.input);
   }
   return fees;
 }
 
+/** Returns the cost of a call's model tokens at the user's own price. */
 function givenCost(usage: Usage, price: Required<Price>): number {
   const { input, output, cacheRead, cacheWrite, longWrite, unexplained } = usage;
   const cache =
@@ -140,6 +143,7 @@ function givenCost(usage: Usage, price: Required<Price>): number {
   return (input - cacheRead - cacheWrite) * price.input + output * price.output + cache + rest;
 }
 
+/** Returns the cost of a call's model tokens at the listed prices, without the fees of its searches. */
 function listedCost(usage: Usage, listing: NonNullable<ReturnType<typeof find>>): number {
   const { input, output, cacheRead, cacheWrite, longWrite, unexplained } = usage;
   const prices = listing.calculate({}, usage.context)?.model_price ?? {};
@@ -156,11 +160,14 @@ function listedCost(usage: Usage, listing: NonNullable<ReturnType<typeof find>>)
   const listed = listing.calculate(counts, usage.context)?.total_price;
   // The library rejects counts that contradict each other.
   const cost = listed === undefined ? dearest(prices, input, output) : listed * 1e6;
+  // If the list has priced long-lived cache writes as short-lived ones, add the difference.
   const unlisted = longWrite * Math.max(unlistedLongWrite(prices, input) - rateOf("cache_write_mtok"), 0);
   return cost + unlisted + unexplained * Math.max(rateOf("input_mtok"), rateOf("output_mtok"));
 }
 
-/** A tier for long prompts applies to all tokens of a request. */
+/**
+ * Returns a listed price for a prompt of `input` tokens. A tier for long prompts applies to all tokens of a request.
+ */
 function rate(price: Library.ModelPrice[string], input: number): number {
   if (typeof price !== "object") return price ?? 0;
   const tier = price.tiers.findLast((each) => input > each.start);
@@ -182,6 +189,7 @@ function dearest(prices: Library.ModelPrice, input: number, output: number): num
   return input * inputRate + output * Math.max(0, ...rates(true)) + 1_000 * rate(prices.requests_kcount, input);
 }
 
+/** Finds a model's listing: by the user's mapping, by its exact name, or without a router's suffix. */
 function lookUp(model: string | undefined, { seller, models }: Pricing) {
   if (!model) return undefined;
   const base = model.replace(VARIANT, "");
@@ -193,11 +201,12 @@ function lookUp(model: string | undefined, { seller, models }: Pricing) {
   return isPaidVariant ? find(base, seller) : undefined;
 }
 
-/** A mapping may name a model as its maker does, and not as its reseller does. */
+/** Finds the listing of a mapped model, which may be named as its maker does, and not as its reseller does. */
 function findMapped(model: string, seller: string) {
   return find(model, seller) ?? find(model, "openai");
 }
 
+/** Returns a calculator for the model's listed prices, trying its name with and without the "vendor/" prefix. */
 function find(model: string, seller: string) {
   if (library === undefined) library = load();
   if (!library) return undefined;

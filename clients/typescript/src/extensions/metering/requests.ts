@@ -61,7 +61,10 @@ export function storedResponseId(method: string, path: string): string | undefin
   return method.toUpperCase() === (cancel ? "POST" : "GET") ? id : undefined;
 }
 
-/** `sizes` has the model tokens that the IDs of earlier responses and their items stand for. */
+/**
+ * Returns a request's model and the bounds of its tokens. `sizes` has the model tokens that the IDs of earlier
+ * responses and their items stand for.
+ */
 export function readRequest(
   path: string,
   content: string,
@@ -108,6 +111,7 @@ interface Input {
   unseen: number;
 }
 
+/** Walks a request's body, and separates its text from images, files and references to stored content. */
 function measureInput(
   body: Fields,
   bytes: number,
@@ -132,6 +136,7 @@ function measureInput(
     if (type === "item_reference" || (type === "reasoning" && !part.encrypted_content)) {
       refer(part.id, assumed.output);
     } else if (IMAGE_TYPE.test(type) || (FILE_TYPE.test(type) && !isText)) {
+      // Images and files are not billed by their bytes, so a fixed number of tokens replaces their size.
       size = Math.max(size - JSON.stringify(part).length, 0);
       if (IMAGE_TYPE.test(type)) images++;
       else unseen += assumed.input;
@@ -161,6 +166,7 @@ function largest(...values: unknown[]): number {
   return Math.ceil(Math.min(Math.max(0, ...numbers), NUMBER_MAX));
 }
 
+/** Returns whether the provider may add input that the request does not contain. */
 function hasUnseenContext(body: Fields): boolean {
   const hosted = hostedTools(body.tools).length > 0;
   // A compaction is a further model call, whose summary is billed as output and then as input.

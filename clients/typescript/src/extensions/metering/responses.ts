@@ -71,6 +71,7 @@ export class ResponseReader {
     }
     const bytes = this.#format === "json" ? chunk : Buffer.from(passed, "latin1");
     if (this.#text.length <= BYTES_MAX) return bytes;
+    // The text is too large to read. Pass on what was held back, and all further chunks.
     const withheld = Buffer.from(this.#format === "json" ? "" : this.#text, "latin1");
     this.#format = "unread";
     this.#text = "";
@@ -83,11 +84,11 @@ export class ResponseReader {
     const document = fields(parse(this.#text.slice(this.#text.indexOf("{"))));
     this.failed = Boolean(document.error);
     this.ended = this.#format === "unread" || Object.keys(document).length > 0;
-    if (this.#take(document)) this.complete = !UNFINISHED.includes(document.status);
+    if (this.#noteAnswer(document)) this.complete = !UNFINISHED.includes(document.status);
     return new Uint8Array();
   }
 
-  /** Returns whether the caller gets the event. */
+  /** Reads one event of Anthropic's messages, OpenAI's responses or a chat. Returns whether the caller gets it. */
   #readEvent(text: string): boolean {
     const lines = text.replace(/^\xef\xbb\xbf/, "").split(/[\r\n]+/);
     const dataLines = lines.filter((line) => line.startsWith("data:"));
@@ -100,16 +101,17 @@ export class ResponseReader {
       this.complete = this.answer !== undefined && (this.complete || !this.failed);
       this.final = this.complete;
     } else if (event.type === "message_start") {
-      this.#take(fields(event.message));
+      this.#noteAnswer(fields(event.message));
     } else if (event.type === "message_delta" && event.usage) {
+      // The counts of a delta replace those of "message_start". The ones that it omits stay.
       const counts = Object.entries(fields(event.usage)).filter(([, value]) => value !== null);
       const usage = { ...fields(this.answer?.usage), ...Object.fromEntries(counts) };
-      this.complete = this.#take({ ...this.answer, usage }) && "input_tokens" in usage;
+      this.complete = this.#noteAnswer({ ...this.answer, usage }) && "input_tokens" in usage;
     } else if (event.type === "message_stop") {
       this.final = this.complete;
     } else if (event.response) {
       const response = fields(event.response);
-      if (this.#take(response)) {
+      if (this.#noteAnswer(response)) {
         this.complete = !UNFINISHED.includes(response.status);
         this.final = this.complete;
       }
@@ -124,7 +126,7 @@ export class ResponseReader {
     const choices = entries(chunk.choices);
     this.#unfinished -= choices.filter((choice) => choice.finish_reason).length;
     this.ended ||= this.#unfinished <= 0;
-    const hasUsage = this.#take(chunk);
+    const hasUsage = this.#noteAnswer(chunk);
     if (!hasUsage) return true;
     const onlyUsage = !choices.length && !chunk.error;
     this.complete = this.#unfinished <= 0 || (onlyUsage && "choices" in chunk);
@@ -132,7 +134,7 @@ export class ResponseReader {
   }
 
   /** Notes the status, the background ID and the usage of an answer. Returns whether it has a usage. */
-  #take(answer: Fields): boolean {
+  #noteAnswer(answer: Fields): boolean {
     const hasFailedChoice = entries(answer.choices).some((choice) => choice.finish_reason === "error");
     this.status = hasFailedChoice ? "failed" : (answer.status ?? this.status);
     const outlives = answer.background === true || (this.#format === "json" && UNFINISHED.includes(answer.status));

@@ -74,6 +74,7 @@ function readImageCall(usage: Fields, model?: string): Usage {
   return { ...call, helper: "image", units };
 }
 
+/** Reads the counts of one call, under any of the names that providers give them. */
 function readCall(usage: Fields, answer: Fields): Usage {
   if ((usage.prompt_tokens ?? usage.input_tokens ?? usage.total_tokens) == null) throw new Error("it has no input");
   const details = usage.prompt_tokens_details ?? usage.input_tokens_details;

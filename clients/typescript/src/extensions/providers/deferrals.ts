@@ -75,11 +75,13 @@ export function patient<A extends unknown[], R>(
   };
 }
 
+/** Returns the `NotNow` for a handler's error, or undefined if that should count as a failure. */
 function defer(cause: unknown, limit: string | null | undefined): NotNow | undefined {
   const known = deferralOf(cause);
   const deferral =
     known && new NotNow({ after: known.afterMs, reason: known.reason, cause, limit: known.held ? null : limit });
   if (known && !known.failed) return deferral;
+  // This is no throttling, but it may be an outage, unless the run's own request has caused it.
   const account = currentMeteredRun()?.account;
   const failed = [...(account?.requests.failed.values() ?? [])];
   const isRequestAtFault = failed.includes(true);
@@ -102,7 +104,7 @@ function describeUnanswered(error: unknown, isMetered: boolean): string | undefi
   return `the model has not answered: ${last.status ? `HTTP ${last.status}` : last.text.slice(0, 300)}`;
 }
 
-/** A run that has not been allowed to try the model uses up no attempt, even without `patient`. */
+/** Returns a deferral if the backoff has kept the run from trying the model at all. This needs no `patient`. */
 function deferWithheld(error: unknown, account?: Costs): NotNow | undefined {
   const isWithheld = readChain(error, account).some((each) => each.headers.get(BACKOFF_HEADER) === WITHHELD);
   return isWithheld ? asOutage(new NotNow({ reason: WITHHELD_REASON })) : undefined;
@@ -132,6 +134,7 @@ function readChain(error: unknown, account?: Costs) {
   }
 }
 
+/** Returns a deferral if an error or a cause shows an overload or a model's failure, and none is permanent. */
 function classify(error: unknown, depth: number): Deferral | undefined {
   const chain = [];
   for (const each of causesOf(error)) {
@@ -215,6 +218,7 @@ function findSdkClass(error: object): string {
   return "";
 }
 
+/** Collects the error codes in a nested body, in lowercase and without separators. */
 function codesIn(body: unknown, depth: number): string[] {
   if (!depth || typeof body !== "object") return [];
   if (Array.isArray(body)) return body.flatMap((each) => codesIn(each, depth - 1));
@@ -224,22 +228,36 @@ function codesIn(body: unknown, depth: number): string[] {
   return [...own.map((each) => `${each}`.replace(/[\W_]/g, "").toLowerCase()), ...nested];
 }
 
+/** Returns the job's limit that is named after the provider of an error. With several candidates, it returns none. */
 function findLimit(limits: readonly string[], host: string, sdk: string, servesModels: boolean): string | undefined {
-  const wordsOf = (name: string) => PROVIDERS.find(([pattern]) => pattern.test(name))?.[1];
-  const mentions = (limit: string, words: string[]): boolean => {
-    const own = limit.toLowerCase().match(/[a-z]+/g) ?? [];
-    return own.some((word) => words.includes(word));
-  };
+  const knownNames = namesOfProvider(host);
+  const names = knownNames ?? guessProviderNames(host, sdk, servesModels);
+  let candidates = limits.filter((limit) => mentions(limit, names));
+  const isModelProvider = servesModels || knownNames !== undefined;
+  if (!candidates.length && isModelProvider) candidates = limits.filter(isForAnyModel);
+  return candidates.length === 1 ? candidates[0] : undefined;
+}
+
+function namesOfProvider(hostOrSdk: string): string[] | undefined {
+  return PROVIDERS.find(([pattern]) => pattern.test(hostOrSdk))?.[1];
+}
+
+/** Returns the words that may name an unknown host, such as "example" for api.example.com. */
+function guessProviderNames(host: string, sdk: string, servesModels: boolean): string[] {
   const domain = host.split(".").slice(-2, -1);
   const selfHosted = servesModels ? ["vllm", "ollama", "litellm", "gpu"] : [];
-  const words = wordsOf(host) ?? [...domain, ...(wordsOf(sdk) ?? []), ...selfHosted];
-  let found = limits.filter((limit) => mentions(limit, words));
-  if (!found.length && (servesModels || wordsOf(host))) {
-    const generalWords = ["model", "models", "llm", "llms", "inference"];
-    const providerWords = PROVIDERS.flatMap(([, each]) => each);
-    found = limits.filter((limit) => mentions(limit, generalWords) && !mentions(limit, providerWords));
-  }
-  return found.length === 1 ? found[0] : undefined;
+  return [...domain, ...(namesOfProvider(sdk) ?? []), ...selfHosted];
+}
+
+/** Returns whether a limit has a name such as "llm", which is about models and names no provider. */
+function isForAnyModel(limit: string): boolean {
+  const providerNames = PROVIDERS.flatMap(([, names]) => names);
+  return mentions(limit, ["model", "models", "llm", "llms", "inference"]) && !mentions(limit, providerNames);
+}
+
+function mentions(limit: string, words: string[]): boolean {
+  const own = limit.toLowerCase().match(/[a-z]+/g) ?? [];
+  return own.some((word) => words.includes(word));
 }
 
 export const providerErrors: ProviderErrors = {

@@ -21,6 +21,7 @@ export class Backoff {
 
   constructor(private readonly since: number) {}
 
+  /** Starts the next pause, and returns its length. */
   pause(now: number): number {
     const ms = Math.min(Math.max(now - this.since, PAUSE_MIN_MS), PAUSE_MAX_MS);
     this.until = now + ms;
@@ -57,6 +58,7 @@ export class Model {
   admit(request: string, now: number): Backoff[] | undefined {
     const backoffs = [this.#backoff, this.#failed.get(request)?.backoff].filter((each) => each !== undefined);
     if (backoffs.some((each) => now < each.until)) return undefined;
+    // The next pause starts now, so that this request is the only probe.
     for (const each of backoffs) each.pause(now);
     return backoffs;
   }
@@ -80,6 +82,7 @@ export class Model {
   noteFailure(request: string, runId: string): boolean {
     const failed = this.#failed.get(request) ?? { balance: this.#balance, runId, faults: 0, unconfirmed: 0 };
     remember(this.#failed, request, failed);
+    // A higher balance means that the model has mostly answered since this request last failed.
     if (failed.runId !== runId && this.#balance > failed.balance) failed.faults++;
     this.#balance--;
     failed.balance = this.#balance;

@@ -14,6 +14,7 @@ interface Delay {
   guessed: boolean;
 }
 
+/** Returns the delay that the provider asks for in a header or in its message, or else a guess for a 429. */
 export function readDelay(status: number | undefined, headers: Map<string, string>, text: string): Delay | undefined {
   const now = Date.parse(headers.get("date") ?? "") || Date.now();
   const asked =

@@ -76,6 +76,7 @@ function wrapFunction(generate: Generate, options: DurableOptions): Generate {
   return (settings) => invoke(options, (adapt) => generate(adapt ? adapt(settings) : settings));
 }
 
+/** Returns a subclass whose calls in a run are each recorded as a loop. */
 function wrapAgent(Agent: AgentClass, options: DurableOptions): AgentClass {
   return class extends Agent {
     readonly #settings: Settings;
@@ -85,6 +86,7 @@ function wrapAgent(Agent: AgentClass, options: DurableOptions): AgentClass {
       super(settings);
       this.#settings = settings;
       if (currentRun.getStore()) return;
+      // An agent from outside a run serves all runs. Its instructions are code, and its contexts are never restored.
       this.#constant = get(settings, "instructions");
       share(CONTEXTS.map((each) => get(settings, each)));
     }
@@ -97,6 +99,7 @@ function wrapAgent(Agent: AgentClass, options: DurableOptions): AgentClass {
       return invoke(options, (adapt) => (adapt ? this.#copy(adapt).stream(call) : super.stream(call)));
     }
 
+    /** Returns an agent for one invocation, whose settings are adapted after the user's own `prepareCall`. */
     #copy(adapt: Adapt) {
       const prepareCall = async (call: Settings) => {
         const prepared = await this.#settings.prepareCall?.(call);
@@ -107,7 +110,7 @@ function wrapAgent(Agent: AgentClass, options: DurableOptions): AgentClass {
   };
 }
 
-/** Makes one invocation. Outside a run, `start` gets no function. */
+/** Calls the SDK through `start`, and ends the loop with that call. Outside a run, `start` gets no `adapt`. */
 function invoke(options: DurableOptions, start: (adapt?: Adapt) => unknown): unknown {
   const run = currentRun.getStore();
   if (!run) return start();
@@ -122,6 +125,7 @@ function invoke(options: DurableOptions, start: (adapt?: Adapt) => unknown): unk
     loop = startLoop(run, options, settings, call);
     return recordCalls(loop, settings, constant);
   });
+  // A stream is returned before it ends. Its last turn or its stop condition finishes the loop.
   if (!(result instanceof Promise)) return result;
   const fail = (error: unknown): never => {
     loop?.fail();
@@ -137,6 +141,7 @@ function invoke(options: DurableOptions, start: (adapt?: Adapt) => unknown): unk
   return result.then(finish, fail).finally(() => loop?.check());
 }
 
+/** Creates a loop that is identified by its key, or else by its messages and the plain values of its contexts. */
 function startLoop(run: CurrentRun, { name, key }: DurableOptions, settings: Settings, call: Settings): Loop {
   const agent = name || call.id || "agent";
   if (key !== undefined) {
@@ -148,6 +153,7 @@ function startLoop(run: CurrentRun, { name, key }: DurableOptions, settings: Set
   return new Loop(run, agent, [digestMessages(settings), data], false);
 }
 
+/** Returns the digests of the user's messages and of the assistant's texts, for a loop's identity. */
 function digestMessages(settings: Settings): string[] {
   const { prompt } = settings;
   const promptMessages: Settings["messages"] =
@@ -183,6 +189,7 @@ function recordStop(loop: Loop, isMet: StopCondition): StopCondition {
   };
 }
 
+/** Returns settings whose model, tools and stop conditions go through the loop. */
 function recordCalls(loop: Loop, settings: Settings, constant: unknown): Settings {
   const { tools, stopWhen, prepareStep: prepare = settings.experimental_prepareStep } = settings;
   const calls: OpenCalls = new Map();

@@ -30,6 +30,7 @@ export function missingFeature(feature: string): Error {
   );
 }
 
+/** Returns a model whose calls are turns of the loop. Each turn leaves its tool calls in `calls`. */
 export function recordModel(model: Model, loop: Loop, calls: OpenCalls, toPrompt: (text: string) => Prompt): Model {
   if (typeof model?.doGenerate !== "function" && typeof model?.doStream !== "function") {
     throw missingFeature("models with doGenerate or doStream");
@@ -54,12 +55,16 @@ export function recordModel(model: Model, loop: Loop, calls: OpenCalls, toPrompt
     return live ?? stored;
   }
 
-  /** Rejects if the request fails before its stream starts, so that the SDK can retry it. */
+  /**
+   * Streams a live or a stored turn. Rejects if the request fails before its stream starts, so that the SDK can retry
+   * it.
+   */
   function doStream(request: Request): Promise<Streamed> {
     const { readable: stream, writable } = new TransformStream<Part, Part>();
     const writer = writable.getWriter();
     // The turn is read and stored even if its reader has left, because it is paid for.
     const emit = (part: Part): void => void writer.write(part).catch(() => {});
+    // The parts of a live stream that wait until the turn is stored. In a replay, this stays undefined.
     let held: Part[] | undefined;
     return new Promise((resolve, reject) => {
       const ask = async (): Promise<Turn> => {
@@ -78,6 +83,7 @@ export function recordModel(model: Model, loop: Loop, calls: OpenCalls, toPrompt
         else emit({ type: "error", error });
         reject(error);
       };
+      // A turn that calls none of the application's tools is the loop's last.
       const noteEnd = async (turn: Turn): Promise<Turn> => {
         if (!turn.content.some((each) => each.type === "tool-call" && !each.providerExecuted)) await loop.finish();
         return turn;
@@ -129,6 +135,7 @@ async function assemble(stream: ReadableStream<Part>, emit: (part: Part) => void
   return turn as Turn;
 }
 
+/** Turns a stored turn back into the parts of a stream, with each text in one piece. */
 function* toParts({ content, warnings = [], response, ...rest }: Turn): Generator<Part> {
   yield { type: "stream-start", warnings };
   yield { type: "response-metadata", ...response };

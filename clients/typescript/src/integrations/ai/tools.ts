@@ -16,6 +16,7 @@ export type OpenCalls = Map<number | string, { toolCallId: string; toolName: str
 /** The JSON-RPC codes of an unknown method and of invalid arguments. */
 const MCP_ANSWERS: unknown[] = [-32601, -32602];
 
+/** Returns a tool whose calls go through the loop. One without `execute` stays as it is. */
 export function recordTool(name: string, tool: Tool, loop: Loop, calls: OpenCalls, prompt: Prompt): Tool {
   const { execute: own } = tool;
   if (!own) return tool;
@@ -50,6 +51,7 @@ export function recordTool(name: string, tool: Tool, loop: Loop, calls: OpenCall
     return value;
   }
 
+  // For a generator. Only its last value is stored, so a replay yields just that one.
   const stream = (input: unknown, context: ToolExecutionOptions) =>
     new ReadableStream({
       async start(values) {
@@ -78,7 +80,10 @@ export function recordTool(name: string, tool: Tool, loop: Loop, calls: OpenCall
   return recorded;
 }
 
-/** Returns a call's position and the model's own arguments. IDs can repeat, and a schema may add generated values. */
+/**
+ * Removes the best match from `calls`, and returns its position and the model's own arguments. IDs can repeat, and a
+ * schema may add generated values.
+ */
 function take(calls: OpenCalls, name: string, id: string, input: unknown): { index: number | string; input: unknown } {
   const same = [...calls].filter(([, each]) => each.toolCallId === id);
   const named = same.filter(([, each]) => each.toolName === name);

@@ -119,6 +119,7 @@ function createHistory<Payload>(store: Store, handler: Handler<Payload>, options
   });
 }
 
+/** Serves attempts and decides their approval requests, until the occurrence ends or has no attempts left. */
 async function runAttempts<Payload>(
   handler: Handler<Payload>,
   history: History,
@@ -164,6 +165,7 @@ function summarize(history: History, end: End, outcome: Outcome): Omit<HandlerRe
   const failure = end.case === "failRun" ? end.value : undefined;
   const spent = end.case === "crash" ? undefined : end.value.spent;
   const state = STATES[outcome];
+  // If only the spent cap has prevented another attempt, its error replaces the handler's.
   const endsAtCap = state === "failed" && failure?.retryable !== false && !history.cap.reached;
   let error = failure?.error ?? "";
   if (endsAtCap && history.cap.error) error = history.cap.error;

@@ -31,6 +31,7 @@ export type Outcome =
 export function decideOutcome(spec: JobSpec, attempt: Attempt): Outcome {
   const { end, timedOut, inDoubt, overCap, capIsSpent } = attempt;
   const atMostOnce = spec.delivery === Delivery.AT_MOST_ONCE;
+  // The outcome for an attempt that may have done its work, and must not be repeated.
   const unknown = inDoubt || spec.onHolderLoss !== HolderLossPolicy.SKIP ? "held" : "unknown";
   if (end.case === "crash") {
     const givesUp = [HolderLossPolicy.SKIP, HolderLossPolicy.HOLD_FOR_PERSON].includes(spec.onHolderLoss);
@@ -41,6 +42,7 @@ export function decideOutcome(spec: JobSpec, attempt: Attempt): Outcome {
   if (end.case === "completeRun") return inDoubt ? "held" : "succeeded";
   const failure = end.value;
   if (failure.providerFailed && (inDoubt || atMostOnce)) return inDoubt ? "held" : "failed";
+  // A deferral or a stopped worker uses up no attempt. A deferral at the job's own cap is a failure.
   const isDisturbed = failure.notNow ? !overCap : failure.workerStopped;
   const neverStarted = failure.workerStopped && failure.nothingDone;
   const isUncounted = timedOut ? neverStarted : isDisturbed;

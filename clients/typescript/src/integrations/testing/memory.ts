@@ -94,6 +94,7 @@ export class MemoryCluster {
     return { tenant, quietMs: QUIET_MS, session: async () => session, unary: unary as Connection["unary"], close };
   }
 
+  /** Applies an operation to the store. Returns its response, or `CRASH` at the point that the test has chosen. */
   #answer(body: Body, run: RunMessage): object | typeof CRASH {
     const { store, cap } = this.history;
     const record = (key: string) => store.of(run.idempotencyKey).effects.get(key) as RecordMessage;
@@ -131,6 +132,7 @@ export class MemoryCluster {
     }
   }
 
+  /** Counts one more pass of a crash point, and returns whether the test wants the crash at this one. */
   #reaches(point: keyof Crashes): boolean {
     this.counts[point] += 1;
     return this.counts[point] === this.crashes[point];

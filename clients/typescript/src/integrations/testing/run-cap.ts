@@ -41,14 +41,15 @@ export class RunCap {
     return this.#capped.length ? { ...this.#share } : undefined;
   }
 
+  /** Raises the allowance to the needed amount, or rejects that if it exceeds the rest of the cap. */
   extend({ spent, needed }: ExtendShareRequest): { share: Share; refusedBy?: string; explanation?: string } {
-    this.#count(spent);
+    this.#raiseCurrentTo(spent);
     const over = this.#capped.find((unit) => needed && needed[unit] > this.#left[unit]);
     if (over) {
       this.reached = true;
       return { share: { ...this.#share }, refusedBy: FIELDS[over], explanation: describe(over) };
     }
-    this.#count(needed);
+    this.#raiseCurrentTo(needed);
     for (const unit of this.#capped) {
       if (!needed || needed[unit] <= (this.#share[unit] ?? 0n)) continue;
       this.#share[unit] = needed[unit];
@@ -62,7 +63,7 @@ export class RunCap {
     for (const unit of UNITS) this.#current[unit] = spent[unit];
   }
 
-  #count(amount?: Cost): void {
+  #raiseCurrentTo(amount?: Cost): void {
     for (const unit of UNITS) if (amount && amount[unit] > this.#current[unit]) this.#current[unit] = amount[unit];
   }
 }

@@ -125,6 +125,7 @@ export class Store {
     record.resolved = true;
     if (wholePath) record.cleared = state !== RecordState.FAILED;
     else if (standsFor && state === RecordState.RETRYABLE) record.cleared = given.newPath ?? false;
+    // A hold that is completed without a result gets the result of the effect that it stands for.
     const earlier = [...this.#occurrences.values()].map((each) => each.effects.get(standsFor)).find(Boolean);
     const isSameWork = state === RecordState.COMPLETED && earlier?.state === state && !given.result?.length;
     this.finish(record, state, isSameWork && !wholePath ? earlier : given);
@@ -184,11 +185,13 @@ export class Store {
   }
 }
 
+/** Answers with an existing record. One that is done without a stored result is reported as FAILED. */
 function answerWith(record: RecordMessage): Begun {
   const hasNoResult = record.state === RecordState.COMPLETED && record.error;
   return { outcome: hasNoResult ? BeginOutcome.FAILED : OUTCOMES[record.state], record };
 }
 
+/** Makes later attempts reach the effects that may rest on a step saved at `lostMs`, and all those without a key. */
 function requireEffectsAfter({ effects, steps }: Progress, lostMs: bigint): void {
   for (const record of effects.values()) {
     const mayBeInsideStep = Boolean(record.placement?.inside) && steps.size > 0;

@@ -17,6 +17,7 @@ export function watchArguments(given: readonly unknown[]): (result: unknown, roo
   };
 }
 
+/** Returns whether a changed container differs in more than its private fields, credentials and clients. */
 function hasPublicChange({ container, content }: Visit): boolean {
   if (!content) return true;
   const before = publicParts(container, content, true);

@@ -55,6 +55,7 @@ export function readContent(container: object): Content {
   return { size, keys, values: keys.map((key) => Reflect.get(container, key)) };
 }
 
+/** Returns whether the container still has what `readContent` has read from it. */
 export function hasContent(container: object, { size, keys = [], values }: Content): boolean {
   if (sizeOf(container) !== size) return false;
   if (isSequence(container)) return itemsOf(container).every((each, at) => Object.is(each, values[at]));
@@ -62,7 +63,10 @@ export function hasContent(container: object, { size, keys = [], values }: Conte
   return keys.every((key, at) => Object.is((container as Record<string, unknown>)[key as string], values[at]));
 }
 
-/** Returns the parts that count. In nested plain data, a name such as `_links` is not private. */
+/**
+ * Returns a container's parts by key, without private fields, credentials and clients. In nested plain data, a name
+ * such as `_links` is not private.
+ */
 export function publicParts(container: object, { keys, values }: Content, isRoot = false): Map<unknown, unknown> {
   if (!keys) return new Map(values.entries());
   const hasPrivateNames = isRoot || !isCollection(container);

@@ -21,7 +21,7 @@ export class Differences {
 
   constructor(private readonly snapshot: Snapshot) {}
 
-  /** `present` is the visited container, or the one that has replaced it. */
+  /** Returns the edits since the visit. `present` is the visited container, or the one that has replaced it. */
   list({ container, content, parent }: Visit, present = container): Edit[] {
     if (!content) throw new Error("a collection is too large to compare");
     const now = readContent(present);
@@ -53,6 +53,7 @@ export class Differences {
     return [{ op: "splice", length: before.length, at, removed: removed.length, old: markOf(removed), items }];
   }
 
+  /** Returns the edit that turns `old` into `value`. Of a grown text or an edited copy, it has only the difference. */
   #replace(key: Key, old: unknown, value: unknown): Edit {
     if (typeof old === "string" && typeof value === "string" && old.length >= LONG_TEXT && value.startsWith(old)) {
       return { op: "extend", key, old: markOf([old]), text: value.slice(old.length) };
@@ -60,11 +61,12 @@ export class Differences {
     const visit = this.snapshot.visits.get(old);
     const isNew = !this.snapshot.visits.has(value) && !this.#ids.has(value);
     if (visit?.content && isNew && isCollection(value) && isSuccessor(visit, value)) {
-      return { op: "copy", key, id: this.#identify(value), edits: this.list(visit, value) };
+      return { op: "copy", key, id: this.#assignId(value), edits: this.list(visit, value) };
     }
     return { op: "set", key, old: markOf([old]), value: this.#encode(value) };
   }
 
+  /** Returns the stored form of a value. A container that is already known becomes a reference, so aliases survive. */
   #encode(value: unknown): Value {
     if (value === null || isKey(value)) return value;
     const visit = this.snapshot.visits.get(value);
@@ -72,19 +74,19 @@ export class Differences {
     const id = this.#ids.get(value);
     if (id !== undefined) return ["again", id];
     if (Array.isArray(value) || isSet(value)) {
-      return [isSet(value) ? "set" : "list", this.#identify(value), [...value].map((each) => this.#encode(each))];
+      return [isSet(value) ? "set" : "list", this.#assignId(value), [...value].map((each) => this.#encode(each))];
     }
     const data = isContainer(value) ? asData(value) : undefined;
     if (isMap(data) || isPlainObject(data)) {
       const parts = [...publicParts(value as object, readContent(data))].flat();
-      return [isMap(data) ? "map" : "object", this.#identify(value), parts.map((each) => this.#encode(each))];
+      return [isMap(data) ? "map" : "object", this.#assignId(value), parts.map((each) => this.#encode(each))];
     }
     const { bytes } = storeResult(value, "step");
     if (!bytes) throw new Error(`a new value (${typeName(value)}) is not plain data, or is too large`);
     return ["result", Buffer.from(bytes).toString()];
   }
 
-  #identify(value: unknown): number {
+  #assignId(value: unknown): number {
     this.#ids.set(value, this.#ids.size);
     return this.#ids.size - 1;
   }

@@ -39,12 +39,14 @@ export class Plan {
     return route;
   }
 
+  /** Returns the container at the end of a path. Throws `Conflict` if it is gone. */
   find(path: Key[]): object {
     const found = this.follow(path)[path.length - 1];
     if (!found) throw new Conflict();
     return found;
   }
 
+  /** Checks an edit and queues its write for `apply`. Throws `Conflict` if it does not fit. */
   add(target: object, edit: Edit, liberty: Liberty): void {
     if (Object.isFrozen(target)) throw new Conflict();
     this.#writes.push(edit.op === "splice" ? this.#splice(target, edit, liberty) : this.#assign(target, edit, liberty));
@@ -54,6 +56,7 @@ export class Plan {
     for (const write of this.#writes) write();
   }
 
+  /** Checks an edit of a sequence, and returns its write. Only an append can fit a sequence that has changed. */
   #splice(target: object, edit: Extract<Edit, { op: "splice" }>, liberty: Liberty): () => void {
     if (!isSequence(target)) throw new Conflict();
     const present = itemsOf(target);
@@ -71,6 +74,7 @@ export class Plan {
     return () => fill(target, present.slice(0, at).concat(items, present.slice(at + edit.removed)));
   }
 
+  /** Checks an edit of one key of an object or a map, and returns its write. */
   #assign(target: object, edit: Exclude<Edit, { op: "splice" }>, liberty: Liberty): () => void {
     if (isSequence(target)) throw new Conflict();
     const { key } = edit;
@@ -88,6 +92,7 @@ export class Plan {
     return () => put(target, key, value);
   }
 
+  /** Rebuilds a stored value. The parts of a map or an object alternate between key and value. */
   #decode(value: Value): unknown {
     if (!Array.isArray(value)) return value;
     if (value[0] === "result") return readResult(Buffer.from(value[1]));
@@ -127,6 +132,7 @@ function remove(target: object, key: Key): void {
   else Reflect.deleteProperty(target, String(key));
 }
 
+/** Replaces the items of a sequence in place. */
 function fill(target: unknown[] | Set<unknown> | Date, items: unknown[]): void {
   if (isDate(target)) target.setTime(Number(items[0]));
   else if (Array.isArray(target)) Object.assign(target, items, { length: items.length });

@@ -86,6 +86,7 @@ export class Restorer {
       const overlaps = this.#applying ? inherited : this.#noteWrite(call, route.at(-1) as object, edit.key);
       if (overlaps) edit.overlaps = true;
     }
+    // A waiting patch may fit the state after this new write.
     if (this.#backlogs.size && !this.#applying) queueMicrotask(() => this.#drain(true));
   }
 
@@ -103,14 +104,14 @@ export class Restorer {
     this.#drain(isAheadOfWork);
   }
 
-  /** Ends the wait of some calls that have returned. Returns those with conflicts. */
+  /** Gives the waiting patches of the chosen, returned calls their last chance. Returns those that still conflict. */
   settle(isChosen: (call: ChangingCall) => boolean): Backlog[] {
     const list = () => this.#inOrder().filter(({ call }) => call.hasReturned && isChosen(call));
     while (list().some((each) => this.#applyNext(each, true))) this.#drain(false);
     return list();
   }
 
-  /** Gives up a patch that has a conflict. */
+  /** Drops a call's first remaining patch, which is applied or given up. */
   skip(backlog: Backlog): void {
     backlog.patches.shift();
     if (!backlog.patches.length) this.#backlogs.delete(backlog);
@@ -158,6 +159,7 @@ export class Restorer {
         }
         const target = plan.find(path);
         for (const edit of edits) {
+          // A value that another call has written, then or in this attempt, must not be overwritten.
           const overwrite = this.#isDue(backlog) && !edit.overlaps && !this.#historyOf(target).writes.has(edit.key);
           plan.add(target, edit, { overwrite, append: overwrite || isLastChance });
         }
@@ -186,5 +188,6 @@ export class Restorer {
   }
 }
 
+/** Returns when a remaining patch was made: by default, the first one. */
 const stampOf = ({ token, patches }: Backlog, at = 0): Stamp => [token, patches.at(at)?.slice ?? 0];
 const compare = (one: Stamp, other: Stamp): number => one[0] - other[0] || one[1] - other[1];

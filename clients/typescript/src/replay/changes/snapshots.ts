@@ -21,6 +21,7 @@ export class Snapshot {
   readonly visits = new Map<unknown, Visit>();
   readonly isPartial: boolean = false;
 
+  /** Copies the containers breadth first, as far as they fit into `valuesMax` values. */
   constructor(
     readonly roots: readonly object[],
     valuesMax = VALUES_MAX,

@@ -29,6 +29,7 @@ export class JournalPages {
     }
   }
 
+  /** Queues a page for `send`. */
   add(page: Page): void {
     const parts = encode(page);
     // An attempt's first page is complete. It replaces the earlier ones if that takes only one commit.
@@ -54,6 +55,7 @@ export class JournalPages {
   }
 }
 
+/** Compresses a page, and splits it in halves until each part fits into a stored value. */
 function encode(page: Page): Uint8Array[] {
   const { entries } = page;
   const data = deflateSync(JSON.stringify({ ...page, entries: entries.map(withoutDefaults) }));

@@ -43,6 +43,7 @@ export class Journal {
     this.isConcurrent = this.lastPage.concurrent;
     this.needsSaving = true;
     for (const [group, stop] of Object.entries(this.lastPage.stopped_before ?? {})) {
+      // A worker that keeps no journal may have performed the call since.
       if (!happened.has(group)) this.stops.set(group, stop);
     }
     const latest = new Map(pages.flatMap((page) => page.entries).map((entry) => [entry.label, entry]));
@@ -57,14 +58,15 @@ export class Journal {
     }
     // A replay that was cut short has moved only some entries, so ties go by the order of the first calls.
     for (const entry of [...this.entries.values()].sort(compareLabels)) {
-      for (const index of indexesOf(entry)) this.#unclaimed.set(index, this.#list(index).add(entry));
+      for (const index of indexesOf(entry)) this.#unclaimed.set(index, this.#listUnclaimed(index).add(entry));
     }
-    this.#findLeftOut();
+    this.#collectLeftOut();
   }
 
-  #findLeftOut(): void {
+  /** Fills `leftOut` with the owed calls whose enclosing call has succeeded in a later attempt. */
+  #collectLeftOut(): void {
     for (const parent of [...this.entries.values()].filter((each) => each.outcome === "result")) {
-      for (const child of this.#list(byParent(parent.call))) {
+      for (const child of this.#listUnclaimed(byParent(parent.call))) {
         if (child.owed >= Owed.CALL && child.token < parent.token) this.leftOut.add(child);
       }
     }
@@ -75,7 +77,7 @@ export class Journal {
     const writersPages = pages.filter((page) => page.token === writer);
     const reachedAt = new Map(writersPages.flatMap((page) => Object.entries(page.effects)));
     const effects = [...reachedAt].map(([call, at]) => ({ call, at })).filter(({ call }) => happened.has(call));
-    // Two are enough, because an error is compared with all effects but one.
+    // The last effect decides. An error in doubt is not bound by its own effect, so it may need the one before.
     const latest = effects.sort((a, b) => a.at - b.at).slice(-2);
     for (const entry of [...this.entries.values()].filter(hasFailed)) {
       if (entry.request) {
@@ -91,6 +93,7 @@ export class Journal {
 
   /** Gives the first try of a retry loop the stored result, if nothing depends on the tries that failed. */
   #dropUnboundTries(): void {
+    // For the label of each dropped try, that of the success which takes its place.
     const heirs = new Map<string, string>();
     for (const [entry, success] of this.findOvercome()) {
       if (entry.bound) continue;
@@ -107,6 +110,7 @@ export class Journal {
 
   /** Returns, in order, the recorded calls that an unchanged handler makes without any new outcome. */
   listExpected(): Entry[] {
+    // New work is itself expected, but its outcome is unknown, and so is every call that follows it.
     const behindNewWork = new Set<string>();
     const unexpected = new Set<string>();
     for (const entry of inOrder(this.recorded.keys(), "started")) {
@@ -118,7 +122,7 @@ export class Journal {
 
   /** Returns the first unclaimed entry that was called at this place. */
   find(group: string, trail: Trail): Entry | undefined {
-    const entries = this.#list(byPlace(group, trail.after));
+    const entries = this.#listUnclaimed(byPlace(group, trail.after));
     // A try that a retry loop no longer needs has the same predecessor as the call after the loop.
     for (const entry of entries) if (entry.task === trail.task && entry.site === trail.site) return entry;
     const fits = (each: Entry) => each.site === trail.site || !this.#isOwedToAnItem(each, trail);
@@ -129,12 +133,12 @@ export class Journal {
 
   /** Returns the entry of a call whose task has gained calls since, or has waited for another task than before. */
   findNearby(group: string, trail: Trail): Entry | undefined {
-    if (!this.#list(group).size) return undefined;
+    if (!this.#listUnclaimed(group).size) return undefined;
     const fits = (each: Entry) => each.site === trail.site || !this.#isOwedToAnItem(each, trail);
     for (const earlier of trail.walkBack()) {
-      for (const entry of this.#list(byPlace(group, earlier.after))) if (fits(entry)) return entry;
+      for (const entry of this.#listUnclaimed(byPlace(group, earlier.after))) if (fits(entry)) return entry;
     }
-    return [...this.#list(group)].find((each) => each.task === trail.task && fits(each));
+    return [...this.#listUnclaimed(group)].find((each) => each.task === trail.task && fits(each));
   }
 
   /** Returns the most likely entry for a call whose place has changed, with the code or with the work list. */
@@ -145,7 +149,7 @@ export class Journal {
     // Another worker takes the next item, while the first one tries its call again.
     const isTakenOver = (each: Entry) => !trail.isRetry && this.entries.get(each.after)?.token === this.token;
     const isFree = (each: Entry) => !this.#isOwedToAnItem(each, trail) || startsItem(each) || isTakenOver(each);
-    return this.findNearby(group, trail) ?? [...this.#list(group)].find(isFree);
+    return this.findNearby(group, trail) ?? [...this.#listUnclaimed(group)].find(isFree);
   }
 
   /** Returns whether the call may be new work after a released error, which must not take the result of a later item. */
@@ -155,28 +159,31 @@ export class Journal {
     return this.#shared.has(entry.group) && entry.owed >= owedMin;
   }
 
+  /** Takes a recorded entry for a call of this attempt, so that no other call finds it. */
   claim(entry: Entry): void {
-    for (const index of indexesOf(entry)) this.#list(index).delete(entry);
+    for (const index of indexesOf(entry)) this.#listUnclaimed(index).delete(entry);
   }
 
   isUnclaimed(entry: Entry): boolean {
-    return this.#list(entry.group).has(entry);
+    return this.#listUnclaimed(entry.group).has(entry);
   }
 
   /** Returns whether a step's number belongs to a recorded call that has not come yet. */
   isReserved(group: string, number: number): boolean {
-    return this.#list(byNumber(group, number)).size > 0;
+    return this.#listUnclaimed(byNumber(group, number)).size > 0;
   }
 
   /** Returns the unclaimed entries inside a call. */
   listChildren(parent: Entry): Entry[] {
-    const children = inOrder(this.#list(byParent(parent.call)), "ended").filter((each) => !this.leftOut.has(each));
+    const unclaimed = this.#listUnclaimed(byParent(parent.call));
+    const children = inOrder(unclaimed, "ended").filter((each) => !this.leftOut.has(each));
     // The later ones belong to its next try.
     return hasFailed(parent) ? children.filter((each) => compare(each, parent, "ended") < 0) : children;
   }
 
   /** Returns whether the calls that have led to this one are as recorded, except for which identical step it got. */
   followsOtherStep(entry: Entry, trail: Trail): boolean {
+    // Walk back along both chains of calls: `then` in the recorded attempt, and `now` in this one.
     let then = this.recorded.get(entry);
     for (const { entry: now } of trail.walkBack()) {
       if (!then || then.group !== now?.group) return false;
@@ -270,6 +277,7 @@ export class Journal {
   findOvercome(): Map<Entry, Entry> {
     const overcome = new Map<Entry, Entry>();
     const nextTries = new Map<string, Entry>();
+    // Going backwards lets each failed try inherit the success of the try after it.
     for (const entry of inOrder(this.entries.values(), "ended").reverse()) {
       const later = nextTries.get(byPlace(entry.group, entry.label)) ?? nextTries.get(entry.group);
       nextTries.set(entry.group, entry);
@@ -280,6 +288,7 @@ export class Journal {
     return overcome;
   }
 
+  /** Returns whether the identical call `later` retries `entry`, and is not concurrent or for another item. */
   #isNextTry(entry: Entry, later: Entry): boolean {
     if (later.token === entry.token && later.started < entry.ended) return false;
     if (later.after === entry.label) return true;
@@ -308,6 +317,7 @@ export class Journal {
     }
   }
 
+  /** Forgets an error, so that its call is tried again. Unlike `release`, this makes no call owed. */
   discardError(entry: Entry): void {
     markForRetry(entry);
     this.#unbound.delete(entry);
@@ -331,7 +341,7 @@ export class Journal {
     return page;
   }
 
-  #list(index: string): Set<Entry> {
+  #listUnclaimed(index: string): Set<Entry> {
     return this.#unclaimed.get(index) ?? new Set();
   }
 }
@@ -354,6 +364,7 @@ function compare(one: Entry, other: Entry, event: "started" | "ended"): number {
   return other.token - one.token || one[event] - other[event];
 }
 
+/** Orders entries by when they were first called. A label is "TOKEN.EVENT". */
 function compareLabels(one: Entry, other: Entry): number {
   const part = ({ label }: Entry, at: number) => Number(label.split(".")[at]);
   return part(one, 0) - part(other, 0) || part(one, 1) - part(other, 1);

@@ -29,7 +29,10 @@ export class UnreachedRequests {
     this.#requests.delete(request);
   }
 
-  /** Returns whether one was answered before the effect. An effect without an entry came after the last page. */
+  /**
+   * Returns whether an unreached request was answered before the effect. An effect without an entry came after the last
+   * page.
+   */
   precede(effect: string): boolean {
     const [first] = this.#requests.values();
     const entry = this.#calls.get(effect);

@@ -45,6 +45,7 @@ export class Trail {
     const cause = inScope(this.#moment.cause);
     const previous = inScope(lastStarted.getStore());
     this.#previous = previous;
+    // A previous call that still runs was started beside this one, so both follow the same outcome.
     if (cause) this.before = cause;
     else if (previous) this.before = previous.#hasEnded ? previous : previous.before;
     const startsWithPrevious = previous !== undefined && previous.#moment === this.#moment;
@@ -80,6 +81,7 @@ export class Trail {
   }
 }
 
+/** Starts a period in which new calls count as caused by `cause`. It ends with the queue of microtasks. */
 function openMoment(cause: Trail | undefined): { cause: Trail | undefined } {
   const opened = { cause };
   const close = (): void => {

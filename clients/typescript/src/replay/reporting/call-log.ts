@@ -156,7 +156,7 @@ export class CallLog {
     const run = async (): Promise<T> => {
       try {
         const value = await this.inside(entry, work);
-        // It has finished in the grace period.
+        // An interrupt has marked the call, but it has finished in the grace period.
         if (entry.state === CallState.UNFINISHED) {
           entry.state = CallState.DONE;
           entry.failure.error = "";
@@ -170,12 +170,14 @@ export class CallLog {
       }
     };
     if (!isWrapper) return inCallSpan(entry, run);
+    // This is a tool's own step or effect. It takes over the tool's entry and span, so that people see one call.
     entry.isWrapper = false;
     entry.shown.kind = shown.kind;
     entry.shown.key = shown.key;
     return run();
   }
 
+  /** Awaits `work`, and reports it as a wait if it lasts long enough. */
   async waiting<T>(name: string, work: Promise<T>): Promise<T> {
     const parent = this.current;
     const startedAt = now();
@@ -201,13 +203,14 @@ export class CallLog {
     const { name, detail = "", key = "" } = entry.shown;
     const size = Buffer.byteLength(name + detail + key + Object.values(entry.failure).join("")) + CALL_OVERHEAD_BYTES;
     this.#unsentBytes += size - (this.#unsent.get(entry) ?? 0);
+    // Adding the entry anew makes it the newest, and keeps it from being dropped now.
     this.#unsent.delete(entry);
     if (this.#unsentBytes > UNSENT_BYTES_MAX) this.#dropOldest();
     this.#unsent.set(entry, size);
     this.#timer ??= setTimeout(() => this.#sendUnlessBusy(), INTERVAL_MS).unref();
   }
 
-  /** Drops the calls with a notice last. It frees a tenth of the space, so that not every change needs a sort. */
+  /** Drops unsent calls, those with a notice last. It frees a tenth of the space, so that sorting is rare. */
   #dropOldest(): void {
     const noticesLast = [...this.#unsent].sort(([a], [b]) => Math.sign(a.notice) - Math.sign(b.notice));
     for (const [oldest, bytes] of noticesLast) {
@@ -231,6 +234,7 @@ export class CallLog {
     return CallState.FAILED;
   }
 
+  /** Remembers for `blame` that this call has thrown `error`, unless a call inside it did so first. */
   noteError(entry: Entry, error: unknown): void {
     if (Object(error) !== error && this.#primitive.value !== error) this.#primitive = { value: error };
     if (!this.#thrower(error)?.isInside(entry)) this.#thrown.set(this.#keyOf(error), entry);
@@ -238,13 +242,16 @@ export class CallLog {
 
   /** Reports the running calls as unfinished at once, because they may never return. */
   interrupt(): void {
-    for (const entry of this.#stopRunning("it was still running when the run had to stop")) {
+    for (const entry of this.#markUnfinished("it was still running when the run had to stop")) {
       if (!this.#fatal || entry.isInside(this.#fatal)) this.#fatal = entry;
     }
     this.#send();
   }
 
-  /** Marks the call that the handler's error came from as fatal. */
+  /**
+   * Marks the call that the handler's error came from as fatal. Without one, that is the handler itself, unless the run
+   * `waits` or is deferred.
+   */
   blame(error: unknown, waits: boolean): void {
     const found = this.#fatal ?? this.#findInnermostThrower(error);
     if (found) found.failure.traceback = formatStack(error, found.sites);
@@ -259,7 +266,7 @@ export class CallLog {
 
   /** Sends the rest. The cluster accepts calls only until the run ends, so this precedes the run's final report. */
   sendLast(succeeded: boolean): void {
-    this.#stopRunning("the attempt ended first");
+    this.#markUnfinished("the attempt ended first");
     if (succeeded && this.#fatal) {
       // The run has survived its interrupt, so this call is sent again without the mark.
       this.publish(this.#fatal);
@@ -273,6 +280,7 @@ export class CallLog {
     clearTimeout(this.#timer);
   }
 
+  /** Returns an error's key in `#thrown`. A WeakMap needs an object, so a box stands for the last thrown primitive. */
   #keyOf(error: unknown): object {
     const isLastPrimitive = Object(error) !== error && this.#primitive.value === error;
     return isLastPrimitive ? this.#primitive : Object(error);
@@ -291,7 +299,8 @@ export class CallLog {
     return found;
   }
 
-  #stopRunning(why: string): Entry[] {
+  /** Marks the running calls as unfinished, and returns them. */
+  #markUnfinished(why: string): Entry[] {
     const stopped = [...this.running].filter((each) => each.state === CallState.RUNNING);
     for (const entry of stopped) {
       entry.fail(why, CallState.UNFINISHED);
@@ -300,6 +309,7 @@ export class CallLog {
     return stopped;
   }
 
+  /** Sends the changed calls in batches. A batch that gets no answer is queued again. */
   #send(): void {
     const { session, message } = this.context;
     const entries = [...this.#unsent.keys()];

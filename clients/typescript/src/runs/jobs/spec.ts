@@ -34,7 +34,7 @@ const RENAMED: Record<string, string> = {
   "schedule.once_after_ms": "after",
 };
 
-/** 366 days or more stand for the field's maximum, as in the Python client. */
+/** Converts a duration to milliseconds. 366 days or more stand for the field's maximum, as in the Python client. */
 function duration(path: string): Convert {
   return (value, option) => {
     const ms = value === Number.POSITIVE_INFINITY ? value : toMs(value as Duration, option);
@@ -42,6 +42,7 @@ function duration(path: string): Convert {
   };
 }
 
+/** Converts a lower-case name to an enum's value. The first value, UNSPECIFIED, is no choice. */
 function choice(schema: DescEnum): Convert {
   const values = schema.values.slice(1);
   const names = values.map((each) => each.localName.toLowerCase());
@@ -103,7 +104,10 @@ function nameOf(path: string): string {
   return RENAMED[path] ?? words.replace(/_(.)/g, (_, letter: string) => letter.toUpperCase());
 }
 
-/** The fields of `schedule` and `retry` are options of the job itself. `schedule` precedes the fields inside it. */
+/**
+ * Yields an option for each field of a message. The fields of `schedule` and `retry` are options of the job itself.
+ * `schedule` precedes the fields inside it.
+ */
 function* optionsOf(schema: DescMessage, at = ""): Generator<Option> {
   for (const field of schema.fields) {
     const path = at + field.name;
@@ -126,6 +130,7 @@ function group(options: Option[], at = ""): (value: unknown, owner: string) => J
       const given = (value as Record<string, unknown>)[name.slice(at.length)];
       if (given === undefined || given === null) continue;
       const converted = convert(given, name);
+      // A path such as "retry.max_ms" sets one field of a nested message.
       const [outer = "", inner] = path.slice(at.length).split(".");
       message[outer] = inner ? { ...(message[outer] as JsonObject), [inner]: converted } : converted;
     }
@@ -133,6 +138,7 @@ function group(options: Option[], at = ""): (value: unknown, owner: string) => J
   };
 }
 
+/** Returns the known options that a misspelled name may mean. */
 function similar(name: string, known: string[]): string[] {
   const plain = name.replaceAll("_", "").toLowerCase();
   return known.filter((each) => each.toLowerCase().endsWith(plain) || plain.startsWith(each.toLowerCase()));

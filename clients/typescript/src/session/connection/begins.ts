@@ -17,6 +17,7 @@ export class Begins {
     this.#unanswered.delete(call);
   }
 
+  /** Notes the response to a call. A new record counts as started only if its caller was still waiting. */
   answered(call: number, outcome: OperationResult["outcome"], hasCaller: boolean): void {
     if (outcome.case !== "beginRecord") return;
     const record = outcome.value.outcome === BeginOutcome.NEW ? outcome.value.record : undefined;

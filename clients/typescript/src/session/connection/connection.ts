@@ -65,7 +65,7 @@ export class SidecarConnection implements Connection, SessionHost {
     return this.calls.call(method, request, options);
   }
 
-  /** Unless it `releases` what the session holds, the session expires as after a crash. */
+  /** Closes the connection for good. Without `releases`, the session expires as after a crash. */
   close({ releases = true } = {}): Promise<void> {
     this.closing ??= Promise.resolve().then(async () => {
       await this.current?.close({ releases });
@@ -82,6 +82,7 @@ export class SidecarConnection implements Connection, SessionHost {
     this.calls.dropClient();
   }
 
+  /** Moves unary calls to the sidecar that now carries the session, and sends what has waited for one. */
   attached(addressIndex: number): void {
     this.addressIndex = addressIndex;
     this.calls.moveTo(addressIndex);

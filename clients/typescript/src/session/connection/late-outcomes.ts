@@ -28,6 +28,7 @@ export class LateOutcomes {
     if (this.size) await new Promise<void>((resolve) => this.#waiters.push(resolve));
   }
 
+  /** Starts sending each outcome in `session`, unless that session is already sending it. */
   sendIn(session: Session, cluster: { featureLevel: number }): void {
     if (!supports(cluster, "lateOutcomes")) this.giveUp("its session has ended");
     for (const [outcome, sender] of this.#unsent) {
@@ -57,6 +58,7 @@ export class LateOutcomes {
     }
   }
 
+  /** Returns true only for the first removal of an outcome, so that its end is reported once. */
   #remove(outcome: LateOutcome): boolean {
     const wasUnsent = this.#unsent.delete(outcome);
     if (!this.size) for (const resolve of this.#waiters.splice(0)) resolve();

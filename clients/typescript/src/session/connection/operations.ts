@@ -56,6 +56,7 @@ export class Operations {
     private readonly wake: () => void,
   ) {}
 
+  /** Queues a call of the main thread, and starts its timeout. */
   submit({ call: number, operation, timeoutMs, expiresAt }: ToThread & { type: "call" }): void {
     const { body } = fromBinary(OperationSchema, operation);
     const timeOut = (): void => {
@@ -84,6 +85,7 @@ export class Operations {
     this.wake();
   }
 
+  /** Stops a call whose caller has left. An acquire that was already sent is cancelled at the sidecar. */
   abandon(number: number): void {
     const call = this.awaited.get(number);
     if (!call) return;
@@ -142,6 +144,7 @@ export class Operations {
     return failure.kind !== "SessionLost";
   }
 
+  /** Handles an error result: sends the call again after a delay if that can help, and otherwise fails it. */
   private rejected(call: Call, failure: Failure): void {
     if (failure.kind === "Unavailable" && call.sent > 1 && !isReadOnly(String(call.body.case))) {
       failure = { ...failure, kind: "Indefinite", message: `${failure.message}; an earlier try may have happened` };
@@ -157,6 +160,7 @@ export class Operations {
     if (repeat || retry) {
       const sent = call.sent;
       setTimeout(() => {
+        // Meanwhile the call may have been answered, or sent again on a new stream.
         if (repeat && call.id && call.sent === sent) this.repeats.add(call);
         if (retry && !call.abandoned) this.unsent.add(call);
         this.wake();
@@ -167,6 +171,7 @@ export class Operations {
     }
   }
 
+  /** Takes the next call to send: a repeat with its old id, or else an unsent call, which gets a new one. */
   private nextCall(): Call | undefined {
     const [repeat] = this.repeats;
     if (repeat) {
@@ -181,11 +186,13 @@ export class Operations {
     return call;
   }
 
+  /** Returns the id up to which no operation waits for an answer. */
   acknowledgedId(): bigint {
     const [oldest] = this.pending.keys();
     return oldest === undefined ? this.lastId : oldest - 1n;
   }
 
+  /** Ends the call's present operation. A further try gets a new id. */
   private forget(call: Call): void {
     this.pending.delete(call.id);
     this.repeats.delete(call);

@@ -50,7 +50,7 @@ export type Settings = ReturnType<typeof toSettings>;
 
 const wrong = (field: string, problem: string) => invalid(field, `${field} ${problem}`);
 
-/** This check and the next never show the value, unlike those in arguments.ts, because it may be a private key. */
+/** Checks for a string. Unlike in arguments.ts, this and `entries` never show the value, which may be a private key. */
 function text(value: unknown, field: string): string {
   if (typeof value === "string") return value;
   throw wrong(field, `must be a string, not ${typeof value}`);
@@ -96,6 +96,7 @@ function readPem(value: unknown, field: string): string {
   return content;
 }
 
+/** Returns the checked PEM texts of the option, or else of the environment. Returns undefined if neither is set. */
 function readTls(given: TlsOptions | undefined): { ca?: string; cert?: string; key?: string } | undefined {
   const fromEnvironment = TLS_PARTS.map((part) => [part, process.env[`TENURE_TLS_${part.toUpperCase()}`]] as const);
   const parts = given === undefined ? fromEnvironment.filter(([, path]) => path) : entries(given, "tls");

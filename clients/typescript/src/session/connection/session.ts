@@ -170,6 +170,7 @@ export class ThreadSession implements Session {
     return answer.finally(() => signal?.removeEventListener("abort", abort));
   }
 
+  /** Removes and returns a call's caller, if it still waits. */
   private take(call: number): Caller | undefined {
     const caller = this.callers.get(call);
     this.callers.delete(call);
@@ -190,6 +191,7 @@ export class ThreadSession implements Session {
         this.problem = message.failure;
         break;
       case "clock":
+        // Keep this observation only if it bounds cluster time at least as tightly as the last one.
         if (message.clusterMs > 0n && message.sentAt >= (this.localTime(message.clusterMs) ?? 0))
           this.observed = message;
         break;
@@ -225,6 +227,7 @@ export class ThreadSession implements Session {
     }
   }
 
+  /** Gives a result to its caller. If that has left, undoes the lease or the record that the call has obtained. */
   private deliver({ call, outcome, lease = "" }: FromThread & { type: "result" }): void {
     const caller = this.take(call);
     caller?.resolve(outcome.value);

@@ -19,6 +19,7 @@ export class StrayLeases {
     if (this.owned.get(name) === token) this.owned.delete(name);
   }
 
+  /** Notes a lease that the session holds. It is released unless a caller owns it, or may still get it. */
   add(name: string, token: bigint): void {
     if (token > (this.strays.get(name) ?? 0n)) this.strays.set(name, token);
     this.sweep();

@@ -73,6 +73,7 @@ class Keeper {
     this.immediate ??= setImmediate(() => this.tick());
   }
 
+  /** Sends what is due, starts dialing if a new stream is needed, and schedules the next tick. */
   private tick(): void {
     clearTimeout(this.timer);
     this.immediate = undefined;
@@ -85,11 +86,13 @@ class Keeper {
     this.timer = setTimeout(() => this.tick(), Math.min(Math.max(waitMs, 1), TICK_MS));
   }
 
+  /** Ends the session if it may have expired. Returns whether it still lasts. */
   private checkAlive(): boolean {
     if (now() >= this.validity.safeUntil) this.lose("no renewal was confirmed in time", true);
     return !this.ended.signal.aborted;
   }
 
+  /** Returns when the stream counts as stalled, unless its oldest open keepalive is answered first. */
   private stallsAt(link: Link): number {
     const [oldest] = link.unanswered.values();
     return (oldest ?? Number.POSITIVE_INFINITY) + stallMs;
@@ -120,6 +123,7 @@ class Keeper {
     return stalled ? nextKeepAliveAt : Math.min(nextKeepAliveAt, this.stallsAt(link));
   }
 
+  /** Dials the addresses in turn until no new stream is needed. The delay grows after each round. */
   private async reattach(): Promise<void> {
     this.dialing = true;
     for (let tries = 0; this.checkAlive() && this.needsStream(); tries++) {
@@ -134,6 +138,7 @@ class Keeper {
     this.wake();
   }
 
+  /** Ends the session if further dialing cannot help. Otherwise reports the failure, unless a stream is still open. */
   private dialFailed(failure: Failure): void {
     if (failure.kind === "SessionLost") {
       if (this.sessionId) this.lose("the cluster has ended it", false);
@@ -196,6 +201,7 @@ class Keeper {
     });
   }
 
+  /** Makes an attached stream carry the session, closes the old one, and notifies the main thread. */
   private adopt(stream: Stream, index: number, attached: Attached, sentAt: number): void {
     const session = attached.session as NonNullable<Attached["session"]>;
     const rule = attached.disconnectRule;
@@ -245,8 +251,10 @@ class Keeper {
     this.wake();
   }
 
+  /** Decides whether the end of a stream ends the session or starts its grace period. */
   private streamEnded(link: Link, failure: Failure): void {
     this.link = undefined;
+    // If this thread has sent a newer attach since, that may be what has taken the session over.
     const takenOver = failure.reason === "SESSION_TAKEN_OVER";
     if (failure.kind === "SessionLost") this.lose("the cluster has ended it", false);
     else if (takenOver && link.generation === this.generation) this.lose("another process has taken it over", false);

@@ -85,6 +85,7 @@ export class UnaryCalls {
     throw toError(timedOut(method.localName, timeoutMs, inDoubt, cause));
   }
 
+  /** Makes one try, and returns the response or the failure. If the sidecar fails, later tries use the next address. */
   private async tryOnce(method: DescMethodUnary, request: Buffer, expiresAt: number, signal: AbortSignal) {
     // Share a connection that is being opened. A thousand calls that start together would otherwise open one each.
     if (this.dialing) await Promise.race([this.dialing, once(signal, "abort")]);
@@ -94,6 +95,7 @@ export class UnaryCalls {
     const opened = this.client ?? (await this.dial(settings.addresses[index] as Address, signal));
     let answer: Buffer | Failure;
     if (opened instanceof Client) {
+      // A new channel is kept only if calls still go to its address, and no other call has opened one first.
       if (index === this.index && !signal.aborted) this.client ??= opened;
       answer = await this.send(opened, method, request, expiresAt, signal);
       if (opened !== this.client) opened.close();

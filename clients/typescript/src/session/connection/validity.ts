@@ -20,6 +20,9 @@ export class Validity {
     this.renewed(sentAt, ttlMs);
   }
 
+  /**
+   * Extends the session from when a confirmed renewal was sent. One after the last disconnect ends the grace period.
+   */
   renewed(sentAt: number, ttlMs: number): void {
     if (this.cut && sentAt > this.cut.latest) this.cut = undefined;
     this.renewedUntil = Math.max(this.renewedUntil, sentAt + safe(ttlMs));
@@ -53,6 +56,7 @@ export class Validity {
     Atomics.store(this.shared, 0, 0n);
   }
 
+  /** Recalculates `safeUntil` for both threads, unless the session has ended. */
   private publish(): void {
     if (this.safeUntil === 0) return;
     const graceEndsAt = this.cut ? this.cut.first + safe(this.graceMs) : Number.POSITIVE_INFINITY;

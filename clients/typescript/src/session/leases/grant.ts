@@ -7,6 +7,7 @@ import { HeldLease, persist } from "./lease.js";
 
 const POLL_MS = 50;
 
+/** Acquires a lease, and returns a handle that learns of its loss from the session's events. */
 export async function requestLease(
   session: Session,
   request: OperationRequest<"acquireLease"> & { name: string },
@@ -22,6 +23,7 @@ export async function requestLease(
       if (!lease) earlyLosses.set(value.token, value.cause || "lost");
       else if (value.token === lease.token) lease.lose(value.cause || "lost");
     } else if (kind === "attached" && value.heldComplete) {
+      // After a reconnect, a lease that the sidecar does not list was lost in the meantime.
       if (value.held.some((each) => each.name === name && each.token === lease?.token)) return;
       const all = value.switches?.switches ?? [];
       const isKilled = all.some((each) => kills(each) && appliesTo(each, name));

@@ -73,6 +73,7 @@ export class HeldLease implements Lease {
     return !this.signal.aborted;
   }
 
+  /** Polls the session's remaining time, and stops the holder a margin before the TTL or a grace period ends. */
   #watchExpiry(): void {
     const remainingMs = this.#session.remainingMs();
     this.#renewedUntil = Math.max(this.#renewedUntil, now() + remainingMs);
@@ -101,6 +102,7 @@ export class HeldLease implements Lease {
         // The cluster also confirms the release of a lease that a kill has ended.
         const { cause = "" } = (this.signal.reason as LeaseLost).facts;
         const wasHeld = answer !== undefined && ["released", "expiring", "closing"].includes(cause);
+        // `onDelay` may have rejected the first promise. Later calls get the real answer.
         this.#release = Promise.resolve(wasHeld);
         this.#onReleased();
         resolve(wasHeld);

@@ -72,7 +72,7 @@ export async function stopLeases(connection: Connection): Promise<void> {
   state.isStopping = false;
 }
 
-/** `log` receives a warning while the wait finds no sidecar. */
+/** Implements `agent.lease`. `log` receives a warning while the wait finds no sidecar. */
 export async function acquireLease(
   connection: Connection,
   name: string,
@@ -119,6 +119,7 @@ interface Wanted {
 
 const waitLeftMs = ({ deadline }: Wanted): number => Math.ceil(Math.min(Math.max(deadline - now(), 0), WAIT_MAX_MS));
 
+/** Tries to get the lease until its wait is over, across outages and lost sessions. */
 async function acquire(connection: Connection, wanted: Wanted, log: Logger | undefined): Promise<HeldLease> {
   const { request, signal } = wanted;
   let warnedAt = Number.NEGATIVE_INFINITY;
@@ -138,6 +139,7 @@ async function acquire(connection: Connection, wanted: Wanted, log: Logger | und
   }
 }
 
+/** Waits until no other caller of this agent uses the name. Throws `LeaseHeld` if the wait ends first. */
 async function takeTurn(session: Session, { queue, undoing }: State, wanted: Wanted): Promise<void> {
   const { name } = wanted.request;
   // An abandoned request is no holder, so even a caller that does not wait lets its turn end.
@@ -152,6 +154,7 @@ async function takeTurn(session: Session, { queue, undoing }: State, wanted: Wan
   throw new LeaseHeld(message, { reason: "LEASE_HELD", facts: { holder: session.id, local: "true" } });
 }
 
+/** Makes one try in one session: first in the agent's own queue, and then in the cluster. */
 async function acquireIn(session: Session, state: State, wanted: Wanted): Promise<HeldLease> {
   const { queue, held, undoing } = state;
   const { request, signal } = wanted;
@@ -168,6 +171,7 @@ async function acquireIn(session: Session, state: State, wanted: Wanted): Promis
     held.add(lease);
   } catch (error) {
     if (signal.aborted || error instanceof Indefinite) {
+      // The request may still be granted, so the name stays taken here until it is undone.
       undoing.add(name);
       void untilUndone(session, name).then(() => {
         undoing.delete(name);

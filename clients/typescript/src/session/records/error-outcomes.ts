@@ -53,6 +53,7 @@ export function outcomeOfStatus(status: number, headers?: unknown): ErrorOutcome
 }
 
 function headerNames(headers: unknown): string[] {
+  // Raw headers alternate between name and value.
   if (Array.isArray(headers)) return headers.filter((_, index) => index % 2 === 0).map(String);
   return typeof get(headers, "keys") === "function" ? [...(headers as Headers).keys()] : Object.keys(Object(headers));
 }
@@ -81,6 +82,7 @@ export function mayHideRetries(error: unknown): boolean {
   return relatedErrors(error).some((each) => names(each).some((name) => /^(OpenAI|Anthropic)Error$/.test(name)));
 }
 
+/** Returns an error and all that it links to: causes, the members of an aggregate, and suppressed errors. */
 function relatedErrors(first: unknown): unknown[] {
   const found = new Set([first]);
   for (const error of found) {
@@ -99,12 +101,14 @@ function causes(error: unknown): unknown[] {
   return [get(error, "cause"), ...(Array.isArray(members) ? members : [])].filter((each) => each !== undefined);
 }
 
+/** Returns whether the error itself shows that nothing was done, or each of its causes does. */
 function isNotDone(error: unknown, depth: number): boolean {
   if (classifyOne(error) === "notDone") return true;
   const inner = error instanceof TenureError ? [] : causes(error);
   return depth > 0 && inner.length > 0 && inner.every((each) => isNotDone(each, depth - 1));
 }
 
+/** Classifies one error by the rules for its library. Returns undefined if no rule knows it. */
 function classifyOne(error: unknown, strict = false): ErrorOutcome | undefined {
   if (error instanceof TenureError) {
     return [Indefinite, RunEnded, LeaseLost].some((kind) => error instanceof kind) ? "inDoubt" : undefined;

@@ -58,11 +58,12 @@ export class RequestLog {
     return this.#hasCommand || this.all.some((each) => each.kind === "write" && (!each.rejected || each.redirected));
   }
 
+  /** True if no command was started, and every deciding request was clearly rejected. That includes having none. */
   get allRejected(): boolean {
     return !this.#hasCommand && this.#deciding.every((each) => each.rejected && !each.redirected);
   }
 
-  /** True if a request was more than a read, and no read decides in its place. */
+  /** True if the function has sent a write, or has got no further than a failed login. */
   get hasTriedToAct(): boolean {
     const [first] = this.#deciding;
     if (first) return first.kind === "write";
@@ -82,21 +83,24 @@ export class RequestLog {
     return this.all.find((each) => isUnknownWrite(each) && !this.#isConfirmed(each));
   }
 
+  /** True if a write may have happened twice: its outcome is unknown, and a repeat of it has succeeded. */
   get mayHaveRepeated(): boolean {
     return this.all.some((each) => isUnknownWrite(each) && !each.isIdempotent && this.#isConfirmed(each));
   }
 
-  /** The writes, or else the reads, because some services act on a GET. */
+  /** The requests that decide the outcome: the writes, or else the reads, because some services act on a GET. */
   get #deciding(): Request[] {
     const writes = this.all.filter((each) => each.kind === "write");
     return writes.length ? writes : this.all.filter((each) => each.kind === "read");
   }
 
+  /** Returns whether a repeat of the write has succeeded, or has found that the resource is already deleted. */
   #isConfirmed(write: Request): boolean {
     const isGone = ({ method, status }: Request) => method === "DELETE" && (status === 404 || status === 410);
     return write.repeats.some((each) => hasSucceeded(each) || isGone(each));
   }
 
+  /** Runs `work`, and collects its requests in this log. */
   observe<T>(work: () => T): T {
     if (!subscribed) RequestLog.subscribe();
     if (this.#outer) this.#outer.#inner.push(this);
@@ -114,6 +118,7 @@ export class RequestLog {
     if (log) log.#hasCommand = true;
   }
 
+  /** Starts following the requests of undici and `node:http`, once for the process. */
   private static subscribe(): void {
     subscribed = true;
     const on = (name: string, listener: (message: Message) => void): void =>

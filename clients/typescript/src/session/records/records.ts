@@ -187,6 +187,7 @@ export class Attempt {
     if (inDoubt) this.log.warn(`${this} is in doubt, and is not repeated until that is settled: ${quoted(text)}`);
     const error = shorten(outcome === "inDoubt" ? markAsDoubt(text) : text, ERROR_BYTES_MAX);
     const request = { error, retryable: outcome === "notDone" };
+    // `rejected` states that no try has happened, so later attempts need not reach the effect.
     const rejected = request.retryable && certain && this.untried;
     this.isInDoubt = inDoubt;
     this.isUncertain = inDoubt || (request.retryable && !rejected);
@@ -211,6 +212,7 @@ export class Attempt {
     }
   }
 
+  /** Decides whether an error frees the key, leaves it in doubt or is final. The first rule that applies wins. */
   private classify(error: unknown, policy: Policy, requests: RequestLog): Verdict {
     try {
       if (isTurnedBack(error, requests, policy.isTool)) return { outcome: "notDone" };

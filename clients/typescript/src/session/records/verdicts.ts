@@ -32,7 +32,10 @@ export class ResponseError extends Error {
   }
 }
 
-/** A tool of an agent loop may report a clear rejection to the model as its result. */
+/**
+ * Returns an error if a function has returned an error response, or has returned although a write failed. A tool of an
+ * agent loop may report a clear rejection to the model as its result.
+ */
 export function failureIn(result: unknown, requests: RequestLog, isTool = false): ResponseError | undefined {
   const mayReportRejection = isTool && !requests.hasWritten;
   let failed = requests.unconfirmedWrite;
@@ -75,6 +78,7 @@ function isUnreportedFailure(error: unknown): boolean {
   return error instanceof ResponseError && !error.reported;
 }
 
+/** Returns whether an SDK may have retried unobserved, so that its error speaks only for the last try. */
 function mayHaveUnseenTries(error: unknown, requests: RequestLog): boolean {
   return requests.all.length === 0 && mayHideRetries(error);
 }

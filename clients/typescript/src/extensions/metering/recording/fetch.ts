@@ -15,6 +15,7 @@ const EXPIRED = [404, 410];
 /** Ends the step of a request whose caller gets an error response. */
 class RequestFailed extends Error {}
 
+/** Wraps `send`, so that each model request is a step, which the polls of a background response complete. */
 export function withRecording(send: typeof fetch): typeof fetch {
   return async function recording(input, init): Promise<Response> {
     const run = currentMeteredRun();
@@ -63,6 +64,7 @@ class Recording {
     private readonly retrieve: (id: string) => Promise<Response>,
   ) {}
 
+  /** Returns the live response if the request had to be sent, or else one that is rebuilt from its step. */
   async respond(): Promise<Response> {
     const { step } = this;
     let stored: Stored | undefined;
@@ -81,6 +83,7 @@ class Recording {
     return rebuild(stored, step.identity.isStream ? storedStream(step, stored) : undefined);
   }
 
+  /** Sends the request, and returns the result to store. A stream or a pending response has none yet. */
   async #ask(): Promise<Stored | undefined> {
     const { step } = this;
     const { isStream, isBackground, dates } = step.identity;
@@ -114,6 +117,7 @@ class Recording {
     return tape;
   }
 
+  /** Keeps the response for the caller. Fails the step if it has an error status. */
   #accept(response: Response): Response {
     this.#response = response;
     if (!response.ok) throw new RequestFailed(`HTTP ${response.status} ${response.statusText}`.trim());
@@ -121,6 +125,7 @@ class Recording {
   }
 }
 
+/** Fetches a pending background response. Once that has ended, saves or fails the step that has started it. */
 async function poll(step: RequestStep, endpoint: string, send: () => Promise<Response>): Promise<Response> {
   const { background } = step.memory;
   const response = await send();
@@ -136,7 +141,7 @@ async function poll(step: RequestStep, endpoint: string, send: () => Promise<Res
   return response;
 }
 
-/** Leaves the body readable. */
+/** Records a copy of the whole body, so that the caller can still read it. */
 async function readWhole(response: Response): Promise<Tape> {
   const tape = new Tape(response.headers);
   tape.feed(new Uint8Array(await response.clone().arrayBuffer()));

@@ -53,6 +53,7 @@ function numberIds(parts: Fields[], numbers: Map<string, number>): void {
   }
 }
 
+/** Replaces each text of a system prompt with a digest that omits times. Adds the digest of its dates to `dates`. */
 function withoutTimes(value: unknown, dates: string[]): unknown {
   if (Array.isArray(value)) return entries(value).map((each) => ({ ...each, text: withoutTimes(each.text, dates) }));
   if (typeof value !== "string") return value;

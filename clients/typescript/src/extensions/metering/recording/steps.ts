@@ -89,6 +89,7 @@ export class RequestStep {
     return stored;
   }
 
+  /** Finds the request's entry in the journal and its number among identical requests, and sets `key`. */
   async #enter(call: Call<unknown>): Promise<void> {
     const { state } = this.run;
     const group = await this.#chooseGroup();
@@ -106,6 +107,7 @@ export class RequestStep {
     this.run.state.facts.noteRequestReached(this.key);
   }
 
+  /** Accounts for a stored response. Adds a notice if its system prompt had other dates. */
   #noteReplay({ dates }: Stored): void {
     this.reach();
     this.run.account.release({}, { micros: 0, tokens: 0 }); // A run that reports no cost would be charged its allowance.
@@ -113,6 +115,7 @@ export class RequestStep {
     this.run.state.notices.add(CallNotice.OTHER_PROMPT, { key: `${NAME}-${dates}`, name: NAME, detail: "" });
   }
 
+  /** Warns, once in an attempt, if a request was sent while one of the last attempt has not been replayed. */
   #noticeChangedRequest(): void {
     const { facts, replay } = this.run.state;
     const { message, log } = this.run.context;
@@ -134,6 +137,7 @@ export class RequestStep {
     const undated = runKey(message, `request-${digest}`);
     const dated = `${undated}-${dates}`;
     if (!firstDates.has(digest)) firstDates.set(digest, dates);
+    // The first request gets the undated key. A replay may have another order, so the stored steps overrule that.
     const mayBeStored = dates && message.mayHaveSteps;
     if (mayBeStored && (await loadStep(this.run.state, `${dated}-0`)).savedMs) return dated;
     if (firstDates.get(digest) === dates) return undated;
@@ -174,6 +178,7 @@ export class RequestStep {
     this.shown.end();
   }
 
+  /** Releases the request's number, so that the next identical request gets the same key. */
   #freeNumber(): void {
     if (this.#turn.hasNumber) this.#numbers.delete(this.#turn.entry.number);
     this.#turn.hasNumber = false;

@@ -4,6 +4,7 @@ import { AsyncResource } from "node:async_hooks";
 import type { RequestStep } from "./steps.js";
 import { bodyOf, type Stored, Tape } from "./tape.js";
 
+/** Passes a stream on while recording it. Its end is withheld until it is stored, because the caller acts on that. */
 export function liveStream(step: RequestStep, response: Response): ReadableStream<Uint8Array> {
   const source = (response.body ?? new Blob([]).stream()).getReader();
   const tape = new Tape(response.headers, step.identity.choices);
@@ -49,6 +50,7 @@ export function liveStream(step: RequestStep, response: Response): ReadableStrea
   });
 }
 
+/** Replays a stream. Its end waits for its turn, so concurrent streams end in their recorded order. */
 export function storedStream(step: RequestStep, stored: Stored): ReadableStream<Uint8Array> {
   async function* chunks(): AsyncGenerator<Uint8Array> {
     const body = bodyOf(stored);
