@@ -90,10 +90,11 @@ class Secrets:
                 f"has its service account's token, and that network policies let it reach the API server"
             ) from error
         if response.status != HTTPStatus.OK:
-            again = response.status not in (HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND)
+            is_transient = response.status not in (HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND)
+            remedy = "run this job again" if is_transient else "reapply the chart to restore the Secret and Role"
             raise CertificateError(
                 f"Secret {namespace}/{name}: Kubernetes answers {method} with {response.status} {response.reason}. "
-                f"What to do: {'run this job again' if again else 'reapply the chart to restore the Secret and Role'}"
+                f"What to do: {remedy}"
             )
         return msgspec.json.decode(answer, type=Secret)
 
@@ -116,6 +117,7 @@ def renew(plan: Plan, secrets: Secrets, directory: Path, now: datetime.datetime)
             failures.append(str(error))
             continue
         found[holder] = secret
+        # Only certificates that can be kept are copied, because _issue creates the missing ones.
         if _still_good(_content(secret, "tls.crt"), plan.cluster, holder, signers, now):
             (directory / f"{holder.name}.pem").write_bytes(_content(secret, "tls.crt"))
             (directory / f"{holder.name}.key").write_bytes(_content(secret, "tls.key"))
@@ -137,6 +139,7 @@ def renew(plan: Plan, secrets: Secrets, directory: Path, now: datetime.datetime)
 
 
 def _issue(plan: Plan, directory: Path, now: datetime.datetime) -> dict[str, issue.Issued]:
+    """Create the certificates that ``directory`` lacks, and return all by name. Replace a CA that expires soon."""
     voters = {holder.name: holder.hosts for holder in plan.holders if not holder.tenant}
     agents = {holder.name: (holder.tenant, "agent") for holder in plan.holders if holder.tenant}
     issued = issue.write_certificates(directory, plan.cluster, voters, clients=agents, now=now)
@@ -170,6 +173,7 @@ def _check_own(secret: Secret, key: str, cluster: str) -> None:
 def _still_good(
     pem: bytes, cluster: str, holder: Holder, signers: list[x509.Certificate], now: datetime.datetime
 ) -> bool:
+    """Return whether a certificate can be kept: a known CA signed it for ``holder``, and it does not expire soon."""
     try:
         certificate = x509.load_pem_x509_certificate(pem)
     except ValueError:

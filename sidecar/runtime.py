@@ -129,8 +129,8 @@ class Runtime:
         if isinstance(capture, str):
             raise StoreError(capture)
         identity = StoreIdentity(self.settings.cluster_id, self.settings.node_id)
-        made = (capture, identity, VERSION, self.clock.wall_ms(), self.node.cluster_identity())
-        return await asyncio.get_running_loop().run_in_executor(None, backup.encode_backup, *made)
+        arguments = (capture, identity, VERSION, self.clock.wall_ms(), self.node.cluster_identity())
+        return await asyncio.get_running_loop().run_in_executor(None, backup.encode_backup, *arguments)
 
     async def digest(self) -> str:
         """Return a hash of this node's applied state. The state may be large, so it is hashed in a thread."""

@@ -176,6 +176,7 @@ class WatchHub:
             while not self._closed:
                 events = self._scan(watcher)
                 revision = watcher.next_revision - 1
+                # The time of the next empty delivery (rule 4), or None if there is no progress to report.
                 progress_s = sent_s + self._progress_s if revision > sent_revision else None
                 if events or self._has_passed(progress_s):
                     sent_revision = revision
@@ -216,6 +217,7 @@ class WatchHub:
             raise SlowWatcherError(watcher.next_revision)
         history = self._machine.event_history
         wanted = watcher.wanted
+        # The eviction of other tenants' events does not fail the watch (rule 2).
         if watcher.next_revision < history.first_revision():
             first_revision = history.first_revision_of(wanted.tenants)
             if watcher.next_revision < first_revision:
@@ -240,6 +242,7 @@ class WatchHub:
                 timer.cancel()
 
     def _on_events(self, events: Sequence[Event]) -> None:
+        """Wake the watchers that must read the new events, and drop those that are too slow (rule 2)."""
         now_s = self._now_s()
         newest = events[-1].revision
         oldest = events[0].revision

@@ -62,6 +62,7 @@ def add_facts(machine: Machine, notification: Notification, page_url: str) -> tu
 
 
 def _why_untrusted(machine: Machine, row: Occurrence, job: Job, target: str) -> str:
+    """Return the reason why ``target`` is not trusted with the approval link of this request."""
     if row.approval_request()[0].concerns_fleet or machine.trusted_approval_target(row) != job.trusted_notify:
         return "only the budget's own notify target gets one"
     return UNTRUSTED if target == notify_of(job.spec) else "the job now names another webhook"

@@ -69,21 +69,21 @@ class HttpClient:
         request = h11.Request(method="POST", target=target, headers=[*framing, *headers])
         connection = None
         was_sent = False
-        step = "the proxy in HTTPS_PROXY: " if proxy else ""
+        error_prefix = "the proxy in HTTPS_PROXY: " if proxy else ""
         try:
             async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 connection = await self._connect(proxy.url if proxy else url)
                 if proxy is not None:
                     await connection.start_tls(proxy.url)
                     await connection.open_tunnel(url, proxy)
-                    step = ""
+                    error_prefix = ""
                 await connection.start_tls(url)
                 was_sent = True
                 head = await connection.exchange(request, body)
             found = {name.decode(): value.decode("latin-1") for name, value in head.headers}
             return Response(head.status_code, found, await connection.read_body())
         except (HttpError, OSError, ValueError, h11.RemoteProtocolError) as error:
-            raise HttpError(step + _describe_error(error), was_sent=was_sent) from None
+            raise HttpError(error_prefix + _describe_error(error), was_sent=was_sent) from None
         finally:
             if connection is not None:
                 connection.close()
@@ -107,10 +107,12 @@ class _Connection:
         self._http = h11.Connection(h11.CLIENT)
 
     async def start_tls(self, url: SplitResult) -> None:
+        """Switch to TLS if ``url`` uses HTTPS."""
         if url.scheme == "https":
             await self._writer.start_tls(await asyncio.to_thread(_tls), server_hostname=url.hostname)
 
     async def open_tunnel(self, url: SplitResult, proxy: Proxy) -> None:
+        """Ask the proxy for a tunnel to the host of ``url``. Raise HttpError if it rejects the request."""
         host = url.hostname or ""
         authority = f"[{host}]:{port_of(url)}" if ":" in host else f"{host}:{port_of(url)}"
         headers = [("Host", authority)]

@@ -113,6 +113,7 @@ class Levels:
         self._identify()
         voters = self._node.status()
         levels = [voter.level for voter in voters.versions.values() if voter.level]
+        # Different levels mean an upgrade, which gets its waiting period even in a new cluster (rule 3).
         self._bootstrapping = self._bootstrapping and len(set(levels)) == 1
         if voters.common_level <= self._machine.level or self._proposed:
             return
@@ -124,6 +125,7 @@ class Levels:
             self._raise(voters.common_level, "all nodes have run a release that understands it for long enough")
 
     def _identify(self) -> None:
+        """Propose an identity for the cluster if it has none and its level supports one (rule 4)."""
         if self._machine.level >= SetClusterIdentity.LEVEL and not self._machine.cluster_identity and self._identity:
             command = SetClusterIdentity(identity=self._identity)
             self._proposer.submit(command, lambda outcome: None, timeout_ms=PROPOSE_TIMEOUT_MS)

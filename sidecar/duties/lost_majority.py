@@ -45,6 +45,7 @@ class LostMajority:
         """Return the voters that have lost their data if no majority remains. Call this for each health report."""
         suspects = self._find_suspects()
         own = self._node_id
+        # Keep the report that first raised each suspicion, because only a later one confirms it (rule 3).
         self._suspects = {name: self._suspects.get(name, self._reports.get(name)) for name in suspects}
 
         def has_reported_again(name: str) -> bool:
@@ -70,6 +71,7 @@ class LostMajority:
         return {peer: report.vitals for peer, report in self._reports.items() if self._node.is_connected(peer)}
 
     def _find_suspects(self) -> tuple[str, ...]:
+        """Return the voters that await admission, if no majority remains and this node may decide (rules 1 and 2)."""
         node = self._node
         peers = self._connected_peers()
         roster = node.latest_roster()

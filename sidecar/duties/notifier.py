@@ -134,6 +134,7 @@ class Notifier:
         return len(self._tenants[tenant].in_flight) < IN_FLIGHT_MAX
 
     def poll(self) -> None:
+        """Start the messages that are due. A full poll covers all tenants, and also late jobs and open alerts."""
         now_s = self._clock.monotonic_s()
         self._wake_s = math.inf
         self._schedule(now_s + POLL_S)
@@ -172,6 +173,7 @@ class Notifier:
         self._quiet_ms[target] = max(until_ms, self._quiet_ms.get(target, 0))
 
     def _is_free(self, tenant: str, target: str) -> bool:
+        """Return whether the tenant may start a message to ``target`` now."""
         is_quiet = self._quiet_ms.get(target, 0) > self._proposer.cluster_now_ms()
         return self._has_slot(tenant) and target not in self._tenants[tenant].in_flight and not is_quiet
 
@@ -192,6 +194,7 @@ class Notifier:
                 current = (rows.get(row.number) for row in batch.rows)
                 batch.rows = [row for row in current if row is not None and tenant.outbox.is_pending(row)]
                 if batch.rows and _collides(batch, tenant.in_flight.values()):
+                    # The two could arrive out of order, so this target waits for the next plan.
                     del tenant.plan[target]
                 elif batch.rows:
                     self._start(tenant, batch)
@@ -199,6 +202,7 @@ class Notifier:
                 tenant.plan.pop(target, None)
 
     def _start(self, tenant: _TenantDeliveries, batch: Batch) -> None:
+        """Send one message by triggering a job or posting to a URL. Its target is busy until the result is recorded."""
         row = batch.rows[0]
         tenant.in_flight[row.target] = batch
 
@@ -235,6 +239,7 @@ class Notifier:
     def _record(
         self, tenant: _TenantDeliveries, batch: Batch, attempt: Attempt, done: Callable[[Outcome], None]
     ) -> None:
+        """Record an attempt's result in memory and in the log, then call ``done`` with the outcome of the proposal."""
         rows = batch.rows
         now_ms = self._proposer.cluster_now_ms()
         trouble = attempt.error.encode()[:ERROR_BYTES_MAX].decode(errors="ignore")
@@ -256,6 +261,7 @@ class Notifier:
             )
             self._propose(command, done)
             return
+        # At lower feature levels, each notification needs its own entry, and only memory holds the abandoned ones.
         if not trouble:
             tenant.outbox.abandoned.update(batch.overtakes)
         elif attempt.gone:
@@ -263,6 +269,7 @@ class Notifier:
         outcomes: list[Outcome] = []
 
         def on_recorded(outcome: Outcome) -> None:
+            """After the last proposal, report the first failure, or else the last outcome."""
             outcomes.append(outcome)
             if len(outcomes) == len(rows):
                 done(next((each for each in outcomes if isinstance(each, Failed)), outcome))
@@ -273,6 +280,7 @@ class Notifier:
     def _trigger(
         self, row: Notification, record_attempt: Callable[[Attempt], None], release_queue: Callable[[Outcome], None]
     ) -> None:
+        """Deliver a notification by triggering its target job, with the notification as the payload."""
         key = RequestKey(row.tenant, "", f"{message_id(row)}-{row.tries}")
 
         def on_triggered(outcome: Outcome) -> None:
@@ -298,6 +306,7 @@ class Notifier:
             self._send(render(self.diagnose(rows), Sender(self._clock.wall_ms(), self._page_url, self._cluster)), done)
 
     def _send_with_link(self, row: Notification, record_attempt: Callable[[Attempt], None]) -> None:
+        """Store the hash of a new approval link in the cluster, then post the notification with that link."""
         link = new_link(row.approval)
 
         def on_link_added(outcome: Outcome) -> None:
@@ -344,6 +353,7 @@ class Notifier:
         self._post(alerts, on_sent)
 
     def _check_late_jobs(self, now_s: float) -> None:
+        """Check the next batch of jobs for lateness. Each tenant continues where it stopped, then starts over."""
         if now_s >= self._list_s:
             self._list_s = now_s + LATE_LIST_S
             self._expected = {}
@@ -361,6 +371,7 @@ class Notifier:
                 self._check_late(tenant, name)
 
     def _check_late(self, tenant: str, name: str) -> None:
+        """Report a job whose deadline for a success has passed, unless a switch stops it or it is already reported."""
         job = self._machine.job(tenant, name)
         by_ms = expected_ms(job) if job is not None else 0
         if job is None or not 0 < by_ms < self._clock.wall_ms() or self._machine.effective_switch(tenant, name):

@@ -65,12 +65,14 @@ class Outbox:
         return row.next_ms >= 0 and row.number not in self.abandoned
 
     def on_failed(self, row: Notification, now_ms: int, *, rejected: bool) -> None:
+        """Remember whether the receiver rejected the latest attempt, which permits overtaking (rule 3)."""
         if rejected:
             self._rejected_ms[row.number] = now_ms
         else:
             self._rejected_ms.pop(row.number, None)
 
     def on_delivered(self, rows: list[Notification], now_ms: int) -> None:
+        """Remember the news so that its repeats wait (rule 5), and widen the gap to the next message (rule 4)."""
         receiver = receiver_of(rows[0].target)
         if receiver in (Receiver.GENERIC, Receiver.ALERTMANAGER):
             return
@@ -84,7 +86,7 @@ class Outbox:
         self._paces[stream] = _Pace(now_ms + gap_ms, gap_ms)
 
     def forget_old(self, now_ms: int) -> bool:
-        """Drop what no longer affects any decision. Return whether an empty outbox could be forgotten."""
+        """Drop the records that no longer delay any message. Return whether none are left."""
         while self._delivered_ms and next(iter(self._delivered_ms.values())) + REMIND_MS <= now_ms:
             del self._delivered_ms[next(iter(self._delivered_ms))]
         self._paces = {key: pace for key, pace in self._paces.items() if now_ms < pace.next_ms + GAP_MAX_MS}
@@ -106,7 +108,7 @@ class Outbox:
             if receiver is Receiver.GENERIC:
                 batches += self._one_by_one(queued, now_ms)
                 continue
-            # Waiting must not get notifications evicted.
+            # A full outbox evicts notifications. So once it is 80% full, a stream with 5% of the quota is urgent.
             crowded = len(pending) * 5 >= quota * 4 and len(queued) * 20 >= quota
             if group := self._group(queued, receiver, now_ms, urgent=crowded):
                 batches.append(Batch(group))
@@ -120,10 +122,11 @@ class Outbox:
         """Yield the messages about one subject for a target that gets one for each notification."""
         head = rows[0]
         rejected_ms = self._rejected_ms.get(head.number)
-        untried = next((at for at, row in enumerate(rows) if not row.tries), 0)
-        if untried and rejected_ms is not None and head.created_ms + PATIENCE_MS <= now_ms:
+        first_untried = next((at for at, row in enumerate(rows) if not row.tries), 0)
+        # Rule 3: the first untried notification may overtake old ones that the receiver rejects.
+        if first_untried and rejected_ms is not None and head.created_ms + PATIENCE_MS <= now_ms:
             if now_ms < rejected_ms + REJECTION_FRESH_MS:
-                yield Batch([rows[untried]], [row.number for row in rows[:untried]])
+                yield Batch([rows[first_untried]], [row.number for row in rows[:first_untried]])
             else:  # The receiver may have been repaired, so the oldest gets another chance first.
                 yield Batch([head])
             return
@@ -155,10 +158,12 @@ class Outbox:
 
 
 def _news(row: Notification) -> tuple[str, Subject, str, int]:
+    """Return the key that a notification shares with its repeats."""
     return row.target, row.subject, row.what, row.since_ms
 
 
 def _stream(row: Notification, receiver: Receiver) -> _Stream:
+    """Return the key of the notifications that are planned together: in one message, or strictly in order."""
     if receiver is Receiver.GENERIC:
         return row.target, row.subject
     if receiver is Receiver.PAGERDUTY:
@@ -174,6 +179,7 @@ def _one_state_each(rows: list[Notification], is_repeat: Mapping[int, bool]) -> 
     unseen: set[object] = set()  # the alerts with news in this message
     closed: set[object] = set()  # the alerts whose further notifications need another message
     for row in rows:
+        # A PagerDuty stream holds only one alert.
         key = None if is_pagerduty else row.alert
         before = latest.get(key)
         if before is not None:
@@ -189,6 +195,7 @@ def _one_state_each(rows: list[Notification], is_repeat: Mapping[int, bool]) -> 
 
 
 def _is_paced(first: Notification, receiver: Receiver) -> bool:
+    """Return whether a message that starts with ``first`` waits to gather more notifications (rule 4)."""
     if receiver is Receiver.ALERTMANAGER:
         return True
     if receiver in CHATS:
@@ -212,6 +219,7 @@ def _order_across_targets(
             continue
         lane = (row.job, row.target)
         lanes = earlier.setdefault(row.job, {})
+        # Rule 2: a recovery waits for the job's earlier failures at other targets, and the other way round.
         ahead = [rows for (target, ends), rows in lanes.items() if target != row.target and ends != row.is_ending]
         if lane in waiting or not all(_is_stuck(rows[0], failing, now_ms) for rows in ahead):
             waiting.add(lane)

@@ -50,6 +50,7 @@ class Presence:
         self._schedule(self._clock.monotonic_s())
 
     def poll(self) -> None:
+        """Track the members. As the leader, propose the list of unreachable nodes if it has changed."""
         now_s = self._clock.monotonic_s()
         self._schedule(now_s + POLL_S)
         # Keep tracking a node after its removal from the cluster, because its sessions can stay alive for up to

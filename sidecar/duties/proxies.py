@@ -43,7 +43,7 @@ def _matches(entry: str, host: str, port: int) -> bool:
             return False
     try:
         address = ipaddress.ip_address(host)
-    except ValueError:
+    except ValueError:  # The host is a name. An entry covers its own domain and all subdomains.
         return f".{host}".endswith(f".{entry.removeprefix('*').strip('.')}")
     try:
         return address in ipaddress.ip_network(entry.strip("[]"), strict=False)
@@ -52,6 +52,7 @@ def _matches(entry: str, host: str, port: int) -> bool:
 
 
 def _parse_proxy(text: str) -> Proxy:
+    """Split the value of HTTPS_PROXY into a URL and credentials. Raise ValueError if it is invalid."""
     try:
         url = urlsplit(text if "://" in text else f"http://{text}")
         # An "@" after the host means that a character of the password has ended the host early.

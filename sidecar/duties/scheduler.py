@@ -128,8 +128,8 @@ class Scheduler:
         """
         offsets = dict(self._node.clock_offsets_ms())
         skewed = self._find_skewed(offsets)
-        alone = skewed and self.voters() - len(skewed) < self.voters() // 2 + 1
-        return self._clock.wall_ms() + (_median_offset_ms(offsets) if alone else 0)
+        is_outvoted = skewed and self.voters() - len(skewed) < self.voters() // 2 + 1
+        return self._clock.wall_ms() + (_median_offset_ms(offsets) if is_outvoted else 0)
 
     def _find_skewed(self, offsets: dict[str, int]) -> dict[str, int]:
         return {peer: offset_ms for peer, offset_ms in offsets.items() if abs(offset_ms) > self._settings.skew_max_ms}
@@ -146,8 +146,8 @@ class Scheduler:
             return 0
         if self._refused:
             behind = self._machine.jobs_to_settle(wall_ms, len(self._refused) + JOBS_MAX)
-            fit = [job for job in behind if job.next_due_ms > 0 and (job.tenant, job.name) not in self._refused]
-            due_ms = min((job.next_due_ms for job in fit), default=wall_ms)
+            schedulable = [job for job in behind if job.next_due_ms > 0 and (job.tenant, job.name) not in self._refused]
+            due_ms = min((job.next_due_ms for job in schedulable), default=wall_ms)
         return wall_ms - due_ms
 
     # ---- polling -------------------------------------------------------------------------------------------------
@@ -174,14 +174,18 @@ class Scheduler:
         self._schedule(now_s + PAUSE_S if more else self._next_s(now_s, wall_ms))
 
     def _next_s(self, now_s: float, wall_ms: int) -> float:
+        """Return the monotonic time of the next poll: at the next due time, or after about POLL_S if that is sooner."""
         due_ms = self._machine.next_due_wall_ms()
         if due_ms is None or due_ms - wall_ms > 2_000 * POLL_S:
             return round_to_beat(now_s + POLL_S, POLL_S)
         # Never poll again immediately. A job that is still due has a proposal that is not applied yet, so an immediate
         # poll would only spin.
-        return now_s + min(POLL_S, max(PAUSE_S if due_ms > wall_ms else RETRY_S, (due_ms - wall_ms) / 1000))
+        wait_min_s = PAUSE_S if due_ms > wall_ms else RETRY_S
+        until_due_s = (due_ms - wall_ms) / 1000
+        return now_s + min(POLL_S, max(wait_min_s, until_due_s))
 
     def _on_events(self, events: Sequence[Event]) -> None:
+        """Poll at once when a job is applied, and try that job again if it was set aside."""
         applied = {(event.tenant, event.subject) for event in events if event.kind is Kind.JOB_APPLIED}
         if applied:
             self._refused -= applied
@@ -193,6 +197,7 @@ class Scheduler:
     # ---- clock checks --------------------------------------------------------------------------------------------
 
     def _watch_clock(self, now_s: float, wall_ms: int) -> None:
+        """Detect a jump of the wall clock, and pause scheduling while the peers' clocks are measured again."""
         drift_ms = wall_ms - int(now_s * 1000)
         if self._drift_ms is not None and abs(drift_ms - self._drift_ms) > STEP_MS and self.voters() > 1:
             log.warning("the wall clock jumped by %d ms", drift_ms - self._drift_ms)
@@ -209,12 +214,17 @@ class Scheduler:
             log.info("scheduling has resumed")
 
     def _check_clock(self, now_s: float) -> str:
+        """Return why this leader's wall clock cannot be trusted, or "" if it can (rule 2).
+
+        If a majority disagrees with the clock, also start a transfer of leadership.
+        """
         if now_s < self._measure_until_s:
             return f"the wall clock jumped; {MEASURING}"
         offsets = dict(self._node.clock_offsets_ms())
         skewed = self._find_skewed(offsets)
         quorum = self.voters() // 2 + 1
-        if 1 + len(offsets) - len(skewed) >= quorum:
+        agreeing = 1 + len(offsets) - len(skewed)  # includes this node
+        if agreeing >= quorum:
             self._unconfirmed_since_s = None
             return ""
         if self._unconfirmed_since_s is None:
@@ -235,6 +245,7 @@ class Scheduler:
     # ---- settling due jobs ---------------------------------------------------------------------------------------
 
     def _propose_tzdata(self) -> None:
+        """Propose this leader's tzdata version once, if the cluster computes due times with another."""
         version = tzdata_version()
         if self._tzdata_proposed or self._machine.tzdata == version:
             return
@@ -255,6 +266,7 @@ class Scheduler:
         behind = self._machine.jobs_to_settle(wall_ms, JOBS_MAX + len(skipped))
         jobs = [job for job in behind if (job.tenant, job.name) not in skipped]
         jobs_of = Counter(job.tenant for job in jobs)
+        # Rule 3: tenants with few due jobs go first. Then the others take turns, one small proposal at a time.
         few = [job for job in jobs if jobs_of[job.tenant] <= FEW_JOBS]
         is_mixed = 0 < len(few) < len(jobs)
         if is_mixed and now_s >= self._turns_until_s + TURNS_PAUSE_S:
@@ -293,8 +305,8 @@ class Scheduler:
             if isinstance(outcome, Rejected):
                 self._set_aside(settlements, outcome.message)
                 return
-            late = isinstance(outcome, Failed)
-            self._schedule(self._clock.monotonic_s() + (RETRY_S if late else 0))
+            failed = isinstance(outcome, Failed)
+            self._schedule(self._clock.monotonic_s() + (RETRY_S if failed else 0))
 
         self._proposer.submit(SettleDue(settlements=tuple(settlements)), on_outcome, timeout_ms=PROPOSE_TIMEOUT_MS)
 
@@ -337,6 +349,10 @@ def _median_offset_ms(offsets: dict[str, int]) -> int:
 
 
 def _build_settlement(job: Job, wall_ms: int, capacity: int, level: int) -> Settlement:
+    """Return a job's settlement up to ``wall_ms``, with at most ``capacity`` occurrences.
+
+    If the schedule cannot be evaluated, the settlement is empty and has no next due time (rule 4).
+    """
     computed = _plan(job, wall_ms, capacity)
     planned = computed or Plan(due=(), missed=(), settled_ms=job.settled_ms, next_due_ms=0)
     return Settlement(

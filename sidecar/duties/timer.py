@@ -81,6 +81,7 @@ class AlignedTimer(DutyTimer):
         self._schedule(self._clock.monotonic_s())
 
     def _schedule(self, when_s: float) -> None:
+        """Schedule a poll on the beat, unless it is wanted so soon that it counts as immediate."""
         now_s = self._clock.monotonic_s()
         if when_s - now_s > LEADER_BEAT_S / 2:
             beat_s = LEADER_BEAT_S if self._leads() else FOLLOWER_BEAT_S

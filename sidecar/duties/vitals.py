@@ -105,6 +105,7 @@ class VitalsDuty:
             self.reports.pop(peer, None)
 
     def _record_changes(self) -> None:
+        """Note a new leader, and each peer that has disconnected or reconnected since the last poll."""
         status = self._node.status()
         if status.leader and status.leader != self._leader:
             self._note(f"{status.leader} became the leader")
@@ -139,6 +140,7 @@ def cgroup_bounds(groups: Path = Path("/proc/self/cgroup"), root: Path = Path("/
         _, controllers, path = line.split(":", 2)
         if controllers not in ("", "memory"):
             continue
+        # cgroup v1 names its controllers, and v2 names none.
         top, name = (root / "memory", "memory.limit_in_bytes") if controllers else (root, "memory.max")
         inner = PurePosixPath(path.lstrip("/"))
         for group in (inner, *inner.parents):

@@ -54,6 +54,7 @@ def _parse_file(content: bytes) -> list[Key]:
 
 
 def _parse_key(line: str, where: str) -> Key:
+    """Parse a line with a signing key or with credentials. ``where`` names the line in errors."""
     encoded, *rest = line.split()
     if encoded.lower() in ("basic", "bearer"):
         return _parse_credentials(line, where)
@@ -110,10 +111,12 @@ def sign(keys: Iterable[Key], message_id: str, at_s: int, body: bytes) -> str:
 
 
 def _best_matches(keys: Iterable[Key], url: str) -> list[Key]:
+    """Return the keys with the longest prefix that covers ``url``."""
     fitting = [key for key in keys if not key.url_prefix or covers(key.url_prefix, url)]
     longest = max(map(_specificity, fitting), default=0)
     return [key for key in fitting if _specificity(key) == longest]
 
 
 def _specificity(key: Key) -> int:
+    """Rank a key by the length of its prefix's path. A key without a prefix ranks lowest."""
     return len(urlsplit(key.url_prefix).path.rstrip("/")) if key.url_prefix else -1

@@ -101,6 +101,7 @@ class Webhooks:
         except HttpError as error:
             return Attempt(str(error), in_doubt=error.was_sent)
         result = interpret(response, self._clock.wall_ms())
+        # An unusable hooks_key file made the message go without credentials, so name that as the likely cause.
         if response.status in (401, 403):
             try:
                 authorization_for(self._key_file, message.url)

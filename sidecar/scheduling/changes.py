@@ -97,11 +97,15 @@ class OffsetRange(msgspec.Struct, frozen=True):
         """Count the piece's due times with from_ms <= t < until_ms."""
         start = max(self.start_ms, from_ms)
         end = min(self.end_ms, until_ms)
+        # A time can match under both offsets, and a sum would count it twice.
         if len(self.offsets) > 1:
             return sum(1 for _ in self._walk(pattern, start, end))
         total = sum(pattern.count(start + o, end + o) for o in self.offsets)
         if from_ms <= self.start_ms < until_ms and self._gap_is_due(pattern):
-            total += not any(pattern.matches(self.start_ms + o) for o in self.offsets)
+            # All matches in the gap become one due time at the piece's start, which may be due anyway.
+            is_counted = any(pattern.matches(self.start_ms + o) for o in self.offsets)
+            if not is_counted:
+                total += 1
         return total
 
     def _walk(self, pattern: LocalTimePattern, start: int, end: int) -> Iterator[int]:
@@ -112,6 +116,7 @@ class OffsetRange(msgspec.Struct, frozen=True):
             start = found + 1
 
     def _gap_is_due(self, pattern: LocalTimePattern) -> bool:
+        """Return whether the pattern matches a local time that was skipped just before this piece."""
         if self.gap is None:
             return False
         found = pattern.next(self.gap[0])
@@ -154,6 +159,7 @@ class ZonedPattern:
             found = piece.last(self.pattern, from_ms, end)
             if found is not None:
                 return found
+            # Skip back to one day after the previous matching local time. Local time and UTC differ by less than that.
             behind = self.pattern.previous(end + DAY_MS)
             if behind is None:
                 return None
@@ -176,7 +182,7 @@ class ZonedPattern:
     def mark(self, due_ms: int) -> str:
         """Describe how a clock change affects this due time, or return "" if none does."""
         for change in self.zone.changes(due_ms - DAY_MS, due_ms + DAY_MS):
-            size = change.new_ms - change.old_ms
+            size = change.new_ms - change.old_ms  # positive for a gap, negative for a fold
             if size > 0 and self.rule in (Rule.GAP_END, Rule.SHIFT) and size < CORRECTION_MS:
                 origin = self._origin_in_gap(change, due_ms)
                 if origin is not None:
@@ -223,8 +229,8 @@ def _pieces(zone: Zone, rule: Rule, block: int) -> tuple[OffsetRange, ...]:
 def _pieces_after(change: Change, end: int, rule: Rule) -> Iterator[OffsetRange]:
     """Yield the pieces from a clock change until ``end``, which is the next change or the end of the block."""
     at = change.at_ms
-    size = change.new_ms - change.old_ms
-    dst = abs(change.new_ms - change.old_ms) < CORRECTION_MS
+    size = change.new_ms - change.old_ms  # positive for a gap, negative for a fold
+    dst = abs(size) < CORRECTION_MS
     new = (change.new_ms,)
     uses_gap_end = dst and rule is Rule.GAP_END
     skips_repeated_times = uses_gap_end or rule in (Rule.FIRST, Rule.SHIFT)
@@ -243,4 +249,5 @@ def _pieces_after(change: Change, end: int, rule: Rule) -> Iterator[OffsetRange]
 
 
 def _clip_start(piece: OffsetRange, start: int) -> OffsetRange:
+    """Cut off the part before ``start``. A cut piece loses its gap, whose matches were due at the old start."""
     return piece if piece.start_ms >= start else OffsetRange(start, piece.end_ms, piece.offsets)

@@ -144,6 +144,7 @@ class Days:
         year, _, yday = split_day(day)
         last_year, _, last_yday = split_day(end)
         whole = sum(len(self.of_year(between)) for between in range(year, last_year))
+        # Whole years count from 1 January, so correct both ends.
         return whole + bisect_left(self.of_year(last_year), last_yday) - bisect_left(self.of_year(year), yday)
 
 
@@ -195,10 +196,12 @@ class Pattern:
         return local_ms % MINUTE_MS == 0 and self.next(local_ms) == local_ms
 
     def _before(self, day: int, minute: int) -> int:
+        """Count the matching times on ``day`` before ``minute``."""
         return bisect_left(self.minutes, minute) if self.days.next(day) == day else 0
 
     @cached_property
     def words(self) -> str:
+        """The expression in English: cronsim's explanation, with shorter wording for even steps and usual schedules."""
         words = CronSim(" ".join(self.fields), ANY_DAY).explain()
         for index, start in enumerate((r"^Every \w+ minute( of every hour)?", r"^At minute 0 past every \w+ hour")):
             step = self.fields[index].removeprefix("*/")
@@ -303,6 +306,7 @@ def _explain_field_count(text: str, count: int) -> str:
 
 
 def _errors_of_field(index: int, field: str, readable: bool) -> list[CronError]:
+    """Return the errors in field ``index``. ``readable`` means that cronsim parses the whole expression."""
     found = []
     for term in field.split(","):
         why = _check_term(index, term)
@@ -313,6 +317,7 @@ def _errors_of_field(index: int, field: str, readable: bool) -> list[CronError]:
 
 
 def _is_readable(index: int, term: str) -> bool:
+    """Return whether cronsim accepts ``term`` by itself in field ``index``."""
     fields = ["*"] * len(FIELDS)
     fields[index] = term
     try:
@@ -364,6 +369,7 @@ def _rewrite_backward_range(index: int, value: str) -> str:
 
 
 def _number(index: int, text: str) -> int | None:
+    """Return the value of a name such as MON, or of up to two digits, in field ``index``. Otherwise return None."""
     if text in NAMED.get(index, ()):
         return NAMED[index].index(text) + FIRST[index]
     return int(text) if text.isdecimal() and len(text) < 3 else None

@@ -53,9 +53,11 @@ class Exclusions:
         return joined
 
     def over(self, at_ms: int) -> Window | None:
+        """Return the excluded window that contains ``at_ms``, if any."""
         return next(iter(self.between(at_ms, at_ms + 1)), None)
 
     def _all(self, from_ms: int, until_ms: int) -> Iterator[Window]:
+        """Yield all fixed windows, and the yearly ones of each year that the range may touch, in no order."""
         yield from self._fixed
         if self._yearly:
             first = self._zone.clock(from_ms - DAY_MS).year
@@ -96,6 +98,7 @@ class TimesWithExclusions:
 
 
 def _window(text: str) -> tuple[datetime, datetime]:
+    """Parse a date or "FIRST/LAST" into a local start and an exclusive end."""
     first, slash, last = (part.strip() for part in text.partition("/"))
     start = _moment(first)
     end = _moment(last) if slash else start
@@ -115,6 +118,7 @@ def _moment(text: str) -> datetime:
 
 @lru_cache(maxsize=1_024)
 def _days_of(zone: Zone, days: tuple[tuple[int, int], ...], year: int) -> tuple[Window, ...]:
+    """Return the window of each (month, day) in ``year``."""
     found = []
     for month, day in days:
         try:

@@ -50,8 +50,9 @@ def _next_local_time(time: str, after_ms: int, name: str) -> int:
     """Return the first instant after ``after_ms`` at which the zone's local time is ``time``."""
     at = zone(name)
     due = at.clock(after_ms)
-    day = due.replace(hour=int(time[:2]), minute=int(time[3:]), second=0, microsecond=0)
-    day += timedelta(days=day <= due)
+    day = due.replace(hour=int(time[:2]), minute=int(time[3:]), second=0, microsecond=0, fold=0)
+    if day <= due:
+        day += timedelta(days=1)
     first_ms = at.instant_ms(day)
     # When clocks go back, a local time occurs twice. If the first instant is already over, use the second.
     return first_ms if first_ms > after_ms else at.instant_ms(day.replace(fold=1))

@@ -81,6 +81,7 @@ def plan(compiled: Compiled, spec: JobSpec, settled_ms: int, now_ms: int, limit:
         caught_up, passed = _catch_up(compiled, spec, deadline_end, late_end)
         missed += passed
     capacity = limit - len(caught_up)
+    # One extra due time reveals whether the limit is exceeded.
     on_time = compiled.due(max(late_end, deadline_end), now_ms, capacity + 1) if capacity >= 0 else []
     due = [DueTime(at, True) for at in caught_up] + [DueTime(at, False) for at in on_time]
     # If the limit is exceeded, the plan ends at the last occurrence that fits.

@@ -92,6 +92,7 @@ class IntervalTimes:
         return max(0, (self._ceiling(until_ms) - self._ceiling(from_ms)) // self._interval)
 
     def _ceiling(self, at_ms: int) -> int:
+        """Return the first due time >= at_ms."""
         return at_ms + (self._anchor - at_ms) % self._interval
 
 
@@ -169,6 +170,7 @@ class Compiled:
         return self.exclusions.over(at_ms) is not None and self.whole.first(start, end) is not None
 
     def _clip(self, after_ms: int, until_ms: int) -> tuple[int, int]:
+        """Convert (after_ms, until_ms] to start <= t < end, within the schedule's active window."""
         return max(after_ms + 1, self._start), min(until_ms + 1, self._end)
 
     def brief(self) -> str:
@@ -186,7 +188,7 @@ class Compiled:
             pattern = cron.pattern(spec.cron)
             omits_zone = at.name == "UTC" and set(pattern.fields[1:]) == {"*"}
             words = pattern.words if omits_zone else f"{pattern.words}, {at.name}"
-        elif rest_ms:
+        elif rest_ms:  # The interval is not a whole number of days.
             words = f"Every {exact_duration(spec.interval_ms)}"
         else:
             clock = at.clock(self.whole.first(RECENT_MS, WALL_MAX_MS) or spec.anchor_ms)
@@ -270,6 +272,7 @@ def problems(spec: Schedule) -> list[Problem]:
     forever = isinstance(compiled.whole, ZonedPattern) and not spec.end_ms
     if compiled.next_after(RECENT_MS if forever else -1) is not None:
         return []
+    # The schedule never fires. Find the field that causes this.
     if spec.kind is ScheduleKind.CRON and cron.pattern(spec.cron).days.empty:
         return [_from_cron_error(cron.never_fires_error(spec.cron))]
     from_ms = RECENT_MS if forever else 0
@@ -283,6 +286,7 @@ def problems(spec: Schedule) -> list[Problem]:
 
 
 def _validate(spec: Schedule) -> list[Problem]:
+    """Return the errors in a schedule's fields, without checking that it ever fires."""
     found = _validate_window(spec) + _validate_kind(spec)
     try:
         zone(spec.zone)
@@ -310,6 +314,7 @@ def _validate_window(spec: Schedule) -> list[Problem]:
 
 
 def _validate_kind(spec: Schedule) -> list[Problem]:
+    """Return errors for fields that belong to another kind of schedule, and for invalid fields of this kind."""
     fields = (
         ("cron", spec.cron, ScheduleKind.CRON),
         ("interval_ms", spec.interval_ms, ScheduleKind.INTERVAL),
@@ -344,6 +349,7 @@ def _from_cron_error(error: cron.CronError) -> Problem:
 
 
 def _rule(policy: DstPolicy, *, fixed_time: bool) -> Rule:
+    """Return a policy's rule for clock changes. ``fixed_time`` means that neither hour nor minute is a wildcard."""
     if policy is DstPolicy.VIXIE:
         return Rule.GAP_END if fixed_time else Rule.PLAIN
     return {DstPolicy.SKIP: Rule.FIRST, DstPolicy.TWICE: Rule.PLAIN, DstPolicy.SHIFT: Rule.SHIFT}[policy]

@@ -162,6 +162,7 @@ def warning(name: str) -> str:
 
 
 def _suggest_names(name: str) -> list[str]:
+    """Return up to three zones that ``name`` may mean: by abbreviation, other case, city or similar spelling."""
     import difflib  # imported only when needed, so that a sidecar does not normally hold it in memory
 
     if known := ABBREVIATIONS.get(name.strip().upper()):
@@ -197,6 +198,7 @@ def iso(due_ms: int, zone_name: str) -> str:
 
 @lru_cache(maxsize=16_384)
 def _changes_of_block(zone: Zone, block: int) -> tuple[Change, ...]:
+    """Find a block's clock changes by sampling the offset every PROBE_S, and bisecting where it differs."""
     found = []
     # Start one second before the block, so that a clock change at the block's first second is detected too.
     low = block * BLOCK_MS // 1000 - 1

@@ -27,6 +27,7 @@ TOKEN_EXPIRY_MIN_MS = 1_000
 
 class AccessControl(Resource):
     def check_access(self, request: access_pb2.CheckAccessRequest, caller: Caller, answer: Answer) -> None:
+        """Report whether the caller, or the role that the request names, may make a call."""
         access = caller.peer.access
         if request.role:
             role = Role(check.enum(request, "role"))
@@ -47,6 +48,7 @@ class AccessControl(Resource):
         )
 
     def _explain_denial(self, access: Access, name: str, tenant: str, job: str) -> str:
+        """Return why ``access`` may not call the method ``name`` on this tenant and job, or "" if it may."""
         needed = roles.NEEDED[name] if tenant else max(roles.NEEDED[name], roles.FLEET.get(name, Role.NOBODY))
         if access.role < needed:
             return f"it needs the role {needed.name.lower()}"
@@ -93,6 +95,7 @@ class AccessControl(Resource):
 
         def build_response(_: results.Done) -> Message:
             row = self._machine.token(command.digest, 0)
+            # The token may have been revoked since, for example if this request is a retry.
             shown = (
                 _token_message(row) if row is not None else access_pb2.Token(name=command.name, tenant=command.tenant)
             )

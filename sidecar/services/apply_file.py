@@ -36,6 +36,7 @@ class Files:
 
     @allows_empty_tenant
     def apply_file(self, request: budget_pb2.ApplyFileRequest, caller: Caller, answer: Answer) -> Running | None:
+        """Propose all parts as one command, or preview it. The optional jobs part is an apply or a rollback."""
         proposer = self._runtime.proposer
         command = self._without_jobs(request, caller)
         part = request.WhichOneof("jobs")
@@ -81,6 +82,7 @@ class Files:
         return response
 
     def _without_jobs(self, request: budget_pb2.ApplyFileRequest, caller: Caller) -> commands.ApplyFile:
+        """Validate and authorize the limits and budgets, and return a command that has no jobs part yet."""
         check.number(len(request.limits) + len(request.budgets), "limits and budgets", 1, field_bounds.APPLY_JOBS_MAX)
         if request.apply.dry_run or request.apply.from_code:
             raise problem(Problem.FIELD_INVALID, "dry_run and from_code need a call of ApplyJobs", field="apply")

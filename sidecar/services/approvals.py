@@ -35,6 +35,7 @@ _POSITION_FORM = r"(\d{1,19}/){4}[^/]+/.+"
 class Approvals(Resource):
     @allows_empty_tenant
     def list_approvals(self, request: pb.ListApprovalsRequest, caller: Caller, answer: Answer) -> None:
+        """Return a page of open requests, or the one that ``approval_id`` names in full."""
         job = request.job and check.job_name(request.job, "job")
         only = request.approval_id and check.identifier(request.approval_id, "approval_id", ID_BYTES_MAX)
         page = Page(("approvals", caller.tenant, job), LISTED_MAX, request.page_token, _POSITION_FORM)
@@ -74,9 +75,11 @@ class Approvals(Resource):
             **caller.attribution(request, needs_reason=False),
             for_fleet=not caller.peer.access.tenant,
         )
+        # No request id is used: a retry generates another link, whose hash must be stored too.
         self._propose(command, caller.key(""), caller, answer, lambda _: pb.CreateApprovalLinkResponse(link=link))
 
     def trust_approval_target(self, request: pb.TrustApprovalTargetRequest, caller: Caller, answer: Answer) -> None:
+        """Allow a webhook to receive the approval links of one job, or of all jobs that match "PREFIX*"."""
         command: commands.TrustApprovalTarget | commands.TrustApprovalPattern
         warnings: list[str] = []
         if request.job.endswith("*"):
@@ -113,6 +116,7 @@ class Approvals(Resource):
         self._read(request, caller, answer, produce)
 
     def redeem_approval_link(self, request: pb.RedeemApprovalLinkRequest, caller: Caller, answer: Answer) -> None:
+        """Decide a request by its link. For this one decision, the holder acts as an operator of its tenant."""
         link = check.required_text(request.link, "link", LINK_BYTES_MAX)
         decision = Decision(check.enum(request, "decision"))
         actor = caller.actor_of(request.actor, "somebody with a link")
@@ -145,10 +149,12 @@ class Approvals(Resource):
 
 
 def _position(row: Occurrence) -> str:
+    """Encode a request's place in the list, for a page token."""
     return f"{row.start_by_ms}/{row.due_ms}/{row.sequence}/{row.approval_request()[1].number}/{row.tenant}/{row.job}"
 
 
 def _parse_position(position: str) -> tuple[tuple[int, OccurrenceKey] | tuple[()], int]:
+    """Decode ``_position`` into the occurrence's sort key and the request's number. "" is the start of the list."""
     if not position:
         return (), 0
     deadline_ms, due_ms, sequence, number, tenant, job = position.split("/", 5)

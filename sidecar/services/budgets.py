@@ -30,6 +30,7 @@ class Budgets(Resource):
             budget_views.add_unconfirmed(self._machine, found, caller.tenants)
             for each in found:
                 each.warnings.extend(self._warnings(each.tenant, each.name, each.spec.notify))
+            # A tenant sees the fleet's budgets, but must not learn their webhook URLs.
             if caller.peer.access.tenant:
                 budget_views.hide_targets(each for each in found if not each.tenant)
             return budget_pb2.ListBudgetsResponse(budgets=found, read=info)
@@ -118,6 +119,7 @@ class Budgets(Resource):
 def _with_exact_totals(
     command: commands.SettleRun, request: budget_pb2.SettleRunRequest, level: int
 ) -> commands.SettleRun:
+    """Add an operator's exact totals to the command. Below COST_LEDGER, it can carry them only as ``spent``."""
     stated = {
         field.name: check.number(amount, f"exact.{field.name}", 0, AMOUNT_MAX)
         for field, amount in request.exact.ListFields()

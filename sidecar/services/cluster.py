@@ -56,6 +56,7 @@ def describe_stale_state(runtime: Runtime) -> cluster_pb2.StaleState | None:
         return None
     if status.leader_contact_ms >= 0:
         return cluster_pb2.StaleState(age_ms=status.leader_contact_ms)
+    # No leader has contacted this node since it started, so the age is that of the last applied entry.
     changed_ms = runtime.proposer.machine.stamp_wall_ms
     age_ms = max(0, runtime.clock.wall_ms() - changed_ms) if changed_ms else -1
     return cluster_pb2.StaleState(age_ms=age_ms, restarted=True)
@@ -200,13 +201,13 @@ class Cluster(Resource):
         nodes = sorted(runtime.node.roster().addresses)
         if to is not None and to not in nodes:
             raise problem(Problem.NODE_NOT_FOUND, f"there is no node {to} in this cluster", nodes=",".join(nodes))
-        on_snapshot: asyncio.Future[str | None] = asyncio.get_running_loop().create_future()
+        transferred: asyncio.Future[str | None] = asyncio.get_running_loop().create_future()
         runtime.node.transfer_leadership(
-            to, lambda reason: None if on_snapshot.done() else on_snapshot.set_result(reason)
+            to, lambda reason: None if transferred.done() else transferred.set_result(reason)
         )
         try:
             async with asyncio.timeout(caller.timeout_ms / 1000):
-                failed = await on_snapshot
+                failed = await transferred
                 if failed is not None:
                     leader = runtime.node.status().leader or ""
                     raise problem(Problem.LEADERSHIP_NOT_TRANSFERRED, failed, leader=leader)

@@ -33,6 +33,7 @@ class EndedRuns:
         self.on_events(machine.events_from(machine.first_revision(), machine.limits.events_max))
 
     def on_events(self, events: Sequence[Event]) -> None:
+        """Index the runs that ended with their holder's report, and evict the oldest beyond RUNS_MAX."""
         for event in events:
             if (
                 event.kind is Kind.RUN_ENDED

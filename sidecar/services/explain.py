@@ -85,6 +85,7 @@ class Explainer:
         return f" (last changed by {by})" if by else ""
 
     def _not_due(self, job: Job, compiled: Compiled, due_ms: int) -> str:
+        """Explain that the schedule excludes or lacks ``due_ms``. In the second case, name the nearest due times."""
         before = compiled.previous_at_or_before(due_ms - 1)
         after = compiled.next_after(due_ms)
         beside = " and ".join(utc(at) for at in (before, after) if at is not None)
@@ -100,6 +101,7 @@ class Explainer:
         return f"{text}; nearest due times: {beside}" if beside else f"{text}; it is never due"
 
     def _next(self, job: Job) -> str:
+        """Describe the job's next due time, or why it has none."""
         schedule = job.spec.schedule
         if schedule.kind is ScheduleKind.MANUAL:
             return "it runs only when it is triggered"
@@ -112,6 +114,7 @@ class Explainer:
         return "its schedule has no more due times"
 
     def _describe_blocking_switch(self, job: Job) -> str:
+        """Return a clause on what an active switch will do to a future occurrence, or "" without a switch."""
         switch = self._machine.effective_switch(job.tenant, job.name)
         if switch is None:
             return ""
@@ -166,6 +169,7 @@ class Explainer:
         return self._clock.wall_ms() + cluster_ms - self._proposer.cluster_now_ms()
 
     def _explain_ended(self, job: Job | None, row: Occurrence) -> str:
+        """Describe a finished occurrence: its state, the reason, the last error, and how a hold can end."""
         progress = count_progress(self._machine, row) if row.held and row.reason == Why.IN_DOUBT else None
         if progress is not None and is_only_path_held(progress):
             error = _error(row, "; the last attempt ended")
@@ -279,6 +283,7 @@ class Explainer:
         return [other for other in found if (other.due_ms, other.sequence) != (row.due_ms, row.sequence)]
 
     def _free_slot(self, job: Job, row: Occurrence) -> str:
+        """Explain FREE_SLOT, the default cause of a wait. It also covers a running effect and an imminent start."""
         key = self._machine.idempotency_key(row)
         record = self._machine.record(row.tenant, key)
         if record is not None and record.state is RecordState.IN_PROGRESS:
@@ -355,6 +360,7 @@ def _describe_interrupt(run: Run, left: str, now_ms: int) -> str:
 
 
 def _attempts(job: Job, row: Occurrence) -> str:
+    """Describe how the last attempt ended. Use "attempt 2 of 3" only if every attempt counted towards the limit."""
     if row.attempts_counted == row.attempt <= job.spec.retry.attempts_max:
         return f"attempt {row.attempt} of {job.spec.retry.attempts_max} ended{_error(row)}"
     return f"attempt {row.attempt} ended{_error(row)}; {_describe_attempt_counts(job, row)}"
@@ -393,6 +399,7 @@ def describe_deferral(row: Occurrence) -> str:
 
 
 def _error(row: Occurrence, start: str = "") -> str:
+    """Return ``start`` followed by " with" and the occurrence's quoted error, or "" if it has no error."""
     # Remove any command that the error suggests. The error is truncated and quoted here, so the command would no longer
     # work when pasted.
     quoted = repr(shorten(cut_command(row.error, "...")))

@@ -58,9 +58,11 @@ class Health:
     def _status(self, service: str) -> Status.ServingStatus:
         if service not in self._services:
             return Status.SERVICE_UNKNOWN
-        return Status.NOT_SERVING if self._runtime.ready() else Status.SERVING
+        not_ready_reason = self._runtime.ready()
+        return Status.NOT_SERVING if not_ready_reason else Status.SERVING
 
     def _ready_changed(self, _: str) -> None:
+        """Wake all watchers. The event is replaced, so that none of them has to clear it."""
         changed = self._changed
         self._changed = asyncio.Event()
         changed.set()

@@ -97,6 +97,7 @@ class Jobs(Resource):
         caller: Caller,
         answer: Answer,
     ) -> Running:
+        """Propose one job's definition from an agent's code. The response lists how the stored job differs from it."""
         check.number(len(jobs), "jobs", 1, 1)
         (wanted,) = jobs
         # A rejection would leave the agent without its job. So drop the option, and report it as a difference.
@@ -158,6 +159,7 @@ class Jobs(Resource):
     def _build_apply_response(
         self, command: commands.ApplyJobs, done: tuple[AppliedJob, ...] | list[AppliedJob], revision: int
     ) -> job_pb2.ApplyJobsResponse:
+        """List the applied jobs. As the response grows, later ones lose their payloads and then their ``before``."""
         response = job_pb2.ApplyJobsResponse(revision=revision)
         size = 0
         for definition, one in zip(command.jobs, done, strict=True):
@@ -247,7 +249,7 @@ class Jobs(Resource):
         name = check.job_name(request.name)
 
         def produce(info: lease_pb2.ReadInfo) -> Message:
-            self._job(caller.tenant, name)
+            self._job(caller.tenant, name)  # raises if the job does not exist
             response = job_pb2.ListJobRevisionsResponse(read=info)
             size = 0
             for row in self._machine.job_revisions(caller.tenant, name):
@@ -300,6 +302,7 @@ def _explain_differences(wanted: JobSpec, stored: JobSpec, *, drops_free: bool) 
 
 
 def growth_in(request: job_pb2.ApplyJobsRequest) -> Growth:
+    """Return the jobs and bytes, by tenant, that a dry run assumes earlier requests to have added."""
     check.number(len(request.earlier_growth), "earlier_growth", 0, field_bounds.APPLY_JOBS_MAX)
     most = field_bounds.COUNT_MAX
     return {
@@ -312,7 +315,9 @@ def growth_in(request: job_pb2.ApplyJobsRequest) -> Growth:
 
 
 def _definitions(request: job_pb2.ApplyJobsRequest, caller: Caller) -> tuple[commands.JobDefinition, ...]:
+    """Validate and return the request's job definitions. Each job may appear only once."""
     check.number(len(request.jobs), "jobs", 1, field_bounds.APPLY_JOBS_MAX)
+    # Only dry runs carry earlier_growth, so it must not count towards the size.
     size = request.ByteSize() - job_pb2.ApplyJobsRequest(earlier_growth=request.earlier_growth).ByteSize()
     if size > APPLY_BYTES_MAX:
         raise check.too_large("jobs", size, APPLY_BYTES_MAX)
@@ -329,7 +334,7 @@ def _definitions(request: job_pb2.ApplyJobsRequest, caller: Caller) -> tuple[com
 
 
 def _definition(message: job_pb2.JobDefinition, at: str, tenant: str) -> commands.JobDefinition:
-    expected = -1
+    expected = -1  # any revision
     if message.HasField("expected_revision"):
         expected = check.number(message.expected_revision, f"{at}.expected_revision", 0, field_bounds.COUNT_MAX)
     return commands.JobDefinition(

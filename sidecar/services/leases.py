@@ -118,6 +118,7 @@ class Leases(Resource):
         self._change(command, request, caller, answer, build_response)
 
     def check_lease(self, request: lease_pb2.CheckLeaseRequest, caller: Caller, answer: Answer) -> None:
+        """Report whether a fencing token is current, stale or unknown, and name its holder or else the newest one."""
         name = check.lease_name(request.name)
         token = check.token(request.token)
 
@@ -205,6 +206,7 @@ class Leases(Resource):
         return self.lease_message(self._find_row(tenant, name), SHOWN_MAX)
 
     def _find_row(self, tenant: str, name: str) -> Lease:
+        """Return a lease's row, or an empty one if the lease is not in use."""
         return self._machine.lease(tenant, name) or Lease(tenant=tenant, name=name, capacity=0)
 
     def _walk_stopped(self, tenant: str, prefix: str = "", after: str = "") -> Iterator[Lease]:
@@ -388,15 +390,21 @@ class AcquireCall(WaitingCall[AcquireLease]):
             return False
         lease = machine.lease(self._command.tenant, self._command.name)
         newest = int(facts.get("token", 0))
-        left = sum(holder.token <= newest for holder in lease.holders) if lease is not None else 0
-        return left < self._command.capacity
+        still_holding = sum(holder.token <= newest for holder in lease.holders) if lease is not None else 0
+        return still_holding < self._command.capacity
 
     def _on_unknown_outcome(self, outcome: Failed) -> None:
+        """Undo the call, because it may have been granted. A cancelled call responds only after the undo."""
         if not self._given_up:
             self._answer(error_from_outcome(outcome))
         self._undo()
 
     def _on_granted(self, grant: LeaseGranted) -> None:
+        """Report a grant if the session still holds it and no switch has killed it.
+
+        A cancelled call undoes its new grant instead. A grant that another call of the session received is adopted
+        first.
+        """
         holder = self._find_holder()
         if holder is None or holder.token != grant.token:
             self._answer(self._lost_error(grant.token))
@@ -450,6 +458,7 @@ class AcquireCall(WaitingCall[AcquireLease]):
         return self._held_error(message, lost_token=token)
 
     def _on_queued(self) -> None:
+        """Wait for the event that ends the wait, and leave the queue if the deadline comes first."""
         if self._given_up:
             self._undo()
         elif not self._dropped:
@@ -476,6 +485,7 @@ class AcquireCall(WaitingCall[AcquireLease]):
             self._answer(_cancelled_error())
 
     def _undo(self) -> None:
+        """Propose CancelWait, which takes this call out of the queue or releases the lease that it was granted."""
         self._stop_waiting()
         command = self._command
         cancel = CancelWait(tenant=command.tenant, name=command.name, session=command.session, waiter=command.waiter)
@@ -489,6 +499,7 @@ class AcquireCall(WaitingCall[AcquireLease]):
             propose_until_decided(self._proposer, cancel, self._on_undone)
 
     def _on_undone(self, outcome: Outcome) -> None:
+        """Respond once CancelWait is decided. A failed proposal is retried, unless the node is stopping."""
         if isinstance(outcome, Done):
             self._answer(_cancelled_error() if self._given_up else self._held_error())
         elif not isinstance(outcome, Failed):
@@ -497,6 +508,7 @@ class AcquireCall(WaitingCall[AcquireLease]):
             self._answer(outcome_unknown("leaving the queue was not confirmed", outcome.failure.name))
 
     def _on_cancelled(self, outcome: Outcome) -> None:
+        """Handle the outcome of the CancelWait that marks a cancelled stream operation's id as used (rule 1)."""
         if isinstance(outcome, Rejected) and outcome.reason is Reason.REQUEST_ID_REUSED:
             # A duplicate of this operation was applied before the cancellation, and may have received the lease. Fetch
             # the duplicate's outcome under a new waiter name, so that this call owns any such grant and can undo it.
@@ -506,6 +518,7 @@ class AcquireCall(WaitingCall[AcquireLease]):
             holder = self._find_holder()
             session = self._proposer.machine.session(self._command.session)
             if holder is not None and session is not None and holder.token == self._held_before:
+                # The undo left the session's earlier grant in place, so report that it still holds the lease.
                 revision = self._proposer.machine.revision
                 self._on_granted(
                     LeaseGranted(token=holder.token, already_held=True, ttl_ms=session.ttl_ms, revision=revision)

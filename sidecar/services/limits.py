@@ -176,6 +176,7 @@ class TakeCall:
         self._answer(problem(Problem.WAIT_CANCELLED, "the wait for a limit was cancelled"))
 
     def _join(self, key: RequestKey) -> None:
+        """Join the limit's queue as the request ``key``."""
         self._key = key
         self._stop_listening = self._notices.waiters.add(waiter_of(key.tenant, key.name), self._on_event)
         self._propose()
@@ -199,6 +200,8 @@ class TakeCall:
             self._propose()
 
     def _on_outcome(self, key: RequestKey, outcome: Outcome) -> None:
+        """Respond to a final outcome. If it is a grant while the limit is on hold, join the queue again."""
+        # An outcome under another key belongs to an earlier turn in the queue.
         if key != self._key or self._answer.answered or isinstance(outcome, results.LimitQueued):
             return
         self._stop_listening()

@@ -50,8 +50,10 @@ class Members(Resource):
 
     async def _make(self, change: Change, timeout_ms: int) -> bool:
         """Make a membership change. Return False if it was already in effect."""
+        # Leave time for the response, but never more than half of the timeout.
+        work_s = max(timeout_ms / 1000 - ANSWER_S, timeout_ms / 2000)
         try:
-            async with asyncio.timeout(max(timeout_ms / 1000 - ANSWER_S, timeout_ms / 2000)), self._changing:
+            async with asyncio.timeout(work_s), self._changing:
                 await self._reads.wait_until_current(timeout_ms)
                 roster = self._runtime.node.roster()
                 if change.action is not Action.ADD and change.node not in roster.addresses:
@@ -68,6 +70,7 @@ class Members(Resource):
         return True
 
     def _check(self, roster: Roster, change: Change) -> None:
+        """Raise ApiError if the change cannot be made here. Also prepare this node to connect to a new address."""
         runtime = self._runtime
         if self._machine.level < Feature.MEMBERSHIP:
             why = runtime.levels.why_not_enabled(Feature.MEMBERSHIP)
@@ -147,7 +150,7 @@ def warnings(runtime: Runtime) -> list[str]:
     roster = runtime.node.roster()
     settings = runtime.settings
     found = []
-    if not roster.index:
+    if not roster.index:  # The membership has never changed.
         return []
     for node in sorted(roster.addresses.keys() - roster.voters):
         found.append(f"{node} is not a voter yet. Once it is running: tenure cluster promote {node} --reason '...'")

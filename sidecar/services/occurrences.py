@@ -55,6 +55,7 @@ class Occurrences(Resource):
         key: str = "",
         key_words: bytes = b"",
     ) -> None:
+        """Create a triggered occurrence. With ``key``, this serves TriggerJobOnce, whose repeats get the first one."""
         payload = check.payload(request.payload, "payload", PAYLOAD_BYTES_MAX) if request.HasField("payload") else None
         for_fleet = request.despite_pause and not caller.peer.access.tenant
         command = commands.TriggerJob(
@@ -77,6 +78,7 @@ class Occurrences(Resource):
             return job_pb2.TriggerJobResponse(occurrence=shown, revision=result.revision)
 
         def check_and_propose(left: Caller) -> None:
+            """Trigger the job only if the caller may override its pauses. ``left`` has the remaining timeout."""
             by = caller.author(command.name)
             if refusal := self._machine.check_override(caller.tenant, command.name, by, for_fleet=for_fleet):
                 write_audit_line(by, caller.tenant, refusal.reason.name, command.actor, command.reason)
@@ -90,6 +92,7 @@ class Occurrences(Resource):
             self._change(command, request, caller, answer, build_response)
 
     def backfill_job(self, request: job_pb2.BackfillJobRequest, caller: Caller, answer: Answer) -> None:
+        """Create occurrences for the due times in a past range. Report for each that it was created, or why not."""
         name = check.job_name(request.name)
         actor = caller.actor_of(request.actor)
         reason = check.reason(request.reason)
@@ -118,6 +121,7 @@ class Occurrences(Resource):
 
             def build_response(result: results.Backfilled) -> Message:
                 response = job_pb2.BackfillJobResponse(revision=result.revision)
+                # The core's decisions replace this node's predictions. A dry run has only the predictions.
                 decided = {due_ms: why for due_ms, _, why in result.due}
                 for due_ms, why in (planned | decided).items():
                     lost = "" if why else describe_loss(self._machine, (caller.tenant, name, due_ms, 0))
@@ -134,6 +138,7 @@ class Occurrences(Resource):
         self._read_then(caller, answer, proceed)
 
     def _range(self, request: job_pb2.BackfillJobRequest) -> tuple[int, int]:
+        """Validate and return a backfill's start and end. The end is never in the future."""
         wall_ms = self._views.wall_ms()
         from_ms = check.wall_ms(request.from_wall_ms, "from_wall_ms")
         to_ms = check.wall_ms(request.to_wall_ms, "to_wall_ms")
@@ -147,6 +152,7 @@ class Occurrences(Resource):
         return from_ms, to_ms
 
     def retry_occurrence(self, request: job_pb2.RetryOccurrenceRequest, caller: Caller, answer: Answer) -> None:
+        """Queue a finished occurrence again. A dry run returns the warnings and notes to read before confirming."""
         command = commands.RetryOccurrence(
             tenant=caller.tenant,
             job=check.job_name(request.job, "job"),
@@ -184,6 +190,7 @@ class Occurrences(Resource):
     # ---- wait, explain and resolve ----------------------------------------------------------------------------------
 
     async def get_occurrence(self, request: job_pb2.GetOccurrenceRequest, caller: Caller) -> Message:
+        """Return an occurrence with its explanation, after waiting up to ``wait_ms`` for it to finish."""
         wait_ms = min(check.number(request.wait_ms, "wait_ms", 0, WAIT_MAX_MS), caller.timeout_ms)
         until_s = asyncio.get_running_loop().time() + wait_ms / 1000
         await self._reads.wait_until_current(caller.timeout_ms)
@@ -208,6 +215,7 @@ class Occurrences(Resource):
         return row is not None and row.state in UNFINISHED
 
     def _select(self, request: job_pb2.GetOccurrenceRequest, tenant: str) -> OccurrenceKey:
+        """Return the occurrence that the request names, by due time and sequence or by its trigger's key."""
         job = check.job_name(request.job, "job")
         if not request.HasField("key"):
             sequence = check.number(request.sequence, "sequence", 0, field_bounds.COUNT_MAX)
@@ -228,6 +236,7 @@ class Occurrences(Resource):
         self._read(request, caller, answer, produce)
 
     def _build_explanation(self, tenant: str, name: str, due_ms: int, info: lease_pb2.ReadInfo) -> Message:
+        """Explain a job's occurrences at ``due_ms``, or its newest if that is 0. Add lateness and failed webhooks."""
         job = self._machine.job(tenant, name)
         if due_ms:
             rows = self._machine.occurrences_at(tenant, name, due_ms)
@@ -313,6 +322,7 @@ def _due_in(row: Job, from_ms: int, to_ms: int) -> list[int]:
 
 
 def _find_adjacent_due_times(job: Job, at_ms: int) -> tuple[int, int]:
+    """Return the due times just before and after ``at_ms``, with 0 for one that is missing or unknown."""
     try:
         compiled = schedules.compile_schedule(job.spec.schedule)
     except schedules.ScheduleError:

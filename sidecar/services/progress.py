@@ -103,6 +103,7 @@ def preview_drop(machine: Machine, row: Occurrence, key: str, now_ms: int) -> jo
 
 
 def list_entries(machine: Machine, items: list[StoredStep | Record], now_ms: int) -> list[job_pb2.ProgressEntry]:
+    """Convert steps and effects, in starting order. Beyond ENTRIES_MAX, keep those in doubt and then the newest."""
     if len(items) > ENTRIES_MAX:
         items = heapq.nlargest(ENTRIES_MAX, items, key=lambda item: (_is_in_doubt(item), _start(item)))
     items.sort(key=_start)
@@ -117,7 +118,9 @@ def _is_in_doubt(item: StoredStep | Record) -> bool:
 
 
 def _start(item: StoredStep | Record) -> tuple[int, str]:
-    return item.ended_ms - item.duration_ms if isinstance(item, StoredStep) else item.begun_ms, item.key
+    """Return a sort key: the item's start time, and its key to break ties."""
+    started_ms = item.ended_ms - item.duration_ms if isinstance(item, StoredStep) else item.begun_ms
+    return started_ms, item.key
 
 
 def _step_entry(step: StoredStep) -> job_pb2.ProgressEntry:
@@ -134,6 +137,7 @@ def _step_entry(step: StoredStep) -> job_pb2.ProgressEntry:
 
 
 def _effect_entry(record: Record, now_ms: int, earlier: Record | None = None) -> job_pb2.ProgressEntry:
+    """Build an effect's entry. If its call has changed, ``earlier`` is the effect that it stands for."""
     effect = record.effect
     assert effect is not None, f"{record.key} is listed as an effect"
     # An effect with a late outcome kept running after its session had ended.

@@ -100,6 +100,7 @@ class Records(Resource):
             tenant=caller.tenant,
             session=caller.session_of(request.session_id),
             key=check.key(request.key),
+            # A lost session that never got the response to BeginRecord does not know its attempt.
             attempt=0 if request.lost_session_id and not request.attempt else check.attempt(request.attempt),
             retryable=request.retryable,
             error=check.text(request.error, "error", field_bounds.ERROR_BYTES_MAX),
@@ -223,12 +224,14 @@ def _build_begin_response(
 
     ``row`` is the record's current state. The record may have changed since the command was applied.
     """
-    same = row is not None and row.attempt == result.attempt and row.fingerprint == command.fingerprint
-    shown = _record_message(row, with_result=False) if row is not None and same else dedup_pb2.Record()
+    is_same_attempt = row is not None and row.attempt == result.attempt and row.fingerprint == command.fingerprint
+    shown = _record_message(row, with_result=False) if row is not None and is_same_attempt else dedup_pb2.Record()
     shown.tenant = command.tenant
     shown.key = _key_of(command, result)
     shown.attempt = result.attempt
-    if not (result.outcome is BeginOutcome.FAILED and shown.state == dedup_pb2.RECORD_STATE_COMPLETED):
+    # Work that took effect but left no result has the outcome FAILED. Its record must still show that it is done.
+    lacks_result = result.outcome is BeginOutcome.FAILED and shown.state == dedup_pb2.RECORD_STATE_COMPLETED
+    if not lacks_result:
         shown.state = _STATE_OF[result.outcome]
     shown.owner_session_id = result.owner
     shown.fingerprint = command.fingerprint
@@ -278,7 +281,7 @@ class BeginCall(WaitingCall[BeginRecord]):
         if self._given_up:
             return
         self._given_up = True
-        if self._leave:
+        if self._leave:  # this call is waiting for another attempt
             self._stop_waiting()
             self._respond_cancelled()
         elif self._begun is not None:  # this call began an attempt, but the caller missed the response
@@ -304,6 +307,7 @@ class BeginCall(WaitingCall[BeginRecord]):
             )
 
     def _on_outcome(self, outcome: Outcome) -> None:
+        """Respond to a proposal's outcome, or wait if another attempt is running and the caller has time left."""
         if isinstance(outcome, RecordBegun):
             self._result = outcome
             patient = not self._dropped and self._loop.time() < self._wait_until_s
@@ -324,6 +328,7 @@ class BeginCall(WaitingCall[BeginRecord]):
         else:
             self._answer(error_from_outcome(outcome))
             if isinstance(outcome, Failed) and not outcome.definite and not self._repeatable:
+                # An attempt may have begun, and this caller cannot find out by retrying.
                 recall_outcome(self._proposer, self._command, self._key, self._on_recalled)
 
     def _should_recheck(self) -> bool:
@@ -355,6 +360,7 @@ class BeginCall(WaitingCall[BeginRecord]):
             self._respond(begun)
 
     def _on_recalled(self, outcome: Outcome) -> None:
+        """Free the key if the request with the unknown outcome did begin an attempt."""
         if isinstance(outcome, RecordBegun) and outcome.outcome is BeginOutcome.NEW:
             self._free(outcome)
 

@@ -157,8 +157,10 @@ class Runs(Resource):
         At feature level 2, the state machine restarts every deferred run, which could run an at-most-once job twice. A
         run of such a job is therefore reported as failed, unless its holder states that it did no work.
         """
-        if not Feature.DEFERRALS <= self._machine.level < Feature.STOPPED_RUNS:
-            return self._machine.level >= Feature.STOPPED_RUNS
+        if self._machine.level >= Feature.STOPPED_RUNS:
+            return True
+        if self._machine.level < Feature.DEFERRALS:
+            return False
         run = self._machine.run(request.run_id)
         job = None if run is None else self._machine.job(run.tenant, run.job)
         return job is None or job.spec.delivery is not Delivery.AT_MOST_ONCE or request.nothing_done
@@ -256,6 +258,7 @@ class Runs(Resource):
 
 
 def _actions(request: job_pb2.FailRunRequest) -> tuple[commands.ActionRequest, ...]:
+    """Validate and return the calls for which the run requests approval."""
     check.number(len(request.actions), "actions", 0, field_bounds.ACTIONS_MAX)
     actions = tuple(
         commands.ActionRequest(
@@ -307,7 +310,7 @@ class ClaimCall(WaitingCall[ClaimRun]):
         self._given_up = True
         if self._granted is not None:  # this call claimed a run, but the caller missed the response
             self._release_run(self._granted)
-        elif self._leave:
+        elif self._leave:  # this call is waiting for a run
             self._stop_waiting()
             self._answer(problem(Problem.WAIT_CANCELLED, "the wait for a run was cancelled"))
 
@@ -320,9 +323,11 @@ class ClaimCall(WaitingCall[ClaimRun]):
         else:
             self._answer(error_from_outcome(outcome))
             if isinstance(outcome, Failed) and not outcome.definite and not self._repeatable:
+                # A run may have been claimed, and this caller cannot find out by retrying (rule 3).
                 recall_outcome(self._proposer, self._command, self._key, self._on_recalled)
 
     def _on_claimed(self, outcome: RunClaimed) -> None:
+        """Respond with a claimed run. If the claim found none, keep trying until the wait ends."""
         if outcome.run and self._given_up:
             self._release_run(outcome)
         elif outcome.run:
@@ -338,8 +343,10 @@ class ClaimCall(WaitingCall[ClaimRun]):
     # ---- waiting ----------------------------------------------------------------------------------------------------
 
     def _wait(self, nothing: RunClaimed) -> None:
+        """Claim again once an occurrence is pending (rule 2). On timeout, respond with the empty result ``nothing``."""
+
         def poll() -> None:
-            if not self._leave:
+            if not self._leave:  # the wait has ended
                 return
             if self._is_something_pending():
                 self._stop_waiting()
@@ -383,6 +390,7 @@ class ClaimCall(WaitingCall[ClaimRun]):
             self._release_run(outcome)
 
     def _release_run(self, granted: RunClaimed) -> None:
+        """Fail a run that the caller never received, so that it is retried (rule 3)."""
         command = self._command
         propose_until_decided(
             self._proposer,

@@ -54,6 +54,7 @@ class Stories(Resource):
         self._read_occurrence(request, caller, answer, self._reader.tell)
 
     def get_stored_value(self, request: story_pb2.GetStoredValueRequest, caller: Caller, answer: Answer) -> None:
+        """Return the result of the step or effect ``key``, or the occurrence's payload if the key is empty."""
         key = check.text(request.key, "key", field_bounds.KEY_BYTES_MAX)
 
         def produce(row: Occurrence, info: lease_pb2.ReadInfo) -> Message:
@@ -85,6 +86,7 @@ class StoryReader:
         self._explainer = Explainer(runtime)
 
     def tell(self, row: Occurrence, info: lease_pb2.ReadInfo | None = None) -> story_pb2.GetStoryResponse:
+        """Build an occurrence's story: its attempts and calls, why it is in its state, and what a person can do."""
         machine = self._machine
         views = self._views
         job = machine.job(row.tenant, row.job)
@@ -113,9 +115,11 @@ class StoryReader:
             unused = [each.function for each in machine.unused_approvals(row)]
             story.notices.extend(effect_lists.list_unused_approvals(unused))
         unconfirmed_costs.add_to_story(machine, row, story)
+        # Leave the error out of the explanation if the story reports it as a failed call or a changed path.
         brief = replace(row, error="") if story.failed_call.error or occurrence.progress.path_holds else row
         story.explanation = capitalize(without_advice(self._explainer.explain_occurrence(job, brief)))
         story.has_payload = bool(self.payload(row))
+        # The story now has the timeline and the calls. The occurrence keeps only the effects that need a decision.
         del occurrence.steps[:], occurrence.progress.entries[:]
         occurrence.progress.entries.extend(
             each for each in entries if each.lacks_result or each.state == job_pb2.PROGRESS_STATE_IN_DOUBT
@@ -140,6 +144,7 @@ class StoryReader:
         return rejected - {each.effect for each in actions if each.approved}
 
     def results(self, row: Occurrence) -> dict[str, bytes]:
+        """Return the stored results of an occurrence's steps and effects, by key."""
         steps = {key: step.result for key, step in self._machine.steps_of(row).items() if step.result is not None}
         return steps | {each.key: each.result for each in self._machine.effects_of(row) if each.result}
 

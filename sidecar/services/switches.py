@@ -143,6 +143,7 @@ def _switch_id(value: str) -> str:
 
 
 def _absent(value: str, field: str, allowed: str) -> None:
+    """Raise ApiError unless the field is empty."""
     if value:
         raise check.invalid(Problem.FIELD_INVALID, field, value, allowed)
 

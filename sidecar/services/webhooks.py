@@ -34,6 +34,7 @@ class TestMessages(Resource):
 
     @allows_empty_tenant
     async def test_hooks(self, request: tenant_pb2.TestHooksRequest, caller: Caller) -> tenant_pb2.TestHooksResponse:
+        """Test the given URL, or else all configured targets of the job or tenant, and report each result."""
         reason = check.text(request.reason, "reason", field_bounds.REASON_BYTES_MAX)
         note = commands.AuditOperation(actor=caller.actor_of(request.actor), reason=reason, tenant=caller.tenant)
         job = check.job_name(request.job, "job") if request.job else ""
@@ -77,6 +78,7 @@ class TestMessages(Resource):
     async def _test(
         self, caller: Caller, job: str, reason: str, target: str, options: list[str]
     ) -> tenant_pb2.HookTest:
+        """Send a test message to a URL. For a target job, check only that it exists."""
         result = tenant_pb2.HookTest(target=hide_url(target), options=options)
         if is_job(target):
             # A trigger would start real work. The fleet's target job is another one in each tenant.
@@ -98,6 +100,7 @@ class TestMessages(Resource):
         return result
 
     async def _send(self, tenant: str, job: str, url: str, reason: str) -> Attempt:
+        """Send a test message. If it may have opened a pager's alert, also resolve that alert."""
         if wrong := check_options(url):  # An older release may have stored the URL.
             return Attempt(f"not sent: {wrong}")
         settings = self._runtime.settings

@@ -106,6 +106,7 @@ class DashboardServer(HttpServer):
         return response._replace(headers=HEADERS)
 
     async def _route(self, request: h11.Request, body: bytes, client: str) -> Response:
+        """Serve a static file or an API call, after the checks against other websites in the module docstring."""
         headers = {name.decode(): value.decode("latin-1") for name, value in request.headers}
         path = path_of(request)
         host = headers.get("host", "")
@@ -139,6 +140,7 @@ class DashboardServer(HttpServer):
             return _json_response(500, {"message": "internal error; see the sidecar's log for details"})
 
     def _find_operation(self, name: str) -> Operation | None:
+        """Return the unary operation "SERVICE.METHOD", or None. Streams are not served over HTTP."""
         service, _, method = name.partition(".")
         found = self._api.operations.get(method)
         if found is None or found.method.containing_service.name != service:
@@ -152,6 +154,7 @@ class DashboardServer(HttpServer):
         return Peer(address, access, token=sha256(token.encode()).digest() if has_token else b"")
 
     async def _call(self, operation: Operation, body: bytes, peer: Peer, *, local: bool) -> bytes:
+        """Serve a JSON request and return the JSON response. With ``local``, a read does not wait for a majority."""
         # Imported here because most sidecars never serve a dashboard call.
         from google.protobuf.json_format import MessageToDict, ParseDict
 

@@ -30,4 +30,5 @@ def advise_settling(rows: Iterable[Notification]) -> str:
 
 
 def _read(rows: Iterable[Notification], fact: str) -> list[Any]:
+    """Return each notification's value of ``fact``, with None where it has none."""
     return [json.loads(row.facts or b"{}").get(fact) for row in rows]

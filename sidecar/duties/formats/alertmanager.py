@@ -45,10 +45,12 @@ def backdated_resolutions(rows: Sequence[Notification], sender: Sender) -> list[
 
 
 def _latest(rows: Sequence[Notification]) -> Iterable[Notification]:
+    """Return the last notification of each alert."""
     return {row.alert: row for row in rows}.values()
 
 
 def _times(row: Notification, sender: Sender) -> dict[str, str]:
+    """Return an alert's ``startsAt`` and ``endsAt``. An open alert ends at its expiry."""
     if row.what == TEST:  # Alertmanager uses its own clock, and ends the alert after its resolve_timeout.
         return {}
     starts_ms = row.wall_ms if row.budget else row.since_ms
@@ -61,6 +63,7 @@ def _times(row: Notification, sender: Sender) -> dict[str, str]:
 
 
 def _alert(row: Notification, sender: Sender) -> dict[str, object]:
+    """Return an alert's labels, annotations and link, without its times."""
     name, severity = _NAME_AND_SEVERITY.get(row.ends or row.what, _JOB)
     labels = {"alertname": name, "severity": severity, "tenure_cluster": sender.cluster, "tenant": row.tenant}
     labels |= {"job_name": row.job, "budget": row.budget, "unit": row.unit, "window": row.window}

@@ -12,7 +12,8 @@ from sidecar.duties.approval_links import UNTRUSTED, why_no_link
 
 
 def command(verb: str, tenant: str, name: str) -> str:
-    return f"tenure approval {verb} {'-- ' * tenant.startswith('-')}{tenant}/{name}"
+    end_of_options = "-- " if tenant.startswith("-") else ""  # The name would otherwise be read as an option.
+    return f"tenure approval {verb} {end_of_options}{tenant}/{name}"
 
 
 def decision_lines(rows: Sequence[Notification], escape: Callable[[str], str], code: str = "`") -> list[str]:
@@ -33,6 +34,7 @@ def decision_lines(rows: Sequence[Notification], escape: Callable[[str], str], c
 
 
 def _steps(row: Notification) -> Iterator[tuple[str, str]]:
+    """Yield each line as a label and the id or command to copy. If the message has no link, explain how to get one."""
     yield "Request ID: ", row.approval
     yield "Approve: ", command("approve", row.tenant, row.approval)
     yield "Reject: ", command("reject", row.tenant, row.approval)

@@ -17,6 +17,7 @@ SUPPRESS_EMBEDS = 1 << 2
 
 def body(rows: Sequence[Notification], sender: Sender) -> object:
     linked = (f" [{label}](<{url}>)" for label, url in links(rows, sender).items())
+    # The lines for deciding a request are never shortened, so the links must leave space for them.
     footer = join_fitting(linked, LINKS_MAX - sum(map(len, decision_lines(rows, escape_markdown))))
     first, *rest = describe(rows, escape_markdown, CONTENT_MAX - len(footer))
     return {"content": "\n".join([first + footer, *rest]), "allowed_mentions": {"parse": []}, "flags": SUPPRESS_EMBEDS}

@@ -16,7 +16,9 @@ DETAILS_MAX = 30_000
 
 
 def body(rows: Sequence[Notification], sender: Sender) -> object:
+    """Return the event that triggers or resolves the one alert to which all ``rows`` belong."""
     last = rows[-1]
+    # All events of an alert need the same dedup_key. A test has its own, so that it cannot resolve a real alert.
     identity = last.shared_ms or (*last.subject, last.alert[1])
     named = json.dumps((sender.cluster, last.tenant, identity, TEST in (last.what, last.ends)))
     event = {

@@ -62,6 +62,7 @@ def shorten(text: str, most: int) -> str:
 
 
 def cause_of(row: Notification) -> str:
+    """Return a notification's reason and error as one short phrase without advice, or "" if it has no cause."""
     if row.what == kinds.LATE:
         return f"no success by {_EPOCH + timedelta(milliseconds=row.due_ms):%Y-%m-%d %H:%M} UTC"
     if row.what == kinds.RECOVERED:
@@ -77,7 +78,7 @@ def cause_of(row: Notification) -> str:
     # Each part is shortened by itself, so that a long reason cannot push out the error.
     parts = [part for part in (reason, error) if part]
     if len(parts) == 2 and error in reason[:CAUSE_MAX]:
-        parts.pop()
+        parts.pop()  # The reason already quotes the error.
     return ": ".join(shorten(part, CAUSE_MAX // len(parts)) for part in parts)
 
 
@@ -119,6 +120,7 @@ def _noun(row: Notification) -> str:
 
 
 def _story(rows: Sequence[Notification]) -> str:
+    """Return the events in order, such as "failed (3 times), then recovered". A long story loses its middle."""
     steps = []
     for what, same in groupby(rows, lambda row: row.what):
         times = sum(row.times - row.times_sent for row in same)
@@ -149,6 +151,7 @@ def describe(rows: Sequence[Notification], escape: Callable[[str], str], most: i
         lines += _approval_facts(rows[-1])
     else:
         lines = _summarize(subjects)
+    # The shortest line goes first, so that longer ones get the space that it does not need.
     for done, at in enumerate(sorted(range(len(lines)), key=lambda at: len(lines[at]))):
         lines[at] = _fit(lines[at], escape, most // (len(lines) - done) - 1)
         most -= length(lines[at]) + 1
@@ -161,12 +164,14 @@ def length(text: str) -> int:
 
 
 def _fit(line: str, escape: Callable[[str], str], most: int) -> str:
+    """Return the escaped line, shortened to at most ``most`` UTF-16 code units."""
     kept = most
     while True:
         escaped = escape(shorten(line, kept))
         size = length(escaped)
         if size <= most or kept <= 1:
             return escaped
+        # Escaping adds characters, so cut the plain text in proportion to the excess and try again.
         kept = max(1, min(kept, len(line)) * most // size)
 
 
@@ -180,9 +185,7 @@ def _summarize(subjects: Sequence[Sequence[Notification]]) -> list[str]:
         outcomes.setdefault((_noun(last), story), []).append(name_of(last))
     counts = []
     for (noun, story), names in outcomes.items():
-        many = len(names) > 1
-        phrase = ", then ".join(_PHRASES[what][many] for what in story)
-        counts.append(f"{len(names)} {noun}{'s' * many} {phrase}")
+        counts.append(_describe_outcome(len(names), noun, story))
     causes = Counter(filter(None, (cause_of(row) for each in subjects for row in each)))
     owners = Counter(shorten(each[-1].owner, NAME_MAX) for each in subjects if each[-1].owner)
     first_line = "; ".join(counts) + "." + _most_common("Cause", causes, 1) + _most_common("Owner", owners, 5)
@@ -191,7 +194,16 @@ def _summarize(subjects: Sequence[Sequence[Notification]]) -> list[str]:
     return [first_line, *lists, *advice_lines(each[-1] for each in subjects)]
 
 
+def _describe_outcome(count: int, noun: str, story: Sequence[str]) -> str:
+    """Return a phrase such as "5 jobs failed, then recovered"."""
+    phrases = [_PHRASES[what] for what in story]
+    if count > 1:
+        return f"{count} {noun}s " + ", then ".join(plural for _, plural in phrases)
+    return f"{count} {noun} " + ", then ".join(singular for singular, _ in phrases)
+
+
 def _most_common(label: str, counts: Counter[str], most: int) -> str:
+    """Return the ``most`` commonest texts as in " Owner: ann, bob (and 2 more).", or "" if there are none."""
     if not counts:
         return ""
     others = f" (and {len(counts) - most} more)" if len(counts) > most else ""
@@ -199,6 +211,7 @@ def _most_common(label: str, counts: Counter[str], most: int) -> str:
 
 
 def _approval_facts(row: Notification) -> list[str]:
+    """Return the lines that show an approver what a request is about."""
     facts = json.loads(row.facts or b"{}")
     lines = [f"Warning: {warning}" for warning in facts.get("warnings", ())]
     if facts.get("changes"):
@@ -245,18 +258,18 @@ def dashboard_url(rows: Sequence[Notification], page_url: str) -> str:
     last = rows[-1]
     start = f"{page_url.rstrip('/')}/#/"
     if len({(row.job, row.budget) for row in rows}) > 1 or not last.job:
-        return start + "budgets" * all(row.budget for row in rows)
+        return f"{start}budgets" if all(row.budget for row in rows) else start
     job = f"{quote(last.tenant, safe='')}/{quote(last.job, safe='')}"
     # A notification that counts repeats has the due time of the last one, and the sequence of the first.
-    is_single = {(row.due_ms, row.sequence, row.times, row.count) for row in rows} == {
-        (last.due_ms, last.sequence, 1, 1)
-    }
-    if is_single and last.what not in (kinds.LATE, kinds.HELD, TEST):
+    counts_repeats = any(row.times != 1 or row.count != 1 for row in rows)
+    occurrences = {(row.due_ms, row.sequence) for row in rows}
+    if len(occurrences) == 1 and not counts_repeats and last.what not in (kinds.LATE, kinds.HELD, TEST):
         return f"{start}occurrence/{job}/{last.due_ms}/{last.sequence}"
     return f"{start}job/{job}"
 
 
 def _encode_url(url: str) -> str:
+    """Percent-encode the characters that could end a link in a chat's markup."""
     scheme, _, rest = url.partition("://")
     host, slash, path = rest.partition("/")
     # Brackets stay only around an IPv6 address.

@@ -66,6 +66,7 @@ class _TenantPager:
         self._found: Any = None
 
     def query_tenant(self) -> None:
+        """Request as many of the current tenant's items as still fit on the page."""
         request = type(self._request)()
         request.CopyFrom(self._request)
         request.tenant = self._tenants[0]
@@ -75,6 +76,7 @@ class _TenantPager:
         self._list_page(request, caller, self._on_page)
 
     def _on_page(self, page: Message | ApiError) -> None:
+        """Add one tenant's items. Query the next tenant if this one is finished and space is left, or respond."""
         if isinstance(page, ApiError):
             self._answer(page)
             return

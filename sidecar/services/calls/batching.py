@@ -56,12 +56,14 @@ class Batcher:
         self._begin_closing()
 
     def _begin_closing(self) -> None:
+        """End an open batch's wait for the earlier write. It still takes the calls that gRPC has queued."""
         if self._age_limit is not None:
             self._age_limit.cancel()
             self._age_limit = None
             self._close_if_complete(asyncio.get_running_loop())
 
     def _close_if_complete(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Close the batch if no more calls arrive or it is too old. Otherwise check again in the next iteration."""
         self._quiet += 1
         if self._quiet < QUIET_ITERATIONS and loop.time() < self._until_s:
             loop.call_soon(self._close_if_complete, loop)

@@ -313,11 +313,13 @@ class Admission:
             raise reject_caller(peer, operation.name, message)
         if operation.strict:
             reject_unknown_fields(request)
-        only = peer.access.tenant
+        confined_to = peer.access.tenant
         tenants = self._tenants
-        if only:
-            tenants = (only,) if only in tenants else ()
+        if confined_to:
+            tenants = (confined_to,) if confined_to in tenants else ()
         everywhere = needs is Role.ADMIN
+        # The request names one tenant, or each of its items does. Some operations accept none, which means the fleet or
+        # all tenants that the caller may see.
         if operation.names_tenant:
             stated = request.tenant
             if stated or tenant or not operation.allows_empty_tenant:
@@ -373,6 +375,7 @@ class Admission:
             self._with_token(peer)
 
     def _with_token(self, peer: Peer) -> Peer:
+        """Return the peer with the rights of its access token. Raise ApiError if the token is not valid."""
         token = self._token_of(peer.token)
         if token is None:
             raise problem(Problem.TOKEN_INVALID, "the token is not valid: it is unknown, expired or revoked")
@@ -382,13 +385,17 @@ class Admission:
     def _resolve_tenant(
         self, operation: Operation, peer: Peer, stated: str, stream_tenant: str, field: str = "tenant"
     ) -> str:
+        """Return the tenant that a request addresses: the stream's, or else the stated one.
+
+        Raise ApiError if the stated tenant is forbidden for the peer, is unknown, or differs from the stream's.
+        """
         if stream_tenant and stated in ("", stream_tenant):
             return stream_tenant
-        only = peer.access.tenant
-        if only and stated not in ("", only):
+        confined_to = peer.access.tenant
+        if confined_to and stated not in ("", confined_to):
             # A nonexistent tenant gets the same error, so the caller cannot discover which tenants exist.
-            message = f"{peer.access.identity} may act for tenant {only} only, not for {stated!r}"
-            raise reject_caller(peer, operation.name, message, field=field, value=stated, tenant=only)
+            message = f"{peer.access.identity} may act for tenant {confined_to} only, not for {stated!r}"
+            raise reject_caller(peer, operation.name, message, field=field, value=stated, tenant=confined_to)
         known = check.tenant(stated, self._tenants, field)
         if stream_tenant:
             message = f"the stream belongs to tenant {stream_tenant}; leave the field empty"

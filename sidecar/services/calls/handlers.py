@@ -206,6 +206,7 @@ class Handlers:
         context: Context,
         send: Callable[[Message], Awaitable[None]] | None = None,
     ) -> Message:
+        """Admit and serve a unary call. A write first joins a batch, so that it can share a log entry."""
         try:
             if operation.changes:
                 await self._batcher.join()
@@ -225,6 +226,7 @@ class Handlers:
         return self._admission.admit(operation, message, peer, self._timeout_ms(context) if timed else 0)
 
     def _timeout_ms(self, context: Context) -> int:
+        """Return the time that the sidecar may spend on a call, which leaves a margin for sending the response."""
         remaining_s: float | None = context.time_remaining()
         if remaining_s is None:
             if self._runtime.settings.require_deadline:
@@ -235,6 +237,7 @@ class Handlers:
         return remaining_ms - min(ANSWER_MARGIN_MAX_MS, remaining_ms // 10)
 
     async def _run_with_metrics(self, operation: Operation, context: Context, work: Awaitable[Any]) -> Any:
+        """Await a call's work, turn its errors into gRPC statuses, and record its status and duration."""
         loop = asyncio.get_running_loop()
         started_s = loop.time()
         code = grpc.StatusCode.OK

@@ -58,7 +58,10 @@ class Registry(Generic[K]):
 
         def remove() -> None:
             notices = self._by_key.get(key)
-            if notices is not None and notices.pop(number, None) is not None and not notices:
+            if notices is None or number not in notices:
+                return
+            del notices[number]
+            if not notices:
                 del self._by_key[key]
 
         return remove
@@ -70,6 +73,7 @@ class Registry(Generic[K]):
                 notice(event)
 
     def notify_all(self) -> None:
+        """Call every callback with None, which makes it read the state again."""
         for notices in list(self._by_key.values()):
             for notice in list(notices.values()):
                 notice(None)
@@ -106,6 +110,7 @@ class EventDispatcher:
                 sink.on_event(event)
 
     def _dispatch_job_event(self, event: Event) -> None:
+        """Notify the listeners for switches and outcomes, and the ClaimRun calls that may now find work."""
         if event.kind in _SWITCH_EVENTS:
             self.switches.notify(event.tenant, event)
         elif event.kind is Kind.OCCURRENCE_ENDED:
@@ -118,6 +123,7 @@ class EventDispatcher:
             self.work.notify(event.tenant, event)
 
     def _on_gap(self) -> None:
+        """Make every listener read the state again, because this node has missed events."""
         self.waiters.notify_all()
         self.work.notify_all()
         self.leases.notify_all()

@@ -125,6 +125,7 @@ def encode_page_token(scope: tuple[str, ...], after: str) -> str:
 
 
 def decode_page_token(token: str, scope: tuple[str, ...]) -> str:
+    """Return the name of the previous page's last item. Raise ApiError unless the token was issued for ``scope``."""
     found = None
     if len(token) <= TOKEN_BYTES_MAX and token.isascii():
         try:

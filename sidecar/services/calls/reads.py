@@ -78,6 +78,7 @@ class Reads:
         )
 
     def _start(self) -> None:
+        """Start one barrier for all reads that have gathered, with the longest of their timeouts."""
         waiting = self._waiting
         self._waiting = []
         timeout_ms = self._timeout_ms

@@ -19,6 +19,7 @@ EVENTS_MAX = 10_000
 
 def find_original_result(machine: Machine, command: Command) -> Done | LeaseTransferred | None:
     """Return the original result if the same session recently made the same change, otherwise None."""
+    # The event that the original request produced: (kind, cause, subject, session, token, attempt).
     match command:
         case ReleaseLease(session=session, name=name, token=token) if session:
             wanted = (Kind.LEASE_RELEASED, "released", name, session, token, 0)
@@ -40,6 +41,7 @@ def find_original_result(machine: Machine, command: Command) -> Done | LeaseTran
             continue
         if not isinstance(command, TransferLease):
             return Done(revision=event.revision)
+        # A transfer's event is followed by the grant to the new holder.
         granted = events[number + 1]
         same = granted.session == command.to_session
         return LeaseTransferred(token=granted.token, revision=granted.revision) if same else None

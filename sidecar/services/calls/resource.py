@@ -62,11 +62,14 @@ class Resource:
     def _propose(
         self, command: commands.Command, key: RequestKey, caller: Caller, answer: Answer, build_response: BuildResponse
     ) -> None:
+        """Propose a command under ``key``, write its audit line, and respond with its result or error."""
         by = self._author(command, caller)
+        # A stream operation states whether it is a retry. Any unary call could be one.
         retrying = caller.anew or not caller.session
 
         def on_outcome(outcome: Outcome) -> None:
             if isinstance(outcome, Rejected):
+                # The session may be repeating a change that has already succeeded (repeats.py).
                 outcome = find_original_result(self._machine, command) or outcome
             _answer_with(answer, build_response, outcome)
 

@@ -61,6 +61,7 @@ class NameNormalizer:
                 continue
             holders = [request]
             if len(path) > 1:
+                # The name is in a nested message, or in each of a list of them. Only such a list has ``add``.
                 holders = found if hasattr(found, "add") else [found]
             for holder in holders:
                 value = getattr(holder, path[-1])
@@ -72,6 +73,7 @@ class NameNormalizer:
                     value[:] = [self._choose_form(kind, owner, each) for each in value]
 
     def _choose_form(self, kind: str, tenant: str, name: str) -> str:
+        """Return the name in NFC, unless the lease, job or record is stored only under another form."""
         composed = unicodedata.normalize("NFC", name)
         decomposed = unicodedata.normalize("NFD", name)
         stored = self._stored[kind]

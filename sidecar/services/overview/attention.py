@@ -46,7 +46,7 @@ def list_attention(
 
 
 def _is_used_up(use: budget_pb2.BudgetUse) -> bool:
-    """Ignore reservations, which end by themselves."""
+    """Return whether spending alone has reached the cap. Reservations do not count, because they end by themselves."""
     return use.spent - use.overrun >= use.cap.amount + use.raised
 
 

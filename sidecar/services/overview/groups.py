@@ -104,7 +104,8 @@ def group_by_cause(problems: Iterable[JobHealth]) -> list[Group]:
     sizes = Counter(key for _, keys in candidates for key in keys)
     members: dict[tuple[object, ...], list[JobHealth]] = {}
     for health, keys in candidates:
-        members.setdefault(max(keys, key=sizes.__getitem__), []).append(health)
+        largest_group = max(keys, key=sizes.__getitem__)
+        members.setdefault(largest_group, []).append(health)
     return [
         Group(blake2b(repr(key).encode(), key=_ID_KEY, digest_size=8).hexdigest(), jobs)
         for key, jobs in members.items()
@@ -147,12 +148,15 @@ def _keys(health: JobHealth) -> list[tuple[object, ...]]:
     state = _retry_state(health)
     failed = health.cause == JobCause.JOB_CAUSE_FAILED
     error = health.about.error[:ERROR_SCAN_MAX] if failed and health.about is not None else ""
-    signatures = dict.fromkeys(map(error_signature, dict.fromkeys((error, error.replace(job.name, "0")))))
+    without_name = error.replace(job.name, "0")  # The signature masks a word with a digit.
+    variants = dict.fromkeys((error, without_name))
+    signatures = dict.fromkeys(map(error_signature, variants))
     budget = None if health.shortage is None else health.shortage.budget.key
     return [(job.tenant, health.condition, health.cause, health.detail, budget, state, each) for each in signatures]
 
 
 def _retry_state(health: JobHealth) -> OccurrenceState | None:
+    """Return the state of the occurrences to retry for this problem, or None if a retry does not apply."""
     if health.about is None or health.cause not in _RETRYABLE or health.killed:
         return None
     return health.about.state

@@ -100,6 +100,7 @@ class HealthCheck:
         return [first, *(each for each in rest if each.troubled)]
 
     def _check_all(self, job: Job, waiting: Occurrence | None) -> list[JobHealth]:
+        """Combine the job's present condition with its failures, most urgent first. The list is never empty."""
         stopped = self._check_switch(job, waiting) or self._check_budget_exists(job, waiting)
         current = stopped or self._check_budget_left(job, waiting) or self._check_progress(job, waiting)
         if failure := self._check_last_outcome(job):
@@ -115,18 +116,22 @@ class HealthCheck:
         return [current, earlier] if current.troubled else [earlier]
 
     def _note_kill(self, failure: JobHealth) -> JobHealth:
+        """Return the failure with ``killed`` set if a kill switch covers its job."""
         switch = self._machine.effective_switch(failure.job.tenant, failure.job.name)
         return failure._replace(killed=switch is not None and switch.mode is SwitchMode.KILL)
 
     def _check_switch(self, job: Job, waiting: Occurrence | None) -> JobHealth | None:
+        """Report a job under a switch as stopped. Only an automatic pause with queued work needs attention."""
         switch = self._machine.effective_switch(job.tenant, job.name)
         if switch is None:
             return None
-        if waiting is None or not switch.job or switch.actor != CLUSTER_ACTOR or switch.role is Role.AGENT:
+        is_automatic = switch.job and switch.actor == CLUSTER_ACTOR and switch.role is not Role.AGENT
+        if waiting is None or not is_automatic:
             return JobHealth(job, JobCondition.JOB_CONDITION_STOPPED)
         return JobHealth(job, _LATE, JobCause.JOB_CAUSE_AUTOMATIC_PAUSE, waiting, switch.set_wall_ms)
 
     def _check_budget_exists(self, job: Job, waiting: Occurrence | None) -> JobHealth | None:
+        """Report a job that names a missing budget, unless it has nothing left to run."""
         name = job.spec.budget
         if not name or self._machine.budgets.keys_for_name(job.tenant, name):
             return None
@@ -135,6 +140,7 @@ class HealthCheck:
         return JobHealth(job, _LATE, JobCause.JOB_CAUSE_BUDGET_MISSING, waiting, job.changed_wall_ms, name)
 
     def _check_last_outcome(self, job: Job) -> JobHealth | None:
+        """Report a job whose latest finished occurrences ended badly. Its failed triggers are included, each once."""
         if not (job.failed or job.missed or job.unknown):
             return None
         streak = list(takewhile(_is_open_failure, self._list_finished(job)))
@@ -190,6 +196,7 @@ class HealthCheck:
         return JobHealth(job, _LATE, cause, waiting, since_ms, shortage.budget.name, shortage)
 
     def _check_progress(self, job: Job, waiting: Occurrence | None) -> JobHealth:
+        """Report whether the job is overdue or cannot start, or else whether it is running or fine."""
         _, running, workers, _ = self._machine.job_counts(job.tenant, job.name)
         blocked = self._check_start(job, waiting, workers)
         by_ms = expected_ms(job)
@@ -202,6 +209,7 @@ class HealthCheck:
         return blocked or JobHealth(job, healthy)
 
     def _check_start(self, job: Job, waiting: Occurrence | None, workers: int) -> JobHealth | None:
+        """Report a job that has no worker, or whose first queued occurrence has waited too long."""
         needs_worker = waiting is not None or job.next_due_ms > 0
         if needs_worker and not workers:
             unserved = JobCondition.JOB_CONDITION_UNSERVED
@@ -241,6 +249,7 @@ def _is_open_failure(row: Occurrence) -> bool:
 def _describe_failure(
     job: Job, last: Occurrence, since_ms: int, triggers: FailedTriggers, others: int = 0
 ) -> JobHealth:
+    """Return the problem for the failed or missed occurrence ``last``. ``others`` counts those not in ``triggers``."""
     if last.state is OccurrenceState.MISSED:
         condition = JobCondition.JOB_CONDITION_MISSED
         cause = JobCause.JOB_CAUSE_MISSED

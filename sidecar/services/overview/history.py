@@ -78,6 +78,7 @@ class OccurrenceCounts:
         return overview_pb2.Lately(from_wall_ms=first * EVERY_MS, every_ms=EVERY_MS, **lists)
 
     def _since(self, job: Job, first: int) -> Iterator[Occurrence]:
+        """Yield up to SCAN_MAX of a job's occurrences, newest first, back to the time bucket ``first``."""
         before: tuple[int, int] | None = None
         for _ in range(0, SCAN_MAX, SCAN_STEP):
             rows = self._machine.occurrences(job.tenant, job.name, before, SCAN_STEP)
@@ -106,6 +107,7 @@ def _spread(row: Occurrence, first: int) -> Iterator[tuple[int, int]]:
     every_ms = max(1.0, (row.due_ms - row.first_due_ms) / (row.count - 1))
     left = row.count
     for bucket in range(row.due_ms // EVERY_MS, max(first, row.first_due_ms // EVERY_MS) - 1, -1):
+        # Buckets are visited newest first. This many occurrences were due before the current one starts.
         before = min(left, max(0, ceil((bucket * EVERY_MS - row.first_due_ms) / every_ms)))
         yield bucket, left - before
         left = before
@@ -132,6 +134,7 @@ class AgentHistory:
         runtime.proposer.subscribe(self._on_events, self._reset, _SESSION_EVENTS)
 
     def _reset(self) -> None:
+        """Start counting anew from the sessions that exist now."""
         self._since_ms = self._clock.wall_ms()
         self._changes: dict[str, Counter[int]] = {}  # net change in connected agents, by tenant and minute
         self._known: dict[str, tuple[str, str, str]] = {}
@@ -143,6 +146,10 @@ class AgentHistory:
                 after = rows[-1].session
 
     def _on_events(self, events: Sequence[Event]) -> None:
+        """Count the sessions that open and end, and record each expired one as a lost agent.
+
+        A lost agent is *silent* unless the end of its stream shortened its session.
+        """
         for event in events:
             if event.kind not in _SESSION_EVENTS:
                 continue
@@ -173,6 +180,7 @@ class AgentHistory:
         return row is None or row.deadline_ms == event.cluster_ms + row.disconnect_grace_ms
 
     def _count(self, event: Event, change: int) -> None:
+        """Add ``change`` to the tenant's agents in the event's minute, and drop minutes older than an hour."""
         if event.wall_ms >= self._since_ms:
             minutes = self._changes.setdefault(event.tenant, Counter())
             minutes[event.wall_ms // MINUTE_MS] += change
@@ -183,6 +191,7 @@ class AgentHistory:
         """Fill in a team's peak and lost agent counts for the last hour. ``team.agents`` must already be set."""
         since_ms = max(self._since_ms, self._clock.wall_ms() - HOUR_MS)
         changes = self._changes.get(team.tenant, Counter())
+        # Start from the present number, and undo each minute's change to get the earlier numbers.
         connected = [team.agents]
         for minute in sorted((at for at in changes if at >= since_ms // MINUTE_MS), reverse=True):
             connected.append(connected[-1] - changes[minute])

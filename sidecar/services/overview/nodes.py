@@ -57,17 +57,17 @@ class Nodes:
             )
 
     def notes(self) -> list[overview_pb2.ClusterNote]:
+        """Return the latest leader changes, outages and node starts, newest first."""
         vitals = self._runtime.vitals
-        started = (
-            ClusterEvent(
-                heard.started_wall_ms, f"{node} started" + " with an empty data directory" * heard.vitals.began_empty
-            )
-            for node, heard in self._collect_vitals().items()
-        )
+        started = []
+        for node, report in self._collect_vitals().items():
+            how = " with an empty data directory" if report.vitals.began_empty else ""
+            started.append(ClusterEvent(report.started_wall_ms, f"{node} started{how}"))
         rows = sorted((*vitals.notes, *started), reverse=True)[:NOTES_MAX]
         return [overview_pb2.ClusterNote(wall_ms=row.wall_ms, text=row.text, outage=row.outage) for row in rows]
 
     def limits(self, tenants: Collection[str]) -> list[overview_pb2.LimitUse]:
+        """Return the cluster's fullest limits. Each names its largest user, if that is one of ``tenants``."""
         usages = self._runtime.proposer.machine.usage.items()
         fullest = sorted(usages, key=lambda item: (-item[1].total / max(1, item[1].limit), item[0]))
         found = []

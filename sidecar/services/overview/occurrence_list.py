@@ -33,6 +33,7 @@ class OccurrenceLists(Resource):
 
     @allows_empty_tenant
     def list_occurrences(self, request: job_pb2.ListOccurrencesRequest, caller: Caller, answer: Answer) -> None:
+        """List the occurrences of all tenants merged by time, or else one tenant after another."""
         if request.newest_first:
             self._list(request, caller, answer)
         else:
@@ -89,11 +90,13 @@ class _Query:
             return False
         if self._held and not row.held:
             return False
+        # A trigger key matches by its words or as a whole. Without words this passes, and _walk does the filtering.
         if self._words not in row.key_words and row_key(row) != self._find_by_whole_key(row.tenant, row.job):
             return False
         return self._doubt is None or bool(self.find_doubts(row))
 
     def find_doubts(self, row: Occurrence) -> list[Record]:
+        """Return the row's effects in doubt of the requested kind. Only lists of held occurrences include any."""
         doubts = self._machine.doubts_of(row) if self._held else ()
         return [each for each in doubts if self._doubt in (None, kind_of(each))]
 
@@ -128,6 +131,7 @@ class _Query:
         return self._machine.jobs_with_history(tenant, self._prefix, after, held=self._held)
 
     def _walk(self, tenant: str, job: str, before: tuple[int, int] | None) -> Iterator[Occurrence]:
+        """Return a job's candidates before a position. A search for a whole trigger key has at most one."""
         if self._words or not self._key_hash:
             return self._machine.walk_occurrences(tenant, job, before, held=self._held)
         triggered = self._find_by_whole_key(tenant, job)

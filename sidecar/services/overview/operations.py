@@ -91,14 +91,15 @@ class Overviews(Resource):
         check.text(request.search, "search", SEARCH_BYTES_MAX)
         check.text(request.group_id, "group_id", SEARCH_BYTES_MAX)
         await self._refresh()
+        # A response depends on the request and on the tenants that the caller may see.
         tenants = map(str.encode, (caller.peer.access.tenant, *caller.tenants))
-        question = b"\n".join((request.SerializeToString(deterministic=True), *tenants))
-        answer = self._answers.get(question)
+        cache_key = b"\n".join((request.SerializeToString(deterministic=True), *tenants))
+        answer = self._answers.get(cache_key)
         if answer is None:
             status = await self._cluster.get_status(cluster_pb2.GetStatusRequest(), caller)
             answer = self._answer(request, caller, status)
             if len(self._answers) < ANSWERS_MAX:
-                self._answers[question] = answer
+                self._answers[cache_key] = answer
         return answer
 
     # ---- scanning ----------------------------------------------------------------------------------------------------
@@ -115,6 +116,7 @@ class Overviews(Resource):
         self._scan_task = None
 
     async def _scan_all(self) -> None:
+        """Scan all tenants and publish the results together. Only the time spent scanning lengthens the pause."""
         clock = self._runtime.clock
         first = first_bucket(self._views.wall_ms())
         scans = {tenant: _Scan() for tenant in self._runtime.settings.tenants}
@@ -150,10 +152,12 @@ class Overviews(Resource):
         scan.groups = group_by_cause(chain(problems, *holds.values()))
 
     def _scan_holds(self, tenant: str, scan: _Scan) -> Generator[None, None, dict[str, list[JobHealth]]]:
+        """Return the held problems by job, and count the holds in ``scan``. Yield after each HOLDS_STEP of them."""
         found = {}
         for name in list(self._machine.jobs_with_history(tenant, "", "", held=True)):
             holds = JobHolds(self._machine, tenant, name)
             before = None
+            # A batch spans jobs, so fetch only as many rows as the current batch still lacks.
             while rows := self._machine.occurrences(
                 tenant, name, before, HOLDS_STEP - scan.held % HOLDS_STEP, held=True
             ):
@@ -171,6 +175,7 @@ class Overviews(Resource):
     def _answer(
         self, request: overview_pb2.GetOverviewRequest, caller: Caller, status: cluster_pb2.GetStatusResponse
     ) -> overview_pb2.GetOverviewResponse:
+        """Build the overview of the caller's tenants from the last scan. Filters and paging apply only to ``jobs``."""
         tenants = [tenant for tenant in sorted(caller.tenants) if tenant in self._scans]
         scan = [health for tenant in tenants for health in self._scans[tenant].jobs]
         troubled = sorted((health for health in scan if health.troubled), key=lambda health: -health.condition)
@@ -240,6 +245,7 @@ class Overviews(Resource):
         )
 
     def _costliest(self, scan: Iterable[JobHealth]) -> list[JobHealth]:
+        """Return the jobs with the highest total cost: by money, then by model tokens."""
         costs = self._machine.estimates.costs
         if not costs:
             return []
@@ -310,6 +316,7 @@ class Overviews(Resource):
         return summary
 
     def _explain(self, health: JobHealth) -> str:
+        """Explain a job's problem, or return "" if there is nothing to add to its condition."""
         job = health.job
         about = health.about
         if health.cause == JobCause.JOB_CAUSE_BUDGET_MISSING:
@@ -323,6 +330,7 @@ class Overviews(Resource):
         return self._explainer.explain_no_worker(job) if job.spec.selector else "no connected agent serves it"
 
     def _describe_default_outcome(self, health: JobHealth) -> str:
+        """Describe what happens to the problem if nobody acts."""
         job = health.job
         about = health.about
         if health.condition == JobCondition.JOB_CONDITION_HELD:
@@ -353,7 +361,7 @@ class Overviews(Resource):
 
     def _describe_end_of_hold(self, row: Occurrence | None) -> str:
         if row is not None:
-            doubts = self._machine.effect_counts(row)[1]
+            _, doubts = self._machine.effect_counts(row)
             if doubts and doubts == self._machine.count_path_holds(row):
                 return "it stays held until an operator accepts the new path or gives it up"
             if doubts:

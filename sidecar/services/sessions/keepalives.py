@@ -34,6 +34,7 @@ class Keepalives:
         self._timer: asyncio.TimerHandle | None = None
 
     def record_arrival(self, number: int, arrived_s: float) -> None:
+        """Track a keepalive until it is confirmed. A full list loses its newest, as the oldest times the warning."""
         if len(self._unconfirmed) >= UNCONFIRMED_MAX:
             self._unconfirmed.pop()
         self._unconfirmed.append((number, arrived_s))
@@ -66,10 +67,12 @@ class Keepalives:
             self._timer.cancel()
 
     def _watch(self) -> None:
+        """Schedule a check for when the oldest unconfirmed keepalive has waited a third of the TTL."""
         if self._timer is None and self._unconfirmed:
             self._timer = self._loop.call_at(self._unconfirmed[0][1] + self.ttl_s / 3, self._check)
 
     def _check(self) -> None:
+        """Warn the agent if a keepalive has waited a third of the TTL. Otherwise watch the one that is now oldest."""
         self._timer = None
         if self._unconfirmed and self._loop.time() >= self._unconfirmed[0][1] + self.ttl_s / 3:
             self.report_jeopardy("the cluster does not confirm renewals")

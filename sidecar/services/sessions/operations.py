@@ -41,6 +41,7 @@ class Sessions(Resource):
             return session_pb2.OpenSessionResponse(session=self._session_message(row))
 
         def on_outcome(outcome: Outcome) -> None:
+            # Each attempt has its own random suffix, so the session's id shows which attempt opened it.
             if not isinstance(outcome, results.SessionOpened) or outcome.session.endswith(command.suffix):
                 respond_to_outcome(answer, lambda result: build_response(result.session))(outcome)
                 return

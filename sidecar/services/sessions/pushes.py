@@ -64,6 +64,7 @@ class Notifications:
         self.on_events(held)
 
     def on_events(self, events: Sequence[Event]) -> None:
+        """Collect the events to report to each live session. Skip those that ``on_gap`` has already read."""
         for event in events:
             if event.kind not in _RELEVANT or event.revision <= self._revision:
                 continue
@@ -106,6 +107,7 @@ class Notifications:
 
 
 def _needs_notification(event: Event) -> bool:
+    """Return whether the event gave or took a lease, or ended a run, without the session's own action (rule 3)."""
     if event.kind is Kind.RUN_ENDED:
         return reasons.parse(event.reason).unacknowledged
     if event.kind is Kind.LEASE_GRANTED:

@@ -106,7 +106,7 @@ class RunFeed:
         elif event.kind is Kind.RUN_SHARE_CHANGED:
             if (row := self._machine.run(event.run)) is not None:
                 self._queue_allowance(row)
-        elif reasons.parse(event.reason).unacknowledged:
+        elif reasons.parse(event.reason).unacknowledged:  # RUN_ENDED, without a report from the holder
             self._waiting.append((_LOST, event.run, event.cause))
         else:
             self._known.pop(event.run, None)
@@ -137,11 +137,13 @@ class RunFeed:
             self._waiting.append((_ALLOWANCE, row.run, ""))
 
     def _queue_assignment(self, row: Run) -> None:
+        """Queue a run for its holder. An at-most-once run is first marked as delivered (rule 5)."""
+
         def on_delivered() -> None:
             self._waiting.append((_ASSIGNED, row.run, ""))
-            now = self._machine.run(row.run)
-            if now is not None and now.interrupt_cause:
-                self._waiting.append((_STOPPED, row.run, now.interrupt_cause))
+            current = self._machine.run(row.run)
+            if current is not None and current.interrupt_cause:
+                self._waiting.append((_STOPPED, row.run, current.interrupt_cause))
             self.send()
 
         if row.undelivered:

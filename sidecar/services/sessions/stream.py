@@ -112,10 +112,12 @@ class Streams:
         return self._switch_pushes[key]
 
     def _on_level(self) -> None:
+        """Send every agent the new feature level, which is part of the push that lists the switches."""
         for stream in list(self.notices.streams.values()):
             stream.push_switches()
 
     def _on_halt(self) -> None:
+        """Make every stream notice that this node has halted, and end."""
         for stream in list(self.notices.streams.values()):
             stream.on_event(None)
 
@@ -204,11 +206,13 @@ class AgentStream:
         return attach
 
     async def _attach(self, attach: session_pb2.Attach) -> None:
+        """Admit the stream, open or resume its session, and queue the attach response."""
         caller = self._streams.admission.admit(self._streams.operation, attach, self._peer, ATTACH_TIMEOUT_MS)
         self._cleanups.append(self._streams.admission.open_calls.acquire(caller.peer.socket_id, caller.tenants))
         self._tenant = caller.tenant
         self._generation = check.number(attach.generation, "attach.generation", 0, GENERATION_MAX)
         self._agreed = disconnects.agreed_to_grace(attach, self._peer.socket_id)
+        # A resumed stream counts as in use only once the agent sends another message (rule 4).
         self._adopted = not attach.session_id
         sent_before_s = self._received_s = self._loop.time()
         if attach.session_id:
@@ -237,6 +241,7 @@ class AgentStream:
             self.draining(self._runtime.settings.drain_timeout_ms)
 
     def _listen(self) -> None:
+        """Subscribe the stream to its session's events, to switch changes and to this node's shutdown."""
         notices = self._streams.notices
         notices.streams[self._session] = self
         self._runtime.streams[self._connection] = self.draining
@@ -317,6 +322,7 @@ class AgentStream:
             self._end(error)
 
     def _handle_request(self, request: session_pb2.ConnectRequest) -> None:
+        """Process one message from the agent: renew the session, then start and cancel its operations."""
         self._streams.admission.recheck(self._peer)
         if request.HasField("attach"):
             raise problem(Problem.STREAM_PROTOCOL, "a stream attaches once, in its first message")
@@ -325,20 +331,20 @@ class AgentStream:
         if request.HasField("keep_alive"):
             self._keepalives.record_arrival(request.keep_alive.id, self._received_s)
             self._renew(request.keep_alive.id)
-        elif (
-            request.operations
-            and self._received_s - self._renewed_s >= self._keepalives.ttl_ms / 1000 / RENEWALS_PER_TTL
-        ):
-            self._renew(None)
+        elif request.operations:
+            renew_every_s = self._keepalives.ttl_ms / 1000 / RENEWALS_PER_TTL
+            if self._received_s - self._renewed_s >= renew_every_s:
+                self._renew(None)
         cancelled_ids = frozenset(request.cancelled_ids)
         for operation in request.operations:
             self._start(operation, cancelled_ids)
         for cancelled in request.cancelled_ids:
-            running = self._running.get(cancelled)
-            if running is not None and running[1] is not None:
-                running[1].give_up()
+            _, running = self._running.get(cancelled, (None, None))
+            if running is not None:
+                running.give_up()
 
     def _start(self, operation: session_pb2.Operation, cancelled_ids: frozenset[int]) -> None:
+        """Start an operation and track it until its response, unless it is a duplicate or the stream is full."""
         number = operation.id
         if number < 1:
             raise problem(Problem.STREAM_PROTOCOL, "ids of operations start at 1", field="id", value=number)
@@ -360,12 +366,14 @@ class AgentStream:
         except ApiError as error:
             answer(error)
         else:
+            # An operation that has responded at once is no longer tracked.
             if running is not None and number in self._running:
                 self._running[number] = (operation, running)
 
     def _begin(
         self, operation: session_pb2.Operation, number: int, body: str | None, answer: Answer, *, given_up: bool
     ) -> Running | None:
+        """Validate and admit an operation, and call its service. Return its handle if it can be cancelled."""
         reject_unknown_fields(operation, deep=False)
         if body is None:
             raise problem(Problem.FIELD_REQUIRED, "the operation has no body", field="body")
@@ -377,7 +385,7 @@ class AgentStream:
         caller = self._streams.admission.admit(
             wanted, request, self._peer, timeout_ms, self._tenant, self._session, number, self._acknowledged
         )
-        retrying = self._received_s >= self._rejected.get(number, math.inf)
+        retrying = self._received_s >= self._rejected.get(number, math.inf)  # resent after its retry delay (rule 7)
         if given_up or retrying:
             caller = replace(caller, given_up=given_up, anew=retrying)
         self._note_own(body, request)
@@ -387,6 +395,7 @@ class AgentStream:
     def _answer(
         self, operation: session_pb2.Operation, number: int, body: str, started_s: float, result: Message | ApiError
     ) -> None:
+        """Queue an operation's response or error, and record its metrics."""
         self._running.pop(number, None)
         code = "OK"
         if isinstance(result, ApiError):
@@ -394,6 +403,7 @@ class AgentStream:
             error = result.on_stream()
             self._note_rejected(number, result)
             self._outbox.reserve(error).results.add(id=number, error=error)
+            # If the release or transfer did not happen, a later loss of the lease must be pushed again.
             if body in _ENDING and result.row.definite:
                 request = getattr(operation, body)
                 self._own_ends.pop((request.name, request.token), None)
@@ -460,6 +470,7 @@ class AgentStream:
                 self._end_session_lost("closed")
 
     def _lease_lost(self, event: Event) -> None:
+        """Push the loss of a lease, unless the agent released or transferred it on this stream."""
         ended = (event.subject, event.token)
         if ended in self._own_ends:
             del self._own_ends[ended]
@@ -468,12 +479,14 @@ class AgentStream:
             self._push(session_pb2.Push(lease_lost=build_lease_lost(self._machine, event)))
 
     def _note_own(self, body: str, request: Any) -> None:
+        """Remember a lease that this operation releases or transfers, so that its end is not pushed as a loss."""
         if body in _ENDING:
             self._own_ends[(request.name, request.token)] = None
             if len(self._own_ends) > OWN_ENDS_MAX:
                 self._own_ends.popitem(last=False)
 
     def _note_rejected(self, number: int, refusal: ApiError) -> None:
+        """Remember from when a resend of a rejected operation counts as a new attempt (rule 7)."""
         if refusal.row.definite and refusal.retry_delay_ms:
             self._rejected.setdefault(number, self._loop.time() + refusal.retry_delay_ms / 1000)
             if len(self._rejected) > REJECTED_MAX:
@@ -536,6 +549,7 @@ class AgentStream:
                 # Reading cannot tell which. Write an empty message to find out: the write fails if the connection
                 # broke.
                 await self._context.write(session_pb2.ConnectResponse())
+                # The relay closed the stream on purpose, so it vouches for its agent (rule 4).
                 self._agreed = True
                 self._adopted = True
         except grpc.aio.BaseError:  # the connection broke during the write
@@ -552,6 +566,7 @@ class AgentStream:
     # ---- cleanup ----------------------------------------------------------------------------------------------------
 
     def _release(self) -> None:
+        """Drop the stream's operations and subscriptions. If the agent left, report that to the cluster (rule 4)."""
         for _, running in self._running.values():
             if running is not None:
                 running.drop()
@@ -595,6 +610,7 @@ def build_detach_command(
 
 
 def _result(outcome: Outcome, expected: type[Any]) -> Any:
+    """Return the outcome if it has the expected type. Otherwise raise its ApiError."""
     if isinstance(outcome, expected):
         return outcome
     raise error_from_outcome(outcome)

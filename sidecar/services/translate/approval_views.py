@@ -80,6 +80,7 @@ def _warn_of_twin(machine: Machine, row: Occurrence) -> list[str]:
 
 
 def _shorten_facts(facts: ApprovalFacts) -> ApprovalFacts:
+    """Shorten the facts for a list: cut long texts, keep the first changes, and the first and last author."""
     first_and_last = facts.changed_by[:1] + facts.changed_by[1:][-1:]
     return facts._replace(
         triggered_by=_shorten_reason(facts.triggered_by) if facts.triggered_by else None,

@@ -112,6 +112,7 @@ def cap_message(cap: Cap) -> budget_pb2.BudgetCap:
 
 
 def offsets_of(name: str, wall_ms: int) -> windows.Offsets:
+    """Return a zone's UTC offsets around ``wall_ms`` as (valid from, offset) pairs, for a budget to store."""
     zone = zones.zone(name)
     from_ms = max(1, wall_ms - PAST_MS)
     changes = zone.changes(from_ms, wall_ms + AHEAD_MS)

@@ -76,6 +76,7 @@ def _by_budget(runs: Iterable[RunCost]) -> dict[Key, list[RunCost]]:
 def _costliest_runs(
     machine: Machine, row: Budget, tenants: Collection[str], unsettled: Collection[RunCost]
 ) -> Iterator[budget_pb2.BudgetRun]:
+    """Yield the runs that cost the most in each cap's current window. A run appears only once."""
     found: dict[str, RunCost] = {}
     for cap in row.spec.caps:
         opened = row.account(cap).opened
@@ -85,7 +86,9 @@ def _costliest_runs(
             entire = 0
             for run in machine.run_costs.by_cost(row.key, tenant, cap.unit, opened):
                 runs.append(run)
-                entire += run.held_by(row.key, cap.window).spent.of(cap.unit) >= run.booked.spent.of(cap.unit)
+                in_window = run.held_by(row.key, cap.window).spent.of(cap.unit)
+                if in_window >= run.booked.spent.of(cap.unit):
+                    entire += 1
                 if entire == RUNS_SHOWN_PER_CAP:
                     break
         held = ((run.held_by(row.key, cap.window).spent.of(cap.unit), run) for run in runs if run.revision > opened)
@@ -109,6 +112,10 @@ def urgency(budget: budget_pb2.Budget) -> tuple[bool, float]:
 
 
 def _budget(machine: Machine, row: Budget, tenants: Collection[str], lost: Iterable[RunCost]) -> budget_pb2.Budget:
+    """Build a budget's message. Its first cap ranks the spenders.
+
+    ``lost`` holds its unsettled runs, of which only those in a current window are shown.
+    """
     first = row.spec.caps[0]
     opened = min(row.account(cap).opened for cap in row.spec.caps)
     spenders = machine.budgets.spenders[row.key].values() if row.account(first).spent else ()
@@ -134,6 +141,7 @@ def _budget(machine: Machine, row: Budget, tenants: Collection[str], lost: Itera
 
 
 def _spender(machine: Machine, row: Budget, spender: Spender) -> budget_pb2.BudgetSpender:
+    """Build a job's spending in the window of the budget's first cap, with its runs' unconfirmed costs."""
     first = row.spec.caps[0]
     tenant, job = spender.job
     ended = (each for each in machine.run_costs.unconfirmed_of_job(spender.job) if row.key in each.charge.budgets)
@@ -145,6 +153,7 @@ def _spender(machine: Machine, row: Budget, spender: Spender) -> budget_pb2.Budg
 
 
 def _shortfall(machine: Machine, row: Budget, cap: Cap, tenants: Collection[str]) -> int:
+    """Return how much the cap must be raised for all waiting occurrences of ``tenants`` to start."""
     needs = [(tenant, need, count) for tenant, need, count in machine.list_budget_needs(row.key) if tenant in tenants]
     needed = sum(need.of(cap.unit) * count for _, need, count in needs)
     if not needed:
@@ -156,6 +165,7 @@ def _shortfall(machine: Machine, row: Budget, cap: Cap, tenants: Collection[str]
 
 
 def _use(machine: Machine, row: Budget, cap: Cap, tenants: Collection[str]) -> budget_pb2.BudgetUse:
+    """Build the usage of one cap in its current window. Only the overruns of ``tenants`` are listed by name."""
     reserved = machine.budgets.reserved(row.key)
     account = row.account(cap)
     seen = ((amount.of(cap.unit), tenant) for tenant, amount in account.overruns if tenant in tenants)
@@ -212,6 +222,7 @@ def run_allowance(machine: Machine, run: Run) -> job_pb2.Share | None:
 
 
 def _fallback(machine: Machine, run: Run) -> Cost:
+    """Return the cost that a run reports for a limited unit in which it has no reservation and knows no amount."""
     if machine.estimates.is_free((run.tenant, run.job)):
         return NOTHING
     return machine.estimates.fallback(run.share.budgets, run.share.granted).at_most(run.share.cap)
@@ -229,6 +240,7 @@ def add_unconfirmed(machine: Machine, found: Iterable[budget_pb2.Budget], tenant
 
 
 def job_cost(machine: Machine, job: Job) -> job_pb2.JobCost | None:
+    """Build a job's cost summary, or return None if it has neither costs nor a budget."""
     key = (job.tenant, job.name)
     active = machine.cost_of_active_runs(job.tenant, job.name)
     if key not in machine.estimates.costs and not active and not machine.budgets.covering(job.tenant, job.spec.budget):
@@ -250,6 +262,7 @@ def missing(budget: str) -> str:
 
 
 def warnings(machine: Machine, tenant: str, name: str, spec: JobSpec) -> Iterator[str]:
+    """Yield warnings about a job whose budget is missing, or whose caps and estimates do not fit its reported costs."""
     if spec.budget and not machine.budgets.keys_for_name(tenant, spec.budget):
         yield missing(spec.budget)
     rows = machine.budgets.rows(machine.budgets.covering(tenant, spec.budget))

@@ -22,6 +22,7 @@ STORIES_MAX = 20
 def diagnose(
     machine: Machine, tell: Callable[[Occurrence], GetStoryResponse], rows: Sequence[Notification]
 ) -> list[Notification]:
+    """Return the rows with advice and unconfirmed costs added to their facts. ``tell`` reads an occurrence's story."""
     diagnosed = []
     for row in rows:
         facts = json.loads(row.facts or b"{}")
@@ -61,6 +62,7 @@ def _find_occurrence(machine: Machine, row: Notification) -> Occurrence | None:
 
 
 def _find_unconfirmed(machine: Machine, row: Notification, occurrence: Occurrence | None) -> Settlement | None:
+    """Return the unconfirmed costs that block the notification's occurrence, or that count towards its budget's cap."""
     job = machine.job(row.tenant, row.job)
     if occurrence is not None and job is not None:
         return find_blocking(machine, occurrence, job)

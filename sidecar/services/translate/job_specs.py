@@ -77,11 +77,13 @@ def _readers(kind: type, descriptor: Any) -> list[tuple[str, str, Reader, bool]]
     for field in descriptor.fields:
         name = CORE_NAMES.get(field.name, field.name)
         read = _OWN_READERS.get((kind, name)) or _plain_reader(field, types[name], s.bounds_of(kind).get(name))
+        # A schedule is required, so its reader must also run, and raise, if it is absent.
         found.append((field.name, name, read, field.has_presence and name != "schedule"))
     return found
 
 
 def _plain_reader(field: Any, holds: type, bound: field_bounds.Bound | None) -> Reader:
+    """Return the reader that checks a field of type ``holds`` against its bound. An unset enum reads as None."""
     if field.enum_type is not None:
         return lambda value, at: holds(value) if _choice(value, at, field.enum_type) else None
     if bound is None:
@@ -96,6 +98,7 @@ def _plain_reader(field: Any, holds: type, bound: field_bounds.Bound | None) -> 
 
 
 def _choice(value: int, at: str, enum: Any) -> int:
+    """Validate an enum value. 0 means unset, and is allowed."""
     return value and check.choice(value, at, {each.number: each.name for each in enum.values})
 
 
@@ -175,6 +178,7 @@ def _labels(value: Mapping[str, str], field: str) -> tuple[tuple[str, str], ...]
 
 
 def _selector(terms: Sequence[job_pb2.SelectorTerm], field: str) -> tuple[tuple[str, tuple[str, ...]], ...]:
+    """Validate a selector and sort its keys and values, so that equivalent specifications compare equal."""
     check.number(len(terms), field, 0, s.SELECTOR_TERMS_MAX)
     found: dict[str, tuple[str, ...]] = {}
     for index, term in enumerate(terms):
@@ -242,6 +246,7 @@ _KINDS = {
 
 
 def _schedule_error(schedule: Schedule, wrong: schedules.Problem, at: str) -> ApiError:
+    """Convert a schedule's problem to an error that names the API's field, and for cron also the faulty part."""
     allowed = wrong.allowed  # empty if no other value would fix the problem
     if not wrong.field.startswith("cron"):
         field = f"{at}.{SCHEDULE_FIELDS.get(wrong.field, wrong.field)}"

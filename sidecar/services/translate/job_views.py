@@ -143,9 +143,10 @@ class Views:
         )
 
     def _spec_before(self, done: AppliedJob) -> JobSpec | None:
+        """Return the job's specification before an apply, or None if it is new or that revision is no longer kept."""
         if done.change is JobChange.CREATED:
             return None
-        wanted = done.revision - (done.change is JobChange.CHANGED)
+        wanted = done.revision - 1 if done.change is JobChange.CHANGED else done.revision
         return self.spec_of(done.tenant, done.name, wanted)
 
     def spec_of(self, tenant: str, name: str, revision: int) -> JobSpec | None:
@@ -160,6 +161,7 @@ class Views:
     def occurrence(self, row: Occurrence, *, listed: bool = False) -> job_pb2.Occurrence:
         """Build an occurrence's message. With ``listed``, omit the result and the steps."""
         run = self._machine.run(row.run) if row.run else None
+        # ``succeeded_token`` marks a success with effects not done, which leaves work for a retry.
         all_done = row.state is OccurrenceState.SUCCEEDED and not row.succeeded_token
         left_work = row.state in ENDED and not all_done
         no_retry = self._machine.why_no_retry(row) if left_work else None
@@ -217,9 +219,9 @@ class Views:
             payload = spec.payload if spec is not None else b""
         trigger = occurrence.traceparent if occurrence is not None else ""
         key = self._machine.idempotency_key(row)
-        own = traces.context(row, key, trigger, row.run)
+        traceparent = traces.context(row, key, trigger, row.run)
         if self._spans is not None:
-            own = self._spans.sample(own, trigger)
+            traceparent = self._spans.sample(traceparent, trigger)
         has_stored = bool(self._machine.steps_of(row) or self._machine.journal_of(row))
         message = job_pb2.Run(
             run_id=row.run,
@@ -239,8 +241,8 @@ class Views:
             started_ms=row.started_ms,
             deadline_ms=row.deadline_ms,
             remaining_ms=max(0, row.deadline_ms - now_ms),
-            traceparent=own,
-            parent_traceparent=trigger if self._spans is None else own,
+            traceparent=traceparent,
+            parent_traceparent=trigger if self._spans is None else traceparent,
             sidecar_started_trace=self._spans is not None and not trigger,
             interrupted=bool(row.interrupt_cause),
             interrupt_cause=row.interrupt_cause,
@@ -341,6 +343,7 @@ class Views:
         )
 
     def _runs_left(self, row: Switch) -> int:
+        """Count the unfinished runs: for a kill those that it hit, for another active switch all in its scope."""
         if row.mode is SwitchMode.KILL:
             return max(0, row.runs_at_set - row.runs_ended)
         return 0 if row.ended_ms else self._machine.count_runs(row.tenant, row.job)

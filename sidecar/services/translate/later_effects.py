@@ -25,7 +25,8 @@ ADVICE = (
 
 
 def find_later_effects(machine: Machine, row: Occurrence) -> EffectList | None:
-    # The keys of all occurrences of a job have the same length.
+    """List the effects that later occurrences have made and that ``row`` may make too, or return None."""
+    # An effect's key starts with its occurrence's key, whose length is fixed for a job. The rest identifies the effect.
     start = len(machine.idempotency_key(row))
     own = {each.key[start:]: each for each in machine.effects_of(row)}
     later = [(record.key[start:], record, effect) for record, effect in _list_later(machine, row)]
@@ -56,7 +57,10 @@ def _list_later(machine: Machine, row: Occurrence) -> list[tuple[Record, Effect]
     found = []
     for record in machine.records(row.tenant, prefix, f"{prefix}{row.due_ms}", most, None):
         effect = record.effect
-        if effect is None or effect.occurrence[:2] != own[:2] or effect.occurrence <= own:
+        if effect is None:
+            continue
+        is_same_job = effect.occurrence[:2] == own[:2]  # Another job's keys can have the same prefix.
+        if not is_same_job or effect.occurrence <= own:
             continue
         is_not_done = record.state in (RecordState.FAILED, RecordState.RETRYABLE) or effect.placement.stands_for
         if not is_not_done and not effect.placement.job_scope:
@@ -65,6 +69,7 @@ def _list_later(machine: Machine, row: Occurrence) -> list[tuple[Record, Effect]
 
 
 def _note(record: Record, effect: Effect, own: Record | None) -> str:
+    """Describe how far the later occurrence (``record``) and this one (``own``) got with the same effect."""
     _, _, due_ms, _ = effect.occurrence
     there = "done" if record.state is RecordState.COMPLETED else "begun"
     if own is None:

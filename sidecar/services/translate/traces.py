@@ -25,11 +25,11 @@ def context(row: OccurrenceRef, key: str, trigger: str, run: str = "") -> str:
     ``key`` is the occurrence's idempotency key, which is unique across clusters. ``trigger`` is the traceparent that
     the trigger supplied, if any.
     """
-    beyond = "" if key == legacy_idempotency_key(row) else f"{key}/"
-    due = f"{beyond}{row.tenant}/{row.job}/{row.due_ms}/{row.sequence}"
+    key_prefix = "" if key == legacy_idempotency_key(row) else f"{key}/"
+    due = f"{key_prefix}{row.tenant}/{row.job}/{row.due_ms}/{row.sequence}"
     trace = blake2b(due.encode(), digest_size=16).hexdigest()
     flags = "01"
     if trigger:
         _, trace, _, flags = trigger.split("-")
-    span = blake2b((f"{beyond}{row.tenant}/{run}" if run else due).encode(), digest_size=8).hexdigest()
+    span = blake2b((f"{key_prefix}{row.tenant}/{run}" if run else due).encode(), digest_size=8).hexdigest()
     return f"00-{trace}-{span}-{flags}"

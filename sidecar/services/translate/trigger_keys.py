@@ -30,5 +30,5 @@ def hash_words(text: str) -> bytes:
 
 
 def words_to_store(key: str) -> bytes:
-    """Keep the end of a long key, because its start is usually what keys have in common."""
+    """Return the hashes of a key's words. A long key keeps its end, because keys usually share their start."""
     return hash_words(key)[-KEY_WORDS_BYTES_MAX:]

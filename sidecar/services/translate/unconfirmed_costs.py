@@ -56,13 +56,14 @@ class Settlement(NamedTuple):
 
 
 def is_capped_by_unconfirmed(machine: Machine, row: Occurrence) -> bool | None:
-    """Return None unless the job's cap has ended the occurrence."""
+    """Return whether unconfirmed costs made the occurrence hit its job's cap, or None if no cap has ended it."""
     if not reasons.parse(row.reason).is_over_cap:
         return None
     return row.capped_by_unconfirmed if machine.level >= Feature.CAP_CAUSES else level_4.is_capped_by_unconfirmed(row)
 
 
 def blocking_command(machine: Machine, row: Occurrence, job: Job) -> str:
+    """Return the CLI command that settles the unconfirmed costs that block the occurrence, or "" if none do."""
     found = find_blocking(machine, row, job)
     return unconfirmed.settle_command(*found) if found else ""
 

@@ -92,13 +92,16 @@ def link_warnings(job: Job | None, spec: JobSpec) -> Iterator[str]:
     """Yield a warning if the job's ``approval.notify`` gets no approval links, or is not the operator's."""
     notify = notify_of(spec)
     takes_links = notify and not is_job(notify) and receiver_of(notify) not in PAGERS
-    if job is not None and takes_links and notify == notify_of(job.spec) != job.trusted_notify:
+    # Only the target that the job has stored can be judged. In a dry run, ``spec`` may name another.
+    if job is None or notify != notify_of(job.spec) or notify == job.trusted_notify:
+        return
+    if takes_links:
         yield (
             "approval.notify: this address gets no approval links and no payloads, because it was set by an agent, "
             "from code, or under an older release. An operator can confirm the address: "
             f"tenure approval trust {quote(f'{job.tenant}/{job.name}')} URL"
         )
-    if job is not None and job.trusted_notify and notify == notify_of(job.spec) != job.trusted_notify:
+    if job.trusted_notify:
         yield "approval.notify: an agent or code has changed it. The target that an operator had set is still notified"
 
 

@@ -125,6 +125,7 @@ class RelayAuthenticator(CertificateAuthenticator):
         node = self._consensus
         if metadata.get(RELAYED_CLUSTER) not in (None, node.cluster_identity()):
             return "this voter does not have the identity of the relay's cluster"
+        # The relay's history can rule out only a voter that has always run alone.
         seen = str(metadata.get(RELAYED_COMMIT_INDEX, ""))
         if not (re.fullmatch("[0-9]{1,20}", seen) and node.is_alone()):
             return ""
@@ -135,6 +136,7 @@ class RelayAuthenticator(CertificateAuthenticator):
         return ""
 
     def peer(self, context: Context) -> Peer:
+        """Return the relayed agent. It gets no role unless it names a tenant that the relay's certificate covers."""
         metadata = context.invocation_metadata() or ()
         if message := self._find_objection(dict(tuple(metadata))):
             raise error_from_failure(Failed(failure=Failure.NO_LEADER, definite=True, message=message))

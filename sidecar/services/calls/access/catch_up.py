@@ -33,6 +33,7 @@ class CatchUp:
             raise error
 
     def _start_next(self) -> None:
+        """Start one barrier for all waiting callers and run again after a pause. Become idle if none is waiting."""
         waiting = self._waiting
         self._waiting = []
         self._busy = bool(waiting)

@@ -44,6 +44,7 @@ def for_caller(message: M, *, is_viewer: bool) -> M:
 
 @cache
 def _has_sentences(kind: Descriptor) -> bool:
+    """Return whether a message type, or one nested in it, has a field that can contain marked secrets."""
     return any(visibility_of(field) is Visibility.SENTENCE for field in text_fields(kind))
 
 
@@ -66,10 +67,12 @@ def _rewrite(message: Message, rewrite: Rewrite) -> None:
 
 
 def _show(_: Message, field: FieldDescriptor, value: Any) -> Any:
+    """Return a field's value for a caller who may read secrets: complete, and without their marks."""
     return reveal(value) if visibility_of(field) is Visibility.SENTENCE else value
 
 
 def _hide(message: Message, field: FieldDescriptor, value: Any) -> Any:
+    """Return the part of a non-public field's value that a viewer may read."""
     if isinstance(message, approval_pb2.FieldChange) and _is_public_job_key(message.field):
         return value
     visibility = visibility_of(field)

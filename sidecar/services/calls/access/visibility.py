@@ -179,5 +179,5 @@ def text_fields(kind: Descriptor) -> Iterator[FieldDescriptor]:
             continue
         if field.message_type is not None and not field.message_type.GetOptions().map_entry:
             yield from text_fields(field.message_type)
-        elif field.type in (field.TYPE_STRING, field.TYPE_BYTES, field.TYPE_MESSAGE):
+        elif field.type in (field.TYPE_STRING, field.TYPE_BYTES, field.TYPE_MESSAGE):  # A message here is a map.
             yield field
