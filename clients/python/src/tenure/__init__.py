@@ -36,6 +36,7 @@ from tenure.version import __version__ as __version__
 sys.meta_path.append(AliasFinder())
 
 if TYPE_CHECKING:  # Hide __getattr__ from type checkers, or they would accept any name.
+    from tenure import providers as providers  # Programs write `@tenure.providers.patient` after `import tenure`.
     from tenure._api.exports import *  # noqa: F403
 else:
 
