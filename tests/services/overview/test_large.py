@@ -53,7 +53,8 @@ async def test_overview_figures_match_api_results(cluster: Cluster) -> None:
         tenant = "default" if start < JOBS // 2 else "other"
         jobs = [definition(f"j{at:05}", tenant, owner=f"team-{at % 7}") for at in range(start, start + STEP)]
         await apply(stubs, *jobs, actor="ann")
-    async with worker(stubs, ["*"], slots=3) as one:
+    # Nothing renews this session, and it must outlast the paging.
+    async with worker(stubs, ["*"], slots=3, ttl_ms=600_000) as one:
         await make_history(cluster, one)
         jobs = await every(stubs.job.ListJobs, job_pb2.ListJobsRequest(page_size=STEP), "jobs")
         due = await every(stubs.job.ListOccurrences, job_pb2.ListOccurrencesRequest(), "occurrences")
