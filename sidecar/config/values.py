@@ -116,12 +116,15 @@ def parse_list(value: object) -> tuple[str, ...]:
 
 
 def parse_mode(value: object) -> int:
-    """Parse a file mode. Text is read as octal. A number, such as TOML's 0o660, is used as it is."""
+    """Parse a file mode. Text is read as octal. TOML's numbers 0o660 and 660 both mean 0660."""
     if isinstance(value, str) and re.fullmatch(r"0?[0-7]{3}", value):
         return int(value, 8)
     mode = None if isinstance(value, str) else whole_number(value)
     if mode is None:
         raise ValueError("must be an octal mode like 0660")
+    # As a decimal number, 660 exceeds the permission bits, so its digits were meant as octal.
+    if mode > 0o777 and re.fullmatch(r"[0-7]{3}", str(mode)):
+        return int(str(mode), 8)
     return mode
 
 

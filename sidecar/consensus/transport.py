@@ -322,7 +322,8 @@ class TcpPeerTransport:
             except (OSError, TransportError) as error:
                 reason = error
         self.counters.dials_failed += 1
-        self.warn("dial", link.peer, f"cannot reach {link.peer} at {host}:{port}: {reason or type(reason).__name__}")
+        why = str(reason) or type(reason).__name__  # a timeout has no text
+        self.warn("dial", link.peer, f"cannot reach {link.peer} at {host}:{port}: {why}")
         return None
 
     async def _connect(self, link: Link, sock: socket.socket, address: Any) -> Connection:

@@ -203,13 +203,15 @@ class Observer:
         """Follow the change stream. When a watch ends, continue from the same revision on the next node."""
         revision = 0
         while True:
-            for name in [name for name in self.seen.statuses if not self._cluster.mesh.cut_off(name)]:
-                revision = await self._watch_on(name, revision or self._first_revision(name))
+            statuses = self.seen.statuses  # a poll may replace them during a watch
+            for name in [name for name in statuses if not self._cluster.mesh.cut_off(name)]:
+                revision = await self._watch_on(name, revision or self._first_revision(statuses[name]))
             await asyncio.sleep(RETRY_S)
 
-    def _first_revision(self, name: str) -> int:
+    @staticmethod
+    def _first_revision(status: Status) -> int:
         """Return the revision at which a new watch starts, so that it includes the recent events."""
-        return max(1, self.seen.statuses[name].revision - EVENTS_MAX)
+        return max(1, status.revision - EVENTS_MAX)
 
     async def _watch_on(self, name: str, revision: int) -> int:
         """Watch on one node. Return the revision to continue from, or 0 if it is no longer retained."""

@@ -1,6 +1,6 @@
 """Health reports (vitals) that the nodes exchange, so that any node can show the status of the whole cluster.
 
-Reports are sent every few seconds, outside the Raft log. They are used only for display.
+Reports are sent every few seconds, outside the Raft log. They also feed the diagnosis in lost_majority.py.
 """
 
 from __future__ import annotations

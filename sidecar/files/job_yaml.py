@@ -184,7 +184,8 @@ def _dump_with_pyyaml(value: Any) -> list[str]:
     text = yaml.dump(value, Dumper=_dumper(), sort_keys=False, allow_unicode=True, width=100_000)
     # Write invisible characters as escapes. They occur only in double-quoted strings here, where YAML decodes escapes.
     text = _INVISIBLE.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
-    return text.removesuffix("...\n").removesuffix("\n").split("\n")
+    # Three dots mark the end of the document only on a line of their own.
+    return text.removesuffix("\n").removesuffix("\n...").split("\n")
 
 
 @cache

@@ -1,6 +1,6 @@
 """Explains, from this node's state, why an occurrence ended or is waiting, or why a given time has no occurrence.
 
-Agents' text in an explanation is marked as secret (calls/secret_text.py).
+Agents' text in an explanation is marked as secret (calls/access/secret_text.py).
 """
 
 from __future__ import annotations

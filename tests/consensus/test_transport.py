@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequen
 from pathlib import Path
 from typing import Any
 from unittest import mock
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, patch
 
 import msgspec
 import pytest
@@ -1206,6 +1206,17 @@ def test_a_name_that_does_not_exist_is_only_a_failed_dial(run: Run) -> None:
                 await dials_failed(one, failed + 3)
 
     run(scenario())
+
+
+def test_dial_timeout_is_logged_with_a_reason(run: Run, caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario() -> None:
+        async with transport() as (one, _):
+            with patch.object(one.loop, "getaddrinfo", side_effect=TimeoutError):
+                one.set_address("n2", ("127.0.0.1", 1))
+                await dials_failed(one, 1)
+
+    run(scenario())
+    assert "cannot reach n2 at 127.0.0.1:1: TimeoutError" in caplog.text
 
 
 def test_listener_survives_descriptor_exhaustion(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:

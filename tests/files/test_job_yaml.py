@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import yaml
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
@@ -36,11 +38,11 @@ VALUES = st.recursive(
 @settings(deadline=None, max_examples=300)
 @example(value=[{"a": [[1, {"b": "x\ny"}], []], "c": {}}])
 @example(value="\xad")
+@example(value={"a": "Well, wait...", "b": ["more..."], "c": "x\n...\n", "d": "x\ny...", "e": "x...\n\n"})
 @given(value=VALUES)
 def test_fast_dump_matches_pyyaml(value: object) -> None:
-    expected = yaml.dump(
-        value, Dumper=job_yaml._dumper(), sort_keys=False, allow_unicode=True, width=100_000
-    ).removesuffix("...\n")
+    expected = yaml.dump(value, Dumper=job_yaml._dumper(), sort_keys=False, allow_unicode=True, width=100_000)
+    expected = re.sub(r"(?m)^\.\.\.\n\Z", "", expected)
     # The one intended difference: the library writes some invisible characters unescaped.
     expected = job_yaml._INVISIBLE.sub(lambda found: f"\\u{ord(found[0]):04x}", expected)
     assert job_yaml.dump(value) == expected

@@ -54,3 +54,10 @@ async def test_viewer_sees_only_own_leases(browser: Browser, server: DashboardSe
     page = await open_dashboard(browser, server)
     await expect(page.locator("li.lease a")).to_have_text(["default/poller"])
     assert not await page.locator("li.lease button").count()
+
+
+@pytest.mark.parametrize("name", ["%ff", "5%"])
+async def test_address_with_invalid_escape_opens(browser: Browser, server: DashboardServer, name: str) -> None:
+    page = await open_dashboard(browser, server, TOKEN)
+    await page.evaluate("name => { location.hash = `#/leases/default/${name}` }", name)
+    await expect(page.get_by_role("heading", level=1)).to_have_text("Leases")

@@ -61,6 +61,8 @@ class Nodes:
         vitals = self._runtime.vitals
         started = []
         for node, report in self._collect_vitals().items():
+            if not report.started_wall_ms:
+                continue
             how = " with an empty data directory" if report.vitals.began_empty else ""
             started.append(ClusterEvent(report.started_wall_ms, f"{node} started{how}"))
         rows = sorted((*vitals.notes, *started), reverse=True)[:NOTES_MAX]

@@ -22,11 +22,19 @@ let latestRequest = 0
 let liveTimer = 0
 let redraw = () => {}
 
+// A typed URL may have a % that starts no valid escape. Such a part is taken literally.
+function decodePart(part) {
+  try {
+    return decodeURIComponent(part)
+  } catch {
+    return part
+  }
+}
+
 // Return the view's module for the current URL, followed by the arguments of its `load`.
 function route() {
   const [, page, ...rest] = location.hash.split('/')
-  // Decoding would throw on a % that starts no escape.
-  const of = rest.map(part => /%(?![0-9a-f]{2})/i.test(part) ? part : decodeURIComponent(part))
+  const of = rest.map(decodePart)
   if (Object.hasOwn(runbook.FILES, page)) return [runbook, page, ...of]
   if (page === 'budgets') return [budgets]
   if (page === 'occurrences') return [occurrences, ...of]

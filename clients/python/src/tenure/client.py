@@ -541,7 +541,7 @@ class Client(JobCalls):
         await self._ask(dedup_pb2_grpc.DedupServiceStub, request, timeout, read_only=False)
 
     async def list_approvals(self, job: str | None = None, *, timeout: Seconds | None = None) -> list[ApprovalRequest]:
-        """Return the open approval requests of the tenant or of one job: the 500 with the earliest deadlines."""
+        """Return the open approval requests of the tenant or of one job, earliest deadline first."""
         name = "" if job is None else job_name(job, self.tenant)
         return await list_approvals(self._connection, self.tenant, name, self._state.timeout(timeout))
 

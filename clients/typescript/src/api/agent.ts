@@ -277,7 +277,7 @@ export class Agent implements AsyncDisposable {
     return listing.occurrences(this.#connection, job, filter);
   }
 
-  /** Returns the open approval requests of the tenant or of one job: the 500 with the earliest deadlines. */
+  /** Returns the open approval requests of the tenant or of one job, earliest deadline first. */
   listApprovals(job?: string, options?: { signal?: AbortSignal }): Promise<approvals.ApprovalRequest[]> {
     return approvals.listApprovals(this.#connection, this.#log, job, options);
   }

@@ -8,6 +8,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 from tenure import errors
+from tenure._session.connection import addresses
 from tenure._session.connection.connection import BACKOFF_MAX, DEATH_NOTICED_WITHIN, TAKEN_OVER
 from tenure._session.connection.jitter import positive_jitter
 from tenure._session.connection.stream import Stream
@@ -123,3 +124,19 @@ async def test_unary_call_stays_indefinite_when_its_retry_is_rejected(connection
     connection._try_unary = AsyncMock(side_effect=answers)
     with pytest.raises(errors.Indefinite):
         await connection.unary(Mock(), timeout=600, read_only=False)
+
+
+@pytest.mark.parametrize("calls", [1, 2])
+async def test_unary_calls_leave_an_address_that_never_had_a_channel(connection, monkeypatch, calls):
+    down, up = connection.options.addresses
+    probed = []
+
+    async def probe(address, timeout):
+        probed.append(address)
+        await asyncio.sleep(0)
+        return addresses.ProbeResult(listening=address == up, gone=False)
+
+    monkeypatch.setattr(addresses, "probe", probe)
+    connection.channel = Mock()
+    await asyncio.gather(*(connection._unary_call(AsyncMock(), 10, read_only=False) for _ in range(calls)))
+    assert probed == [down] * calls + [up] * calls

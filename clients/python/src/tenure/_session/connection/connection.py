@@ -731,6 +731,7 @@ class Connection:
         rejections = 0
         doubt: errors.Indefinite | None = None
         while True:
+            dials = self._unary_dials
             try:
                 self.check_usable()
                 return await self._try_unary(call, read_only)
@@ -753,7 +754,7 @@ class Connection:
                     message = f"no answer within {timeout:g} s; it may have happened: {doubt.message}"
                     raise errors.OperationTimeout(message, reason="CLIENT_TIMEOUT", facts=doubt.facts)
                 raise await self._explain(error)
-            self.next_channel()
+            self._leave_address(dials)
             await asyncio.sleep(delay)
 
     async def _try_unary(self, call: Callable[[grpc.aio.Channel], Awaitable[T]], read_only: bool) -> T:
@@ -762,8 +763,10 @@ class Connection:
             # Probe the address before gRPC connects, for two reasons. First, only the text of a gRPC error shows
             # whether the connection failed to open or broke later. Second, gRPC would resolve the host name again for
             # each connection.
+            dials = self._unary_dials
             found = await addresses.probe(self._unary_address, PROBE_TIMEOUT)
             if not found.listening:
+                self._leave_address(dials)  # for the next call too, if this one has no time to retry
                 raise errors.ConnectError(found.problem, reason="NO_SIDECAR")
             self._unary_found_at = found.found_at
         channel = self.channel()
@@ -807,7 +810,12 @@ class Connection:
 
     def next_channel(self) -> None:
         """Move to the next address, or resolve the name again, after a failure. Running calls keep their channel."""
-        if self._unary is None:
+        if self._unary is not None:
+            self._leave_address(self._unary_dials)
+
+    def _leave_address(self, dials: int) -> None:
+        """Leave the address that ``dials`` selected. Calls that fail together move on only once, and so skip none."""
+        if dials != self._unary_dials:
             return
         if len(self.options.addresses) > 1 or self._unary_found_at:
             self._unary = None
