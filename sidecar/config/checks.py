@@ -1,4 +1,8 @@
-"""Checks that involve several settings, or the files and groups of this machine."""
+"""Checks that involve several settings, or the files and groups of this machine.
+
+``checks.require(condition, setting, requirement)`` records a violation and continues. ``checks.are_valid`` skips a
+check whose settings could not be parsed, so that one bad value causes only one error.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +63,9 @@ class _Checks:
 def cross_check(settings: Settings, invalid: set[str], *, check_only: bool) -> tuple[list[Violation], set[Path]]:
     """Return the violations, and the directories that ``check_only`` leaves to the sidecar's supervisor."""
     checks = _Checks(settings, invalid, check_only)
-    if settings.join or "join" in invalid:
+    # An invalid ``join`` was replaced by its empty default, but it still shows that a relay was meant.
+    is_relay = settings.join or "join" in invalid
+    if is_relay:
         _check_relay(settings, checks)
         return checks.violations, checks.unprepared
     for check in (
@@ -83,6 +89,7 @@ def _check_identity(s: Settings, checks: _Checks) -> None:
         return
     # A node that joins an existing cluster lists itself and any subset of the members in ``peers``. The length of that
     # list therefore need not be a valid cluster size.
+    # It may exceed the largest size by one, because a replacement joins before the old member leaves.
     may_be_joining = not s.bootstrap and s.node_id in s.peers and len(s.peers) <= CLUSTER_SIZES[-1] + 1
     too_many = len(s.peers) > CLUSTER_SIZES[-1]
     hint = (
@@ -101,8 +108,10 @@ def _format_choices(sizes: Sequence[int]) -> str:
 
 def _check_timing(s: Settings, checks: _Checks) -> None:
     if checks.are_valid("heartbeat_ms", "election_min_ms"):
-        beats = 3 * s.heartbeat_ms
-        checks.require(s.election_min_ms > beats, "election_min_ms", f"must be more than 3 * heartbeat_ms = {beats}")
+        least_ms = 3 * s.heartbeat_ms
+        checks.require(
+            s.election_min_ms > least_ms, "election_min_ms", f"must be more than 3 * heartbeat_ms = {least_ms}"
+        )
     if checks.are_valid("election_min_ms", "election_max_ms"):
         allowed = f"must be more than election_min_ms = {s.election_min_ms}"
         checks.require(s.election_max_ms > s.election_min_ms, "election_max_ms", allowed)
@@ -119,6 +128,7 @@ def _check_timing(s: Settings, checks: _Checks) -> None:
 def _check_peer_security(s: Settings, checks: _Checks) -> None:
     """Require certificates between peers, or only loopback addresses if the peers use plaintext."""
     tls = ("peer_tls_cert", "peer_tls_key", "peer_tls_ca")
+    # A single node has no peer connections to secure.
     if not checks.are_valid("peers", "peer_listen", "insecure", *tls) or len(s.peers) <= 1:
         return
     if s.peers_plaintext:
@@ -140,6 +150,7 @@ def _check_agent_side(s: Settings, checks: _Checks) -> None:
     """Check a voter's sockets, its gRPC listener, and the settings for traces and webhooks."""
     if checks.are_valid(*SOCKETS, "grpc_listen"):
         any_listener = s.socket or s.agent_socket or s.grpc_listen
+        # Report the setting that fits the layout in use: separate sockets, or one that is shared.
         name = "agent_socket" if s.operator_socket else "socket"
         checks.require(bool(any_listener), name, "must be given, or grpc_listen: agents need a listener")
     _check_sockets(s, checks)
@@ -153,11 +164,14 @@ def _check_agent_side(s: Settings, checks: _Checks) -> None:
         )
     if s.agent_tenant and checks.are_valid("tenants"):
         checks.require(s.agent_tenant in s.tenants, "agent_tenant", f"must be one of tenants: {', '.join(s.tenants)}")
+
     for name in ("grpc_tls_cert", "grpc_tls_key", "grpc_tls_client_ca"):
         _check_file(s, checks, name)
     if s.otlp_endpoint:
         _check_otlp(s, checks)
     _check_file(s, checks, "hooks_key")
+
+    # The gRPC listener.
     if checks.are_valid("grpc_tls_cert", "grpc_tls_key"):
         both_or_neither = (s.grpc_tls_cert is None) == (s.grpc_tls_key is None)
         checks.require(both_or_neither, "grpc_tls_cert", "grpc_tls_cert and grpc_tls_key must be set together")
@@ -175,12 +189,14 @@ def _check_relay(s: Settings, checks: _Checks) -> None:
     for name in (*peer_settings, "grpc_listen", "socket", "operator_socket", "backup_dir"):
         if checks.are_valid("join"):
             checks.require(not getattr(s, name), name, "is for voters only; remove either this setting or join")
+
     tls = ("join_tls_cert", "join_tls_key", "join_tls_ca")
     plaintext = s.insecure and not any(getattr(s, name) for name in tls)
     for address in s.join:
         try:
             host, port = split_address(address)
         except ValueError:
+            # The check below reports the address.
             host = ""
             port = 0
         if not port or not re.fullmatch(r"[\w.:-]+", host, re.ASCII):
@@ -191,6 +207,7 @@ def _check_relay(s: Settings, checks: _Checks) -> None:
     for name in required_files:
         checks.require(getattr(s, name) is not None, name, "must be given (or insecure = true, on loopback only)")
         _check_file(s, checks, name)
+
     if s.agent_tenant:
         checks.require(bool(TENANT_NAME.fullmatch(s.agent_tenant)), "agent_tenant", "must be the name of one tenant")
     _check_groups(s, checks, "socket_group")
@@ -265,6 +282,7 @@ def _check_directories(s: Settings, checks: _Checks) -> None:
         _check_directory(checks, "backup_dir", s.backup_dir, must_exist=True)
     for name in SOCKETS:
         path = Path(getattr(s, name))
+        # ``_check_sockets`` reports a relative path.
         if checks.are_valid(*SOCKETS, "data_dir") and path.is_absolute():
             _check_directory(checks, name, path.parent)
 

@@ -144,6 +144,8 @@ def load(flags: Mapping[str, object] | None = None, file: Path | None = None, *,
     default_file = os.environ.get(f"{PREFIX}CONFIG")
     if not file and default_file:
         file = Path(default_file)
+
+    # Merge the sources. A later one overrides an earlier one.
     problems: list[Problem] = []
     from_file = _find_keys_beside(file, _read_file(file, problems)) if file else {}
     from_flags = {name: value for name, value in (flags or {}).items() if value is not None}
@@ -159,7 +161,10 @@ def load(flags: Mapping[str, object] | None = None, file: Path | None = None, *,
                 sources[name] = source
     names_a_socket = any(name in values for name in SOCKETS)
     if not names_a_socket and not values.get("join") and _is_from_first_release(values.get("data_dir")):
+        # Release 0.1.0 had one socket for agents and operators, and its clients still expect that one.
         values["socket"] = DEFAULT_SOCKET
+
+    # Check each value alone, and then the values together.
     bad_values = list(_find_shell_syntax(values, sources))
     settings, unparsable = _validate(
         {name: value for name, value in values.items() if name not in invalid_names(bad_values)}, sources
@@ -176,6 +181,7 @@ def load(flags: Mapping[str, object] | None = None, file: Path | None = None, *,
             problems.append(Problem(setting=name, value=value, source=source, allowed=allowed))
     if problems:
         raise ConfigError(problems)
+
     if "page_listen" not in values and not settings.join and _may_need_dashboard_port(settings):
         settings, _ = _validate(values | {"page_listen": ANY_FREE_PORT}, sources)
     return Loaded(settings, sources, file, sorted(unprepared))
@@ -191,10 +197,12 @@ def _may_need_dashboard_port(settings: Settings) -> bool:
         return True
     own_host, _ = split_address(settings.peers[settings.node_id])
     other_hosts = [split_address(settings.peers[peer])[0] for peer in settings.peer_ids]
-    if any(host == own_host or is_loopback(host) for host in other_hosts):
+    shares_machine = any(host == own_host or is_loopback(host) for host in other_hosts)
+    if shares_machine:
         return True
     own_listeners = filter(None, (settings.peer_bind, settings.grpc_listen, settings.http_listen))
-    return split_address(settings.page_listen)[1] in {split_address(each)[1] for each in own_listeners}
+    _, dashboard_port = split_address(settings.page_listen)
+    return dashboard_port in {split_address(each)[1] for each in own_listeners}
 
 
 def _is_from_first_release(data_dir: object) -> bool:
@@ -296,6 +304,7 @@ def _validate(values: dict[str, object], sources: Mapping[str, str]) -> tuple[Se
     problems = []
     for name in filter(values.__contains__, SETTINGS):
         try:
+            # This only checks the value. ``Settings`` takes it unparsed.
             SETTINGS[name].read(values[name])
             good[name] = values[name]
         except ValueError as error:

@@ -159,6 +159,7 @@ def parse_tenants(value: object) -> tuple[str, ...]:
             raise ValueError(f"each tenant must be {allowed}; {tenant!r} is not")
     if not tenants:
         raise ValueError("must name at least one tenant")
+    # Drop duplicates but keep the order, because the first tenant is the default for agents.
     return tuple(dict.fromkeys(tenants))
 
 

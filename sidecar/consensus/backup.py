@@ -67,7 +67,8 @@ def create_data_dir(
             )
         meta = FileSnapshotStore(data_dir, identity).write(begins.index, begins.term, begins.previous_term, payload)
         write_restored_log(store, meta, payload)
-        store.take()()
+        commit = store.take()
+        commit()
     finally:
         store.close()
 

@@ -151,10 +151,12 @@ class Bootstrap:
         if self.is_allowed() and all(self._has_confirmed(peer) for peer in self._peers):
             start = "every node has the same backup" if self._store.origin else "every node's log is empty"
             logger.info("%s: this node is a voter of the new cluster", start)
+            # Remove the mark that withholds this node's vote.
             self._store.set_amnesiac_term(None)
             return True
         if now >= self._hello_due_s:
             self._hello_due_s = now + self._heartbeat_s
+            # ``_unasked`` adds the connected nodes that the settings do not name, until they have reported.
             for peer in sorted({*self._peers, *self._unasked}):
                 self._send(peer, self._hello(answer=True))
         return False
@@ -183,7 +185,8 @@ class Bootstrap:
         self._unasked.discard(peer)
         self.restored.on_hello(peer, hello)
         start = self._start()
-        if (hello.last_index, hello.origin) == (start.index, start.checksum):
+        has_same_start = (hello.last_index, hello.origin) == (start.index, start.checksum)
+        if has_same_start:
             self._same_start[peer] = (term, self._clock.monotonic_s())
         else:
             self._same_start.pop(peer, None)
@@ -206,5 +209,6 @@ class Admission:
         A quorum must have confirmed this leader since the node asked for admission, and the node must have caught up.
         """
         if self._index is None and confirmed_round >= self._confirm_round:
+            # Fix the entry that the node must reach, so that it need not chase a growing log.
             self._index = last_index
         return Admit(self._index) if self._index is not None and match >= self._index else None

@@ -145,6 +145,7 @@ class Changes:
         elif reason := find_objection(raft.roster, change):
             self._complete(lambda: done(ChangeOutcome.REFUSED, reason))
         else:
+            # ``advance`` waits until then for the voters to acknowledge a new round of messages (rule 4).
             deadline_s = self._clock.monotonic_s() + min(raft.settings.election_max_s, RESPONSE_TIMEOUT_S)
             self._pending = _Pending(change, done, raft.want_round(), raft.commit_index(), deadline_s)
 
@@ -170,7 +171,9 @@ class Changes:
             self._end(pending, ChangeOutcome.LATER, "the cluster is changing its leader")
             return
         roster = apply_change(raft.roster, pending.change, raft.last_index() + 1)
-        if (obstacle := self._check_quorum(pending, roster)) is not None:
+        obstacle = self._check_quorum(pending, roster)
+        if obstacle is not None:
+            # Until the deadline, the missing voters may still respond or catch up.
             if self._clock.monotonic_s() > pending.deadline_s:
                 self._end(pending, *obstacle)
         elif raft.settings.node_id not in roster.voters:
@@ -198,7 +201,8 @@ class Changes:
             if node in self._raft.connected_peers:
                 return ChangeOutcome.LATER, f"{node} is catching up: {self._describe_lag(pending, node)}"
             return ChangeOutcome.LATER, f"the leader cannot reach {node} at {roster.addresses[node]}. Is it running?"
-        if 2 * len(missing) < len(roster.voters):
+        has_majority = 2 * len(missing) < len(roster.voters)
+        if has_majority:
             return None
         return ChangeOutcome.REFUSED, (
             f"this change would leave the cluster without a quorum. The voters would be {', '.join(roster.voters)}, "

@@ -68,11 +68,12 @@ class Compaction:
         self._background = background
         self._complete = complete
         self._writing = False
-        self._wanted: list[SnapshotTaken] = []
-        self._waiters: list[SnapshotTaken] = []
-        self._retry_s = 0.0
+        self._wanted: list[SnapshotTaken] = []  # callers that wait for the next snapshot
+        self._waiters: list[SnapshotTaken] = []  # callers that wait for the snapshot that is being written
+        self._retry_s = 0.0  # the earliest time of another attempt after a failed write
         self._cooldown_until_s = 0.0
         self._catching_up_until_s = 0.0
+        # True if obsolete snapshot files may exist, which ``retain`` deletes.
         self._retain_due = store.snapshot is not None
         # Returns True to postpone compaction while another component needs the log or the current snapshot.
         self.held: Callable[[], bool] = lambda: False
@@ -93,6 +94,7 @@ class Compaction:
         raft = self._raft
         snapshot = self._store.snapshot
         index = raft.applied_index()
+        # This snapshot serves the requests so far. A later request waits for the next one.
         self._waiters = self._wanted
         self._wanted = []
         is_covered = snapshot is not None and snapshot.index >= index
@@ -139,6 +141,8 @@ class Compaction:
         """
         if len(self._store) <= self._settings.entries and self._store.size_bytes <= self._settings.size_bytes:
             return False
+
+        # A follower that is catching up from a snapshot needs the entries after it, so allow a longer log.
         snapshot = self._store.snapshot
         now_s = self._clock.monotonic_s()
         if self._raft.transfers():
@@ -146,6 +150,7 @@ class Compaction:
         fraction = 1 if now_s < self._catching_up_until_s else LOG_FRACTION
         bytes_max = max(self._settings.size_bytes, snapshot.size_bytes // fraction if snapshot else 0)
         times_too_long = max(len(self._store) / self._settings.entries, self._store.size_bytes / bytes_max)
+
         is_postponed = self._raft.transfers() or now_s < self._cooldown_until_s or self.held()
         snapshot_is_current = snapshot is not None and snapshot.index >= self._raft.applied_index()
         times_allowed = HELD_FACTOR if is_postponed else 1
@@ -166,11 +171,14 @@ class Compaction:
         if isinstance(result, BaseException):
             raise result
         assert isinstance(result, SnapshotMeta)
+
+        # In both cases below, a snapshot file becomes obsolete. ``_retain_due`` has it deleted.
         if replacements != self._raft.replacements:
             self._retain_due = True
             self._end(0, 0, "the state differed from that of the other nodes, and was replaced")
             return
         snapshot = self._store.snapshot
+        # A newer snapshot may have arrived from the leader during the write.
         if snapshot is None or result.index > snapshot.index:
             keep_entries = self._settings.entries // TAIL_FRACTION
             self._raft.compact_log(result, keep_entries, self._settings.size_bytes // TAIL_FRACTION)
@@ -216,6 +224,7 @@ class Compaction:
         meta, roster, swap = result
         if self._raft.install(meta, roster, swap):
             logger.info("the state was replaced by the leader's snapshot up to entry %d", meta.index)
+        # Either the old state or the loaded one is now unused. Have its file deleted and its memory freed.
         self._retain_due = True
         self._complete(self.on_state_dropped)
 

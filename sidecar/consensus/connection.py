@@ -112,12 +112,12 @@ class Connection(asyncio.Protocol):
 
     def __init__(self, owner: ConnectionOwner, dialed: Link | None) -> None:
         self.owner = owner
-        self.dialed = dialed
-        self.link = dialed
+        self.dialed = dialed  # None if the peer dialled this node
+        self.link = dialed  # on an inbound connection, None until the Hello names the peer
         self.transport: asyncio.Transport | None = None
         self.dead = False
-        self.in_use = False
-        self.introduced = False
+        self.in_use = False  # True once this has become the active connection to the peer
+        self.introduced = False  # True once the peer's Hello has passed the checks
         # True once data has arrived after our Welcome message, which proves that the peer uses this connection.
         self.confirmed = False
         self.accepted = False  # True once the peer has also made this its active connection
@@ -158,14 +158,17 @@ class Connection(asyncio.Protocol):
         if self.dead:
             return
         self.received_at = self.owner.loop.time()
+        # Data that arrives after this connection became active proves that the peer uses it too.
         self.confirmed = self.in_use
         if self._buffer:
             self._buffer += data
             used = self._deliver(self._buffer)
             del self._buffer[:used]
         else:
+            # Nothing is buffered, so the complete frames need not be copied into the buffer first.
             used = self._deliver(data)
             self._buffer += data[used:]
+        # Handling a frame may have closed the connection.
         if self.dead:
             self._buffer.clear()
         elif self.in_use:
@@ -208,6 +211,7 @@ class Connection(asyncio.Protocol):
             self.owner.reject(self, "tls", f"no TLS session: {exc}")
         elif not self.in_use:
             self.owner.reject(self, "ended", "it was closed during the handshake")
+        # This does nothing if ``reject`` has already dropped the connection.
         self.owner.drop(self, "reset" if reset else "failed", reset=reset)
         self.owner.forget(self)
 

@@ -11,6 +11,9 @@ the digest to its peers. The correct digest is the one that a majority of all vo
 
 A diverged node sends no responses to clients and is not ready until its state has the correct digest. The results are
 kept only in memory. A node that restarts during a repair detects the divergence again at the next comparison.
+
+A *comparison* collects the digests for one entry. ``_open`` is this node's latest one, while its capture may still be
+needed. ``_wrong`` is the one in which this node's digest differs from the majority's.
 """
 
 from __future__ import annotations
@@ -104,6 +107,8 @@ class Digests:
     def compare(self, index: int, captured: Captured) -> None:
         """Start a comparison at entry ``index``, which was just applied. ``captured`` is the state after that entry."""
         raft = self._raft
+        # Skip this entry while a digest is being computed, while this node is replaying older entries, or if too few
+        # voters send digests.
         if self._computing or not raft.joined or raft.is_reapplying() or not self._can_decide():
             return
         term = raft.term_at(index)
@@ -112,6 +117,7 @@ class Digests:
         if comparison is None or term is None or previous_term is None:
             return
         if self._open is not None:
+            # Only the latest comparison keeps its captured state in memory.
             self._open.captured = None
         self._forget_wrong()  # cancel any repair in progress, because it targets an earlier entry
         comparison.terms = (term, previous_term)
@@ -212,7 +218,8 @@ class Digests:
         Wait instead if the missing digests may still arrive and form a majority.
         """
         reported = len(comparison.digests)
-        late = self._clock.monotonic_s() - comparison.began_s > DIGEST_TIMEOUT_S and reported * 2 > self._voters
+        majority_has_reported = reported * 2 > self._voters
+        late = self._clock.monotonic_s() - comparison.began_s > DIGEST_TIMEOUT_S and majority_has_reported
         is_final = late or reported == self._voters
         if not comparison.is_unanimous() and is_final:
             self._forget_wrong()
@@ -258,8 +265,10 @@ class Digests:
         elif self._wrong is comparison:
             self._repair(comparison)
         elif comparison.is_unanimous() and self._clock.monotonic_s() - comparison.began_s > SETTLED_AFTER_S:
+            # Stop waiting for the voters that have not reported.
             self._settle(comparison)
         elif not self._computing:
+            # The wait for the missing digests may have timed out.
             self._evaluate(comparison)
 
     def _repair(self, comparison: _Comparison) -> None:
@@ -280,13 +289,16 @@ class Digests:
                 if comparison.digests.get(peer) == majority_digest and may_lead(raft, peer)
             ]
             if candidates:
+                # Choose the candidate that has the most entries.
                 _, successor = max(candidates)
                 logger.warning("transferring leadership to %s, because this leader's state has diverged", successor)
                 self._handover.start(successor, lambda _: None)
         elif majority_digest is not None and leader in raft.connected_peers:
             self._asked_leader = leader
             self._asked_s = now_s
-            raft.wanted_state = (comparison.index, comparison.terms[0])
+            term, _ = comparison.terms
+            # Let Raft install a snapshot at this entry, which it would otherwise skip as outdated.
+            raft.wanted_state = (comparison.index, term)
             raft.outbox.append(Outgoing(leader, raft.term(), 0, StateRequest(comparison.index, majority_digest)))
 
     def on_request(self, peer: str, request: StateRequest) -> None:

@@ -90,6 +90,7 @@ class Handover:
             return f"a leadership transfer to {self._request.to} is already in progress"
         if to == raft.settings.node_id:
             return f"{to} is already the leader"
+        # Without ``to``, any peer that may lead is a candidate.
         candidates = [
             (progress.match, peer)
             for peer, progress in sorted(raft.progress.items())
@@ -101,6 +102,7 @@ class Handover:
         # Choose the candidate that has the most entries.
         _, successor = max(candidates)
         self._request = _Request(raft.settings.node_id, raft.term(), deadline_s, done, to=successor)
+        # Stop the log from growing, so that the successor can catch up.
         raft.take_entries = False
         return None
 
@@ -116,6 +118,7 @@ class Handover:
         # instead of a local timeout.
         deadline_s = self._clock.monotonic_s() + 3 * raft.settings.election_max_s
         self._request = _Request(leader, raft.term(), deadline_s, done)
+        # A rejection repeats this number, which identifies the request.
         self._number += 1
         raft.outbox.append(Outgoing(leader, raft.term(), 0, HandOver(self._number, to)))
         return None
@@ -178,6 +181,7 @@ class Handover:
         own_s = raft.writes.usual_s or 0.0
         if not is_slow(own_s, raft) or now < self._cooldown_until_s:
             return
+
         faster = []
         for peer, progress in sorted(raft.progress.items()):
             # Judge the peer by its slowest write, not by its median, because its disk may have just become slow too.
@@ -189,6 +193,7 @@ class Handover:
             silent_s = now - progress.answered_s if progress.answered_s else math.inf
             if slowest_s < FASTER * own_s and silent_s < 3 * own_s:
                 faster.append((slowest_s, peer))
+
         if faster and self._request is None:
             self._cooldown_until_s = now + COOLDOWN * raft.settings.election_max_s
             took_s, to = min(faster)

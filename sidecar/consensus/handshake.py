@@ -181,6 +181,8 @@ class Handshake:
             self._on_message(connection, frame)
             return True
         if not connection.accepted:
+            # A senior activates the connection before the junior has checked its Hello, so a rejection can still
+            # arrive. Any other frame shows that the peer has accepted it.
             rejection = _decode_rejection(frame)
             if rejection is not None:
                 self._on_rejection(connection, rejection)
@@ -219,6 +221,8 @@ class Handshake:
                 self.send_hello(connection)
             self._owner.reject(connection, reason, detail, gracefully=notify or introduce)
             return
+
+        # Record who the peer is. A peer that this node never dials gets a link without addresses.
         link = connection.link = self._owner.links.setdefault(hello.node_id, Link(hello.node_id, []))
         connection.introduced = True
         connection.life = hello.life
@@ -231,12 +235,15 @@ class Handshake:
         # received our Hello yet, so it would not know who rejected it.
         if self._reject_wrong_store(connection, link, notify=connection.dialed is None):
             return
+
+        # If both nodes have dialled, keep only one of the two connections.
         if connection.dialed is not None:
             if link.current is not None:  # the peer dialled too, and its connection is already active
                 self._owner.drop(connection, "late", reset=False)
                 return
             self.send_hello(connection)
         elif self.is_senior_to(link.peer) and self._crossed(link.current, hello):
+            # The junior dialled while our Welcome on the active connection was still on its way.
             self._owner.drop(connection, "late", reset=False)
             return
         if self.is_senior_to(link.peer):
@@ -246,13 +253,15 @@ class Handshake:
 
     def _reject_wrong_store(self, connection: Connection, link: Link, *, notify: bool) -> bool:
         """Reject a peer that is a duplicate process or has an outdated store. Return True if it was rejected."""
-        last_met = self._owner.met.get(link.peer, 0)
+        last_met = self._owner.met.get(link.peer, 0)  # the peer's incarnation at its last connection
+        has_restarted = connection.incarnation != last_met
+        # ``continues`` is 0 if the peer was not a voter, and so has promised nothing.
+        has_older_data = 0 < connection.continues < last_met
         if self._is_duplicate(connection, link.current):
             reason = "double"
             detail = "another process with this node id and a different data directory is already connected"
             advice = "stop the wrong process, or give each its own node_id"
-        elif 0 < connection.continues < last_met != connection.incarnation:
-            # The peer has restarted since this node last met it, with a voter's data from before that meeting.
+        elif has_restarted and has_older_data:
             reason = "outdated"
             detail = "its data directory is an older copy"
             advice = "restore the newer directory, or empty the directory and start the node without bootstrap"
@@ -301,6 +310,8 @@ class Handshake:
             return "own", (
                 f"it has this node's id {ours.node_id!r}: a peer address points to this node, or two nodes share an id"
             )
+
+        # A failure is returned last, so the objections below take precedence.
         authentication_failure = self._authenticate(connection, hello)
         if authentication_failure is None:
             # Only an authenticated peer's history is checked, because that check can halt this node (history.py).
@@ -309,6 +320,8 @@ class Handshake:
                 return "history", reason
         if not self._owner.contacts.admits(hello.node_id, hello.about):
             return "unknown", f"node {hello.node_id!r} is not in our list of peers"
+
+        # A roster index of 0 means that the membership has never changed.
         # An empty node that joins after a membership change need not know the initial voters.
         peer_joins = hello.joins and self._owner.contacts.index
         this_node_joins = self._joins() and hello.about.roster_index
@@ -316,7 +329,8 @@ class Handshake:
         if hello.voters not in ((), self._owner.contacts.founders) and not one_joins:
             theirs = ", ".join(hello.voters)
             known = ", ".join(self._owner.contacts.founders)
-            if self._owner.contacts.index or hello.about.roster_index:
+            membership_has_changed = self._owner.contacts.index or hello.about.roster_index
+            if membership_has_changed:
                 return (
                     "voters",
                     f"its cluster was bootstrapped by {theirs}, ours by {known}: a new member must start empty",
@@ -384,7 +398,10 @@ class Handshake:
         node_id = self._owner.settings.node_id
         names = ", ".join(peers)
         if all(self._rejections[peer].no_member for peer in peers):
-            if any(link.current is not None and link.current.accepted for link in self._owner.links.values()):
+            is_accepted_elsewhere = any(
+                link.current is not None and link.current.accepted for link in self._owner.links.values()
+            )
+            if is_accepted_elsewhere:
                 # Another peer accepts this node as a member, so report nothing. The rejecting peers may have an old
                 # member list, or may have been removed themselves.
                 return ""
@@ -418,6 +435,9 @@ class Handshake:
             self._owner.warn("displaced", link.peer, detail)
         self._owner.count_rejection("displaced")
         self._owner.drop(connection, "displaced", reset=False)
+
+        # An outdated store must exit at once. A possible duplicate exits only if no peer has ever accepted it. A node
+        # that is no member keeps dialling, because it may be added.
         waited_enough = now - link.displaced_since >= self._owner.settings.displaced_after_s
         gives_up = not self._ever_accepted and waited_enough and not rejection.no_member
         if rejection.outdated or gives_up:

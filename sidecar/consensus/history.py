@@ -120,6 +120,7 @@ class OtherClusters:
         reason = self._describe(peer, ours, theirs)
         self._rejected[peer] = (self._clock.monotonic_s(), reason)
         if ours.alone and not self.is_confirmed:
+            # This node is the second cluster, so it must stop serving (rule 4). Report that once.
             self.second_cluster = reason
             self.is_confirmed = True
             logger.error("%s", reason)

@@ -135,12 +135,12 @@ class SqliteLogStore:
         self._entries: list[Entry] = []
         self._size_bytes = 0
         self._queue: list[_Operation] = []
-        self._dirty = False
-        self._changed = False
+        self._dirty = False  # a change must be durable before this turn's messages are sent
+        self._changed = False  # there is any change, including one that can wait for a later transaction
         self._failed: str | None = None
         self._closed = False
-        self._taken = 0
-        self._written = 0
+        self._taken = 0  # the number of the last transaction that ``take`` returned
+        self._written = 0  # the number of the last transaction that this process committed
         self._commit_lock = threading.Lock()
         self._connection: sqlite3.Connection | None = None
         self._watermark: int | None = None
@@ -166,16 +166,21 @@ class SqliteLogStore:
             self._state, self._entries, self._lowest_row = self._verify(mark)
             self._size_bytes = sum(len(entry.command) + _ENTRY_OVERHEAD_BYTES for entry in self._entries)
             self._fresh = self._never_used()
+            # An ``amnesiac_term`` of 0 marks a node that is not a voter yet (bootstrap.py).
             promised_nothing = self._fresh or self._state.amnesiac_term == 0
             self._continues = 0 if promised_nothing else self._state.incarnation
+
+            # The store has passed the checks, so it may be written now.
             self._connection = self._connect()
             self._watermark = os.open(self._watermark_path, os.O_RDWR | os.O_CLOEXEC)
             self._state.incarnation = next_incarnation(self._state.incarnation, time.time_ns() // 1_000_000)
             self._state.store_id = self._state.store_id or os.urandom(_STORE_ID_BYTES)
-            if self._state.voters != _REPLICATED:
+            voters_come_from_settings = self._state.voters != _REPLICATED
+            if voters_come_from_settings:
                 self._state.voters = self._voters or self._state.voters
             self._changed = True
-            self.take()()
+            commit = self.take()
+            commit()
             os.fsync(self._watermark)
             sync_folder(self._folder)
         except sqlite3.Error as error:
@@ -284,6 +289,7 @@ class SqliteLogStore:
                 f"{self._path}: the store has format {version}, written by a newer version; this version supports up "
                 f"to format {FORMAT}. What to do: run the newer version on this node. The store was not changed"
             )
+
         rows = connection.execute("SELECT checksum, body FROM state").fetchall()
         checksum, body = rows[0] if len(rows) == 1 else (None, None)
         if not isinstance(body, bytes) or zlib.crc32(body) != checksum:
@@ -296,9 +302,12 @@ class SqliteLogStore:
             raise corruption_error(
                 self._path, f"its header has format {version}, but its state has format {state.format}"
             )
+
         found = StoreIdentity(state.cluster_id, state.node_id)
         if found != self._identity:
             raise wrong_owner_error(self._path, found, self._identity)
+        # Other voters in the settings do not matter if none were recorded, if the log holds the member list
+        # (_REPLICATED), or if the node has never taken part.
         if self._voters and state.voters not in ((), _REPLICATED, self._voters) and _has_history(state):
             raise _voters_mismatch_error(self._path, state.voters, self._voters)
         if state.transaction < mark:
@@ -563,6 +572,7 @@ class SqliteLogStore:
             # There is nothing to write, so the returned function only raises if the store has become unusable.
             return self._check_usable
         self._state.transaction += 1
+        # An empty log is stored as the empty range from 0 to -1.
         self._state.first_index = self._entries[0].index if self._entries else 0
         self._state.last_index = self._entries[-1].index if self._entries else -1
         body = msgspec.msgpack.encode(self._state)
@@ -634,6 +644,7 @@ class SqliteLogStore:
     def _sqlite_error(self, error: sqlite3.Error, *, locked: bool = False) -> StoreError:
         """Translate an SQLite error into a StoreError with a remedy. An unrecognized one counts as corruption."""
         code = getattr(error, "sqlite_errorcode", None)
+        # The low byte of an extended result code is its primary code.
         primary = code & 0xFF if isinstance(code, int) else None
         free_bytes = disk_space(self._folder).free_bytes
         failed_for_space = primary == sqlite3.SQLITE_IOERR and free_bytes < _PAGE_BYTES
@@ -658,7 +669,8 @@ class SqliteLogStore:
         try:
             # Transactions must commit in order, so start none while an earlier one is still unwritten.
             if self._failed is None and self._taken == self._written:
-                self.take()()
+                commit = self.take()
+                commit()
         finally:
             with self._commit_lock:
                 self._release()

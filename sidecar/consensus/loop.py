@@ -137,6 +137,7 @@ class NodeLoop:
         self.last_turn_s = self._clock.monotonic_s()
         if self._observe_turn is not None:
             self._observe_turn(time.perf_counter() - self._began_s, sync_s)
+        # A ``wake`` during this turn requests the next turn immediately.
         delay_s = 0.0 if self._woken else due_s - self.last_turn_s
         if delay_s <= 0:
             self._loop.call_soon(self._step, self._begin)

@@ -350,6 +350,7 @@ def _check_append(append: Append, term: int) -> None:
 
 
 def _check_chunk(chunk: SnapshotChunk, term: int) -> None:
+    # Entry 1 is the same in every log and holds no state, so no snapshot ends there.
     if chunk.index < 2 or not chunk.previous_term <= chunk.term <= term:
         raise MalformedFrame(f"snapshot at index {chunk.index}, term {chunk.term}, in a message of term {term}")
     if chunk.offset + len(chunk.data) > chunk.size_bytes:

@@ -217,6 +217,7 @@ class Node:
         self._wake = wake
         self._background = background
         self._raft = Raft(_raft_settings(settings), application, store, snapshots, clock, rng)
+        # An empty log holds only entry 1.
         self.began_empty = self._raft.last_index() <= 1
         self._listening = ListenPeriod(
             clock, settings.peers, settings.listen_ms / 1000, settings.election_min_ms / 2000
@@ -236,13 +237,14 @@ class Node:
 
         self._turn: Turn | None = None
         self._failed: BaseException | None = None
+        # When the last turn started, when its disk sync started, and when the next turn is due.
         self._began_s = self._writes_since_s = self._promised_s = clock.monotonic_s()
         self._announced: tuple[Role, int, str | None] = (Role.FOLLOWER, -1, None)
         self._completions: list[Callable[[], None]] = []
         # The arrival time and commit index of the leader's last message in this turn. The index may be beyond the end
         # of this node's log, if this node is behind.
         self._leader_commit: tuple[float, int] | None = None
-        self._current_s: float | None = None
+        self._current_s: float | None = None  # the last time at which the state was known to be up to date
         self._was_paused = False
         # ``_input_is_stale`` is set after this process was paused. The leader's messages may have been queued during
         # the pause, so they do not prove that this node is up to date. ``_confirming_current`` is set while a read
@@ -308,14 +310,18 @@ class Node:
         assert self._turn is None, "the last turn has not ended"
         self._began_s = self._clock.monotonic_s()
         try:
+            # These steps come before the tick, which sends the messages that they need and applies entries.
             self._feed()
             self._reads.start()
             self._handover.transfer_if_slow()
             self._handover.advance()
             self._digests.advance()
             self._raft.tick()
+
+            # These steps use the tick's results: the role, the commit index and the applied state.
             self._changes.advance()
-            if self._rosters != (self._raft.roster, self.roster()):
+            members_changed = self._rosters != (self._raft.roster, self.roster())
+            if members_changed:
                 self._announce_members()
             self._store_identity()
             self._note_current()
@@ -323,6 +329,7 @@ class Node:
             self._compaction.start_if_due()
             self._compaction.load_incoming()
             self._announce_role()
+
             durable = self._store.take() if self._store.dirty else None
             sends_before_sync = durable is not None and self._only_replicates()
             if sends_before_sync:
@@ -353,6 +360,7 @@ class Node:
         except BaseException as error:
             self._failed = error
             raise
+        # If this turn took too long, or the next one starts long after ``_promised_s``, ``_feed`` assumes a pause.
         self._was_paused = self._is_late(self._began_s)
         self._promised_s = max(self.next_turn_s(), self._clock.monotonic_s())
         return self._promised_s
@@ -399,11 +407,13 @@ class Node:
         messages are waiting in the inbox.
         """
         if self._was_paused or self._is_late(self._promised_s):
+            # This process stalled. The leader's messages may be old, and its silence proves nothing.
             self._was_paused = False
             self._input_is_stale = True
             self._raft.restart_election_timer()
         while self._finished:
-            self._finished.popleft()()
+            deliver_result = self._finished.popleft()
+            deliver_result()
         inbox = self._inbox
         self._inbox = []
         self._inbox_bytes = 0
@@ -434,6 +444,7 @@ class Node:
         if self._raft.leads():
             self._current_s = self._raft.quorum_contact_s()
         elif self._leader_commit is not None and self._input_is_stale:
+            # The leader's message may have been queued while this process was paused.
             self._confirm_current()
         elif self._leader_commit is not None:
             arrived_s, committed = self._leader_commit
@@ -503,6 +514,7 @@ class Node:
         were sent. A sole voter sends no vote requests, so it must sync its new term before it sends to its learners.
         """
         raft = self._raft
+        # ``members`` holds the other voters. A commit in the current term proves that the term is on disk.
         if raft.outbox and not raft.members and not raft.commits_in_own_term():
             return False
         return raft.leads() and all(isinstance(message.body, Append) for message in raft.outbox)
@@ -598,8 +610,10 @@ class Node:
         A follower acts only on the leader's silence, so two followers need few keepalives from each other.
         """
         leader = self._raft.leader()
-        if leader not in (None, peer, self.settings.node_id):
+        both_are_followers = leader not in (None, peer, self.settings.node_id)
+        if both_are_followers:
             return math.inf
+        # An idle leader sends fewer heartbeats, and so receives fewer responses.
         idle = self._leader_is_idle if leader == peer else self._raft.leads() and self._raft.is_idle
         return self._idle_slack_s if idle else 0.0
 
@@ -624,6 +638,7 @@ class Node:
         body = envelope.body
         now_s = self._clock.monotonic_s()
         if isinstance(body, Append):
+            # A heartbeat with the whole log committed means that the next one may come later (``slack_s``).
             self._leader_is_idle = not body.entries and body.commit_index == body.previous_index
         elif isinstance(body, Appended) and self._needs_no_turn(peer, envelope.term, body):
             self._raft.on_answer(peer, envelope, now_s)
@@ -698,6 +713,7 @@ class Node:
             progress = raft.progress.get(peer)
             match = progress.match if progress else 0
             answered_s = progress.answered_s if progress else None
+            # -1 means unknown, here and in ``leader_contact_ms``.
             silent_ms = -1 if answered_s is None else int((now - answered_s) * 1000)
             peers[peer] = (peer in raft.connected_peers, match, silent_ms)
         reason = self._reason_not_ready(now)
@@ -734,6 +750,7 @@ class Node:
             size_bytes = raft.incoming.meta.size_bytes
             return f"catching up: {raft.incoming.missing_bytes} of {size_bytes} bytes of the leader's snapshot remain"
         if not raft.joined:
+            # The node must first apply all committed entries, including one from the current term.
             if raft.applied_index() >= raft.commit_index():
                 return f"catching up: applied {raft.applied_index()}, and waiting for the leader to commit a new entry"
             return f"catching up: applied {raft.applied_index()} of {raft.commit_index()} or more"
@@ -746,6 +763,7 @@ class Node:
             writes_s = usual_s if self._turn is None else now - self._writes_since_s
             slow = is_slow(writes_s, raft)
             return f"a disk write takes {writes_s:.1f} s" if slow else "a quorum has not responded recently"
+
         seen_s = raft.leader_seen_s()
         silent = seen_s is None or now - seen_s > self.settings.election_max_ms / 1000
         if silent:
@@ -759,13 +777,15 @@ class Node:
     def _describe_missing_leader(self) -> str:
         """Return what a node that knows no leader is waiting for."""
         raft = self._raft
+        # A restored node that is receiving a snapshot no longer waits for its peers' reports.
         restored_wait = raft.restored.describe_wait() if raft.incoming is None else ""
         if restored_wait:
             knows_others = self.settings.peers or self._listening.called_by
             return restored_wait if knows_others else f"restored from a backup: {LISTENING}"
         if raft.is_voter():
             return "no leader is known"
-        if raft.last_index() > 1:
+        has_entries = raft.last_index() > 1
+        if has_entries:
             return "no leader is known, and this node cannot vote until it has caught up with one"
         hint = self._listening.describe(bootstrap=self.settings.bootstrap)
         return f"the store is empty and no leader is known: {hint}"

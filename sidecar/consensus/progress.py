@@ -70,6 +70,7 @@ class Transfer:
     def next_chunk(self, chunk_bytes: int) -> tuple[int, int] | None:
         """Return the offset and size of the next chunk to send, or None if the window is full or all is sent."""
         if self.probing:
+            # Send only the first chunk, once. Its acknowledgement reports how much the follower already has.
             if self.probed:
                 return None
             self.probed = True
@@ -89,10 +90,12 @@ class Transfer:
         if self.probing or offset < self.received:
             # Continue from the follower's position. That position falls if it has discarded the partial snapshot.
             self.sent = offset
+        # A repeated acknowledgement is no progress, so it does not postpone the stall timeout.
         if self.probing or offset != self.received:
             self.progress_s = now_s
         self.probing = False
         self.received = offset
+        # Never send bytes that the follower already has.
         self.sent = max(self.sent, offset)
 
 
@@ -125,6 +128,7 @@ class Progress:
     def on_connected(self, now_s: float) -> None:
         """Restart probing on a new connection. Messages in flight were lost with the old connection."""
         self._forget_in_flight()
+        # Resend from the last acknowledged entry. Without an acknowledgement, keep the current guess.
         self.next_index = max(self.match + 1, FIRST_NEXT_INDEX) if self.match else self.next_index
         if self.standing in (VotingStatus.EMPTY, VotingStatus.ASKING):
             # The follower may have lost its store again, and its status would not show that.
@@ -140,6 +144,7 @@ class Progress:
         If the status shows that the follower has lost its store during this term, its earlier acknowledgements no
         longer count.
         """
+        # A node moves from EMPTY to ASKING to VOTER. Only the loss of its store moves it back.
         emptied = standing is VotingStatus.EMPTY and self.standing is not VotingStatus.EMPTY
         lost_vote = standing is VotingStatus.ASKING and self.standing is VotingStatus.VOTER
         if emptied or lost_vote:
@@ -166,6 +171,7 @@ class Progress:
         for transfer in (self.transfer, self.repair):
             if transfer is not None and (transfer.meta.index, transfer.meta.checksum) == (index, checksum):
                 transfer.on_ack(offset, now_s)
+        # A repair ends with its last byte. An ordinary transfer ends when the follower can take entries again.
         if self.repair is not None and self.repair.received == self.repair.meta.size_bytes:
             self.repair = None
 
@@ -195,6 +201,7 @@ class Progress:
         while self._in_flight and self._in_flight[0][0] <= round_number:
             _, size_bytes = self._in_flight.popleft()
             self._bytes_in_flight -= size_bytes
+        # A delayed response must not move either index back.
         self.match = max(self.match, match)
         self.next_index = max(self.next_index, match + 1)
         # The response to a message from before the last rewind does not confirm the new ``next_index``.

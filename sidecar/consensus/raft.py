@@ -26,6 +26,11 @@ Rules
    order on every machine.
 
 bootstrap.py describes how a node becomes a voter, and members.py describes membership changes.
+
+Terms: a *roster* is a member list in the log, and ``members`` holds the other voters. A *round* is one numbered pass of
+a leader over its followers, and a response *echoes* the round of its request. The round being built is ``round + 1``. A
+follower's *match* is the index up to which its log equals the leader's, and its *standing* is its voting status. The
+store addresses entries by *position*, which is the index minus ``first_index()``.
 """
 
 from __future__ import annotations
@@ -185,11 +190,11 @@ class Raft(Library):
         # The voters that granted the current pre-vote. Never iterate over this set, because set order differs between
         # processes.
         self._pre_votes: set[str] | None = None
-        self._transfer_campaign = False
-        self._elect_self = False
+        self._transfer_campaign = False  # the leader has asked this node to take over in this turn
+        self._elect_self = False  # this node is the only voter, and becomes the leader after the tick
         self._leader_seen_s: float | None = None
         self._followed: str | None = None
-        self._fast_until_s = 0.0
+        self._fast_until_s = 0.0  # until then, campaign sooner, because the leader is suspected to be down
 
         self.progress: dict[str, Progress] = {}
         self.writes = WriteDurations()  # latency of this node's own disk
@@ -198,7 +203,7 @@ class Raft(Library):
         self._heartbeat_due = False
         self._round_wanted = False
         self._commit_send_due_s = math.inf  # deadline for sending the commit index to followers that lack it
-        self._answering_round = 0
+        self._answering_round = 0  # the round of the leader's message that is being handled
         self._matched = 0  # highest index up to which this log is known to match the current leader's
         self._applies_later = False
 
@@ -208,7 +213,7 @@ class Raft(Library):
         self.state_is_wrong = False  # this node's state differs from the majority's
         self.replacements = 0  # number of times that a diverged state was replaced
         self._applied_before = 0  # highest index that was applied before a diverged state was replaced
-        self.joined = False
+        self.joined = False  # True once this node has caught up with a leader for the first time
 
         use_clock(clock)
         self._bootstrap = Bootstrap(
@@ -330,10 +335,12 @@ class Raft(Library):
             swap()
             self._align_log(meta)
             self.applied = meta.index
+
         self.committed = StoreJournal(self.store).getRaftCommitIndex()
         self._load_rosters(roster)
         if not self.members:
             self.election_deadline_s = -math.inf  # the only voter needs no election timeout, so campaign now
+        # Report the uncommitted entries to the application, as if they had just arrived.
         for index in range(self.commit_index() + 1, self.last_index() + 1):
             self._notify_received(self.store.entry(index - self.first_index()).command)
 
@@ -379,6 +386,8 @@ class Raft(Library):
         self.other_voters = set(self.members.values())
         if not self.leads():
             return
+        # Keep the records of the remaining peers. A new voter counts as having just responded, so that the leader does
+        # not step down before that voter can respond.
         self.progress = {peer: self.progress.get(peer) or Progress(self.last_index()) for peer in self.peers()}
         self.answered_s = {member: self.answered_s.get(member, self._now()) for member in self.members.values()}
         self.match_indexes = {member: self.match_indexes.get(member, 0) for member in self.members.values()}
@@ -392,9 +401,11 @@ class Raft(Library):
             # This node has just become a voter. Campaign after a random delay, or at once if it is the only voter.
             wait_s = self.rng.random() * self.settings.election_min_s if self.members else -math.inf
             self.election_deadline_s = self._now() + wait_s
+        # pysyncobj's tick calls ``may_campaign``, ``apply_committed`` and ``append_next``.
         self.doTick(0)
         if self._elect_self:
             self._lead_alone()
+        # A request to take over skips the pre-vote in this tick only.
         self._transfer_campaign = False
         self._note_joined()
         self.replicate()
@@ -444,6 +455,7 @@ class Raft(Library):
         self._applies_later = self.store.dirty and not self.leads() and not self._applies_later
         if self._applies_later:
             return
+
         first = self.first_index()
         size_bytes = 0
         stop = min(committed, applied + APPLY_ENTRIES_PER_TURN) + 1
@@ -536,6 +548,7 @@ class Raft(Library):
         """Handle one message. If it is not about elections or the log, return its body for ``Node`` to handle."""
         use_clock(self.clock)
         body = envelope.body
+        # These two requests do not always raise the term (rule 5), so their handlers check it themselves.
         if isinstance(body, VoteRequest):
             self._on_vote_request(peer, envelope.term, body)
             return None
@@ -560,6 +573,7 @@ class Raft(Library):
         same_term = envelope.term == self.term()
         match body:
             case Append() | SnapshotChunk():
+                # The handlers echo this round in their responses.
                 self._answering_round = envelope.round
                 self._on_replication(peer, body)
                 self._answering_round = 0
@@ -600,6 +614,7 @@ class Raft(Library):
         elif lineage is Lineage.SHARED:
             self._on_append(peer, body)
         else:
+            # It is unknown whether this leader started from the same backup, so replace the state with its own.
             self._request_snapshot(peer, body)
 
     def _request_snapshot(self, peer: str, append: Append) -> None:
@@ -607,6 +622,7 @@ class Raft(Library):
         # An empty log holds only entry 1, so it accepts only a message that continues from there.
         at_start = append.previous_index == 1
         if at_start and append.entries:
+            # A restored log never starts at entry 1, so this leader's cluster was not restored.
             self.restored.on_log_from_start(peer)
         elif self._answering_round != NO_ANSWER:
             self._answer(peer, accepted=at_start, match=1, retry_from=FIRST_NEXT_INDEX)
@@ -636,7 +652,8 @@ class Raft(Library):
             self._leader_seen_s = None
         elif role is Role.FOLLOWER and before is not Role.FOLLOWER:
             self.election_deadline_s = self._now() + self.election_timeout_s()
-        if role is not before and Role.LEADER in (role, before):
+        gained_or_lost_leadership = role is not before and Role.LEADER in (role, before)
+        if gained_or_lost_leadership:
             self.progress.clear()
             self.take_entries = True
 
@@ -651,6 +668,7 @@ class Raft(Library):
             self.leading_member = self.members.get(peer) or Member(peer)
         self._followed = peer
         self._leader_seen_s = now
+        # There is a leader, so abandon the preparations for an election.
         self._fast_until_s = 0.0
         self._pre_votes = None
         # Keep the election deadline if the leader asked this node to take over earlier in this turn. Restarting the
@@ -667,10 +685,12 @@ class Raft(Library):
         connection is open. Tenure requires a quorum of pre-votes, or a leadership transfer.
         """
         if not self.is_voter():
+            # This node cannot campaign. It forgets the silent leader and waits for the next one.
             self.election_deadline_s = self._now() + self.election_timeout_s()
             self.leading_member = None
             return False
         if not self.members:
+            # The only voter needs no election. ``tick`` makes it the leader.
             self._elect_self = True
             return False
         if self._transfer_campaign or self._is_quorum(self._pre_votes):
@@ -743,6 +763,7 @@ class Raft(Library):
             self._send(peer, StaleTerm())
             return
         if term > self.term():
+            # In a transfer, the current leader itself has requested this election.
             if not request.transfer and self._sticks_to_leader(peer):
                 return
             self._step_down(term)
@@ -830,8 +851,10 @@ class Raft(Library):
                 self._replace_tail(index, entries[offset:])
                 break
         self._matched = max(self._matched, match)
+        # Commit only up to ``match``, because later entries may be left over from another leader.
         self._raise_commit_index(min(append.commit_index, match))
         if self._answering_round != NO_ANSWER:
+            # Committed entries match every leader's log, even if this message ends before them.
             self._answer(peer, accepted=True, match=max(match, self.commit_index()), retry_from=0)
 
     def _retry_from(self, previous: int) -> int:
@@ -917,6 +940,7 @@ class Raft(Library):
             self._forget_echoed_rounds()
         self._heartbeat_due = False
         self._round_wanted = False
+
         # The messages by their first index. Followers at the same position share one, so it is encoded only once.
         shared: dict[int, Append] = {}
         sent = to_everyone
@@ -926,6 +950,7 @@ class Raft(Library):
             if needs_message and peer in self.connected_peers:
                 sent |= self._replicate_to(peer, progress, to_everyone, shared)
         self._send_commit_index()
+
         if sent:
             self.round += 1
             self._rounds_sent_s.append((self.round, self._now()))
@@ -938,6 +963,7 @@ class Raft(Library):
         """Send entries, snapshot chunks or a heartbeat to one follower. Return True if entries or chunks were sent."""
         if not self._can_send_from(progress.next_index):
             return self._send_snapshot(peer, progress, heartbeat)
+        # The log has the entries that the follower needs, so any snapshot transfer is over.
         progress.transfer = None
         sent_repair = progress.repair is not None and self._send_repair(peer, progress, progress.repair, heartbeat)
         sent = False
@@ -951,6 +977,7 @@ class Raft(Library):
         if not sent and heartbeat:
             self._send(peer, self._append_from(progress.next_index, empty=True), self.round + 1)
         if sent or heartbeat:
+            # Every Append carries the commit index.
             progress.on_commit_sent(self.commit_index(), self.last_index())
         return sent or sent_repair
 
@@ -976,6 +1003,7 @@ class Raft(Library):
         delay_is_over = now >= self._commit_send_due_s
         any_behind = False
         for peer, progress in self.progress.items():
+            # While the leader probes or sends a snapshot, it does not know where the follower's log ends.
             if progress.commit_sent >= committed or progress.probing or progress.transfer:
                 continue
             if peer not in self.connected_peers:
@@ -984,6 +1012,8 @@ class Raft(Library):
             if delay_is_over or progress.awaits_commit:
                 self._send(peer, self._append_from(progress.next_index, empty=True), NO_ANSWER)
                 progress.on_commit_sent(self.commit_index(), self.last_index())
+
+        # Stop the timer if no follower still waits. Otherwise start it, unless it is running.
         if delay_is_over or not any_behind:
             self._commit_send_due_s = math.inf
         elif self._commit_send_due_s == math.inf:
@@ -1020,6 +1050,7 @@ class Raft(Library):
         while not empty and position < len(self.store) and len(entries) < APPEND_ENTRIES_MAX:
             entry = self.store.entry(position)
             size += len(entry.command)
+            # The first entry is always included, so that replication makes progress.
             if entries and size > self.settings.append_bytes_max:
                 break
             entries.append(LogEntry(entry.term, entry.command))
@@ -1102,6 +1133,7 @@ class Raft(Library):
 
         The acknowledgements prove that this node was still the leader when that round started.
         """
+        # The leader itself completes the majority.
         others_needed = (len(self.members) + 1) // 2
         if others_needed == 0:
             return self.round
@@ -1134,6 +1166,7 @@ class Raft(Library):
             progress.transfer = Transfer(meta, self._now(), self.settings.election_min_s)
         sent = not self.state_is_wrong and self._send_chunks(peer, progress.transfer, heartbeat)
         if heartbeat and not sent:
+            # Entry 1, of term 0, is the same in every log, so every follower accepts this heartbeat.
             self._send(peer, Append(1, 0, 1), self.round + 1)
         return sent
 
@@ -1144,9 +1177,10 @@ class Raft(Library):
         meta = transfer.meta
         sent = False
         while (piece := transfer.next_chunk(self.settings.snapshot_chunk_bytes)) is not None:
-            data = self.snapshots.chunk(meta, *piece)
+            offset, size = piece
+            data = self.snapshots.chunk(meta, offset, size)
             chunk = SnapshotChunk(
-                meta.index, meta.term, meta.previous_term, meta.size_bytes, meta.checksum, piece[0], data
+                meta.index, meta.term, meta.previous_term, meta.size_bytes, meta.checksum, offset, data
             )
             self._send(peer, chunk, self.round + 1)
             sent = True
@@ -1161,6 +1195,7 @@ class Raft(Library):
         if meta is None or meta.index != index or peer not in self.progress:
             return False
         progress = self.progress[peer]
+        # A repeated request must not restart a transfer that is in progress.
         if progress.repair is None or progress.repair.meta != meta:
             progress.repair = Transfer(meta, self._now(), self.settings.election_min_s)
         return True
@@ -1191,10 +1226,13 @@ class Raft(Library):
         """
         backup_is_unproven = self.restored.lineage(peer) is Lineage.UNPROVEN
         must_replace = backup_is_unproven or self._is_requested_repair(chunk.index, chunk.term)
-        match = max(self.commit_index(), chunk.index if self.term_at(chunk.index) == chunk.term else 0)
+        # The log matches the leader's up to the commit index, and up to any entry with the same index and term.
+        has_last_entry = self.term_at(chunk.index) == chunk.term
+        match = max(self.commit_index(), chunk.index if has_last_entry else 0)
         if match >= chunk.index and not must_replace:
             self._answer(peer, accepted=True, match=match, retry_from=0)
             return
+
         if self.incoming is None or not self.incoming.is_of(chunk):
             if self.incoming is not None and self.incoming.finishing:
                 return  # Ignore the chunk while another snapshot is being loaded. The leader will send it again.
@@ -1207,6 +1245,8 @@ class Raft(Library):
                 incoming.received += len(chunk.data)
             except StoreError as error:
                 self.drop_incoming(error)
+
+        # If the write failed, the snapshot was dropped. Reporting 0 makes the leader start again.
         received = 0 if self.incoming is None else incoming.received
         answer = SnapshotReceived(chunk.index, chunk.checksum, received, self._bootstrap.standing())
         self._send(peer, answer, self._answering_round)
@@ -1248,10 +1288,12 @@ class Raft(Library):
         if self._is_requested_repair(meta.index, meta.term):
             self._repair(meta, swap)
             return True
+        # A restored state that the cluster has not confirmed is replaced whatever its index (rule 7).
         replaces_backup = self.restored.is_waiting()
         is_outdated = meta.index <= self.commit_index() and not replaces_backup
         if self.leads() or is_outdated:
             return False
+
         swap()
         self.store.set_snapshot(meta)
         # Keep the log only if it is known to continue the snapshot.
@@ -1264,6 +1306,8 @@ class Raft(Library):
         self._load_rosters(roster)
         self._matched = max(self._matched, meta.index)
         self.store.set_commit_index(meta.index)
+
+        # Report the new position, so that the leader continues with entries.
         leader = self.leader()
         if leader is not None:
             self._answer(leader, accepted=True, match=meta.index, retry_from=0)
@@ -1306,6 +1350,7 @@ class Raft(Library):
         self.store.set_snapshot(meta)
         # Keep the snapshot's last entry and the one before it, because pysyncobj's log must start with two entries.
         position = meta.index - 1 - self.first_index()
+        # Move the cut back, one entry at a time, until the tail reaches either limit.
         tail_bytes = 0
         while position > 0 and keep_entries > 0:
             tail_bytes += len(self.store.entry(position - 1).command)

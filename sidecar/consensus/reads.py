@@ -7,6 +7,8 @@ one of four queues:
     _confirming   on a leader: waits for a quorum to acknowledge a round that started after the read
     _asked        on a follower: waits for the leader's response
     _applying     has its read index, and waits until this node has applied that entry
+
+The *read index* is the leader's commit index when it starts the read. ``_end(read, 0)`` fails a read.
 """
 
 from __future__ import annotations
@@ -108,6 +110,7 @@ class Reads:
         if not self._new:
             return
         if raft.leads():
+            # Until a new leader has committed an entry of its own term, its commit index may be too low.
             if raft.commits_in_own_term():
                 reads = self._new
                 self._new = []
@@ -129,13 +132,15 @@ class Reads:
         now = self._clock.monotonic_s()
         if raft.leads():
             confirmed = raft.confirmed_round()
+            # Each batch is (the round that confirms it, its read index, its reads), oldest first.
             while self._confirming and self._confirming[0][0] <= confirmed:
                 _, index, reads = self._confirming.popleft()
                 self._applying.extend((index, read) for read in reads)
         else:
             # This node has lost leadership, so it can no longer confirm these reads.
             while self._confirming:
-                for read in self._confirming.popleft()[2]:
+                _, _, reads = self._confirming.popleft()
+                for read in reads:
                     self._end(read, 0)
         if self._applying:
             applied = raft.applied_index()
@@ -181,7 +186,9 @@ class Reads:
         """Return the earliest deadline of a pending read, or infinity if there is none."""
         if not self.count:
             return math.inf
+        # Only the first read of each queue is checked, because it has waited there longest.
         waiting = [reads[0].deadline_s for reads in (self._new, *self._asked.values()) if reads]
         if self._applying:
-            waiting.append(self._applying[0][1].deadline_s)
+            _, first_read = self._applying[0]
+            waiting.append(first_read.deadline_s)
         return min(waiting, default=math.inf)

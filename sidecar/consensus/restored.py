@@ -76,6 +76,7 @@ class PeerStartStates:
         if not self.is_waiting():
             return Lineage.SHARED
         report = self._reports.get(leader)
+        # A leader whose Hello has not arrived yet is ignored until it does.
         if report is None or leader == self._never_restored:
             return Lineage.FOREIGN
         if not (report.origin and self.checksum()):
@@ -117,6 +118,8 @@ class PeerStartStates:
                 "stop each node with the wrong backup, move its data directory away, and restore it with the same "
                 "file, options and release as the others"
             )
+        # An empty log holds only entry 1. Empty peers are no conflict if another peer has newer entries, because the
+        # cluster has then started already.
         empty = [peer for peer, report in reports if report.last_index == 1 and peer in self._peers]
         if empty and not any(report.last_index > self._index() for _, report in reports):
             return (

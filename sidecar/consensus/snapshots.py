@@ -134,12 +134,14 @@ class FileSnapshotStore:
             )
         )
         size_bytes = len(head) + payload_bytes + _CHECKSUM_BYTES
+        # Nodes of older releases have a lower limit, and must be able to receive this snapshot.
         limit = OLDER_SIZE_BYTES_MAX if self.allows_older_nodes() else self._size_bytes_max
         if size_bytes > limit:
             raise StoreError(
                 f"{self._folder}: a snapshot of {size_bytes} bytes is over the limit of {limit}. What to do: finish "
                 "any upgrade of the cluster, or lower the limits on its state"
             )
+
         digest = new_hash(head)
         for block in join_in_blocks(payload):
             digest.update(block)
@@ -154,6 +156,7 @@ class FileSnapshotStore:
         except OSError as error:
             raise _access_error(path, error) from error
         finally:
+            # After a success the file has been renamed, so this only closes it.
             self._discard(path, descriptor)
         return meta
 
@@ -169,6 +172,7 @@ class FileSnapshotStore:
         if len(content) != meta.size_bytes:
             raise corruption_error(path, f"it has {len(content)} bytes instead of {meta.size_bytes}")
         view = memoryview(content)
+        # The computed checksum must equal both the one at the end of the file and the recorded one.
         if not new_hash(view[:-_CHECKSUM_BYTES]).hexdigest() == content[-_CHECKSUM_BYTES:].hex() == meta.checksum:
             raise corruption_error(path, "its checksum is wrong")
         header, start = _parse_head(content[: _PREFIX.size + _HEADER_BYTES_MAX], path)
@@ -269,6 +273,7 @@ class FileSnapshotStore:
         meta = receiving.meta
         if receiving.received_bytes != meta.size_bytes:
             raise SnapshotRefused(f"a snapshot that ended at {receiving.received_bytes} of {meta.size_bytes} bytes")
+        # The computed checksum must equal both the one at the end of the file and the announced one.
         if not receiving.hash.hexdigest() == receiving.tail.hex() == meta.checksum:
             raise SnapshotRefused("a snapshot whose checksum is wrong")
         try:

@@ -15,6 +15,9 @@ Limits
   The frame size is limited, and there are timeouts for connecting, for the handshake and for silence. A peer whose
   write queue overflows is disconnected and has to catch up. If too many inbound handshakes are pending, the oldest is
   dropped, so that slow clients cannot lock out real peers.
+
+A ``Link`` is the lasting state for one peer, and ``link.current`` is its active connection. A peer's *incarnation* is a
+number that increases with each of its restarts.
 """
 
 from __future__ import annotations
@@ -124,6 +127,7 @@ class TcpPeerTransport:
             addresses = [(family, str(socket_address[0])) for family, *_, socket_address in found]
             for family, address in dict.fromkeys(addresses):
                 self._check_plaintext_allowed(address)
+                # If the kernel chooses the port for the first address, the other addresses use the same one.
                 port = self._listen(family, address, port)
         except (OSError, UnicodeError) as error:
             self._close_listeners()
@@ -134,7 +138,8 @@ class TcpPeerTransport:
         except TransportError:
             self._close_listeners()
             raise
-        if self._events is not None:
+        has_started = self._events is not None
+        if has_started:
             self._begin_accepting()
         return port
 
@@ -192,6 +197,7 @@ class TcpPeerTransport:
         await asyncio.gather(*tasks, return_exceptions=True)
         for link in self.links.values():
             link.current = None
+        # The first pass lets active connections send their queued frames. The second aborts those that remain.
         for gracefully in (True, False):
             for connection in list(self._connections):
                 connection.kill(gracefully=gracefully and connection.in_use)
@@ -222,6 +228,7 @@ class TcpPeerTransport:
     # -- methods for the node ------------------------------------------------------------------------------------------
 
     def send(self, peer: str, frame: bytes) -> bool:
+        """Queue a frame. Return False if the peer is not connected, or is dropped because its queue is full."""
         if not 0 < len(frame) <= self.settings.frame_bytes_max:
             raise ValueError(f"a frame of {len(frame)} bytes; 1 to {self.settings.frame_bytes_max} are allowed")
         link = self.links.get(peer)
@@ -262,12 +269,15 @@ class TcpPeerTransport:
         self.contacts = contacts
         for peer, address in addresses.items():
             link = self.links.setdefault(peer, Link(peer, []))
-            if link.addresses[:1] != [address]:
+            address_is_new = link.addresses[:1] != [address]
+            if address_is_new:
                 self.set_address(peer, address)
                 # Dials alternate between the address in the roster and the one in the settings.
                 link.addresses.append(self.settings.peers.get(peer, address))
             if link.dialing is None:
                 link.dialing = self._spawn(self._dial_forever(link))
+
+        # Stop dialling former peers, and close their connections.
         for link in self.links.values():
             if link.peer not in addresses and link.dialing is not None:
                 link.dialing.cancel()
@@ -294,6 +304,7 @@ class TcpPeerTransport:
     async def _wait_before_dialing(self, link: Link) -> None:
         """Wait for an exponential backoff with jitter, or until the peer's address changes."""
         settings = self.settings
+        # The exponent is capped, so that the power cannot overflow a float during a long outage.
         delay_s = min(settings.backoff_max_s, settings.backoff_min_s * 2 ** min(link.failures, 16))
         delay_s *= self._rng.uniform(0.5, 1.0)
         if link.failures == 0 and self._handshake.is_senior_to(link.peer):
@@ -306,6 +317,7 @@ class TcpPeerTransport:
 
     async def _dial(self, link: Link) -> Connection | None:
         """Connect to the peer's next address in turn. On failure, log a warning and return None."""
+        # ``failures`` already counts this dial, so the first dial uses the first address.
         host, port = link.addresses[(link.failures - 1) % len(link.addresses)]
         reason: Exception = OSError("the name has no address")
         try:
@@ -483,7 +495,9 @@ class TcpPeerTransport:
         connection.use()
         link.current = connection
         link.seen = connection.nonce
-        if connection.incarnation not in (0, self.met.get(link.peer)):
+        # Older releases send no incarnation, which reads as 0.
+        is_new_incarnation = connection.incarnation not in (0, self.met.get(link.peer))
+        if is_new_incarnation:
             self.met[link.peer] = connection.incarnation
             self.on_met(link.peer, connection.incarnation)
         link.idle.clear()
@@ -508,6 +522,7 @@ class TcpPeerTransport:
         self.counters.dropped[reason] = self.counters.dropped.get(reason, 0) + 1
         link.current = None
         link.idle.set()
+        # Only a connection that lasted resets the backoff. Otherwise a flapping peer would be dialled constantly.
         if self.loop.time() - connection.in_use_since >= self.settings.stable_s:
             link.failures = 0
         if not self._stopped:
@@ -555,6 +570,8 @@ class TcpPeerTransport:
             connection = link.current
             if connection is None:
                 continue
+            # Slack is the extra silence that the node allows, as when the cluster is idle. The cap keeps keepalives
+            # frequent enough that the peer does not drop the connection.
             slack_s = min(self._events.slack_s(link.peer), settings.silence_s / 4)
             least_slack_s = min(least_slack_s, slack_s)
             if stalled:
@@ -610,7 +627,8 @@ def _guard_ownership(sock: socket.socket) -> Iterator[None]:
     try:
         yield
     finally:
-        if sock.fileno() != -1 and _inode(sock.fileno()) != inode:
+        was_closed_by_loop = sock.fileno() != -1 and _inode(sock.fileno()) != inode
+        if was_closed_by_loop:
             sock.detach()
 
 

@@ -77,15 +77,19 @@ class Versions:
     def _compare(self) -> None:
         """Recompute the common level and the earliest time since which it has been common, and store them."""
         common = min(version.level for version in self.voters.values())
+        # If the common level has changed, its duration starts now.
         known_since_s = self._common_since_s if common == self.common_level else self._ago_s(0)
         self.common_level = common
         if common == 0:
+            # A member has never connected, so there is no level to record.
             return
         reported = [since_s for level, since_s in self._known_since.values() if level == common]
         # Use each report only once. The reports about the current level are in ``reported``, and the others are out of
         # date.
         self._known_since.clear()
         self._common_since_s = min(known_since_s, *reported, math.inf)
+
+        # Store wall-clock time, which survives a restart. Skip a small correction, to save a disk write.
         since_wall_ms = self._clock.wall_ms() - self.common_for_ms()
         stored_level, stored_since_wall_ms = self._store.common
         if common != stored_level or since_wall_ms < stored_since_wall_ms - REMEMBERED_WITHIN_MS:

@@ -124,6 +124,7 @@ class DevCluster:
         """Return the nodes' errors if all of them have exited unexpectedly, else an empty string."""
         nodes = self.nodes.values()
         if any(node.running or node.killed or node.exit_status is None for node in nodes):
+            # A node is running, was stopped on purpose, or has not started yet.
             return ""
         return "\n".join(
             f"{node.name} ended with status {node.exit_status}: {last_error(node.log_tail(100))}" for node in nodes

@@ -2,6 +2,8 @@
 
 Requests and responses are JSON objects, one per line. The response to ``{"order": "kill", "target": "leader"}`` is
 ``{"said": "..."}``, ``{"status": {...}}`` or ``{"error": "..."}``.
+
+The *holder* is the agent that is running the selected job. ``seen`` is the cluster's last observed state.
 """
 
 from __future__ import annotations
@@ -43,6 +45,7 @@ class Controller:
         name = await self._resolve(target)
         if target == "holder" and name not in self._cluster.agents:
             raise DevError("the holder is your own agent: stop it where you started it")
+        # Look up the run before the kill ends it.
         run = self._observer.seen.work.run(self._observer.seen.chosen)
         await self._cluster.kill(name)
         message = f"killed {name}" + (f", the {target}" if target != name else "")

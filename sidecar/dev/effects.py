@@ -84,12 +84,14 @@ class EffectHistory:
 
     def take(self, effect: Effect) -> None:
         """Add the next effect. A higher fencing token than before starts a new attempt."""
+        # Only the first duplicate is reported.
         if self.wrong is None:
             text = self._twice(effect)
             if text:
                 self.wrong = effect, text
         if self.newest is None or effect.token > self.newest.token:
             self.newest = effect
+            # ``_own`` holds the parts of the newest attempt, and ``done`` those of all attempts.
             self._own.clear()
         if effect.undone:
             self.done.clear()
@@ -112,6 +114,7 @@ class EffectHistory:
         if self.whole and not harmless:
             return f"it was done, and {agent} worked on it again"
         if effect.token > newest.token:
+            # A new attempt must have a higher number. 0 means that the agent did not record it.
             if 0 < effect.attempt <= newest.attempt:
                 return f"{agent} worked on attempt {effect.attempt} after {earlier} had begun attempt {newest.attempt}"
             if effect.part in self.done and not harmless:
@@ -170,6 +173,7 @@ def find_violations(recorded: RecordedOutcomes | None, history: EffectHistory | 
     elif recorded.state in OPEN:
         yield Violation("no-end", "partially", f"it is still {outcomes_text} at the end")
     elif recorded.noted:
+        # The job's agents record their effects, so the outcome can be checked against them (rule 4).
         yield from _compare(recorded, outcomes_text, history)
 
 
@@ -178,6 +182,7 @@ def _compare(recorded: RecordedOutcomes, outcomes_text: str, history: EffectHist
     outcome = recorded.state
     done = history.done if history is not None else set()
     if history is None or not done or history.newest is None:
+        # No work was done. That is wrong after a success, or if every occurrence must run (rule 2).
         if outcome == "succeeded":
             yield Violation("no-effect", "never", "it is recorded as succeeded, and nothing of its work is there")
         elif recorded.complete and recorded.killed == "no":
@@ -185,6 +190,8 @@ def _compare(recorded: RecordedOutcomes, outcomes_text: str, history: EffectHist
                 "not-done", "never", f"it was to be done whatever happens, and is recorded as {outcomes_text}"
             )
         return
+
+    # Some work was done. ``killed`` can also be "perhaps", which allows both work and a failure.
     parts = history.newest.parts
     agent = history.newest.agent or "an agent"
     if outcome in NOT_RUN:
@@ -225,9 +232,11 @@ class Effects:
         """Return the effects added since the last call. Raise DevError for a malformed line."""
         try:
             with self._path.open("rb") as file:
-                if file.read(len(DATABASE)) == DATABASE:
+                is_sqlite = file.read(len(DATABASE)) == DATABASE
+                if is_sqlite:
                     return self._read_ledger()
                 file.seek(self._place)
+                # ``_whole`` also advances ``_place``, the offset at which the next call continues.
                 return [self._effect(line) for line in file if self._whole(line)]
         except FileNotFoundError:
             return []
@@ -311,6 +320,7 @@ class EffectChecker:
     def find_violations(self, recorded: Mapping[Due, RecordedOutcomes]) -> Iterator[tuple[Due, Violation]]:
         """Yield all violations at the end of a test. ``recorded`` must contain every due time."""
         scheduled = {job for job, _ in recorded}
+        # Visit each due time that has an outcome or an effect, once and in a stable order.
         for due in dict.fromkeys((*recorded, *self._histories)):
             history = self._histories.get(due)
             for wrong in find_violations(self._mark_noted(recorded.get(due), due), history):
@@ -335,11 +345,11 @@ class EffectChecker:
             return Tally()
         for due, each in recorded.items():
             # Judge the occurrence again with its current effects. Only work that was done twice stays counted.
-            for count, wrong in self._wrong.items():
-                if count != "twice":
+            for category, wrong in self._wrong.items():
+                if category != "twice":
                     wrong.discard(due)
             for found in find_violations(self._mark_noted(each, due), self._histories.get(due)):
                 self._wrong[found.count].add(due)
         while len(self._histories) > HISTORIES_MAX:  # Bound memory use. The oldest occurrences are no longer checked.
             del self._histories[next(iter(self._histories))]
-        return Tally(self._done, *(len(self._wrong[count]) for count in ("twice", "never", "partially")))
+        return Tally(self._done, *(len(self._wrong[category]) for category in ("twice", "never", "partially")))

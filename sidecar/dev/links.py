@@ -10,6 +10,9 @@ Node i reaches node j only through the link i->j, so the links determine the net
 3. A direction is a (sender, receiver) pair. The link i->j carries data from i to j and responses from j to i. The
    direction (i, j) therefore applies to two links: the one that i dialled and the one that j dialled.
 4. Data is never reordered. As in TCP, a delayed byte holds up all later bytes.
+
+A proxied connection has two ``Endpoint`` sockets. Each forwards what it reads to the other one, its ``far`` end, under
+the conditions of its direction, its ``way``.
 """
 
 from __future__ import annotations
@@ -121,6 +124,7 @@ class Endpoint(asyncio.Protocol):
             self.far.write(data)
             return
         late_s = (condition.latency_ms + random.uniform(0, condition.jitter_ms)) / 1000
+        # A rate of 0 means no limit. Under a limit, each piece is sent after the previous one (``free_at_s``).
         bytes_per_s = condition.kbytes_per_s * 1000
         piece_bytes = max(PIECE_BYTES_MIN, int(bytes_per_s * PIECE_S)) if bytes_per_s else len(data)
         for start in range(0, len(data), piece_bytes):
@@ -168,12 +172,14 @@ class Endpoint(asyncio.Protocol):
             if self._way.condition.held or self._far_is_full or self._over:
                 break
             due_s, data = self._in_flight[0]
+            # A link that has healed delivers its delayed data at once.
             if self._way.condition is not HEALTHY and due_s > self._loop.time():
                 self._timer = self._loop.call_at(due_s, self.deliver)
                 break
             self._in_flight.popleft()
             self._in_flight_bytes -= len(data)
             if not data:
+                # Empty data marks the end of the stream.
                 self.reset()
                 return
             self.far.write(data)
@@ -280,7 +286,8 @@ class Link:
             loop = asyncio.get_running_loop()
             answers = self.ways[self.target, self.source]
             dial = loop.create_connection(lambda: Endpoint(answers), "127.0.0.1", self._target_port)
-            near.join((await asyncio.wait_for(dial, DIAL_TIMEOUT_S))[1])
+            _, far = await asyncio.wait_for(dial, DIAL_TIMEOUT_S)
+            near.join(far)
         except OSError:  # Includes TimeoutError.
             near.reset()
 
@@ -341,7 +348,8 @@ class Mesh:
         """Return "full" or "one-way" if the node is partitioned, else an empty string."""
         held = {pair for pair, condition in self._conditions.items() if condition.held}
         working = self.links.keys() - held
-        if any(sender == node for sender, _ in working):
+        can_send = any(sender == node for sender, _ in working)
+        if can_send:
             return ""
         can_receive = any(receiver == node for _, receiver in working)
         return "one-way" if can_receive else "full"

@@ -81,6 +81,7 @@ class Process:
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(process.pid, signal.SIGKILL)  # Kill the rest of its process group.
         for _ in range(ROUNDS_MAX):  # Repeat, because descendants may fork while they are being killed.
+            # Descendants inherit the mark in their environment, even if they have left the process group.
             if not kill_marked(f"{MARK}={mark}".encode()):
                 break
             await asyncio.sleep(ROUND_S)
@@ -103,6 +104,7 @@ class Process:
         """Send SIGTERM, then SIGKILL if the process has not exited within ``grace_s`` seconds."""
         if not self.running:
             return
+        # Mark the exit as intended, so that it is not reported as a failure.
         self.killed = True
         self.signal(signal.SIGTERM)
         try:
@@ -154,6 +156,7 @@ def last_error(log: str) -> str:
         with contextlib.suppress(ValueError):
             entry = json.loads(line)
             if isinstance(entry, dict) and entry.get("level") in ("error", "critical"):
+                # The last line of a traceback names the exception.
                 error = entry.get("error") or str(entry.get("exception", "")).rpartition("\n")[2]
                 return f"{entry.get('event', '')} {error}".strip()
     return lines[-1] if lines else ""

@@ -148,6 +148,7 @@ async def show_screen(dev: RunningCluster, console: Console, stop: asyncio.Event
             dev.observer.seen.note(str(error))
 
     def on_key(key: str) -> None:
+        # "\x03" is Ctrl-C.
         if key in ("q", "\x03"):
             stop.set()
         elif key == "j":

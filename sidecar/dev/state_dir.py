@@ -2,6 +2,8 @@
 
 A lock file next to the directory makes a second ``tenure dev`` in the same place fail with a clear message. The kernel
 releases the lock when its owner dies, so the next start can wipe a stale directory.
+
+A *marker* file shows that ``tenure dev`` created the directory. A directory without it is never emptied.
 """
 
 from __future__ import annotations
@@ -91,7 +93,8 @@ class StateDir:
         """Remove the sockets and, unless ``keep``, all other files. Then release the lock."""
         for path in self.sockets.glob("*.sock"):
             path.unlink(missing_ok=True)
-        if self.sockets != self.root:
+        sockets_are_in_temporary_dir = self.sockets != self.root
+        if sockets_are_in_temporary_dir:
             shutil.rmtree(self.sockets, ignore_errors=True)
             (self.root / "sockets").unlink(missing_ok=True)
         if not keep:
@@ -153,6 +156,7 @@ class StateDir:
                 shutil.rmtree(path)
             else:
                 path.unlink()
+        # If other files remain, keep the marker, so that the next start still accepts the directory.
         if list(self.root.iterdir()) == [marker]:
             marker.unlink()
             if not self.root.is_symlink():
@@ -167,6 +171,7 @@ class StateDir:
         if pointer.is_symlink():
             pointer.unlink()
         if len(os.fsencode(self.root)) > SOCKET_DIR_BYTES_MAX:
+            # The system's temporary directory may itself have too long a path.
             short = len(os.fsencode(tempfile.gettempdir())) <= SOCKET_DIR_BYTES_MAX // 2
             self.sockets = Path(tempfile.mkdtemp(prefix="tenure-", dir=None if short else "/tmp"))
             pointer.symlink_to(self.sockets)

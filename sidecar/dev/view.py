@@ -1,4 +1,7 @@
-"""Displays the cluster as a full-screen live view, or as plain lines if there is no terminal."""
+"""Displays the cluster as a full-screen live view, or as plain lines if there is no terminal.
+
+``facts`` is the status that ``control.describe`` returns. The *holder* is the agent that is running the selected job.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +57,8 @@ def screen(cluster: DevCluster, seen: Observed, size: tuple[int, int], hint: str
     jobs_height = jobs_lines(facts)
     rest = height - NODES_LINES - jobs_height - FOOTER_LINES
     # On a short terminal, the responses to the user's keys matter more than the events.
-    notes_lines = max(PANEL_LINES_MIN, min(7, rest // 2) if rest >= 2 * PANEL_LINES_MIN else rest)
+    both_panels_fit = rest >= 2 * PANEL_LINES_MIN
+    notes_lines = max(PANEL_LINES_MIN, min(7, rest // 2) if both_panels_fit else rest)
     events_lines = rest - notes_lines
     panels = [
         box(nodes_title(hint, columns), nodes_table(facts, seen), NODES_LINES),
@@ -139,6 +143,7 @@ def jobs(facts: dict[str, Any], columns: int) -> RenderableType:
     free_width = columns - name_width - DUE_COLUMNS - 3 * GAP - len(totals) * (TOTAL_COLUMNS + GAP)
     now_width = max(1, free_width * 3 // 5)
     last_width = max(1, free_width - now_width)
+
     table = Table(box=None, pad_edge=False, header_style="dim")
     for heading, size in (("job", name_width), ("due", DUE_COLUMNS), ("now", now_width), ("latest", last_width)):
         table.add_column(heading, no_wrap=True, width=size)
@@ -154,6 +159,7 @@ def jobs(facts: dict[str, Any], columns: int) -> RenderableType:
         )  # fmt: skip
     if not shown:
         table.add_row("none yet")
+
     counts = "  ".join(count(name, facts["work"][name]) for name in COUNTS)
     leader = f"leader [b green]{facts['leader']}[/]" if facts["leader"] else "[red]no leader[/]"
     work = f"   {progress(facts)}   {counts}" if facts["agents"] else ""  # only the example agents report their work
@@ -178,6 +184,7 @@ def now_cell(job: dict[str, Any], columns: int) -> Text:
     if job["pending"]:
         parts.append(f"{job['pending']} waiting")
     if job["mode"]:
+        # A pause or kill switch applies to the job.
         return Text(shorten("; ".join([f"{job['mode']} ({job['switch']})", *parts]), columns), style="bold red")
     return Text(shorten("; ".join(parts) or "-", columns), style="bold green" if job["runs"] else "")
 
@@ -261,6 +268,7 @@ class PlainView:
 
     def updates(self, cluster: DevCluster, seen: Observed) -> Iterator[str]:
         """Yield a line for each note and each change since the last call."""
+        # ``noted`` counts all notes so far, but ``notes`` keeps only the latest.
         new = min(seen.noted - self._noted, len(seen.notes))
         yield from list(seen.notes)[len(seen.notes) - new :]
         self._noted = seen.noted
@@ -270,6 +278,7 @@ class PlainView:
         yield from (f"{now} {line}" for line in self._changes(describe(cluster, seen)))
 
     def _changes(self, facts: dict[str, Any]) -> Iterator[str]:
+        """Yield a line for each fact that has changed, and a summary once per ``SUMMARY_S``."""
         if self._changed("leader", (facts["leader"], facts["term"])):
             yield f"leader {facts['leader']}, term {facts['term']}" if facts["leader"] else "no leader"
         yield from self._job_changes(facts)

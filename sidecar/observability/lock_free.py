@@ -60,6 +60,7 @@ class CallMetrics(Collector):
         """Record a finished gRPC call. ``service`` omits the package name, and ``seconds`` is None for a stream."""
         counts = self._methods.get((service, method))
         if counts is None:
+            # Bound the number of series: further methods share one pair of labels.
             key = (service, method) if len(self._methods) < METHODS_MAX else ("other", "other")
             counts = self._methods.setdefault(key, ({}, Buckets(self._bounds_s)))
         codes, durations = counts
@@ -75,6 +76,7 @@ class CallMetrics(Collector):
         for (service, method), (codes, durations) in self._methods.copy().items():
             for code, count in codes.copy().items():
                 calls.add_metric((service, method, code), count, created=durations.created_s)
+            # Streaming methods have no durations.
             if any(durations.counts):
                 durations.add_to(times, service=service, method=method)
         yield from (calls, times)

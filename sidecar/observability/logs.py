@@ -60,6 +60,7 @@ class RateLimit(logging.Filter):
         start_s, count = self._windows.pop(key, (now_s, 0))
         left_out = 0
         if now_s - start_s >= WINDOW_S:
+            # Start a new window. The last one logged its first BURST records, and dropped the rest.
             left_out = max(0, count - BURST)
             start_s = now_s
             count = 0

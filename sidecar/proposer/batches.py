@@ -2,6 +2,10 @@
 
 Each Raft entry holds one ``Batch``. Tags and field order are part of the log format: add new ones, but never reuse
 them.
+
+An item is identified by its *origin* and a sequence number. The origin names the proposing node and its *incarnation*,
+a number that increases with each restart. For each origin, all numbers up to ``floor`` count as applied, and the bitmap
+``above`` marks the applied numbers after it.
 """
 
 from __future__ import annotations
@@ -213,6 +217,7 @@ class AppliedWindow:
             del self._by_origin[current]
             del self._origins[node]
         elif len(self._origins) >= WINDOW_NODES_MAX:
+            # Bound the replicated state: forget the node whose window was started first.
             oldest = next(iter(self._origins))
             del self._by_origin[self._origins.pop(oldest)]
         self._origins[node] = origin

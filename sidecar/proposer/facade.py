@@ -64,6 +64,7 @@ class AsyncProposer(Proposer):
                         await asyncio.sleep(self.BARRIER_RETRY_S)
         except TimeoutError:
             message = "no leader with a quorum has confirmed the read in time"
+            # The failure names the limit that ended the wait: the caller's deadline, or the wait for a leader.
             failure = Failure.DEADLINE if timeout_ms < self.BARRIER_WAIT_MS else Failure.NO_LEADER
             return Failed(failure=failure, definite=True, message=message, retry_delay_ms=200)
         return None

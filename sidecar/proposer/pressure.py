@@ -38,6 +38,7 @@ class Pressure:
     def retry_delay_ms(self, in_flight: int) -> int:
         """Return how long a caller should wait before it retries, or 0 if new work is accepted."""
         if in_flight <= IN_FLIGHT_FREE:
+            # So few requests cannot be the cause of a delay, so rejecting them would not help.
             return 0
         if self._lag_ms > self._lag_max_ms:
             return self._clamp(4 * self._lag_ms)

@@ -17,6 +17,10 @@ Rules:
    network, or this node has applied the log beyond the item's ``not_after_ms`` without seeing the item.
 5. This module never blocks or sleeps, and reads only the injected clock. Timed work happens in ``poll``.
 6. Waiters, frames and renewals are bounded. So are the queue and each batch, both in items and in bytes.
+
+Terms: a proposal is *handed* once it has reached a leader's log or the network. Its result is *staged* between
+``apply`` and ``settle``. It is ``maybe_applied`` if a snapshot skipped an entry that may hold an earlier attempt. A
+renewal's *carrier* is the combined proposal that contains it. To *shed* a request is to reject it because of load.
 """
 
 from __future__ import annotations
@@ -242,9 +246,9 @@ class Proposer:
         self._outbound: deque[Pending] = deque()
         self._resend_check_s = 0.0
         self._queue = Queue(self.settings.queue_max, self.settings.queue_bytes_max)
-        self._stamped_ms = 0
+        self._stamped_ms = 0  # the cluster time on the last batch that this leader appended
         self._applied_stamp_ms = 0
-        self._ticked_s = -NEVER
+        self._ticked_s = -NEVER  # when this leader last proposed a Tick
         self._limits_proposed = False
         # ``_wanted`` caches the configured limits, without those that feature level ``_wanted_at`` does not support.
         self._wanted_at = 0
@@ -287,6 +291,7 @@ class Proposer:
         * ``recall``: do not run the request. Return its remembered result, or EXPIRED_REQUEST if there is none.
         * ``by``: the author to record for the request.
         """
+        # A node that is also stopping reports the shutdown instead, below. Handle 0 refers to no proposal.
         if self.halted and not self._stopping:
             done(self._make_halt_outcome(getattr(command, "session", "")))
             return 0
@@ -407,13 +412,16 @@ class Proposer:
         has_zero_quota = type(command) not in STOPS and self.machine.share(tenant, REQUESTS) == 0
         if failure := self._check_enabled(command):
             return failure
+        # ``_check_quota`` counts a request that it accepts. Call it only if it will reject, so that a dry run uses no
+        # quota.
         return self._check_quota(tenant) if has_zero_quota else None
 
     def _check_enabled(self, command: Command) -> Failed | None:
         """Return a failure if this node is halted or the cluster's feature level is too low for ``command``."""
         if self.halted:
             return self._make_halt_failure(definite=True)
-        if self.machine.level < LEVEL:
+        may_lack_features = self.machine.level < LEVEL
+        if may_lack_features:
             level = level_of(command)
             if level > self.machine.level:
                 return Failed(failure=Failure.NOT_ENABLED, definite=True, message=self.why_not_enabled(level))
@@ -427,6 +435,8 @@ class Proposer:
             return Failed(failure=Failure.DEADLINE, definite=True, message="the deadline has passed")
         if (failure := self._check_enabled(command)) is not None:
             return failure
+
+        # The hard limits. Commands that stop work have extra capacity, because they are needed most under overload.
         stops_work = type(command) in STOPS
         tenant = _tenant_of(command)
         limit = self.settings.inflight_max
@@ -439,8 +449,11 @@ class Proposer:
             limit += reserve
         if len(self._pending) >= limit:
             return self._shed("in_flight")
+        # A full queue also rejects only the tenants that have many proposals.
         if self._queue.full() and not stops_work and tenant_pending >= self.queued // SMALL_TENANT_PART:
             return self._shed("queue")
+
+        # Load shedding and quotas. The leader's background tasks are exempt too, or schedules would stall.
         if stops_work or command.IS_DUTY:
             return None
         # Never reject AttachSession because of load: when a voter is lost, all of its sessions must move at once.
@@ -490,6 +503,7 @@ class Proposer:
     ) -> Pending:
         """Create a proposal and send it towards the log, without admission checks. See ``submit``."""
         now_s = self._clock.monotonic_s()
+        # A request that has already expired never runs, but still gets the stored result of an earlier attempt.
         not_after_ms = LONG_AGO_MS if recall else self.cluster_now_ms() + timeout_ms
         if by is not None and self.machine.level < Feature.ACCESS_CONTROL:
             # At this level, the cluster may have nodes that do not know the author field.
@@ -559,6 +573,7 @@ class Proposer:
             part.clear()
 
         waiters = [renewal for _, renewals in part.values() for renewal in renewals]
+        # The proposal lasts until the latest deadline. ``_expire`` fails the renewals that have earlier ones.
         timeout_ms = max(1, int((max(renewal.deadline_s for renewal in waiters) - now_s) * 1000))
         connections = tuple(connection for connection, _ in part.values())
         command = RenewSessions(sessions=tuple(part), connections=connections if any(connections) else ())
@@ -578,6 +593,7 @@ class Proposer:
         self._close_window(now_s)
         if self._leading:
             if self._own_command_due_s(now_s) <= now_s:
+                # Start a turn, in which ``next_entry`` takes the leader's own command (Tick or SetLimits).
                 self._wake()
         else:
             self._resend(now_s)
@@ -616,6 +632,7 @@ class Proposer:
         for waiter in self._deadlines.due(now_s):
             if isinstance(waiter, Renewal):
                 carrier = waiter.carrier
+                # A renewal that has not been proposed yet certainly had no effect.
                 definite = carrier is None or self._definite(carrier)
                 self._resolve(waiter, self._make_timeout_failure(definite))
             elif isinstance(waiter, Pending) and waiter.sequence not in self._staged:
@@ -666,6 +683,7 @@ class Proposer:
         """
         self._update_leaderless(now_s)
         since_s = self._leaderless_since_s
+        # Two waits must be over: the node's since it lost the leader, and each proposal's since its submission.
         if since_s is None or now_s < since_s + LEADER_GRACE_S:
             return
         overdue = [
@@ -691,6 +709,7 @@ class Proposer:
         """
         if now_s < self._resend_check_s or self._leader is None:
             return
+        # Scan the proposals at most four times per resend interval.
         self._resend_check_s = now_s + self.settings.resend_ms / 4000
         for pending in self._pending.values():
             if pending.handed and now_s >= pending.sent_s + pending.resend_after_s:
@@ -705,6 +724,7 @@ class Proposer:
             size = 0
             while self._outbound:
                 size += len(self._outbound[0].encoded)
+                # A frame always takes its first proposal, however large that is.
                 if frame and size > self.settings.forward_bytes_max:
                     break
                 pending = self._outbound.popleft()
@@ -716,6 +736,7 @@ class Proposer:
             if self._forward_failed:
                 self._outbound.extendleft(reversed(frame))
                 return
+
             for pending in frame:
                 pending.handed = True
                 pending.sent_s = now_s
@@ -746,7 +767,8 @@ class Proposer:
         """
         if self.settings.limits is None:
             return None
-        if self._wanted_at != self.machine.level:
+        level_has_changed = self._wanted_at != self.machine.level
+        if level_has_changed:
             self._wanted_at = self.machine.level
             self._limits_proposed = False
             self._wanted = as_of_level(self._wanted_at, self.settings.limits, self.settings.explicit_limits)
@@ -779,6 +801,7 @@ class Proposer:
             # Append nothing without a quorum. The entry could not commit now, and another leader might commit it much
             # later.
             return None
+        # Cluster time must never go back, either behind an applied batch or behind one that is only appended.
         now_ms = max(self._time.now_ms(), self.machine.stamp.cluster_ms, self._stamped_ms)
         items, size = self._fill_batch(now_ms)
         if not items:
@@ -786,6 +809,7 @@ class Proposer:
         self._stamped_ms = now_ms
         self._observer.batch_proposed(len(items), size)
         if self._queue:
+            # The batch is full, so request another turn for the rest.
             self._wake()
         return encode_batch(Stamp(now_ms, self.wall_ms()), items)
 
@@ -795,6 +819,7 @@ class Proposer:
         size = BATCH_OVERHEAD_BYTES
         own_command = self._take_own_command(now_ms)
         if own_command is not None:
+            # No caller waits for this item and it is never resent, so it needs no origin or sequence number.
             items.append(encode_item(Item("", 0, Request(command=own_command))))
             size += len(items[0])
         while len(items) < self.settings.batch_items_max:
@@ -803,6 +828,7 @@ class Proposer:
             queued = self._queue.take(self.settings.entry_bytes_max - size if items else self.settings.entry_bytes_max)
             if queued is None:
                 break
+            # An item that a follower forwarded has no ``pending`` on this node.
             if queued.pending is not None:
                 queued.pending.handed = True
             items.append(queued.encoded)
@@ -823,6 +849,7 @@ class Proposer:
             if item is None or cause:
                 self._observer.item_dropped(cause)
             elif not (self._window.holds(item.origin, item.sequence) or self._queue.holds(item.origin, item.sequence)):
+                # The item is not a resent copy of one that is already applied or queued.
                 self._queue.put(Queued(item.origin, item.sequence, encoded))
                 self._wake()
 
@@ -834,6 +861,7 @@ class Proposer:
             node, incarnation = parse_origin(item.origin)
         except MalformedBatch:
             return "malformed"
+        # A peer may forward only its own items. The origin is a key for deduplication, so it has one spelling.
         if node != peer or item.origin != format_origin(node, incarnation) or item.sequence < 1:
             return "origin"
         if len(encoded) > self.settings.entry_bytes_max - BATCH_OVERHEAD_BYTES:
@@ -867,7 +895,11 @@ class Proposer:
             self._events += events
             if own:
                 self._staged[item.sequence] = result
-        if self.machine.stamp.cluster_ms // self.settings.compare_ms != before_ms // self.settings.compare_ms:
+
+        starts_new_period = (
+            self.machine.stamp.cluster_ms // self.settings.compare_ms != before_ms // self.settings.compare_ms
+        )
+        if starts_new_period:
             # Compare this node's state with its peers' once per ``compare_ms``. The condition depends only on stamps in
             # the log, so all nodes compare their states at the same entry.
             self._node.compare(index, self.capture())
@@ -892,6 +924,7 @@ class Proposer:
         self._unapplied = []
         failures = self._staged_failures
         self._staged_failures = []
+
         now_s = self._clock.monotonic_s()
         for sequence, result in staged.items():
             pending = self._pending.get(sequence)
@@ -899,6 +932,9 @@ class Proposer:
                 self._deliver(pending, result, now_s)
         if staged:
             self._forget_finished()
+
+        # ``unapplied`` holds this node's items that deduplication skipped. If the log knows a higher incarnation of
+        # this node, every retry would be skipped too.
         if unapplied and self._window.incarnation(self._node_id) > self._incarnation:
             self._advance_incarnation()
         for sequence in unapplied:
@@ -907,6 +943,7 @@ class Proposer:
                 # Propose the item again. It cannot have been applied, because an applied item is no longer pending at
                 # this point.
                 self._repropose(pending)
+
         for pending, failed in failures:
             self._fail(pending, failed)
         self._publish()
@@ -918,6 +955,7 @@ class Proposer:
 
     def _deliver(self, pending: Pending, result: Result, now_s: float) -> None:
         """Pass an applied proposal's result to its caller. Retry or fail it if that result would mislead."""
+        # For a recall, EXPIRED_REQUEST is the regular result if nothing is remembered (see ``submit``).
         recalled = pending.request.not_after_ms == LONG_AGO_MS
         expired = isinstance(result, Rejected) and result.reason is Reason.EXPIRED_REQUEST and not recalled
         if expired and now_s < pending.deadline_s:
@@ -936,6 +974,7 @@ class Proposer:
             self._fail(pending, self._make_timeout_failure(definite=False))
             return
         if pending.maybe_applied and _is_forgotten(pending.request, result):
+            # The session has ended, and with it the stored result of the earlier attempt. The outcome is unknown.
             self._fail(pending, _SKIPPED)
             return
         self.pressure.note_latency(int((now_s - pending.submitted_s) * 1000))
@@ -966,12 +1005,15 @@ class Proposer:
             self._observer.leader_learned()
         self._role = (role, term, leader)
         self._leading = role is Role.LEADER
+        # ``_leader`` is the node to forward to, so a leader has none.
         self._leader = None if self._leading else leader
         self._forward_failed = False
+        # This loses nothing: every node dispatches its own pending proposals again, as this one does below.
         self._queue.clear()
         self._outbound.clear()
         self._stamped_ms = 0
         self._limits_proposed = False
+
         now_s = self._clock.monotonic_s()
         if self._leading or leader is not None:
             self._leaderless_since_s = None
@@ -1000,6 +1042,7 @@ class Proposer:
         swap_machine()
         self._window = window
         self._time.note_received(self.machine.stamp.cluster_ms)
+        # Let ``_publish`` catch up on the events that the snapshot skipped.
         self._restored = True
         self._restored_revision = self.machine.revision
         skipped = [each for each in self._pending.values() if each.handed and each.sequence not in self._staged]
@@ -1045,6 +1088,7 @@ class Proposer:
             gap = had_diverged or self.machine.first_revision() > self._published + 1
             events = self.machine.events_from(self._published + 1, self.machine.limits.events_max) if not gap else ()
         self._published = self.machine.revision
+
         kinds = {event.kind for event in events}
         for subscriber, on_gap, wanted in list(self._subscribers.values()):
             if gap and on_gap is not None:

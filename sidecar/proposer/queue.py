@@ -52,6 +52,7 @@ class Queue:
         while self._items and len(self._items[0].encoded) <= bytes_max:
             queued = self._items.popleft()
             self._bytes -= len(queued.encoded)
+            # A forwarded item has no ``pending``. Its caller is on another node, and is assumed to be waiting.
             if queued.pending is None or not queued.pending.finished:
                 return queued
         return None

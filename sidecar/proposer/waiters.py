@@ -73,6 +73,7 @@ class Deadlines:
         """Pop and yield the unfinished waiters whose deadline has passed."""
         while self._heap:
             deadline_s, _, waiter = self._heap[0]
+            # A finished waiter at the top is discarded even before its deadline.
             if deadline_s > now_s and not waiter.finished:
                 return
             heapq.heappop(self._heap)
@@ -115,7 +116,8 @@ class RenewalWindow:
             live = [renewal for renewal in renewals if not renewal.finished]
             if not live:
                 continue
-            if not parts or len(parts[-1]) == sessions_max or session in parts[-1]:
+            needs_new_part = not parts or len(parts[-1]) == sessions_max or session in parts[-1]
+            if needs_new_part:
                 parts.append({})
             parts[-1][session] = (connection, live)
         return parts

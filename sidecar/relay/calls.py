@@ -90,6 +90,7 @@ class Calls(grpc.GenericRpcHandler):
             finally:
                 self.streams.remove(stream)
                 self.had_agents |= bool(stream.session)
+                # Keep the socket a little longer. A client that finds it gone would rely on its full TTL.
                 self._mark_busy(STREAM_QUIET_S)
         except (ApiError, grpc.aio.AioRpcError) as error:
             await rejections.abort(context, error)
@@ -100,9 +101,11 @@ class Calls(grpc.GenericRpcHandler):
             if method == _OPEN and self.draining:
                 raise rejections.draining()
             if method in (_OPEN, _RENEW):
+                # An agent without a stream shows its presence only through these calls.
                 self.had_agents = True
                 self._mark_busy(UNARY_QUIET_S)
             remaining_s = context.time_remaining() or math.inf
+            # Wait for at most half of the agent's timeout, so that it gets a definite error before its deadline.
             voter = await self._voters.wait_for_voter(min(VOTER_WAIT_S, remaining_s / 2))
             call = voter.call(kind, method, request, context.time_remaining(), context)
             with contextlib.ExitStack() as cleanup:

@@ -44,6 +44,7 @@ class KnownCluster:
         if self.identity and not status.cluster_identity:
             why = status.not_ready_reason or "it is ready, so it probably belongs to another cluster"
             return f"it does not have the identity of this relay's cluster ({why}). {RELAY_REMEDY}"
+        # ``_commit_index`` is 0 until the relay has seen a history (rule 2).
         if self._commit_index and _may_bootstrap(status):
             return f"it does not have the history of this relay's cluster yet ({status.not_ready_reason})"
         if self._has_lost_entries(status):
@@ -73,6 +74,7 @@ def _may_bootstrap(status: GetStatusResponse) -> bool:
     """Return what ``Node.may_bootstrap`` returns on the voter, using only fields that release 0.2.0 reports too."""
     if status.ready:
         return False
-    if status.last_index <= 1:
+    log_is_empty = status.last_index <= 1
+    if log_is_empty:
         return True
     return not status.voter and not status.leader_id

@@ -14,6 +14,9 @@ Rules:
 5. The relay never acknowledges a keepalive itself, and never sends one that the agent did not send.
 6. After a failover, new runs are held back until the keepalives sent during the outage are acknowledged. Until then the
    agent cannot trust its list of kill switches, and would abandon the runs.
+
+An operation's ``body`` is the name of its kind, such as "acquire_lease". A session is *in jeopardy* once the agent has
+been warned that it may expire, until a ``safe`` push withdraws the warning.
 """
 
 from __future__ import annotations
@@ -99,13 +102,15 @@ class StreamState:
             pending.sent_s = now_s
             pending.resent = True
             if pending.cancelled:
+                # The new voter must undo the operation, even if its original timeout has passed.
                 pending.operation.timeout_ms = UNDO_TIMEOUT_MS
             cancelled = [number] if pending.cancelled else []
             yield ConnectRequest(
                 operations=[pending.operation], cancelled_ids=cancelled, acknowledged_id=self._acknowledged
             )
         if self._keepalive is not None:
-            yield ConnectRequest(keep_alive=session_pb2.KeepAlive(id=self._keepalive[0]))
+            keepalive_id, _ = self._keepalive
+            yield ConnectRequest(keep_alive=session_pb2.KeepAlive(id=keepalive_id))
 
     # ---- Messages to the agent ----
 
@@ -119,8 +124,11 @@ class StreamState:
         self._expires_s = sent_s + attached.session.ttl_ms / 1000
         if not failed_over:
             self._held = {_lease_key(each.name, each.token) for each in attached.held}
+            # A run without a job name is listed only in short form. The voter pushes it in full later.
             self._runs = {run.run_id for run in attached.runs if run.job}
             return
+
+        # Start holding new runs back (rule 6).
         self._waiting = []
         self._awaited = None
         pushes = [Push(switches=attached.switches), *self._reconcile_leases(attached), *self._reconcile_runs(attached)]
@@ -139,15 +147,20 @@ class StreamState:
                 _handle_error(pending, result, response)
             elif pending is not None and pending.body:
                 self.record_success(pending.body, pending.request, getattr(result, pending.body))
+
+        # ``_waiting`` is a list only while runs are held back after a failover.
         if self._waiting is not None:
             self._hold_runs_back(response, self._waiting)
         for push in response.pushes:
             self._record_push(push)
+
+        # ``_keepalive`` holds the id and the arrival time of the newest unacknowledged keepalive.
         for ack in response.keep_alive_acks:
             if self._keepalive is not None and self._keepalive[0] == ack.id:
                 self._expires_s = self._keepalive[1] + ack.ttl_ms / 1000
                 self._keepalive = None
             if self._in_jeopardy:
+                # Any acknowledgement shows that a voter is renewing the session again.
                 self._record_push(response.pushes.add(safe=session_pb2.SessionSafe()))
 
     def record_success(self, body: str, request: Any, answer: Any) -> None:
@@ -212,6 +225,7 @@ class StreamState:
         ending = {_lease_key(each.request.name, each.request.token): each for each in self._pending_with(*_ENDS_LEASE)}
         # A lease that is being acquired has no fencing token yet, so its key uses 0.
         acquiring = {_lease_key(each.request.name, 0) for each in self._pending_with("acquire_lease")}
+        # The voter does not report why a lease is gone. Assume a kill if a switch covers more than one job.
         killed = any(
             each.mode == switch_pb2.SWITCH_MODE_KILL and each.scope != switch_pb2.SWITCH_SCOPE_JOB
             for each in attached.switches.switches
@@ -236,6 +250,7 @@ class StreamState:
             if run.job and run.run_id not in self._runs:
                 yield Push(run_assigned=session_pb2.RunAssigned(run=run))
             elif run.share.version:
+                # The run has an allowance, and a change to it may have been missed during the failover.
                 yield Push(share_changed=session_pb2.ShareChanged(run_id=run.run_id, share=run.share))
             if run.interrupted:
                 stop = session_pb2.RunInterrupted(
@@ -275,7 +290,8 @@ def _handle_error(pending: _PendingOperation, result: session_pb2.OperationResul
     # taken effect. SESSION_NOT_FOUND is one of them, because the cluster discards a session's results when the session
     # ends.
     only_about_this_copy = error.code in _RETRYABLE_CODES or error.detail.reason == "SESSION_NOT_FOUND"
-    if pending.resent and only_about_this_copy and not pending.body.startswith(("get_", "check_")):
+    only_reads = pending.body.startswith(("get_", "check_"))
+    if pending.resent and only_about_this_copy and not only_reads:
         unknown = rejection(
             "OUTCOME_UNKNOWN", f"{error.message}; an earlier attempt at another voter may have happened"
         )

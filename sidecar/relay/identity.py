@@ -37,6 +37,7 @@ class Identity:
         self.renewal = CertReload("join", self._files, self._read)
         if self._files:
             self._read()
+        # Without a certificate or ``agent_tenant``, serve the first tenant.
         self.tenant = self.tenant or settings.tenants[0]
 
     def _read(self) -> None:
@@ -46,6 +47,7 @@ class Identity:
         # Agents may be able to read the relay's key, so the certificate must grant no more than the agent role.
         found = _AGENT_URI.fullmatch(" ".join(uris))
         named_cluster, named_tenant = found.group(1, 2) if found else ("", "")
+        # An empty value accepts any name. A renewed certificate may change the cluster, but never the tenant.
         cluster_fits = self._configured_cluster_id in ("", named_cluster)
         tenant_fits = self.tenant in ("", named_tenant)
         if not (found and cluster_fits and tenant_fits):
@@ -61,6 +63,7 @@ class Identity:
         except OSError as error:
             raise CertificateError(f"{error.filename}: {error.strerror or error}") from error
         if named_cluster != self.cluster_id:
+            # Forget the previous cluster's identity and history (rule 4 of cluster.py).
             self.cluster = KnownCluster(named_cluster)
         self.credentials = grpc.ssl_channel_credentials(*contents)
         self.tenant = named_tenant

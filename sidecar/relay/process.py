@@ -61,6 +61,7 @@ class Relay:
         calls = self._calls
         async with contextlib.AsyncExitStack() as cleanup:
             monitor = asyncio.create_task(self.voters.run())
+            # The cleanup runs in reverse order: it cancels the monitor, and then waits for it.
             cleanup.push_async_callback(asyncio.wait, [monitor])
             cleanup.callback(monitor.cancel)
             await self._open_socket(cleanup)
@@ -73,6 +74,8 @@ class Relay:
                 agent_socket=settings.agent_socket,
                 pid=os.getpid(),
             )
+
+            # ``stop`` starts the drain and sets this deadline. The drain ends sooner if no agent is left.
             while self._now() < self._stop_at_s:
                 if calls.draining and calls.idle_for(0):
                     break
@@ -121,6 +124,7 @@ class Relay:
     async def _open_http(self, cleanup: contextlib.AsyncExitStack) -> None:
         if not (address := self._settings.http_listen):
             return
+        # The liveness check always passes: an empty reason means healthy.
         http = HealthServer(RelayMetrics(self._identity, self.voters, self._calls), lambda: Health("", {}), self._ready)
         try:
             await http.start(*split_address(address))

@@ -112,6 +112,7 @@ class RelayedStream:
                 await self._context.write(response.SerializeToString())
                 self._delivered.set()
         except (asyncio.CancelledError, grpc.aio.BaseError):
+            # gRPC cancels this task, or fails the write, when the agent disconnects.
             self._agent_left = True
             raise
         finally:
@@ -126,6 +127,7 @@ class RelayedStream:
         If rule 2 allows it, first close the stream to the voter gracefully, which shortens the session.
         """
         silent = self._now() - self._last_request_s > SILENCE_MAX_S
+        # ``_agreed``: the agent accepts the shorter deadline. ``_adopted``: it has used this stream.
         agent_expects_grace = self._agent_left and self._agreed and self._adopted
         must_abort = self._stopping.is_set() or silent or self._to_voter.full()
         if agent_expects_grace and self._attached and not must_abort:
@@ -168,11 +170,13 @@ class RelayedStream:
                 if error.code() is Code.UNAVAILABLE:
                     self._voters.request_check()
                 if self._is_final(error):
+                    # The session is gone. Notify the agent with a push, unless a voter has already sent one.
                     if error.code() is Code.NOT_FOUND and not self._sent_session_lost:
                         self.push(Push(session_lost=session_pb2.SessionLost(cause="expired")))
                     raise
                 self._attached = False
                 self.warn(f"lost the connection to the voter at {voter.address}: {error.details()}")
+                # Pause before the next attach, with jitter. A switch to another voter ends the pause early.
                 await asyncio.wait([voter.left], timeout=RETRY_S * random.uniform(0.2, 1))
             self._attached = False
 
@@ -200,6 +204,8 @@ class RelayedStream:
             return not self._first.attach.generation
         if error.code() in _FINAL_CODES:
             return True
+        # After the attach, this code means that the voter has ended the stream, as it does for a slow reader. Before
+        # the attach, the voter is only busy.
         return self._attached and error.code() is Code.RESOURCE_EXHAUSTED
 
     async def _relay_through(self, voter: Voter) -> bool:
@@ -207,10 +213,11 @@ class RelayedStream:
         call = voter.call("stream_stream", CONNECT, None, None, self._context)
         exchange = asyncio.create_task(self._exchange(call))
         try:
+            # ``voter.left`` completes when the relay switches away from this voter.
             await asyncio.wait([exchange, voter.left], return_when=asyncio.FIRST_COMPLETED)
             if not exchange.done() or exchange.cancelled():
                 return False
-            exchange.result()
+            exchange.result()  # Raise the call's error, if any.
             return True
         finally:
             exchange.cancel()
@@ -220,6 +227,7 @@ class RelayedStream:
         """Attach on ``call``, and then relay in both directions until the voter ends the stream."""
         sent_s = self._now()
         sending = None
+        # The attach counts as unconfirmed until the voter responds (rule 5).
         self._attaches_in_doubt += 1
         await _write(call, self._first)
         try:
@@ -250,9 +258,11 @@ class RelayedStream:
         while not self._to_voter.empty():
             waiting = self._to_voter.get_nowait()
             if waiting is None:
+                # None marks the end of the agent's stream.
                 break
-            self.conversation.record_request(*waiting, self._now())
-            requests.append(waiting[0])
+            request, arrived_s = waiting
+            self.conversation.record_request(request, arrived_s, self._now())
+            requests.append(request)
         return requests
 
     async def _send(self, call: Any, backlog: list[ConnectRequest]) -> None:
@@ -261,8 +271,9 @@ class RelayedStream:
             if not await _write(call, request):
                 return
         while (waiting := await self._to_voter.get()) is not None:
-            self.conversation.record_request(*waiting, self._now())
-            if not await _write(call, waiting[0]):
+            request, arrived_s = waiting
+            self.conversation.record_request(request, arrived_s, self._now())
+            if not await _write(call, request):
                 return
         with contextlib.suppress(grpc.aio.BaseError):
             await call.done_writing()

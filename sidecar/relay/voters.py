@@ -9,6 +9,9 @@ Rules:
 4. Each search resolves host names again. It also tries the peers that the last voter reported, on that voter's port, so
    the relay follows membership changes. TLS verifies that an address belongs to a voter.
 5. The relay uses only voters of its own cluster (see cluster.py).
+
+``trouble`` is the reason why a voter is not ready (or, in ``Voters``, why none is), and is empty otherwise. A *foreign*
+voter is one that rule 5 excludes. A voter's ``status`` is None if its last probe failed or found it foreign.
 """
 
 from __future__ import annotations
@@ -91,8 +94,10 @@ class Voter:
             metadata = [(key, value) for key, value in received if key == "authorization"]
         metadata += [(RELAYED_TENANT, self._identity.tenant), (RELAY_CHECKS_SOCKET, "1")]
         if agent_context is not None and self.cluster.identity:
+            # Let a voter of another cluster reject the agent's call. The relay's own checks need its response.
             metadata.append((RELAYED_CLUSTER, self.cluster.identity))
         metadata += self.cluster.describe_history()
+        # Release 0.1.0 cannot serve a relay safely. It does not know the prefixed names, so it rejects the call.
         start_call = getattr(self._channel, kind)(f"/{RELAYED}{method[1:]}")
         call = start_call(request, timeout=timeout_s, metadata=metadata)
         self._calls.add(call)
@@ -193,6 +198,7 @@ class Voters:
     async def run(self) -> None:
         """Monitor the current voter and fail over when necessary, until this task is cancelled."""
         try:
+            # This task group closes the connections to earlier voters in the background.
             async with self._closing:
                 while True:
                     self._check_requested.clear()
@@ -232,6 +238,7 @@ class Voters:
         if self.current is not None and not self.trouble:
             with contextlib.suppress(TimeoutError, grpc.aio.AioRpcError):
                 async with asyncio.timeout(RECOVERY_WAIT_S):
+                    # A voter that is shutting down will not recover.
                     while not (status := await self.current.get_status(STATUS_TIMEOUT_S)).draining:
                         if self.current.find_objection(status):
                             return False
@@ -268,9 +275,11 @@ class Voters:
         addresses = random.sample(self._join, len(self._join))
         learned = random.sample(self._peer_addresses, len(self._peer_addresses))
         addresses += [each for each in learned if each not in addresses]
+        # False sorts first, so this only moves the current address to the end.
         addresses.sort(key=lambda each: current is not None and each == current.address)
         probes: set[asyncio.Task[Voter]] = set()
         try:
+            # Each pass starts one more probe while the earlier ones continue, so a silent voter delays it only briefly.
             while addresses or probes:
                 if addresses:
                     if current and not probed:
@@ -287,6 +296,7 @@ class Voters:
                     timeout_s = CHECK_TIMEOUT_S
                 done, probes = await asyncio.wait(probes, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
                 if ready := [task.result() for task in done if not task.result().trouble]:
+                    # Prefer the voter that was probed first, which keeps the current connection if it is ready.
                     return min(ready, key=probed.index)
                 if not done and not addresses:
                     break
@@ -301,6 +311,7 @@ class Voters:
         self.current = voter
         if previous is not None and previous is not voter:
             self.moves += 1
+            # The streams wait on ``left``. Unary calls get CLOSE_DELAY_S to finish.
             previous.left.set_result(None)
             self._closing.create_task(previous.close(CLOSE_DELAY_S))
         if voter is None or voter.status is None:
@@ -323,4 +334,5 @@ class Voters:
         own, _, port = address.rpartition(":")
         hosts = {own, *(peer.address.rpartition(":")[0] for peer in status.peers if peer.address)}
         plaintext = self._identity.credentials is None
+        # Without TLS, nothing verifies a learned address, so only loopback is allowed.
         self._peer_addresses = [f"{host}:{port}" for host in hosts if not plaintext or is_loopback(host.strip("[]"))]

@@ -82,6 +82,7 @@ class Assembly:
         self._has_tls = tls is not None
         self.peer_port = self.transport.open() if settings.peer_ids else 0
         self._cleanup.push_async_callback(self.transport.stop)
+
         proposer = AsyncProposer(
             Machine(),
             self.clock,
@@ -103,6 +104,8 @@ class Assembly:
             self.loop.wake,
             self.loop.background,
         )
+
+        # The log may list members that the settings lack, so check again whether the peer port is needed.
         contacts = self.node.contacts()
         if contacts.addresses:
             self._listen()
@@ -110,6 +113,7 @@ class Assembly:
             self._listen_alone()
         self._use_contacts(contacts)
         self.node.on_contacts = self._use_contacts
+
         self.node.free_states_with(collect_gradually)
         proposer.start(self.node, self.loop.wake)
         self._add_duties(proposer)
@@ -173,8 +177,10 @@ class Assembly:
                 node_id=settings.node_id,
                 listen=split_address(settings.peer_bind),
                 peers={peer: split_address(settings.peers[peer]) for peer in settings.peer_ids},
+                # A single node may have no certificates. ``_listen`` checks for them before it opens the port.
                 insecure=settings.peers_plaintext or not settings.peer_ids,
                 frame_bytes_max=node_settings(settings).frame_bytes_max(),
+                # Half and an eighth of the election timeout, in seconds.
                 doubt_s=settings.election_min_ms / 2_000,
                 sign_of_life_s=min(0.1, settings.election_min_ms / 8_000),
                 store_id=store.store_id,
@@ -186,6 +192,7 @@ class Assembly:
             tls.client if tls else None,
         )
         transport.on_met = store.set_met
+        # An ``amnesiac_term`` of 0 marks a node that is not a voter yet (consensus/bootstrap.py).
         transport.is_empty = lambda: store.amnesiac_term == 0
         return transport
 
@@ -203,6 +210,7 @@ class Assembly:
             watchers_max=settings.watchers_max,
             observers_max=observers_max,
         )
+
         scheduler = Scheduler(proposer, node, clock, SchedulerSettings(skew_max_ms=settings.schedule_skew_max_ms))
         scheduler.voters = lambda: len(node.roster().voters)
         cluster = f"{settings.cluster_id}/{secrets.token_hex(8)}"
@@ -215,6 +223,8 @@ class Assembly:
         timers = [AlignedTimer(duty, clock, node.is_leader) for duty in regular]
         proposer.on_role_change += [timer.role_changed for timer in timers]
         self._duties = [DutyTimer(scheduler, clock), *timers]
+
+        # The remaining callbacks need the runtime, which in turn needs the tasks above.
         self.runtime = Runtime(settings, clock, node, proposer, hub, scheduler, levels, vitals, self.metrics)
         self.runtime.started_s = clock.monotonic_s()
         notifier.diagnose = partial(diagnose, proposer.machine, StoryReader(self.runtime).tell)

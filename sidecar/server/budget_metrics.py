@@ -55,6 +55,7 @@ class BudgetMetrics(Collector):
         skipped = CounterMetricFamily("tenure_budget_skipped", "occurrences skipped by the budget", labels=LABELS)
         tenants = {tenant for tenant, _ in machine.budgets.table}
         budgets = budget_views.budgets(machine, tenants, self._wall_ms())
+        # The tenants take turns, so that one with many budgets cannot use up all series.
         for budget in take_in_turns(budgets, lambda budget: budget.tenant, BUDGETS_MAX):
             labels = (budget.tenant, budget.name, budget.spec.owner)
             waiting.add_metric(labels, budget.waiting)
@@ -62,6 +63,7 @@ class BudgetMetrics(Collector):
             for use in budget.uses:
                 unit, scale = UNITS[use.cap.unit]
                 window = budget_pb2.BudgetWindow.Name(use.cap.window).removeprefix("BUDGET_WINDOW_").lower()
+                # These are in the order of AMOUNTS.
                 values = (use.cap.amount + use.raised, use.spent, use.reserved, use.in_doubt, use.overrun)
                 for family, value in zip(amounts, values, strict=True):
                     family.add_metric((*labels, unit, window), value / scale)
@@ -80,12 +82,12 @@ class BudgetMetrics(Collector):
         for job in jobs_with_series(machine, self._jobs_max):
             labels = (job.tenant, job.name, job.spec.owner)
             if (cost := budget_views.job_cost(machine, job)) is not None:
-                known = machine.estimates.history((job.tenant, job.name))
-                gross = known.total + known.refunded + machine.cost_of_active_runs(job.tenant, job.name)
+                history = machine.estimates.history((job.tenant, job.name))
+                gross = history.total + history.refunded + machine.cost_of_active_runs(job.tenant, job.name)
                 for number, (unit, scale) in UNITS.items():
                     spent.add_metric((*labels, unit), gross.of(Unit(number)) / scale)
-                    if known.refunded:
-                        refunded.add_metric((*labels, unit), known.refunded.of(Unit(number)) / scale)
+                    if history.refunded:
+                        refunded.add_metric((*labels, unit), history.refunded.of(Unit(number)) / scale)
                 unreported.add_metric(labels, cost.unreported)
             if count := machine.count_approvals([job.tenant], job.name):
                 approvals.add_metric(labels, count)

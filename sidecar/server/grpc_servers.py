@@ -48,6 +48,7 @@ class GrpcServers:
             # The setting's values "none" and "token" are not role names, so they give the role NOBODY.
             default_role = Role.__members__.get(settings.grpc_default_role.upper(), Role.NOBODY)
             server = self._server(CertificateAuthenticator(settings.cluster_id, default_role))
+            # The same port also serves relays, which call the services under prefixed names.
             self.api.add_to(server, RelayAuthenticator(settings.cluster_id, default_role, self._node))
             self.port = add_tcp_port(server, settings, self._certificates)
         if settings.socket:

@@ -91,6 +91,7 @@ class JobMetrics(Collector):
         """Record the lateness of first attempts and the duration of runs in the histograms."""
         for event in events:
             if event.wall_ms < self._since_ms:
+                # The event predates this process, which is replaying the log.
                 continue
             if event.kind is Kind.RUN_ASSIGNED:
                 self._started[event.run] = event.cluster_ms
@@ -106,11 +107,13 @@ class JobMetrics(Collector):
         job = self._machine().job(event.tenant, event.subject)
         owner_labels = (event.tenant, job.spec.owner if job is not None else "")
         if owner_labels not in self._owners:
+            # Each tenant keeps a few owners even if other tenants have used up the limit.
             if len(self._owners) < OWNERS_MAX or self._owner_counts[event.tenant] < OWNERS_PER_TENANT_MIN:
                 self._owners.add(owner_labels)
                 self._owner_counts[event.tenant] += 1
             else:
                 owner_labels = ("", "")
+        # The wall clock can step back, which would give a negative duration.
         self._labelled(histogram, *owner_labels).observe(max(0, took_ms) / 1_000)
 
     def describe(self) -> Iterator[Metric]:

@@ -49,6 +49,7 @@ class LimitMetrics(Collector):
             ratios = {kind: count / most for kind, (count, most) in used.items() if most}
             if ratios:
                 rows.append(LimitSample((row.tenant, row.name), ratios, row.held_until_ms > now_ms))
+        # The first label is the tenant. Tenants take turns, so that one of them cannot use up all series.
         self._rows = take_in_turns(rows, lambda row: row.labels[0], LIMITS_MAX)
 
     def describe(self) -> Iterator[Metric]:

@@ -80,6 +80,7 @@ class UnixSocket:
             if self._group:
                 os.chown(self._temporary_path, -1, group_id(self._group) or 0)
             self._temporary_path.chmod(self._mode)
+            # ``close`` uses the inode to check that the file is still this process's socket.
             self._inode = self._temporary_path.stat().st_ino
             self.id = read_socket_id(self._temporary_path)
             self._temporary_path.rename(self._path)

@@ -74,6 +74,7 @@ class OccurrenceSpans:
 
     def _export(self, row: Occurrence, key: str) -> None:
         """Export one span for the occurrence, and a child span for each attempt. ``key`` is its idempotency key."""
+        # The occurrence's trace context is the parent of its attempts.
         parent = self._spans.sample(traces.context(row, key, row.traceparent), row.traceparent)
         facts: dict[str, Any] = {"tenure.tenant": row.tenant, "tenure.job": row.job, "tenure.due_ms": row.due_ms}
         # Traces reveal no more than the viewer role may see, so the span has the reason but not the agent's error.
@@ -83,6 +84,7 @@ class OccurrenceSpans:
         error = (reason or state) if row.state in _BROKEN else ""
         began_ms = row.steps[0].wall_ms
         self._spans.add(f"due {row.job}", parent, row.traceparent, began_ms, row.ended_wall_ms, facts | outcome, error)
+
         for begun, last in _attempts(row):
             ended = _attempt_outcome(last)
             about = {"tenure.run": begun.run, "tenure.attempt": begun.attempt, "tenure.agent": begun.agent}
@@ -109,6 +111,8 @@ def _attempt_outcome(last: TimelineEntry) -> str:
     if last.cause == EndCause.DEFERRED or (last.what, last.reason) == ("ended", reasons.DEFERRED_AT_MOST_ONCE):
         return "deferred"
     if last.cause == Why.SETTLED and last.reason:
+        # The run ended with an error, and was retried because an effect in doubt had been settled meanwhile.
         return "failed"
+    # If the whole occurrence ended here, its reason may be more specific than the cause.
     why = reasons.parse(last.reason).why if last.what == "ended" else None
     return _OUTCOMES.get(why) or reasons.parse(last.cause).head

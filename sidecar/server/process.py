@@ -160,9 +160,11 @@ class Sidecar:
             }
             self._cert_reloads.append(CertReload("peers", files, self._renew_peer_tls))
             tls = self._load_peer_tls()
+
         self._cleanup.push_async_callback(assembly.stop)
         is_new = not (settings.data_dir / LOG_FILE).exists()
         assembly.build(tls)
+        # Only an existing directory that still uses the shared ``socket`` keeps that layout as its default.
         if is_new or not settings.socket:
             self._mark_two_sockets()
         assembly.transport.on_displaced = self._on_displaced
@@ -280,6 +282,7 @@ class Sidecar:
             await self._drain()
         if self._failed():
             return Status.FAILED
+        # Peers have rejected this node's data directory as a duplicate or an older copy.
         return Status.STORE if self._displaced_by_peer else Status.STOPPED
 
     def signal(self, name: str) -> None:
@@ -292,14 +295,15 @@ class Sidecar:
         """Start a graceful shutdown once the cluster has no agents left."""
         machine = self.runtime.proposer.machine
         idle_exit = ExitWhenIdle(self.settings.exit_after_clients_ms)
-        # Ignore the session count until the node has caught up with the log, because the count is stale before that.
         started_ms = self._clock.wall_ms()
+        # Ignore the session count until the node has caught up with the log, because the count is stale before that.
         caught_up = False
         while True:
             await asyncio.sleep(IDLE_CHECK_S)
             status = self._node.status()
             caught_up |= status.ready
             if not machine.nodes_served:
+                # No node has had an agent yet, so the work has not started.
                 continue
             unserved = sorted(self._node.roster().addresses.keys() - machine.nodes_served.keys())
             # The data directory may hold events from an earlier batch of pods. Only an event since this process started
@@ -307,6 +311,7 @@ class Sidecar:
             latest = machine.events_from(max(machine.revision, machine.first_revision()), 1)
             awaited = bool(unserved) or not any(event.wall_ms >= started_ms for event in latest)
             idle = caught_up and not machine.counts()["sessions"]
+            # Without a leader, no session can end, so the cluster would never become idle.
             useless = status.leader is None and self._agents_gone()
             if idle_exit.due(self._clock.monotonic_s(), idle=idle, awaited=awaited, useless=useless):
                 break
@@ -399,6 +404,7 @@ class Sidecar:
         agents_gone = await self._wait_until(self._agents_gone, timeout_s)
         await handover
         if self._node.has_other_voters():
+            # Agents on other nodes may need this node's vote to commit their final reports.
             left_s = began_s + timeout_s - self._clock.monotonic_s()
             await self._wait_until(lambda: self._no_reports_expected(began_s, received), left_s)
         if not agents_gone and not self._failed():
@@ -491,8 +497,8 @@ async def serve(settings: Settings) -> Status:
     try:
         # Install the signal handlers before starting. A signal during startup then causes a graceful shutdown as soon
         # as startup has finished.
-        closed = () if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else (signal.SIGHUP,)  # Respect nohup.
-        for number in (signal.SIGTERM, signal.SIGINT, *closed):
+        hangup = () if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else (signal.SIGHUP,)  # Respect nohup.
+        for number in (signal.SIGTERM, signal.SIGINT, *hangup):
             running_loop.add_signal_handler(number, sidecar.signal, number.name)
         await sidecar.start()
         return await sidecar.run()

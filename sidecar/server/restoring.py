@@ -63,12 +63,15 @@ def mark_older_restore(store: LogStore, snapshots: SnapshotStore) -> None:
     That release left no mark in the log store, but the restored state itself is marked. May raise StoreError.
     """
     meta = store.snapshot
+    # Skip a store that has no snapshot to be restored from, is already marked, or has voted.
     if meta is None or store.origin is not None or store.amnesiac_term is not None or store.vote is not None:
         return
-    if (store.entry(-1).index, store.term) != (meta.index, meta.term):
+    has_moved_on = (store.entry(-1).index, store.term) != (meta.index, meta.term)
+    if has_moved_on:
         return
     machine = Machine()
-    machine.restore(decode_snapshot(split_roster(snapshots.read(meta))[1]).machine)
+    _, state = split_roster(snapshots.read(meta))
+    machine.restore(decode_snapshot(state).machine)
     if machine.is_marked_restored():
         backup.mark_restored(store, Origin(meta.index, meta.term, checksum=""))
 

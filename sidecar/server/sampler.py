@@ -51,11 +51,11 @@ class Sampler:
         self._store = store
         self._disk = disk
         self._cert_reloads = cert_reloads
-        self._reason: str | None = None
+        self._reason: str | None = None  # why the node is not ready: "" if it is, None before the first check
         runtime.metrics.before_scrape.append(self.refresh)
         # The time of each unacknowledged interrupt, in cluster milliseconds, by run id.
         self._interrupts: OrderedDict[str, int] = OrderedDict()
-        self._other_rules = False
+        self._other_rules = False  # True while this node's time zone rules differ from the cluster's
         self._disk_full = ""
         runtime.readiness_checks.append(lambda: self._disk_full)
         runtime.warnings += [reload.warnings for reload in cert_reloads]
@@ -102,16 +102,18 @@ class Sampler:
         loop = asyncio.get_running_loop()
         clock = self._runtime.clock
         proposer = self._runtime.proposer
-        probes = 0
-        step = 1
+        probes = 0  # the time so far, in units of PROBE_S
+        step = 1  # the length of the next sleep, in the same units
         while True:
             revision = proposer.machine.revision
             now_s = clock.monotonic_s()
+            # Wake together with the other background tasks. The delay of the wakeup is the event loop's lag.
             pause_s = round_to_beat(now_s + step * PROBE_S, step * PROBE_S) - now_s
             due_s = loop.time() + pause_s
             await asyncio.sleep(pause_s)
             lag_s = max(0.0, loop.time() - due_s)
             self._note_lag(lag_s)
+
             # ``probes`` can advance by more than one, so ``% N < step`` tests whether it has passed a multiple of N.
             probes += step
             if probes % DISK_EVERY < step:
@@ -123,6 +125,8 @@ class Sampler:
                 self.check_rules()
             if probes % CERTIFICATES_EVERY < step:
                 self.check_certificates()
+
+            # An idle node wakes less often, to save CPU time.
             busy = proposer.in_flight or proposer.machine.revision != revision or lag_s > REST_LAG_S
             is_ready = self._reason == ""
             step = 1 if busy or not is_ready else REST_PROBES
@@ -203,6 +207,7 @@ class Sampler:
                 if event.kind in _JOB_EVENT_KINDS:
                     self._count(event)
                 elif event.kind in _REPORT_KINDS and event.reason == LATE:
+                    # The agent reported this outcome after its session was lost.
                     self._runtime.metrics.late_outcomes.labels(event.cause or "completed").inc()
 
     def _count(self, event: Event) -> None:
@@ -218,6 +223,7 @@ class Sampler:
         elif event.kind is Kind.RUN_ENDED:
             metrics.run_ends.labels(event.cause).inc()
         elif event.kind is Kind.RUN_INTERRUPTED:
+            # Remember the time until the acknowledgement. Some never arrive, so the number of entries is bounded.
             self._interrupts[event.run] = event.cluster_ms
             if len(self._interrupts) > INTERRUPTS_MAX:
                 self._interrupts.popitem(last=False)

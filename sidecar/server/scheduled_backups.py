@@ -104,6 +104,7 @@ class ScheduledBackups:
         pieces = await self._runtime.backup()
         size_bytes = await asyncio.to_thread(_write, path, pieces)
         log.info("wrote a scheduled backup", file=str(path), size_bytes=size_bytes)
+        # The list is sorted oldest first.
         for old in (await self._list_backups())[: -self._runtime.settings.backups_kept]:
             old.unlink(missing_ok=True)
 

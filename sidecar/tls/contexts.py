@@ -102,6 +102,8 @@ def peer_contexts(
     trusted = _certificates(authority)
     _check_key(certificate, key)
     _check_time(certificate, own, now)
+
+    # A rotated CA has the same name as its predecessor, so only the signature identifies the issuer.
     named = [issuer for issuer in (*trusted, *chain) if issuer.subject == own.issuer]
     issuers = [issuer for issuer in named if _signed_by(certificate, key, issuer)]
     if not issuers:
@@ -109,7 +111,9 @@ def peer_contexts(
     # The CA bundle needs only one currently valid issuer. It may also hold expired issuers, such as last year's CA.
     if not any(issuer.begins <= now <= issuer.ends for issuer in issuers):
         issuer_file = authority if issuers[0] in trusted else certificate
+        # This raises the error that names the dates.
         _check_time(issuer_file, issuers[0], now)
+
     found = own.uris
     wanted = identity_uri(cluster_id, node_id)
     if wanted not in found:
@@ -124,6 +128,7 @@ def peer_contexts(
         for context in tried:
             context.verify_flags |= NO_CHECK_TIME
     _run_handshake(tried[0], tried[1], certificate)
+    # Build new contexts, because the trial ones may have the date check turned off.
     server, client = (_context(protocol, certificate, key, authority) for protocol in PROTOCOLS)
     return PeerContexts(server, client, own.ends)
 
@@ -154,6 +159,7 @@ def _run_handshake(server: ssl.SSLContext, client: ssl.SSLContext, certificate: 
             try:
                 side.do_handshake()
             except ssl.SSLWantReadError:
+                # This side needs the other side's next message.
                 continue
             except ssl.SSLCertVerificationError as error:
                 message = f"{certificate}: peers would reject it as a {role} certificate: {error.verify_message}"
@@ -171,6 +177,7 @@ def check_server_handshake(certificate: Path, key: Path, issuer: Certificate | N
     """
     server, client = (ssl.SSLContext(protocol) for protocol in PROTOCOLS)
     client.check_hostname = False
+    # Trust the given certificate even if it is not a root CA.
     client.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     try:
         server.load_cert_chain(certificate, key, password=lambda: b"")
@@ -178,6 +185,7 @@ def check_server_handshake(certificate: Path, key: Path, issuer: Certificate | N
             client.load_verify_locations(certificate)
         else:
             client.load_verify_locations(cadata=issuer.der)
+            # Only the signature is in question here. ``peer_contexts`` checks the dates.
             client.verify_flags |= NO_CHECK_TIME
     except (ssl.SSLError, OSError) as error:
         raise CertificateError(f"{certificate}, {key}: OpenSSL rejects these files: {error}") from error
@@ -238,6 +246,7 @@ def _check_key(certificate: Path, key: Path) -> None:
     except OSError as error:
         if getattr(error, "reason", "") in OTHER_KEY:
             raise CertificateError(f"{key}: this key does not belong to the certificate {certificate}") from None
+        # OpenSSL reports a key that it cannot parse only as "PEM lib".
         if b"PRIVATE KEY" not in _read(key) or "PEM lib" in str(error):
             raise CertificateError(f"{key}: it holds no private key in PEM form") from None
         raise CertificateError(f"{certificate}, {key}: OpenSSL rejects these files: {error}") from error

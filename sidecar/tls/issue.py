@@ -111,6 +111,7 @@ def write_certificates(
     for name in (cluster_id, *nodes, *clients):
         if not _NAME.fullmatch(name):
             raise CertificateError(f"{name!r} cannot be the name of a cluster, a node or a client")
+    # X.509 limits a common name to 64 characters.
     if len(SUBJECT_PREFIX + cluster_id) > 64:
         raise CertificateError(f"a cluster id in a CA's name can have at most {64 - len(SUBJECT_PREFIX)} characters")
     names = (*nodes, *clients)
@@ -119,6 +120,7 @@ def write_certificates(
     twice = sorted({name for name in names if names.count(name) > 1})
     if twice:
         raise CertificateError(f"{twice[0]} is named twice, but each certificate needs its own file")
+
     members = {node: Member(_names(identity_uri(cluster_id, node), hosts), _OF_NODES) for node, hosts in nodes.items()}
     for client, (tenant, role) in clients.items():
         if not _TENANT.fullmatch(tenant):
@@ -152,6 +154,7 @@ def renew_certificates(
             usage = extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
             uri = urlsplit(names.get_values_for_type(x509.UniformResourceIdentifier)[0])
         except (x509.ExtensionNotFound, IndexError):
+            # The check below rejects the file.
             uri = urlsplit("")
         if uri.scheme != "tenure":
             raise CertificateError(f"{path}: it was not issued by 'tenure certs'. What to do: move it elsewhere")
@@ -192,6 +195,7 @@ def _issue(
         for place, name in [(directory, name) for name in members] + [(directory / name, name) for name in copied]:
             uris = members[name].names.get_values_for_type(x509.UniformResourceIdentifier)
             require_replaceable(place / f"{name}.pem", uris, authorities, now)
+
         authority, renewed = _authority(directory, cluster_id, now, may_make=may_make_authority, replace=new_authority)
         expires = authority.certificate.not_valid_after_utc
         issued = [Issued("ca", directory / "ca.pem", directory / "ca.key", expires, renewed)]
@@ -232,9 +236,11 @@ def _authority(
             f"{path}: the cluster {cluster_id} has no CA that is valid for {RENEW_BEFORE_DAYS} more days. "
             f"What to do: correct the directory or the cluster id, or renew all certificates with --renew"
         )
+
     new_key = ec.generate_private_key(ec.SECP256R1())
     new = _sign_authority(subject, new_key, new_key, now, now + datetime.timedelta(days=AUTHORITY_DAYS))
     if key is not None and current_ca is not None:
+        # This is a rotation. The old key signs a link certificate, so that machines with old files trust the new CA.
         until = current_ca.not_valid_after_utc
         links = [_sign_authority(subject, new_key, key, now, until), *links]
         # Drop any CA certificate that is newer than the CA whose key is on disk. Such a certificate is left over from a
@@ -285,11 +291,13 @@ def _member(
         and certificate.public_key() == key.public_key()
         and signed_by(certificate, authority.certificate)
         and names_of(certificate) == member.names
+        # A short-lived certificate is renewed in the last third of its life, or every call would replace it.
         and _lasts(certificate, now, min(RENEW_BEFORE_DAYS, days // 3))
     )
     if not can_keep or certificate is None:
         key = ec.generate_private_key(ec.SECP256R1())
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
+        # A certificate cannot outlast its CA.
         expires = min(now + datetime.timedelta(days=days), authority.certificate.not_valid_after_utc)
         builder = _builder(subject, authority.certificate.subject, key, authority.key, now, expires)
         for extension, critical in (
@@ -410,8 +418,9 @@ def write_file(path: Path, content: bytes, mode: int) -> None:
 def check_agent_certificate(certificate: Path, key: Path) -> None:
     """Raise CertificateError if gRPC cannot use the certificate, or if clients would currently reject it."""
     public = certificates_in(certificate)[0].public_key()
-    known = isinstance(public, ec.EllipticCurvePublicKey) and isinstance(public.curve, ec.SECP256R1 | ec.SECP384R1)
-    if not known and not isinstance(public, rsa.RSAPublicKey):
+    curves = (ec.SECP256R1, ec.SECP384R1)
+    has_supported_curve = isinstance(public, ec.EllipticCurvePublicKey) and isinstance(public.curve, curves)
+    if not has_supported_curve and not isinstance(public, rsa.RSAPublicKey):
         raise CertificateError(
             f"{certificate}: gRPC cannot use a key of this type. What to do: issue a certificate with an RSA, "
             f"P-256 or P-384 key"

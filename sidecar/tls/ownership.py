@@ -33,6 +33,7 @@ def find_cluster(directory: Path) -> str:
             f"here, issue the certificates where the key is, or choose an empty directory"
         )
     key = load_key(key_path)
+    # The file may also hold earlier CAs. The current one matches the key, and is named "CN=<prefix><cluster id>".
     for each in load_certificates(path):
         before, _, cluster_id = each.subject.rfc4514_string().partition(SUBJECT_PREFIX)
         if before == "CN=" and key is not None and each.public_key() == key.public_key():
@@ -53,7 +54,8 @@ def require_replaceable(
     problem = "no readable certificate shows whose it is"
     if certificates := load_certificates(path):
         certificate = certificates[0]
-        if not {*uris} & {*uris_of(certificate)}:
+        is_for_other_identity = not {*uris} & {*uris_of(certificate)}
+        if is_for_other_identity:
             problem = f"it is the certificate of {', '.join(uris_of(certificate)) or 'something else'}"
         elif any(_was_issued_by(certificate, ca, now) for ca in authorities):
             return

@@ -46,6 +46,7 @@ def certificates(pem: bytes) -> list[Certificate]:
 def _certificate(der: bytes) -> Certificate:
     (whole,) = _contents(der)
     signed, _algorithm, _signature = _contents(whole)
+    # The version is optional. Without it, the following fields have fixed positions.
     fields = [content for tag, content in _elements(signed) if tag != _VERSION]
     _serial, _algorithm, issuer, validity, subject, *_ = fields
     begins, ends = (_time(tag, content.decode()) for tag, content in _elements(validity))
@@ -55,6 +56,7 @@ def _certificate(der: bytes) -> Certificate:
 
 def _uris(extensions: bytes) -> list[str]:
     """Return the URIs among the subject alternative names in a certificate's encoded extensions."""
+    # Both the extensions and the names are wrapped in one SEQUENCE, which ``_contents(...)[0]`` opens.
     for extension in _contents(_contents(extensions)[0]):
         kind, *_critical, value = _contents(extension)
         if kind == _ALTERNATIVE_NAMES:
