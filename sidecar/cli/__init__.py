@@ -70,12 +70,15 @@ def main() -> None:
 
         from sidecar.cli.terminal.outlet import replace_standard_error
 
+        # These commands supervise a program. They must keep track of its descendants, and never block on output.
         GuardedChild.adopt_orphans()
         replace_standard_error()
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")  # escape characters that the locale cannot encode
+
     try:
         status = run(sys.argv[1:])
+        # Flush here, so that a closed pipe raises inside this ``try``.
         print(end="", flush=True)
     except BrokenPipeError:  # for example, 'tenure job ls | head'
         # Redirect standard output to /dev/null. Otherwise Python's flush at exit would hit the closed pipe again.
@@ -108,11 +111,12 @@ def install_exit_handlers(*, is_sidecar: bool) -> None:
 
     def end(number: int, _: object) -> None:
         try:
-            print(end="", flush=True)
+            print(end="", flush=True)  # os._exit does not flush.
         finally:
             os._exit(0 if is_sidecar else 128 + number)
 
-    for number in (signal.SIGTERM, signal.SIGINT) if is_sidecar else (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+    handled = (signal.SIGTERM, signal.SIGINT) if is_sidecar else (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+    for number in handled:
         # Leave ignored signals ignored, so that nohup keeps working.
         if signal.getsignal(number) is not signal.SIG_IGN:
             signal.signal(number, end)

@@ -36,7 +36,7 @@ def tenure(
         print(context.get_help())
         context.exit(2)
     else:
-        return
+        return  # Click runs the subcommand next.
     context.exit()
 
 

@@ -274,6 +274,7 @@ def run(arguments: Sequence[str]) -> int:
     """Run a command and return its exit status. Print expected errors to standard error, and raise any others."""
     from sidecar.cli.terminal.failures import DONE, INTERRUPTED, render
 
+    # A shell's completion script sets this variable to request candidates instead of running the command.
     if os.environ.get(completion_scripts.SHELL_ENV):
         return completion_scripts.print_completions(app, os.environ[completion_scripts.SHELL_ENV])
     settings: dict[str, Any] = {"help_option_names": ["-h", "--help"], "max_content_width": WIDTH_MAX}

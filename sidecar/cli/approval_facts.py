@@ -11,11 +11,14 @@ from sidecar.text import display
 
 def fact_lines(approval: approval_pb2.Approval, flags: str) -> Iterator[str]:
     """Yield one line per fact. Users' text is escaped to one line, so that it cannot pose as another fact."""
-    if approval.function:
+    is_action = bool(approval.function)  # one call within a run, as opposed to a whole occurrence
+    if is_action:
         yield f"{label('function')}{display.one_line(approval.function)}"
         yield f"{label('arguments')}{display.one_line(approval.arguments)}"
     for warning in approval.warnings:
         yield f"{label('WARNING')}{warning}"
+
+    # Who caused the request, and how the job differs from its last approved revision.
     if approval.HasField("triggered_by"):
         yield f"{label('trigger')}{_describe_requester(approval.triggered_by)}"
     for each in approval.changed_by:
@@ -29,11 +32,12 @@ def fact_lines(approval: approval_pb2.Approval, flags: str) -> Iterator[str]:
         yield f"{label('diff')}{change.field}: {_quote(change.before)} -> {_quote(change.after)}"
     if approval.changes_omitted:
         yield f"{label('diff')}and {display.pluralize(approval.changes_omitted, 'more field')}"
+
     if approval.payload_size_bytes:
         yield f"{label('payload')}{approval.payload_size_bytes:,} bytes: {display.one_line(approval.payload_text)}"
     elif approval.payload_differs:
         yield f"{label('payload')}empty"
-    if not approval.function:
+    if not is_action:
         yield f"{label('estimate')}{format_cost(approval.estimate) if approval.HasField('estimate') else 'not known'}"
     if approval.shortened:
         yield "  Some facts are shortened. To see all of them:"

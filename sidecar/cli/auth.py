@@ -48,7 +48,8 @@ TokenId = Annotated[str, Option("--id", metavar="ID", help="Select one of the to
 @calling
 async def can_i(target: Target, verb: Verb, job: Job = "", other: As = "") -> None:
     """Check whether you may perform an action. If not, print the reason and exit with status 1."""
-    if verb not in VERBS and not verb[:1].isupper():
+    is_rpc_name = verb[:1].isupper()
+    if verb not in VERBS and not is_rpc_name:
         raise UsageError(f"{verb!r} is not one of {', '.join(VERBS)}")
     tenant, name = job_helpers.split_name(target, job) if job else ("", "")
     of_tenant, _, role = other.rpartition("/")
@@ -156,13 +157,15 @@ async def revoke(
     # Listed first, because the caller may be revoking its own token.
     tokens = await _fetch_tokens(target)
     response = await _send_revocation(target, request, tokens)
+
     # Below feature level 3, a token recorded only its creator's name. Such a token is reported, but not revoked.
     gone = {(request.tenant, name), *((each.tenant, each.name) for each in response.revoked)}
     creators = {(tenant, f"token {each}") for tenant, each in gone}
     remaining = [each for each in tokens if (each.tenant, each.name) not in gone]
     # A token's creator is a token of the same tenant, or one for all tenants ("").
-    created = [each for each in remaining if creators & {(each.tenant, each.made_by), ("", each.made_by)}]
-    untracked = [each for each in created if not each.creator_id]
+    created_by_gone = [each for each in remaining if creators & {(each.tenant, each.made_by), ("", each.made_by)}]
+    untracked = [each for each in created_by_gone if not each.creator_id]
+
     if target.json:
         lists = {"also_revoked": response.revoked, "surviving": [*response.surviving, *untracked]}
         target.print({"revoked": name} | {key: [*map(calls.as_dict, found)] for key, found in lists.items() if found})
@@ -175,6 +178,7 @@ async def revoke(
         target.print_notice(f"tokens that it created are still valid: {_format_names(response.surviving)}")
         target.print_notice(f"to revoke them: {command}")
     for each in untracked:
+        # A sidecar that returns no token id is too old for --cascade.
         command = _revoke_command(target, each.name, each.tenant, reason, " --cascade" if response.id else "")
         target.print_notice(f"{each.name} was created by a {each.made_by}, and is still valid. To revoke it: {command}")
 
@@ -202,6 +206,8 @@ async def _send_revocation(
             raise CliError(message, reason=failure.reason, todo="upgrade it, or revoke each token by name") from error
         if failure is None or failure.reason != "TOKEN_NOT_FOUND":
             raise
+
+        # The tenants that do have such a token. If there is no other one, the original error stands.
         tenants = [each.tenant for each in tokens if each.name == name and request.id in ("", each.id)]
         if not tenants or request.tenant in tenants:
             raise

@@ -96,7 +96,7 @@ def _print_settle_advice(target: Target, budgets: Sequence[budget_pb2.Budget]) -
     if not affected:
         return
     tenants = {budget.tenant for budget in affected}
-    only_tenant = min(tenants) if len(tenants) == 1 else ""
+    only_tenant = min(tenants) if len(tenants) == 1 else ""  # "" selects all tenants
     uses = [use for budget in affected for use in budget.uses]
     causes = unconfirmed.combine(cause for use in uses for cause in _causes(use))
     output.line(ADVICE.rstrip())
@@ -114,6 +114,7 @@ def _describe_unconfirmed(budget: budget_pb2.Budget, use: budget_pb2.BudgetUse) 
 
 
 def _describe_overrun(budget: budget_pb2.Budget, use: budget_pb2.BudgetUse) -> str:
+    """Describe how much each tenant has spent beyond its own cap."""
     amounts = [(f"tenant {each.tenant}", each.amount) for each in use.overruns]
     if rest := use.overrun - sum(each.amount for each in use.overruns):
         amounts.append(("other tenants", rest))
@@ -152,19 +153,23 @@ def _list_details(budget: budget_pb2.Budget, flags: str) -> Iterator[tuple[str, 
         yield "raised", f"until {format_utc(until_ms)} by {budget.raised_by}: {budget.raised_reason}"
     if budget.skipped_total:
         yield "skipped", display.pluralize(budget.skipped_total, "occurrence")
+
     for spender in budget.spenders:
         note = format_unconfirmed(spender.in_doubt, "; ")
         yield "spent", f"{format_cost(spender.spent)} by {spender.tenant}/{spender.job}{note}"
     for costly in budget.costliest_runs:
         ended = f"{costly.run_id} of {costly.tenant}/{costly.job}, ended {format_utc(costly.ended_wall_ms)}"
         yield "run", f"{format_cost(costly.spent)} by {ended}{format_unconfirmed(costly.in_doubt, '; ')}"
+
     for use in (each for each in budget.uses if each.shortfall):
         lacking = format_amount(use.cap.unit, use.shortfall)
         yield "waiting", f"starting all waiting work needs {lacking} more than {_format_cap(use)}"
-    if budget.waiting or not all(use.left for use in budget.uses):
-        first = "If the unconfirmed cost was billed, and you want" if any(use.in_doubt for use in budget.uses) else ""
-        yield "do", f"{first} to allow more spending for a while, adapt and run:".strip().capitalize()
+    is_exhausted = not all(use.left for use in budget.uses)
+    if budget.waiting or is_exhausted:
+        caveat = "If the unconfirmed cost was billed, and you want" if any(use.in_doubt for use in budget.uses) else ""
+        yield "do", f"{caveat} to allow more spending for a while, adapt and run:".strip().capitalize()
         yield "", _raise_command(budget, flags)
+
     unsettled_ids = {run.run_id for run in budget.unsettled}
     # The costliest settled run serves as an example. Unsettled runs get their own commands below.
     for costly in [each for each in budget.costliest_runs if each.run_id not in unsettled_ids][:1]:
@@ -176,6 +181,7 @@ def _list_details(budget: budget_pb2.Budget, flags: str) -> Iterator[tuple[str, 
         yield "", _settle_command(run.run_id, run.tenant, run.reported, run.in_doubt, flags)
     if (more := budget.unsettled_total - len(budget.unsettled)) > 0:
         yield "unsettled", f"and {more} more, which are listed once these are settled"
+
     for each in budget.revisions:
         yield (
             "revision",
@@ -234,8 +240,10 @@ async def raise_(
     async with target.channel() as channel:
         budget = await _find(target, channel, name, fleet=fleet)
         for word, unit in UNITS.items():
-            if getattr(by, unit.name.lower()) and all(Unit(cap.unit) is not unit for cap in budget.spec.caps):
+            is_raised = getattr(by, unit.name.lower()) != 0
+            if is_raised and all(Unit(cap.unit) is not unit for cap in budget.spec.caps):
                 raise UsageError(f"budget {name} has no {word} cap: omit --{word}")
+
         request = budget_pb2.RaiseBudgetRequest(
             tenant=budget.tenant, name=budget.name, by=by, for_ms=round(time * 1_000), actor=actor, reason=reason,
             request_id=calls.new_request_id(),
@@ -288,16 +296,21 @@ async def settle(
     """
     if not reason and not dry_run:
         raise UsageError("missing option '--reason'")
+
+    # Without --not-billed, the command settles one run.
     if not not_billed:
-        if not run or any((cause, job, budget, fleet, since, until, everywhere, dry_run)):
+        has_batch_options = any((cause, job, budget, fleet, since, until, everywhere, dry_run))
+        if not run or has_batch_options:
             raise UsageError("pass RUN with --usd or --tokens, or pass --not-billed to select many runs")
         await _settle_run(target, run, actor, reason, usd=usd, tokens=tokens)
         return
+
     if run or usd or tokens:
         raise UsageError("--not-billed selects many runs, so it cannot be used with RUN, --usd or --tokens")
     if fleet and not budget:
         raise UsageError("--fleet needs --budget")
     causes = unbilled_costs.parse_causes(cause)
+
     async with target.channel() as channel:
         if since or until:
             await sidecar_clock.adopt(target, channel)
@@ -347,18 +360,20 @@ async def rollback(
     async with target.channel() as channel:
         budget = await _find(target, channel, name, fleet=fleet)
         kept = {each.revision: each.spec for each in budget.revisions}
-        spec = kept.get(to or max(kept) - 1)
+        spec = kept.get(to or max(kept) - 1)  # The default is the revision before the current one.
         if spec is None:
             message = (
                 f"budget {name} has no such earlier revision; retained revisions: {', '.join(map(str, sorted(kept)))}"
             )
             raise CliError(message, reason="NOT_FOUND")
+
         change = Change(budget, with_spec(budget, spec))
         if dry_run:
             response = await DryRuns(target, channel).send(build_request(change.after, actor, reason))
         else:
             response = await calls.send(target, build_request(change.after, actor, reason), channel)
             await warn_of_unconfirmed_runs(target, channel)
+    # A dry run has no response if the sidecar is too old for it.
     change.after.warnings.extend(response.warnings if response else ())
     calls.print_result(target, change.after, *change.lines(dry_run=dry_run))
 

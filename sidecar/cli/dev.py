@@ -62,6 +62,7 @@ def dev(
     keep: Annotated[bool, Option("--keep", help="Reuse the data of the last run, and keep it on exit.")] = False,
     plain: Annotated[bool, Option("--plain", help="Print lines instead of drawing a screen.")] = False,
 ) -> None:
+    # Click also calls this function before each subcommand, which needs only the directory.
     context.obj = state_dir
     if context.invoked_subcommand is not None:
         return

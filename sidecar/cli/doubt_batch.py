@@ -100,11 +100,14 @@ async def settle(
     if not code and not prompts.is_interactive(target):
         raise CliError("settling a selection needs --previewed", reason="NOT_CONFIRMED", status=USAGE, todo=todo)
     found = await wanted.fetch(target, channel)
-    doubts = wanted.without_exceptions(_keep_previewed(found, code, todo) if code else found, target.connection_flags)
+    previewed = _keep_previewed(found, code, todo) if code else found
+    doubts = wanted.without_exceptions(previewed, target.connection_flags)
+
     outcome = review.outcome_of(template)
     answers = {review.outcome_of(each.resolve_record): each for each in _list_answers(doubts)}
     if doubts and outcome not in answers:
         raise UsageError(f"--as {outcome} is not one answer to all selected effects", todo=todo)
+
     items = [_build_item(template, each) for each in doubts]
     batch = Batch(target, channel, wanted.jobs, "settle", items, dry_run=False, noun="effect")
     if doubts and not code:
@@ -116,6 +119,7 @@ async def settle(
         for item in (each for each in items if each.request.key not in still_open):
             item.unchanged = "it was settled meanwhile"
             output.line(f"{item.request.key}: {item.unchanged}")
+
     await batch.send()
     rest = f"tenure job held {display.quote(str(wanted.jobs))}{target.connection_flags}"
     batch.report(f"settled as {outcome}", "To see what still needs review:", rest)
@@ -185,9 +189,12 @@ async def _print_doubts(target: Target, channel: Channel, doubts: Sequence[Doubt
         output.lines(["", f"{display.pluralize(len(doubts), 'effect')} selected."])
     for question in _list_questions(doubts):
         output.lines(f"  {display.one_line(text)}" for text in (question.text, *question.notes))
+
+    # Warn once for each occurrence, however many doubts it has.
     occurrences = list({each.idempotency_key: each for each, _ in doubts}.values())
     output.lines(loss_lines(occurrences))
-    if any(each.restored and entry.HasField("stands_for") for each, entry in doubts):
+    has_changed_call_after_restore = any(each.restored and entry.HasField("stands_for") for each, entry in doubts)
+    if has_changed_call_after_restore:
         output.line(f"Warning: a new call {cautions.AFTER_BACKUP}")
     output.lines(await later_effects.batch_lines(target, channel, occurrences))
 

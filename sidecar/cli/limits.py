@@ -49,6 +49,7 @@ def _format_holds(limit: limit_pb2.Limit) -> str:
         holds.append((operator_hold.remaining_ms, operator_hold.identity, operator_hold.actor, operator_hold.reason))
     if limit.held_for_ms > operator_hold.remaining_ms:
         holds.append((limit.held_for_ms, limit.held_identity, limit.held_by, limit.held_reason))
+
     # A reason is quoted, so that it cannot pass for a further hold.
     described = (
         f"for {rounded_duration(ms)} by {display.author(identity, actor)}: {display.as_json(reason)}"
@@ -153,6 +154,7 @@ async def find_changes(
 ) -> list[tuple[limit_pb2.Limit, str]]:
     """Return the limits in ``wanted`` that differ from the cluster's, each with a line that describes the change."""
     changed = []
+    # A limit of the fleet has no tenant, and is listed together with those of any tenant.
     found = await fetch_limits(target, channel, sorted({limit.tenant or target.tenant for limit in wanted}))
     for limit in wanted:
         before = found.get((limit.tenant, limit.name), limit_pb2.Limit())

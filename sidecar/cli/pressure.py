@@ -66,7 +66,7 @@ async def follow(
         # Make one call now, so that a wrong sidecar address fails at startup instead of at the first hold.
         await calls.send(target, limit_pb2.ListLimitsRequest(tenant=target.tenant), channel)
         while True:
-            state = "open"
+            state = "open"  # unless there is a ``reason`` to hold the limit
             try:
                 queues, caches = await asyncio.to_thread(_poll_metrics, url)
             except (OSError, ValueError, http.client.HTTPException) as error:
@@ -75,7 +75,8 @@ async def follow(
                 reason = describe_pressure(queues, caches, waiting, cache)
                 if not caches and not warned:
                     print(f"tenure: warning: {NO_CACHE}", file=sys.stderr, flush=True)
-                warned = not caches
+                warned = not caches  # Warn again if the metric comes back and then disappears.
+
             if reason:
                 state = "held"
                 hold.reason = reason[:REASON_MAX]
@@ -87,6 +88,7 @@ async def follow(
                         raise
                     state = "not held"
                     reason = f"{reason}, but the sidecar says: {error.details()}"
+
             if state != previous_state:
                 _print_state(target, name, state, reason or "vLLM has capacity")
             previous_state = state

@@ -70,11 +70,12 @@ async def list_(
     if state is not None:
         request.state = dedup_pb2.RecordState.Value(f"RECORD_STATE_{state.name}")
     records = await calls.fetch_all(target, request, "records", limit=limit)
-    effects = any(record.job for record in records)
-    rows = (_record_row(record, everywhere=everywhere, effects=effects) for record in records)
+    # Only the record of an effect belongs to a job.
+    has_effects = any(record.job for record in records)
+    rows = (_record_row(record, everywhere=everywhere, effects=has_effects) for record in records)
     where = "" if everywhere else f" in tenant {target.tenant}"
     empty = f"no matching records{where}"
-    effect_headings = ("job", "effect") if effects else ()
+    effect_headings = ("job", "effect") if has_effects else ()
     headings = ("key", "state", "attempt", "owner", *effect_headings, "error")
     calls.print_list(target, records, headings, rows, empty=empty, extra=("error",))
 
@@ -115,7 +116,9 @@ async def get(target: Target, key: Key) -> None:
         output.line(f"error    {record.error}")
     if record.state == dedup_pb2.RECORD_STATE_COMPLETED:
         output.line(f"result   {display.content(record.result)}")
-    if not record.job or record.state != dedup_pb2.RECORD_STATE_UNKNOWN:
+
+    is_effect_in_doubt = bool(record.job) and record.state == dedup_pb2.RECORD_STATE_UNKNOWN
+    if not is_effect_in_doubt:
         return
     async with target.channel() as channel:
         output.lines(await _question_lines(target, channel, record))
@@ -204,17 +207,21 @@ async def resolve(
     has_selection_options = is_selection or exceptions or previewed
     if has_record_options and has_selection_options:
         raise UsageError("give either KEY and --attempt, or a selection, not both")
+
     request = dedup_pb2.ResolveRecordRequest(
         tenant=target.tenant, key=key or "", attempt=attempt or 0, result=result.encode(), error=error, actor=actor,
         reason=reason or "", request_id=calls.new_request_id(), new_path=as_ is ResolveAs.NEW_PATH,
         stopped_before=as_ is ResolveAs.STOPPED_BEFORE,
     )  # fmt: skip
     if as_:
+        # In the API, new-path and stopped-before are a retry with an extra flag.
         resolution = ResolveAs.RETRY if request.new_path or request.stopped_before else as_
         request.resolution = dedup_pb2.Resolution.Value(f"RESOLUTION_{resolution.name}")
         if not is_selection:
             await _resolve_one(target, request, as_, yes=yes)
             return
+
+    # A selection has only effects, whose results are JSON.
     if result:
         _require_json(result)
     async with target.channel() as channel:
@@ -243,14 +250,18 @@ async def _resolve_one(target: Target, request: dedup_pb2.ResolveRecordRequest, 
             _require_json(result)
         await _warn_of_later_effects(target, channel, before, ask=not yes)
         response: dedup_pb2.ResolveRecordResponse = await calls.send(target, request, channel)
-        found = await fetch_occurrence(target, channel, before)
+        found = await fetch_occurrence(target, channel, before)  # (occurrence, job), or None
+
     if target.json:
         if found:
             del found[0].progress.entries[:]
         target.print(calls.as_dict(response) | ({"occurrence": calls.as_dict(found[0])} if found else {}))
         return
+
     output.line(f"forgot {key}" if as_ is ResolveAs.FORGET else f"{key} is {display.enum(response.record, 'state')}")
     record = response.record
+    # A ``whole_path`` record asks whether the handler may leave its recorded path, and ``cleared`` means that it may.
+    # ``stands_for`` is the key of the earlier effect that a held call may repeat.
     if before.placement.whole_path and record.cleared:
         output.line("The new path is accepted. The effects that have happened stay as they are.")
     elif before.placement.whole_path:
@@ -264,6 +275,7 @@ async def _resolve_one(target: Target, request: dedup_pb2.ResolveRecordRequest, 
     elif request.new_path and record.cleared:
         output.line("It may start, and the handler need no longer reach the effects of its earlier attempts.")
     elif request.stopped_before and found and found[0].restored:
+        # A sidecar that knows stopped-before would have cleared ``restored``.
         output.line("This sidecar's release has taken that as --as retry, so the next effect is held too.")
     if found:
         output.lines(continuation_lines(*found, target.connection_flags, key))
@@ -338,9 +350,12 @@ def continuation_lines(occurrence: job_pb2.Occurrence, job: job_pb2.Job, flags: 
         held = "stays held, and " if occurrence.held else ""
         doubts = f"{subject} {held}still has {display.pluralize(left, 'effect')} in doubt:"
         return [doubts, review.explain_command(occurrence, flags)]
+
+    # Nothing is in doubt any more.
     advice = review.advice_lines(review.diagnose(occurrence, job), occurrence, job, flags)
     if occurrence.held:
         return [f"{subject} stays held ({in_words(occurrence.reason)}).", *advice]
-    if occurrence.state < job_pb2.OCCURRENCE_STATE_SUCCEEDED:
+    is_unfinished = occurrence.state < job_pb2.OCCURRENCE_STATE_SUCCEEDED
+    if is_unfinished:
         return [f"{subject} continues{f' once switch {job.switch_id} allows it' if job.switch_id else ''}."]
     return [f"{subject} has ended: {format_outcome(occurrence)}.", *(advice if occurrence.can_retry else ())]

@@ -27,6 +27,8 @@ async def list_(target: Target) -> None:
     if target.json:
         target.print(calls.as_dict(response))
         return
+
+    # Each tenant is a column, and each kind of resource is a row. Many tenants take several tables.
     tenants = (*response.tenants, response.cluster)
     cells = [{use.kind: f"{use.used}/{use.most}" for use in tenant.uses} for tenant in tenants]
     kinds = dict.fromkeys(kind for column in cells for kind in column)
@@ -37,6 +39,7 @@ async def list_(target: Target) -> None:
             print()
         rows = [(kind, *(column.get(kind, "-") for column in cells[shown])) for kind in kinds]
         target.print_table(("used/max", *names[shown]), rows)
+
     hook_rows = []
     for tenant in tenants:
         for event in tenant.hooks.DESCRIPTOR.fields:

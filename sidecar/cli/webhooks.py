@@ -43,6 +43,7 @@ async def test(
         request.url = what
     elif what:
         request.tenant, request.job = split_name(target, what)
+
     response = await _call(target, request)
     if not response.results:
         if request.job:
@@ -53,6 +54,7 @@ async def test(
             owner = f"tenant {request.tenant}"
         todo = "set on_failure in a job, or defaults as 'tenure help tenant hooks' describes, or give a URL"
         raise CliError(f"{owner} has no webhooks", reason="NO_WEBHOOKS", todo=todo)
+
     calls.print_result(target, response, *map(_describe, response.results))
     if response.leader_id != response.node_id:
         target.print_notice(

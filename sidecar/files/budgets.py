@@ -35,6 +35,7 @@ def parse_amount(unit: Unit, text: str) -> int:
         digits, letter = found.group(1, 2)
         scale = MICROS if money else 1
         amount = Decimal(digits) * _FACTORS[letter] * scale
+    # A remainder would be a fraction of a token, or of a millionth of a dollar.
     if amount is None or amount > AMOUNT_MAX or amount % 1:
         allowed = "dollars with up to six decimals, such as 10 or 0.40" if money else "tokens, such as 4000, 50k or 2M"
         raise ValueError(f"{text!r} is not an amount; write {allowed}, at most {write_amount(unit, AMOUNT_MAX)}")
@@ -58,6 +59,7 @@ def read(node: Node, tenant: str, report: Report) -> list[tuple[budget_pb2.Budge
         return []
     found = []
     for item in node.items:
+        # A budget needs a name and at least one cap.
         if isinstance(item, Mapping) and "name" in item.entries and UNITS.keys() & item.entries.keys():
             found.append((_read_budget(item, tenant, report), item.line))
         else:
@@ -73,7 +75,7 @@ def _read_budget(item: Mapping, tenant: str, report: Report) -> budget_pb2.Budge
     from sidecar.services.calls.errors import ApiError
     from sidecar.services.translate.budget_specs import budget_message, budget_of
 
-    lines: dict[str, int] = {}
+    lines: dict[str, int] = {}  # the line of each field, which ``fields`` fills in
     budget = budget_pb2.Budget(tenant=tenant, source=report.file)
     fields = Fields(report, lines)
     problems_before = len(report.problems)
@@ -85,9 +87,11 @@ def _read_budget(item: Mapping, tenant: str, report: Report) -> budget_pb2.Budge
     if "fleet" in item.entries and fields.boolean(item.entries["fleet"], "fleet"):
         budget.tenant = ""
     budget.spec.caps.sort(key=lambda cap: cap.unit)
+
     try:
         if len(report.problems) == problems_before:
             check.job_name(budget.name)
+            # The round trip through the core's type validates the spec and adds the defaults.
             budget.spec.CopyFrom(budget_message(budget_of(budget.spec, "spec")))
     except ApiError as error:
         line = lines.get(error.facts["field"].removeprefix("spec."), item.line)
@@ -100,7 +104,8 @@ def _read_field(budget: budget_pb2.Budget, key: str, entry: Entry, fields: Field
     if key not in KEYS:
         raise ValueError(f"this is not a key of a budget{suggest_key(key, KEYS, {})}")
     if key in UNITS:
-        for node in entry.value.items if isinstance(entry.value, Items) else [entry.value]:
+        cap_nodes = entry.value.items if isinstance(entry.value, Items) else [entry.value]
+        for node in cap_nodes:
             if (text := fields.text(Entry(node.line, node), key)) is not None:
                 amount, _, window = text.partition("/")
                 if window.strip().upper() not in Window.__members__:

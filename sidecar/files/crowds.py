@@ -27,7 +27,8 @@ def warning(jobs: Iterable[job_pb2.JobDefinition], wall_ms: int) -> str:
     due_in: dict[int, list[str]] = {}
     for job in jobs:
         spec = job.spec
-        if spec.schedule.WhichOneof("kind") in ("cron", "interval") and spec.jitter_ms < MINUTE_MS and not spec.limits:
+        recurs = spec.schedule.WhichOneof("kind") in ("cron", "interval")
+        if recurs and spec.jitter_ms < MINUTE_MS and not spec.limits:
             for minute in _minutes(schedule_of(spec.schedule, "schedule"), wall_ms):
                 due_in.setdefault(minute, []).append(job.name)
     minute, names = max(due_in.items(), key=lambda each: len(each[1]), default=(0, []))

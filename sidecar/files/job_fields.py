@@ -92,6 +92,7 @@ def forms_of(descriptor: AnyDescriptor) -> dict[str, tuple[FieldDescriptor, Form
             forms[name] = (each, Form.TEXT)
         else:
             forms[name] = (each, Form.NUMBER)
+            # A time or a duration also gets a key without its unit, which takes text such as "10m".
             if name.endswith("_wall_ms"):
                 forms[name.removesuffix("_wall_ms")] = (each, Form.MOMENT)
             elif name.endswith("_ms"):
@@ -134,7 +135,7 @@ class Fields:
         errors.
         """
         forms = forms_of(message.DESCRIPTOR)
-        given: dict[str, str] = {}
+        given: dict[str, str] = {}  # the key that set each field, such as "timeout" or "timeout_ms"
         for key, entry in entries.items():
             if key not in forms:
                 self._report.add(entry.line, f"{key!r} is not a key of {where}{suggest_key(key, forms, elsewhere)}")
@@ -145,6 +146,7 @@ class Fields:
                 continue
             given[described.name] = key
             self._lines[path + described.name] = entry.line
+
             if form is Form.MESSAGE:
                 self._inner(message, described, entry, path)
             elif form is Form.TEXTS:
@@ -197,6 +199,7 @@ class Fields:
         if node.plain and node.text.lower() in ("", "~", "null"):
             self._report.add(entry.line, f"{key} has no value; omit the key to use the default")
             return None
+        # YAML does not strip typographic quotes. They are probably a pasting mistake, except in a description.
         if node.plain and key != "description" and decoding.in_quotes(node.text):
             typed = decoding.lookalike(node.text)
             self._report.add(entry.line, f"{key} is {node.text}, with these quotes as a part of it: {typed}")

@@ -101,10 +101,11 @@ def load_all(files: Sequence[str], tenant: str) -> tuple[list[Located], list[lim
     """Load the jobs, limits and budgets from files."""
     found: list[Located] = []
     limits: list[limit_pb2.Limit] = []
-    by_name: dict[tuple[str, str], budget_pb2.Budget] = {}
+    budgets_by_name: dict[tuple[str, str], budget_pb2.Budget] = {}
     problems: list[Problem] = []
     if files.count(STDIN) > 1:
         raise FileError("standard input can be read once: -f - is given twice")
+
     for file in files:
         reader = Reader(file, tenant)
         try:
@@ -115,15 +116,17 @@ def load_all(files: Sequence[str], tenant: str) -> tuple[list[Located], list[lim
         problems += reader.problems
         limits += reader.limits
         for budget, line in reader.budgets:
-            if by_name.setdefault((budget.tenant, budget.name), budget) is not budget:
+            first_definition = budgets_by_name.setdefault((budget.tenant, budget.name), budget)
+            if first_definition is not budget:
                 problems.append(Problem(budget.source, line, f"budget {budget.name} is defined twice"))
+
     problems += find_duplicates(found)
     if problems:
         raise_problems(problems, files)
-    if not (found or limits or by_name):
+    if not (found or limits or budgets_by_name):
         todo = "a file of jobs has 'jobs:', a list; 'tenure job show JOB -o yaml' prints one"
         raise FileError(f"no jobs in {join_names(files)}", reason="JOB_FILE", todo=todo)
-    return found, limits, list(by_name.values())
+    return found, limits, list(budgets_by_name.values())
 
 
 def parts_of(jobs: Sequence[Located], beside_bytes: int) -> list[list[Located]]:
@@ -164,6 +167,7 @@ def find_duplicates(jobs: Iterable[Located]) -> list[Problem]:
     problems = []
     for job in jobs:
         before = first.setdefault(job.name, job)
+        # A missing name is reported as an error of its own.
         if before is not job and job.definition.name:
             text = f"{job.name} is defined twice, first at {before.file}:{before.line}"
             problems.append(Problem(job.file, job.line, text))
@@ -216,6 +220,7 @@ class Reader:
         for key, entry in document.entries.items():
             if key not in DOCUMENT_KEYS and not key.startswith("x-"):
                 add_problem(entry.line, f"{key!r} is not a key of a document{suggest_key(key, DOCUMENT_KEYS, {})}")
+
         tenant = self._tenant
         if "tenant" in document.entries:
             tenant = Fields(self._report, {}).text(document.entries["tenant"], "tenant") or tenant
@@ -223,6 +228,7 @@ class Reader:
             self.limits += shared_limits.read(document.entries["limits"].value, tenant, self._report)
         if "budgets" in document.entries:
             self.budgets += budgets.read(document.entries["budgets"].value, tenant, self._report)
+
         if "jobs" not in document.entries:
             return []
         jobs = document.entries["jobs"].value
@@ -245,6 +251,7 @@ class Reader:
         job = Located(job_pb2.JobDefinition(tenant=tenant), self._report.file, node.line)
         entries = dict(node.entries)
         problems_before = len(self._report.problems)
+
         named: dict[str, Entry] = {key: entries.pop(key) for key in OWN_KEYS if key in entries}
         self._read_identity(job, named)
         self._payload(job, {key: entries.pop(key) for key in PAYLOADS if key in entries})
@@ -252,20 +259,24 @@ class Reader:
             if key in entries:
                 job.lines[key] = entries[key].line
                 read(job, entries.pop(key))
-        beside = {key: entries.pop(key) for key in BESIDE_SCHEDULE if key in entries}
+
+        # Some keys of ``schedule`` and ``retry`` may also be written at the top level of the job.
+        top_level_schedule = {key: entries.pop(key) for key in BESIDE_SCHEDULE if key in entries}
         if "schedule" in entries:
             job.lines["schedule"] = entries["schedule"].line
-            self._schedule(job, entries.pop("schedule"), beside)
-        retry = {key: entries.pop(key) for key in BESIDE_RETRY if key in entries}
+            self._schedule(job, entries.pop("schedule"), top_level_schedule)
+        top_level_retry = {key: entries.pop(key) for key in BESIDE_RETRY if key in entries}
         fields = Fields(self._report, job.lines)
         fields.fill(job.definition.spec, entries, "", "a job", nested_keys())
-        if retry and "retry" in entries:
+        if top_level_retry and "retry" in entries:
             self._report.add(
-                next(iter(retry.values())).line, f"put {join_names(list(retry))} under retry, with the others"
+                next(iter(top_level_retry.values())).line,
+                f"put {join_names(list(top_level_retry))} under retry, with the others",
             )
-        elif retry:
-            inner = {key.removeprefix("retry_"): entry for key, entry in retry.items()}
+        elif top_level_retry:
+            inner = {key.removeprefix("retry_"): entry for key, entry in top_level_retry.items()}
             fields.fill(job.definition.spec.retry, inner, "retry.", "retry", {})
+
         for key in REQUIRED:
             if key not in node.entries:
                 self._report.add(node.line, f"{job.definition.name or 'this job'} has no {key}; it is required")
@@ -318,19 +329,23 @@ class Reader:
 
     def _payload(self, job: Located, given: dict[str, Entry]) -> None:
         """Set the payload from the first of the payload keys in ``given``, and report any others as duplicates."""
-        for key in list(given)[1:]:
-            self._report.add(given[key].line, f"{next(iter(given))} and {key} are the same; use only one")
-        for key, entry in list(given.items())[:1]:
-            job.lines["payload"] = entry.line
-            try:
-                payload = self._bytes(key, entry)
-            except YamlError as error:
-                self._report.add(error.line, f"{key}: {error}")
-                return
-            if len(payload) > PAYLOAD_BYTES_MAX:
-                text = f"{key} has {len(payload)} bytes or more; allowed: at most {PAYLOAD_BYTES_MAX}"
-                self._report.add(entry.line, text)
-            job.definition.spec.payload = payload
+        if not given:
+            return
+        key, *duplicates = given
+        for duplicate in duplicates:
+            self._report.add(given[duplicate].line, f"{key} and {duplicate} are the same; use only one")
+
+        entry = given[key]
+        job.lines["payload"] = entry.line
+        try:
+            payload = self._bytes(key, entry)
+        except YamlError as error:
+            self._report.add(error.line, f"{key}: {error}")
+            return
+        if len(payload) > PAYLOAD_BYTES_MAX:
+            text = f"{key} has {len(payload)} bytes or more; allowed: at most {PAYLOAD_BYTES_MAX}"
+            self._report.add(entry.line, text)
+        job.definition.spec.payload = payload
 
     def _bytes(self, key: str, entry: Entry) -> bytes:
         """Return the payload that one of the keys in PAYLOADS specifies. Raise YamlError if it is invalid."""
@@ -346,6 +361,7 @@ class Reader:
                 return base64.b64decode("".join(text.split()), validate=True)
             except (binascii.Error, ValueError) as error:
                 raise YamlError(entry.line, "not base64") from error
+        # The key is payload_file. One byte beyond the limit lets the caller detect a file that is too large.
         try:
             with (self._directory / text).open("rb") as file:
                 return file.read(PAYLOAD_BYTES_MAX + 1)
@@ -365,6 +381,7 @@ class Reader:
             self._fill_schedule(job, beside, {})
 
     def _shorthand(self, job: Located, entry: Entry) -> None:
+        """Read a schedule that is written as text: "manual", "every 10m", or else a cron expression."""
         fields = Fields(self._report, job.lines)
         schedule = job.definition.spec.schedule
         text = fields.plain(entry, "schedule", "a cron expression, 'every 10m', 'manual' or a mapping")
@@ -385,9 +402,9 @@ class Reader:
         """Read a schedule that is written as a mapping. It must name exactly one kind of schedule."""
         schedule = job.definition.spec.schedule
         line = job.lines["schedule"]
-        flat = {key: entries.pop(key) for key in FLAT_INTERVAL if key in entries}
+        interval_keys = {key: entries.pop(key) for key in FLAT_INTERVAL if key in entries}
         # Together, ``every`` and ``anchor`` count as one kind.
-        kinds = [key for key in entries if key in KINDS] + list(flat)[:1]
+        kinds = [key for key in entries if key in KINDS] + list(interval_keys)[:1]
         if len(kinds) != 1:
             message = f"not {join_names(kinds)}" if kinds else "this one has none of them"
             self._report.add(line, f"a schedule has one of cron, every, once and manual; {message}")
@@ -399,7 +416,7 @@ class Reader:
             if Fields(self._report, {}).boolean(manual, "manual") is False:
                 self._report.add(manual.line, "manual must be true, or be omitted")
             schedule.manual.SetInParent()
-        self._fill_schedule(job, entries, flat)
+        self._fill_schedule(job, entries, interval_keys)
 
     def _fill_schedule(self, job: Located, entries: dict[str, Entry], interval: dict[str, Entry]) -> None:
         schedule = job.definition.spec.schedule
@@ -425,9 +442,11 @@ class Reader:
         from sidecar.services.translate.job_specs import spec_of
 
         try:
+            # A missing name was already reported, so check a valid stand-in.
             job_name(job.definition.name or "none")
         except ApiError as error:
             self._report.add(job.line_of("name"), error.message)
+
         scratch = job_pb2.JobSpec()
         scratch.CopyFrom(job.definition.spec)
         kind = scratch.schedule.WhichOneof("kind")
@@ -440,6 +459,7 @@ class Reader:
             scratch.schedule.manual.SetInParent()
         if known:
             fill_placeholders(scratch)
+
         # spec_of raises only its first error, so clear that field and repeat. Stop if clearing it did not help.
         seen: set[str] = set()
         while True:
@@ -451,6 +471,7 @@ class Reader:
                 if path in seen:
                     return
                 seen.add(path)
+                # After a parse error, skip errors that may only follow from it. A value out of range never does.
                 is_independent = path not in DEPENDENT_FIELDS or _RANGE.fullmatch(error.facts.get("allowed", ""))
                 line = job.line_of(path)
                 is_new = is_independent and not is_reported_at(known, line)

@@ -69,6 +69,8 @@ def spec_fields(spec: job_pb2.JobSpec) -> dict[str, Any]:
             result |= {name: selector_fields(spec.selector)} if spec.selector else {}
         else:
             result |= field_of(spec, described)
+
+    # Omit a default that the job's overlap policy does not use.
     if spec.buffer_max == BUFFER_DEFAULT and spec.overlap_policy != job_pb2.OVERLAP_POLICY_BUFFER_ALL:
         result.pop("buffer_max", None)
     if spec.concurrent_max == CONCURRENT_DEFAULT and spec.overlap_policy != job_pb2.OVERLAP_POLICY_ALLOW:
@@ -107,6 +109,7 @@ def payload_fields(payload: bytes) -> dict[str, Any]:
         return {"payload_base64": base64.b64encode(payload).decode()}
     if text[:1] in "{[":
         try:
+            # Write it as payload_json and read it back. Spacing or the spelling of numbers may not survive that.
             parsed = json.loads(text)
             written = dump({"payload_json": parsed})
             nodes, _ = yaml_nodes.parse(written)
@@ -122,7 +125,8 @@ def field_of(message: Message, described: FieldDescriptor) -> dict[str, Any]:
     """Return a field under its shortest key, or {} if it is not set."""
     name: str = described.name
     value = getattr(message, name)
-    if not (message.HasField(name) if described.has_presence else value):
+    is_set = message.HasField(name) if described.has_presence else value
+    if not is_set:
         return {}
     if described.is_repeated:
         return {name: list(value)}
@@ -146,6 +150,7 @@ def _lines(value: Any) -> list[str]:
     """Return the YAML lines of a value. Nesting, plain text and integers are written here, the rest by PyYAML."""
     if not value or not isinstance(value, dict | list):
         return _dump_with_pyyaml(value)
+
     lines: list[str] = []
     if isinstance(value, list):
         for item in value:
@@ -155,9 +160,11 @@ def _lines(value: Any) -> list[str]:
             first, *others = _lines(item)
             lines += [f"- {first}", *_indent(others)]
         return lines
+
     if not all(isinstance(key, str) and _is_plain(key) for key in value):
         return _dump_with_pyyaml(value)
     for key, item in value.items():
+        # ``type`` excludes booleans, which Python spells differently.
         if (isinstance(item, str) and _is_plain(item)) or type(item) is int:
             lines.append(f"{key}: {item}")
         elif item and isinstance(item, dict | list):
@@ -204,7 +211,7 @@ def _dumper() -> Any:
     def text(dumper: yaml.SafeDumper, data: str) -> yaml.ScalarNode:
         style = None
         if LINE_ENDS.intersection(data) or _INVISIBLE.search(data):
-            style = '"'
+            style = '"'  # Only double quotes allow escapes.
         elif "\n" in data:
             style = "|"
         elif decoding.in_quotes(data):  # the parser rejects unquoted text in typographic quotes
@@ -238,7 +245,8 @@ def without_secrets(spec: job_pb2.JobSpec, before: job_pb2.JobSpec | None = None
     copy.CopyFrom(spec)
     for (message, name), (earlier, _) in zip(_secret_fields(copy), _secret_fields(before or spec), strict=True):
         if value := getattr(message, name):
-            placeholder = HIDDEN_CHANGED if getattr(earlier, name) and getattr(earlier, name) != value else HIDDEN
+            earlier_value = getattr(earlier, name)
+            placeholder = HIDDEN_CHANGED if earlier_value and earlier_value != value else HIDDEN
             setattr(message, name, placeholder.encode() if isinstance(value, bytes) else hide_url(value, placeholder))
     return copy
 

@@ -33,7 +33,7 @@ def parse(text: str) -> tuple[list[Node], list[YamlError]]:
     try:
         while parser.peek():
             found.append(parser.value(0))
-    except JsonSyntaxError:
+    except JsonSyntaxError:  # a subclass of YamlError, which the next clause must not catch
         raise
     # The text is JSON so far, but breaks a rule such as a size limit.
     except YamlError as error:
@@ -96,7 +96,8 @@ class _Parser:
         if not self._accept(":"):
             self._fail("a colon")
         entry = Entry(key.line, self.value(depth))
-        if (first := parent.entries.setdefault(key.text, entry)) is not entry:
+        first = parent.entries.setdefault(key.text, entry)
+        if first is not entry:
             self.problems.append(YamlError(key.line, f"key {key.text!r} appears twice, first on line {first.line}"))
 
     def _string(self) -> Text:

@@ -31,6 +31,8 @@ def read(node: Node, tenant: str, report: Report) -> list[limit_pb2.Limit]:
         if not isinstance(item, Mapping) or "name" not in item.entries:
             report.add(item.line, SHOULD_BE)
             continue
+
+        # Pop the keys with a special meaning. The remaining ones are bounds.
         entries = dict(item.entries)
         name = fields.text(entries.pop("name"), "name")
         of_fleet = "fleet" in entries and fields.boolean(entries.pop("fleet"), "fleet")
@@ -46,7 +48,9 @@ def read(node: Node, tenant: str, report: Report) -> list[limit_pb2.Limit]:
             if not of_fleet:
                 report.add(trusted.line, "only a limit of the fleet can trust tenants: add 'fleet: true'")
         fields.fill(limit.bounds, entries, "", "a limit", {})
-        if not limit.trusted_tenants and not any(value > 0 for _, value in limit.bounds.ListFields()):
+
+        has_bound = any(value > 0 for _, value in limit.bounds.ListFields())
+        if not limit.trusted_tenants and not has_bound:
             report.add(item.line, f"limit {limit.name} sets no bound: {SHOULD_BE}")
         if any((each.tenant, each.name) == (limit.tenant, limit.name) for each in limits):
             report.add(item.line, f"limit {limit.name} is defined twice")

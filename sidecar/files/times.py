@@ -78,12 +78,12 @@ def is_duration(text: str) -> bool:
 def _suggest_duration(text: str) -> str:
     """Suggest a valid spelling of a duration, such as ``5m`` for ``5 min``. Return "" if there is no suggestion."""
     plain = "".join(text.lower().split())
-    if iso := _ISO_DURATION.fullmatch(plain):
+    if iso := _ISO_DURATION.fullmatch(plain):  # such as PT1H30M
         plain = "".join(filter(None, iso.groups()))
     short = re.sub(r"[a-z]+", lambda found: UNIT_WORDS.get(found[0], found[0]), plain)
     if is_duration(short):
         return short
-    part = _FRACTION.fullmatch(short)
+    part = _FRACTION.fullmatch(short)  # such as 1.5h
     ms = round(float(part[1]) * UNITS_MS[part[2]]) if part else 0
     return write_duration(ms) if ms else ""
 
@@ -103,13 +103,16 @@ def parse_moment(text: str, zone: str | None) -> int:
     found = _MOMENT.fullmatch(text.strip())
     if found is None or _lacks_a_part(found):
         raise TimeFormError(f"{text!r} is not a time")
+
     clock = found["hour"].rjust(2, "0") + found["rest"] if found["hour"] else "00:00"
     try:
         naive = datetime.fromisoformat(f"{found['day']}T{clock}")
     except ValueError as error:
         raise ValueError(f"{text!r} is not a time: {error}") from error
+    # Take three digits after the point: ".5" is 500 ms.
     millis = int((found["fraction"] or ".0")[1:4].ljust(3, "0"))
     local_ms = (naive - EPOCH) // timedelta(milliseconds=1) + millis
+
     if found["offset"] is not None:
         return _check_range(local_ms - _offset_ms(found["offset"]), text)
     if zone is None:
@@ -179,8 +182,11 @@ def parse_when(text: str, zone: str, now_ms: int) -> int:
         return _check_range(now_ms - parse_duration(words.removesuffix(" ago")), text)
     if words.startswith("in "):
         return _check_range(now_ms + parse_duration(words.removeprefix("in ")), text)
-    if text.isascii() and text.isdigit() and len(text) > 7:
+    looks_like_unix_time = text.isascii() and text.isdigit() and len(text) > 7
+    if looks_like_unix_time:
         return _parse_unix_time(text)
+
+    # A day without a time, such as "yesterday", means its midnight.
     clock = _CLOCK.fullmatch(f"{words} 00:00" if words in DAYS else words)
     if clock is None:
         return parse_moment(text, zone)

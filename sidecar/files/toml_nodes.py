@@ -40,6 +40,7 @@ def parse(text: str) -> tuple[list[Node], list[YamlError]]:
     except YamlError as error:
         return [], [error]
     except ValueError as error:  # a syntax error, or an integer with thousands of digits
+        # tomllib gives the position only in its message. Without one, blame the last line.
         at = _POSITION.search(str(error))
         if at and at[1]:
             line = int(at[1])
@@ -107,11 +108,14 @@ class _Locator:
             if self._token != "[":
                 self._pair(table)
                 continue
+
+            # A header, which names the table of the pairs that follow.
             self._advance()
             is_array = self._token == "["
             self._skip("[")
             table = self._key(())
             if is_array:
+                # Each [[header]] appends a table to its array. The path ends with that table's index.
                 self._lengths[table] += 1
                 table = (*table, self._lengths[table] - 1)
                 self._lines[table] = self._line
@@ -133,7 +137,8 @@ class _Locator:
             if path in self._lengths:  # a key below an array of tables belongs to its latest table
                 path = (*path, self._lengths[path] - 1)
             # Let tomllib decode a quoted part, so that it equals the key in the parsed document.
-            path = (*path, tomllib.loads(f"k={self._token}")["k"] if self._token[0] in "\"'" else self._token)
+            part = tomllib.loads(f"k={self._token}")["k"] if self._token[0] in "\"'" else self._token
+            path = (*path, part)
             self._lines.setdefault(path, self._line)
             self._advance()
         return path
@@ -150,6 +155,7 @@ class _Locator:
         opening = self._token
         position = 0
         if opening not in ("[", "{"):
+            # A scalar can span several tokens, as 1.5 does.
             while self._token not in (",", "]", "}", "\n", ""):
                 self._advance()
             return

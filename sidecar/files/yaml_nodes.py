@@ -147,18 +147,19 @@ class _Composer:
         if event.tag not in (None, "!"):
             raise YamlError(line, f"tag {event.tag}: tags are not accepted here")
         if event.anchor is not None:
-            self._anchors[event.anchor] = None
+            self._anchors[event.anchor] = None  # still being parsed, so an alias to it would be a cycle
         if isinstance(event, yaml.ScalarEvent):
             text = event.value
-            plain = not event.style and event.tag is None
+            plain = not event.style and event.tag is None  # Quotes, a block or the tag "!" force text.
             self._complete(Text(line, NODE_WEIGHT + len(text), text=text, plain=plain), event.anchor)
             return
+
         if len(self._open) >= DEPTH_MAX:
             raise YamlError(line, f"nested deeper than {DEPTH_MAX} levels")
         mapping = isinstance(event, yaml.MappingStartEvent)
         self._open.append((Mapping(line) if mapping else Items(line), event.anchor))
         if mapping:
-            self._keys.append(None)
+            self._keys.append(None)  # A key comes next.
 
     def _resolve_alias(self, anchor: str, line: int) -> Node:
         if anchor not in self._anchors:
@@ -202,6 +203,8 @@ class _Composer:
         if key.text == MERGE and key.plain:
             self._merge(parent, node, line)
             return
+
+        # A key may override one that was merged in with ``<<``. Any other repeat is an error.
         before = parent.entries.get(key.text)
         if before is not None and not before.merged:
             self.problems.append(YamlError(key.line, f"key {key.text!r} appears twice, first on line {before.line}"))
@@ -246,11 +249,13 @@ def _parse_scalar(node: Text) -> Any:
         return None
     if folded in ("true", "false"):
         return folded == "true"
+
     digits = text.lstrip("+-")
     has_leading_zero = digits[:1] == "0" and digits[1:2].isdigit()
     if has_leading_zero or text[:1] == "+":
         return text  # not a JSON number; probably a postcode or a phone number, so keep every character
     signs = len(text) - len(digits)
+    # Python's int() and float() also accept underscores and non-ASCII digits, which must stay text here.
     if signs <= 1 and digits and digits.isascii() and "_" not in digits:
         # By default, Python's int() rejects more than 4,300 digits.
         if digits.isdigit() and len(digits) < 4_000:

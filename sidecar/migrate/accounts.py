@@ -59,6 +59,7 @@ def is_program(word: str) -> bool:
 
 def sign_of_user(word: str, rest: str) -> str:
     """Return the evidence that a command's first word is a user name, or "" if there is none."""
+    # A user name would be followed by a program, not by an option or by nothing.
     if not rest or rest.startswith("-") or not _NAME.fullmatch(word):
         return ""
     if word in ACCOUNTS:

@@ -63,11 +63,12 @@ def read(
     content: bytes, file: str, tenant: str, owner: str, runbook_url: str, zone: str, report: Report
 ) -> list[Imported]:
     """Convert the CronJobs in a file to jobs. Raise FileError if the file cannot be parsed."""
-    nodes, wrong = formats.documents(content, file)
-    if wrong:
-        details = "\n  ".join(f"{file}:{error.line}: {error}" for error in wrong)
-        todo = HELM if b"{{" in content else ""
+    nodes, errors = formats.documents(content, file)
+    if errors:
+        details = "\n  ".join(f"{file}:{error.line}: {error}" for error in errors)
+        todo = HELM if b"{{" in content else ""  # probably a Helm template that was not rendered
         raise FileError(f"it cannot be read\n  {details}", reason="IMPORT", todo=todo)
+
     found = []
     for node in nodes:
         try:
@@ -123,6 +124,7 @@ def convert_cronjob(value: Mapping[str, Any], place: str, tenant: str, zone: str
     job_spec = as_mapping(job_template.get("spec"))
     pod_template = as_mapping(job_spec.get("template"))
     pod = as_mapping(pod_template.get("spec"))
+
     report_unknown_keys(value, {"apiVersion", "kind", "metadata", "spec", "status"}, "the CronJob", place, report)
     report_unknown_keys(metadata, OF_METADATA, "metadata", place, report)
     report_unknown_keys(spec, OF_SPEC, "spec", place, report)
@@ -131,6 +133,7 @@ def convert_cronjob(value: Mapping[str, Any], place: str, tenant: str, zone: str
         report_unknown_keys(as_mapping(holder.get("metadata")), OF_TEMPLATE, f"{where}.metadata", place, report)
     report_unknown_keys(job_spec, OF_JOB, "spec.jobTemplate.spec", place, report)
     report_unknown_keys(pod, OF_POD, "spec.jobTemplate.spec.template.spec", place, report)
+
     import_labels(definition.spec, metadata, place, report)
     import_schedule(definition.spec.schedule, spec, zone, place, report)
     import_policies(job, spec, report)
@@ -174,11 +177,13 @@ def import_schedule(target: job_pb2.Schedule, spec: Mapping[str, Any], zone: str
     target.zone = str(spec.get("timeZone") or zone)
     if not target.zone:
         report.note(place, "it has no timeZone: Kubernetes used its controller's zone, usually UTC; this job uses UTC")
+
     every = _EVERY.fullmatch(text)
     if every is not None:
         target.interval.every_ms = times.parse_duration(every[1])
         report.note(place, "@every counts from 1970 here, so it is due at round times; set anchor to shift them")
     else:
+        # Kubernetes accepts "?" as another spelling of "*".
         target.cron = " ".join(text.replace("?", "*").split())
         converted = convert_day_fields(target.cron)
         if converted != target.cron:
@@ -205,6 +210,7 @@ def convert_day_fields(cron: str) -> str:
     if "*" not in (plain_day, plain_weekday):
         return f"{minute} {hour} {plain_day} {month} {plain_weekday}"
     # If one day field matches all days, Kubernetes and Tenure both use only the other field, which needs no rewrite.
+    # Tenure recognizes such a field only by its leading "*".
     if plain_day == "*" and not day.startswith("*"):
         day = "*"
     if plain_weekday == "*" and not weekday.startswith("*"):
@@ -241,6 +247,7 @@ def import_policies(job: Imported, spec: Mapping[str, Any], report: Report) -> N
         target.overlap_policy = job_pb2.OVERLAP_POLICY_BUFFER_ONE
         if concurrency != "Forbid":
             report.lose(place, f"concurrencyPolicy {concurrency!r} is not known; Forbid is used instead")
+
     target.misfire_policy = job_pb2.MISFIRE_POLICY_LATEST
     seconds = read_integer(spec, "startingDeadlineSeconds", place, report)
     # Without a starting deadline, Kubernetes starts the latest missed occurrence however late it is. The closest match
@@ -248,8 +255,11 @@ def import_policies(job: Imported, spec: Mapping[str, Any], report: Report) -> N
     seconds = DEADLINE_MAX_S if seconds is None else seconds
     seconds = clamp(seconds, 1, DEADLINE_MAX_S, "startingDeadlineSeconds", place, report)
     target.starting_deadline_ms = target.catch_up_window_ms = seconds * 1_000
-    kept = [read_integer(spec, f"{which}JobsHistoryLimit", place, report) for which in ("successful", "failed")]
-    if any(each is not None for each in kept):
+
+    history_limits = [
+        read_integer(spec, f"{which}JobsHistoryLimit", place, report) for which in ("successful", "failed")
+    ]
+    if any(each is not None for each in history_limits):
         report.note(place, "its history limits are about pods; Tenure keeps the outcomes of the last 100 occurrences")
 
 
@@ -278,10 +288,13 @@ def import_attempts(
 ) -> None:
     """Set the retries, the timeout and the grace period from the specs of the Job (``template``) and the pod."""
     limit = read_integer(template, "backoffLimit", place, report)
+    # backoffLimit counts only the retries, and attempts_max also the first attempt.
     wanted = (BACKOFF_LIMIT if limit is None else limit) + 1
     target.retry.attempts_max = clamp(wanted, 1, ATTEMPTS_MAX, "backoffLimit + 1", place, report)
     target.retry.initial_ms = BACKOFF_FIRST_MS
     target.retry.max_ms = BACKOFF_MAX_MS
+
+    # Prefer the pod's deadline, because it limits one attempt, as a timeout does.
     pod_deadline = read_integer(pod, "activeDeadlineSeconds", place, report)
     job_deadline = read_integer(template, "activeDeadlineSeconds", place, report)
     seconds = pod_deadline if pod_deadline is not None else job_deadline
@@ -292,6 +305,7 @@ def import_attempts(
         target.timeout_ms = TIMEOUT_MS
     else:
         target.timeout_ms = clamp(seconds, 1, TIMEOUT_MAX_S, "activeDeadlineSeconds", place, report) * 1_000
+
     grace = read_integer(pod, "terminationGracePeriodSeconds", place, report)
     grace = GRACE_S if grace is None else grace
     target.interrupt_grace_ms = clamp(grace, 0, GRACE_MAX_S, "terminationGracePeriodSeconds", place, report) * 1_000
@@ -324,21 +338,25 @@ def import_payload(job: Imported, pod: Mapping[str, Any], report: Report) -> Non
         report.lose(place, f"container {other.get('name')}: only the first one is carried over")
     first = containers[0]
     report_unknown_keys(first, OF_CONTAINER, "containers[0]", place, report)
+
     environment: dict[str, str] = {}
     values: dict[str, str] = {}  # each variable's value, quoted for the shell
     for each in as_sequence(first.get("env")):
         name = str(as_mapping(each).get("name") or "")
         if "valueFrom" in as_mapping(each):
             report.lose(place, f"env {name}, which comes from a secret, a config map or the pod: give it to the worker")
+            # Read it from the worker's environment. If the shell cannot name it, leave references to it unexpanded.
             values[name] = f'"${name}"' if name.isidentifier() else expand_references(f"$({name})", {})
         elif name:
             environment[name] = text_of(as_mapping(each).get("value", ""))
             values[name] = expand_references(environment[name], values)
-    kept: dict[str, Any] = {key: first[key] for key in ("image", "command", "args", "workingDir") if first.get(key)}
+
+    payload: dict[str, Any] = {key: first[key] for key in ("image", "command", "args", "workingDir") if first.get(key)}
     if environment:
-        kept["env"] = environment
-    job.definition.spec.payload = compact_json(kept)
+        payload["env"] = environment
+    job.definition.spec.payload = compact_json(payload)
     report.note(place, f"image {first.get('image')}: the worker that serves the job must provide its contents")
+
     command = [text_of(word) for word in as_sequence(first.get("command"))]
     if not command:
         command = ["ENTRYPOINT"]

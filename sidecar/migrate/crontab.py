@@ -94,12 +94,14 @@ def read(
         if setting is not None and not stripped.startswith("@"):
             apply_setting(settings, setting[1].strip("\"'"), unquote(setting[2].strip()), place, report)
             continue
+
         definition = job_pb2.JobDefinition(tenant=tenant)
         definition.spec.owner = owner
         definition.spec.runbook_url = runbook_url
         job = Imported(definition, place)
         if import_entry(job, stripped, settings, report, user_field=user_field):
             found.append(job)
+
     if found and not all(each.definition.spec.schedule.zone for each in found):
         report.note(file, "cron used its machine's time zone; without --zone the jobs use UTC")
     if found:
@@ -167,6 +169,8 @@ def import_entry(
         return False
     when = parts[1]
     command = parts[2]
+
+    # Remove what can precede the command: a user name, and the flags of BSD's cron.
     if user_field:
         user, command = split_word(command)
         # An unknown name that is followed by an option is the program, as in "rsync -a".
@@ -184,6 +188,7 @@ def import_entry(
     if flags is not None:
         report.note(place, f"{flags[1]} before the command controls email, logging or overlaps; it is ignored")
         command = flags[2]
+
     if when == "@reboot":
         report.lose(place, f"@reboot has no due time: start {command!r} with the machine by other means")
         return False
@@ -196,6 +201,7 @@ def import_entry(
         return False
     if stdin is not None:
         report.note(place, "input after '%': the printed worker gives it to the command; it is in the payload's stdin")
+
     spec.schedule.cron = re.sub(r"[ \t]+", " ", when)
     spec.schedule.zone = settings.zone
     spec.jitter_ms = settings.jitter_ms
@@ -228,6 +234,8 @@ def check_foreign_format(line: str, command: str) -> str:
             f"{line!r} is a line of an anacrontab: days, minutes to wait, name, command. Write it as in a crontab, "
             "'@daily COMMAND' for instance"
         )
+
+    # Count the words at the start of the command that look like further time fields.
     extra = 0
     while command and _TIME.fullmatch(split_word(command)[0]):
         extra = extra + 1

@@ -60,8 +60,9 @@ def assign_names(found: list[Imported], prefix: str, report: Report) -> list[Imp
     for each in found:
         each.definition.name = valid_name(prefix + each.definition.name)
     wanted = [each.definition.name for each in found]
-    numbered = [each.definition.name for each, name in zip(number_duplicates(found), wanted, strict=True)
-                if each.definition.name != name]  # fmt: skip
+    number_duplicates(found)
+    names = [each.definition.name for each in found]
+    numbered = [name for name, original in zip(names, wanted, strict=True) if name != original]
     if numbered:
         display = ", ".join(numbered[:NAMES_SHOWN_MAX]) + (", ..." if len(numbered) > NAMES_SHOWN_MAX else "")
         report.note("names", f"{display}: numbered in the order of the file. Give them names that say what they do")
@@ -74,17 +75,18 @@ def number_duplicates(found: list[Imported]) -> list[Imported]:
     An imported job must not replace an existing job of the same name, which may come from another machine or namespace.
     """
     taken: set[tuple[str, str]] = set()
-    numbers: dict[tuple[str, str], int] = {}
+    numbers: dict[tuple[str, str], int] = {}  # the last number that each name has received
     for each in found:
         definition = each.definition
         base = each.definition.name
         number = numbers.get((definition.tenant, base), 1)
         while (definition.tenant, definition.name) in taken:
             number += 1
+            # Shorten the name to leave space for the number.
             definition.name = f"{base[: NAME_BYTES_MAX - 8]}-{number}"
         numbers[definition.tenant, base] = number
         taken.add((definition.tenant, definition.name))
-        definition.expected_revision = 0
+        definition.expected_revision = 0  # create-only
     return found
 
 

@@ -63,6 +63,7 @@ def read(file: str, zone: str | None) -> dict[str, list[int]]:
         lines = decoding.decode(content).splitlines()
     except decoding.EncodingError as error:
         raise FileError(f"{label}:{error.line}: {error}") from error
+
     starts: dict[str, list[int]] = defaultdict(list)
     problems = []
     for number, name, time in _rows(lines):
@@ -72,6 +73,7 @@ def read(file: str, zone: str | None) -> dict[str, list[int]]:
             starts[name].append(_parse_time(time, zone))
         except ValueError as error:
             problems.append(f"{label}:{number}: {error}")
+
     if problems:
         more = len(problems) - PROBLEMS_SHOWN_MAX
         message = "\n".join(problems[:PROBLEMS_SHOWN_MAX]) + (f"\nand {more} more" if more > 0 else "")
@@ -89,6 +91,7 @@ def _rows(lines: Sequence[str]) -> Iterator[tuple[int, str, Sequence[str]]]:
     # A spreadsheet can name its separator in a first line such as "sep=;".
     declared = _DECLARED_SEPARATOR.fullmatch(lines[0]) if lines else None
     separators, first = (declared[1], 1) if declared else (SEPARATORS, 0)
+
     header = _find_header(lines, first, separators)
     if header is not None:
         name_is_first = header.name == 0
@@ -98,8 +101,10 @@ def _rows(lines: Sequence[str]) -> Iterator[tuple[int, str, Sequence[str]]]:
         # The header has only a name column and a time column. Parse the rows like those of a file without a header,
         # which need not be strict CSV.
         first = header.line
+
     body = enumerate(map(str.strip, lines[first:]), first + 1)
-    for position, (number, line) in enumerate((number, line) for number, line in body if not _is_blank(line)):
+    filled = ((number, line) for number, line in body if not _is_blank(line))
+    for position, (number, line) in enumerate(filled):
         # If no header was found, skip a first line without digits. It cannot contain a time, so it must be an
         # unrecognized header.
         if position or header or re.search(r"\d", line):
@@ -123,15 +128,19 @@ def _find_header(lines: Sequence[str], first: int, separators: str) -> _Header |
     Return None if there is no such line, or if a data row comes first.
     """
     for number, line in enumerate(lines[first : first + HEADER_LINES_MAX], first + 1):
-        for separator in "" if line.lstrip().startswith("#") else separators:
+        if line.lstrip().startswith("#"):
+            continue
+        for separator in separators:
             cells = _split(line, separator)
-            if any(_IS_TIME.fullmatch(cell) for cell in cells[1:]):
+            is_data_row = any(_IS_TIME.fullmatch(cell) for cell in cells[1:])
+            if is_data_row:
                 return None
             # Normalize the headings: "Started at (UTC)" becomes "startedat".
             headings = [re.sub(r"\([^()]*\)|[\W_]", "", cell.lower()) for cell in cells]
             name = _find_column(headings, NAME_HEADINGS)
             time = _find_column(headings, TIME_HEADINGS)
             if name is not None and time is not None:
+                # The date may have a column of its own, apart from the time of day.
                 day = _find_column(headings, ("startdate", "date", "day"))
                 return _Header(
                     number, separator, name, time, None if day == time else day, _find_column(headings, ("tenant",))
@@ -150,6 +159,7 @@ def _table_rows(lines: Sequence[str], header: _Header) -> Iterator[tuple[int, st
     while True:
         number = header.line + reader.line_num + 1
         try:
+            # Keyed by column, so that ``get`` copes with a short row.
             cells = dict(enumerate(cell.strip() for cell in next(reader)))
         except StopIteration:
             return
@@ -159,6 +169,7 @@ def _table_rows(lines: Sequence[str], header: _Header) -> Iterator[tuple[int, st
         # Skip blank rows and repeats of the header.
         if not any(cells.values()) or _is_blank(line) or line == lines[header.line - 1].strip():
             continue
+
         name = cells.get(header.name, "")
         time = cells.get(header.time, "")
         if name and header.tenant is not None and cells.get(header.tenant):
@@ -166,6 +177,7 @@ def _table_rows(lines: Sequence[str], header: _Header) -> Iterator[tuple[int, st
         if header.day is not None and _CLOCK.fullmatch(time):
             yield number, name, [cells.get(header.day, ""), time]
         elif time:
+            # The time may continue in the next cell.
             yield number, name, _join_time(time, cells.get(header.time + 1, ""))
         else:
             yield number, name, []
@@ -201,7 +213,8 @@ def _join_time(time: str, following: str) -> list[str]:
 def _parse_time(cells: Sequence[str], zone: str | None) -> int:
     """Parse Unix seconds, Unix milliseconds, or a date and time. An error quotes the cells as the file has them."""
     written = " ".join(cells)
-    if _IS_TIME.fullmatch(written) and "-" not in written:
+    is_unix_time = _IS_TIME.fullmatch(written) and "-" not in written
+    if is_unix_time:
         is_millis = written.isdigit() and len(written) == times.MILLIS_DIGITS
         return int(written) if is_millis else round(float(written) * 1_000)
     # Python's logging writes a comma before the milliseconds.

@@ -81,7 +81,7 @@ class Comparison:
         self._job = job
         self._span = span
         self._schedule = compile_schedule(job_specs.schedule_of(job.spec.schedule, "schedule"))
-        self._late_ms = span.tolerance_ms + job.spec.jitter_ms
+        self._late_ms = span.tolerance_ms + job.spec.jitter_ms  # how late a start may be and still match
         # Only scheduled occurrences, which have sequence 0.
         self._history = sorted((each for each in history if not each.sequence), key=lambda each: each.due_wall_ms)
         self._shadow = job.spec.mode == job_pb2.JOB_MODE_SHADOW
@@ -94,7 +94,7 @@ class Comparison:
     def obstacles(self, needed_ms: int) -> list[str]:
         """Return the reasons why the old scheduler is still needed for this job. Empty if it can be switched off."""
         if not self._shadow:
-            return []
+            return []  # Tenure already runs the job.
         found = []
         covered_ms = self._span.until_ms - self._span.since_ms
         recurs = not self._schedule.spec.at_ms
@@ -110,6 +110,8 @@ class Comparison:
             found.append(
                 f"the file covers {rounded_duration(covered_ms)}; --for asks for {rounded_duration(needed_ms)}"
             )
+
+        # Agreement on times is not enough: the job must also be able to run.
         if self._job.switch_id:
             found.append(f"the switch {self._job.switch_id} stops the job")
         if not self._job.workers:
@@ -125,7 +127,7 @@ class Comparison:
             due = self._due_of(at)
             record = self._record(due) if due else None
             if record:
-                if record.attempt:
+                if record.attempt:  # Tenure started a run too.
                     rows.append(Row(due, at, display.enum(record, "state"), "both schedulers ran it"))
             elif self._live_since_ms and (due or at) > self._live_since_ms and not self._never_due:
                 # The history was trimmed, or the schedule has changed since.
@@ -135,8 +137,8 @@ class Comparison:
     def _compare_shadow(self) -> list[Row]:
         """Return a row for each start of the old scheduler, and for each due time that it did not start."""
         rows = []
-        paired = set()
-        only_old = []
+        paired = set()  # the due times that have a start
+        only_old = []  # the starts that have no due time
         for at in self._starts:
             due = self._due_of(at)
             if due is None:
@@ -145,12 +147,14 @@ class Comparison:
             outcome, problem = self._describe_outcome(due)
             rows.append(Row(due, at, outcome, "the old scheduler started it again" if due in paired else problem))
             paired.add(due)
+
         # Ignore due times at the very end of the log, because their starts may not have been logged yet.
         due_times = self._schedule.due(self._span.since_ms - 1, self._span.until_ms - self._late_ms, DUE_TIMES_MAX + 1)
         if len(due_times) > DUE_TIMES_MAX:
             message = f"{self._job.name} is due more than {DUE_TIMES_MAX:,} times in the time that the file covers"
             raise FileError(message, todo="compare a shorter time, with --since")
         only_due = {due for due in due_times if due not in paired}
+
         # Pair each remaining start with its nearest due time if that is unpaired, even hours away. A wrong time zone
         # then shows as one difference instead of two.
         for at in only_old:
@@ -175,6 +179,7 @@ class Comparison:
         later one only if the start is just before it.
         """
         near = [due for due in self._adjacent_due_times(at) if -self._span.tolerance_ms <= at - due <= self._late_ms]
+        # "Just before" is at most a tenth of the interval, so that it also suits jobs that are due every few seconds.
         if len(near) == 2 and near[1] - at <= min(EARLY_MS, (near[1] - near[0]) // 10):
             return near[1]
         return near[0] if near else None
@@ -192,14 +197,14 @@ class Comparison:
         """Describe what Tenure did at a due time. Return the description and the problem, if any."""
         record = self._record(due)
         if record is None:
-            return "computed", ""
+            return "computed", ""  # The due time comes only from the schedule, not from the history.
         if record.reason == Why.SHADOW:
             return "reached an agent", ""
         state = display.enum(record, "state")
         if record.attempt:
             return state, "both schedulers ran it"
         if state == "pending" and times.now_ms() <= due + self._late_ms:
-            return state, ""
+            return state, ""  # It can still start in time.
         why = describe(reasons.parse(record.reason)) or "it still waits for an agent"
         return state, f"Tenure would not have run it: {why}"
 

@@ -25,6 +25,7 @@ def build_cron_command(command: str, text: str | None, environment: Mapping[str,
         lines = " ".join(map(shlex.quote, text.removesuffix("\n").split("\n")))
         start += f"printf '%s\\n' {lines} | {inner}"
     elif PurePosixPath(shell).name in POSIX_SHELLS:
+        # This shell understands the setup itself. Any other needs /bin/sh around it.
         return f"{shlex.quote(shell)} -c {shlex.quote(f'{start}exec </dev/null; {command}')}"
     else:
         start += f"exec {inner} </dev/null"
@@ -51,7 +52,7 @@ def expand_references(text: str, values: Mapping[str, str]) -> str:
     $$ is a literal dollar sign, and a reference to an unknown variable is left unchanged.
     """
     parts = []
-    literal = ""
+    literal = ""  # the text since the last expanded reference, which is not quoted yet
     at = 0
     for found in _REFERENCE.finditer(text):
         literal += text[at : found.start()]
@@ -65,6 +66,7 @@ def expand_references(text: str, values: Mapping[str, str]) -> str:
             # An unknown $(NAME), or $$.
             literal += found[0] if found[1] else "$"
     literal += text[at:]
+    # Empty text must still become a word: ''.
     if literal or not parts:
         parts.append(shlex.quote(literal))
     return "".join(parts)

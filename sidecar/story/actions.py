@@ -90,10 +90,12 @@ def backfill(occurrence: Occurrence, job: Job) -> Action:
     request.tenant = occurrence.tenant
     request.name = occurrence.job
     request.from_wall_ms = occurrence.first_due_wall_ms or occurrence.due_wall_ms
-    request.to_wall_ms = occurrence.due_wall_ms + 1
+    request.to_wall_ms = occurrence.due_wall_ms + 1  # The end is exclusive.
     if occurrence.count > BACKFILL_MAX:
         request.from_wall_ms = occurrence.due_wall_ms
         action.text = f"Backfill the last due time, or start earlier for up to {BACKFILL_MAX:,} at a time."
+
+    # Add the confirmations that the cluster requires for work that may already have run.
     if not occurrence.no_retry_cause:
         return action  # An older sidecar may not know the confirmations.
     if occurrence.restored or occurrence.no_retry_cause == "forgotten":

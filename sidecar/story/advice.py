@@ -91,6 +91,7 @@ def advise(story: Story, occurrence: Occurrence, job: Job, same_time: Sequence[O
         _advise_retry(story, occurrence, job)
     elif story.cause in _WORK_LEFT:
         _advise_without_retry(story, occurrence, job)
+    # Unless the branch above has chosen the next action, it is the first one offered.
     if story.actions and not story.next_action:
         story.next_action = story.actions[0].kind
     return story
@@ -137,7 +138,8 @@ def _predict(occurrence: Occurrence, job: Job) -> str:
     """Return what core/jobs/holds.py does with the occurrence after its last doubt."""
     if reasons.parse(occurrence.reason).why is not reasons.Why.IN_DOUBT:
         return "still waits until you continue it or record its outcome"
-    if occurrence.reason == reasons.IN_DOUBT_CANCELLED or occurrence.no_retry_cause == "superseded" or not job.name:
+    is_deleted = not job.name
+    if occurrence.reason == reasons.IN_DOUBT_CANCELLED or occurrence.no_retry_cause == "superseded" or is_deleted:
         return "ends as cancelled"
     if facts.is_at_most_once(job):
         return "stays held until you retry it, because the job is at_most_once"
@@ -169,11 +171,13 @@ def _advise_retry(story: Story, occurrence: Occurrence, job: Job) -> None:
     story.next_action = story_pb2.NEXT_ACTION_RETRY
     if story.cause == story_pb2.CAUSE_MISSING_RESULT:
         story.next_action = story_pb2.NEXT_ACTION_ADD_RESULT
+    # An effect that was settled without a result returns None, which may be what made the handler fail.
     if occurrence.state != job_pb2.OCCURRENCE_STATE_SUCCEEDED:
         lacking = [each for each in occurrence.progress.entries if each.lacks_result]
         story.questions.extend(doubts.ask_for_result(occurrence, each) for each in lacking[-MISSING_RESULTS_MAX:])
         if earlier := lacking[:-MISSING_RESULTS_MAX]:
             story.advice += f" {len(earlier)} earlier effects have no result either."
+
     if actions.is_killed(job):
         story.next_action = story_pb2.NEXT_ACTION_END_SWITCH
         story.advice = f"End the kill switch first. {story.advice}"
@@ -182,6 +186,7 @@ def _advise_retry(story: Story, occurrence: Occurrence, job: Job) -> None:
         story.actions.append(actions.settle_cost())
     if story.cause == story_pb2.CAUSE_OVER_BUDGET:
         story.actions.append(actions.raise_budget())
+
     story.actions.append(actions.retry(occurrence, job))
     if occurrence.HasField("progress"):
         story.advice += " Finished steps and effects are not repeated."
@@ -202,7 +207,7 @@ def _advise_without_retry(story: Story, occurrence: Occurrence, job: Job) -> Non
     else:
         story.advice = f"{why} A backfill has the same keys, but not its checkpoint."
         action = actions.backfill(occurrence, job)
-    if occurrence.count > 1:
+    if occurrence.count > 1:  # The entry stands for a range of due times.
         story.advice = "Backfill these due times if their work is still wanted."
     if action.blocked:
         story.actions.append(actions.end_switch(job))

@@ -5,6 +5,9 @@ Rules
   * A stored step or effect that has no report is listed in the attempt in which it started. Older clients report
     nothing, and a replica that is killed does not report its last calls.
   * A client reports an effect in doubt as failed. It is shown as in doubt, because a failure invites a repeat.
+
+A "call" is what an attempt has reported, and an "entry" is a stored step or effect. An entry with ``whole_path`` is
+neither: it holds an occurrence whose handler has left its recorded path. A ``fatal`` call has ended its attempt.
 """
 
 from __future__ import annotations
@@ -47,6 +50,7 @@ def add_stored(attempts: Sequence[Period], entries: Sequence[ProgressEntry], set
     for each in attempts:
         # Calls are numbered from 1, so the last number is how many there were.
         each.calls_omitted = each.calls[-1].number - len(each.calls) if each.calls else 0
+
     for entry in entries:
         if entry.whole_path or _is_loop_fact(entry):
             continue
@@ -58,12 +62,15 @@ def add_stored(attempts: Sequence[Period], entries: Sequence[ProgressEntry], set
         if at < 0:
             continue  # An earlier occurrence of the due time has made it.
         attempt = attempts[at]
+        # Keep the call inside the attempt, even if its recorded start is earlier.
         offset_ms = max(0, entry.started_wall_ms - starts[at])
+
         call = reported[at].get(entry.key)
         state = _state_of(entry, entry.key in settled)
         # An unreported call from before the last report counts as omitted. List it only if it needs review.
         if call is None and (offset_ms > last_reported_ms[at] or state in UNSETTLED):
             call = _add_call(attempt, entry, offset_ms)
+        # A reused call only replayed the entry, so the entry's outcome is not its own.
         if call is None or call.state == job_pb2.CALL_STATE_REUSED:
             continue
         finished_after_all = call.state == UNFINISHED and state == job_pb2.CALL_STATE_DONE
@@ -76,6 +83,7 @@ def add_stored(attempts: Sequence[Period], entries: Sequence[ProgressEntry], set
             # The report has the end, so keep its duration and error.
             call.state = state
             call.error = call.error or entry.error
+
     for attempt in attempts:
         _finish(attempt)
 
@@ -84,16 +92,17 @@ def mark_doubts(attempts: Sequence[Period], entries: Sequence[ProgressEntry], se
     """Show each doubt in the attempt in which it arose, and in the attempts that it has stopped."""
     starts = [each.started_wall_ms for each in attempts]
     stored = {each.key: each for each in entries}
-    by_key: dict[str, list[tuple[int, Call]]] = {}
+    by_key: dict[str, list[tuple[int, Call]]] = {}  # each call with the index of its attempt
     for at, attempt in enumerate(attempts):
         for call in attempt.calls:
             by_key.setdefault(call.key, []).append((at, call))
+
     # Settled doubts: mark the calls between the start of the doubt and its settlement.
     for doubt in settled:
         if doubt.key not in stored:
             continue
         entry = stored[doubt.key]
-        arose_in = bisect_right(starts, doubt.begun_wall_ms) - 1
+        arose_in = bisect_right(starts, doubt.begun_wall_ms) - 1  # an attempt's index, or -1 if before all
         # The stored outcome describes only the latest try.
         is_overwritten = doubt.begun_wall_ms != entry.started_wall_ms
         its_calls = by_key.setdefault(doubt.key, [])
@@ -107,6 +116,7 @@ def mark_doubts(attempts: Sequence[Period], entries: Sequence[ProgressEntry], se
             precedes_settlement = starts[at] + call.offset_ms < doubt.settled_wall_ms
             if is_later and precedes_settlement and call.state in _NO_OUTCOME:
                 call.state = job_pb2.CALL_STATE_IN_DOUBT
+
     # Open doubts: mark the calls of later attempts, which the doubt has stopped.
     for entry in entries:
         if entry.state != job_pb2.PROGRESS_STATE_IN_DOUBT:
@@ -141,6 +151,7 @@ def find_failed(attempts: Sequence[Period]) -> Call | None:
     for call in last_calls:
         if call.fatal and call.state != job_pb2.CALL_STATE_SETTLED:
             return call
+    # No error ended the attempt, so blame the last call that it left unfinished.
     return next((call for call in reversed(last_calls) if call.state == UNFINISHED), None)
 
 
@@ -219,5 +230,6 @@ def _finish(attempt: Period) -> None:
             usd_micros += call.cost.usd_micros
             tokens += call.cost.tokens
     if usd_micros or tokens:
+        # Cap the sums to fit 64-bit fields.
         attempt.cost.usd_micros = min(usd_micros, 2**62)
         attempt.cost.tokens = min(tokens, 2**62)

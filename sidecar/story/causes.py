@@ -24,13 +24,16 @@ _CONTINUABLE = {
 
 def find_cause(story: Story, occurrence: Occurrence, job: Job, same_time: Sequence[Occurrence]) -> Cause.ValueType:
     """Return the cause. ``same_time`` are the occurrences of the same due time."""
+    # Open questions come first, whatever the occurrence's state is.
     if facts.is_only_path_held(occurrence.progress):
         return story_pb2.CAUSE_LEFT_PATH
     if occurrence.progress.effects_in_doubt:
         doubts = facts.list_doubts(occurrence)
         only_changed_calls = bool(doubts) and all(each.HasField("stands_for") for each in doubts)
         return story_pb2.CAUSE_CHANGED_CALL if only_changed_calls else story_pb2.CAUSE_EFFECT_IN_DOUBT
-    if occurrence.state < job_pb2.OCCURRENCE_STATE_SUCCEEDED:
+
+    is_unfinished = occurrence.state < job_pb2.OCCURRENCE_STATE_SUCCEEDED
+    if is_unfinished:
         return _why_unfinished(story, occurrence, job)
     if _needs_review(occurrence):
         return why_held(occurrence)
@@ -38,6 +41,8 @@ def find_cause(story: Story, occurrence: Occurrence, job: Job, same_time: Sequen
         return story_pb2.CAUSE_EFFECTS_NOT_DONE
     if occurrence.state == job_pb2.OCCURRENCE_STATE_SUCCEEDED:
         return story_pb2.CAUSE_SUCCEEDED
+
+    # It did not succeed. Check first for the causes that make a retry pointless.
     if not job.name:
         return story_pb2.CAUSE_JOB_DELETED
     if occurrence.no_retry_cause == "superseded" or any(_supersedes(each, occurrence) for each in same_time):
@@ -102,6 +107,7 @@ def _why_unsuccessful(story: Story, occurrence: Occurrence) -> Cause.ValueType:
     if story.settle_command:
         return story_pb2.CAUSE_UNCONFIRMED_COST
     if reason.is_over_cap:
+        # If an unconfirmed cost (``in_doubt``) filled the cap and has been settled since, a retry may fit now.
         was_unconfirmed = occurrence.capped_by_unconfirmed or legacy.is_capped_by_unconfirmed(occurrence)
         is_settled = was_unconfirmed and not occurrence.HasField("in_doubt")
         return story_pb2.CAUSE_COST_SETTLED if is_settled else story_pb2.CAUSE_OVER_CAP

@@ -1,6 +1,9 @@
 """The question that each cause of a doubt puts to a person, and its answers.
 
 Viewers can read these texts, so they never contain an effect's detail or error.
+
+An entry with ``stands_for`` is a call that was held before it ran, because it may repeat an earlier effect. One with
+``whole_path`` asks whether the handler may leave its recorded path.
 """
 
 from __future__ import annotations

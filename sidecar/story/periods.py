@@ -1,4 +1,8 @@
-"""Turns the timeline of an occurrence into attempts, waits and events, in words."""
+"""Turns the timeline of an occurrence into attempts, waits and events, in words.
+
+A ``step`` here is an entry of that timeline, not a step of the handler. The entry "run_ended" closes one attempt, and
+"ended" gives the occurrence its outcome.
+"""
 
 from __future__ import annotations
 
@@ -50,11 +54,14 @@ FAULTS = (EndCause.FAILED, EndCause.LOST, EndCause.TIMEOUT, "unknown")
 def list_periods(steps: Sequence[job_pb2.OccurrenceStep], now_ms: int, *, undecided: bool, held: bool) -> list[Period]:
     """Return the periods by their start. ``undecided`` is true if the occurrence is waiting for an approval."""
     ends = (step for step in reversed(steps) if step.what == "ended")
-    timeline = _Timeline(next(ends, None) if held else None)
+    held_since = next(ends, None) if held else None
+    timeline = _Timeline(held_since)
     for at, step in enumerate(steps):
         # With several approval requests, only the last decision ends the wait.
         more_decisions = steps[at + 1].what in DECISIONS if at + 1 < len(steps) else undecided
         timeline.add(step, more_decisions=more_decisions)
+
+    # The period that has not ended lasts until now.
     if timeline.current is not None:
         timeline.current.open = True
         timeline.current.duration_ms = max(0, now_ms - timeline.current.started_wall_ms)
@@ -79,10 +86,12 @@ class _Timeline:
         ``more_decisions`` is true if another approval decision follows this entry or is still pending.
         """
         what = step.what
+        # Detect a new attempt by its number, because a long timeline may have dropped its "assigned" entry.
         is_new_run = step.attempt > self._attempts and step.run_id
         skips_attempts = step.attempt > self._attempts + 1
         if is_new_run or skips_attempts:
             self._start_attempt(step)
+
         attempt = self.current if self.current is not None and self.current.kind == PERIOD_KIND_ATTEMPT else None
         if what == "run_ended" or (what == "ended" and attempt is not None):
             if attempt is None:  # Its start is not in the timeline.
@@ -92,6 +101,7 @@ class _Timeline:
             self._end_current(step)
             self._append(PERIOD_KIND_EVENT, step, _describe_outcome(step, held=step == self._hold))
         elif what == "acknowledged":
+            # The replica has confirmed an interrupt.
             if attempt is not None and step.reason != "stopped":  # A client sends that word if it has nothing to add.
                 attempt.detail = sentences.without_command(step.reason)
         elif what == "retrying":
@@ -106,16 +116,18 @@ class _Timeline:
         elif what != "assigned" and step.cause != Why.TIMEOUT:  # The attempt's own row shows those two.
             self._append(PERIOD_KIND_EVENT, step, _describe_event(step))
             decided = what in DECISIONS and not more_decisions
-            if decided or what in ("created", "retried") or (what, step.cause) == ("resolved", "retry"):
+            is_queued_next = decided or what in ("created", "retried") or (what, step.cause) == ("resolved", "retry")
+            if is_queued_next:
                 self._wait(step, QUEUED)
 
     def _start_attempt(self, step: job_pb2.OccurrenceStep) -> None:
         """End the current period and open the step's attempt. Note a gap if the timeline has dropped entries."""
-        if step.what != "assigned" or step.attempt > self._attempts + 1:
+        has_gap = step.what != "assigned" or step.attempt > self._attempts + 1
+        if has_gap:
             # A long timeline keeps only its first and its latest entries.
             if self.current is not None and self.current.kind == PERIOD_KIND_ATTEMPT:
                 self.current.text = "Its end is no longer listed"
-            self.current = None
+            self.current = None  # Its end is unknown, so it gets no duration.
             self._append(PERIOD_KIND_EVENT, step, f"Some attempts and events until attempt {step.attempt} are omitted")
         self._end_current(step)
         self._attempts = step.attempt
@@ -176,7 +188,9 @@ def _describe_event(step: job_pb2.OccurrenceStep) -> str:
         text += f", because {describe(reasons.parse(step.cause))}"
     elif step.what == "retried" and step.cause:
         text += f" from the step {step.cause}"
+
     if step.actor:
+        # The comma keeps "by ..." from reading as a part of the cause.
         if step.cause and step.what != "created":
             text += ","
         text += f" by {display.author(step.identity, step.actor)}"

@@ -43,6 +43,8 @@ def build_story(
         settle_command=settle_command,
         later_effects=later_effects,
     )
+
+    # Give each attempt its calls: first the reported ones, then the stored ones.
     by_number = {each.attempt: each for each in story.periods if each.kind == story_pb2.PERIOD_KIND_ATTEMPT}
     for attempt, call in reported:
         if attempt in by_number:
@@ -51,6 +53,8 @@ def build_story(
     if attempts and occurrence.error and not attempts[-1].open:
         attempts[-1].detail = sentences.without_command(occurrence.error)
     calls.add_stored(attempts, occurrence.progress.entries, settled)
+
+    # An attempt that was held, only replayed or was handed over has not failed.
     path_holds.mark_attempts(attempts, occurrence.progress.entries)
     for step in occurrence.steps:
         if step.what != "run_ended" or step.attempt not in by_number:
@@ -60,14 +64,18 @@ def build_story(
         elif step.cause == reasons.EndCause.HANDED_OVER:
             calls.excuse(by_number[step.attempt], step.reason)
     story.notices.extend(effect_lists.list_notices(call for _, call in reported))
+
+    # The story gives its own advice, so remove the advice that errors contain.
     for period in story.periods:
         period.text, period.detail = map(without_advice, (period.text, period.detail))
         for call in (each for each in period.calls if each.error):
             call.error = without_advice(call.error)
+
     calls.mark_results(attempts, set(with_result))
     _add_failed_call(story, occurrence, attempts, rejected)
     # This comes second, so that a doubt which is settled is not taken for the failed call.
     calls.mark_doubts(attempts, occurrence.progress.entries, past_doubts)
+    # ``last_input`` is the step that the advice offers to retry from.
     if story.HasField("last_input") and not can_drop(story.last_input.key):
         story.ClearField("last_input")
     return advice.advise(story, occurrence, job, same_time)
@@ -81,7 +89,7 @@ def _add_failed_call(
     After a failure of the handler, also set ``last_input``: the last stored step, whose result may be the cause.
     """
     if facts.is_only_path_held(occurrence.progress):
-        return
+        return  # The question is about the whole path, so no call is to blame.
     if occurrence.state != job_pb2.OCCURRENCE_STATE_SUCCEEDED:
         failed = calls.find_failed(attempts)
     else:
@@ -92,9 +100,11 @@ def _add_failed_call(
         # is not, so only an error that was not retryable counts as the rejection.
         is_final = reasons.parse(occurrence.reason).why is reasons.Why.NOT_RETRYABLE
         story.rejected_by_reviewer = is_final and failed.key in rejected
+
     has_failed = occurrence.state == job_pb2.OCCURRENCE_STATE_FAILED
     if has_failed and causes.is_handlers_fault(occurrence, story) and attempts:
         step = calls.find_last_step(attempts[-1])
+        # A step with the failed call's name is only the previous item of a loop.
         if step and step.name != story.failed_call.name:
             story.last_input.CopyFrom(step)
 

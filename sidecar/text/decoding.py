@@ -112,6 +112,7 @@ def lookalike(text: str) -> str:
 
 def guess_cause(text: str, line: int, syntax: str) -> str:
     """Return a clause with the likely cause of an error at ``line`` of a YAML, JSON or TOML file, or ""."""
+    # Comments and strings may contain anything, so blank them before the search.
     if syntax in _FREE_TEXT:
         text = re.sub(_FREE_TEXT[syntax], _blank, text, flags=re.VERBOSE)
     lines = text.split("\n")[:line]
@@ -120,7 +121,8 @@ def guess_cause(text: str, line: int, syntax: str) -> str:
         before = "\n".join(lines[:-1]).rstrip()
         lines = f"{before}]".split("\n") if before.endswith(",") else lines
     # Check the line of the error, and for YAML also the lines just above it.
-    for number in range(len(lines), 0, -1)[: YAML_CAUSE_LINES if syntax == "YAML" else 1]:
+    lines_to_check = YAML_CAUSE_LINES if syntax == "YAML" else 1
+    for number in range(len(lines), 0, -1)[:lines_to_check]:
         if typed := lookalike(lines[number - 1]):
             return f"; in line {number} {typed}"
         for syntaxes, pattern, description in MISTAKES:

@@ -69,6 +69,7 @@ def describe(reason: ParsedReason) -> str:
     text = WORDS.get(reason.why) or reason.head
     if reason.why is Why.EFFECTS_NOT_DONE:
         return f"{text} ({reason.detail})"
+    # The detail of any other reason can end with a count of effects not done.
     detail, not_done = split_not_done(reason.detail)
     details = [f"switch {reason.switch}" if reason.switch else "", _describe_detail(reason.why, detail.rstrip("; "))]
     details.append(f"effects not done: {not_done}" if not_done else "")
@@ -97,5 +98,6 @@ def _describe_detail(why: Why | None, detail: str) -> str:
     if known := _DETAILS.get((why, detail)):
         return known
     inner = parse(detail)
+    # The detail of these two reasons is free text, even if it happens to look like a code.
     is_code = inner.why is not None and why not in (Why.DEFERRED, Why.RESULT_NOT_KEPT)
     return describe(inner) if is_code else detail

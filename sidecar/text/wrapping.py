@@ -41,9 +41,11 @@ def wrap(line: str, columns: int) -> list[str]:
     if width(line) <= columns:
         return [line]
     if command := _COMMAND.match(line):
+        # Break a command only between arguments, and continue each line with a backslash.
         first, *others = _ARGUMENT.findall(line[command.end() :].rstrip())
         *lines, last = _fill([command[0] + first, *others], columns - len(_CONTINUED), command.end() + 2)
         return [*(each + _CONTINUED for each in lines), last]
+
     # The label ends at the last run of several spaces in the left half of the terminal.
     indent = max((gap.end() for gap in _GAP.finditer(line) if gap.end() < columns // 2), default=2)
     if introduction := _INTRODUCTION.match(line):
@@ -68,7 +70,9 @@ def _fill(words: Iterable[str], columns: int, indent: int) -> list[str]:
         if used and used + width(word) > columns:
             word = word.lstrip()
             # Give up part of the indentation if the word fits only then. One space still marks the continuation.
-            word = " " * max(min(indent, 1), min(indent, columns - width(word))) + word
+            fitting_indent = min(indent, columns - width(word))
+            least_indent = min(indent, 1)
+            word = " " * max(least_indent, fitting_indent) + word
             lines.append("")
             used = 0
         lines[-1] += word

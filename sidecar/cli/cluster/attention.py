@@ -45,6 +45,7 @@ def _headline(group: overview_pb2.JobGroup) -> str:
     elif job.owner:
         owners = f"owner {job.owner}"
     else:
+        # Every job has an owner, so only the held occurrences of this one are left.
         owners = "deleted"
     count = f"; {group.occurrences} occurrences" if group.occurrences > group.count else ""
     return f"{jobs}, {owners}{count}{_since(group.since_wall_ms or job.since_wall_ms)}"
@@ -87,6 +88,8 @@ def _commands(group: overview_pb2.JobGroup) -> Iterator[tuple[str, str]]:
         yield "next", f"tenure budget show {display.quote(group.budget)} {scope_flag}"
     else:
         yield "next", f"tenure explain {_name(job)}"
+
+    # The repair. A single at_most_once job gets no retry command, because a retry could run its work twice.
     if cause == overview_pb2.JOB_CAUSE_AUTOMATIC_PAUSE and group.count == 1:
         yield "repair", f"tenure resume {_name(job)} {REASON}"
     elif cause == overview_pb2.JOB_CAUSE_AUTOMATIC_PAUSE:

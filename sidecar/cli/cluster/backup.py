@@ -49,7 +49,7 @@ async def save(
             while part := await read_chunk(call):
                 size += stream.write(part)
     if str(file) == "-":
-        return
+        return  # A summary on standard output would corrupt the backup.
     if target.json:
         target.print({"file": str(file), "size_bytes": size})
     else:
@@ -182,14 +182,18 @@ def restore(context: click.Context) -> None:
             return
     except StoreError as error:
         raise CliError(str(error), reason="STORE") from error
+
+    # Without a file, the new cluster starts empty.
     header, machine = read_backup(given.file) if given.file else (restoring.NOTHING, Machine())
     if header.cluster_id == settings.cluster_id:
         message = f"the backup is of cluster {header.cluster_id} itself: old and new nodes could join each other"
         raise CliError(message, reason="CLUSTER_ID", status=USAGE, todo="give the new cluster another cluster_id")
+    # Fencing tokens must keep growing across the restore.
     first = given.first_token
     if first and not machine.last_token < first <= TOKEN_MAX:
         message = f"--first-token {first} is not allowed: {machine.last_token + 1} to {TOKEN_MAX}"
         raise UsageError(message)
+
     # Every node must store an identical record of the restore, so the record contains neither the user's name nor the
     # current time.
     as_of = display.wall(machine.stamp.wall_ms)
@@ -200,6 +204,7 @@ def restore(context: click.Context) -> None:
         restoring.restore(settings, header, machine, mark)
     except StoreError as error:
         raise CliError(str(error), reason="STORE") from error
+
     print(f"{settings.data_dir} is ready for node {settings.node_id} of the new cluster {settings.cluster_id}")
     if given.file:
         print(f"Its state is as of {as_of}. Anything later is missing.")
@@ -214,10 +219,11 @@ def describe_restored(machine: Machine) -> list[str]:
     from sidecar.core.commands import Request, SwitchMode, Tick
 
     machine.apply(machine.stamp, Request(command=Tick()))
-    switch = machine.effective_switch("", "")
+    switch = machine.effective_switch("", "")  # the fleet's switch
     counts = machine.counts()
     if switch is None or not counts["jobs"]:
         return []
+
     tenants = sorted(machine.usage["occurrences"].used)
     held = {tenant: len(machine.held(tenant, counts["occurrences"])) for tenant in tenants}
     killed = switch.mode is SwitchMode.KILL
@@ -228,6 +234,7 @@ def describe_restored(machine: Machine) -> list[str]:
         resume.append("That command also prints how to continue the work that the kill cancelled.")
     if not any(held.values()):
         return [*lines, "No occurrences need review.", *resume]
+
     lines += [
         f"Held for review: {display.pluralize(sum(held.values()), 'occurrence')}. Work that was running or queued may "
         "have been done after the backup.",

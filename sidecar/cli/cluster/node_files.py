@@ -45,11 +45,15 @@ def init(
     if wrong := [name for name in (cluster, *addresses) if not is_id(name)]:
         raise UsageError(f"the id {wrong[0]!r} must be {ID_ALLOWED}")
     # Where a CA exists, its cluster may be running. A node that bootstrapped could then start a second one.
+    # The new nodes therefore join the existing cluster.
     joins = os.path.lexists(out / "ca.pem")
+    # Each new node, with the host that its certificate names.
     new = {node: [addresses[node][0].strip("[]")] for node in _select_new(list(addresses), out, joins=joins)}
     # An existing cluster grows one node at a time, and has one node too many during a replacement.
-    if len(addresses) not in (range(CLUSTER_SIZES[-1] + 2) if joins else CLUSTER_SIZES):
+    allowed_sizes = range(CLUSTER_SIZES[-1] + 2) if joins else CLUSTER_SIZES
+    if len(addresses) not in allowed_sizes:
         raise UsageError(f"a cluster has 1, 3, 5 or 7 nodes, not {len(addresses)}")
+
     peers = ",".join(f"{node}={host}:{port}" for node, (host, port) in addresses.items())
     shared = {"cluster": cluster, "peers": peers, "bootstrap": str(not joins).lower(), "version": __version__}
     try:
@@ -64,6 +68,7 @@ def init(
                     issue.write_file(out / node / template.name, text.encode(), 0o644)
     except CertificateError as error:
         raise CliError(str(error), reason="CERTIFICATE") from error
+
     if json:
         output.print_json([{"name": node, "directory": str(out / node), "bootstrap": not joins} for node in new])
         return
@@ -98,10 +103,12 @@ def _parse_nodes(words: Sequence[str]) -> dict[str, tuple[str, int]]:
     addresses: dict[str, tuple[str, int]] = {}
     for word in words:
         node, host, port = _parse_node(word)
-        if re.fullmatch(r"[\d.]+|\[.*", host) and not _is_ip_address(host):
+        looks_like_ip = re.fullmatch(r"[\d.]+|\[.*", host)
+        if looks_like_ip and not _is_ip_address(host):
             raise UsageError(f"{host} is not an IP address")
         if node in addresses:
             raise UsageError(f"node {node} is named twice")
+        # Each node takes two ports: this one for peers, and the next one for clients.
         if any(host == other and abs(port - taken) < 2 for other, taken in addresses.values()):
             raise UsageError(f"{node} needs the ports {port} and {port + 1} of {host}, but another node uses one")
         addresses[node] = host, port

@@ -43,6 +43,7 @@ def _print(target: Target, now: overview_pb2.GetOverviewResponse) -> None:
     print_totals(now)
     _print_unavailable_nodes(now)
     print_attention(now, flags)
+
     _print_deferred(target, now)
     if now.approvals:
         print("\nawaiting approval")
@@ -53,6 +54,7 @@ def _print(target: Target, now: overview_pb2.GetOverviewResponse) -> None:
     if now.changes or now.notes:
         print("\nrecent changes")
         target.print_table(("when (UTC)", "who", "what", "why"), _recent_rows(now), extra=("who",))
+
     print()
     _print_tenants(target, now)
     _print_lost_agents(now)
@@ -135,6 +137,7 @@ def _print_warnings(now: overview_pb2.GetOverviewResponse) -> None:
 
 
 def _print_unavailable_nodes(now: overview_pb2.GetOverviewResponse) -> None:
+    """Print the state and the next step for each node that the sidecar counts as needing attention."""
     totals = [total for total in now.attention if display.enum(total, "kind") == "nodes"]
     names = {name for total in totals for name in total.names}
     reachable = f"{sum(node.connected for node in now.nodes)} of {display.pluralize(len(now.nodes), 'node')} reachable"

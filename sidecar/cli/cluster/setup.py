@@ -63,7 +63,7 @@ def certs(
     )
     from sidecar.tls.ownership import hosts_in
 
-    clients: dict[str, tuple[str, str]] = {}
+    clients: dict[str, tuple[str, str]] = {}  # each client's tenant and role
     for role, words in (("agent", agent), ("viewer", viewer), ("operator", operator), ("admin", admin)):
         for word in words or ():
             tenant, _, name = word.rpartition("/")
@@ -71,6 +71,7 @@ def certs(
                 raise UsageError(f"client {name} is named twice")
             default_tenant = DEFAULT_TENANT if role == "agent" else ALL_TENANTS
             clients[name] = (tenant or default_tenant, role)
+
     named = bool(nodes or clients)
     if renew and (named or cluster):
         raise UsageError("--renew takes the names from the files: give none")
@@ -79,19 +80,21 @@ def certs(
     if not renew and not (named and cluster):
         message = "give --cluster and at least one node or client (such as --agent), or renew existing certificates"
         raise UsageError(f"{message} with --renew")
-    wanted = {}
+
+    given_hosts = {}
     for word in nodes or ():
         node, _, hosts = word.partition("=")
-        if node in wanted:
+        if node in given_hosts:
             raise UsageError(f"node {node} is named twice")
-        wanted[node] = tuple(filter(None, hosts.split(",")))
+        given_hosts[node] = tuple(filter(None, hosts.split(",")))
+
     try:
         if renew:
             issued = renew_certificates(out, new_authority=new_authority, days=days)
         else:
             with explaining_file_errors(out):
                 hosts_of = {
-                    node: given or hosts_in(out / f"{node}.pem") or LOCAL_HOSTS for node, given in wanted.items()
+                    node: given or hosts_in(out / f"{node}.pem") or LOCAL_HOSTS for node, given in given_hosts.items()
                 }
             issued = write_certificates(out, cluster, hosts_of, clients=clients, days=days)
     except CertificateError as error:
@@ -100,6 +103,7 @@ def certs(
         foreign = set(out.glob("*.pem")) - {each.certificate for each in issued}
         for path in sorted(foreign):
             output.line(f"tenure: warning: {path} belongs to another cluster, and was not renewed", sys.stderr)
+
     if json:
         output.print_json(
             [
@@ -146,8 +150,10 @@ def check(context: click.Context) -> None:
     output.print_table(("setting", "value", "from"), ((s.setting, s.value, s.source) for s in settings))
     from sidecar.server.sizing import shortages_here
 
-    for shortage in () if loaded.settings.join else shortages_here(loaded.settings.limits, loaded.settings.data_dir):
-        output.line(f"\nWARNING: {shortage}")
+    is_relay = bool(loaded.settings.join)  # A relay does not store the cluster's state.
+    if not is_relay:
+        for shortage in shortages_here(loaded.settings.limits, loaded.settings.data_dir):
+            output.line(f"\nWARNING: {shortage}")
     _note_unprepared(loaded.unprepared)
     print("\nno errors found")
 

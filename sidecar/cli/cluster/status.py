@@ -46,6 +46,7 @@ async def status(
     if target.json:
         target.print(calls.as_dict(now))
         return
+
     state = "ready" if now.ready else f"NOT READY: {now.not_ready_reason}"
     draining = ", draining" if now.draining else ""
     output.line(f"node      {now.node_id} of cluster {now.cluster_id}, {display.enum(now, 'role')}{draining}; {state}")
@@ -67,6 +68,7 @@ async def status(
     for warning in now.warnings:
         output.line(f"WARNING   {warning}")
     await show_totals(target)
+
     leads = now.role == cluster_pb2.NODE_ROLE_LEADER
     rows = (_peer_row(peer, leads=leads) for peer in now.peers)
     if now.peers:

@@ -28,7 +28,7 @@ async def show_totals(target: Target) -> None:
     elif now.troubled_total:  # A sidecar before release 0.5.0 counts only jobs.
         output.line(f"ATTENTION {display.pluralize(now.troubled_total, 'job')}")
     else:
-        return
+        return  # Nothing needs attention, so there is no next step.
     output.line(f"next      tenure status --all{target.connection_flags}")
 
 

@@ -177,12 +177,12 @@ async def store(
     target: Target, channel: Channel, budgets: Sequence[budget_pb2.Budget], actor: str, reason: str
 ) -> None:
     """Store the budgets one at a time. A budget without a spec is deleted."""
-    for number, budget in enumerate(budgets):
+    for stored_count, budget in enumerate(budgets):
         try:
             await calls.send(target, build_request(budget, actor, reason), channel)
         except Exception:
-            if number:
+            if stored_count:
                 target.print_notice(
-                    f"tenure: {number} of {len(budgets)} budgets are done; run the command again for the rest"
+                    f"tenure: {stored_count} of {len(budgets)} budgets are done; run the command again for the rest"
                 )
             raise

@@ -41,12 +41,14 @@ async def backfill(
     """
     items = [JobRequest(job.name, _build_request(template, job, *ranges[job.spec.schedule.zone])) for job in jobs]
     batch = Batch(target, channel, selection, "backfill", items, template.dry_run)
+    # The requests start as dry runs, whatever the template says.
     await batch.send()
     for item in batch.active:
         if not _count_created([item.response]):
             item.unchanged = f"no due time in the range {'may' if warnings([item.response]) else 'needs to'} run"
     count = _count_created(batch.responses)
     await _check_capacity(batch, count, sum(job.pending + job.running for job in jobs))
+
     batch.preview(f"  {display.pluralize(count, 'occurrence')} would run")
     will_ask = not yes and not template.dry_run
     if will_ask and batch.active:
@@ -55,6 +57,8 @@ async def backfill(
     if template.dry_run:
         _report(batch)
         return
+
+    # Send the same requests again, this time to create the occurrences.
     for item in batch.active:
         item.request.dry_run = False
         item.request.request_id = calls.new_request_id()
@@ -104,7 +108,10 @@ async def _check_capacity(batch: Batch, needed: int, unfinished: int) -> None:
     Finished occurrences do not count toward the limit, because the cluster can evict them.
     """
     usage = await batch.fetch_usage("occurrences") if needed else None
-    if usage is not None and needed + unfinished > usage[0].most:
-        free = max(0, usage[0].most - unfinished)
+    if usage is None:
+        return
+    tenant_use, _ = usage
+    if needed + unfinished > tenant_use.most:
+        free = max(0, tenant_use.most - unfinished)
         message = f"the backfill would create {needed} occurrences, but the limit leaves only {free}"
         raise CliError(message, reason="OCCURRENCES_FULL", todo="use a shorter range or a narrower pattern")

@@ -72,12 +72,14 @@ async def apply(
     from sidecar.files import crowds, job_files
 
     located, wanted_limits, budgets = job_files.load_all(file, target.tenant)
+    # Record the file of each definition, so that 'job prune -f' can tell what has left it.
     for each in located:
         each.definition.source = source_label(each.file)
     for limit in wanted_limits:
         limit.source = source_label(limit.source)
     for budget in budgets:
         budget.source = source_label(budget.source)
+
     async with target.channel() as channel:
         stored = await budget_changes.fetch_budgets(target, channel) if budgets else {}
         changes = budget_changes.find_changes(stored, budgets)
@@ -89,15 +91,18 @@ async def apply(
         job_changes_budget = any(job.HasField("before") and job.before.budget != job.after.budget for job in done.jobs)
         if (changes or job_changes_budget) and not dry_run:
             await budget_changes.warn_of_unconfirmed_runs(target, channel)
+
     drop_unset_limits(done.jobs, wanted_limits)
     drop_missing_budgets(done.jobs, changes)
     if crowded := crowds.warning((each.definition for each in located), times.now_ms()):
         target.print_notice(f"tenure: warning: {crowded}")
     warnings = [*parts.warnings, *budget_changes.warnings_of_unchanged(stored, budgets)]
+
     if target.json:
         hide_secrets(done.jobs)
         changed = [calls.as_dict(each.without_secrets().after) for each in changes]
         extra = {"budgets": changed, "warnings": warnings} if budgets else {}
+        # ``growth`` only serves to check a file in several parts.
         target.print({key: value for key, value in calls.as_dict(done).items() if key != "growth"} | extra)
     elif output is OutputFormat.MARKDOWN:
         from sidecar.cli.jobs.markdown import markdown
@@ -227,6 +232,8 @@ async def fetch_listed(
         async for page in calls.fetch_pages(target, request, "jobs", channel, limit=limit):
             yield page
         return
+
+    # The sidecar filters only by prefix, so fetch all candidates and match them here.
     selection = await patterns.select(target, channel, text)
     # Unless the text names a tenant, use the caller's choice, which may be all tenants.
     if "/" not in text:
@@ -251,7 +258,7 @@ def format_row(job: job_pb2.Job, *, everywhere: bool = False) -> tuple[object, .
 
 def format_next_due(job: job_pb2.Job, now_ms: int) -> str:
     if job.switch_id:
-        word = {1: "PAUSED", 2: "DRAINED", 3: "KILLED"}[job.switch_mode]
+        word = {1: "PAUSED", 2: "DRAINED", 3: "KILLED"}[job.switch_mode]  # the values of SwitchMode
         return f"{word} by {job.switch_id}"
     if not job.next_due_wall_ms:
         return "-"
@@ -293,6 +300,7 @@ def print_job(job: job_pb2.Job, flags: str = "") -> None:
         output.line(f"{line('')}{spec.description}")
     output.line(f"{line('owner')}{spec.owner}")
     output.line(f"{line('runbook')}{spec.runbook_url}")
+
     for number, text in enumerate(sentences.clauses(job.schedule_text)):
         output.line(f"{line('' if number else 'schedule')}{text}")
     due = f"{format_zoned_time(job.next_due_wall_ms, zone)}, {format_relative(job.next_due_wall_ms, now_ms)}"
@@ -306,6 +314,7 @@ def print_job(job: job_pb2.Job, flags: str = "") -> None:
             f"{line('switch')}{display.enum(job, 'switch_mode').upper()} by {job.switch_id}; "
             f"for details: tenure switch show {job.switch_id}{flags}"
         )
+
     slots = "NO session serves it"
     if job.workers:
         serve = "1 session serves it" if job.workers == 1 else f"{job.workers} sessions serve it"
@@ -313,9 +322,11 @@ def print_job(job: job_pb2.Job, flags: str = "") -> None:
     output.line(f"{line('now')}{job.running} running, {job.pending} waiting; {slots}")
     for run in job.runs:
         output.line(f"{line('')}{run_line(run)}")
+    # Shadow mode and canaries are meant to be temporary, so show how long one has been on.
     if job.flag_age_ms:
         flag = "shadow" if spec.mode == job_pb2.JOB_MODE_SHADOW else "canary"
         output.line(f"{line('flag')}{flag}, for {format_age(job.flag_age_ms)}")
+
     output.line(f"{line('totals')}{format_totals(job)}")
     if job.HasField("cost"):
         total, last, estimate = map(format_cost, (job.cost.total, job.cost.last, job.cost.estimate))
@@ -329,6 +340,7 @@ def print_job(job: job_pb2.Job, flags: str = "") -> None:
         output.line(f"{line('cap')}{format_cap(spec)} for each occurrence, over all its attempts")
     if job.cost.budgets:
         output.line(f"{line('budgets')}{', '.join(job.cost.budgets)}")
+
     for number, each in enumerate(job.recent):
         output.line(
             f"{line('' if number else 'recent')}{format_zoned_time(each.due_wall_ms, zone)}: {format_outcome(each)}"
@@ -397,8 +409,10 @@ async def preview(
         for title, schedule in collect_schedules(target, file or [], cron, zone, dst):
             new_request = job_pb2.PreviewJobRequest(tenant=target.tenant, schedule=schedule)
             requests.append((title, schedule.zone, new_request))
+
         for message in filter(None, map(zones.warning, sorted({job_zone for _, job_zone, _ in requests}))):
             target.print_notice(f"tenure: warning: {message}")
+
         if from_:
             await sidecar_clock.adopt(target, channel)
         previews = []
@@ -409,6 +423,7 @@ async def preview(
                 request.from_wall_ms = job_helpers.parse_time(from_, job_zone, "--from") if from_ else 0
             found = await asyncio.gather(*(calls.send(target, request, channel) for _, _, request in batch))
             previews += [(title, preview) for (title, _, _), preview in zip(batch, found, strict=True)]
+
     if target.json:
         documents = [{"name": title} | calls.as_dict(preview) for title, preview in previews]
         target.print(documents if file else documents[0])
@@ -521,6 +536,7 @@ async def rollback(
                 message = f"{job} has never been changed: there is no older revision than 1"
                 todo = ""
             raise CliError(message, reason="JOB_REVISION_GONE", todo=todo)
+
         lines = diff_revisions(f"{tenant}/{name}", kept[current], kept[wanted])
         found = await job_helpers.get_job(target, channel, tenant, name)
         changes = []
@@ -529,6 +545,7 @@ async def rollback(
                 await budget_changes.fetch_budgets(target, channel), found, kept[wanted].wall_ms
             )
         lines += [line for change in changes for line in change.lines(dry_run=dry_run)]
+
         # The user may omit --reason in a dry run, but the sidecar still requires a reason in the requests built below.
         if dry_run and not reason:
             reason = "dry run"
@@ -536,8 +553,10 @@ async def rollback(
             tenant=tenant, name=name, to_revision=wanted, actor=actor, reason=reason,
             request_id=calls.new_request_id(),
         )  # fmt: skip
+        # If budgets change too, this request wraps the rollback, so that all of it is applied atomically.
         file_request = budget_changes.build_apply_request(changes, actor, reason)
         file_request.rollback.CopyFrom(request)
+
         if dry_run:
             checked = await DryRuns(target, channel).send(file_request if changes else request)
             calls.print_warnings(target, getattr(checked, "warnings", ()))
@@ -553,6 +572,7 @@ async def rollback(
             response = await calls.send(target, request, channel)
         if changes or kept[current].spec.budget != kept[wanted].spec.budget:
             await budget_changes.warn_of_unconfirmed_runs(target, channel)
+
     done = response.job
     print_rollback(
         target, job, lines, f"rolled back from revision {current} to {wanted}, as revision {done.revision}", response

@@ -45,12 +45,13 @@ async def delete(
 
     async with target.channel() as channel:
         selection = await job_groups.select_group(target, channel, job, filters, dry_run=dry_run)
-        if selection is None:
+        if selection is None:  # a single job
             response = await delete_and_block(target, build_request(name), channel)
             command = f"tenure job occurrences {display.quote(f'{tenant}/{name}')}{target.connection_flags}"
             history = f"its history stays until it expires: {command}"
             calls.print_result(target, response, f"deleted {tenant}/{name}; {history}", *describe([response]))
             return
+
         # Build the preview from the list of jobs, because older sidecars do not support a dry run of a delete.
         jobs = await job_groups.find_jobs(target, channel, selection, filters)
         items = [JobRequest(each.name, build_request(each.name)) for each in jobs]

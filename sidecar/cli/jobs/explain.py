@@ -62,7 +62,8 @@ async def explain(
         if not time and await lease_helpers.is_only_lease(target, channel, tenant, name):
             await show_lease(target, channel, tenant, name)
             return
-        due_ms = 0
+
+        due_ms = 0  # the latest occurrence
         if time:
             # Unlike GetJob, this also works for the history and the holds of a deleted job.
             zone = (await job_helpers.explain_at(target, channel, tenant, name, 0)).job.spec.schedule.zone
@@ -75,6 +76,7 @@ async def explain(
             pending = {"approvals": [calls.as_dict(each) for each in approvals]} if approvals else {}
             target.print(as_json(response, stories, flags) | pending)
             return
+
         listed = job_pb2.ListOccurrencesResponse()
         # Held occurrences are listed after the latest one. They also rule out the advice to delete the job.
         if not time or lacks_definer(response.job):
@@ -101,17 +103,17 @@ async def fetch_story(
         tenant=occurrence.tenant, job=occurrence.job, due_wall_ms=occurrence.due_wall_ms, sequence=occurrence.sequence
     )
     try:
-        told: story_pb2.GetStoryResponse = await calls.send(target, request, channel)
+        fetched: story_pb2.GetStoryResponse = await calls.send(target, request, channel)
     except grpc.aio.AioRpcError as error:
         if error.code() not in (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.NOT_FOUND):
             raise
     else:
         # The advice must fit the occurrence that is printed, which may have moved on since it was read.
-        if (told.occurrence.state, told.occurrence.attempt) == (occurrence.state, occurrence.attempt):
+        if (fetched.occurrence.state, fetched.occurrence.attempt) == (occurrence.state, occurrence.attempt):
+            if fetched.story.cause:
+                return fetched.story
             # A sidecar before 0.5.0 sends no cause and no actions.
-            return (
-                told.story if told.story.cause else advise(told.story, occurrence, response.job, response.occurrences)
-            )
+            return advise(fetched.story, occurrence, response.job, response.occurrences)
     return build_story(occurrence, response.job, response.occurrences, sidecar_clock.now_ms())
 
 
@@ -165,6 +167,7 @@ def other_held_lines(
 async def resolve_due_time(target: Target, channel: Channel, job: tuple[str, str], zone: str, time: str) -> int:
     """Parse the TIME argument. If a clock change skips that local time, return when the job is due instead."""
     await sidecar_clock.adopt(target, channel)
+    # This first parse only detects a skipped time.
     try:
         times.parse_when(time, zone or "UTC", sidecar_clock.now_ms())
     except times.SkippedTimeError as left_out:
@@ -172,8 +175,8 @@ async def resolve_due_time(target: Target, channel: Channel, job: tuple[str, str
         request = job_pb2.PreviewJobRequest(
             tenant=tenant, name=name, from_wall_ms=left_out.from_ms, count=PREVIEW_COUNT
         )
-        response = await calls.send(target, request, channel)
-        for due in response.due:
+        preview = await calls.send(target, request, channel)
+        for due in preview.due:
             if due.due_wall_ms <= left_out.until_ms and sentences.is_moved_from_gap(due.clock_change):
                 target.print_notice(f"{left_out}; the job is due at {format_zoned_time(due.due_wall_ms, zone)} instead")
                 return int(due.due_wall_ms)
@@ -211,15 +214,17 @@ def explanation_lines(
             lines.append("")
         lines += occurrence_lines(occurrence, story, zone, response.explanation, complete=complete)
         lines += [f"  {line}" for line in loss_lines([occurrence])]
+
         key = (occurrence.due_wall_ms, occurrence.sequence)
-        own = [each for each in approvals if (each.due_wall_ms, each.sequence) == key]
-        for approval in own[:APPROVALS_SHOWN_MAX]:
+        own_approvals = [each for each in approvals if (each.due_wall_ms, each.sequence) == key]
+        for approval in own_approvals[:APPROVALS_SHOWN_MAX]:
             if approval.function:
                 lines.append(f"{label('approval')}{approval.approval_id}")
             lines += fact_lines(approval, flags)
-        if len(own) > APPROVALS_SHOWN_MAX:
-            lines += [f"  And {len(own) - APPROVALS_SHOWN_MAX} more. To list them:"]
+        if len(own_approvals) > APPROVALS_SHOWN_MAX:
+            lines += [f"  And {len(own_approvals) - APPROVALS_SHOWN_MAX} more. To list them:"]
             lines += [f"tenure approval ls --tenant {display.quote(occurrence.tenant)}{flags}"]
+
     # Omit an explanation that only repeats the state, such as "succeeded".
     states = (display.enum(each, "state") for each in response.occurrences)
     if response.explanation and response.explanation not in states:
@@ -242,6 +247,7 @@ def occurrence_lines(
     number = f"sequence {occurrence.sequence}, " if occurrence.sequence else ""
     due = format_zoned_time(occurrence.due_wall_ms, zone)
     progress = occurrence.progress
+    # One history entry can stand for a range of due times.
     if occurrence.count > 1:
         due = f"{format_zoned_time(occurrence.first_due_wall_ms, zone)} to {due}, {occurrence.count} times"
     lines = [
@@ -250,6 +256,7 @@ def occurrence_lines(
         f"{label('timeline')}{number}revision {occurrence.job_revision} of the job{flags}",
         *timeline_lines(story, occurrence.due_wall_ms, explanation, complete=complete),
     ]
+
     if progress.steps or progress.effects:
         doubts = f", {count_doubts(progress)} in doubt" if count_doubts(progress) else ""
         # An entry that holds a whole changed path is stored as an effect, but is not a call of the handler.
@@ -262,10 +269,12 @@ def occurrence_lines(
         lines.append(f"{label('attempts')}{occurrence.attempt}")
     if occurrence.result:
         lines.append(f"{label('result')}{display.content(occurrence.result)}")
+
     lines += failed_call_lines(story)
     # The reason for a deferral is already in the timeline, and is not repeated as an error.
     deferrals = (step.reason for step in occurrence.steps if step.cause == EndCause.DEFERRED)
     if occurrence.error not in ("", *deferrals):
+        # The story gives its own advice and commands, so remove those in the error.
         error = sentences.without_command(occurrence.error) if progress.effects else occurrence.error
         error = sentences.without_code(without_advice(error))
         lines.append(f"{label('error')}{error}")
@@ -291,14 +300,17 @@ def advice_lines(
 ) -> list[str]:
     """Return the job's runbook and owner, and the suggested commands. Each command has a line to itself."""
     job = response.job
-    if not job.name:
+    is_deleted = not job.name
+    if is_deleted:
         return [f"{label('job')}it has been deleted", *story_lines(response, stories, flags)]
+
     name = display.quote(f"{job.tenant}/{job.name}")
     do = label("do")
     lines = [f"{label('runbook')}{job.spec.runbook_url}", f"{label('owner')}{job.spec.owner}"]
     if job.switch_id:
         lines += [f"{do}A switch stops the job. To see who set it and why:"]
         lines += [f"tenure switch show {job.switch_id}{flags}"]
+
     has_work = bool(job.pending) or has_held
     if lacks_worker(response) or (has_work and lacks_definer(job)):
         lines += [f"{do}No worker can run the job now. Start its agent. To list the connected agents:"]
@@ -321,7 +333,8 @@ def story_lines(
     lines = []
     asked = set()
     # A backfill shares its effects with the occurrence that it repeats. Ask about them once, for the one that is held.
-    for occurrence, story in sorted(zip(response.occurrences, stories, strict=True), key=lambda each: not each[0].held):
+    held_first = sorted(zip(response.occurrences, stories, strict=True), key=lambda each: not each[0].held)
+    for occurrence, story in held_first:
         lines += later_effects.warning_lines(occurrence, story, flags)
         is_repeat = story.questions and occurrence.idempotency_key in asked
         # The lines about the job cover a missing worker.

@@ -48,26 +48,31 @@ async def export(
         jobs = await asyncio.gather(*map(whole, listed))
         budgets = await budget_changes.fetch_budgets(target, channel) if any(job.cost.budgets for job in listed) else {}
         fetching = limits.fetch_limits(target, channel, sorted({job.tenant for job in listed}))
-        shared = await left_out.unless_unsupported(fetching, {})
+        all_limits = await left_out.unless_unsupported(fetching, {})
         notes = await left_out.find(target, channel, request.tenant, listed) if listed else []
+
     covering = budget_changes.select_covering(budgets, listed)
     redacted = any(is_placeholder(budget.spec.notify) for budget in covering)
     if redacted or any(job_yaml.has_placeholders(job.spec) for job in jobs):
         message = "the viewer role cannot read payloads and webhook URLs, so the exported file would be incomplete"
         raise CliError(message, reason="NOT_ALLOWED", todo="run the command as an agent or operator")
+
+    # Export the limits that the jobs name. One without settings has nothing to write to a file.
     named = {(job.tenant, name) for job in jobs for name in job.spec.limits}
     named |= {("", name) for _, name in named}  # A name can also refer to a limit of the fleet.
-    bounded = {key: limit for key, limit in shared.items() if limit.bounds.ListFields() or limit.trusted_tenants}
-    needed = [limit for key, limit in bounded.items() if key in named]
+    configured = {key: limit for key, limit in all_limits.items() if limit.bounds.ListFields() or limit.trusted_tenants}
+    needed = [limit for key, limit in configured.items() if key in named]
+
     if target.json and target.output is not OutputFormat.YAML:
         target.print([calls.as_dict(job) for job in jobs])
         notes += left_out.describe("budgets, which only the YAML form has", [*map(left_out.name_of, covering)])
         notes += left_out.describe("limits, which only the YAML form has", [*map(left_out.name_of, needed)])
     else:
         print(job_yaml.file_of(jobs, covering, needed), end="")
-    unused = [limit for key, limit in bounded.items() if key not in named]
+
+    unused = [limit for key, limit in configured.items() if key not in named]
     notes += left_out.describe("limits that no exported job names", [*map(left_out.name_of, unused)])
-    held = [limit for limit in shared.values() if limit.held_for_ms]
+    held = [limit for limit in all_limits.values() if limit.held_for_ms]
     notes += left_out.describe("holds on limits", [*map(left_out.name_of, held)])
     spent = [budget for budget in covering if any(use.spent for use in budget.uses)]
     notes += left_out.describe("what has been spent of budgets", [*map(left_out.name_of, spent)])

@@ -49,16 +49,19 @@ class FileParts:
         """Send every part as a dry run. Each is checked as if the parts before it had been applied."""
         dry_runs = DryRuns(self._target, self._channel)
         done = job_pb2.ApplyJobsResponse()
+        # A file without jobs has no part that could carry its limits and budgets.
         if self._beside is not None and not self._parts:
             self._keep_warnings(await dry_runs.send(self._beside))
+
         # The space that the earlier parts would take, which counts toward the limits of the next part.
         growth: Sequence[job_pb2.JobGrowth] = ()
         for part in self._parts:
             request = self._build_request(part)
             request.earlier_growth.extend(growth)
             try:
-                whole = self._with_beside(request) if part is self._parts[0] else None
-                checked = None if whole is None else await dry_runs.send(whole)
+                # The first part goes together with the limits and budgets, if there are any.
+                combined = self._with_beside(request) if part is self._parts[0] else None
+                checked = None if combined is None else await dry_runs.send(combined)
                 self._keep_warnings(checked)
                 # Without a result for the combined request, check the jobs alone.
                 request.dry_run = True
@@ -75,13 +78,16 @@ class FileParts:
         done = job_pb2.ApplyJobsResponse()
         if len(self._parts) > 1:
             await self.check()
+        # A file without jobs has no part that could carry its limits and budgets.
         if self._beside is not None and not self._parts:
             self._keep_warnings(await calls.send(self._target, self._beside, self._channel))
+
         for part in self._parts:
             request = self._build_request(part)
-            whole = self._with_beside(request) if part is self._parts[0] else None
+            # The first part goes together with the limits and budgets, if there are any.
+            combined = self._with_beside(request) if part is self._parts[0] else None
             try:
-                sent = await calls.send(self._target, request if whole is None else whole, self._channel)
+                sent = await calls.send(self._target, request if combined is None else combined, self._channel)
             except Exception as error:
                 if done.jobs:
                     message = "are already applied; fix the error, then run the command again for the rest"
@@ -90,7 +96,7 @@ class FileParts:
                     )
                 raise locate_error(error, part) or error from error
             self._keep_warnings(sent)
-            response = sent if whole is None else sent.apply
+            response = sent if combined is None else sent.apply
             done.jobs.extend(response.jobs)
             done.revision = response.revision
         return done
@@ -126,6 +132,7 @@ def locate_error(error: Exception, located: Sequence[Located]) -> CliError | Non
             "the job; or give this one another name ('tenure job import' has --prefix) to keep both"
         )
         return CliError(failure.message, reason=failure.reason, status=failure.status, todo=todo, facts=failure.facts)
+
     # The sidecar names the field like "jobs[3].spec.timeout_ms": the job's index, then the path within it.
     found = _FIELD.match(failure.facts.get("field", "")) if failure is not None else None
     if failure is None or found is None or int(found[1]) >= len(located):

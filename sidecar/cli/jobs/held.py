@@ -63,9 +63,11 @@ async def fetch_held(target: Target, channel: Channel, jobs: Selection, limit: i
         if len(each.progress.entries) < each.progress.effects_in_doubt:
             response = await job_helpers.explain_at(target, channel, each.tenant, each.job, each.due_wall_ms)
             for current in (one for one in response.occurrences if one.sequence == each.sequence):
+                # Take the full progress, but keep only its entries in doubt.
                 each.progress.CopyFrom(current.progress)
                 del each.progress.entries[:]
                 each.progress.entries.extend(facts.list_doubts(current))
+        # An older sidecar states no cause, so derive it.
         for entry in each.progress.entries:
             entry.doubt_cause = cause_of(entry)
     return found
@@ -84,10 +86,12 @@ def group_lines(doubts: Iterable[Doubt], jobs: Selection, flags: str) -> list[st
     groups = defaultdict(list)
     for doubt in doubts:
         groups[doubt.occurrence.tenant, facts.function_of(doubt.entry), doubt.entry.doubt_cause].append(doubt)
+
     if jobs.name != "*":
         flags = f" --job {display.pasteable(jobs.name)}{flags}"
     lines = ["", "In doubt. Each command lists its calls and the answers, and changes nothing:"] if groups else []
-    for (tenant, function, cause), members in sorted(groups.items(), key=lambda item: -len(item[1])):
+    largest_first = sorted(groups.items(), key=lambda item: -len(item[1]))
+    for (tenant, function, cause), members in largest_first:
         text = f"{function or 'unnamed'} in {_name_jobs(each.occurrence for each in members)}: {describe_cause(cause)}"
         if cause == job_pb2.DOUBT_CAUSE_ERROR:
             ((error, _),) = Counter(each.entry.error for each in members).most_common(1)

@@ -115,14 +115,17 @@ def finish(found: list[Imported], report: Report, prefix: str, files: str, out: 
     kept = validate_jobs(assign_names(found, prefix, report), report)
     for message in filter(None, map(zones.warning, sorted({each.definition.spec.schedule.zone for each in kept}))):
         report.note("zone", message)
-    for line in report.lines if not json else []:
-        print(display.foreign(line), file=sys.stderr)
+    if not json:
+        for line in report.lines:
+            print(display.foreign(line), file=sys.stderr)
     if not kept:
+        # With --json, the report was not printed, so the error must carry it.
         todo = "see the lines above" if report.lines and not json else " ".join(report.lines)
         message = (
             "no job could be carried over" if report.lines else f"there is no job in {files}, only comments or nothing"
         )
         raise CliError(message, reason="IMPORT", todo=todo)
+
     text = file_of(kept)
     if out is not None:
         write_job_file(out, text)
@@ -134,6 +137,7 @@ def finish(found: list[Imported], report: Report, prefix: str, files: str, out: 
         return
     if out is None:
         print(text, end="")
+
     lost = (
         "everything is carried over"
         if not report.lost

@@ -44,13 +44,16 @@ async def find(target: Target, channel: grpc.aio.Channel, tenant: str, jobs: Seq
     """Return one line for each kind of state that the export omits for these jobs. Tenant "" means all tenants."""
     names = {(job.tenant, job.name) for job in jobs}
     tenants = {job.tenant for job in jobs}
+
     switches = await calls.fetch_all(target, switch_pb2.ListSwitchesRequest(tenant=tenant), "switches", channel)
     wider_scopes = {(each, "") for each in ("", *tenants)}  # the fleet, and whole tenants
     scopes = names | wider_scopes
     covering = [each for each in switches if (each.tenant, each.job) in scopes]
+
     request = approval_pb2.ListApprovalsRequest(tenant=tenant)
     pending = await unless_unsupported(calls.fetch_all(target, request, "approvals", channel), [])
     approvals = sorted({f"{each.tenant}/{each.job}" for each in pending if (each.tenant, each.job) in names})
+
     listing = calls.send(target, tenant_pb2.ListTenantsRequest(), channel)
     listed = await unless_unsupported(listing, tenant_pb2.ListTenantsResponse())
     own = [each for each in listed.tenants if each.tenant in tenants]
@@ -60,10 +63,12 @@ async def find(target: Target, channel: grpc.aio.Channel, tenant: str, jobs: Seq
     quotas = [f"tenant {each.tenant}" for each in own if each.has_shares]
     if listed.default_shares:
         quotas.append("the default for all tenants")
+
     held_request = job_pb2.ListOccurrencesRequest(tenant=tenant, held_only=True)
     held = Counter(
         (each.tenant, each.job) for each in await calls.fetch_all(target, held_request, "occurrences", channel)
     )
+
     return [
         *describe("switches, so these jobs will run where the file is applied", [_format(each) for each in covering]),
         *describe("pending approvals", approvals),

@@ -169,6 +169,7 @@ def report_triggered(
         output.line(f"{job}: due {format_utc(occurrence.due_wall_ms)}, {outcome}")
         if repeated:
             output.line("  this key was used before, so nothing new was started")
+        # Omit the explanation while a run is active, or if it only repeats the state.
         if why and not occurrence.run_id and why != display.enum(occurrence, "state"):
             output.line(f"  {why}")
         if occurrence.error:
@@ -234,12 +235,15 @@ async def backfill(
             ranges = {zone: parse_range(from_, to, zone) for zone in sorted({each.spec.schedule.zone for each in jobs})}
             await bulk_backfill.backfill(target, channel, selection, jobs, ranges, request, yes=yes)
             return
+
+        # A single job needs no preview and no confirmation.
         zone = (await job_helpers.get_job(target, channel, tenant, name)).spec.schedule.zone
         request.tenant = tenant
         request.name = name
         request.request_id = calls.new_request_id()
         request.from_wall_ms, request.to_wall_ms = parse_range(from_, to, zone)
         response = await calls.send(target, request, channel)
+
     if target.json:
         target.print(calls.as_dict(response))
         return
@@ -300,6 +304,7 @@ async def occurrences(
     async with target.channel() as channel:
         selection = await select_jobs(target, channel, job, everywhere=everywhere)
         if since:
+            # The jobs of a pattern can have different time zones, so their --since is read in UTC.
             zone = ""
             if not selection.is_pattern:
                 zone = (await job_helpers.get_job(target, channel, selection.tenant, selection.name)).spec.schedule.zone
@@ -398,6 +403,7 @@ async def resolve(
             await later_effects.warn(target, channel, named, ask=not yes)
     if as_ is ResolveAs.RETRY and facts.is_at_most_once(definition):
         retry_advice.confirm_repeat(target, ask=not yes)
+
     request = job_pb2.ResolveOccurrenceRequest(
         tenant=tenant, job=name, due_wall_ms=due_ms, sequence=sequence, attempt=attempt,
         resolution=job_pb2.OccurrenceResolution.Value(f"OCCURRENCE_RESOLUTION_{as_.name}"),

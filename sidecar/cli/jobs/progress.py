@@ -29,6 +29,7 @@ def progress_lines(progress: job_pb2.Progress, *, complete: bool = False) -> lis
         lines.append(f"  the sidecar does not list {unlisted} earlier ones")
     if len(entries) > LISTED_MAX and not complete:
         lines += _summarize(entries)
+        # Below the summary, list the latest entries, the latest unfinished ones, and all that are in doubt.
         unfinished = [at for at, entry in enumerate(entries) if _state(entry) != "done"]
         kept = {*unfinished[-LATEST_MAX:], *range(len(entries) - LATEST_MAX, len(entries))}
         entries = [entry for at, entry in enumerate(entries) if at in kept or _state(entry) == "in doubt"]

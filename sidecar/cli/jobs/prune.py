@@ -51,6 +51,7 @@ async def prune(
     wanted = {each.name for each in located}
     named_tenants = {each.definition.tenant for each in located} | {limit.tenant for limit in limits_wanted}
     tenants = sorted(named_tenants - {""}) or [target.tenant]
+
     async with target.channel() as channel:
         requests = [job_pb2.ListJobsRequest(tenant=tenant) for tenant in tenants]
         jobs = [job for each in requests for job in await calls.fetch_all(target, each, "jobs", channel)]
@@ -63,12 +64,15 @@ async def prune(
                 todo = f"name the file as 'tenure job apply' did: {', '.join(known_sources)}" if known_sources else ""
                 raise CliError(f"no job was applied from {', '.join(file)}", reason="NOT_FOUND", todo=todo)
             jobs_gone = [job for job in jobs if job.source in sources and f"{job.tenant}/{job.name}" not in wanted]
-            kept = {(limit.tenant, limit.name) for limit in limits_wanted}
+
+            limit_keys = {(limit.tenant, limit.name) for limit in limits_wanted}
             found = await limits.fetch_limits(target, channel, tenants)
-            limits_gone = [limit for key, limit in found.items() if limit.source in sources and key not in kept]
+            limits_gone = [limit for key, limit in found.items() if limit.source in sources and key not in limit_keys]
+
             kept = {(budget.tenant, budget.name) for budget in budgets_wanted}
             scopes = {"", *tenants, *(tenant for tenant, _ in kept)}
             of_file = [each for each in budgets if each.source in sources and each.tenant in scopes]
+            # Storing a budget without a spec deletes it.
             budgets_gone = [budget_changes.with_spec(b, None) for b in of_file if (b.tenant, b.name) not in kept]
         else:
             # Any agent can send a definition for a protected job. That must not get the job pruned.
@@ -76,6 +80,8 @@ async def prune(
             jobs_gone = [job for job in of_code if not job.definers and not job.workers]
             limits_gone = []
             budgets_gone = []
+
+        # List what is removed.
         reason = f"it has left {', '.join(file)}" if file else "it has left the code of the agents"
         is_preview = dry_run or not yes
         removed = "to be removed" if is_preview else "is removed"
@@ -92,6 +98,7 @@ async def prune(
         count = len(jobs_gone) + len(limits_gone) + len(budgets_gone)
         if not count:
             output.line("nothing to remove")
+
         deletes = [
             job_pb2.DeleteJobRequest(
                 tenant=job.tenant, name=job.name, actor=actor, reason=reason, request_id=calls.new_request_id()
@@ -102,6 +109,7 @@ async def prune(
         removals = [
             limits.build_request(type(each)(tenant=each.tenant, name=each.name), actor, reason) for each in limits_gone
         ]
+
         if dry_run:
             dry_runs = DryRuns(target, channel)
             for request in (*removals, *deletes):
@@ -114,10 +122,12 @@ async def prune(
                         raise
                     # The dry run has deleted nothing, so the budget's users may all be part of this prune.
                     await reject_if_still_used(target, channel, budget, jobs_gone, budgets_gone)
+
         if dry_run or not count:
             return
         if not yes and not confirm_removal(count):
             return
+
         for removal in removals:
             await calls.send(target, removal, channel)
         cancelled = 0

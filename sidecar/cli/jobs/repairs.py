@@ -77,8 +77,9 @@ async def _find_unrepaired(target: Target, channel: Channel, job: Selection) -> 
             return False
         if each.held:
             return True
-        current = each.origin == job_pb2.OCCURRENCE_ORIGIN_TRIGGER or each.due_wall_ms > success_ms
-        return each.can_retry and current
+        # A later success makes a scheduled occurrence obsolete, but each trigger is work of its own.
+        is_still_needed = each.origin == job_pb2.OCCURRENCE_ORIGIN_TRIGGER or each.due_wall_ms > success_ms
+        return each.can_retry and is_still_needed
 
     states = ("FAILED", "UNKNOWN", "CANCELLED", "MISSED")
     found = await asyncio.gather(*(find_latest(state, is_unrepaired) for state in states))

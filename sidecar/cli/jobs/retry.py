@@ -81,6 +81,7 @@ async def retry(
         actor=actor, reason=reason or "dry run", dry_run=dry_run, repeat_at_most_once=repeat_at_most_once,
         nothing_since_backup=nothing_since_backup,
     )  # fmt: skip
+
     async with target.channel() as channel:
         await require_retries(target, channel)
         selection = await patterns.select(target, channel, job)
@@ -90,6 +91,8 @@ async def retry(
             raise _usage("TIME selects one occurrence, so it cannot be used with a pattern, --all, --state or --since")
         if from_step and many:
             raise _usage("--from-step applies to one occurrence, so it cannot be used with a pattern or --all")
+
+        # Find the occurrences. A pattern has no single job, so its definition stays empty and its times are UTC.
         definition = job_pb2.Job()
         if time or since:
             await sidecar_clock.adopt(target, channel)
@@ -104,6 +107,7 @@ async def retry(
         else:
             latest = await retry_selection.find_latest(target, channel, selection)
             found = [latest] if latest is not None else []
+
         if many:
             status = await retry_batch.retry_all(target, channel, found, template, yes=yes)
             if status != DONE:
@@ -134,6 +138,7 @@ async def require_retries(target: Target, channel: Channel) -> None:
     # A node that is not ready may not know the cluster's feature level yet, so skip the check. The next call then
     # reports why the node is not ready.
     if status.ready and status.feature_level.level < Feature.ACCEPTED_WORK:
+        # A sidecar that reports no feature level is at the first one.
         level = status.feature_level.level or 1
         release = RELEASES[Feature.ACCEPTED_WORK]
         raise CliError(
@@ -175,7 +180,9 @@ async def retry_one(
         raise CliError(
             f"{name}: {failure.message}", reason=failure.reason, status=failure.status, todo=todo, facts=failure.facts
         ) from error
+
     if template.drop_from_step:
+        # Add the dropped steps to the JSON output.
         response.from_step.CopyFrom(preview.from_step)
     kept = "The other steps and completed effects" if template.drop_from_step else "Completed steps and effects"
     start = f"dry run, nothing is changed: {name} would be" if template.dry_run else f"{name} is"

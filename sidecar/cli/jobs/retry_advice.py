@@ -36,6 +36,7 @@ async def notes(
 async def _switch_lines(target: Target, channel: Channel, occurrences: Sequence[job_pb2.Occurrence]) -> list[str]:
     """Name the pauses and drains that keep the retried work from starting."""
     tenant = occurrences[0].tenant
+    # A switch with job "" covers a whole tenant, and one with tenant "" covers the fleet.
     jobs = {"", *(each.job for each in occurrences)}
     active = await calls.fetch_all(target, switch_pb2.ListSwitchesRequest(), "switches", channel)
     blocking = [each for each in active if each.tenant in ("", tenant) and each.job in jobs]

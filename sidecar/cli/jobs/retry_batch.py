@@ -80,12 +80,14 @@ async def retry_all(
         output.lines(await later_effects.batch_lines(target, channel, [item.occurrence for item in accepted]))
         if accepted and template.repeat_at_most_once:
             output.line(f"Warning for at_most_once jobs: {cautions.REPEAT}")
+
     if accepted and not template.dry_run:
         if not yes:
             confirm(target, len(accepted))
         await _send_all(target, channel, accepted, template, dry_run=False)
         if not target.json:
             output.lines(_rejection_lines(target, [item for item in accepted if item.failure]))
+
     if target.json:
         target.print(as_json(items, dry_run=template.dry_run))
     else:
@@ -94,6 +96,7 @@ async def retry_all(
 
 
 def _exit_status(items: Sequence[Item]) -> int:
+    """Return the most serious status of any rejected item. An unknown outcome comes first."""
     statuses = {item.failure.status for item in items if item.failure and item.rejected}
     if UNKNOWN in statuses:
         return UNKNOWN
@@ -130,6 +133,7 @@ async def _send_all(
                     for other in remaining:
                         other.failure = NOT_SENT
 
+    # Let all workers finish their calls before an error is raised.
     for result in await asyncio.gather(*(work() for _ in range(CONCURRENCY)), return_exceptions=True):
         if result is not None:
             raise result

@@ -26,11 +26,15 @@ async def find_step(target: Target, channel: Channel, occurrence: job_pb2.Occurr
     progress = next((each for each in rows if each.sequence == occurrence.sequence), occurrence).progress
     stored = (job_pb2.PROGRESS_KIND_STEP, job_pb2.PROGRESS_STATE_DONE)
     steps = [each for each in progress.entries if (each.kind, each.state) == stored]
+
+    # Prefer a key or a whole call to a bare name, which several steps can share.
     found = [each for each in steps if text in (each.key, describe(each.name, each.detail))]
     if not found:
         found = [each for each in steps if text == each.name]
     if len(found) == 1:
         return str(found[0].key)
+
+    # No step matches, or several do. Offer a command for each candidate.
     choices = found or steps
     flags = target.connection_flags
     todo = [f"Choose one of the latest {CHOICES_MAX}:" if len(choices) > CHOICES_MAX else "Choose one:"]

@@ -62,6 +62,7 @@ async def find_all(
 ) -> list[job_pb2.Occurrence]:
     """Return the selected occurrences, oldest first. A due time that was also backfilled appears once."""
     found: list[job_pb2.Occurrence] = []
+    # A request filters by one state, and several outcomes can share a state.
     for state in dict.fromkeys(_STATES.get(each, each.name) for each in outcomes):
         number = job_pb2.OccurrenceState.Value(f"OCCURRENCE_STATE_{state}")
         request = job_pb2.ListOccurrencesRequest(state=number, ended_since_wall_ms=since_ms)
@@ -69,6 +70,7 @@ async def find_all(
         found += await calls.fetch_all(target, request, "occurrences", channel)
     found.sort(key=lambda each: (each.due_wall_ms, each.job, each.sequence))
     selected = (each for each in found if selection.matches(each.job) and has_outcome(each, outcomes))
+    # A backfill has the key of the occurrence that it repeats and sorts after it, so it replaces that one here.
     return list({(each.job, each.idempotency_key, each.count): each for each in selected}.values())
 
 
@@ -89,7 +91,8 @@ async def find_latest(target: Target, channel: Channel, job: Selection) -> job_p
             if occurrence.retries or is_unsuccessful(occurrence):
                 if occurrence.state != job_pb2.OCCURRENCE_STATE_SKIPPED:
                     return occurrence
-                skipped = skipped or occurrence
+                if skipped is None:  # The list starts with the newest.
+                    skipped = occurrence
     return skipped
 
 
@@ -110,4 +113,5 @@ async def find_at(
         choices = " or ".join(str(each.sequence) for each in candidates)
         message = f"{len(candidates)} occurrences at that time did not succeed: add --sequence {choices}"
         raise UsageError(message)
+    # If nothing is undone, return an occurrence anyway. The sidecar then explains why it cannot be retried.
     return candidates[0] if candidates else found[-1]

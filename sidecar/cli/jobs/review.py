@@ -63,6 +63,7 @@ def action_lines(action: story_pb2.Action, its_command: str) -> list[str]:
 def command(action: story_pb2.Action, occurrence: job_pb2.Occurrence, flags: str) -> str:
     """Return the command that carries out an action of the occurrence."""
     tenant = display.quote(occurrence.tenant)
+    # Some actions carry a request that is ready to send. The others are known only by their name.
     match action.WhichOneof("request") or action.name:
         case "resolve_record":
             return _resolve_record_command(action, flags)

@@ -79,12 +79,14 @@ def _call_lines(calls: Sequence[job_pb2.Call], *, complete: bool) -> list[str]:
     """Return a line for each call. For a long list, return totals by group and then a selection (see LISTED_MAX)."""
     if complete or len(calls) <= LISTED_MAX:
         return list(map(_format_call, calls))
+
     groups: defaultdict[tuple[str, str, str], list[job_pb2.Call]] = defaultdict(list)
     for call in calls:
         groups[_kind(call), _state(call), call.name].append(call)
     lines = []
     others = len(calls)
     for (_, _, name), group in sorted(groups.items(), key=lambda item: -len(item[1]))[:GROUPS_MAX]:
+        # A stand-in for the whole group, so that it is formatted like a call.
         total = job_pb2.Call(kind=group[0].kind, state=group[0].state, name=f"{len(group)} x {name or 'unnamed'}")
         total.duration_ms = sum(each.duration_ms for each in group)
         total.cost.usd_micros = sum(each.cost.usd_micros for each in group)
@@ -93,6 +95,8 @@ def _call_lines(calls: Sequence[job_pb2.Call], *, complete: bool) -> list[str]:
         others -= len(group)
     if others:
         lines.append(f"    and {others} others")
+
+    # List the latest calls, the latest unfinished ones, and all that need review.
     unfinished = [each for each in calls if _state(each) not in ("done", "reused")]
     kept = {each.number for each in (*unfinished[-LATEST_MAX:], *calls[-LATEST_MAX:])}
     shown = [each for each in calls if each.number in kept or _state(each) in ("in doubt", "held")]

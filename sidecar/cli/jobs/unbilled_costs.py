@@ -1,4 +1,7 @@
-"""``tenure budget settle --not-billed``: remove the unconfirmed costs of many runs, and keep their confirmed costs."""
+"""``tenure budget settle --not-billed``: remove the unconfirmed costs of many runs, and keep their confirmed costs.
+
+A run's ``in_doubt`` is its unconfirmed cost. Its ``lost_wall_ms`` is the time at which it ended, or 0 if it is active.
+"""
 
 from __future__ import annotations
 
@@ -72,11 +75,13 @@ async def settle_all(
         for run in runs
     ]
     batch = Batch(target, channel, filters.jobs, "settle", items, dry_run, noun="run")
+
     budgets = (await fetch_budgets(target, channel, filters.jobs.tenant)).values()
     selected = (each for each in budgets if filters.budget in ("", f"{each.tenant}/{each.name}"))
-    unlisted = list(_describe_unlisted(selected, listed.values()))
+    warnings = list(_describe_unlisted(selected, listed.values()))
     batch.preview(*_summarize([listed[item.job] for item in batch.active]))
     batch.confirm(yes=yes)
+
     if not dry_run:
         # While the user decided, the agent of a lost run may have reported its real cost.
         current = listed if yes else await _fetch(target, channel, filters.jobs.tenant)
@@ -84,10 +89,11 @@ async def settle_all(
             if current.get(item.job) != listed[item.job]:
                 item.unchanged = "their costs have changed since the preview. Repeat the command"
         await batch.send()
+
     left = sum(bool(item.unchanged) for item in items)
     removed = _total(listed[item.job] for item in batch.active)
     details = [f"{left} left unchanged"] if left else []
-    batch.report("settled", *details, *unlisted, removed=calls.as_dict(removed), warnings=unlisted)
+    batch.report("settled", *details, *warnings, removed=calls.as_dict(removed), warnings=warnings)
 
 
 async def _fetch(target: Target, channel: Channel, tenant: str) -> dict[str, budget_pb2.UnsettledRun]:
@@ -134,12 +140,14 @@ def _describe_unlisted(budgets: Iterable[budget_pb2.Budget], runs: Iterable[budg
     for run in runs:
         for name in run.budgets:
             by_budget.setdefault(name, []).append(run)
+
     for budget in budgets:
         charged = by_budget.get(f"{budget.tenant}/{budget.name}", ())
         for use in budget.uses:
             # Leave out the runs that ended before this cap's current window.
             total = _total(run for run in charged if not 0 < run.lost_wall_ms < use.starts_wall_ms)
-            if (rest := use.in_doubt - getattr(total, Unit(use.cap.unit).name.lower())) > 0:
+            listed_amount = getattr(total, Unit(use.cap.unit).name.lower())
+            if (rest := use.in_doubt - listed_amount) > 0:
                 others = "" if budget.tenant else " need an operator of all tenants and --all-tenants, or"
                 yield (
                     f"warning: {format_amount(use.cap.unit, rest)} stays unconfirmed in budget {budget.name}, because "

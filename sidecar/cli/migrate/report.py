@@ -53,6 +53,7 @@ async def report(
     jobs: dict[tuple[str, str], job_pb2.Job] = {}
     verdicts = []
     async with target.channel() as channel:
+        # Jobs are keyed by (tenant, name). Without --job, compare those in the file and those in shadow mode.
         tenants = {tenant for tenant, _ in chosen or starts}
         for tenant in sorted(tenants) or [target.tenant]:
             listed = await calls.fetch_all(target, job_pb2.ListJobsRequest(tenant=tenant), "jobs", channel)
@@ -68,6 +69,7 @@ async def report(
                 kept = await calls.send(target, job_pb2.ListJobRevisionsRequest(tenant=tenant, name=name), channel)
                 comparison = Comparison(jobs[key], history, starts.get(key, ()), span, kept.revisions)
             verdicts.append(_verdict("/".join(key), jobs.get(key), comparison, round(needed * 1_000)))
+
     month = timedelta(milliseconds=FLAG_AGE_MAX_MS)
     locks, warnings = dual_locks.report(redis, timedelta(seconds=needed), month) if redis else ([], [])
     warnings += [
@@ -76,8 +78,10 @@ async def report(
         for job in jobs.values()
         if job.flag_age_ms > FLAG_AGE_MAX_MS
     ]
+    # If Redis has no record of a lock, there is no evidence that the old locks can go.
     lacks_locks = bool(redis) and not locks
     ready = all(each["ready"] for each in verdicts + locks) and not lacks_locks
+
     if target.json:
         target.print({"ready": ready, "jobs": verdicts, "locks": locks, "warnings": warnings})
     else:
@@ -146,6 +150,7 @@ def _print_job(target: Target, verdict: dict[str, Any], limit: int) -> None:
     elif verdict["mode"] == "shadow":
         message = f"ready; all {len(rows)} due times agree" if rows else "ready; it was not due in either scheduler"
     elif rows:
+        # A live job has rows only for work that both schedulers ran, or may have.
         ran = "may have run" if any(row["tenure"] == NO_RECORD for row in rows) else "ran"
         message = (
             f"live, and {display.pluralize(len(rows), 'due time')} {ran} TWICE: remove it from the old scheduler now"
@@ -153,6 +158,7 @@ def _print_job(target: Target, verdict: dict[str, Any], limit: int) -> None:
     else:
         message = "live"
     output.lines([f"{verdict['job']}: {message}", *(f"  * {each}" for each in verdict["obstacles"])])
+
     if rows:
         differences_last = sorted(range(len(rows)), key=lambda place: bool(rows[place]["difference"]))
         places = sorted(differences_last[-limit:])  # A limit of 0 keeps all rows.

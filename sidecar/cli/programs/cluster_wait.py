@@ -39,6 +39,7 @@ async def wait_for_cluster(target: Target, connect: Callable[[], Awaitable[tenur
     try:
         while True:
             found = await probe() if sockets_only else []
+            # ``gone`` means that the socket is missing or refuses connections, as it does before a sidecar starts.
             may_connect = any(each.listening or each.gone for each in found)
             if found and not may_connect:  # no permission, or an impossible path
                 raise ConnectError("; ".join(each.problem for each in found), reason="NO_SIDECAR")
@@ -68,7 +69,8 @@ async def raise_if_not_ready(target: Target, outcome: str) -> None:
         return
     missing = [peer.node_id for peer in status.peers if not peer.connected]
     nodes = len(status.peers) + 1
-    if 2 * len(missing) >= nodes:
+    lacks_majority = 2 * len(missing) >= nodes
+    if lacks_majority:
         message = f"{outcome}: {status.node_id} has no quorum, because it cannot reach {', '.join(missing)}"
         todo = "restore a majority (docs/operate/runbook-sidecars.md#no-majority)"
         raise CliError(message, reason="NO_LEADER", status=UNREACHABLE, todo=todo)

@@ -42,6 +42,7 @@ class CostFile:
         Unless ``final`` is set, a term counts only when white space follows it, because it may be half written.
         """
         try:
+            # O_NONBLOCK keeps the worker from hanging if the program has put a pipe at this path.
             with open(os.open(self.path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
                 data = self._read_new(file)
         except FileNotFoundError:
@@ -49,6 +50,7 @@ class CostFile:
         except OSError as error:
             self.warn(f"it cannot be read: {error.strerror or error}")
             return False
+
         more = len(data) == READ_BYTES_MAX
         if more or not final:
             # Leave the last term for the next read. If it fills a whole read, take it, or reading would never advance.
@@ -56,7 +58,9 @@ class CostFile:
             assert unfinished is not None
             if unfinished.end() < READ_BYTES_MAX:
                 data = data[: len(data) - unfinished.end()]
+
         self._position = self._position + len(data)
+        # The next read compares these bytes, to detect that the file was rewritten.
         self._tail = (self._tail + data)[-TAIL_BYTES:]
         for word in data.split():
             self._add(word)

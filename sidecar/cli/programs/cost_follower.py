@@ -49,6 +49,7 @@ class CostFollower:
             raise self._charge() or self._stopped_by
 
     async def _follow(self) -> None:
+        """Charge new costs until this task is cancelled. Stop the program once, when a budget is first exhausted."""
         while True:
             more = self._file.read()
             exhausted = self._charge()

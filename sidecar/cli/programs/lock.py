@@ -107,6 +107,7 @@ async def lock(
         import tenure
 
         def connect() -> Awaitable[tenure.Client]:
+            # The cancel margin leaves time for the grace period and SIGKILL before the lease can expire.
             return tenure.connect(
                 target.address, tenant=target.tenant, credentials=target.credentials(),
                 agent=f"lock-{os.getpid()} {command[0]}"[:128], ttl_ms=round(ttl * 1_000), timeout=target.timeout,
@@ -205,10 +206,11 @@ class LeasedCommand:
             self._signals.forward_to(lambda number: self._forward(child, number))
             try:
                 code = await child.wait()
-                status = code if code >= 0 else 128 - code
+                status = code if code >= 0 else 128 - code  # Signal n is code -n. Report it as a shell does.
                 # An overdue command did not exit by itself: its guard killed it before the lease could expire.
                 if not child.overdue:
                     self.own_status = status
+
                 await child.wait_descendants()
                 if child.left:
                     left = "; ".join(child.left)

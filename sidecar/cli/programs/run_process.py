@@ -168,13 +168,13 @@ class StderrForwarder:
 
     def _read(self) -> bool:
         """Forward one chunk of output. Return False if none was available."""
-        if self._source < 0:
+        if self._source < 0:  # already closed
             return False
         try:
             data = os.read(self._source, PIPE_BYTES)
         except BlockingIOError:
             return False
-        if not data:
+        if not data:  # end of file
             self._loop.remove_reader(self._source)
             os.close(self._source)
             self._source = -1
@@ -284,6 +284,7 @@ class RunProcess:
             await asyncio.wait({all_exited}, timeout=LEFTOVERS_POLL_S)
         if not all_exited.done():
             self.child.stop(0)
+            # Keep at least half of the remaining time for the report.
             await asyncio.wait({all_exited}, timeout=min(ABANDON_S, time_left() / 2))
             self.child.abandon()
 
@@ -296,12 +297,13 @@ class RunProcess:
         """Collect the outcome from the exit code (-n for signal n) and the files that the program wrote."""
         status = code if code >= 0 else 128 - code
         result = b""
-        state = None
+        checkpoint = None
         remarks = []
         if self.child.left:
             remarks.append(f"it left processes behind, which were ended: {'; '.join(self.child.left)}")
         if self.child.stuck:
             remarks.append(f"{STILL_AT_WORK}: {'; '.join(self.child.stuck)}")
+
         if status == 0:
             result, problem = read_bounded(self._result, RESULT_BYTES_MAX)
             # If the result file is unusable, report the warning as the result. Otherwise the run would seem to have
@@ -309,16 +311,20 @@ class RunProcess:
             result = result or problem.encode()
         else:
             found, problem = read_bounded(self._state, CHECKPOINT_BYTES_MAX)
-            state = found if found and found != self._details.checkpoint else None
+            checkpoint = found if found and found != self._details.checkpoint else None
         remark = "; ".join(filter(None, [*remarks, problem]))
+
         error = self._error(code) if status else ""
         still_running = bool(self.child.stuck)
-        later = None
+        deferral = None
         if status == NOT_NOW:
-            later, _, reason = read_bounded(self._later, NOT_NOW_BYTES_MAX)[0].decode(errors="replace").partition("\n")
+            content, _warning = read_bounded(self._later, NOT_NOW_BYTES_MAX)
+            deferral, _, reason = content.decode(errors="replace").partition("\n")
             error = reason.strip() or error
         nothing_done = status == NOT_NOW and os.path.lexists(self._nothing_done)
-        return Outcome(status, error, result, state, remark, still_running, self.child.overdue, later, nothing_done)
+        return Outcome(
+            status, error, result, checkpoint, remark, still_running, self.child.overdue, deferral, nothing_done
+        )
 
     def _error(self, code: int) -> str:
         """Return the error message: how the program ended, and as much of the end of its standard error as fits."""

@@ -122,10 +122,12 @@ async def worker(
         )  # fmt: skip
         async with client:
             serving = CommandWorker(target, program, command[1:], keep_background=keep_background)
+            # Make the client's warning about too few slots name this command's flag.
             state_of(client).worker.slot_warning.option = "--slots "
             for name in names:
                 client.job(name)(serving.run)
             target.print_notice(f"{client.session_id} serves {', '.join(names)} of {tenant}, {slots} at once")
+
             # The loop below warns about unknown jobs before any run starts. Disable the client library's own warning,
             # so that it does not appear twice.
             logging.getLogger("tenure.unknown").disabled = True
@@ -133,6 +135,7 @@ async def worker(
                 for name in names if not target.json else []:
                     if line := await unknown(state_of(client).connection, name):
                         target.print_notice(f"tenure worker: warning: {line}")
+
             await serving.until_stopped(client, slots, stop_wait, signals)
 
 
@@ -176,16 +179,19 @@ class CommandWorker:
                 state_of(run).started = False
                 raise tenure.RunEnded(f"the command was not started: {error}") from error
             raise tenure.Retry(f"the command was not started: {error}") from error
+
         if ended.succeeded:
             return ended.result
         if ended.state is not None and not run.interrupted_by_sidecar:
             # If the checkpoint cannot be saved, the next attempt starts from the previous one.
             with contextlib.suppress(tenure.TenureError, asyncio.CancelledError):
                 await run.checkpoint(ended.state, timeout=CHECKPOINT_S)
+
         # Check this before the shutdown cases below, so that the cluster always learns that the command had no effect.
         if ended.nothing_done:
             raise failure(ended)
         if not cancelled:
+            # If an exhausted budget stopped the command, report that instead of its exit status.
             costs.raise_if_stopped()
         outside_cause = "" if cancelled else await self._disturbance(run, ended)
         # The command is not at fault here, so raise RunEnded, which does not use up one of the job's attempts.
@@ -224,10 +230,11 @@ class CommandWorker:
 
         if ended.overdue and run.remaining() <= MARGIN_S and not run.cancelled:
             # The guard has enforced the run's timeout. Wait for the interrupt, so that it is reported as a timeout.
-            await asyncio.Event().wait()
+            await asyncio.Event().wait()  # until the interrupt cancels this task
         if ended.overdue:
             return causes.SESSION_IN_DANGER
         if ended.status == SIGTERM_STATUS:
+            # The worker's own SIGTERM may arrive a moment after the command's.
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(STOPPING_TOO_S):
                     await self._stopping.wait()
@@ -266,9 +273,10 @@ def failure(ended: Outcome) -> Exception:
     """Return the exception that reports a command's failure or deferral."""
     import tenure
 
-    if ended.later is None:
+    if ended.later is None:  # not a deferral
         error_class = tenure.Retry if ended.retryable else tenure.Permanent
         return error_class(ended.error)
+
     # ``later`` is the first line of TENURE_NOT_NOW_FILE, such as '30 limit="search api" too many requests'.
     after, named, rest = ended.later.partition("limit=")
     # The name needs a clear end, because viewers can read names, but not the command's other text.
@@ -278,12 +286,14 @@ def failure(ended: Outcome) -> Exception:
         quoted, bare = name.groups()
         limit = quoted or bare
         rest = rest[name.end() :]
+
     reason = "; ".join(filter(None, (rest.strip(), ended.error)))
     if named and not name:
         reason += ' (TENURE_NOT_NOW_FILE: no limit is held; write limit=NAME or limit="NAME WITH SPACES")'
     try:
         return tenure.NotNow(reason, after=after.strip() or None, nothing_done=ended.nothing_done, limit=limit)
     except tenure.InvalidArgument as error:
+        # The delay or the limit is invalid. Defer the run anyway, without them.
         return tenure.NotNow(f"{reason} (TENURE_NOT_NOW_FILE: {error.message})", nothing_done=ended.nothing_done)
 
 

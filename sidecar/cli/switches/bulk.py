@@ -36,17 +36,21 @@ async def stop(
     scope = Scope(selection.tenant, selection.name)
     verb = display.enum(template, "mode")
     arguments = scope.arguments + filters.arguments
+
+    # A single name comes here only in a dry run. It can mean a leader's lease instead of a job.
     is_one_name = not selection.is_pattern and not filters
     is_lease = is_one_name and await lease_helpers.is_only_lease(target, channel, scope.tenant, scope.job)
     if is_one_name and not is_lease:  # A dry run rejects a mistyped name as the real command does.
         await job_helpers.get_job(target, channel, scope.tenant, scope.job)
     jobs = [] if is_lease else await job_groups.find_jobs(target, channel, selection, filters)
     selected = [scope.job] if is_lease else [job.name for job in jobs]
+
     existing = {each.job: each for each in await fetch_active(target, channel, selection.tenant)}
     items = [_plan(template, name, existing.get(name)) for name in selected]
     noun = "lease" if is_lease else "job"
     batch = Batch(target, channel, selection, verb, items, dry_run, noun)
     replaced = sum(item.job in existing for item in batch.active)
+    # A switch that replaces another takes no additional capacity.
     await _check_capacity(batch, len(batch.active) - replaced)
     notes = [f"  this replaces the existing switch of {display.pluralize(replaced, noun)}"] if replaced else []
     if dry_run and not is_lease and template.mode == switch_pb2.SWITCH_MODE_KILL:
@@ -55,6 +59,7 @@ async def stop(
         notes += count_lines(sum(job.pending for job in killed), sum(job.running for job in killed), "would be ")
     batch.preview(*notes)
     await (batch.check() if dry_run else batch.send())
+
     details = []
     if selection.is_pattern:
         details.append("  jobs that are created later are not covered, even if their names match")
@@ -68,6 +73,8 @@ async def stop(
     if template.mode != switch_pb2.SWITCH_MODE_KILL:
         batch.report(state, *details)
         return
+
+    # A kill also reports how the interrupted runs ended.
     effect = await kills.observe(target, channel, [each.switch for each in batch.responses], wait_s)
     details += effect.lines(target.connection_flags) if batch.responses else []
     unacknowledged = [calls.as_dict(run) for run in effect.unacknowledged]
@@ -84,11 +91,14 @@ def _plan(template: switch_pb2.SetSwitchRequest, job: str, existing: switch_pb2.
     request.CopyFrom(template)
     request.job = job
     request.request_id = calls.new_request_id()
+
+    # A higher mode is stronger: pause, drain, kill.
     if existing is None or existing.mode < template.mode:
         return JobRequest(job, request)
     state = reports.format_state(existing.mode)
     # A duration of 0 means "until cleared".
-    if (existing.remaining_ms or math.inf) >= (template.expires_after_ms or math.inf):
+    lasts_long_enough = (existing.remaining_ms or math.inf) >= (template.expires_after_ms or math.inf)
+    if lasts_long_enough:
         return JobRequest(job, request, unchanged=f"already {state}")
     if existing.mode == template.mode:
         return JobRequest(job, request)
@@ -111,6 +121,7 @@ async def _check_capacity(batch: Batch, needed: int) -> None:
     excess = cluster.used + needed - cluster.most
     if tenant_total <= tenant.most and (excess <= 0 or _fits_reserve(tenant_total, excess, cluster.most)):
         return
+
     free = max(0, min(tenant.most - tenant.used, cluster.most - cluster.used))
     message = f"each of these jobs needs its own switch: {needed} are needed, but the limit leaves only {free}"
     command = f"tenure {batch.verb} --tenant {batch.selection.tenant}{batch.target.connection_flags}"
@@ -149,10 +160,12 @@ async def resume(
         switches = [each for each in switches if each.job in names]
     if not switches:
         raise no_switch_error(f"any job that matches {scope.arguments}{filters.arguments}", selection.tenant, active)
+
     items = [JobRequest(each.job, build_clear_request(each, actor, reason)) for each in switches]
     # The noun is also a JSON key, which must not depend on what a pattern matches.
     noun = "lease" if switches[0].of_lease and not selection.is_pattern else "job"
     batch = Batch(target, channel, selection, "resume", items, dry_run, noun)
+
     causes = Counter(
         f"{reports.format_state(each.mode)} by {reports.format_actor(each)}: {each.reason}" for each in switches
     )
@@ -161,6 +174,7 @@ async def resume(
     if others:
         shown.append(("with other reasons", others))
     batch.preview(*(f"  {count} {cause}" for cause, count in shown))
+
     batch.confirm(yes=yes)
     await (batch.check() if dry_run else batch.send())
     details = reports.resumed_work_lines(target, scope, batch.responses) if batch.responses else []

@@ -163,12 +163,15 @@ async def stop(
         if selection := await select_many(target, channel, scope, filters, dry_run=dry_run):
             await bulk.stop(target, channel, selection, filters, request, dry_run=dry_run, wait_s=wait_s)
             return
+
         response = await calls.send(target, request, channel)
         if not target.json:
             output.lines(reports.set_lines(target, scope, response))
         if request.mode != switch_pb2.SWITCH_MODE_KILL:
             calls.print_result(target, response)
             return
+
+        # A kill waits for what it has interrupted: the holders of a lease, or else runs.
         if response.switch.of_lease:
             await kills.await_holders(target, channel, response, wait_s)
             return

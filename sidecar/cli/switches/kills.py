@@ -49,14 +49,17 @@ async def observe(
 
     If ``wait_s`` is None, do not wait.
     """
-    effect = KillProgress(list(switches), wait_s is not None, [])
+    effect = KillProgress(list(switches), waited=wait_s is not None, unacknowledged=[])
     if wait_s is None or not any(each.runs_at_set for each in switches):
         return effect
+
+    # List the runs before waiting, because a run that has ended is no longer listed.
     interrupted = await fetch_interrupted_runs(target, channel, switches)
     effect.deadline_line = format_stop_deadline(interrupted)
     if left := sum(each.runs_left for each in switches):
         target.print_notice(f"  waiting for the end of {display.pluralize(left, 'run')} (Ctrl-C only stops waiting)")
         target.print_notice(effect.deadline_line)
+
     until = time.monotonic() + wait_s
     while time.monotonic() < until:
         unfinished = [each for each in switches if each.runs_left]
@@ -65,7 +68,9 @@ async def observe(
         await asyncio.sleep(POLL_S)
         for switch in unfinished:
             request = switch_pb2.GetSwitchRequest(switch_id=switch.switch_id, tenant=switch.tenant)
+            # Update the switch in place, because ``effect`` refers to the same message.
             switch.CopyFrom((await calls.send(target, request, channel)).switch)
+
     if effect.is_uncertain:
         jobs = {each.job for each in switches if each.runs_left or each.runs_unacknowledged}
         suspects = [run for run in interrupted if _is_covered(run, jobs)]
@@ -90,6 +95,7 @@ async def await_holders(
         while holders and time.monotonic() < until:
             await asyncio.sleep(POLL_S)
             holders = await fetch_holders()
+
     if target.json:
         target.print(calls.as_dict(response) | {"not_acknowledged": [], "holders": list(map(calls.as_dict, holders))})
     elif holders:
@@ -97,6 +103,7 @@ async def await_holders(
         output.lines(f"    {lease_helpers.format_replica(each)}" for each in holders)
     else:
         output.line("  nobody leads now")
+    # None means that the user chose not to wait, so remaining holders are expected.
     if holders and wait_s is not None:
         raise SystemExit(UNKNOWN)
 

@@ -57,8 +57,9 @@ def stopped_work_lines(target: Target, scope: Scope, responses: Sequence[switch_
         lines += _retry_lines(target, scope, switches, "to continue that work after the switch has ended")
     elif skipped := sum(each.suppressed for each in switches):
         lines.append(f"  {_count(skipped, 'waiting occurrence', 'was', 'were')} skipped")
+
     if switches[0].mode == switch_pb2.SWITCH_MODE_KILL:
-        return lines
+        return lines  # kills.py describes the interrupted runs.
     if switches[0].of_lease:
         lines.append("  its leader continues, but no standby takes over; 'tenure kill' also stops the leader")
     else:
@@ -89,6 +90,7 @@ def resumed_work_lines(target: Target, scope: Scope, responses: Sequence[switch_
         lines.append(f"  {_count(continued, 'queued occurrence', 'continues', 'continue')}")
     if queued := sum(each.queued for each in responses):
         lines.append(f"  {_count(queued, 'occurrence', 'stays', 'stay')} queued under another switch")
+
     # Report the two counters separately. A sum would count twice each pending occurrence that a kill ended.
     suppressed = sum(each.suppressed for each in switches)
     cancelled = sum(each.cancelled for each in switches)
@@ -97,6 +99,7 @@ def resumed_work_lines(target: Target, scope: Scope, responses: Sequence[switch_
     if suppressed:
         total = "in total, " if cancelled else ""
         lines.append(f"  {total}{_count(suppressed, 'occurrence', 'was', 'were')} skipped, and will not be caught up")
+
     if not responses[0].HasField("continued"):  # the cluster is too old to support 'tenure job retry'
         advice = "  a backfill runs scheduled occurrences ('tenure job backfill --help'); repeat any triggers"
         return [*lines, advice] if suppressed else lines

@@ -1,4 +1,7 @@
-"""Send one request for each job of a group: preview, confirmation, concurrent calls, and a report of failures."""
+"""Send one request for each job of a group: preview, confirmation, concurrent calls, and a report of failures.
+
+An item is "active" if it needs a change and has not failed. After ``send``, the active items are those that succeeded.
+"""
 
 from __future__ import annotations
 
@@ -122,7 +125,7 @@ class Batch:
                 if failure.reason in TRANSIENT and attempt < ATTEMPTS_MAX:
                     await asyncio.sleep(failure.retry_delay_ms / 1_000 * attempt)
                     continue
-                item.response = None
+                item.response = None  # It may still hold the response to an earlier dry run.
                 item.failure = failure
             return
 
@@ -143,6 +146,7 @@ class Batch:
         self.print(summary, *details)
         for items in _group(self.items, _failure_reason).values():
             self.print(*self._failure_lines(items))
+
         statuses = {failure.status for failure in failed}
         if uncertain or UNKNOWN in statuses:
             raise SystemExit(UNKNOWN)

@@ -44,15 +44,17 @@ def calling(function: Callable[Concatenate[Target, P], Coroutine[Any, Any, None]
     def command(**given: Any) -> None:
         """Build the Target from the shared options, run the function, and complete the advice of any error."""
         options = {name: given[name] for name in SHARED_OPTIONS}
+        # The function receives a shared option only if it declares that option too.
         for name in SHARED_OPTIONS:
             if name not in own:
                 del given[name]
         if options["output"] is OutputFormat.MARKDOWN and "output" not in own:
             raise UsageError("only 'tenure job apply' prints Markdown")
         if options["output"] in (OutputFormat.JSON, OutputFormat.YAML):
-            options["json"] = True
+            options["json"] = True  # ``json`` stands for any structured output.
         target = Target(**options)
         target.warn_of_unknown_variables()
+
         work: Any = function
         try:
             with stale.allow_fallback(target, click.get_current_context().info_name or ""):
@@ -133,9 +135,11 @@ async def fetch_pages(
         yield apply_limit(target, page, limit, found)
         size = PAGE_SIZE
         found += len(page)
-        if not response.next_page_token or 0 < limit < found:
+        is_past_limit = 0 < limit < found
+        if not response.next_page_token or is_past_limit:
             break
         request.page_token = response.next_page_token
+
     # A sidecar older than 0.4.0 cuts the list of approvals without a page token.
     more = getattr(response, "total", 0) - len(getattr(response, field))
     if more > 0 and not request.page_token:

@@ -94,25 +94,32 @@ def build_parameter(parameter: inspect.Parameter) -> click.Parameter:
         kind = next(each for each in get_args(kind) if each is not type(None))
     repeated = get_origin(kind) is list
     kind = get_args(kind)[0] if repeated else kind
+
     required = parameter.default is parameter.empty and declaration.default is None
     complete = declaration.complete or getattr(declaration.parser, "complete", None)
-    given: dict[str, Any] = {"required": required, "shell_complete": complete, "type": choose_type(kind, declaration)}
+    click_options: dict[str, Any] = {
+        "required": required,
+        "shell_complete": complete,
+        "type": choose_type(kind, declaration),
+    }
     if not required and not repeated:
-        given["default"] = declaration.default or parameter.default
+        click_options["default"] = declaration.default or parameter.default
+
     if isinstance(declaration, Argument):
         name = declaration.names[0]
         metavar = name if required else f"[{name}]"
         nargs = -1 if repeated else 1
-        argument = click.Argument([parameter.name], nargs=nargs, metavar=metavar, **given)
+        argument = click.Argument([parameter.name], nargs=nargs, metavar=metavar, **click_options)
         argument.help = declaration.help
         return argument
+
     if kind is bool:
-        given |= {"is_flag": True, "type": None}
+        click_options |= {"is_flag": True, "type": None}
     names = declaration.names or (f"--{parameter.name.replace('_', '-')}",)
     return click.Option(
         [parameter.name, *names], metavar=declaration.metavar or None,
         help=declaration.help + format_help_suffix(parameter, declaration), envvar=declaration.envvar or None,
-        multiple=repeated, hidden=declaration.hidden, show_default=False, **given,
+        multiple=repeated, hidden=declaration.hidden, show_default=False, **click_options,
     )  # fmt: skip
 
 
@@ -121,6 +128,7 @@ def format_help_suffix(parameter: inspect.Parameter, declaration: Option) -> str
     default = parameter.default
     shown = declaration.show_default
     if not shown and default not in ("", None, parameter.empty) and not isinstance(default, bool):
+        # Durations are the only options of type float.
         seconds = get_args(parameter.annotation)[0] is float
         shown = f"{default:g}s" if seconds else str(default)
     text = "; ".join(filter(None, (shown and f"default: {shown}", declaration.envvar)))
@@ -158,6 +166,7 @@ class Command(click.Command):
     """A command built from a function. Its help lists the shared connection options last, by name only."""
 
     def __init__(self, name: str, function: Callable[..., Any]) -> None:
+        # ``calls.calling`` sets ``signature_of`` and ``common``, which add and name the shared options.
         if hasattr(function, "signature_of"):
             signature = function.signature_of()
         else:
@@ -181,13 +190,14 @@ class Command(click.Command):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse as click does, but name all missing parameters in one error, instead of only the first."""
-        original = list(args)
+        original = list(args)  # Click consumes ``args``.
         try:
             return super().parse_args(ctx, args)
         except click.MissingParameter:
             values, _, _ = self.make_parser(ctx).parse_args(original)
             needed = (each for each in self.params if each.required)
             missing = [each for each in needed if each.value_is_missing(each.consume_value(ctx, values)[0])]
+            # Click treats --reason as optional where a dry run may omit it. Only its help text marks it as required.
             if "--dry-run" not in original and not isinstance(values.get("reason"), str):
                 options = (each for each in self.params if isinstance(each, click.Option))
                 missing += [each for each in options if REQUIRED_UNLESS_DRY_RUN in (each.help or "")]
@@ -293,6 +303,7 @@ class Group(click.Group):
         """Look up a subcommand. For an unknown one, suggest the groups that have it, or else similar names."""
         typed = args[0]
         found = self.get_command(ctx, typed)
+        # Click parses resiliently during shell completion, which must not fail.
         if found is None and not ctx.resilient_parsing:
             import difflib
 

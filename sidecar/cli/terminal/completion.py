@@ -41,6 +41,8 @@ async def fetch_names(target: Target, kind: str, incomplete: str) -> list[str]:
     if not slash:
         tenant = ""
         prefix = incomplete
+
+    # Derive the RPC from the kind. For jobs, it is JobService.ListJobs.
     file, plural, field = KINDS[kind]
     messages = import_module(f"tenure.v1.{file}_pb2")
     stubs = import_module(f"tenure.v1.{file}_pb2_grpc")
@@ -52,6 +54,7 @@ async def fetch_names(target: Target, kind: str, incomplete: str) -> list[str]:
     async with target.channel() as channel:
         stub = getattr(stubs, f"{file.capitalize()}ServiceStub")(channel)
         response = await getattr(stub, f"List{plural}")(request, timeout=target.timeout)
+
     names = [getattr(item, field) for item in getattr(response, plural.lower())]
     found = [f"{tenant}{slash}{name}" for name in names if name.startswith(prefix)]
     # The shell automatically inserts the prefix that all candidates share. If there are more pages, the name that the

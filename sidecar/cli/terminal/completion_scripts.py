@@ -67,18 +67,18 @@ def detect_shell() -> Shell:
 
 def install(shell: Shell) -> str:
     """Install the completion script for ``shell``, and return a message for the user."""
-    place, settings, line = INSTALL_PATHS[shell]
+    place, startup_file, loading_line = INSTALL_PATHS[shell]
     path = Path.home() / place
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(SCRIPTS[shell])
-    if settings:
-        file = Path.home() / settings
+    if startup_file:
+        file = Path.home() / startup_file
         before = file.read_text(errors="replace") if file.exists() else ""
-        if line not in before:
+        if loading_line not in before:
             with file.open("a") as stream:  # Rewriting the user's file would lose it on a full disk.
                 if before and not before.endswith("\n"):
                     stream.write("\n")
-                stream.write(f"{line}\n")
+                stream.write(f"{loading_line}\n")
     return f"{shell} completion is installed in {path}; start a new shell to use it"
 
 
@@ -95,6 +95,7 @@ def print_completions(app: click.Command, request: str) -> int:
     elif shell == Shell.ZSH:
         print(format_for_zsh(found))
     elif shell == Shell.FISH and os.environ.get("_TYPER_COMPLETE_FISH_ACTION") == "is-args":
+        # Fish first asks, by the exit status, whether there are any candidates.
         return 0 if found else 1
     elif shell == Shell.FISH:
         print("\n".join(f"{each.value}\t{display.one_line(each.help or '')}" for each in found))
@@ -111,10 +112,12 @@ def words_before_cursor() -> tuple[list[str], bool]:
     from click.shell_completion import split_arg_string
 
     words = split_arg_string(line)
+
     single_quotes = len(re.findall(r"(?<!\\)'", line))
     double_quotes = len(re.findall(r'(?<!\\)"', line))
     opened = single_quotes % 2 == 1 or double_quotes % 2 == 1
     starts_new_word = line[-1:].isspace() and not opened
+    # The first word is "tenure" itself, which is never the one to complete.
     if len(words) < 2 or starts_new_word:
         words.append("")
     return words, opened

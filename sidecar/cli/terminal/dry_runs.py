@@ -24,6 +24,7 @@ class DryRuns:
 
     async def send(self, request: Any) -> Any:
         """Send a copy of the request as a dry run, and return the response. Return None if the sidecar is too old."""
+        # A batch sends concurrently. The lock makes only its first call check the version.
         async with self._lock:
             if self._is_supported is None:
                 # Check the sidecar's version first. A 0.1.0 sidecar would ignore the unknown ``dry_run`` field and
@@ -35,6 +36,7 @@ class DryRuns:
                     self._is_supported = True
         if not self._is_supported:
             return None
+
         copy = type(request)(dry_run=True)
         copy.MergeFrom(request)
         # The user may omit --reason in a dry run, but the sidecar requires a reason, so supply one.
@@ -45,6 +47,7 @@ class DryRuns:
         except Exception as error:
             if reason_of(error) != "UNKNOWN_FIELD":
                 raise
+        # The sidecar has rejected a field that it does not know, so it is too old for this dry run.
         self._give_up()
         return None
 

@@ -126,9 +126,12 @@ def format_facts(message: str, facts: Mapping[str, str]) -> list[str]:
             value = add_units(facts.get("field", ""), value)
         if not value:
             continue
+
+        # A short value, such as "1", can appear in the message by chance.
         is_distinctive = len(value) >= MATCH_CHARS_MIN or name in MESSAGE_FACTS
         if is_distinctive and value.removesuffix("…") in message:
             continue
+
         if value.isdigit() and name.endswith("_wall_ms"):
             name = name.removesuffix("_wall_ms")
             value = display.wall(int(value))

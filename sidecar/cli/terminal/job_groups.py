@@ -70,6 +70,7 @@ class Filters:
             kept = [job for job in kept if job.spec.labels.get(key) == value]
         if not self.failed_since or not kept:
             return kept
+
         await sidecar_clock.adopt(target, channel)
         since_ms = self._since_ms()
         request = job_pb2.ListOccurrencesRequest(
@@ -84,6 +85,7 @@ class Filters:
             request.job_prefix = ""
             request.ended_since_wall_ms = 0
             found = await calls.fetch_all(target, request, "occurrences", channel)
+
         # Apply the time filter here as well, because an older sidecar has not applied it. Release 0.1.0 ignores the
         # request's filters. Release 0.2.0 rejects them, so the request was repeated without them.
         failed = {(each.tenant, each.job) for each in found if each.ended_wall_ms >= since_ms}

@@ -108,11 +108,13 @@ def format_outcome(occurrence: job_pb2.Occurrence) -> str:
 
     state = display.enum(occurrence, "state")
     not_done = facts.count_not_done(occurrence)
+    # Such a reason ends with the count of effects not done. Cut that off, because ``undone`` rewords it.
     why = split_not_done(occurrence.reason)[0] if not_done else occurrence.reason
     if occurrence.held and facts.is_only_path_held(occurrence.progress):
         why = LEFT_PATH
     undone = f"{display.pluralize(not_done, 'effect')} not done" if not_done else ""
     why = "; ".join(filter(None, (in_words(why.rstrip("; ")), undone)))
+
     count = f"{occurrence.count} times " if occurrence.count > 1 else ""
     reason = f" ({why})" if why else ""
     held = ", HELD for review" if occurrence.held else ""

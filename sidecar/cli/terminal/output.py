@@ -69,9 +69,10 @@ class Table:
         """Print a batch of rows, with the headings before the first batch. Later batches can widen the columns."""
         cells = [[display.one_line(str(cell)) for cell in row] for row in rows]
         self._widths = [max(column) for column in zip(self._widths, *(map(width, row) for row in cells), strict=True)]
-        self._shown = self._shown or self._columns()
+        if not self._shown:  # The first batch decides which columns are shown.
+            self._shown = self._columns()
         widths = self._fit([self._headings, *cells])
-        if widths is None:
+        if widths is None:  # The terminal is too narrow for a table.
             for row in cells:
                 self._print_as_list(row)
             return
@@ -98,9 +99,14 @@ class Table:
         widths = {at: self._widths[at] for at in self._shown}
         if not self._is_too_wide(widths.values()):
             return widths
+
+        # Cells wrap only between words, so a column needs at least its longest word.
         least = {at: max(wrapping.longest_word(row[at]) for row in rows) for at in widths}
         if self._is_too_wide(least.values()):
+            # A single column gains nothing from being printed as a list, so let it overflow.
             return None if len(least) > 1 else least
+
+        # Start at the terminal's width, so that a very long cell does not take many rounds.
         widths = {at: min(each, self._limit) for at, each in widths.items()}
         while self._is_too_wide(widths.values()):
             shrinkable = [at for at in widths if widths[at] > least[at]]

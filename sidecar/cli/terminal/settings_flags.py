@@ -34,9 +34,11 @@ def build_parser(command: str, description: str, *, every: bool = False) -> argp
     parser.add_argument("--help-all", action="store_true", help="also show the settings for timing, load and limits")
     defaults = format_defaults()
     for name, info in SETTINGS.items():
+        # Argparse treats "%" in a help text as a format character.
         text = f"{info.description} [{defaults[name]}]".replace("%", "%%")
         if is_tuning(name) and not every:
             text = argparse.SUPPRESS
+        # An omitted flag stays None, so that the environment or the file can supply the setting.
         if isinstance(info.default, bool):
             parser.add_argument(flag(name), action=argparse.BooleanOptionalAction, default=None, help=text)
         else:

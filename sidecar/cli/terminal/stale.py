@@ -55,6 +55,7 @@ def allow_fallback(target: Target, command: str) -> Iterator[None]:
     if target.stale and command not in DISPLAYING:
         message = "--stale is only for commands that display state, such as status, explain, ls and show"
         raise UsageError(message)
+
     fallback = _Fallback()
     accepts_stale = target.stale or not target.json
     may_fall_back = command in DISPLAYING and accepts_stale
@@ -72,6 +73,7 @@ def allow_fallback(target: Target, command: str) -> Iterator[None]:
             target.print_notice(f"tenure: in the last known state, {failure.message}")
     finally:
         _fallback.reset(token)
+
     if fallback.used and not target.stale:
         # Flush now, so that the stale state appears before the error when stdout and stderr go to the same pipe.
         sys.stdout.flush()
@@ -91,6 +93,7 @@ async def call(target: Target, channel: grpc.aio.Channel, request: Any) -> Any:
     fallback = _fallback.get()
     if fallback is None:
         return await rpc(request, timeout=target.timeout)
+
     if "consistency" not in request.DESCRIPTOR.fields_by_name:
         response = await rpc(request, timeout=target.timeout)
         # The sidecar always answers status and overview requests from its local state. An overview contains a status,
@@ -99,6 +102,8 @@ async def call(target: Target, channel: grpc.aio.Channel, request: Any) -> Any:
         if isinstance(status, cluster_pb2.GetStatusResponse) and status.HasField("stale"):
             _announce(target, fallback, status.node_id, status.stale)
         return response
+
+    # Try a read that a majority confirms, unless one has already failed (rule 2).
     if not fallback.used:
         try:
             return await rpc(request, timeout=target.timeout)
@@ -117,6 +122,8 @@ async def _read_locally(target: Target, fallback: _Fallback, channel: grpc.aio.C
     local.consistency = lease_pb2.CONSISTENCY_LOCAL
     if fallback.announced:
         return await find_rpc(channel, local)(local, timeout=target.timeout)
+
+    # This call announces the age itself if the status has it. ``_announce`` below then does nothing.
     status = await call(target, channel, cluster_pb2.GetStatusRequest())
     response = await find_rpc(channel, local)(local, timeout=target.timeout)
     # The status may lack the age of the state, because the sidecar is older or has only just lost its majority. In that

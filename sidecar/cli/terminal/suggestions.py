@@ -40,9 +40,11 @@ def add_suggestions(target: Target, error: Exception, job: object) -> CliError |
         return failure
     if not found:
         return failure
+
     prefix = f"{tenant}/" if "/" in job else ""
     meant = " or ".join(prefix + each for each in found)
     todo = f"did you mean {meant}? {failure.todo}"
+    # Only a lease can match exactly, because find_similar_names leaves out a job of that name.
     if name in found:
         command = lease_helpers.format_get_command(target, tenant, name)
         todo = f"{name} is a lease, not a job. To see who holds it and who waits:\n{command}"

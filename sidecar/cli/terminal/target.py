@@ -129,13 +129,14 @@ class Target:
             addresses.require_protected(candidates, credentials, insecure=False)
         except ValueError as error:
             raise UsageError(str(error)) from error
-        missing = []
+
+        problems = []
         listening = []
         for candidate in candidates:
             with self.notice_if_slow(str(candidate), self.timeout):
                 found = await addresses.probe(candidate, self.timeout)
             if not found.listening:
-                missing.append(found.problem)
+                problems.append(found.problem)
                 continue
             listening.append(candidate)
             if not ready or len(candidates) == 1 or await self._is_ready(candidate, credentials):
@@ -143,8 +144,9 @@ class Target:
                 break
         else:
             if not listening:
-                raise ConnectError("; ".join(missing))
+                raise ConnectError("; ".join(problems))
             chosen = listening[0]  # None is ready.
+
         async with addresses.open_channel(chosen, credentials) as opened:
             with self.notice_if_slow(str(chosen), self.timeout):
                 await self._wait_until_connected(opened, str(chosen))
