@@ -26,6 +26,7 @@ def setting(name: str, default: str, arguments: list[str]) -> str:
     variable = f"TENURE_{name.upper()}"
     if variable in os.environ:
         return os.environ[variable]
+    # The settings file cannot name itself. This also ends the recursion.
     file = "" if name == "config" else setting("config", "", arguments)
     if file:
         import tomllib
@@ -43,6 +44,7 @@ def is_alive(arguments: list[str]) -> bool:
             connection.connect(setting("socket", "", arguments) or setting("agent_socket", SOCKET, arguments))
         return True
     host, _, port = address.rpartition(":")
+    # A listener on all addresses is reached through loopback.
     host = {"0.0.0.0": "127.0.0.1", "[::]": "::1"}.get(host, host.strip("[]"))
     with socket.create_connection((host, int(port)), TIMEOUT_S) as connection:
         connection.sendall(b"GET /healthz HTTP/1.0\r\n\r\n")

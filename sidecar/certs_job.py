@@ -2,6 +2,8 @@
 
 The Helm chart runs this job at each installation and once a day. The chart creates the Secrets empty, so the job only
 needs permission to read and update them. Each Secret gets the same keys that cert-manager would write.
+
+A *holder* is the owner of one certificate: a tenant's agents or, if it has no tenant, a voter.
 """
 
 from __future__ import annotations
@@ -106,6 +108,7 @@ def renew(plan: Plan, secrets: Secrets, directory: Path, now: datetime.datetime)
     if authority.get("data"):
         for name in AUTHORITY_FILES:
             (directory / name).write_bytes(_content(authority, name))
+
     found = {}
     failures = []
     signers = load_certificates(directory / "ca.pem")
@@ -121,9 +124,11 @@ def renew(plan: Plan, secrets: Secrets, directory: Path, now: datetime.datetime)
         if _still_good(_content(secret, "tls.crt"), plan.cluster, holder, signers, now):
             (directory / f"{holder.name}.pem").write_bytes(_content(secret, "tls.crt"))
             (directory / f"{holder.name}.key").write_bytes(_content(secret, "tls.key"))
+
     issued = _issue(plan, directory, now)
     # Store the CA first, so that no certificate is ever in use whose signing key was not saved.
     secrets.update(authority, {name: directory / name for name in AUTHORITY_FILES})
+
     lines = []
     for holder, secret in found.items():
         made = issued[holder.name]
@@ -143,7 +148,8 @@ def _issue(plan: Plan, directory: Path, now: datetime.datetime) -> dict[str, iss
     voters = {holder.name: holder.hosts for holder in plan.holders if not holder.tenant}
     agents = {holder.name: (holder.tenant, "agent") for holder in plan.holders if holder.tenant}
     issued = issue.write_certificates(directory, plan.cluster, voters, clients=agents, now=now)
-    if issued[0].expires - now <= RENEW_BEFORE:
+    authority = issued[0]
+    if authority.expires - now <= RENEW_BEFORE:
         issued = issue.renew_certificates(directory, new_authority=True, now=now)
     return {each.name: each for each in issued}
 
@@ -158,7 +164,8 @@ def _check_own(secret: Secret, key: str, cluster: str) -> None:
         return
     with suppress(ValueError, x509.ExtensionNotFound):
         certificate = x509.load_pem_x509_certificate(_content(secret, key))
-        if [each.value for each in certificate.issuer] == [SUBJECT_PREFIX + cluster]:
+        is_from_own_ca = [each.value for each in certificate.issuer] == [SUBJECT_PREFIX + cluster]
+        if is_from_own_ca:
             return
         if any(uri.startswith(f"tenure://{cluster}/") for uri in uris_of(certificate)):  # from cert-manager
             return

@@ -213,7 +213,7 @@ class WatchHub:
 
     def _scan(self, watcher: _Watcher) -> list[Event]:
         """Advance the cursor by up to ``delivery_max`` events, and return those that match the filter."""
-        if watcher.cut:
+        if watcher.cut:  # The hub has dropped it as too slow.
             raise SlowWatcherError(watcher.next_revision)
         history = self._machine.event_history
         wanted = watcher.wanted
@@ -247,6 +247,7 @@ class WatchHub:
         newest = events[-1].revision
         oldest = events[0].revision
         for watcher in list(self._watchers):
+            # An idle watcher has read all earlier events, and its timer will report the progress (rule 4).
             is_idle = watcher.has_timer and watcher.next_revision == oldest
             if is_idle and not any(map(watcher.wanted.matches, events)):
                 # Skip the events here. Waking every watcher would delay the watchers that they concern.

@@ -28,7 +28,8 @@ def add_facts(machine: Machine, notification: Notification, page_url: str) -> tu
         return notification, False
     facts = machine.approval_facts(row)
     trusted = not is_job(notification.target) and notification.target == machine.trusted_approval_target(row)
-    # A target job gets the notification as its payload, whose size is limited.
+
+    # Keep only the first and last author. A target job gets the notification as its payload, whose size is limited.
     changed_by = facts.changed_by
     if not trusted and len(changed_by) > 2:
         changed_by = (changed_by[0], changed_by[-1])
@@ -44,19 +45,22 @@ def add_facts(machine: Machine, notification: Notification, page_url: str) -> tu
         "payload_size_bytes": len(facts.payload),
         "payload_differs": facts.payload_differs,
     }
-    if row.awaits_actions:
+    if row.awaits_actions:  # The request is about one call of the run.
         data |= {"function": facts.function, "open_actions": machine.count_open_actions(row)}
         if trusted:
             data["arguments"] = facts.arguments
     if trusted:
         data["payload_text"] = format_payload(facts.payload)
+
     reasons = [why_no_link(notification.target, page_url)]
     if not trusted and not is_job(notification.target):
         reasons.insert(0, _why_untrusted(machine, row, job, notification.target))
     if no_link := ", and ".join(filter(None, reasons)):
         data["no_link_reason"] = no_link
-    _, question = row.approval_request()
-    if question.cause is ApprovalCause.CHANGE:
+
+    _, request = row.approval_request()
+    if request.cause is ApprovalCause.CHANGE:
+        # Below feature level 3, the stored text presents the unverified actor as the author.
         notification = replace(notification, reason=describe_change(job))
     return replace(notification, facts=msgspec.json.encode(data)), not no_link
 

@@ -67,6 +67,7 @@ class HttpClient:
             target += f"?{url.query}"
         framing = [("Host", url.netloc), ("Connection", "close"), ("Content-Length", str(len(body)))]
         request = h11.Request(method="POST", target=target, headers=[*framing, *headers])
+
         connection = None
         was_sent = False
         error_prefix = "the proxy in HTTPS_PROXY: " if proxy else ""
@@ -76,9 +77,9 @@ class HttpClient:
                 if proxy is not None:
                     await connection.start_tls(proxy.url)
                     await connection.open_tunnel(url, proxy)
-                    error_prefix = ""
+                    error_prefix = ""  # The tunnel is open, so later errors are the receiver's.
                 await connection.start_tls(url)
-                was_sent = True
+                was_sent = True  # From here on, the receiver may have the request even if no response arrives.
                 head = await connection.exchange(request, body)
             found = {name.decode(): value.decode("latin-1") for name, value in head.headers}
             return Response(head.status_code, found, await connection.read_body())

@@ -110,7 +110,8 @@ class Levels:
             self._proposer.submit(
                 SetClusterName(cluster=self._cluster), lambda outcome: None, timeout_ms=PROPOSE_TIMEOUT_MS
             )
-        self._identify()
+        self._identify()  # rule 4
+
         voters = self._node.status()
         levels = [voter.level for voter in voters.versions.values() if voter.level]
         # Different levels mean an upgrade, which gets its waiting period even in a new cluster (rule 3).
@@ -150,7 +151,7 @@ class Levels:
         latest = max(voters.versions.values(), key=lambda voter: voter.level)
         if latest.level <= present:
             return None
-        if voters.common_level <= present:
+        if voters.common_level <= present:  # Some voters are behind, so the waiting period has not started.
             # Name the release that introduced the level. If the level is newer than this node's own release, use the
             # release of the voter that reported the level instead.
             release = RELEASES.get(latest.level, latest.release)

@@ -59,6 +59,7 @@ class LostMajority:
         """Return the diagnosis of this node or of a peer, with the remedy. Return "" if there is none."""
         if not (self._lost or any(report.vitals.lost_voters for report in self._reports.values())):
             return ""
+        # Nodes may know of different numbers of lost voters. Show the most complete list.
         lost = max([self._lost, *(vitals.lost_voters for vitals in self._connected_peers().values())], key=len)
         if not lost or self._node.status().leader:
             return ""

@@ -14,6 +14,8 @@ Rules:
 5. A notification about an approval includes an approval link only if its target is a URL that an operator has chosen.
    A target job gets no link, because agents must not approve. Neither does a pager, which shows its alerts widely.
 6. Alertmanager gets its open alerts again every minute, because it forgets them when it restarts.
+
+A tenant's *plan* lists the next messages for each target. A *batch* holds the notifications (rows) of one message.
 """
 
 from __future__ import annotations
@@ -102,6 +104,7 @@ class Notifier:
         self._stale: dict[tuple[str, str], list[int]] = {}  # by (tenant, target), the alerts to send again
         # Between two full polls, only these tenants' outboxes are read: a run has ended or a slot was freed.
         self._changed: dict[str, None] = {}
+        # The times of the last full poll, the next listing of jobs that can be late, and the next refresh of alerts.
         self._full_poll_s = self._list_s = self._refresh_s = -math.inf
         self._wake_s = math.inf
         # By tenant: the jobs that can be late, and those that the current round has not checked yet.
@@ -166,7 +169,8 @@ class Notifier:
             if row.quiet_ms > now_ms:
                 self._keep_quiet(row.target, row.quiet_ms)
         for name, tenant in list(self._tenants.items()):
-            if tenant.outbox.forget_old(now_ms) and not tenant.in_flight and name not in self._machine.outboxes:
+            remembers_nothing = tenant.outbox.forget_old(now_ms)
+            if remembers_nothing and not tenant.in_flight and name not in self._machine.outboxes:
                 del self._tenants[name]
 
     def _keep_quiet(self, target: str, until_ms: int) -> None:
@@ -182,9 +186,11 @@ class Notifier:
         tenant = self._tenants[name]
         rows = self._machine.outboxes.get(name, {})
         if now_s >= tenant.plan_s:
+            # Planning reads the whole outbox, so a larger one is planned less often.
             tenant.plan_s = now_s + len(rows) * PLAN_PAUSE_S
             quota = self._machine.notifications_quota(name)
             tenant.plan = tenant.outbox.plan(rows, quota, self._proposer.cluster_now_ms())
+
         for target in list(tenant.plan):
             if not self._has_slot(name):
                 return
@@ -219,7 +225,7 @@ class Notifier:
                 tenant.plan.pop(row.target, None)
             self._wake(row.tenant, PAUSE_S)
 
-        # An approval request that is already decided is not sent.
+        # An approval request that is already decided is not sent. An empty Attempt records it as delivered.
         rows = [each for each in batch.rows if each.what != NEEDS_APPROVAL or self._machine.approval(each.approval)]
         receiver = receiver_of(row.target)
         if not rows:
@@ -227,7 +233,7 @@ class Notifier:
         elif is_job(row.target):
             with_facts, _ = add_facts(self._machine, row, self._page_url)
             self._trigger(with_facts, record_attempt, release_queue)
-        elif receiver in PAGERS or not row.approval:
+        elif receiver in PAGERS or not row.approval:  # These messages never have an approval link (rule 5).
             self._post(rows, record_attempt)
         else:
             row, gets_link = add_facts(self._machine, rows[-1], self._page_url)
@@ -251,6 +257,7 @@ class Notifier:
                 self._keep_quiet(rows[0].target, now_ms + CHAT_PAUSE_MS)
         else:
             tenant.outbox.on_failed(rows[0], now_ms, rejected=attempt.rejected)
+
         if self._machine.level >= RecordMessage.LEVEL:
             command = RecordMessage(
                 sent=tuple((row.number, row.tries, row.times) for row in rows),
@@ -261,6 +268,7 @@ class Notifier:
             )
             self._propose(command, done)
             return
+
         # At lower feature levels, each notification needs its own entry, and only memory holds the abandoned ones.
         if not trouble:
             tenant.outbox.abandoned.update(batch.overtakes)
@@ -327,10 +335,13 @@ class Notifier:
         """Send Alertmanager its open alerts again, a part at a time. The next round makes up for a failure."""
         alerts = self._machine.open_alerts
         if now_s >= self._refresh_s:
+            # Start a round. A target that is still in ``_stale`` first finishes its previous one.
             self._refresh_s = now_s + REFRESH_S
             for key, rows in alerts.items():
-                if key not in self._stale and receiver_of(key[1]) is Receiver.ALERTMANAGER:
+                _, target = key
+                if key not in self._stale and receiver_of(target) is Receiver.ALERTMANAGER:
                     self._stale[key] = list(rows)
+
         for key, numbers in list(self._stale.items()):
             if self._is_free(*key):
                 still_open = alerts.get(key, {})
@@ -360,11 +371,13 @@ class Notifier:
             for tenant, name in self._machine.expected_jobs():
                 self._expected.setdefault(tenant, []).append(name)
             self._unchecked = {tenant: self._unchecked.get(tenant, []) for tenant in self._expected}
+
         left = LATE_CHECK_BATCH
         # The smallest tenant goes first, so that larger ones get the part of the batch that it does not need.
         for done, tenant in enumerate(sorted(self._expected, key=lambda each: len(self._expected[each]))):
             names = self._unchecked[tenant] or self._expected[tenant]
-            count = min(len(names), max(1, left // (len(self._expected) - done)))
+            equal_part = left // (len(self._expected) - done)
+            count = min(len(names), max(1, equal_part))  # Every tenant advances, even if the batch is used up.
             self._unchecked[tenant] = names[count:]
             left = left - count
             for name in names[:count]:
@@ -373,9 +386,10 @@ class Notifier:
     def _check_late(self, tenant: str, name: str) -> None:
         """Report a job whose deadline for a success has passed, unless a switch stops it or it is already reported."""
         job = self._machine.job(tenant, name)
-        by_ms = expected_ms(job) if job is not None else 0
+        by_ms = expected_ms(job) if job is not None else 0  # 0 if there is no deadline
         if job is None or not 0 < by_ms < self._clock.wall_ms() or self._machine.effective_switch(tenant, name):
             return
+        # This is the deadline that was last reported, or None if the job has no webhook for lateness.
         notified_ms = self._machine.late_notified_ms(job)
         if notified_ms is not None and notified_ms < by_ms:
             self._propose(ReportLate(tenant=tenant, name=name, met_ms=job.met_ms, by_ms=by_ms), lambda outcome: None)

@@ -13,6 +13,10 @@ Grouping
   5. Chats and PagerDuty get a repeat of the same news only after half an hour, or together with other news.
   6. Grouping only delays notifications, which stay in the outbox until they are delivered. So the leader's memory is
      enough for it, and a new leader merely sends sooner.
+
+A *subject* is what a notification is about, such as a job or a budget. *News* is one kind of event about a subject. A
+*stream* holds a target's notifications that are planned together, and its *pace* is the gap to its next message. A
+*lane* holds one job's notifications for one target.
 """
 
 from __future__ import annotations
@@ -74,10 +78,13 @@ class Outbox:
     def on_delivered(self, rows: list[Notification], now_ms: int) -> None:
         """Remember the news so that its repeats wait (rule 5), and widen the gap to the next message (rule 4)."""
         receiver = receiver_of(rows[0].target)
+        # Both rules apply only to chats and PagerDuty.
         if receiver in (Receiver.GENERIC, Receiver.ALERTMANAGER):
             return
         for row in rows:
-            if row.job and not row.is_ending and not row.approval:
+            is_job_problem = row.job and not row.is_ending and not row.approval
+            if is_job_problem:
+                # Move the entry to the end, because ``forget_old`` needs the oldest first.
                 self._delivered_ms.pop(_news(row), None)
                 self._delivered_ms[_news(row)] = now_ms
         stream = _stream(rows[0], receiver)
@@ -87,24 +94,30 @@ class Outbox:
 
     def forget_old(self, now_ms: int) -> bool:
         """Drop the records that no longer delay any message. Return whether none are left."""
+        # The first entry is the oldest.
         while self._delivered_ms and next(iter(self._delivered_ms.values())) + REMIND_MS <= now_ms:
             del self._delivered_ms[next(iter(self._delivered_ms))]
+        # A stream that has been quiet for the longest gap starts again with the shortest.
         self._paces = {key: pace for key, pace in self._paces.items() if now_ms < pace.next_ms + GAP_MAX_MS}
         return not (self._delivered_ms or self._paces)
 
     def plan(self, rows: Mapping[int, Notification], quota: int, now_ms: int) -> dict[str, deque[Batch]]:
         """Return the messages that each target can get now, in order. A failure voids the rest of its target's list."""
+        # Forget the notifications that have left the outbox.
         self.abandoned = {number for number in self.abandoned if number in rows}
         self._rejected_ms = {number: at_ms for number, at_ms in self._rejected_ms.items() if number in rows}
+
         pending = [row for row in rows.values() if self.is_pending(row)]
         receivers = {target: receiver_of(target) for target in {row.target for row in pending}}
         free, overtakes = _order_across_targets(pending, receivers, now_ms)
         streams: dict[_Stream, list[Notification]] = {}
         for row in free:
             streams.setdefault(_stream(row, receivers[row.target]), []).append(row)
+
         batches: list[Batch] = []
         for stream, queued in streams.items():
-            receiver = receivers[stream[0]]
+            target, _ = stream
+            receiver = receivers[target]
             if receiver is Receiver.GENERIC:
                 batches += self._one_by_one(queued, now_ms)
                 continue
@@ -112,6 +125,7 @@ class Outbox:
             crowded = len(pending) * 5 >= quota * 4 and len(queued) * 20 >= quota
             if group := self._group(queued, receiver, now_ms, urgent=crowded):
                 batches.append(Batch(group))
+
         plan: dict[str, deque[Batch]] = {}
         for batch in sorted(batches, key=lambda each: each.rows[0].number):
             batch.overtakes += [number for row in batch.rows for number in overtakes.get(row.number, ())]
@@ -122,6 +136,7 @@ class Outbox:
         """Yield the messages about one subject for a target that gets one for each notification."""
         head = rows[0]
         rejected_ms = self._rejected_ms.get(head.number)
+        # The index is 0 if nothing can overtake: all were tried, or not even the oldest.
         first_untried = next((at for at, row in enumerate(rows) if not row.tries), 0)
         # Rule 3: the first untried notification may overtake old ones that the receiver rejects.
         if first_untried and rejected_ms is not None and head.created_ms + PATIENCE_MS <= now_ms:
@@ -144,8 +159,9 @@ class Outbox:
         only_repeats = all(is_repeat.values())
         # Once a job has recovered, a late report of its failures would mislead a chat.
         may_come_late = receiver in PAGERS or all(row.takes_repeats for row in rows)
-        if only_repeats and may_come_late and not urgent:
+        if only_repeats and may_come_late and not urgent:  # rule 5
             return []
+
         if _is_paced(rows[0], receiver):
             pace = None if urgent else self._paces.get(_stream(rows[0], receiver))
             gathered_ms = due[0].created_ms + GATHER_MS
@@ -167,6 +183,7 @@ def _stream(row: Notification, receiver: Receiver) -> _Stream:
     if receiver is Receiver.GENERIC:
         return row.target, row.subject
     if receiver is Receiver.PAGERDUTY:
+        # Each alert is a stream. ``shared_ms`` identifies an alert that several jobs share.
         return row.target, row.shared_ms or (row.subject, row.is_review)
     # Each approval request has its own link, so it needs its own message.
     return row.target, row.approval if receiver in CHATS else ""
@@ -200,7 +217,8 @@ def _is_paced(first: Notification, receiver: Receiver) -> bool:
         return True
     if receiver in CHATS:
         return not first.approval
-    return bool(first.shared_ms) and not first.is_ending
+    is_shared_alert = bool(first.shared_ms)
+    return is_shared_alert and not first.is_ending
 
 
 def _order_across_targets(
@@ -212,15 +230,17 @@ def _order_across_targets(
     failing = {row.target for row in pending if row.trouble}
     # Each job's notifications so far, by target and by whether they are recoveries.
     earlier: dict[str, dict[tuple[str, bool], list[Notification]]] = {}
-    waiting: set[tuple[str, str]] = set()
+    waiting: set[tuple[str, str]] = set()  # the lanes whose further notifications must wait (rule 1)
     for row in pending:
-        if not row.job or row.approval or receivers[row.target] in PAGERS:
+        is_exempt = not row.job or row.approval or receivers[row.target] in PAGERS  # from rule 2
+        if is_exempt:
             free.append(row)
             continue
         lane = (row.job, row.target)
         lanes = earlier.setdefault(row.job, {})
         # Rule 2: a recovery waits for the job's earlier failures at other targets, and the other way round.
         ahead = [rows for (target, ends), rows in lanes.items() if target != row.target and ends != row.is_ending]
+        # Rule 3: it may overtake them only if all are stuck.
         if lane in waiting or not all(_is_stuck(rows[0], failing, now_ms) for rows in ahead):
             waiting.add(lane)
         else:

@@ -58,6 +58,7 @@ class Presence:
         recent = {peer: at_s for peer, at_s in self._member_s.items() if at_s > now_s - TTL_MAX_MS / 1000}
         members = self._node.status().peers
         self._member_s = recent | dict.fromkeys(members, now_s)
+
         if not self._node.is_leader():
             self._leads_since_s = None
             return
@@ -74,7 +75,7 @@ class Presence:
         """Return the sorted names of the peers that were removed, are disconnected, or have been silent too long."""
         away = [peer for peer in self._member_s if peer not in members]
         for peer, (connected, _, silent_ms) in members.items():
-            responds = connected and 0 <= silent_ms <= AWAY_MS
+            responds = connected and 0 <= silent_ms <= AWAY_MS  # -1 means that the peer has never responded
             if not responds:
                 away.append(peer)
         return tuple(sorted(away))

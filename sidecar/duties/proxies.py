@@ -37,7 +37,8 @@ def _matches(entry: str, host: str, port: int) -> bool:
     """Return whether a NO_PROXY entry (*, a domain, an address or a network, maybe with a port) covers a host."""
     if entry == "*":
         return True
-    if entry.count(":") == 1 or "]:" in entry:
+    has_port = entry.count(":") == 1 or "]:" in entry  # An IPv6 address has colons of its own.
+    if has_port:
         entry, _, only_port = entry.rpartition(":")
         if only_port != str(port):
             return False
@@ -56,7 +57,8 @@ def _parse_proxy(text: str) -> Proxy:
     try:
         url = urlsplit(text if "://" in text else f"http://{text}")
         # An "@" after the host means that a character of the password has ended the host early.
-        is_valid = url.scheme in PORTS and url.hostname and port_of(url) and "@" not in "".join(url[2:])
+        after_host = url.path + url.query + url.fragment
+        is_valid = url.scheme in PORTS and url.hostname and port_of(url) and "@" not in after_host
     except ValueError:  # Its message may contain the password.
         is_valid = False
     if not is_valid:

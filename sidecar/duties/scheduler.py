@@ -108,7 +108,7 @@ class Scheduler:
         # Wall time minus monotonic time at the last poll. A change in this value reveals a clock jump.
         self._drift_ms: int | None = None
         self._measure_until_s = 0.0  # the end of the scheduling pause that follows a clock jump
-        self._turns_until_s = -math.inf
+        self._turns_until_s = -math.inf  # the end of the period in which proposals stay small (rule 3)
         self._schedule: Callable[[float], None] = lambda when_s: None
 
     def attach(self, schedule: Callable[[float], None]) -> None:
@@ -176,6 +176,7 @@ class Scheduler:
     def _next_s(self, now_s: float, wall_ms: int) -> float:
         """Return the monotonic time of the next poll: at the next due time, or after about POLL_S if that is sooner."""
         due_ms = self._machine.next_due_wall_ms()
+        # If nothing is due within two poll periods, the regular beat is soon enough.
         if due_ms is None or due_ms - wall_ms > 2_000 * POLL_S:
             return round_to_beat(now_s + POLL_S, POLL_S)
         # Never poll again immediately. A job that is still due has a proposal that is not applied yet, so an immediate
@@ -229,7 +230,8 @@ class Scheduler:
             return ""
         if self._unconfirmed_since_s is None:
             self._unconfirmed_since_s = now_s
-        if self.voters() - len(skewed) >= quorum:
+        majority_may_agree = self.voters() - len(skewed) >= quorum
+        if majority_may_agree:
             # After UNMEASURED_WAIT_S, assume that the peers which could not be measured agree with this clock.
             return MEASURING if now_s < self._unconfirmed_since_s + UNMEASURED_WAIT_S else ""
         self._transfer_to_median(offsets)
@@ -266,14 +268,16 @@ class Scheduler:
         behind = self._machine.jobs_to_settle(wall_ms, JOBS_MAX + len(skipped))
         jobs = [job for job in behind if (job.tenant, job.name) not in skipped]
         jobs_of = Counter(job.tenant for job in jobs)
+
         # Rule 3: tenants with few due jobs go first. Then the others take turns, one small proposal at a time.
         few = [job for job in jobs if jobs_of[job.tenant] <= FEW_JOBS]
-        is_mixed = 0 < len(few) < len(jobs)
+        is_mixed = 0 < len(few) < len(jobs)  # both small and busy tenants have due jobs
         if is_mixed and now_s >= self._turns_until_s + TURNS_PAUSE_S:
             self._turns_until_s = now_s + TURNS_S
         in_turns = now_s < self._turns_until_s
         if in_turns and not few and self._in_flight:
-            return False
+            return False  # the previous turn has not finished
+
         settlements: list[Settlement] = []
         capacity = DUE_TIMES_MAX
         if few:
@@ -291,9 +295,11 @@ class Scheduler:
         if not settlements:
             return False
         self._propose(settlements)
+
         if is_mixed or in_turns:
             return False  # the next poll follows when this proposal has finished
-        return capacity <= 0 or len(behind) >= JOBS_MAX + len(skipped)
+        more_may_be_due = len(behind) >= JOBS_MAX + len(skipped)  # the query reached its limit
+        return capacity <= 0 or more_may_be_due
 
     def _propose(self, settlements: list[Settlement]) -> None:
         keys = [(each.tenant, each.name) for each in settlements]
@@ -332,7 +338,8 @@ class Scheduler:
     def warnings(self) -> list[str]:
         """Return the scheduler's warnings for the operator of this node."""
         found = []
-        if self.other_rules():
+        has_other_tzdata = self.other_rules()
+        if has_other_tzdata:
             rules = f"{tzdata_version()}, but the cluster computes due times with {self._machine.tzdata}"
             found.append(f"this node has time-zone rules {rules}")
         if self.held_reason:

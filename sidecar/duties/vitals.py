@@ -111,7 +111,8 @@ class VitalsDuty:
             self._note(f"{status.leader} became the leader")
             self._leader = status.leader
         for peer, (connected, _, _) in status.peers.items():
-            if connected != self._connected.get(peer, connected):
+            was_connected = self._connected.get(peer, connected)  # A peer's first state is not a change.
+            if connected != was_connected:
                 self._note(f"{peer} is {'back' if connected else 'unreachable'}", outage=not connected)
             self._connected[peer] = connected
 

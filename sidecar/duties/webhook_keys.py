@@ -101,6 +101,7 @@ def authorization_for(file: Path | None, url: str) -> str:
         return ""
     credentials = [key for key in read_keys(file) if key.is_credential]
     found = _best_matches(credentials, url)
+    # If several lines have the same prefix, the last one applies.
     return found[-1].secret.decode() if found else ""
 
 

@@ -57,9 +57,11 @@ def interpret(response: Response, now_wall_ms: int) -> Attempt:
     status = response.status
     text = response.body.decode(errors="replace").strip()
     if 200 <= status < 300:
+        # Teams reports a failure, with its real status, in the body of a successful response.
         if not (failure := _TEAMS_FAILURE.match(text)):
             return Attempt()
         status = int(failure[1])
+
     fields = _json_object(text)
     code = fields["code"] if isinstance(fields.get("code"), int) else 0
     cause = text if text in _KNOWN_BODIES else _DISCORD_CODES.get(code, "")
@@ -74,6 +76,7 @@ def interpret(response: Response, now_wall_ms: int) -> Attempt:
         error=error,
         retry_after_ms=_retry_after_ms(response, fields, now_wall_ms),
         gone=status == 410 or (status, code) == (404, _DISCORD_DELETED),
+        # These statuses may be caused by this message. A timeout, a rate limit or a gateway's error is not.
         rejected=400 <= status <= 500 and status not in (408, 429),
         excerpt="".join(each if each.isprintable() else " " for each in text[:EXCERPT_MAX]),
     )

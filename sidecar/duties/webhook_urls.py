@@ -47,6 +47,7 @@ def _split_url(url: str) -> SplitResult:
         raise ValueError(
             "a webhook URL must not contain a user name; put credentials into the sidecar's hooks_key file"
         )
+    # Such segments, also percent-encoded, could lead out of an allowed prefix.
     if "/../" in f"{parts.path}/" or "/./" in f"{parts.path}/" or "%2e" in url.lower():
         raise ValueError("a webhook URL must not contain '.' or '..' path segments")
     try:

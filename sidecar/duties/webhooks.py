@@ -36,7 +36,7 @@ def why_not_sent(url: str, allowed: Sequence[str], key_file: Path | None) -> str
     why = check_allowed(url, allowed)
     if not why and receiver_of(url) is Receiver.GENERIC:
         try:
-            keys_for(key_file, url)
+            keys_for(key_file, url)  # Only the generic format needs a signing key.
         except ValueError as error:
             return str(error)
     return why
@@ -100,6 +100,7 @@ class Webhooks:
             response = await self._client.post(url, headers, message.body, proxy)
         except HttpError as error:
             return Attempt(str(error), in_doubt=error.was_sent)
+
         result = interpret(response, self._clock.wall_ms())
         # An unusable hooks_key file made the message go without credentials, so name that as the likely cause.
         if response.status in (401, 403):

@@ -14,6 +14,8 @@ A piece may also carry a gap. Matching times in that gap are due at the start of
 A change of three hours or more is treated as a correction, not as DST (Apia lost a whole day in 2011). As in Debian's
 cron, the new time applies at once: times in such a gap are dropped, and the VIXIE policy runs times in such a fold
 twice.
+
+Pieces are computed for one *block* at a time, which is a period of BLOCK_MS.
 """
 
 from __future__ import annotations
@@ -89,6 +91,7 @@ class OffsetRange(msgspec.Struct, frozen=True):
             local = pattern.previous(end + offset)
             if local is not None and local - offset >= start:
                 times.append(local - offset)
+        # The gap is due at the piece's start, so any other match is later.
         if not times and from_ms <= self.start_ms < until_ms and self._gap_is_due(pattern):
             return self.start_ms
         return max(times, default=None)
@@ -222,7 +225,9 @@ def _pieces(zone: Zone, rule: Rule, block: int) -> tuple[OffsetRange, ...]:
     changes = zone.changes(start - DAY_MS, end)
     pieces = [OffsetRange(start - DAY_MS, changes[0].at_ms if changes else end, (zone.offset_ms(start - DAY_MS),))]
     for index, change in enumerate(changes):
-        pieces += _pieces_after(change, changes[index + 1].at_ms if index + 1 < len(changes) else end, rule)
+        next_change_ms = changes[index + 1].at_ms if index + 1 < len(changes) else end
+        pieces += _pieces_after(change, next_change_ms, rule)
+    # Drop the pieces that are empty or end before the block.
     return tuple(_clip_start(piece, start) for piece in pieces if piece.end_ms > max(start, piece.start_ms))
 
 
@@ -235,12 +240,15 @@ def _pieces_after(change: Change, end: int, rule: Rule) -> Iterator[OffsetRange]
     uses_gap_end = dst and rule is Rule.GAP_END
     skips_repeated_times = uses_gap_end or rule in (Rule.FIRST, Rule.SHIFT)
     if size > 0 and uses_gap_end:
+        # The piece carries the gap, whose times are due at its start.
         yield OffsetRange(at, end, new, (at + change.old_ms, at + change.new_ms))
     elif size > 0 and dst and rule is Rule.SHIFT:
+        # For the length of the gap, the skipped times are due too, under the old offset.
         middle = min(at + size, end)
         yield OffsetRange(at, middle, (change.new_ms, change.old_ms))
         yield OffsetRange(middle, end, new)
     elif size < 0 and skips_repeated_times:
+        # Nothing is due in the second pass through the fold.
         middle = min(at - size, end)
         yield OffsetRange(at, middle, ())
         yield OffsetRange(middle, end, new)

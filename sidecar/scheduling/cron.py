@@ -100,6 +100,7 @@ class Days:
         """Return the matching days of the year in order, where 0 is 1 January."""
         first = date(year, 1, 1)
         length = date(year, 12, 31).toordinal() - first.toordinal() + 1
+        # Years of the same length that start on the same weekday share a calendar.
         kind = (length == 366, first.weekday())
         table = self._tables.get(kind)
         if table is None:
@@ -135,7 +136,7 @@ class Days:
             if index:
                 return start + table[index - 1]
             year = year - 1
-            yday = 366
+            yday = 366  # past the end of any year
             start = first_day(year)
         return None
 
@@ -163,7 +164,7 @@ class Pattern:
 
     def next(self, from_ms: int) -> int | None:
         """Return the first matching local time >= from_ms, or None if there is none up to YEAR_MAX."""
-        day, minute = divmod(-(-from_ms // MINUTE_MS), DAY_MINUTES)
+        day, minute = divmod(-(-from_ms // MINUTE_MS), DAY_MINUTES)  # rounded up to a whole minute
         found = self.days.next(day)
         if found == day:
             index = bisect_left(self.minutes, minute)
@@ -174,7 +175,7 @@ class Pattern:
 
     def previous(self, until_ms: int) -> int | None:
         """Return the last matching local time < until_ms, or None if there is none since YEAR_MIN."""
-        day, minute = divmod(-(-until_ms // MINUTE_MS), DAY_MINUTES)
+        day, minute = divmod(-(-until_ms // MINUTE_MS), DAY_MINUTES)  # rounded up to a whole minute
         found = self.days.previous(day)
         if found == day:
             index = bisect_left(self.minutes, minute)
@@ -187,7 +188,7 @@ class Pattern:
         """Count the matching local times t with from_ms <= t < until_ms."""
         if until_ms <= from_ms:
             return 0
-        day, minute = divmod(-(-from_ms // MINUTE_MS), DAY_MINUTES)
+        day, minute = divmod(-(-from_ms // MINUTE_MS), DAY_MINUTES)  # rounded up to a whole minute
         last_day, last_minute = divmod(-(-until_ms // MINUTE_MS), DAY_MINUTES)
         whole = self.days.count(day, last_day) * len(self.minutes)
         return whole + self._before(last_day, last_minute) - self._before(day, minute)
@@ -203,10 +204,12 @@ class Pattern:
     def words(self) -> str:
         """The expression in English: cronsim's explanation, with shorter wording for even steps and usual schedules."""
         words = CronSim(" ".join(self.fields), ANY_DAY).explain()
+        # The patterns match cronsim's wording for a step in field 0 (minute) and field 1 (hour).
         for index, start in enumerate((r"^Every \w+ minute( of every hour)?", r"^At minute 0 past every \w+ hour")):
             step = self.fields[index].removeprefix("*/")
+            has_step = self.fields[index] != step and step.isdecimal()
             # A step such as */7 starts again in each hour, so it is not "every 7 minutes".
-            if self.fields[index] != step and step.isdecimal() and not SIZES[index] % int(step):
+            if has_step and SIZES[index] % int(step) == 0:
                 words = re.sub(start, f"Every {step} {FIELDS[index]}s", words)
         for old, new in _REWORDINGS.items():
             words = re.sub(f"^{old}$", new, words)
@@ -267,6 +270,7 @@ def misread_terms(expression: str) -> list[CronError]:
     for index, field in enumerate(fields_of(expression)):
         for term in field.split(","):
             value, _, step = term.partition("/")
+            # Compare the ends of a range as numbers, without their leading zeros.
             ends = [_number(index, end.lstrip("0") or "0") for end in value.split("-")]
             if not step or len(ends) != 2:
                 continue

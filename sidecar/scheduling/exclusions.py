@@ -34,6 +34,7 @@ class Exclusions:
         self._yearly: list[tuple[int, int]] = []
         for text in texts:
             if found := _YEARLY.fullmatch(text):
+                # This raises ValueError for a day that does not exist. The leap year allows 02-29.
                 day = date(_LEAP_YEAR, int(found[1]), int(found[2]))
                 self._yearly.append((day.month, day.day))
             else:

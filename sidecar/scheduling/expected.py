@@ -38,6 +38,7 @@ def expected_ms(job: Job) -> int:
 def _compute_expected_ms(met_ms: int, schedule: Schedule, by: str, within_ms: int) -> int:
     """Compute ``expected_ms``. The result is cached, because the leader polls it for every job."""
     try:
+        # The job has met its expectation through ``met_ms``, so the next due time sets the deadline.
         due_ms = compile_schedule(schedule).next_after(met_ms)
     except ScheduleError:
         return 0

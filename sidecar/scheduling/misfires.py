@@ -65,11 +65,13 @@ def plan(compiled: Compiled, spec: JobSpec, settled_ms: int, now_ms: int, limit:
     assert limit >= 1
     now_ms = max(now_ms, settled_ms)
     # Split (settled_ms, now_ms] into consecutive parts. Each ``*_end`` variable is the last instant of one part.
+    # The max() and min() calls make a part empty where it would otherwise end before it starts.
     late_end = max(settled_ms, now_ms - MISFIRE_THRESHOLD_MS - 1)
     window_end = settled_ms
     if spec.misfire is not Misfire.SKIP:
         window_end = min(late_end, max(settled_ms, now_ms - spec.catch_up_window_ms - 1))
     deadline_end = max(window_end, now_ms - spec.starting_deadline_ms - 1)
+
     missed = _find_missed(compiled, settled_ms, window_end, OUT_OF_WINDOW)
     if spec.misfire is Misfire.SKIP:
         missed += _find_missed(compiled, settled_ms, late_end, MISFIRE_SKIP)
@@ -80,10 +82,11 @@ def plan(compiled: Compiled, spec: JobSpec, settled_ms: int, now_ms: int, limit:
         missed += _find_missed(compiled, window_end, deadline_end, PAST_DEADLINE)
         caught_up, passed = _catch_up(compiled, spec, deadline_end, late_end)
         missed += passed
+
     capacity = limit - len(caught_up)
     # One extra due time reveals whether the limit is exceeded.
     on_time = compiled.due(max(late_end, deadline_end), now_ms, capacity + 1) if capacity >= 0 else []
-    due = [DueTime(at, True) for at in caught_up] + [DueTime(at, False) for at in on_time]
+    due = [DueTime(at, catch_up=True) for at in caught_up] + [DueTime(at, catch_up=False) for at in on_time]
     # If the limit is exceeded, the plan ends at the last occurrence that fits.
     settled_ms = now_ms if len(due) <= limit else due[limit - 1].due_ms
     return Plan(settled_ms, compiled.next_after(settled_ms) or 0, tuple(due[:limit]), tuple(missed))
@@ -99,7 +102,8 @@ def _catch_up(compiled: Compiled, spec: JobSpec, after_ms: int, until_ms: int) -
         most = spec.catch_up_max
         reason = OVER_CATCH_UP_MAX
     created = compiled.latest(after_ms, until_ms, most)
-    return created, _find_missed(compiled, after_ms, created[0] - 1 if created else until_ms, reason)
+    missed_until_ms = created[0] - 1 if created else until_ms
+    return created, _find_missed(compiled, after_ms, missed_until_ms, reason)
 
 
 def _find_missed(compiled: Compiled, after_ms: int, until_ms: int, reason: str) -> list[MissedRange]:

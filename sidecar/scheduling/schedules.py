@@ -186,11 +186,13 @@ class Compiled:
             return f"Once at {self._local(spec.at_ms)}"
         if spec.kind is ScheduleKind.CRON:
             pattern = cron.pattern(spec.cron)
-            omits_zone = at.name == "UTC" and set(pattern.fields[1:]) == {"*"}
+            is_same_every_hour = set(pattern.fields[1:]) == {"*"}
+            omits_zone = at.name == "UTC" and is_same_every_hour
             words = pattern.words if omits_zone else f"{pattern.words}, {at.name}"
         elif rest_ms:  # The interval is not a whole number of days.
             words = f"Every {exact_duration(spec.interval_ms)}"
         else:
+            # Read the local time of day from a recent due time.
             clock = at.clock(self.whole.first(RECENT_MS, WALL_MAX_MS) or spec.anchor_ms)
             how_often = "Daily" if days == 1 else f"Every {days} days"
             words = f"{how_often} at {clock:%H:%M}, {at.name}"
@@ -208,9 +210,11 @@ class Compiled:
         if spec.kind is ScheduleKind.CRON:
             pattern = cron.pattern(spec.cron)
             words.append(f"cron expression {spec.cron}")
-            if "*" not in (pattern.fields[2], pattern.fields[4]):
+            restricts_both_day_fields = "*" not in (pattern.fields[2], pattern.fields[4])
+            if restricts_both_day_fields:
                 joint = "OR" if pattern.day_fields_or else "AND"
                 words.append(f"a day must match the day of the month {joint} the day of the week")
+        # Mention the DST rule only if the zone's clocks change in a recent year.
         if isinstance(times, ZonedPattern) and times.zone.changes(RECENT_MS, RECENT_MS + 366 * DAY_MS):
             words.append(f"when clocks change, {CLOCK_CHANGE_WORDS[times.rule]}")
         return "; ".join(words)
@@ -269,13 +273,16 @@ def problems(spec: Schedule) -> list[Problem]:
     if spec.after_ms >= 0:
         return []
     compiled = compile_schedule(spec)
+    # Search an endless schedule from a recent date, because one from 1970 would use obsolete time zone rules.
     forever = isinstance(compiled.whole, ZonedPattern) and not spec.end_ms
     if compiled.next_after(RECENT_MS if forever else -1) is not None:
         return []
+
     # The schedule never fires. Find the field that causes this.
     if spec.kind is ScheduleKind.CRON and cron.pattern(spec.cron).days.empty:
         return [_from_cron_error(cron.never_fires_error(spec.cron))]
     from_ms = RECENT_MS if forever else 0
+    # ``whole`` has the due times before exclusions.
     if spec.exclude and compiled.whole.first(from_ms, WALL_MAX_MS) is not None:
         return [Problem("exclude", ", ".join(spec.exclude), "", "it never fires: all its times are excluded")]
     if spec.end_ms or spec.kind is not ScheduleKind.CRON:
@@ -334,11 +341,13 @@ def _validate_kind(spec: Schedule) -> list[Problem]:
             found.append(Problem("interval_ms", str(spec.interval_ms), allowed, why))
         if not 0 <= spec.anchor_ms <= WALL_MAX_MS:
             found.append(Problem("anchor_ms", str(spec.anchor_ms), f"0 to {WALL_MAX_MS}, in milliseconds since 1970"))
+
+    has_delay = spec.after_ms >= 0
     delay_is_allowed = spec.kind is ScheduleKind.ONCE and not spec.at_ms and spec.after_ms <= AFTER_MAX_MS
-    if spec.after_ms >= 0 and not delay_is_allowed:
+    if has_delay and not delay_is_allowed:
         allowed = f"0 to {AFTER_MAX_MS} milliseconds, for a schedule that is due once and has no other time"
         found.append(Problem("after_ms", str(spec.after_ms), allowed))
-    elif spec.kind is ScheduleKind.ONCE and spec.after_ms < 0 and not 0 < spec.at_ms <= WALL_MAX_MS:
+    elif spec.kind is ScheduleKind.ONCE and not has_delay and not 0 < spec.at_ms <= WALL_MAX_MS:
         allowed = f"1 to {WALL_MAX_MS}, in milliseconds since 1970"
         found.append(Problem("at_ms", str(spec.at_ms), allowed, "a time is required"))
     return found

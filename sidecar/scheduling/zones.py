@@ -80,7 +80,7 @@ class Zone:
         seconds, millis = divmod(at_ms, 1000)
         moment = datetime.fromtimestamp(seconds, self._info)
         fraction = f".{millis:03}" if millis else ""
-        offset = moment.isoformat()[19:]
+        offset = moment.isoformat()[len("YYYY-MM-DDTHH:MM:SS") :]
         name = moment.tzname() or ""
         # A zone without an abbreviation uses its offset as its name. Do not print the offset twice.
         return f"{moment:%Y-%m-%d %H:%M:%S}{fraction} {offset}" + (f" {name}" if name.isalpha() else "")

@@ -49,17 +49,22 @@ class AccessControl(Resource):
 
     def _explain_denial(self, access: Access, name: str, tenant: str, job: str) -> str:
         """Return why ``access`` may not call the method ``name`` on this tenant and job, or "" if it may."""
+        # A call without a tenant addresses the fleet, which can need a higher role.
         needed = roles.NEEDED[name] if tenant else max(roles.NEEDED[name], roles.FLEET.get(name, Role.NOBODY))
         if access.role < needed:
             return f"it needs the role {needed.name.lower()}"
         if access.from_link and name in roles.CREATES_CREDENTIAL:
             return "a dashboard link cannot create access tokens or approval links"
+
         names_other_tenant = tenant not in ("", access.tenant)
         acts_on_fleet = not tenant and needed > Role.AGENT
         exceeds_tenant = needed is Role.ADMIN or names_other_tenant or acts_on_fleet
-        if access.tenant and exceeds_tenant:
+        is_confined_to_tenant = bool(access.tenant)
+        if is_confined_to_tenant and exceeds_tenant:
             return f"the role applies only to tenant {access.tenant}"
-        if name.startswith("SwitchService.") and needed is Role.AGENT:
+
+        changes_switch = name.startswith("SwitchService.") and needed is Role.AGENT
+        if changes_switch:
             if not job and access.role < Role.OPERATOR:
                 return "for more than one job it needs the role operator"
             return self._explain_protection(access, tenant, job)
@@ -68,6 +73,7 @@ class AccessControl(Resource):
     def _explain_protection(self, access: Access, tenant: str, job: str) -> str:
         """Describe the job's active switch if the given ``access`` may not clear that switch. Otherwise return ""."""
         switches = self._machine.switches_concerning(tenant)
+        # A switch without a tenant is the fleet's.
         row = next((each for each in switches if each.job == job and each.tenant), None)
         if row is None or row.may_be_ended_by(access.identity, access.role):
             return ""
@@ -94,7 +100,7 @@ class AccessControl(Resource):
         )
 
         def build_response(_: results.Done) -> Message:
-            row = self._machine.token(command.digest, 0)
+            row = self._machine.token(command.digest, 0)  # Time 0 also finds an expired token.
             # The token may have been revoked since, for example if this request is a retry.
             shown = (
                 _token_message(row) if row is not None else access_pb2.Token(name=command.name, tenant=command.tenant)
@@ -127,6 +133,7 @@ class AccessControl(Resource):
 
     @allows_empty_tenant
     def list_tokens(self, request: access_pb2.ListTokensRequest, caller: Caller, answer: Answer) -> None:
+        # Neither the request nor the caller's role is limited to a tenant.
         everywhere = not (caller.tenant or caller.peer.access.tenant)
 
         def produce(info: lease_pb2.ReadInfo) -> Message:

@@ -51,8 +51,9 @@ class Files:
             )
             by = inner.author(object_of(proposer.machine, jobs))
             command = replace(command, jobs=jobs, tenant=inner.tenant, actor=jobs.actor, reason=jobs.reason)
+
         if request.dry_run:
-            earlier = growth_in(request.apply)
+            earlier = growth_in(request.apply)  # what earlier requests for the same file would add
             self._jobs.dry_run(command, caller, answer, lambda: self._preview(command, caller, earlier), earlier)
             return None
 
@@ -63,6 +64,7 @@ class Files:
             return response
 
         done = with_audit_log(by, command, respond_to_outcome(answer, build_response))
+        # If the call names no tenant, its request id is stored under that of the command.
         key = replace(caller, tenant=caller.tenant or command.tenant).key(request.request_id)
         return RetryWhileBehind(proposer, command, key, caller.timeout_ms, done, by)
 
@@ -91,10 +93,12 @@ class Files:
             raise problem(Problem.FIELD_INVALID, "set dry_run on the whole request, not on a part", field="dry_run")
         if not all(each.HasField("spec") for each in request.budgets):
             raise problem(Problem.FIELD_INVALID, "each budget needs a spec. SetBudget removes one", field="budgets")
+
         tenants = self._runtime.settings.tenants
         wall_ms = self._runtime.clock.wall_ms()
         limits = tuple(limit_command(each, self._admit("SetLimit", each, caller), tenants) for each in request.limits)
         budgets = tuple(budget_command(b, self._admit("SetBudget", b, caller), wall_ms) for b in request.budgets)
+        # The command as a whole takes its tenant and author from one part. A jobs part replaces them later.
         first = (budgets or limits)[0]
         return commands.ApplyFile(
             tenant=first.tenant, actor=first.actor, reason=first.reason, limits=limits, budgets=budgets

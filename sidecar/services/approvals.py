@@ -89,7 +89,8 @@ class Approvals(Resource):
                 notify=request.notify and check.url(request.notify, "notify"),
                 **caller.attribution(request, needs_reason=False),
             )
-            jobs = self._machine.jobs(caller.tenant, command.name[:-1], "", sys.maxsize)
+            prefix = command.name[:-1]
+            jobs = self._machine.jobs(caller.tenant, prefix, "", sys.maxsize)
             if command.notify and all(notify_of(job.spec) != command.notify for job in jobs):
                 warnings.append("no matching job has this address as its approval.notify yet")
         else:
@@ -140,8 +141,12 @@ class Approvals(Resource):
 
     def _resolve_link(self, link: str) -> tuple[Occurrence, str]:
         """Return a link's occurrence and the link's creator. Unknown and expired links get the same error."""
-        row = self._machine.approval(link.partition(".")[0])
-        maker = None if row is None else dict(row.approval_request()[1].links).get(digest_of(link))
+        approval_id, _, _ = link.partition(".")
+        row = self._machine.approval(approval_id)
+        maker = None
+        if row is not None:
+            _, request = row.approval_request()
+            maker = dict(request.links).get(digest_of(link))
         if row is None or maker is None:
             message = "this link is not valid: the approval was decided or has expired, or the job has changed"
             raise rejection(Reason.APPROVAL_NOT_FOUND, message)

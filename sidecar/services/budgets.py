@@ -85,7 +85,7 @@ class Budgets(Resource):
             # The result of a repeated request may date from before a change of the budgets, so prefer the run's row.
             run = self._machine.run(command.run)
             cap = result.granted if run is None else run.share.cap  # a run that has ended since may spend no more
-            if run is not None and run.change.version:
+            if run is not None and run.change.version:  # The run's budgets have changed since it started.
                 allowance = budget_views.run_allowance(self._machine, run)
             else:
                 allowance = budget_views.allowance(self._machine, result.budgets, result.granted, cap)

@@ -52,7 +52,8 @@ def describe_stale_state(runtime: Runtime) -> cluster_pb2.StaleState | None:
     A short delay does not count as stale, because an ordinary leader election also causes one.
     """
     status = runtime.node.status()
-    if status.ready or 0 <= status.leader_contact_ms <= runtime.settings.election_max_ms:
+    has_recent_contact = 0 <= status.leader_contact_ms <= runtime.settings.election_max_ms
+    if status.ready or has_recent_contact:
         return None
     if status.leader_contact_ms >= 0:
         return cluster_pb2.StaleState(age_ms=status.leader_contact_ms)
@@ -201,6 +202,8 @@ class Cluster(Resource):
         nodes = sorted(runtime.node.roster().addresses)
         if to is not None and to not in nodes:
             raise problem(Problem.NODE_NOT_FOUND, f"there is no node {to} in this cluster", nodes=",".join(nodes))
+
+        # The result is the reason for a failure, or None. A timeout cancels the future before the callback runs.
         transferred: asyncio.Future[str | None] = asyncio.get_running_loop().create_future()
         runtime.node.transfer_leadership(
             to, lambda reason: None if transferred.done() else transferred.set_result(reason)

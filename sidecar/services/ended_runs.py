@@ -51,8 +51,10 @@ class EndedRuns:
         if event is None or (event.tenant, event.session, event.token) != holder:
             return None
         if not isinstance(command, CompleteRun):
+            # A failure or an acknowledged interrupt matches any end except a success.
             return event if event.cause != EndCause.SUCCEEDED else None
         row = self._machine.occurrence(event.tenant, event.subject, event.due_ms, event.sequence)
+        # An occurrence that has left the history has no result to compare.
         same = row is None or row.result == command.result
         return event if event.cause == EndCause.SUCCEEDED and same else None
 
@@ -63,4 +65,5 @@ class EndedRuns:
             return False, 0
         if row.state is OccurrenceState.RETRYING and row.attempt == event.attempt:
             return True, max(0, row.ready_ms - self._machine.stamp.cluster_ms)
-        return row.attempt > event.attempt, 0
+        next_has_started = row.attempt > event.attempt
+        return next_has_started, 0

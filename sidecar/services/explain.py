@@ -1,6 +1,9 @@
 """Explains, from this node's state, why an occurrence ended or is waiting, or why a given time has no occurrence.
 
 Agents' text in an explanation is marked as secret (calls/access/secret_text.py).
+
+A job's ``settled_ms`` is the time through which the scheduler has processed it. An occurrence's ``question`` is its
+open approval request.
 """
 
 from __future__ import annotations
@@ -72,6 +75,8 @@ class Explainer:
             return f"{at} is in the future, in {duration(due_ms - wall_ms)}{self._describe_blocking_switch(job)}"
         if due_ms > job.settled_ms:
             return self._explain_unprocessed(job, due_ms)
+
+        # The time was due and has been processed, so its occurrence has probably left the history.
         count = job.spec.history_count
         age = duration(job.spec.history_age_ms)
         changed = ""
@@ -150,10 +155,11 @@ class Explainer:
             count = self._machine.count_open_actions(row)
             undecided = f"; {count} requests are undecided" if count > 1 else ""
             return f"{self._explain_wait(job, row)}{undecided}; {describe_default_decision(row.question, left)}"
+
         deadline = f"it is missed if it has not started in {left}"
-        if row.parked:
+        if row.parked:  # It waits for a pause or a drain to end.
             deadline = "it stays queued, and has no deadline until the switch ends"
-        elif self._machine.is_accepted(row):
+        elif self._machine.is_accepted(row):  # No later occurrence replaces it, as with a trigger.
             deadline = f"it stays queued, and is held for review if it has not started in {left}"
         if row.wait is not None:
             return f"{self._explain_wait(job, row)}; {deadline}"
@@ -170,10 +176,12 @@ class Explainer:
 
     def _explain_ended(self, job: Job | None, row: Occurrence) -> str:
         """Describe a finished occurrence: its state, the reason, the last error, and how a hold can end."""
+        # A run that has left its recorded path is held as IN_DOUBT too, but needs another decision.
         progress = count_progress(self._machine, row) if row.held and row.reason == Why.IN_DOUBT else None
         if progress is not None and is_only_path_held(progress):
             error = _error(row, "; the last attempt ended")
             return f"{LEFT_PATH}{error}; it is held until an operator accepts the new path or gives it up"
+
         reason = reasons.parse(mark_stored(row.reason))
         unknown = "held" if row.held else "outcome unknown"
         text = unknown if row.state is OccurrenceState.UNKNOWN else row.state.name.lower()
@@ -184,12 +192,14 @@ class Explainer:
             text += f": {switch_text(known)}" if known is not None else f": {describe(reason)}"
         elif reason.why is Why.STARTING_DEADLINE and reason.detail in DEADLINE_CAUSES:
             text += f": {WORDS[reason.why]}, because {_describe_deadline_cause(row, reason.detail)}"
-        elif reason.head:
+        elif reason.head:  # any other reason
             text += f": {describe(reason)}"
             text += self._describe_blocker(job, row) if reason.why in OVERLAPPED else ""
         text += _error(row, "; the last attempt ended")
+
         if row.held and row.reason == Why.IN_DOUBT:
             return f"{text}; it is held for review until every doubt is settled"
+        # With these two reasons, the work may have happened although no attempt is recorded.
         if row.held and not row.attempt and reason.why not in (Why.RESTORED, Why.RECORD_UNKNOWN):
             return f"{text}; it has never started, and is held until an operator retries it or gives it up"
         return f"{text}; it is held for review until an operator resolves it" if row.held else text
@@ -247,19 +257,20 @@ class Explainer:
 
     def _overlap(self, job: Job, row: Occurrence) -> str:
         """Describe the unfinished occurrence of the same job that ``row`` is waiting for."""
+        # An occurrence that waits for the approval of a call blocks no other.
         others = [other for other in self._others(row) if other.state not in ENDED and not other.awaits_actions]
         if not others:
             return "it waits for another occurrence of the job to finish"
         running = [other for other in others if other.state is OccurrenceState.RUNNING]
-        first = running[0] if running else others[-1]
+        first = running[0] if running else others[-1]  # The list is newest first.
         return f"it waits for the occurrence of {utc(first.due_ms)} ({self._summarize_state(job, first)})"
 
     def _describe_blocker(self, job: Job | None, row: Occurrence) -> str:
         """Describe the occurrence that caused ``row`` to be skipped, including its current state."""
         first = None
         for other in self._others(row):
-            unfinished = other.state not in ENDED or other.ended_ms > row.ended_ms
-            if other.created_ms <= row.created_ms and unfinished and not other.awaits_actions:
+            was_unfinished_then = other.state not in ENDED or other.ended_ms > row.ended_ms
+            if other.created_ms <= row.created_ms and was_unfinished_then and not other.awaits_actions:
                 first = other  # the list is newest first, so this ends with the oldest, which blocks the rest
         if first is None:
             return ""
@@ -273,6 +284,7 @@ class Explainer:
         state = row.state.name.lower()
         if row.run:
             return f"{state} as {row.run}"
+        # Explaining an overlap would call this method again, possibly without end.
         if job is None or self._machine.waits_for(row) == Waiting(WaitCause.OVERLAP):
             return state
         return f"{state}: {self._explain_wait(job, row)}"

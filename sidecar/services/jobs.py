@@ -53,7 +53,7 @@ class Jobs(Resource):
     def apply_jobs(self, request: job_pb2.ApplyJobsRequest, caller: Caller, answer: Answer) -> Running | None:
         command, build_response = self.prepare_apply(request, caller)
         if request.dry_run:
-            earlier = growth_in(request)
+            earlier = growth_in(request)  # what earlier requests for the same file would add
             self.dry_run(command, caller, answer, lambda: self.preview_apply(command, caller, earlier), earlier)
             return None
         if request.from_code and self._machine.level >= Feature.CODE_DEFINITIONS:
@@ -107,6 +107,7 @@ class Jobs(Resource):
             name=wanted.name,
             session=caller.session_of(request.session_id),
             spec=replace(wanted.spec, free=False) if drops_free else wanted.spec,
+            # An unconditional definition (-1) also overwrites changes that were made outside of the code.
             replaces=wanted.expected_revision < 0,
             identity=caller.peer.access.identity if self._machine.level >= Feature.AUTHORS else "",
         )
@@ -174,6 +175,7 @@ class Jobs(Resource):
         return response
 
     def delete_job(self, request: job_pb2.DeleteJobRequest, caller: Caller, answer: Answer) -> Running | None:
+        # Blocking keeps agents' code from defining the deleted job again.
         may_block = caller.peer.access.role >= Role.OPERATOR and self._machine.level >= Feature.TOMBSTONES
         command = commands.DeleteJob(
             tenant=caller.tenant,
@@ -293,6 +295,7 @@ class Jobs(Resource):
 
 def _explain_differences(wanted: JobSpec, stored: JobSpec, *, drops_free: bool) -> list[str]:
     """List how a job differs from its definition in code. Clients log each line, also released ones."""
+    # The option ``protected`` never counts as a difference.
     found = job_specs.differences(replace(wanted, protected=stored.protected), stored)
     if found and stored.protected:
         return ["the job is protected, so code cannot change it. Ask an operator to apply these differences", *found]
@@ -384,6 +387,7 @@ class RetryWhileBehind:
         self._proposer.submit(self._command, self._on_outcome, timeout_ms=timeout_ms, key=self._key, by=self._by)
 
     def _on_outcome(self, outcome: Outcome) -> None:
+        # JOB_BEHIND ends once the scheduler has processed the job's past due times, so retry until the deadline.
         if isinstance(outcome, Rejected) and outcome.reason is Reason.JOB_BEHIND and not self._over:
             again_s = self._loop.time() + outcome.retry_delay_ms / 1000
             if again_s < self._deadline_s:
@@ -419,7 +423,7 @@ def schedule_in(spec: JobSpec) -> schedules.Compiled:
 
 def _build_preview(compiled: schedules.Compiled, text: str, from_ms: int, count: int) -> Message:
     response = job_pb2.PreviewJobResponse(schedule_text=text, tzdata_version=zones.tzdata_version())
-    at_ms = from_ms - 1
+    at_ms = from_ms - 1  # includes a due time at exactly ``from_ms``
     while len(response.due) < count:
         found = compiled.next_after(at_ms)
         if found is None:

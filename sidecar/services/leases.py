@@ -124,10 +124,11 @@ class Leases(Resource):
 
         def produce(info: lease_pb2.ReadInfo) -> Message:
             response = lease_pb2.CheckLeaseResponse(state=lease_pb2.TOKEN_STATE_STALE, read=info)
-            if token > self._machine.last_token:
+            was_never_issued = token > self._machine.last_token
+            if was_never_issued:
                 response.state = lease_pb2.TOKEN_STATE_UNKNOWN
             lease = self._machine.lease(caller.tenant, name)
-            current: dict[int, str] = {}
+            current: dict[int, str] = {}  # session ids by fencing token
             for holder in lease.holders if lease is not None else ():
                 # A kill switch makes a holder's fencing token stale without removing the holder from the lease. Such a
                 # token must not be reported as current.
@@ -162,6 +163,7 @@ class Leases(Resource):
 
         def produce(info: lease_pb2.ReadInfo) -> Message:
             used = self._machine.leases(caller.tenant, prefix, page.after, page.limit)
+            # A lease that a switch has stopped is listed even if nobody holds it or waits for it.
             stopped = islice(self._walk_stopped(caller.tenant, prefix, page.after), page.limit)
             by_name = {row.name: row for row in chain(used, stopped)}
             rows = [by_name[name] for name in sorted(by_name)[: page.limit]]
@@ -195,7 +197,7 @@ class Leases(Resource):
                 response = lease_pb2.ObserveLeaseResponse(
                     lease=self._current_lease(caller.tenant, name), revision=revision
                 )
-                await writer.write(response, revision + 1)
+                await writer.write(response, revision + 1)  # the revision at which a slow reader resumes
                 await changed.wait()
         finally:
             remove()
@@ -313,9 +315,10 @@ class AcquireCall(WaitingCall[AcquireLease]):
         self._named = named
         self._given_up = given_up
         self._first_waiter = command.waiter
-        self._waiters = 0
-        self._adopted: RequestKey | None = None
-        self._fresh_grant = False
+        self._waiters = 0  # the number of further waiter names that ``_rename`` has made
+        self._adopted: RequestKey | None = None  # the other request whose grant this call has taken over
+        self._fresh_grant = False  # whether this call has reported a new grant, which ``give_up`` must undo
+
         holder = self._find_holder() if given_up else None
         self._held_before = holder.token if holder is not None else 0
         if given_up and holder is None:
@@ -378,7 +381,8 @@ class AcquireCall(WaitingCall[AcquireLease]):
 
         Return False for a stale duplicate of a stream operation, because no agent would handle its grant.
         """
-        if not self._named or self._given_up or self._loop.time() >= self._deadline_s:
+        may_be_retry = self._named
+        if not may_be_retry or self._given_up or self._loop.time() >= self._deadline_s:
             return False
         facts = dict(refusal.facts)
         machine = self._proposer.machine
@@ -389,6 +393,7 @@ class AcquireCall(WaitingCall[AcquireLease]):
         if refusal.reason is not Reason.LEASE_HELD:
             return False
         lease = machine.lease(self._command.tenant, self._command.name)
+        # The rejection names the newest fencing token at its time. Later holders have higher ones.
         newest = int(facts.get("token", 0))
         still_holding = sum(holder.token <= newest for holder in lease.holders) if lease is not None else 0
         return still_holding < self._command.capacity
@@ -501,6 +506,7 @@ class AcquireCall(WaitingCall[AcquireLease]):
     def _on_undone(self, outcome: Outcome) -> None:
         """Respond once CancelWait is decided. A failed proposal is retried, unless the node is stopping."""
         if isinstance(outcome, Done):
+            # Unless the caller cancelled, the call left the queue because its deadline passed.
             self._answer(_cancelled_error() if self._given_up else self._held_error())
         elif not isinstance(outcome, Failed):
             self._answer(outcome_unknown("a repeat of this request has taken over its queue position", "REPEATED"))

@@ -33,6 +33,7 @@ class Levels(Resource):
             actor=caller.actor_of(request.actor),
             reason=check.required_text(request.reason, "reason", field_bounds.REASON_BYTES_MAX),
         )
+        # ``behind`` lists the voters that do not support the level yet.
         if level > self._machine.level and levels.behind(level):
             raise error_from_failure(
                 Failed(failure=Failure.NOT_ENABLED, definite=True, message=levels.why_not_enabled(level))

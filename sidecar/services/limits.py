@@ -206,10 +206,11 @@ class TakeCall:
             return
         self._stop_listening()
         machine = self._proposer.machine
+        # Both the tenant's and the fleet's limit of this name apply.
         rows = [machine.shared_limit(tenant, self._command.name) for tenant in (key.tenant, "")]
         if not isinstance(outcome, results.Done):
             self._answer(error_from_outcome(outcome))
         elif any(row is not None and row.held_until_ms > machine.stamp.cluster_ms for row in rows):
-            self._join(derive_key(key, 1))
+            self._join(derive_key(key, 1))  # The same key would only return the remembered grant.
         else:
             self._answer(limit_pb2.TakeFromLimitResponse())

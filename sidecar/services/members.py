@@ -94,7 +94,7 @@ class Members(Resource):
         in_doubt = False
         while node.roster().index == change.roster_index:
             verdict, reason = await self._ask(change)
-            in_doubt |= verdict in (None, ChangeOutcome.APPENDED)
+            in_doubt |= verdict in (None, ChangeOutcome.APPENDED)  # None means that no response arrived.
             if not in_doubt:
                 raise problem(
                     Problem.MEMBERS_BUSY if verdict is ChangeOutcome.LATER else Problem.MEMBERS_NOT_CHANGED, reason
@@ -157,7 +157,8 @@ def warnings(runtime: Runtime) -> list[str]:
     if (count := len(roster.voters)) % 2 == 0:
         risk = "the cluster stops if either fails" if count == 2 else f"they survive no more failures than {count - 1}"
         found.append(f"there are {count} voters: {risk}. Add or remove one")
-    if settings.bootstrap and 2 * len(settings.peers.keys() & roster.voters) <= count:
+    peers_lack_majority = 2 * len(settings.peers.keys() & roster.voters) <= count
+    if settings.bootstrap and peers_lack_majority:
         found.append(
             f"{settings.node_id} could bootstrap a second cluster if it loses its disk. Remove bootstrap from its "
             f"settings, or list the current voters in peers"

@@ -57,6 +57,7 @@ class Occurrences(Resource):
     ) -> None:
         """Create a triggered occurrence. With ``key``, this serves TriggerJobOnce, whose repeats get the first one."""
         payload = check.payload(request.payload, "payload", PAYLOAD_BYTES_MAX) if request.HasField("payload") else None
+        # Only a caller whose role covers all tenants may override a pause of the fleet.
         for_fleet = request.despite_pause and not caller.peer.access.tenant
         command = commands.TriggerJob(
             tenant=caller.tenant,
@@ -113,6 +114,7 @@ class Occurrences(Resource):
                 repeat_forgotten=request.repeat_forgotten,
                 repeat_at_most_once=request.repeat_at_most_once,
             )
+            # This node's prediction for each due time: the obstacle to its backfill, if there is one.
             planned = {due_ms: self._machine.why_no_backfill(row, due_ms, command) for due_ms in command.due_ms}
             if self._machine.level < Feature.SAFE_REPEATS:
                 # The state machine checks only for these obstacles, so it must not get due times that have others.
@@ -131,7 +133,7 @@ class Occurrences(Resource):
             if command.due_ms and not request.dry_run:
                 self._propose(command, key, left, answer, build_response)
                 return
-            if command.due_ms:
+            if command.due_ms:  # a dry run
                 self._raise_if_rejected(command, caller)
             answer(build_response(results.Backfilled(due=(), revision=self._machine.revision)))
 
@@ -195,6 +197,7 @@ class Occurrences(Resource):
         until_s = asyncio.get_running_loop().time() + wait_ms / 1000
         await self._reads.wait_until_current(caller.timeout_ms)
         key = self._select(request, caller.tenant)
+
         ended = asyncio.Event()
         stop_listening = self._notices.outcomes.add(key, lambda _: ended.set())
         try:
@@ -205,6 +208,7 @@ class Occurrences(Resource):
                         await ended.wait()
         finally:
             stop_listening()
+
         explanation = "it is no longer in the history, so its outcome and result are no longer kept"
         if (row := self._machine.recent_occurrence(key)) is not None:
             explanation = reveal(self._explainer.explain_occurrence(self._machine.job(row.tenant, row.job), row))
@@ -250,6 +254,7 @@ class Occurrences(Resource):
             read=info,
         )
         if rows:
+            # Several occurrences can share a due time. Prefer one that is unfinished.
             first = next((row for row in rows if row.state in UNFINISHED), rows[0])
             response.explanation = self._explainer.explain_occurrence(job, first)
         elif job is not None:

@@ -75,6 +75,7 @@ class Records(Resource):
             caller.timeout_ms,
             answer,
             repeatable=bool(caller.session or request.request_id),
+            # A stream operation states whether it is a retry. Any unary call could be one.
             retrying=caller.anew or not caller.session,
         )
 
@@ -199,7 +200,7 @@ def _record_message(row: Record, *, with_result: bool = True) -> dedup_pb2.Recor
         _, record.job, record.due_wall_ms, record.sequence = effect.occurrence
         record.name = effect.name
         record.detail = effect.detail
-        record.run_token = int(effect.run.removeprefix("r"))
+        record.run_token = int(effect.run.removeprefix("r"))  # A run's id is "r" and its fencing token.
         record.ended_revision = effect.ended_revision
         record.rejected = effect.rejected
         record.cleared = effect.cleared
@@ -310,6 +311,7 @@ class BeginCall(WaitingCall[BeginRecord]):
         """Respond to a proposal's outcome, or wait if another attempt is running and the caller has time left."""
         if isinstance(outcome, RecordBegun):
             self._result = outcome
+            # The call may wait if its stream is not broken and its waiting time has not run out.
             patient = not self._dropped and self._loop.time() < self._wait_until_s
             if outcome.outcome is BeginOutcome.NEW:
                 self._respond_begun(outcome)
@@ -350,6 +352,7 @@ class BeginCall(WaitingCall[BeginRecord]):
         row = self._row()
         if row is None or not _is_running(row, begun):
             self._on_attempt_ended(row)
+        # A RecordShared is about another occurrence's attempt, even if the same session runs it.
         elif begun.owner == self._command.session and not isinstance(begun, RecordShared):
             answer = _build_begin_response(self._command, begun, row)
             answer.yours = True
@@ -374,7 +377,7 @@ class BeginCall(WaitingCall[BeginRecord]):
             self._begun = result
             self._respond(result)
             if self._given_up:
-                self._free(result)
+                self._free(result)  # The caller has left, so nobody will run this attempt.
         elif (outcome := _outcome_of(row, self._command, self._proposer.machine.revision)) is not None:
             self._respond(outcome)
         elif self._proposer.machine.session(self._command.session) is None:

@@ -93,6 +93,7 @@ class Api:
             machine.session,
             rpcs_max=runtime.settings.rpcs_max,
         )
+
         resources: list[Any] = [kind(runtime, self.notices, reads) for kind in RESOURCES]
         resources.append(Files(runtime, resources[RESOURCES.index(Jobs)], self._admit_part))
         self.services = [service for file in API for service in file.DESCRIPTOR.services_by_name.values()]
@@ -101,6 +102,8 @@ class Api:
             for method in service.methods:
                 if not method.client_streaming:
                     self.operations[method.name] = Operation(method, _find_operation(method, resources))
+
+        # The stream comes last, because it carries the other operations.
         connect = Streams(runtime, self.notices, self.admission, self.operations.values()).operation
         self.operations[connect.name] = connect
         self._runtime = runtime

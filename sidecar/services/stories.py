@@ -96,6 +96,7 @@ class StoryReader:
             occurrence.progress.entries.extend(entries)
         for step in occurrence.steps:
             step.reason = mark_stored(step.reason)
+
         may_continue = row.held or row.awaits_actions or supports_retry(occurrence, shown or job_pb2.Job())
         story = build_story(
             occurrence,
@@ -111,6 +112,7 @@ class StoryReader:
             can_drop=lambda key: machine.can_drop_step(row, key),
             past_doubts=self._list_past_doubts(row),
         )
+
         if facts.count_not_done(occurrence):
             unused = [each.function for each in machine.unused_approvals(row)]
             story.notices.extend(effect_lists.list_unused_approvals(unused))
@@ -119,6 +121,7 @@ class StoryReader:
         brief = replace(row, error="") if story.failed_call.error or occurrence.progress.path_holds else row
         story.explanation = capitalize(without_advice(self._explainer.explain_occurrence(job, brief)))
         story.has_payload = bool(self.payload(row))
+
         # The story now has the timeline and the calls. The occurrence keeps only the effects that need a decision.
         del occurrence.steps[:], occurrence.progress.entries[:]
         occurrence.progress.entries.extend(
@@ -135,7 +138,7 @@ class StoryReader:
     def _list_rejected(self, row: Occurrence) -> set[str]:
         """Return the keys of the effects that a reviewer has rejected, and has not approved with other arguments."""
         actions = self._machine.actions_of(row)
-        rejected = {each.effect for each in actions if each.actor}
+        rejected = {each.effect for each in actions if each.actor}  # Only a person's rejection has an actor.
         if "" in rejected:
             # A request of 0.4.0 does not name its effect, but a rejected call is one that has left no record.
             calls = (each.call for each in self._machine.calls_of(row))

@@ -77,6 +77,7 @@ class Switches(Resource):
             response = switch_pb2.ClearSwitchResponse(switch=shown, revision=result.revision)
             response.queued, continued = self._machine.count_waiting(shown.tenant, shown.job)
             if self._machine.level >= commands.RetryOccurrence.LEVEL:
+                # Released occurrences that have already started show only as a drop in the blocked count.
                 response.continued = max(continued, blocked_before - response.queued)
             if wider := self._machine.effective_switch(shown.tenant, shown.job):
                 response.wider_switch_id = wider.switch

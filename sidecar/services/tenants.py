@@ -105,12 +105,14 @@ class Tenants(Resource):
                 owners = [row.tenant for row in self._machine.tokens() if row.tenant and now_ms < row.expires_wall_ms]
                 used = owners.count(tenant) if tenant else len(owners)
             yield tenant_pb2.Use(kind=kind, used=used, most=usage.most(tenant) if tenant else usage.limit)
+
         history = self._machine.event_history
         events_max = self._machine.limits.events_max
         if tenant:
             yield tenant_pb2.Use(kind=EVENTS, used=history.used[tenant], most=history.most(tenant, events_max))
         else:  # the recent events, and as many older ones
             yield tenant_pb2.Use(kind=EVENTS, used=len(history), most=2 * events_max)
+
         for streams in (self._runtime.hub.watches, self._runtime.hub.observers):
             used = streams.used(tenant) if tenant else streams.total
             most = streams.most(tenant) if tenant else streams.limit
@@ -125,6 +127,8 @@ class Tenants(Resource):
         yield tenant_pb2.Use(kind=NOTIFICATIONS_KIND, used=waiting, most=sum(map(machine.notifications_quota, tenants)))
         results = machine.request_results(tenant)
         yield tenant_pb2.Use(kind="request_results", used=results, most=machine.limits.requests_max)
+
+        # The audit log has a partition for each owner and section, and one limit for all of them.
         owners = tenants if tenant else (*tenants, "")  # The fleet has partitions of its own.
         of_agents = [section for section in Section if section is not Section.PEOPLE]
         for kind, sections in (("audit_rows", [Section.PEOPLE]), ("agent_audit_rows", of_agents)):

@@ -38,11 +38,12 @@ class Watches(Resource):
             async for delivery in self._runtime.hub.watch(first, wanted, on_cut=writer.time_out_write):
                 events = [_event_message(event) for event in delivery.events]
                 response = watch_pb2.WatchResponse(events=events, revision=delivery.revision)
-                await writer.write(response, delivery.revision + 1)
+                await writer.write(response, delivery.revision + 1)  # the revision at which a slow reader resumes
         except StreamsFullError as error:
             raise problem(Problem.WATCHERS_FULL, str(error), limit=error.limit) from None
         except WatchError as error:
             raise _convert_watch_error(error, first) from None
+        # The deliveries end only when the hub is closed.
         raise problem(Problem.STREAM_ENDED, "this sidecar is stopping")
 
 

@@ -42,6 +42,7 @@ class TestMessages(Resource):
             raise check.invalid(Problem.FIELD_INVALID, "url", HIDDEN, "an http or https URL")
         url = webhooks.target(request.url, "url")
         await self._reads.wait_until_current(caller.timeout_ms)
+        # This also rejects an unknown job, so it runs even if a URL is given.
         configured = self._configured_targets(caller.tenant, job)
         targets = {url: []} if url else configured
         if targets:
@@ -63,12 +64,15 @@ class TestMessages(Resource):
             if (job := self._machine.job(tenant, name)) is None:
                 raise job_gone(tenant, name)
             scopes.insert(0, job.spec.hooks)
+            # The target that an operator has trusted is still notified after an agent has set another.
             approvers = [("approval.notify", each) for each in dict.fromkeys((notify_of(job.spec), job.trusted_notify))]
+
         named = []
         for option in WebhookTargets._fields:
             candidates = [getattr(scope, option) for scope in scopes]
             most_specific = next(filter(None, candidates), "")
             named.append((option, most_specific))
+
         targets: dict[str, list[str]] = {}
         for option, target in (*named, *approvers):
             if target:

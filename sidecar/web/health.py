@@ -41,7 +41,7 @@ class HealthServer(HttpServer):
         if request.method not in (b"GET", b"HEAD"):
             return text_response(405, "only GET and HEAD are allowed")
         probe = self.paths[path]
-        if probe is None:
+        if probe is None:  # /metrics
             return Response(200, Metrics.CONTENT_TYPE, await self._metrics.render_async())
         health = probe()
         report = {"status": "failing" if health.reason else "ok", "reason": health.reason, **health.facts}

@@ -109,10 +109,10 @@ class HttpServer(ABC):
             elif isinstance(event, h11.Request):
                 request = event
                 try:
-                    path_of(request)
+                    path_of(request)  # only to validate the target
                 except ValueError as error:
                     raise h11.RemoteProtocolError(f"invalid target: {error}") from None
-                if not self.body_bytes_max:
+                if not self.body_bytes_max:  # This server ignores bodies.
                     return request, b""
             elif isinstance(event, h11.Data):
                 body += event.data

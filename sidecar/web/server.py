@@ -85,6 +85,7 @@ class DashboardServer(HttpServer):
         self._api = api
         self._tenant = tenant
         self._hosts = ("localhost", "127.0.0.1", "::1", *hosts)
+        # Recent overview responses, each with its JSON encoding.
         self._overviews: deque[tuple[Message, bytes]] = deque(maxlen=OVERVIEWS_MAX)
         directory = Path(__file__).with_name("page")
         self._files = {f"/{each.relative_to(directory)}": each.read_bytes() for each in directory.rglob("*.*")}
@@ -117,16 +118,20 @@ class DashboardServer(HttpServer):
             return text_response(400, f"malformed Host or Origin header: {error}")
         if hostname not in self._hosts:
             return text_response(421, f"the host {host!r} is not allowed; add it to the page_hosts setting")
+
         if path in self._files:
             if request.method not in (b"GET", b"HEAD"):
                 return text_response(405, "only GET and HEAD are allowed")
-            return Response(200, TYPES[path.rpartition(".")[2] if "." in path else "html"], self._files[path])
+            extension = path.rpartition(".")[2] if "." in path else "html"  # "/" is index.html
+            return Response(200, TYPES[extension], self._files[path])
+
         if not path.startswith("/call/"):
             return text_response(404, "not found")
         if request.method != b"POST" or headers.get("content-type", "").partition(";")[0] != "application/json":
             return text_response(405, "API calls must use POST with Content-Type application/json")
         if headers.get("origin") and origin.netloc != host:
             return text_response(403, "cross-origin requests are not allowed")
+
         operation = self._find_operation(path.removeprefix("/call/"))
         if operation is None:
             return text_response(404, "unknown API method")
@@ -165,12 +170,14 @@ class DashboardServer(HttpServer):
             request = ParseDict(fields, GetMessageClass(operation.method.input_type)())
         except Exception as error:  # noqa: BLE001 - bad input makes protobuf raise many types, even SystemError
             raise problem(Problem.MALFORMED_MESSAGE, f"the request could not be read: {error}") from None
+
         if local and "consistency" in request.DESCRIPTOR.fields_by_name:
             ParseDict({"consistency": "CONSISTENCY_LOCAL"}, request)
         if not local:
             await self._api.admission.wait_for_token(peer)
         caller = self._api.admission.admit(operation, request, peer, CALL_MS)
         result = await serve_unary(operation, request, caller)
+
         if not isinstance(result, overview_pb2.GetOverviewResponse):
             # A long story takes a tenth of a second to convert, which would delay heartbeats on the event loop.
             return json.dumps(await asyncio.to_thread(MessageToDict, result)).encode()

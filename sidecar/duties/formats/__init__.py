@@ -38,6 +38,7 @@ def render(rows: Sequence[Notification], sender: Sender) -> Message:
         (row,) = rows
         return Message(name, url, generic.encode_payload(row, sender.page_url), signed=True)
     url = discord.confirmed(url) if receiver is Receiver.DISCORD else url
+    # Alertmanager gets each resolution a second time, in case its clock is behind (alertmanager.py).
     ended = alertmanager.backdated_resolutions(rows, sender) if receiver is Receiver.ALERTMANAGER else []
     body = _encode(_BODIES[receiver](rows, sender))
     return Message(name, url, body, signed=False, follow_up=_encode(ended) if ended else b"")

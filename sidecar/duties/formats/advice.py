@@ -26,7 +26,8 @@ def advise_settling(rows: Iterable[Notification]) -> str:
         return ""
     tenants = {each["tenant"] for each in found}
     causes = unconfirmed.combine(cause for each in found for cause in each["causes"].items())
-    return f" {unconfirmed.advise(min(tenants) if len(tenants) == 1 else '', causes)}"
+    sole_tenant = next(iter(tenants)) if len(tenants) == 1 else ""
+    return f" {unconfirmed.advise(sole_tenant, causes)}"
 
 
 def _read(rows: Iterable[Notification], fact: str) -> list[Any]:

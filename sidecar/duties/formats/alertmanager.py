@@ -53,6 +53,7 @@ def _times(row: Notification, sender: Sender) -> dict[str, str]:
     """Return an alert's ``startsAt`` and ``endsAt``. An open alert ends at its expiry."""
     if row.what == TEST:  # Alertmanager uses its own clock, and ends the alert after its resolve_timeout.
         return {}
+    # For a budget, ``since_ms`` is the start of its window and not of the problem.
     starts_ms = row.wall_ms if row.budget else row.since_ms
     ends_ms = sender.wall_ms + EXPIRY_MS
     if row.is_ending:
@@ -64,11 +65,13 @@ def _times(row: Notification, sender: Sender) -> dict[str, str]:
 
 def _alert(row: Notification, sender: Sender) -> dict[str, object]:
     """Return an alert's labels, annotations and link, without its times."""
-    name, severity = _NAME_AND_SEVERITY.get(row.ends or row.what, _JOB)
+    opened_by = row.ends or row.what  # A resolution needs the labels of the alert that it ends.
+    name, severity = _NAME_AND_SEVERITY.get(opened_by, _JOB)
     labels = {"alertname": name, "severity": severity, "tenure_cluster": sender.cluster, "tenant": row.tenant}
     labels |= {"job_name": row.job, "budget": row.budget, "unit": row.unit, "window": row.window}
     labels["occurrence"] = row.subject.occurrence
     labels["needs"] = "review" if row.is_review else ""
+
     found = links([row], sender)
     description = "\n".join([cause_of(row), *advice_lines([row])])
     # Alertmanager's templates copy annotations into chats without escaping them.
@@ -76,6 +79,7 @@ def _alert(row: Notification, sender: Sender) -> dict[str, object]:
     annotations = {key: escape_slack(text) for key, text in texts.items()}
     annotations["runbook_url"] = found.get("Runbook", "")
     annotations["description"] = "\n".join([annotations["description"], *decision_lines([row], escape_slack)]).strip()
+
     alert: dict[str, object] = {"labels": _without_empty(labels), "annotations": _without_empty(annotations)}
     if "Dashboard" in found:
         alert["generatorURL"] = found["Dashboard"]

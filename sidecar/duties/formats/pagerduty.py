@@ -19,14 +19,18 @@ def body(rows: Sequence[Notification], sender: Sender) -> object:
     """Return the event that triggers or resolves the one alert to which all ``rows`` belong."""
     last = rows[-1]
     # All events of an alert need the same dedup_key. A test has its own, so that it cannot resolve a real alert.
-    identity = last.shared_ms or (*last.subject, last.alert[1])
-    named = json.dumps((sender.cluster, last.tenant, identity, TEST in (last.what, last.ends)))
+    # An alert that several jobs share is identified by ``shared_ms``, the time at which it was opened.
+    _, opened_by = last.alert
+    identity = last.shared_ms or (*last.subject, opened_by)
+    is_test = TEST in (last.what, last.ends)
+    named = json.dumps((sender.cluster, last.tenant, identity, is_test))
     event = {
         "routing_key": option_of(last.target, "routing_key"),
         "dedup_key": f"tenure-{hashlib.blake2b(named.encode(), digest_size=16).hexdigest()}",
     }
     if last.is_ending:
         return event | {"event_action": "resolve"}
+
     lines = describe(rows, break_links, DETAILS_MAX, code="")
     summary = lines[0]
     if last.shared_ms:

@@ -1,4 +1,7 @@
-"""The sentences and links that all formats share. The results are plain text, which each format must escape."""
+"""The sentences and links that all formats share. The results are plain text, which each format must escape.
+
+A *subject* is what a notification is about, such as a job or a budget. Its *story* is the sequence of its events.
+"""
 
 from __future__ import annotations
 
@@ -93,6 +96,7 @@ def headline(rows: Sequence[Notification]) -> str:
         line = "Test message from Tenure" + (f" for {name_of(last)}" if last.job else "")
     else:
         line = f"{_noun(last).capitalize()} {name_of(last)} {_story(rows)}"
+
     causes = filter(None, map(cause_of, reversed(rows)))
     latest_cause = next(causes, "").rstrip(".")
     if not latest_cause:
@@ -100,6 +104,7 @@ def headline(rows: Sequence[Notification]) -> str:
     elif cause_of(last):
         line += f": {latest_cause}."
     else:
+        # The last event, such as a recovery, has no cause of its own.
         line += f". The cause was: {latest_cause}."
     if last.owner:
         line += f" Owner: {shorten(last.owner, NAME_MAX)}."
@@ -123,8 +128,9 @@ def _story(rows: Sequence[Notification]) -> str:
     """Return the events in order, such as "failed (3 times), then recovered". A long story loses its middle."""
     steps = []
     for what, same in groupby(rows, lambda row: row.what):
-        times = sum(row.times - row.times_sent for row in same)
-        steps.append(_PHRASES[what][0] + (f" ({times} times)" if times > 1 else ""))
+        times = sum(row.times - row.times_sent for row in same)  # only the events that were not reported yet
+        singular, _ = _PHRASES[what]
+        steps.append(singular + (f" ({times} times)" if times > 1 else ""))
     if len(steps) > 4:
         steps[1:-2] = [f"changed {len(steps) - 3} times"]
     return ", then ".join(steps)
@@ -145,15 +151,19 @@ def describe(rows: Sequence[Notification], escape: Callable[[str], str], most: i
     """
     decision = decision_lines(rows, escape, code)
     most -= sum(length(line) + 1 for line in decision)
+
     subjects = by_subject(rows)
     if len(subjects) <= DETAILED_MAX:
         lines = [line for each in subjects for line in (headline(each), *advice_lines(each[-1:]))]
         lines += _approval_facts(rows[-1])
     else:
         lines = _summarize(subjects)
+
     # The shortest line goes first, so that longer ones get the space that it does not need.
-    for done, at in enumerate(sorted(range(len(lines)), key=lambda at: len(lines[at]))):
-        lines[at] = _fit(lines[at], escape, most // (len(lines) - done) - 1)
+    shortest_first = sorted(range(len(lines)), key=lambda at: len(lines[at]))
+    for done, at in enumerate(shortest_first):
+        equal_part = most // (len(lines) - done)
+        lines[at] = _fit(lines[at], escape, equal_part - 1)  # The line break takes one unit.
         most -= length(lines[at]) + 1
     return [lines[0], *decision, *lines[1:]]
 
@@ -177,6 +187,7 @@ def _fit(line: str, escape: Callable[[str], str], most: int) -> str:
 
 def _summarize(subjects: Sequence[Sequence[Notification]]) -> list[str]:
     """Return a line with counts, causes and owners, and a list of names for each outcome."""
+    # An outcome is a noun with the first and the last event, such as ("job", ("failed", "recovered")).
     outcomes: dict[tuple[str, tuple[str, ...]], list[str]] = {}
     for each in subjects:
         first = each[0]
@@ -186,6 +197,7 @@ def _summarize(subjects: Sequence[Sequence[Notification]]) -> list[str]:
     counts = []
     for (noun, story), names in outcomes.items():
         counts.append(_describe_outcome(len(names), noun, story))
+
     causes = Counter(filter(None, (cause_of(row) for each in subjects for row in each)))
     owners = Counter(shorten(each[-1].owner, NAME_MAX) for each in subjects if each[-1].owner)
     first_line = "; ".join(counts) + "." + _most_common("Cause", causes, 1) + _most_common("Owner", owners, 5)
@@ -232,6 +244,7 @@ def _describe_arguments(arguments: str) -> str:
     """Return a line with JSON's escapes for the characters that ``shorten`` would drop."""
     start = arguments[:ARGUMENTS_MAX]
     text = "".join(each if each.isprintable() else json.dumps(each)[1:-1] for each in start)
+    # Escape repeated spaces too, which would be collapsed into one.
     text = text.replace("  ", r" \u0020")
     part = "" if start == arguments else f" (only the first {len(start)} of {len(arguments):,} characters)"
     return f"Arguments{part}: {text}"
@@ -257,13 +270,15 @@ def dashboard_url(rows: Sequence[Notification], page_url: str) -> str:
     """Return the URL of the narrowest view that covers all notifications of a message."""
     last = rows[-1]
     start = f"{page_url.rstrip('/')}/#/"
-    if len({(row.job, row.budget) for row in rows}) > 1 or not last.job:
+    has_several_subjects = len({(row.job, row.budget) for row in rows}) > 1
+    if has_several_subjects or not last.job:
         return f"{start}budgets" if all(row.budget for row in rows) else start
     job = f"{quote(last.tenant, safe='')}/{quote(last.job, safe='')}"
     # A notification that counts repeats has the due time of the last one, and the sequence of the first.
     counts_repeats = any(row.times != 1 or row.count != 1 for row in rows)
     occurrences = {(row.due_ms, row.sequence) for row in rows}
-    if len(occurrences) == 1 and not counts_repeats and last.what not in (kinds.LATE, kinds.HELD, TEST):
+    is_about_whole_job = last.what in (kinds.LATE, kinds.HELD, TEST)
+    if len(occurrences) == 1 and not counts_repeats and not is_about_whole_job:
         return f"{start}occurrence/{job}/{last.due_ms}/{last.sequence}"
     return f"{start}job/{job}"
 

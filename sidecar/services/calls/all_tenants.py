@@ -62,8 +62,8 @@ class _TenantPager:
         tenant, _, self._token = position.partition("\n")
         if tenant and tenant not in caller.tenants:
             raise invalid_token(request.page_token)
-        self._tenants = [each for each in sorted(caller.tenants) if each >= tenant]
-        self._found: Any = None
+        self._tenants = [each for each in sorted(caller.tenants) if each >= tenant]  # those still to list
+        self._found: Any = None  # the response so far
 
     def query_tenant(self) -> None:
         """Request as many of the current tenant's items as still fit on the page."""

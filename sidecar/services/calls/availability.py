@@ -17,9 +17,10 @@ RETRY_DELAY_MS = 200
 
 def check_available(runtime: Runtime, operation: Operation, peer: Peer) -> None:
     """Raise ApiError if one of the rules applies to the call."""
+    # ``ours`` excludes the standard gRPC services, such as health checks.
     if peer.relayed and operation.ours and operation.name != "GetStatus" and runtime.node.may_bootstrap():
         message = f"this voter has not joined a cluster yet: {runtime.node.status().reason}"
-    elif runtime.proposer.halted and operation.name == "CheckLease":
+    elif runtime.proposer.halted and operation.name == "CheckLease":  # rule 2; ``halted`` holds the reason
         message = runtime.proposer.halted
     else:
         return

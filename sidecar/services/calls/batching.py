@@ -31,8 +31,8 @@ class Batcher:
         self._is_committing = is_committing
         self._closed: asyncio.Event | None = None  # None unless a batch is open
         self._age_limit: asyncio.TimerHandle | None = None  # None unless that batch waits for an earlier write
-        self._active = 0
-        self._quiet = 0
+        self._active = 0  # the writes between ``join`` and ``leave``
+        self._quiet = 0  # the event loop iterations without a new call, while a batch is closing
         self._arrived_s = self._until_s = -math.inf
 
     async def join(self) -> None:
@@ -41,8 +41,10 @@ class Batcher:
         previous_s = self._arrived_s
         self._arrived_s = loop.time()
         self._active += 1
-        if self._closed is None:
-            if self._active == 1 or self._arrived_s - previous_s >= GAP_S or not self._is_committing():
+        if self._closed is None:  # No batch is open.
+            is_only_write = self._active == 1
+            is_occasional = self._arrived_s - previous_s >= GAP_S
+            if is_only_write or is_occasional or not self._is_committing():
                 return
             self._closed = asyncio.Event()
             self._until_s = self._arrived_s + AGE_MAX_S

@@ -215,6 +215,7 @@ class Operation:
         self.name = method.name
         self.serve = serve
         self.is_coroutine = inspect.iscoroutinefunction(serve)
+        # Decorators of the serving method set these two attributes.
         self.undoable = hasattr(serve, "undoable")
         self.allows_empty_tenant = hasattr(serve, "allows_empty_tenant")
         self.ours = method.containing_service.file.package == "tenure.v1"
@@ -229,7 +230,9 @@ class Operation:
         self.changes = any(field.name == "request_id" for field in fields)
         self.acts_as_session = self.needs is Role.AGENT and any(field.name == "session_id" for field in fields)
         self.names_tenant = any(field.name == "tenant" for field in fields)
+        # The fields that hold names to normalize (rule 3).
         self.names = tuple(names_in(method.containing_service.name, method.input_type)) if self.strict else ()
+        # The list field whose items each name their own tenant, or "".
         self.names_by_item = next((field.name for field in fields if _has_tenant(field.message_type)), "")
 
 
@@ -279,6 +282,7 @@ class Admission:
             try:
                 await self._catch_up()
             except ApiError:
+                # The failure does not matter if the token has arrived meanwhile.
                 if self._token_of(peer.token) is None:
                     raise
 
@@ -317,7 +321,7 @@ class Admission:
         tenants = self._tenants
         if confined_to:
             tenants = (confined_to,) if confined_to in tenants else ()
-        everywhere = needs is Role.ADMIN
+        everywhere = needs is Role.ADMIN  # whether the caller needs the role in all tenants
         # The request names one tenant, or each of its items does. Some operations accept none, which means the fleet or
         # all tenants that the caller may see.
         if operation.names_tenant:
@@ -329,6 +333,7 @@ class Admission:
                 needs = operation.needs_for_fleet
                 everywhere = True
         elif operation.names_by_item:
+            # The operation itself rejects a longer list.
             items = getattr(request, operation.names_by_item)[:ITEMS_MAX]
             tenants = tuple(
                 self._resolve_tenant(operation, peer, item.tenant, tenant, f"{operation.names_by_item}[{index}].tenant")
@@ -338,6 +343,7 @@ class Admission:
                 tenant = tenants[0]
         if operation.names:
             self._normalizer.normalize(request, tenant, operation.names)
+
         caller = Caller(
             operation=operation.name,
             peer=peer,
@@ -351,6 +357,7 @@ class Admission:
             acknowledged=acknowledged,
         )
         self.check(caller)
+        # Some uses of a field need an operator (rule 5).
         for rule in operation.rules:
             if rule.applies(request, session):
                 caller.need(Role.OPERATOR, rule.action)
@@ -363,7 +370,8 @@ class Admission:
         row = self._find_session(session)
         if row is None or not row.of_operator or row.tenant != caller.tenant:
             return
-        if operation.method.client_streaming:
+        is_stream_attach = operation.method.client_streaming
+        if is_stream_attach:
             # The client may have opened the session before its role was lowered. This reason makes it open a new one.
             message = f"session {session} was opened by an operator, so an agent cannot resume it: open a new session"
             raise rejection(Reason.SESSION_NOT_FOUND, message, session_id=session)

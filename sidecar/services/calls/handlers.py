@@ -117,7 +117,7 @@ class Handlers:
             self.bidirectional(operation)
         elif operation.method.server_streaming:
             self.server_stream(operation)
-        elif not operation.ours:
+        elif not operation.ours:  # a standard gRPC service, such as the health check
             self.probe(operation)
         elif operation.undoable:
             self.unary_undoable(operation)
@@ -254,6 +254,7 @@ class Handlers:
             log.exception("%s failed", operation.method.full_name)
             return await abort(context, problem(Problem.INTERNAL, "internal error; see the sidecar's log for details"))
         finally:
+            # A stream lasts as long as its client wants, so its duration is not a latency.
             seconds = None if operation.method.server_streaming else loop.time() - started_s
             self._runtime.observe_request(self.service.full_name, operation.name, code.name, seconds)
 

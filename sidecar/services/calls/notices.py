@@ -103,7 +103,7 @@ class EventDispatcher:
                 self.leases.notify((event.tenant, event.subject), event)
             elif event.kind in _RECORD_EVENTS:
                 self.records.notify((event.tenant, event.subject), event)
-            elif event.kind > Kind.RECORD_FORGOTTEN:
+            elif event.kind > Kind.RECORD_FORGOTTEN:  # The kinds for jobs, runs and switches have higher numbers.
                 self._dispatch_job_event(event)
             sink = self.streams.get(event.session)
             if sink is not None:

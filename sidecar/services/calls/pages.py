@@ -1,6 +1,8 @@
 """Pagination. A page has at most 1,000 items and is smaller than 1 MiB.
 
 The opaque page token names the last item returned, so adding or removing other items does not shift later pages.
+
+A token is valid only for its *scope*: the name of the list and the request's filters.
 """
 
 from __future__ import annotations
@@ -85,7 +87,7 @@ class Page:
             if scanned >= SCAN_MAX:
                 return items
             if not wanted(row):
-                self.after = name_of(row)
+                self.after = name_of(row)  # The next page need not scan this row again.
                 continue
             item = convert(row)
             if not self.take(name_of(row), item):
@@ -129,7 +131,8 @@ def decode_page_token(token: str, scope: tuple[str, ...]) -> str:
     found = None
     if len(token) <= TOKEN_BYTES_MAX and token.isascii():
         try:
-            raw = base64.b64decode(token + "=" * (-len(token) % 4), altchars=b"-_", validate=True)
+            padding = "=" * (-len(token) % 4)
+            raw = base64.b64decode(token + padding, altchars=b"-_", validate=True)
             found = msgspec.msgpack.decode(raw, type=_Token)
         except (ValueError, msgspec.MsgspecError):
             raise invalid_token(token) from None

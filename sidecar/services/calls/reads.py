@@ -44,13 +44,14 @@ class Reads:
 
     def confirm(self, on_confirmed: Confirmed, timeout_ms: int) -> None:
         """Call back once this node has applied everything that was committed before this call."""
-        delay_ms = self._runtime.proposer.shedding()
+        delay_ms = self._runtime.proposer.shedding()  # 0 unless the node is shedding load
         if delay_ms:
             message = "this node is overloaded"
             shed = Failed(failure=Failure.OVERLOADED, definite=True, message=message, retry_delay_ms=delay_ms)
             on_confirmed(error_from_failure(shed))
             return
         self._waiting.append(on_confirmed)
+        # The first read schedules the shared barrier, which gets the longest timeout of all that join it.
         self._timeout_ms = max(self._timeout_ms, timeout_ms)
         if len(self._waiting) == 1:
             asyncio.get_running_loop().call_soon(self._start)

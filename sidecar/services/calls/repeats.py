@@ -31,6 +31,8 @@ def find_original_result(machine: Machine, command: Command) -> Done | LeaseTran
             wanted = (Kind.SESSION_CLOSED, "", session, session, 0, 0)
         case _:
             return None
+
+    # Search the last EVENTS_MAX events, newest first.
     first = max(machine.first_revision(), machine.revision + 1 - EVENTS_MAX)
     events = machine.events_from(first, EVENTS_MAX)
     for number in range(len(events) - 1, -1, -1):

@@ -150,8 +150,8 @@ def propose_until_decided(
     def on_outcome(outcome: Outcome) -> None:
         if done is not None:
             done(outcome)
-        again = isinstance(outcome, Failed) and outcome.failure is not Failure.STOPPING
-        if again and proposer.machine.session(command.session) is not None:
+        may_retry = isinstance(outcome, Failed) and outcome.failure is not Failure.STOPPING
+        if may_retry and proposer.machine.session(command.session) is not None:
             loop.call_later(RETRY_PAUSE_S, propose)
 
     propose()
@@ -167,6 +167,7 @@ def recall_outcome(
 
     def recall() -> None:
         if proposer.machine.session(command.session) is not None:
+            # With ``recall``, the proposal only fetches the request's earlier result.
             proposer.submit(command, on_outcome, timeout_ms=RETRY_TIMEOUT_MS, key=key, recall=True)
 
     def on_outcome(outcome: Outcome) -> None:

@@ -27,10 +27,11 @@ def list_attention(
     exhausted = {(each.tenant, each.name) for each in budgets if any(map(_is_used_up, each.uses))}
     for problem in problems:
         occurrences[problem.cause] += problem.occurrences
-        if not problem.occurrences:
+        if not problem.occurrences:  # Nothing is held, failed or missed, so the job is blocked or late.
             blocked += 1
         if problem.shortage is not None:
             exhausted.add(problem.shortage.budget.key)
+    # A key is (tenant, name), and a fleet budget has no tenant.
     budget_names = ["/".join(filter(None, key)) for key in sorted(exhausted)]
     down = [node.node_id for node in nodes if node.not_ready_reason or not node.connected]
     totals = (

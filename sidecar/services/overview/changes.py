@@ -21,11 +21,13 @@ def list_changes(entries: Iterable[AuditEntry], tenants: Container[str]) -> Iter
     """Yield the newest changes. One decision about many objects is one change."""
     visible = (row for row in entries if row.tenant in tenants and not row.refusal)
     rows = (row for row in islice(visible, SCAN_MAX) if not _is_routine(row))
+    # Consecutive entries that differ only in their objects are one decision.
     series = groupby(rows, lambda row: (row.tenant, row.call, row.identity, row.note, row.reason, row.detail))
     for _, same in islice(series, CHANGES_MAX):
         newest, *older = islice(same, MERGED_MAX)
         change = change_message(newest)
         objects = dict.fromkeys(name for row in (newest, *older) for name in row.objects)
+        # Limit what merging adds, but never drop the newest entry's own objects.
         change.objects[:] = islice(objects, max(MERGED_MAX, len(newest.objects)))
         yield change
 

@@ -84,6 +84,9 @@ class Group(NamedTuple):
             message.doubt.function = first.doubt.function
             message.doubt.cause = first.doubt.cause
             message.question.CopyFrom(ask_group(first.doubt.cause, first.doubt.function))
+
+        # Describe a retry of the whole group: the occurrence states to select, and whether the prefix selects no other
+        # job.
         can_retry = example.can_retry or first.cause != JobCause.JOB_CAUSE_HELD
         state = _retry_state(first)
         if can_retry and state is not None:
@@ -94,12 +97,14 @@ class Group(NamedTuple):
             message.prefix_is_exact = all(_is_exact(message.job_prefix, set(names), each, scan) for each in states)
         if first.shortage is not None or first.cause == JobCause.JOB_CAUSE_BUDGET_MISSING:
             message.budget = first.detail
+            # The key starts with the budget's tenant, which is empty for the fleet.
             message.fleet_budget = first.shortage is not None and not first.shortage.budget.key[0]
         return message
 
 
 def group_by_cause(problems: Iterable[JobHealth]) -> list[Group]:
     """Group the problems of one tenant's jobs."""
+    # A job can fit several groups (see ``_keys``). It joins the one with the most candidates.
     candidates = [(health, _keys(health)) for health in sorted(problems, key=lambda each: each.job.name)]
     sizes = Counter(key for _, keys in candidates for key in keys)
     members: dict[tuple[object, ...], list[JobHealth]] = {}

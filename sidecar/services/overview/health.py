@@ -1,4 +1,7 @@
-"""Decides whether a job needs attention, and for which causes. holds.py adds its held occurrences."""
+"""Decides whether a job needs attention, and for which causes. holds.py adds its held occurrences.
+
+``waiting`` is always the job's first queued occurrence. Its ``question`` is its open approval request.
+"""
 
 from __future__ import annotations
 
@@ -105,12 +108,15 @@ class HealthCheck:
         current = stopped or self._check_budget_left(job, waiting) or self._check_progress(job, waiting)
         if failure := self._check_last_outcome(job):
             failure = self._note_kill(failure)
+            # What keeps the job from running at all comes before its failure.
             if stopped and stopped.troubled:
                 return [stopped, failure]
+            # A failing job is often late or in a backoff as well, which is no second problem.
             return [failure] if current.cause in _SYMPTOMS else [failure, current]
         triggers = self._find_failed_triggers(job)
         if not triggers.total:
             return [current]
+        # The latest occurrence did not fail, but the work of earlier triggers is still undone.
         earlier = _describe_failure(job, triggers.examples[0], triggers.examples[-1].ended_wall_ms, triggers)
         earlier = self._note_kill(earlier)
         return [current, earlier] if current.troubled else [earlier]
@@ -125,6 +131,7 @@ class HealthCheck:
         switch = self._machine.effective_switch(job.tenant, job.name)
         if switch is None:
             return None
+        # The role is checked too, because an agent can state any actor name.
         is_automatic = switch.job and switch.actor == CLUSTER_ACTOR and switch.role is not Role.AGENT
         if waiting is None or not is_automatic:
             return JobHealth(job, JobCondition.JOB_CONDITION_STOPPED)
@@ -141,7 +148,7 @@ class HealthCheck:
 
     def _check_last_outcome(self, job: Job) -> JobHealth | None:
         """Report a job whose latest finished occurrences ended badly. Its failed triggers are included, each once."""
-        if not (job.failed or job.missed or job.unknown):
+        if not (job.failed or job.missed or job.unknown):  # No occurrence has ever ended badly.
             return None
         streak = list(takewhile(_is_open_failure, self._list_finished(job)))
         if not streak:
@@ -177,16 +184,18 @@ class HealthCheck:
         budgets = self._machine.budgets
         wait = None if waiting is None else waiting.wait
         if waiting is not None and wait is not None and wait.budget is not None and wait.question is None:
+            # An occurrence is waiting for this budget now.
             shortage = budgets.shortage(job.tenant, [wait.budget], wait.need)
             since_ms = waiting.due_ms
         elif budgets.table and job.next_due_ms > 0:
+            # Predict whether the next occurrence could start.
             allowance = self._machine.spending.estimate(job)
             need = allowance.granted.at_least(self._machine.estimates.least_to_start((job.tenant, job.name), job.spec))
             shortage = budgets.shortage(job.tenant, allowance.budgets, need)
             since_ms = 0
             waiting = None
             if shortage is not None and shortage.can_ever_fit and shortage.ends_wall_ms <= job.next_due_ms:
-                return None
+                return None  # A new window starts in time.
         else:
             return None
         # If an exhausted budget asks for approval, do not report it here. The overview lists approvals separately.
@@ -200,8 +209,10 @@ class HealthCheck:
         _, running, workers, _ = self._machine.job_counts(job.tenant, job.name)
         blocked = self._check_start(job, waiting, workers)
         by_ms = expected_ms(job)
-        if 0 < by_ms < self._views.wall_ms():
+        is_overdue = 0 < by_ms < self._views.wall_ms()
+        if is_overdue:
             newest = next(iter(self._machine.occurrences(job.tenant, job.name, None, 1)), None)
+            # The job has met its expectation through ``met_ms``, so only a later occurrence can be the overdue one.
             about = newest if newest is not None and newest.due_ms > job.met_ms else None
             overdue = blocked or JobHealth(job, _LATE, JobCause.JOB_CAUSE_OVERDUE, about)
             return overdue._replace(condition=_LATE, since_ms=by_ms)
@@ -218,6 +229,7 @@ class HealthCheck:
             return JobHealth(job, unserved, JobCause.JOB_CAUSE_NO_WORKER, waiting, since_ms, selector)
         if waiting is None or waiting.question is not None:  # the overview lists pending approvals separately
             return None
+
         cause, _, subject = self._machine.waits_for(waiting) or Waiting(WaitCause.FREE_SLOT)
         ready_for_ms = self._views.now_ms() - waiting.ready_ms
         # For a retried, backfilled, deferred or approved occurrence, measure the wait from when it became ready. Its
@@ -225,6 +237,7 @@ class HealthCheck:
         requeued = waiting.is_deferred or waiting.retries or waiting.asked or waiting.origin is Origin.BACKFILL
         waits_ms = ready_for_ms if requeued else self._views.wall_ms() - waiting.due_ms
         is_late = waits_ms > LATE_MS + job.spec.jitter_ms
+        # A lack of slots is reported early: once half of the starting deadline has passed.
         is_at_risk = is_late or ready_for_ms > job.spec.starting_deadline_ms // 2
         if cause is WaitCause.FREE_SLOT and is_at_risk:
             return JobHealth(job, _LATE, JobCause.JOB_CAUSE_NO_FREE_SLOT, waiting, waiting.due_ms)

@@ -1,4 +1,7 @@
-"""Recent history for the overview: occurrence outcomes, and agents that connected or were lost."""
+"""Recent history for the overview: occurrence outcomes, and agents that connected or were lost.
+
+Outcomes are counted in *buckets* of EVERY_MS, by due time. ``first`` is the oldest bucket that is shown.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +50,8 @@ class OccurrenceCounts:
         """Recount a job's occurrences if the job has changed. ``first`` is the oldest time bucket to count."""
         key = (job.tenant, job.name)
         seen, counts = self._by_job.get(key, (None, Counts()))
-        if seen is not job:
+        has_changed = seen is not job  # Rows are immutable, so each change makes a new object.
+        if has_changed:
             total = self._by_tenant.setdefault(job.tenant, Counts())
             total.subtract(counts)
             counts = Counts()
@@ -106,7 +110,9 @@ def _spread(row: Occurrence, first: int) -> Iterator[tuple[int, int]]:
         return
     every_ms = max(1.0, (row.due_ms - row.first_due_ms) / (row.count - 1))
     left = row.count
-    for bucket in range(row.due_ms // EVERY_MS, max(first, row.first_due_ms // EVERY_MS) - 1, -1):
+    newest_bucket = row.due_ms // EVERY_MS
+    oldest_bucket = max(first, row.first_due_ms // EVERY_MS)
+    for bucket in range(newest_bucket, oldest_bucket - 1, -1):
         # Buckets are visited newest first. This many occurrences were due before the current one starts.
         before = min(left, max(0, ceil((bucket * EVERY_MS - row.first_due_ms) / every_ms)))
         yield bucket, left - before
@@ -137,8 +143,9 @@ class AgentHistory:
         """Start counting anew from the sessions that exist now."""
         self._since_ms = self._clock.wall_ms()
         self._changes: dict[str, Counter[int]] = {}  # net change in connected agents, by tenant and minute
+        # Each session's agent, host and node. Its row is already gone when the event of its end arrives.
         self._known: dict[str, tuple[str, str, str]] = {}
-        self._detached: set[str] = set()
+        self._detached: set[str] = set()  # the sessions that the end of their stream has shortened
         for tenant in self._tenants:
             after = ""
             while rows := self._machine.sessions(tenant, after, SCAN_MAX):
@@ -160,6 +167,7 @@ class AgentHistory:
                 self._detached.discard(event.subject)
                 if row is not None:
                     self._known[row.session] = (row.agent, row.host, row.node)
+
             if event.kind is Kind.SESSION_OPENED:
                 self._count(event, 1)
             elif event.kind in (Kind.SESSION_CLOSED, Kind.SESSION_EXPIRED):

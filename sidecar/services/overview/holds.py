@@ -1,4 +1,7 @@
-"""Sorts the occurrences of a job that are held for review by what a person must decide about them."""
+"""Sorts the occurrences of a job that are held for review by what a person must decide about them.
+
+A hold's *kind* is the DoubtKind of an effect in doubt or, if there is no such effect, the reason as text.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +32,7 @@ class JobHolds:
         self._oldest: dict[DoubtKind | str, Occurrence] = {}
 
     def add(self, row: Occurrence) -> None:
+        """Count the occurrence once for each of its kinds, and keep the longest held occurrence of each kind."""
         kinds: list[DoubtKind | str] = [kind_of(each) for each in self._machine.doubts_of(row)]
         for kind in dict.fromkeys(kinds or [describe_reason(row.reason)]):
             self._counts[kind] += 1

@@ -31,6 +31,7 @@ class Nodes:
         own = runtime.settings.node_id
         heard = self._collect_vitals()
         leader = status.leader or ""
+        # Clocks are shown relative to the leader's, as the leader has measured them.
         offsets = heard[leader].vitals.clock_offsets_ms | {leader: 0} if leader in heard else {}
         for node in sorted({own, *status.peers}):
             report = heard.get(node, PeerReport(Vitals(), 0))
@@ -74,7 +75,7 @@ class Nodes:
         fullest = sorted(usages, key=lambda item: (-item[1].total / max(1, item[1].limit), item[0]))
         found = []
         for kind, usage in fullest[:LIMITS_MAX]:
-            most = max(usage.used, key=lambda tenant: (usage.used[tenant], tenant), default="")
-            tenant = most if most in tenants else ""
+            largest_user = max(usage.used, key=lambda tenant: (usage.used[tenant], tenant), default="")
+            tenant = largest_user if largest_user in tenants else ""
             found.append(overview_pb2.LimitUse(limit=kind, used=usage.total, of=usage.limit, tenant=tenant))
         return found

@@ -113,8 +113,8 @@ class _Query:
     def walk_by_time(self, tenants: Sequence[str], after: str) -> Iterator[Occurrence]:
         """Yield the occurrences after a page position, newest first. Ties are ordered by tenant and job."""
         reached, before = _parse_position(after)
-        last = tuple(reached.split("/", 1))
-        including = None
+        last = tuple(reached.split("/", 1))  # the tenant and job of the previous page's last item
+        including = None  # like the exclusive bound ``before``, but it includes that position
         if before is not None:
             due_ms, sequence = before
             including = (due_ms, sequence + 1)
@@ -132,7 +132,8 @@ class _Query:
 
     def _walk(self, tenant: str, job: str, before: tuple[int, int] | None) -> Iterator[Occurrence]:
         """Return a job's candidates before a position. A search for a whole trigger key has at most one."""
-        if self._words or not self._key_hash:
+        wants_whole_key = self._key_hash and not self._words
+        if not wants_whole_key:
             return self._machine.walk_occurrences(tenant, job, before, held=self._held)
         triggered = self._find_by_whole_key(tenant, job)
         row = self._machine.occurrence(*triggered) if triggered else None

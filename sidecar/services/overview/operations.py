@@ -110,7 +110,7 @@ class Overviews(Resource):
             self._scan_task = asyncio.create_task(self._scan_all())
             self._scan_task.add_done_callback(self._on_scan_done)
         if self._scan_task is not None:
-            await asyncio.shield(self._scan_task)
+            await asyncio.shield(self._scan_task)  # A caller that leaves must not cancel the shared scan.
 
     def _on_scan_done(self, _: asyncio.Task[None]) -> None:
         self._scan_task = None
@@ -128,6 +128,7 @@ class Overviews(Resource):
                 await asyncio.sleep(0)
                 began_s = clock.monotonic_s()
         took_s += clock.monotonic_s() - began_s
+
         self._occurrence_counts.forget(first)
         self._scans = scans
         self._first = first
@@ -142,7 +143,7 @@ class Overviews(Resource):
         while rows := self._machine.jobs(tenant, "", after, JOBS_STEP):
             for job in rows:
                 found = self._health_check.assess(job, holds.pop(job.name, []))
-                scan.jobs.append(found[0])
+                scan.jobs.append(found[0])  # The first entry stands for the job as a whole.
                 problems += (each for each in found if each.troubled)
                 self._occurrence_counts.update_job(job, first)
             after = rows[-1].name
@@ -178,8 +179,10 @@ class Overviews(Resource):
         """Build the overview of the caller's tenants from the last scan. Filters and paging apply only to ``jobs``."""
         tenants = [tenant for tenant in sorted(caller.tenants) if tenant in self._scans]
         scan = [health for tenant in tenants for health in self._scans[tenant].jobs]
+        # A higher condition is more urgent.
         troubled = sorted((health for health in scan if health.troubled), key=lambda health: -health.condition)
         groups = [group for tenant in tenants for group in self._scans[tenant].groups]
+
         selected = scan
         if request.group_id:
             selected = next((group.members for group in groups if group.group_id == request.group_id), [])
@@ -190,19 +193,22 @@ class Overviews(Resource):
         if page.after:
             after = tuple(page.after.split("/", 1))
             rest = [health for health in wanted if (health.job.tenant, health.job.name) > after]
+
         switches = [row for row in self._machine.switches(None, False, "", sys.maxsize) if row.tenant in ("", *tenants)]
         postponed = [health for health in scan if health.postponed]
         problems = [health for group in groups for health in group.members]
         distinct_problems = {(health.cause, health.name) for health in problems}
-        causes = Counter(cause for cause, _ in distinct_problems)
+        causes = Counter(cause for cause, _ in distinct_problems)  # Each job counts once for a cause.
         held = sum(self._scans[tenant].held for tenant in tenants)
-        nodes = list(self._nodes.all(warnings=not caller.peer.access.tenant))
+
+        may_see_all_tenants = not caller.peer.access.tenant
+        nodes = list(self._nodes.all(warnings=may_see_all_tenants))
         approvals_total = self._machine.count_approvals(tenants)
         budgets = budget_views.budgets(self._machine, tenants, self._views.wall_ms())
         budget_views.hide_targets(budgets)
         shared = [each for each in self._machine.shared_limits(None) if each[0].tenant in (FLEET, *tenants)]
         approvals = islice(self._machine.approvals(tenants), SHOWN_MAX)
-        leases = self._leases.select_notable(tenants, LEASES_MAX + 1)
+        leases = self._leases.select_notable(tenants, LEASES_MAX + 1)  # The extra one shows that there are more.
         shown_troubled = [] if request.omit_troubled else troubled[:SHOWN_MAX]
         return overview_pb2.GetOverviewResponse(
             troubled=[self._summary(health) for health in shown_troubled],
@@ -288,7 +294,7 @@ class Overviews(Resource):
             runbook_url=job.spec.runbook_url,
             condition=health.condition,
             schedule_text=job_specs.brief(job.spec.schedule),
-            next_due_wall_ms=max(0, job.next_due_ms),
+            next_due_wall_ms=max(0, job.next_due_ms),  # negative until the leader has computed it
             last_success_wall_ms=job.last_success_ms,
             workers=workers,
             free_slots=free_slots,
@@ -350,7 +356,7 @@ class Overviews(Resource):
             return f"it can run again when the budget's window ends at {utc(health.shortage.ends_wall_ms)}"
         if health.shortage is not None:
             return "it does not run until the budget is raised"
-        if about is not None and about.question is not None:
+        if about is not None and about.question is not None:  # The occurrence waits for approval.
             return describe_default_decision(about.question, duration(about.start_by_ms - self._views.now_ms()))
         if about is not None and about.state is OccurrenceState.PENDING:
             outcome = "is held for review" if self._machine.is_accepted(about) else "counts as missed"
@@ -362,6 +368,7 @@ class Overviews(Resource):
     def _describe_end_of_hold(self, row: Occurrence | None) -> str:
         if row is not None:
             _, doubts = self._machine.effect_counts(row)
+            # Holds for leaving the recorded path count as doubts. Test whether they are the only ones.
             if doubts and doubts == self._machine.count_path_holds(row):
                 return "it stays held until an operator accepts the new path or gives it up"
             if doubts:

@@ -45,12 +45,13 @@ class Keepalives:
 
         ``number`` is the id of the keepalive that caused the renewal, or None if an operation caused it.
         """
+        # A renewal also covers every keepalive that arrived before its request.
         self._confirmed_s = max(self._confirmed_s, arrived_s)
         while self._unconfirmed and self._unconfirmed[0][1] <= arrived_s:
             self._unconfirmed.popleft()
         if number is not None:
             self._acknowledge(session_pb2.KeepAliveAck(id=number, ttl_ms=self.ttl_ms))
-        if self._jeopardy:
+        if self._jeopardy:  # The agent was warned that its session may expire.
             self._jeopardy = False
             self._push(session_pb2.Push(safe=session_pb2.SessionSafe()))
 

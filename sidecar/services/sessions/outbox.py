@@ -54,7 +54,8 @@ class Outbox:
         if self.ended:
             return session_pb2.ConnectResponse()
         size = item.ByteSize() + ITEM_OVERHEAD_BYTES
-        if not self._unsent or self._unsent[-1].size_bytes + size > MESSAGE_BYTES_MAX:
+        needs_new_message = not self._unsent or self._unsent[-1].size_bytes + size > MESSAGE_BYTES_MAX
+        if needs_new_message:
             self._unsent.append(_Unsent(session_pb2.ConnectResponse()))
             self._filled.set()
         last = self._unsent[-1]

@@ -80,19 +80,23 @@ class Notifications:
         now_ms = self._machine.stamp.cluster_ms
         repeat_ms = REPEAT_FOR_TTLS * session.ttl_ms
         events: deque[Event] | tuple[()] = self._by_session.get(session.session, ())
+        # Drop the notifications that have been repeated long enough (rule 2).
         while events and events[0].cluster_ms + repeat_ms < now_ms:
             events.popleft()
         if not events:
             self._by_session.pop(session.session, None)
+
         held = {(lease.name, token): lease for lease, token in machine.session_leases(session.session)}
         delivered = [run for run in machine.session_runs(session.session) if not run.undelivered]
+        # Rule 4: any events that this node has missed are older than the session, or too old to be repeated.
         has_every_event = session.opened_ms >= self._since_ms or self._since_ms + repeat_ms < now_ms
         response = session_pb2.RenewSessionResponse(
             ttl_ms=session.ttl_ms,
             interrupted_runs=[build_run_interrupted(run, now_ms) for run in delivered if run.interrupt_cause],
             changed_shares=[build_allowance_changed(machine, run) for run in delivered if run.change.version],
-            told_all=has_every_event and len(events) < NOTIFICATIONS_MAX,
+            told_all=has_every_event and len(events) < NOTIFICATIONS_MAX,  # A full queue may have dropped some.
         )
+
         for (name, token), lease in held.items():
             if is_killed(machine, lease, token):
                 response.lost_leases.append(build_lease_killed(name, token))
@@ -101,7 +105,7 @@ class Notifications:
                 response.lost_runs.add(run_id=event.run, cause=event.cause)
             elif event.kind is not Kind.LEASE_GRANTED:
                 response.lost_leases.append(build_lease_lost(machine, event))
-            elif (event.subject, event.token) in held:
+            elif (event.subject, event.token) in held:  # A grant is reported only while the session still holds it.
                 response.granted_leases.add(name=event.subject, token=event.token)
         return response
 
@@ -109,7 +113,7 @@ class Notifications:
 def _needs_notification(event: Event) -> bool:
     """Return whether the event gave or took a lease, or ended a run, without the session's own action (rule 3)."""
     if event.kind is Kind.RUN_ENDED:
-        return reasons.parse(event.reason).unacknowledged
+        return reasons.parse(event.reason).unacknowledged  # It ended without a report from its holder.
     if event.kind is Kind.LEASE_GRANTED:
         return event.cause == "transfer" and not event.waiter  # a waiting acquire call reports its own grant
     return event.kind in LOSSES and event.cause not in _OWN

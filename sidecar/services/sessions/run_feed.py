@@ -84,7 +84,7 @@ class RunFeed:
                 continue
             run = self._views.run(row)
             size += run.ByteSize()
-            fits = not runs or size <= ATTACHED_BYTES_MAX
+            fits = not runs or size <= ATTACHED_BYTES_MAX  # The first run always fits.
             if row.undelivered or not fits:
                 run = job_pb2.Run(run_id=row.run, token=row.token)
                 self._queue_assignment(row)
@@ -141,6 +141,7 @@ class RunFeed:
 
         def on_delivered() -> None:
             self._waiting.append((_ASSIGNED, row.run, ""))
+            # ``on_event`` holds back an interrupt while the run is undelivered, so send it now.
             current = self._machine.run(row.run)
             if current is not None and current.interrupt_cause:
                 self._waiting.append((_STOPPED, row.run, current.interrupt_cause))
@@ -162,7 +163,7 @@ class RunFeed:
             if what == _LOST:
                 self._known.pop(run, None)
                 self._push(session_pb2.Push(run_lost=session_pb2.RunLost(run_id=run, cause=cause)))
-            elif row is None or row.session != self._session:
+            elif row is None or row.session != self._session:  # The run has ended meanwhile (rule 2).
                 continue
             elif what == _ASSIGNED:
                 self._known[run] = None

@@ -147,12 +147,12 @@ class AgentStream:
         self._adopted = False
         self._session = ""
         self._tenant = ""
-        self._generation = 0
+        self._generation = 0  # the agent's number for this stream, by which the cluster rejects a stale attach
         self._received_s = self._renewed_s = self._loop.time()
         # Operations in progress, by id: the request and its cancellation handle.
         self._running: dict[int, tuple[session_pb2.Operation, Running | None]] = {}
         self._acknowledged = 0
-        self._closing = False
+        self._closing = False  # whether the agent has closed its session through this stream
         # The (name, token) of each lease that the agent is releasing or transferring itself. The agent gets no
         # LeaseLost push for these leases.
         self._own_ends: OrderedDict[tuple[str, int], None] = OrderedDict()
@@ -172,7 +172,7 @@ class AgentStream:
             for task in tasks:
                 task.add_done_callback(self._task_ended)
             await self._over.wait()
-        except asyncio.CancelledError:
+        except asyncio.CancelledError:  # gRPC cancels the handler when the agent disconnects.
             self._agent_left = True
             raise
         finally:
@@ -215,6 +215,7 @@ class AgentStream:
         # A resumed stream counts as in use only once the agent sends another message (rule 4).
         self._adopted = not attach.session_id
         sent_before_s = self._received_s = self._loop.time()
+
         if attach.session_id:
             self._session = check.session_id(attach.session_id)
             await self._take_over()
@@ -225,6 +226,7 @@ class AgentStream:
             raise session_gone(self._session)
         if row.connection != self._connection:
             raise self._taken_over()
+
         self._keepalives = Keepalives(row.ttl_ms, sent_before_s, self._acknowledge, self._push)
         self._listen()
         attached = self._build_attached(row, resumed=bool(attach.session_id))
@@ -283,7 +285,7 @@ class AgentStream:
         if self._runtime.draining:
             raise draining_error()
         node_id = self._runtime.settings.node_id
-        generation = self._generation or 1
+        generation = self._generation or 1  # 0 means that the client does not number its streams.
         command = build_open_command(attach.open, caller, self._machine.level, self._connection, node_id, generation)
         key = caller.key(attach.open.request_id)
         outcome = await self._proposer.propose(command, timeout_ms=ATTACH_TIMEOUT_MS, key=key)
@@ -323,7 +325,7 @@ class AgentStream:
 
     def _handle_request(self, request: session_pb2.ConnectRequest) -> None:
         """Process one message from the agent: renew the session, then start and cancel its operations."""
-        self._streams.admission.recheck(self._peer)
+        self._streams.admission.recheck(self._peer)  # Its access token may have expired or been revoked.
         if request.HasField("attach"):
             raise problem(Problem.STREAM_PROTOCOL, "a stream attaches once, in its first message")
         check.number(request.acknowledged_id, "acknowledged_id", 0, check.TOKEN_MAX)
@@ -332,9 +334,11 @@ class AgentStream:
             self._keepalives.record_arrival(request.keep_alive.id, self._received_s)
             self._renew(request.keep_alive.id)
         elif request.operations:
+            # Operations renew the session too (rule 3), but only a few times per TTL.
             renew_every_s = self._keepalives.ttl_ms / 1000 / RENEWALS_PER_TTL
             if self._received_s - self._renewed_s >= renew_every_s:
                 self._renew(None)
+
         cancelled_ids = frozenset(request.cancelled_ids)
         for operation in request.operations:
             self._start(operation, cancelled_ids)
@@ -350,7 +354,8 @@ class AgentStream:
             raise problem(Problem.STREAM_PROTOCOL, "ids of operations start at 1", field="id", value=number)
         known = self._running.get(number)
         if known is not None:
-            if known[0] != operation:
+            known_operation, _ = known
+            if known_operation != operation:
                 message = f"operation {number} is already running with a different body"
                 raise problem(Problem.STREAM_PROTOCOL, message, field="id")
             return  # ignore the duplicate, because the operation in progress sends the response
@@ -388,7 +393,7 @@ class AgentStream:
         retrying = self._received_s >= self._rejected.get(number, math.inf)  # resent after its retry delay (rule 7)
         if given_up or retrying:
             caller = replace(caller, given_up=given_up, anew=retrying)
-        self._note_own(body, request)
+        self._note_own(body, request)  # A lease that the agent gives up itself is not pushed as lost.
         running: Running | None = wanted.serve(request, caller, answer)
         return running
 
@@ -464,6 +469,7 @@ class AgentStream:
         elif event.kind is Kind.SESSION_EXPIRED:
             self._end_session_lost("expired")
         elif event.kind is Kind.SESSION_CLOSED:
+            # The stream ends without an error if its own operation, finished or not, has closed the session.
             if self._closing or any(operation.HasField("close_session") for operation, _ in self._running.values()):
                 self._end(None)
             else:
@@ -543,7 +549,7 @@ class AgentStream:
                 while not self._outbox.empty:
                     await self._context.write(self._outbox.take())
                     if self._feed is not None:
-                        self._feed.send()
+                        self._feed.send()  # The outbox has capacity again.
             if self._agent_left and self._peer.checks_socket:
                 # The relay's requests have ended, either because it closed the stream or because the connection broke.
                 # Reading cannot tell which. Write an empty message to find out: the write fails if the connection
@@ -574,7 +580,7 @@ class AgentStream:
             cleanup()
         self._runtime.streams.pop(self._connection, None)
         streams = self._streams.notices.streams
-        if streams.get(self._session) is self:
+        if streams.get(self._session) is self:  # A newer stream of the session may have replaced this one.
             del streams[self._session]
         row = self._machine.session(self._session)
         if row is None or row.connection != self._connection or not self._agent_left or self._runtime.stopping:

@@ -1,4 +1,7 @@
-"""Builds the API message for an approval request, with the facts that an approver needs."""
+"""Builds the API message for an approval request, with the facts that an approver needs.
+
+The core calls an open approval request a ``question``, and a call that needs approval an *action*.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +40,7 @@ def approval(machine: Machine, row: Occurrence, *, listed: bool) -> approval_pb2
         # Below feature level 3, the stored text presents the unverified actor as the author.
         explanation=describe_change(job) if question.cause is ApprovalCause.CHANGE else question.text,
         asked_wall_ms=question.wall_ms,
+        # ``start_by_ms`` is a cluster time, so convert it to wall time.
         deadline_wall_ms=machine.stamp.wall_ms + row.start_by_ms - machine.stamp.cluster_ms,
         otherwise=job_pb2.Decision.ValueType(question.otherwise),
         estimate=cost_message(facts.estimate),
@@ -63,11 +67,13 @@ def approval(machine: Machine, row: Occurrence, *, listed: bool) -> approval_pb2
 def _warn_of_twin(machine: Machine, row: Occurrence) -> list[str]:
     """Name another occurrence that has asked for the same effect while this one was unfinished."""
     own = next((each for each in machine.actions_of(row) if each.question == row.question), None)
-    if own is None or not own.effect or own.job_scope:
+    if own is None or not own.effect or own.job_scope:  # With job scope, the effect happens only once anyway.
         return []
+    # An effect's key starts with its occurrence's key. The rest is the same in every occurrence.
     suffix = own.effect.removeprefix(machine.idempotency_key(row))
     for other in machine.occurrences(row.tenant, row.job, None, OCCURRENCES_COMPARED_MAX):
-        if progress_key(other) == progress_key(row) or 0 < other.ended_ms < row.created_ms:
+        ended_before_this_one = 0 < other.ended_ms < row.created_ms
+        if progress_key(other) == progress_key(row) or ended_before_this_one:
             continue
         effect = machine.idempotency_key(other) + suffix
         twins = (each for each in machine.actions_of(other) if each.effect == effect)

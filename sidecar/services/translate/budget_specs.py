@@ -58,6 +58,7 @@ def causes_of(request: Any, level: int) -> Causes:
         if cause.count > 0:
             code = cause.code if unconfirmed.is_code(cause.code) else unconfirmed.UNKNOWN
             known.append((code, cause.count))
+    # An unconfirmed amount needs at least one cause.
     return unconfirmed.combine(known) or ((unconfirmed.UNKNOWN, 1),)
 
 

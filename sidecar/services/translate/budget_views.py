@@ -1,4 +1,8 @@
-"""Builds API messages for budgets and costs from this node's state."""
+"""Builds API messages for budgets and costs from this node's state.
+
+A cap's *account* is the spending in its current window, and ``opened`` is the state's revision when that window began.
+A run with a later revision counts in the window. A *spender* is a job that has spent from the budget.
+"""
 
 from __future__ import annotations
 
@@ -81,6 +85,7 @@ def _costliest_runs(
     for cap in row.spec.caps:
         opened = row.account(cap).opened
         runs = list(unsettled)
+        # A fleet budget has runs of all tenants. ``by_cost`` yields the most expensive first.
         for tenant in [row.tenant] if row.tenant else tenants:
             # A window may hold only part of a run's cost. Only runs that it holds entirely rule out the cheaper ones.
             entire = 0
@@ -94,6 +99,7 @@ def _costliest_runs(
         held = ((run.held_by(row.key, cap.window).spent.of(cap.unit), run) for run in runs if run.revision > opened)
         largest = heapq.nlargest(RUNS_SHOWN_PER_CAP, held, key=lambda each: each[0])
         found |= {run.run: run for amount, run in largest if amount}
+
     for run in found.values():
         yield budget_pb2.BudgetRun(
             tenant=run.occurrence[0],
@@ -117,7 +123,7 @@ def _budget(machine: Machine, row: Budget, tenants: Collection[str], lost: Itera
     ``lost`` holds its unsettled runs, of which only those in a current window are shown.
     """
     first = row.spec.caps[0]
-    opened = min(row.account(cap).opened for cap in row.spec.caps)
+    opened = min(row.account(cap).opened for cap in row.spec.caps)  # the start of the oldest current window
     spenders = machine.budgets.spenders[row.key].values() if row.account(first).spent else ()
     seen = (each for each in spenders if each.job[0] in tenants)
     counted = [each for each in lost if each.revision > opened]
@@ -145,6 +151,7 @@ def _spender(machine: Machine, row: Budget, spender: Spender) -> budget_pb2.Budg
     first = row.spec.caps[0]
     tenant, job = spender.job
     ended = (each for each in machine.run_costs.unconfirmed_of_job(spender.job) if row.key in each.charge.budgets)
+    # Collect the costs of the runs that ended in this window, then those of the active runs.
     held = [each.held_by(row.key, first.window) for each in ended if each.revision > row.account(first).opened]
     held += (booked_by(run) for run in machine.runs_of_job(tenant, job) if row.key in run.share.budgets)
     return budget_pb2.BudgetSpender(
@@ -159,6 +166,7 @@ def _shortfall(machine: Machine, row: Budget, cap: Cap, tenants: Collection[str]
     if not needed:
         return 0
     waiting_tenants = {tenant for tenant, _, _ in needs}
+    # An overrun counts only against its own tenant. The raise must suffice for the tenant with the least left.
     spent = max(row.account(cap).seen_by(tenant).spent.of(cap.unit) for tenant in waiting_tenants)
     missing = spent + machine.budgets.reserved(row.key).of(cap.unit) + needed - row.most(cap)
     return min(max(0, missing), SUM_MAX)
@@ -215,7 +223,8 @@ def run_allowance(machine: Machine, run: Run) -> job_pb2.Share | None:
                 message.usd_micros = 0
                 message.tokens = 0
         message.free = machine.estimates.is_free((run.tenant, run.job))
-    if run.change.version:
+    budgets_have_changed = run.change.version > 0
+    if budgets_have_changed:
         message = message or job_pb2.Share()
         message.MergeFrom(job_pb2.Share(version=run.change.version, reserved=cost_message(run.share.granted)))
     return message
@@ -272,6 +281,7 @@ def warnings(machine: Machine, tenant: str, name: str, spec: JobSpec) -> Iterato
             yield f"{option}: its runs never report {UNIT_NAMES[unit]}, so this cap does not limit them"
     if not rows:
         return
+
     if spec.free and known.despite_free:
         yield "free: its last run had a cost, so the next one waits if a budget is exhausted; remove free"
     elif not spec.free and known.unreported >= UNREPORTED_MIN:
@@ -281,11 +291,13 @@ def warnings(machine: Machine, tenant: str, name: str, spec: JobSpec) -> Iterato
             f"budget: its last {known.unreported} runs reported no cost, so {effect}; "
             "report the cost with run.spend() or run.reserve(), or set free if it has none"
         )
+
     stated = Cost(spec.estimated_cost_micros, spec.estimated_tokens)
     for row in rows:
         for cap in row.spec.caps:
             most = format_amount(cap.unit, cap.amount)
             what = UNIT_NAMES[cap.unit]
+            # The stated estimate matters only until the job has reported costs.
             if not known.recent and stated.of(cap.unit) > cap.amount:
                 yield f"budget: its estimate is more than the {most} of {row.name}; lower it, or raise the budget"
             elif known.total and not known.total.of(cap.unit):

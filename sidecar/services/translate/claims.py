@@ -22,7 +22,7 @@ def explain_claim(claim: Rejected, effect: str) -> ApiError:
     advice = f"`tenure explain {job}` shows the job's occurrences"
     if facts["cause"] == "doubt":
         advice = f"Its record is {facts['key']}. `tenure explain {job}` shows how to settle it"
-    elif facts["key"]:
+    elif facts["key"]:  # A record stores a reviewer's rejection of the effect.
         advice = (
             f"To lift the rejection, run `tenure dedup resolve {facts['key']} --attempt 1 "
             f"--tenant {shlex.quote(facts['tenant'])} --reason lifted --as forget`"

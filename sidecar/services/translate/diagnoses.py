@@ -70,7 +70,7 @@ def _find_unconfirmed(machine: Machine, row: Notification, occurrence: Occurrenc
     if budget is None or row.is_ending:
         return None
     for cap in budget.spec.caps:
-        account = budget.seen_by("").account(cap)
+        account = budget.seen_by("").account(cap)  # without any tenant's overruns
         is_meant = (cap.unit.name.lower(), cap.window.name.lower()) == (row.unit, row.window)
         if is_meant and account.unconfirmed_in(cap.unit):
             return Settlement(budget.tenant, account.causes)

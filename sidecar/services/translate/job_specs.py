@@ -322,7 +322,7 @@ def schedule_message(schedule: Schedule) -> job_pb2.Schedule:
     elif schedule.kind is ScheduleKind.INTERVAL:
         message.interval.every_ms = schedule.interval_ms
         message.interval.anchor_wall_ms = schedule.anchor_ms
-    elif schedule.after_ms >= 0:
+    elif schedule.after_ms >= 0:  # a one-time schedule with a delay instead of a time
         message.once_after_ms = schedule.after_ms
     elif schedule.kind is ScheduleKind.ONCE:
         message.once_wall_ms = schedule.at_ms

@@ -69,7 +69,7 @@ class Views:
             revision=row.revision,
             spec=job_specs.spec_message(row.spec, with_payload=not listed),
             schedule_text=job_specs.text_of(row.spec),
-            next_due_wall_ms=max(0, row.next_due_ms),
+            next_due_wall_ms=max(0, row.next_due_ms),  # negative until the leader has computed it
             settled_wall_ms=row.settled_ms,
             created_wall_ms=row.created_wall_ms,
             changed_wall_ms=row.changed_wall_ms,
@@ -77,7 +77,7 @@ class Views:
             changed_identity=machine.changed_identity(row),
             switch_id=switch.switch if switch else "",
             switch_mode=switch_pb2.SwitchMode.ValueType(switch.mode if switch else 0),
-            pending=pending + machine.count_asking(row.tenant, row.name),
+            pending=pending + machine.count_asking(row.tenant, row.name),  # includes those that await approval
             running=running,
             workers=workers,
             free_slots=free_slots,
@@ -214,14 +214,17 @@ class Views:
         session = self._machine.session(row.session)
         occurrence = self._machine.occurrence(row.tenant, row.job, row.due_ms, row.sequence)
         spec = self.spec_of(row.tenant, row.job, row.job_revision)
+        # A trigger's own payload replaces the job's.
         payload = occurrence.payload if occurrence is not None else None
         if payload is None:
             payload = spec.payload if spec is not None else b""
+
         trigger = occurrence.traceparent if occurrence is not None else ""
         key = self._machine.idempotency_key(row)
         traceparent = traces.context(row, key, trigger, row.run)
         if self._spans is not None:
             traceparent = self._spans.sample(traceparent, trigger)
+
         has_stored = bool(self._machine.steps_of(row) or self._machine.journal_of(row))
         message = job_pb2.Run(
             run_id=row.run,
@@ -242,6 +245,7 @@ class Views:
             deadline_ms=row.deadline_ms,
             remaining_ms=max(0, row.deadline_ms - now_ms),
             traceparent=traceparent,
+            # The parent must be an exported span. If this node exports none, only the trigger's can be.
             parent_traceparent=trigger if self._spans is None else traceparent,
             sidecar_started_trace=self._spans is not None and not trigger,
             interrupted=bool(row.interrupt_cause),

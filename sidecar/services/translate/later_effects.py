@@ -30,11 +30,13 @@ def find_later_effects(machine: Machine, row: Occurrence) -> EffectList | None:
     start = len(machine.idempotency_key(row))
     own = {each.key[start:]: each for each in machine.effects_of(row)}
     later = [(record.key[start:], record, effect) for record, effect in _list_later(machine, row)]
-    sharing = {effect.occurrence for key, _, effect in later if key in own}
+    sharing = {effect.occurrence for key, _, effect in later if key in own}  # those with an effect in common
+
     found: dict[str, ListedEffect] = {}
     for key, record, effect in later:
         is_related = row.payload is None or effect.occurrence in sharing
-        may_recur = key in own or effect.placement.key_definition
+        is_keyed = bool(effect.placement.key_definition)
+        may_recur = key in own or is_keyed
         if is_related and may_recur and key not in found:
             found[key] = ListedEffect(name=effect.name, detail=effect.detail, note=_note(record, effect, own.get(key)))
     if not found:
@@ -53,6 +55,7 @@ def _list_later(machine: Machine, row: Occurrence) -> list[tuple[Record, Effect]
     if not has_due_time:
         return []  # The keys of release 0.1.0 have another form.
     prefix = f"{name}-"
+    # The scan starts at this occurrence's own records, which must not use up the limit.
     most = RECORDS_READ_MAX + machine.effect_counts(row)[0]
     found = []
     for record in machine.records(row.tenant, prefix, f"{prefix}{row.due_ms}", most, None):
@@ -62,6 +65,7 @@ def _list_later(machine: Machine, row: Occurrence) -> list[tuple[Record, Effect]
         is_same_job = effect.occurrence[:2] == own[:2]  # Another job's keys can have the same prefix.
         if not is_same_job or effect.occurrence <= own:
             continue
+        # An effect with ``stands_for`` was held before it started.
         is_not_done = record.state in (RecordState.FAILED, RecordState.RETRYABLE) or effect.placement.stands_for
         if not is_not_done and not effect.placement.job_scope:
             found.append((record, effect))

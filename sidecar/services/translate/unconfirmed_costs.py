@@ -70,6 +70,7 @@ def blocking_command(machine: Machine, row: Occurrence, job: Job) -> str:
 
 def find_blocking(machine: Machine, row: Occurrence, job: Job) -> Settlement | None:
     """Return the unconfirmed costs that keep the occurrence from running."""
+    # The obstacle is the job's own cap, a budget that the occurrence waits for, or a budget that has ended it.
     if is_capped_by_unconfirmed(machine, row):
         costs = [each.booked for each in machine.run_costs.unconfirmed_of(row)]
         return Settlement(row.tenant, total(costs).causes) if costs else None

@@ -109,6 +109,7 @@ def list_undelivered(machine: Machine, tenant: str = "", job: str = "") -> list[
     """Return the notifications whose delivery failed, oldest first, for one job and its budgets, or all of them."""
     found = machine.job(tenant, job) if job else None
     budgets = () if found is None else machine.budgets.covering(tenant, found.spec.budget)
+    # Notifications about a fleet budget are in the fleet's outbox ("").
     outboxes = [machine.outboxes.get(each, {}) for each in {tenant, ""}] if job else [machine.notifications]
     rows = []
     for outbox in outboxes:

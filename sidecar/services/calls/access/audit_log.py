@@ -34,6 +34,7 @@ def with_audit_log(by: Author | None, command: Command, done: Callable[[Outcome]
         if isinstance(outcome, Failed):
             result = outcome.failure.name if outcome.definite else "not known"
         tenant, actor, why = (getattr(command, name, "") for name in ("tenant", "actor", "reason"))
+        # A command that applies jobs can span several tenants.
         tenant = ",".join(jobs_by_tenant(command)) or tenant
         write_audit_line(by, tenant, result, actor, why, detail_of(outcome))
         done(outcome)

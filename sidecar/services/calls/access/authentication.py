@@ -87,6 +87,7 @@ class CertificateAuthenticator(Authenticator):
         """
         found = [match for match in map(self._role.fullmatch, uris) if match]
         if not found:
+            # A certificate without a role gets the default one. Without a certificate, the listener's access applies.
             return Access(name, self._default_role) if name else self._access
         quoted_tenant, role_name = found[0].group(1, 2)
         tenant = unquote(quoted_tenant)
@@ -127,7 +128,8 @@ class RelayAuthenticator(CertificateAuthenticator):
             return "this voter does not have the identity of the relay's cluster"
         # The relay's history can rule out only a voter that has always run alone.
         seen = str(metadata.get(RELAYED_COMMIT_INDEX, ""))
-        if not (re.fullmatch("[0-9]{1,20}", seen) and node.is_alone()):
+        has_commit_index = re.fullmatch("[0-9]{1,20}", seen)
+        if not (has_commit_index and node.is_alone()):
             return ""
         if RELAYED_SEVERAL_MEMBERS in metadata:
             return f"this voter has always run alone, but the relay's cluster has had several members. {RELAY_REMEDY}"
@@ -143,7 +145,8 @@ class RelayAuthenticator(CertificateAuthenticator):
         peer = super().peer(context)
         verified = peer.access
         tenant = next((str(value) for key, value in metadata if key == RELAYED_TENANT), "")
-        role = min(verified.role, Role.AGENT) if tenant and verified.tenant in ("", tenant) else Role.NOBODY
+        covers_tenant = tenant and verified.tenant in ("", tenant)
+        role = min(verified.role, Role.AGENT) if covers_tenant else Role.NOBODY
         checks_socket = any(key == RELAY_CHECKS_SOCKET for key, _ in metadata)
         access = Access(verified.identity, role, tenant)
         return Peer(peer.address, access, peer.token, relayed=True, checks_socket=checks_socket)

@@ -2,6 +2,9 @@
 
 Every unary response and every message of a server stream passes through ``for_caller``. Session streams do not: they
 need the agent role, and contain no sentences with marks.
+
+A *sentence* is a text in which marks enclose the secret parts. Viewers get it without those parts, and other callers
+without the marks.
 """
 
 from __future__ import annotations
@@ -31,6 +34,7 @@ def for_caller(message: M, *, is_viewer: bool) -> M:
     """Return a response as the caller may read it. The original may be shared, so it stays unchanged."""
     if not is_viewer and not _has_sentences(message.DESCRIPTOR):
         return message
+    # Many callers get the same overview, so its rewritten copies are cached.
     for original, for_viewer, result in _overviews:
         if original is message and for_viewer == is_viewer:
             return cast(M, result)
@@ -51,7 +55,7 @@ def _has_sentences(kind: Descriptor) -> bool:
 def _rewrite(message: Message, rewrite: Rewrite) -> None:
     """Rewrite every text in a message and in its nested messages, in place."""
     for field, value in message.ListFields():
-        if field.message_type is None:
+        if field.message_type is None:  # a scalar, or a list of them
             if field.type not in (field.TYPE_STRING, field.TYPE_BYTES) or visibility_of(field) is Visibility.PUBLIC:
                 continue
             if field.is_repeated:
@@ -59,9 +63,11 @@ def _rewrite(message: Message, rewrite: Rewrite) -> None:
             else:
                 setattr(message, field.name, rewrite(message, field, value))
         elif field.message_type.GetOptions().map_entry:
+            # A map is hidden as a whole or not at all.
             if rewrite is _hide and visibility_of(field) is not Visibility.PUBLIC:
                 message.ClearField(field.name)
         elif rewrite is _hide or _has_sentences(field.message_type):
+            # A nested message. Unless the caller is a viewer, only its sentences change.
             for each in value if field.is_repeated else (value,):
                 _rewrite(each, rewrite)
 
@@ -81,6 +87,7 @@ def _hide(message: Message, field: FieldDescriptor, value: Any) -> Any:
     if visibility is Visibility.WEBHOOK:
         return hide_url(value)
     if visibility is Visibility.STORED_REASON:
+        # An agent's own text is hidden entirely. In the cluster's reasons, only parts are secret.
         is_from_agent = field.name == "reason" and _is_agent_report(message)
         if not is_from_agent:
             return conceal(mark_stored(value))
