@@ -47,8 +47,11 @@ else:
         try:
             return import_module(f"tenure.{name}")
         except ModuleNotFoundError as error:
-            if error.name != f"tenure.{name}":
+            lacks_dependency = error.name != f"tenure.{name}"
+            if lacks_dependency:
                 raise
+
+        # The name is no submodule, so load all public names at once.
         exports = import_module("tenure._api.exports")
         for each in ("__all__", *exports.__all__):
             # Use `setdefault`, so that a name that a test has patched is not overwritten.

@@ -25,6 +25,7 @@ def raise_if_over(right: Right) -> None:
         right.raise_if_cancelled()
     elif not right.valid:
         right.raise_if_lost()
+        # A lease that is neither valid nor lost was released.
         raise errors.LeaseLost(right.name, right.token, causes.RELEASED)
 
 

@@ -6,6 +6,9 @@
   for one, and the log explains why.
 * Idle clients are closed before the process forks, so that parent and child each reconnect. A client that serves jobs
   or holds a lease stays open. The child then cannot use gRPC, and gets an error if it tries (_base/runtime/forks.py).
+
+`Agent._opened` maps each event loop to its client. The key None has the client of plain threads, which serves no jobs
+and no leaders.
 """
 
 from __future__ import annotations
@@ -277,7 +280,9 @@ class Agent(AgentCalls):
                 self._forget_unusable()
                 opened = _LazyClient(read_options(self._address, self._options), loop)
                 self._opened[loop] = opened
-                if loop is not None:
+                # The client of plain threads has no event loop for handlers.
+                can_serve = loop is not None
+                if can_serve:
                     for register in self._jobs.values():
                         register(opened.client)
                     for leader in self._leaders.values():
@@ -345,7 +350,8 @@ class Agent(AgentCalls):
         """Close this loop's client. Unless another loop still serves, also interrupt the leases of other threads."""
         own = asyncio.get_running_loop()
         others = [opened for loop, opened in list(self._opened.items()) if loop is not own and opened.usable]
-        if not self._lifespans and not any(opened.state.worker.busy for opened in others):
+        is_last_to_serve = not self._lifespans and not any(opened.state.worker.busy for opened in others)
+        if is_last_to_serve:
             for opened in others:
                 opened.connection.io_thread.post(opened.state.leases.interrupt)
         await self.close()
@@ -380,9 +386,10 @@ class Agent(AgentCalls):
             self._handlers.add(own, function)
             if spec is not None:
                 remember_spec(function, own, spec)
+            # `_begin` calls this for each later client. The open ones get the job now, each on its own event loop.
             self._jobs[own] = lambda client: decorator(client)(function)
             for loop, opened in list(self._opened.items()):
-                if loop is None or not opened.usable:
+                if loop is None or not opened.usable:  # The client of plain threads serves no jobs.
                     continue
                 if loop is asyncio._get_running_loop():
                     self._jobs[own](opened.client)
@@ -410,6 +417,7 @@ class Agent(AgentCalls):
         try:
             await opened.client.work(slots=slots or self._slots, stop=stop, finish_timeout=finish_timeout)
         except errors.ClientClosed:
+            # A rejection by the sidecar closes the client. It is the real cause, and is raised below.
             if opened.rejection is None:
                 raise
         finally:
@@ -438,6 +446,7 @@ class Agent(AgentCalls):
         """
         loop = asyncio.get_running_loop()
         self._begin(loop)
+        # Applications on one event loop share the work. The first one starts it, and the last one ends it.
         lifespan = self._lifespans.setdefault(loop, _Lifespan())
         lifespan.applications += 1
         has_work = self._jobs or self._leaders
@@ -493,10 +502,13 @@ class Agent(AgentCalls):
         def register(function: Handler) -> None:
             with _opening:
                 check_function(name, function, self._leaders.get(name))
+                # A redefinition, as after a module reload, keeps the `Leader` that the clients already have, and only
+                # replaces its function.
                 leader = self._leaders.setdefault(name, Leader(name, function, _make_lease_handle))
                 leader.function = function
                 for loop, opened in list(self._opened.items()):
-                    if loop is not None and opened.usable:
+                    is_for_plain_threads = loop is None  # That client serves no leaders.
+                    if not is_for_plain_threads and opened.usable:
                         opened.state.worker.leaders.add(leader)
 
         return JobDecorator(register)
@@ -665,6 +677,7 @@ def _before_fork() -> None:
     """Close idle clients. gRPC shuts down with the last client, so that the child can start it again."""
     for agent in list(_agents):
         for loop, opened in list(agent._opened.items()):
+            # Closing waits for the I/O thread, so that thread cannot do it.
             if opened.usable and opened.idle and not opened.connection.io_thread.is_current:
                 agent._opened.pop(loop)
                 _close_in_time(opened)

@@ -185,6 +185,7 @@ def amounts(
             warn_unreadable(type(usage).__name__, errors.format_error(error))
     if tokens is not None:
         used = validate_tokens(tokens)
+    # A bare count of tokens does not tell input from output, so it counts at the highest price.
     if usd is not None:
         money = micros(usd)
     elif money is None and used is not None and price is not None:

@@ -57,6 +57,7 @@ def step(function: Any = None, /, *, name: str | None = None, key: Key = None) -
     attempts get that exception too. If a result exceeds 900,000 bytes or
     cannot be stored, it is still returned and a warning is logged. Outside a run, the function is simply called.
     """
+    # With only options, the function comes later. A static or class method must be unwrapped first.
     if function is None or isinstance(function, staticmethod | classmethod):
         return _defer(function, functools.partial(step, name=name, key=key))
     declared = Definition(function, "step", name, key)
@@ -71,13 +72,17 @@ def step(function: Any = None, /, *, name: str | None = None, key: Key = None) -
                     f"step %r was called outside a run, so its result is not stored. {_IN_THREADS}", declared.name
                 )
             return function(*args, **kwargs) if driver is IN_THREAD else await function(*args, **kwargs)
+
+        # Identify the call. If an older release has recorded it, it keeps that release's identity.
         definition = await choose_step(run, driver, declared, (args, kwargs))
-        ids = MessageIds((args, kwargs))
+        ids = MessageIds((args, kwargs))  # maps the generated message IDs in a result to those of this attempt
         identity = _identify(run, definition, args, kwargs)
         parent = current_call.get()
         source = "key" if definition.has_key else "arguments"
         inside = "" if parent is None else call_id(parent.key)
         same = f"{definition.name}/{identity.digest}/{inside}"  # shared by the identical calls that are numbered
+
+        # Calls that look identical but do different work could get each other's results in a replay.
         first_caller = run.callers.setdefault(same, identity.caller)
         if difference := first_caller.difference(identity.caller, is_step=True):
             message = f"step {definition.name!r} was not called, because {difference}"
@@ -87,9 +92,10 @@ def step(function: Any = None, /, *, name: str | None = None, key: Key = None) -
         def key_of(number: int) -> str:
             return run.key(f"step-{digest_step(definition.name, source, identity.serialized, inside, number)[:32]}")
 
+        # The journal groups identical calls under the first one's key, and gives each its number.
         first_key = key_of(0)
         turn = await Turn(run, first_key, is_decorated=True, site=str(site)).enter(driver)
-        turn.entry.bare = identity.which == []
+        turn.entry.bare = identity.which == []  # a step without arguments
         number = turn.take_number(numbers, same)
         try:
             call = Call(key_of(number) if number else first_key, definition.name, identity.detail)
@@ -166,6 +172,7 @@ def effect(
     if scope == "job" and key is None:
         message = "scope='job' needs key=, which names the work across occurrences, such as key='invoice'"
         raise errors.InvalidArgument(message, facts={"field": "key"})
+    # With only options, the function comes later. A static or class method must be unwrapped first.
     if function is None or isinstance(function, staticmethod | classmethod):
         return _defer(
             function, functools.partial(effect, name=name, key=key, in_doubt=in_doubt, approval=approval, scope=scope)
@@ -185,9 +192,12 @@ def effect(
             raise run.reject(effects_not_enabled(declared.name))
         if scope == "job" and not Feature.JOB_SCOPE.is_in(run.message):
             raise run.reject(scope_not_enabled(declared.name))
+
+        # Identify the call. If an older release has recorded it, it keeps that release's identity.
         definition = await choose_effect(run, driver, declared, (args, kwargs))
-        ids = MessageIds((args, kwargs))
+        ids = MessageIds((args, kwargs))  # maps the generated message IDs in a result to those of this attempt
         identity = _identify(run, definition, args, kwargs)
+        # A simple key appears as it is in the record's key, where people can read it.
         readable = definition.has_key and type(identity.which) in (str, int)
         which = identity.which if readable else identity.digest[:FINGERPRINT_DIGITS]
         call = Call(run.key(f"{definition.name}/{which}"), definition.name, identity.detail, decorated=True)
@@ -294,6 +304,7 @@ def _wrap(function: Callable[..., Any], name: str, perform: Perform) -> Callable
     # An adapter does not wrap such a tool again. `functools.wraps` passes the mark on to outer decorators.
     call_sync.__tenure__ = True  # type: ignore[attr-defined]
     call_async.__tenure__ = True  # type: ignore[attr-defined]
+    # An async function may hide behind a decorator, or be the ``__call__`` of an object.
     forms = (function, inspect.unwrap(function), getattr(function, "__call__", None))  # noqa: B004
     return as_coroutine_function(call_async) if any(map(inspect.iscoroutinefunction, forms)) else call_sync
 

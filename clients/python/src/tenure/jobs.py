@@ -241,10 +241,14 @@ def job_spec(options: JobOptions) -> job_pb2.JobSpec:
     options = given_options(options)
     if "timeout" in options and "run_timeout" in options:
         raise TypeError("timeout and run_timeout are the same option: give one of them")
+
+    # Most options map directly to one field.
     spec = job_pb2.JobSpec(schedule=_schedule(options))
     for name, value in options.items():
         if path := _PATHS.get(name):
             _set_plain(spec.retry if path.startswith("retry.") else spec, path, name, value)
+
+    # The others are collections, or need a conversion.
     limits = options.get("limits", ())
     with _name_option_in_errors("limits", limits):
         spec.limits.extend([limits] if isinstance(limits, str) else limits)
@@ -330,6 +334,7 @@ def _schedule(options: JobOptions) -> job_pb2.Schedule:
     exclude = options.get("exclude", ())
     with _name_option_in_errors("exclude", exclude):
         schedule.exclude.extend([exclude] if isinstance(exclude, str) else map(str, exclude))
+
     kind = options.get("schedule")
     if "after" in options:
         if kind is not None:
@@ -347,6 +352,7 @@ def _schedule(options: JobOptions) -> job_pb2.Schedule:
         schedule.interval.every_ms = round(kind.total_seconds() * 1000)
     else:
         schedule.once_wall_ms = _time_option("schedule", kind, schedule.zone)
+
     if "dst_policy" in options:
         _set_plain(schedule, "schedule.dst_policy", "dst_policy", options["dst_policy"])
     if "start" in options:

@@ -201,6 +201,7 @@ class LeaseContext(NeedsAsyncWith):
             raise RuntimeError("a lease can only be entered once: call client.lease(...) in each with statement")
         scope = self._scope = BlockScope("client.lease")
         lease = self._lease = Lease(await self._acquire(lambda: scope.stop("the lease is about to be lost")))
+        # The lease may have been lost between its grant and now. The block must then not start.
         if (lost := lease.lost) is not None:
             await lease._state.leave_block()
             raise lost
@@ -224,9 +225,11 @@ class LeaseContext(NeedsAsyncWith):
             lost = await lease._state.leave_block(self._tracker)
         finally:
             self._block_tasks.discard(scope.task)
+
         if lost is None and not scope.stopped:
             return
         lost = lost or errors.LeaseLost(lease.name, lease.token, causes.INTERRUPTED)
+        # The block's own exception takes precedence, and only gets a note about the loss.
         if error is None or was_cancelled_by_lease:
             raise lost from error
         error.add_note(str(lost))

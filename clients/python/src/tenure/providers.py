@@ -77,7 +77,8 @@ class _Patient:
         if deferral is None:
             # A group can also contain deferrals that its tasks have raised themselves.
             found = [each for each in map(not_now, errors.flatten_group(error)) if each is not None]
-            if len(found) < len(errors.flatten_group(error)):
+            has_other_errors = len(found) < len(errors.flatten_group(error))
+            if has_other_errors:
                 return
             deferral = max(found, key=lambda each: each.after)
         # Name this block's limit only for a provider's error that no inner code has assigned to a limit.

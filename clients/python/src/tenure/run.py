@@ -333,11 +333,13 @@ class Run:
         connection.owner.check()
         if self._state.ended:
             raise errors.RunEnded(f"run {self.run_id} of {self.job} has ended", reason="RUN_NOT_FOUND")
+        # A handler may have caught the error that stops it. Its checkpoint would then skip work that was not done.
         self._state.check_not_stopped(Call("", "the checkpoint"))
         if self._state.stopping.stopped_before:
             raise HandedOver("the checkpoint was not saved, because another replica continues the run")
         if self._state.has_raised_wait:
             self._state.check_not_waiting(Call("", "run.checkpoint"))
+
         data = encode_value(state, "state")
         if len(data) > CHECKPOINT_BYTES_MAX:
             message = f"the state has {len(data)} bytes; at most {CHECKPOINT_BYTES_MAX} are stored"

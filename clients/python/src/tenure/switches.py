@@ -137,8 +137,9 @@ class Guard(NeedsAsyncWith):
             return  # a forked child is leaving its parent's block
         was_cancelled_by_guard = self._scope.exit(error)
         self._io_thread.post(self._leave)
-        if self._why is None:
+        if self._why is None:  # No switch has stopped the block.
             return
+        # The block's own exception takes precedence, and only gets a note about the switch.
         if error is None or was_cancelled_by_guard:
             raise self._why from error
         error.add_note(str(self._why))

@@ -69,6 +69,7 @@ async def start(temporal: Any, run: Run, workflow: Any, *arguments: Any, key: st
     options = {"args": arguments, "rpc_timeout": START_TIMEOUT, **options, **once}
     options["memo"] = {"tenure_job": f"{run.tenant}/{run.job}", **(options.get("memo") or {})}
     if run.manual_retries or run.origin == "backfill":
+        # Name this retry or backfill, so that its later attempts do not replace the workflow again.
         options["memo"][STARTED_BY] = f"{run.sequence}.{run.manual_retries}"
         if await _may_replace(temporal, run, name, options):
             options["id_reuse_policy"] = WorkflowIDReusePolicy.ALLOW_DUPLICATE_FAILED_ONLY

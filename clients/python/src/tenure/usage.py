@@ -139,6 +139,7 @@ def read_usage(
             tokens = prompt + completion
             if usage.get("total_tokens", tokens) == tokens and tokens <= AMOUNT_MAX:
                 return _round_up(float(prompt * price.input + completion * price.output)), tokens
+
     calls = _read(usage, provider)
     tokens = sum(call.tokens for call in calls)
     money = 0.0
@@ -202,6 +203,8 @@ def _cost(call: Call, price: Price | None, model: str | None, provider: str | No
         warn_once("the price of an advisor model is unknown, so its tokens count like those of the requested model")
     if price is None:
         return prices.cost_of(call, model, provider)
+
+    # Apply the caller's price. The input count includes the cached tokens, and the writes include the long ones.
     read, write, long_write = price._cache
     money = (call.input - call.cache_read - call.cache_write) * float(price.input) + call.output * float(price.output)
     money += call.cache_read * read + (call.cache_write - call.long_write) * write + call.long_write * long_write

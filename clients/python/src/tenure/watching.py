@@ -110,12 +110,13 @@ class Watch(AsyncIterator[Event]):
             self._call = watch_pb2_grpc.WatchServiceStub(self._channel).Watch(self._request)
             forks.keep_from_child(wire_object=self._call)
         response = await self._call.read()
-        if not isinstance(response, watch_pb2.WatchResponse):
+        if not isinstance(response, watch_pb2.WatchResponse):  # gRPC's marker for the end of the stream
             self._drop()
             await self._backoff.after(errors.Unavailable("the sidecar ended the watch"))
             return
         self._backoff.failures = 0
         self._events.extend(event(each) for each in response.events if each.revision >= self._next_revision)
+        # The response's revision may be below the requested one. Going back would repeat events.
         self._next_revision = max(self._next_revision, response.revision + 1)
 
     async def _current_revision(self, channel: grpc.aio.Channel) -> int:
@@ -157,6 +158,7 @@ async def observe(connection: Connection, tenant: str, name: str) -> AsyncIterat
         except grpc.aio.AioRpcError as failure:
             error = _require_resumable(failure)
         except asyncio.CancelledError:
+            # gRPC also raises this if only its call was cancelled, as when the client closes.
             if is_task_cancelled():
                 raise
             connection.check_usable()

@@ -60,8 +60,8 @@ class Idempotency:
         if found:
             message = f"{function.__qualname__}: calls cannot be compared by {', '.join(found)}"
             raise errors.UnsupportedType(f"{message}; pass payload=lambda ...: to select the arguments to compare")
-        plain = type(self.serializer) is JsonSerializer
-        return replace(self, serializer=ResultSerializer(function, exact=False)) if plain else self
+        has_default_serializer = type(self.serializer) is JsonSerializer
+        return replace(self, serializer=ResultSerializer(function, exact=False)) if has_default_serializer else self
 
     def identify(
         self, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]

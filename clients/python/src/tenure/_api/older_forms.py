@@ -127,6 +127,7 @@ def bind_arguments(function: Callable[..., Any], arguments: object) -> Callable[
     accept those, the function receives the value as its only argument, or else no argument.
     """
     require_function(function, "run.once(name, arguments, function)")
+    # The ways to call the function, as (args, kwargs), in order of preference.
     ways: list[tuple[tuple[Any, ...], dict[str, Any]]] = [((arguments,), {}), ((), {})]
     if isinstance(arguments, Mapping):
         ways.insert(0, ((), dict(arguments)))

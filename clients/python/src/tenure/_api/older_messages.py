@@ -1,6 +1,9 @@
 """Finds the records of release 0.4.0, for which the generated IDs of LangChain's messages counted.
 
 Those IDs recur if a checkpointer or a stored result has supplied the messages.
+
+The *present* definition of a function ignores the IDs, and the *released* one counts them. A call uses the released
+definition only if something is already stored under it.
 """
 
 from __future__ import annotations
@@ -29,6 +32,8 @@ async def choose_step(run: RunState, driver: Driver, present: Definition, argume
     identity = _identify(present, arguments) if run.message.may_have_steps else None
     if identity is None or identity.digest == present.identify(*arguments).digest:
         return present
+
+    # Look for a result under the key that the released definition gives the first such call.
     parent = current_call.get()
     inside = "" if parent is None else call_id(parent.key)
     which = digest_step(present.name, "key" if present.has_key else "arguments", identity.serialized, inside, 0)
@@ -45,19 +50,23 @@ async def choose_effect(run: RunState, driver: Driver, present: Definition, argu
     identity = _identify(present, arguments) if run.message.has_effects or run.decisions else None
     if identity is None:
         return present
+
+    # Look for a decision, and then for a record, under the key that the released definition gives the call.
     released = present.with_generated_ids()
     is_readable = present.has_key and type(identity.which) in (str, int)
     which = identity.which if is_readable else identity.digest[:FINGERPRINT_DIGITS]
     key = run.key(f"{present.name}/{which}")
     if _is_decided(run, key, released, arguments):
         return released
-    if identity.digest == present.identify(*arguments).digest:
+    has_same_key = identity.digest == present.identify(*arguments).digest
+    if has_same_key:
         return present
     try:
         is_new = await run.path.is_new(driver, Call(key))
     except errors.TenureError as error:
         raise run.reject(error) from None
-    return present if is_new and run.facts.effects.get(key) is None else released
+    has_no_record = is_new and run.facts.effects.get(key) is None
+    return present if has_no_record else released
 
 
 def _identify(present: Definition, arguments: Arguments) -> Identity | None:

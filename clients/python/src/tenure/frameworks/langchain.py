@@ -147,8 +147,11 @@ def _list_restored_calls(
     messages = request.state["messages"]
     if not message.tool_calls or all(each.id != message.id for each in messages):
         return None
+
     later = itertools.dropwhile(lambda each: each.id != message.id, messages)
     graph.repeated |= {each.id for each in later if each.type == "human" and each.content in given}
+
+    # A graph that resumes at its tools may have finished any of the calls. Otherwise the replies show which it has.
     answered = {each.tool_call_id for each in messages if each.type == "tool"}
     in_tools = isinstance(request, ToolCallRequest)
     calls = enumerate(message.tool_calls)
@@ -173,7 +176,8 @@ async def _call_model(
     # LangGraph would overwrite an older message with the same ID, and not append this one.
     known = {each.id for each in messages}
     result = [each.model_copy(update={"id": str(uuid4())}) if each.id in known else each for each in restore(stored)]
-    if structured is not None or not any(getattr(each, "tool_calls", None) for each in result):
+    is_final_answer = structured is not None or not any(getattr(each, "tool_calls", None) for each in result)
+    if is_final_answer:
         await loop.finish(driver)  # The end of the graph would do that too, but has to block the event loop.
     return ModelResponse(result, structured)
 
@@ -215,9 +219,12 @@ async def _call_tool(loop: Loop, graph: Chain, driver: Driver, request: ToolCall
                 raise
         else:
             if watch.error is None:
+                # Store only the text if `_restore_reply` can rebuild the message from it.
                 plain = isinstance(result, ToolMessage) and result == _reply(call, result.text)
                 return result.content if plain else store(result, messages)
             told.append(store(result, messages))
+
+        # The tool has failed. With invalid arguments it has never run, so the model can safely get the reply.
         if told and _is_invalid_call(watch.error):
             return Told(told[0])
         raise watch.error

@@ -153,7 +153,7 @@ def _reject_unrecorded_tools(config: _Config, given: Any) -> Any:
         if isinstance(tool, agents.FunctionTool) and not any(tool is each for each in config.tools):
             message = f"openai-agents {agents.__version__}, or a library that patches it, would call {tool.name!r}"
             config.loop.fail(errors.UnsupportedType(f"{message} without a record. Upgrade Tenure, or use an older SDK"))
-            config.loop.check()
+            config.loop.check()  # This raises that error.
         await given.on_tool_start(context, agent, tool)
 
     given = RunHooksBase() if given is None else given
@@ -185,6 +185,7 @@ class _Config(agents.RunConfig):
 
     def __init__(self, loop: Any, agent: Any, given: Any, key: object) -> None:
         self.given = agents.RunConfig(**given) if isinstance(given, dict) else given
+        # Copy the user's settings, but supply the models from here.
         self.__dict__.update(vars(self.given), model_provider=self)
         self.loop = loop
         self.agent = agent
@@ -242,6 +243,7 @@ class _Config(agents.RunConfig):
             result = await self.loop.tool(IN_LOOP, "handoff", handoff.tool_name, {}, Kind.HOOK, invoke, reraise)
             if result is True:  # A `Told` stands for a rejected effect, whose error the hook raises again below.
                 return target
+        # An agent cannot be stored, so only the handoff's function can name any other than the known target.
         if not chosen:
             await invoke()
         return chosen[0]
@@ -303,6 +305,8 @@ class _Model:
         finally:
             turn.cancel()
             await asyncio.gather(turn, return_exceptions=True)
+
+        # A live turn has only withheld its last event. A replayed one has yielded nothing yet.
         stored = turn.result()
         for event in completed or _replay_events(stored):
             yield event
@@ -340,6 +344,8 @@ def _record(config: _Config, tool: Any) -> Any:
     if tool.needs_approval:
         message = f"the tool {tool.name!r} has needs_approval, but an interrupted loop cannot be resumed inside a run"
         raise errors.InvalidArgument(f"{message}. Use @tenure.effect(approval=True) instead")
+
+    # An agent behind a tool records its own effects, so the call around it is only a step.
     agent = internals.find_inner_agent(tool)
     declared = getattr(tool, "mcp_annotations", None)
     hints = {} if declared is None else declared.model_dump(by_alias=True)
@@ -363,6 +369,7 @@ def _record(config: _Config, tool: Any) -> Any:
         result = await config.loop.tool(IN_LOOP, index, tool.qualified_name, arguments, kind, invoke, tell)
         return result.value if isinstance(result, Told) else result
 
+    # `_invoke` applies the tool's timeout inside the recorded call.
     return _raising(tool, on_invoke_tool=call, timeout_seconds=None)
 
 

@@ -3,6 +3,9 @@
 The base class of `pydantic_ai.durable_exec` records the durable operations of other capabilities. Its wrappers for
 models and tools are made for workers in other processes: they buffer streams and need everything registered under an
 ID. `_Recorder` takes their place.
+
+An *answer* is an exception with which a tool replies to the model (``ANSWERS``). A tool's *notes* list what it has
+emitted or enqueued, so that a replay can do the same.
 """
 
 from __future__ import annotations
@@ -169,9 +172,11 @@ class _Recorder(capabilities.AbstractCapability):
         texts = [*list_contents(ctx.messages, ai.UserPromptPart | ai.TextPart), ctx.prompt]
         texts.append(getattr(ctx, "user_id", None))
         key = self._key(ctx) if callable(self._key) else self._key
+
         mine = _Recorder(self._agent, self._key)
         start = functools.partial(Loop.start, framework, state={"deps": ctx.deps}, counters={"usage": ctx.usage})
         mine._loop = start(self._agent, filter(None, texts), ctx.deps, key)
+        # A second loop records the operations that come before the first model call. See `operate`.
         mine._setup = start(f"{self._agent} (setup)", filter(None, texts), ctx.deps, key)
         assert mine._loop is not None
         mine._read_prompt = functools.partial(read_prompt, ctx.agent, self._is_agent_new(ctx.agent, mine._loop))
@@ -214,7 +219,7 @@ class _Recorder(capabilities.AbstractCapability):
             return await body()
         position, _ = _find_call(ctx)
         which = f"{name} {ctx.run_step} {position} {arguments}"
-        self._operations[which] += 1
+        self._operations[which] += 1  # Identical operations are numbered.
         result = await loop.tool(IN_LOOP, f"{which} {self._operations[which]}", name, {}, Kind.STEP, body, reraise)
         if isinstance(result, Told):
             raise ai.ToolFailed(result.value)
@@ -279,8 +284,8 @@ class _Model(_Watched):
         self, messages: Any, model_settings: Any, model_request_parameters: Any, run_context: Any = None
     ) -> AsyncIterator[models.StreamedResponse]:
         """Yield the live stream or a replay. The turn waits in a task of its own while the caller reads the stream."""
-        asked = asyncio.Future[Any]()
-        answer = asyncio.Future[Any]()
+        asked = asyncio.Future[Any]()  # gets the turn's entry in the call log, once the turn needs a live response
+        answer = asyncio.Future[Any]()  # passes that response back to the turn, which stores it
 
         async def ask() -> Any:
             asked.set_result(current_entry.get())
@@ -289,13 +294,15 @@ class _Model(_Watched):
         turn = asyncio.create_task(self._turn(messages, ask))
         try:
             await asyncio.wait([turn, asked], return_when=asyncio.FIRST_COMPLETED)
-            if turn.done():
+            is_replayed = turn.done()
+            if is_replayed:
                 stored = turn.result()
                 parameters = model_request_parameters.with_default_output_mode(stored.get("output_mode", "auto"))
                 _, parameters = self.prepare_request(model_settings, parameters)
                 whole = RESPONSE.validate_python(stored)
                 yield models.CompletedStreamedResponse(whole, model_request_parameters=parameters, replay_events=True)
                 return
+
             stream = super().request_stream(messages, model_settings, model_request_parameters, run_context)
             try:
                 with asked.result().entered():  # The request belongs to the turn, which waits in another task.
@@ -334,7 +341,7 @@ class _Model(_Watched):
         def is_pending(stored: Any) -> bool:
             return stored.get("state") == "suspended" and self._is_pending(RESPONSE.validate_python(stored))
 
-        self._is_replaying = True
+        self._is_replaying = True  # until the loop calls `ask_or_discard`
         text, built, is_new = self._read_prompt(messages)
         return await self._loop.turn(
             IN_LOOP, ask_or_discard, text, _count_tokens, built=built, is_agent_new=is_new, is_pending=is_pending
@@ -420,8 +427,11 @@ class _Tools(ai.WrapperToolset):
             if not noting.notes:  # The tool has not made these calls in this attempt.
                 await _replay_notes(ctx, value[NOTES])
             value = value["value"]
+
+        # pydantic-ai next adds this call to its usage, which must not count as a change by the other running tools.
         if (stack := _until_counted.get()) is not None:
             stack.enter_context(self.loop.counting())
+
         # A `Told` has the text of a rejection, an answer from `_store_answer`, or the result of the error hook.
         if not isinstance(result, Told) or isinstance(value, str):
             return value
@@ -478,6 +488,7 @@ def _is_read_only(definition: ai.ToolDefinition) -> bool:
 
 def _find_hidden_failure(retry: ai.ModelRetry) -> BaseException | None:
     """Return the timeout or the MCP error behind a `ModelRetry`, after which the tool may have acted, or None."""
+    # A tool's timeout becomes ``raise ModelRetry from None``.
     if retry.__suppress_context__ and isinstance(retry.__context__, TimeoutError):
         return retry.__context__
     for cause in errors.flatten_group(retry if retry.__cause__ is None else retry.__cause__):

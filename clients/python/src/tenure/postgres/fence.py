@@ -1,4 +1,7 @@
-"""Transactions that a replaced agent cannot commit, and effects that commit once. tenure.sql implements them."""
+"""Transactions that a replaced agent cannot commit, and effects that commit once. tenure.sql implements them.
+
+A `Right` is the run or the lease whose fencing token allows the writes.
+"""
 
 from __future__ import annotations
 
@@ -76,7 +79,7 @@ async def once(
     key = effect_key(right, key)
     serializer = serializer_for(write)
     async with fenced_transaction(database, right, key, name) as before:
-        if before is not None:
+        if before is not None:  # An earlier attempt has committed.
             return cast(T, serializer.loads((before.result or "null").encode()))
         value = await await_if_needed(write())
         try:
@@ -125,6 +128,7 @@ async def enter_fence(database: Database, right: Right, key: str | None, name: s
     await database.refuse_autocommit()
     name = name or fence_name(right)
     trace = right.traceparent if isinstance(right, Run) else ""
+    # This becomes a timeout, and Postgres takes 0 to mean none.
     left_ms = max(int((right.safe_until - now()) * 1000), 1)
     pid = await database.announced_pid()
     try:

@@ -88,8 +88,9 @@ async def deliver(connection: Any, right: Right, send: Callable[[Message], Await
             return False  # an older schema: the message stays in the outbox, like any other that failed
         return True
 
+    # Failed messages stay in the table. The query skips them by their stopped lane, or by ID if they have no lane.
     while batch := await execute_fenced(WAITING, last, [*stopped], BATCH):
-        last = max(last, batch[-1][0])
+        last = max(last, batch[-1][0])  # A message in a lane can have a lower ID than those of earlier batches.
         for number, key, topic, body, headers, lane in batch:
             if lane in stopped:
                 continue

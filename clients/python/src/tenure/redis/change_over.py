@@ -106,6 +106,7 @@ def watch(redis: Any) -> Iterator[set[str]]:
             new = [space + each.name for each in locks if each.name not in subscribed or not each.watched_since]
             if new:
                 events.psubscribe(*new)
+
             taken: set[str] = set()
             for kind, pattern in _until_probe(redis, events, probe):
                 name = pattern.removeprefix(space)
@@ -114,6 +115,7 @@ def watch(redis: Any) -> Iterator[set[str]]:
                 else:
                     taken.add(name)
             run_without_loop(note(redis, "old_seen", *taken))
+            # Only the locks that were subscribed before this round were watched throughout it.
             run_without_loop(note(redis, "watched_until", *subscribed))
             yield taken
             time.sleep(max(next_round_at - time.monotonic(), 0))
@@ -131,6 +133,6 @@ def _until_probe(redis: Any, events: Any, probe: str) -> Iterator[tuple[str, str
             yield kind, text(event["channel"])
         elif kind == "pmessage" and is_set and not text(event["channel"]).endswith(probe):
             yield kind, text(event["pattern"])
-        elif kind == "message" and is_set:
+        elif kind == "message" and is_set:  # Only the probe is subscribed without a pattern.
             return
     raise errors.Unavailable("Redis sends no keyspace notifications: add K$ to its setting notify-keyspace-events")

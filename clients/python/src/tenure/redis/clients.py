@@ -20,7 +20,8 @@ def require_client(client: Any, *, blocking: bool, otherwise: str) -> Any:
         what = f"{type(client).__module__}.{type(client).__qualname__}"
         other = "an asynchronous" if blocking else "a blocking"
         raise TypeError(f"this needs a {module.__name__}.Redis, not {what}; for {other} client use {otherwise}")
-    if hasattr(client, "execute"):
+    is_pipeline = hasattr(client, "execute")
+    if is_pipeline:
         raise TypeError("this needs the client, not a pipeline: a pipeline would hide the result of the fencing check")
     return client
 

@@ -108,6 +108,7 @@ async def _run_fenced(
     record = f"tenure:done:{name}:{key}" if name else f"tenure:done:{key}"
     name = name or fence_name(right)
     fence = f"tenure:fence:{name}"
+    # A script takes a flat list, so each command is preceded by its length.
     words = [word for command in commands for word in (len(command), *command)]
 
     async def run(keys: Sequence[object]) -> Any:
@@ -125,4 +126,4 @@ async def _run_fenced(
     if text(outcome) == "failed":
         done, why = answer
         raise ResponseError(f"command {done + 1} failed, after {done} had taken effect: {text(why)}")
-    return correct(*answer)
+    return correct(*answer)  # Restore the large integers that the script has rounded.

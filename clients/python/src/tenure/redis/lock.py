@@ -124,6 +124,7 @@ class _Lock(Generic[L]):
         self.raise_on_release_error = raise_on_release_error
         self.redis = None if also is None else require_client(also, blocking=self._threads, otherwise=other)
         self._tenure = client
+        # The default pattern matches only this name, so its wildcards are escaped.
         self._pattern = pattern or re.sub(r"[*?\[\\]", r"\\\g<0>", text(name))
         self._local = threading.local() if thread_local else SimpleNamespace()
 
@@ -184,15 +185,17 @@ class _Lock(Generic[L]):
         ours = f"tenure:{hold.state.connection.options.tenant}:"
         token = hold.lease.token
         await note(self.redis, "used", self._pattern)
+        # The script below takes the lock. redis-py's object gets the same value, so that it can extend and release it.
         hold.old = self.redis.lock(self.name, timeout=self.timeout, thread_local=False)
         hold.old.local.token = f"{ours}{token}".encode()
         life_ms = math.ceil((self.timeout or 0) * 1000)
         while hold.valid:
-            asked = time.monotonic()
+            asked = time.monotonic()  # The lock's timeout cannot start earlier than this.
             answer = text(await script(self.redis, TAKE, [self.name], ours, token, life_ms))
             if answer == "taken":
                 return asked
-            if answer == "old":
+            is_held_by_old_replica = answer == "old"
+            if is_held_by_old_replica:
                 await note(self.redis, "old_seen", self._pattern)
             if time.monotonic() + sleep > deadline:
                 break

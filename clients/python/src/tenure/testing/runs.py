@@ -152,6 +152,7 @@ def spec_of(handler: Callable[[Any], Any], given: Given) -> job_pb2.JobSpec:
     if not specs and cluster is not None and job in cluster.sidecar.jobs:
         specs = {job: cluster.sidecar.jobs[job]}
     found = [specs[job]] if job in specs else list(specs.values())
+    # Any of the handler's jobs will do if they agree in these options.
     kinds = {(each.schedule.zone, each.delivery, each.payload, each.max_cost_micros, each.max_tokens) for each in found}
     if len(kinds) > 1:
         raise ValueError(f"this handler serves jobs that differ: {', '.join(specs)}. Choose one with job=")
@@ -159,8 +160,9 @@ def spec_of(handler: Callable[[Any], Any], given: Given) -> job_pb2.JobSpec:
         spec.CopyFrom(found[0])
         check_spec(spec, "spec")
         check_can_run(spec)
+
     if "zone" in given:
-        time_zone(given["zone"])
+        time_zone(given["zone"])  # This only validates the name.
         spec.schedule.zone = given["zone"]
     if "delivery" in given:
         spec.delivery = job_spec({"delivery": given["delivery"]}).delivery
@@ -201,7 +203,7 @@ class _Case:
                 await asyncio.wait({working, ended}, return_when=asyncio.FIRST_COMPLETED)
             finally:
                 client.stop_work()
-                if working.done():
+                if working.done():  # The worker has ended early, so the attempts would wait forever.
                     ended.cancel()
                 await asyncio.wait({working, ended})
             working.result()
@@ -276,6 +278,7 @@ class _Case:
             forget_models(state_of(client).connection)
             self.older_records = {(record.key, record.attempt) for record in sidecar.records.values()}
             history.cap.start_attempt(self.spec)
+
             run = sidecar.start_run(client.session_id, history)
             sidecar.on_checkpoint[run.run_id] = functools.partial(self._after_checkpoint, sidecar)
             sidecar.on_step[run.run_id] = functools.partial(self._after_save, sidecar)
@@ -325,6 +328,7 @@ class _Case:
         The ``on_owner_loss`` policy is applied to the run's unfinished effects. It is also applied to idempotency
         records that the handler began through any other client.
         """
+        # A record without a job is no effect. It belongs to the handler if it was begun during this attempt.
         keys = [each for each in sidecar.records.values() if not each.job]
         opened = [each for each in keys if (each.key, each.attempt) not in self.older_records]
         for record in (*sidecar.effects(run.idempotency_key), *opened):

@@ -46,7 +46,8 @@ async def list_approvals(connection: Connection, tenant: str, job: str, timeout:
         stub = approval_pb2_grpc.ApprovalServiceStub
         pages = [page async for page in iterate_pages(connection, stub, request, timeout)]
         more = pages[0].total - len(pages[0].approvals)
-        if len(pages) == 1 and more > 0:
+        cannot_page = len(pages) == 1 and more > 0
+        if cannot_page:
             log.warning("%d more approvals are pending, which this sidecar is too old to list; upgrade it", more)
         return [each for page in pages for each in page.approvals]
 

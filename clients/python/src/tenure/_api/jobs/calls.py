@@ -294,7 +294,8 @@ class JobCalls:
         """
         own = job_name(name, self._connection.options.tenant)
         define = given_options(define)
-        if "after" in define or isinstance(define.get("schedule"), datetime):
+        runs_once = "after" in define or isinstance(define.get("schedule"), datetime)
+        if runs_once:
             define.setdefault("remove_when_over", True)
         with ShortTraceback():
             spec = job_spec(define)

@@ -213,24 +213,27 @@ def _check_combinations(spec: job_pb2.JobSpec) -> Iterator[Problem]:
             yield _wrong("on_holder_loss", "retry", "'skip' or 'hold_for_person' with delivery='at_most_once'")
         if spec.retry.attempts_max > 1:
             yield _wrong("retry.attempts_max", spec.retry.attempts_max, "1 with delivery='at_most_once'")
+
     catches_up_all = spec.misfire_policy == job_pb2.MISFIRE_POLICY_ALL
     if catches_up_all and not spec.catch_up_max:
         message = f"misfire_policy='all' needs catch_up_max, the most due times to catch up (1 to {_CATCH_UP_MAX})"
         yield Problem("catch_up_max", message, "FIELD_REQUIRED")
     if spec.catch_up_max and not catches_up_all:
         yield Problem("catch_up_max", "catch_up_max applies only with misfire_policy='all'")
+
     allows_overlap = spec.overlap_policy == job_pb2.OVERLAP_POLICY_ALLOW
     if allows_overlap and spec.concurrent_max < 2:
         message = f"overlap_policy='allow' needs concurrent_max, the most runs at once (2 to {_CONCURRENT_MAX})"
         yield Problem("concurrent_max", message, "FIELD_REQUIRED")
     if spec.concurrent_max > 1 and not allows_overlap:
         yield Problem("concurrent_max", "concurrent_max applies only with overlap_policy='allow'")
+
     if spec.expected_by and spec.expected_within_ms:
         yield Problem("expected_within_ms", "expected_by and expected_within both set the deadline: pass only one")
     for field in ("expected_by", "expected_within_ms"):
         if getattr(spec, field) and spec.schedule.HasField("manual"):
             yield Problem(field, f"{option_of(field)} needs a schedule, because it counts from a due time")
-    deadline_ms = spec.starting_deadline_ms or HOUR_MS
+    deadline_ms = spec.starting_deadline_ms or HOUR_MS  # the sidecar's default
     if spec.jitter_ms >= deadline_ms:
         allowed = f"less than starting_deadline ({format_duration(deadline_ms)!r})"
         yield _wrong("jitter_ms", format_duration(spec.jitter_ms), allowed)

@@ -101,6 +101,7 @@ async def iterate_occurrences(
         request.job_prefix = _literal_prefix(wanted.job)
     else:
         request.job = wanted.job
+    # The request can name only one state. Several are filtered below.
     if len(wanted.states) == 1:
         request.state = _STATES[wanted.states[0]]
     async for page in iterate_pages(connection, job_pb2_grpc.JobServiceStub, request, timeout):

@@ -78,6 +78,7 @@ async def wait_for_outcome(
             if error.reason and not isinstance(error, (errors.Unavailable, errors.Overloaded)):
                 raise
             why = f"its state could not be read: {error.message}"
+            # Another sidecar may be reachable.
             connection.io_thread.post(connection.next_channel)
         if time.monotonic() >= deadline:
             message = f"job {request.job!r} has no result after {timeout:g} s, and may still get one: {why}"
@@ -101,6 +102,7 @@ def read_result(response: job_pb2.GetOccurrenceResponse) -> Any:
     with suppress(ValueError):  # Invalid UTF-8 stays bytes, and invalid JSON stays text.
         if kind != job_pb2.RESULT_TYPE_BYTES:
             value = value.decode()
+        # A result without a stated type is JSON if it parses as JSON.
         if kind == job_pb2.RESULT_TYPE_UNSPECIFIED:
             value = json.loads(value) if value else None
     return value

@@ -37,6 +37,7 @@ def is_surely_unknown_zone(name: str) -> bool:
     # Some distributions ship legacy zone names in a separate package. If that package is missing, an unknown name could
     # be a valid legacy name.
     has_old_names = "US/Eastern" in zone_names()
+    # A name in a known area, such as "Europe/", may be newer than this machine's database.
     return has_old_names and not name.startswith(tuple(f"{area}/" for area in _AREAS))
 
 

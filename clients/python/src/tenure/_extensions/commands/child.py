@@ -92,6 +92,8 @@ class GuardedChild:
         # Processes, as "PID COMMAND", that outlived the program (``left``) or survived SIGKILL (``stuck``).
         self.left: list[str] = []
         self.stuck: list[str] = []
+
+        # Put the deadline into the pipe first, so that the guard knows it before it starts the program.
         commands_read, self.commands = os.pipe()
         self._reports, reports_write = os.pipe()
         os.set_blocking(self.commands, False)
@@ -251,6 +253,7 @@ class GuardedChild:
         if not self._all_ended:
             await self._kill_orphans()
         self._settle()
+        # Without a guard, nothing reports the exit of a stuck process, so that never counts as gone.
         if self._all_ended or not self.stuck:
             self._gone.set_result(None)
 
@@ -261,8 +264,10 @@ class GuardedChild:
     async def _kill_orphans(self) -> None:
         """Kill the program's remaining processes after the guard was killed."""
         if self.pid:
+            # A negative pid addresses the process group.
             guard.send(-self.pid, signal.SIGKILL)
         give_up_at = time.monotonic() + guard.STUCK_S
+        # Descendants outside that group can be found only if this process adopts orphans.
         while self._adopts and not self._keep:
             strays = guard.find_descendants(os.getpid(), self._guards)
             guard.kill_processes(strays, os.getpgrp())

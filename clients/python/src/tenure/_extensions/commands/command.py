@@ -7,6 +7,10 @@ Rules:
 * The worker waits for a command as it does for an executor call (_runs/leftovers.py), and then stops it.
 * A call ends only when the command and all its descendants have exited. It never returns a command that was stopped.
 * An error proves that an effect was not done only if that effect has started no command.
+
+`Command._gone` stands for the running command wherever it is tracked. It is finished with ``cancel()``, which two
+threads may both call, unlike ``set_result()``. ``run.reporting`` means that the handler has ended, and that the worker
+no longer waits for what it has left running.
 """
 
 from __future__ import annotations
@@ -104,26 +108,31 @@ class Command:
     def _tracked(self) -> Iterator[None]:
         """Tell the worker and the enclosing step or effect about the command. Runs in the caller's context."""
         self._validate()
+
         # The commands of the enclosing step or effect. Outside of one, this is a set that nothing reads.
         siblings = (current_call.get() or Call("")).commands
         siblings.add(self._gone)
         self.run.running_commands.add(self._gone)
         self._gone.add_done_callback(self.run.running_commands.discard)
+        # A new tracker passes the command on to its parents. The first reaches the caller's, such as a lease block. The
+        # second reaches the handler's, which is missing from the context of a plain thread.
         for tracker in (SpawnTracker(), SpawnTracker(self.tracker)):
             tracker.add_call(self._gone, f"the command {self.args[0]}")
         try:
             yield
         except BaseException as error:
+            # Nothing has run. The mark lets an enclosing effect count as not done, like one with an unsent request.
             if not self._started:
                 siblings.remove(self._gone)
                 Mark.STOPPED_A_REQUEST.put_on(error)
             has_run_stopped = isinstance(error, errors.RunEnded) or self.run.cancelled
             if has_run_stopped and not self.run.reporting:
+                # Keep the run from succeeding, even if the handler catches the error.
                 self.run.reject(self._stopped())
             raise
         finally:
             self._abandoned.set()
-            self._gone.cancel()
+            self._gone.cancel()  # This ends the tracking above, also if the command's thread has never started.
 
     def _validate(self) -> None:
         self.run.connection.owner.check()
@@ -184,15 +193,20 @@ class Command:
                 streams = asyncio.wrap_future(_DaemonThreads().submit(child.communicate, self.input))
                 while not streams.done() and not self._must_stop():
                     await asyncio.wait({streams}, timeout=POLL_S)
+
+                # A future can be cancelled only while it is unfinished.
                 is_still_running = streams.cancel()
                 if is_still_running:
+                    # If the handler has ended, its report must still be sent before the run times out.
                     left_s = min(deadline.time_to_stop(), run.remaining() if run.reporting else math.inf)
                     child.stop(left_s * SIGTERM_SHARE)
                 await child.wait_until_gone()
+
                 if child.errno:
                     raise NotStarted from OSError(child.errno, os.strerror(child.errno), os.fspath(self.args[0]))
                 status = await child.wait()
-                if not (streams.cancelled() or child.overdue):
+                has_ended_by_itself = not (streams.cancelled() or child.overdue)
+                if has_ended_by_itself:
                     return subprocess.CompletedProcess(self.args, status, *streams.result())
         except NotStarted as error:
             self._started = False

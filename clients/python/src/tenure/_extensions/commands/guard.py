@@ -91,11 +91,13 @@ def find_descendants(root: int, skip: Collection[int] = ()) -> dict[int, Process
     seen: dict[int, ProcessInfo] = {}
     for name in filter(str.isdigit, os.listdir("/proc")):
         with contextlib.suppress(OSError), open(f"/proc/{name}/stat", "rb") as file:
+            # The line is "PID (COMMAND) STATE PARENT GROUP ...", and COMMAND may contain parentheses.
             head, _, tail = file.read().rpartition(b")")
             state, parent, group, *_ = tail.split()
             children.setdefault(int(parent), []).append(int(name))
             command = head.partition(b"(")[2].decode(errors="replace")
             seen[int(name)] = ProcessInfo(command, int(group), ended=state in (b"Z", b"X"))
+
     found = {}
     stack = [root]
     while stack:
@@ -200,7 +202,8 @@ class Guard:
         """Return whether the program has exited, and no descendant is left that the guard must wait for."""
         if self._status is None:
             return False
-        if self._keep and not self._stopping and not self.ownerless:
+        may_leave_descendants = self._keep and not self._stopping and not self.ownerless
+        if may_leave_descendants:
             return True
         return self._childless if self._tree else not self._find_running()
 
@@ -246,7 +249,8 @@ class Guard:
         Otherwise stop the processes that outlived the program.
         """
         moment = now()
-        if self.ownerless or moment >= self._until - MARGIN_S:
+        must_kill_now = self.ownerless or moment >= self._until - MARGIN_S
+        if must_kill_now:
             is_being_killed = moment >= self._kill_at
             if self._status is None and not is_being_killed:
                 self._report("overdue")
@@ -262,6 +266,7 @@ class Guard:
         first = not self._left_reported
         self._left_reported = True
         others = self._find_running()
+        # The program has exited by itself. After a stop, the time for SIGKILL is already set.
         if first and not self._stopping:
             self._kill_at = moment + LEFT_S
             self._report_processes("left", others)
@@ -305,7 +310,7 @@ class Guard:
         # The call fails if the process group no longer exists or contains only zombies.
         with contextlib.suppress(OSError):
             if self._grouped:
-                os.killpg(self._program, 0)
+                os.killpg(self._program, 0)  # Signal 0 only tests whether the group exists.
                 return {-self._program: "its process group"}
         return {}
 

@@ -12,6 +12,9 @@ Rules
 
 With `IN_LOOP`, the functions that an adapter passes are async. With `IN_THREAD` they are plain, and the adapter wraps
 each method in `run_blocking`.
+
+A *turn* is one model call. A *place* is a loop's number among the loops of its identity (numbering.py). A *root* is an
+object of the loop's state, which is watched for changes.
 """
 
 from __future__ import annotations
@@ -87,9 +90,12 @@ class Loop:
         except (TypeError, ValueError, RecursionError) as error:
             message = f"the loop of agent {agent!r} cannot be identified ({error}). Pass a key= that returns plain data"
             raise run.reject(errors.UnsupportedType(message, facts={"field": "key"})) from None
+
+        # A handler with a loop is written for replays, so a stopping replica may hand it over.
         run.stopping.has_loop = True
         if key is not None:
-            with suppress(Exception):  # A sub-agent without a key goes by the present values.
+            # Only note the data's first values, because they identify a sub-agent that has no key.
+            with suppress(Exception):
                 identify_data(run, data)
         loop = cls(run, framework, agent or "agent", subject, key)
         loop._roots = loop._with_roots(state)
@@ -101,6 +107,7 @@ class Loop:
         self._framework = framework
         self._agent = agent
         self._key = key
+        # The parent of the loop's turns and tools. It gets its key when the loop takes a place.
         self._call = Call("", agent)
         self._call.is_open = False
         parent = self._call.parent
@@ -108,6 +115,7 @@ class Loop:
         self._identity = digest([agent, subject, parent_id])[:32]
         caller = parent or run.root
         self._numbering: Numbering = caller.loops.setdefault(self._identity, Numbering(self._identity, agent))
+
         self._place: Place | None = None  # taken by the first call
         self._turn = 0  # the number of finished turns
         self._branch = 0  # the fencing token of the run that has asked the last turn. The next turn's key includes it.
@@ -135,7 +143,8 @@ class Loop:
         for name, value in (state or {}).items():
             if all(each.value is not value for each in roots):
                 roots.append(Root(f"{depth}:{name}", value, self._run.changes.identity, is_counter=is_counter))
-        return tuple(each for each in roots if each.first)  # The others have no object that can change.
+        # ``first`` has a root's mutable objects. A root without any needs no watching.
+        return tuple(each for each in roots if each.first)
 
     def check(self) -> None:
         """Raise the error that has stopped the loop. An adapter calls this before the framework returns a result."""
@@ -169,6 +178,7 @@ class Loop:
             yield
         except BaseException as error:
             self.fail(error)
+            # The stop must not replace a cancellation or a suspension.
             if isinstance(error, Exception):
                 self.check()
             raise
@@ -196,6 +206,7 @@ class Loop:
 
         async def ask_model() -> list[Any]:
             """Return the turn's result: the fencing token that names its branch, and the model's response."""
+            # An earlier try in this attempt has paid for the turn, but its result could not be stored.
             if call.key in run.unstored_results:
                 return run.unstored_results[call.key]
             await self._hold_if_lost(driver, call, step.lost_ms)
@@ -210,8 +221,10 @@ class Loop:
         self._numbering.has_turns = True
         with self._inside(self._call):
             assert self._place is not None
+            # `fail` frees the place, but a framework may continue the loop after an error.
             self._place.is_taken = True
             while True:
+                # One pass is enough, unless the turn replays the start of a discarded background response.
                 call = self._next_turn()
                 step = await self._make_step(driver, call, ask_model)
                 recorded = await step.run(driver)
@@ -313,6 +326,7 @@ class Loop:
                 return await call.run(driver, kind, self.fail, self._started_at)
         except (Exception, Suspension):
             self._tools.discard(done)
+            # On this error, the framework would cancel the other tools and leave them in doubt.
             await self._wait_for_tools(driver)
             raise
         finally:
@@ -332,6 +346,7 @@ class Loop:
         tracker = self._run.changes
         parent = next((each.watch for each in self._call.with_parents() if each.watch is not None), None)
         counters = [each for each in self._roots if each.is_counter]
+        # This watch takes the block's changes on itself, and is never stored.
         watch = Watch(self._call.key, counters, parent, is_wrapper=False, ended_tools={}, stored_as=self._call.key)
         with tracker.lock:
             tracker.open(watch)
@@ -375,7 +390,8 @@ class Loop:
         """Return whether a loop with this prompt is left to continue, and none of its identity has recorded input."""
         with self._inside(self._call.parent):
             free = await self._numbering.list_free(self._run, driver)
-        if any(each.token for each in free):
+        has_recorded_input = any(each.token for each in free)
+        if has_recorded_input:
             return False
         return any(each.prompt == prompt.digest_for_key() for each in free)
 
@@ -401,7 +417,8 @@ class Loop:
         for place in await self._numbering.list_free(run, driver):
             self._adopt_place(place)
             await self._skip_restored_turns(driver)
-            if self._turn:
+            has_skipped_turns = self._turn > 0
+            if has_skipped_turns:
                 place.is_taken = True
                 return place
         return None

@@ -6,6 +6,10 @@ Rules
   * A loop with other input continues only the sole loop of its caller, and only while that is unfinished.
   * Any other loop is new, and *replaces* a recorded one. decisions.py keeps it from repeating its effects. If a
     person settles such a hold as the same work, the replacement is withdrawn, and the recorded loop continues.
+
+A *place* is one of these numbers, with what is recorded about its loop. It is *free* unless a loop has taken it or it
+was withdrawn. A free place is *unclaimed* if no prompt of this attempt has been matched to its prompt. A loop is *sole*
+if its identity has one place, and its caller has run no other loop.
 """
 
 from __future__ import annotations
@@ -75,8 +79,11 @@ class Numbering:
         await self._load(run, driver)
         own_digest = "" if prompt is None else prompt.digest_for_key()
         prompt = prompt or Prompt()
-        if own_digest not in self._prompts:
+        is_unmatched = own_digest not in self._prompts
+        if is_unmatched:
             await self._match(run, driver, own_digest, prompt, is_alone)
+
+        # Take a free place that has the matched prompt, or add one.
         digests = prompt.digest_parts()
         with self._lock:
             free = [each for each in self._list_free() if each.prompt == self._prompts[own_digest]]
@@ -122,13 +129,14 @@ class Numbering:
 
     async def _match(self, run: RunState, driver: Driver, own_digest: str, prompt: Prompt, is_alone: bool) -> None:
         """Decide which recorded prompt a prompt of this attempt stands for."""
-        if own_digest in self._prompts.values():
+        is_claimed_by_other_prompt = own_digest in self._prompts.values()
+        if is_claimed_by_other_prompt:
             message = f"two loops of agent {self._agent!r} differ only in their system prompts, so one may have the"
             raise run.reject(errors.InvalidArgument(f"{message} other's turns. Pass key= to the adapter"))
         if self._find_continued(own_digest, prompt, is_alone):
             # A concurrent loop that starts a little later may have exactly the recorded prompt.
             self._waiting.add(own_digest)
-            await driver.wait(Future(), run.connection.replay_quiet_s[0])
+            await driver.wait(Future(), run.connection.replay_quiet_s[0])  # a sleep, since the future never ends
         with self._lock:
             continued = self._find_continued(own_digest, prompt, is_alone)
             self._prompts.setdefault(own_digest, own_digest if continued is None else continued.prompt)
@@ -143,18 +151,25 @@ class Numbering:
         unclaimed = self._list_unclaimed()
         if not unclaimed or any(each.prompt == own_digest for each in unclaimed):
             return None
+
+        # The candidates follow, the most certain first. The best one differs only in times.
         is_only_prompt = {own_digest, *self._prompts, *self._waiting} == {own_digest}
         alike = [each for each in unclaimed if each.has_same_input(prompt)]
         whole = prompt.digest_parts().whole
         at_other_time = [each for each in alike if whole and each.digests.whole == whole]
         if at_other_time:
             return at_other_time[0]
+
         # Only the constant part has changed. If it alone tells two agents apart, neither can be recognized.
         is_unambiguous = len({each.prompt for each in alike}) == 1
         if is_unambiguous and (is_only_prompt or prompt.built):
             return alike[0]
+
+        # A person has confirmed that it is the same work.
         if confirmed := self._find_confirmed(own_digest, unclaimed):
             return confirmed
+
+        # The input differs, but there is no other loop that this one could be.
         is_only_loop = is_alone and is_only_prompt and len(self._places) == 1
         if is_only_loop and not unclaimed[0].is_finished:
             return unclaimed[0]
@@ -182,6 +197,7 @@ class Numbering:
 
     async def _load(self, run: RunState, driver: Driver) -> None:
         """Load the recorded places once. Concurrent loops continue in the order in which they have started."""
+        # The first caller loads, and the others wait for it. If it fails, the next one takes over.
         while True:
             mine = Future[None]()
             with self._lock:
@@ -194,6 +210,7 @@ class Numbering:
             await driver.wait(other, 1.0)
         try:
             await run.replay.load(driver)
+            # Places are numbered without gaps, so the length of the list is the next number.
             while (place := await self._load_place(run, driver, len(self._places))) is not None:
                 self._places.append(place)
         except BaseException:

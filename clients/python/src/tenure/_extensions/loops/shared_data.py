@@ -21,6 +21,7 @@ def identify_data(run: RunState, data: object) -> object:
     roots = () if parent is None else parent.loop.roots
     root = next((each for each in roots if each.value is data), None)
     if parent is None or root is None:  # No enclosing loop shares this data.
+        # Remember the values for sub-agents. Keeping ``data`` alive prevents the reuse of its id.
         run.changes.first_values[id(data)] = (data, values)
         return values
     _, first = run.changes.first_values.get(id(data), (data, values))
@@ -44,5 +45,6 @@ def _list_assigned(run: RunState, call: Call, root: Root) -> set[str]:
     for change in changes:
         for edit in change.edits.get(root, ()):
             if edit.operation not in ("append", "add"):
+                # ``place`` is the edit's path from the root. "" stands for the root itself.
                 assigned.add(str(edit.place[0]) if edit.place else "")
     return assigned

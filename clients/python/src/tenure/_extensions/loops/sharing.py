@@ -29,7 +29,8 @@ def predates(run: RunState, value: object) -> bool:
 def note_older_objects(run: RunState, handler: object) -> None:
     """Note what a handler can reach before it starts, nearest first. A process without an adapter is spared this."""
     is_replay = run.message.may_have_steps or run.message.has_effects
-    if not is_replay or "tenure._extensions.loops.loop" not in sys.modules:
+    has_adapter = "tenure._extensions.loops.loop" in sys.modules
+    if not is_replay or not has_adapter:
         return
     older = run.changes.older
     pending = deque([[handler, *contextvars.copy_context().values()]])

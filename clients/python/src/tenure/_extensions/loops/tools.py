@@ -5,6 +5,9 @@ Rules
   * An error that the model receives is stored as a step, so a replay gives the same without running the tool.
   * The model never learns of an effect in doubt, even if the tool has caught the error. It would try the same work in
     other words. For the same reason, an effect that was settled as done never gives the model an empty result.
+
+A *stop* is an error that ends the loop. An *answer* is an exception with which a tool replies to the model. A *refusal*
+is an effect's final outcome: a person has rejected it, or it has failed for good.
 """
 
 from __future__ import annotations
@@ -63,7 +66,8 @@ def kind_of(function: object, *, read_only: bool = False) -> Kind:
     """Return how to record the calls of a tool. ``function`` is the user's own function, or None if it is unknown."""
     while isinstance(function, functools.partial):
         function = function.func
-    if getattr(function, "__tenure__", None) is True:
+    has_tenure_decorator = getattr(function, "__tenure__", None) is True
+    if has_tenure_decorator:
         return Kind.DECORATED
     return Kind.STEP if read_only else Kind.EFFECT
 
@@ -154,6 +158,8 @@ class ToolCall:
         step.kind = job_pb2.CALL_KIND_EFFECT if is_effect else job_pb2.CALL_KIND_STEP
         step.arguments = self._arguments
         self._call.is_wrapper = is_wrapper
+
+        # A `Turn` is the call's entry in the journal, and not a turn of the model. A decorator records its own errors.
         step.turn = await Turn(self._state, self._call.key).enter(driver)
         step.turn.records_errors = kind is not Kind.DECORATED
         step.turn.timed_since = since
@@ -180,7 +186,7 @@ class ToolCall:
             try:
                 return _pack(await call_either(self._invoke))
             except Exception as error:
-                self._has_only_read = effect.requests.has_only_reads
+                self._has_only_read = effect.requests.has_only_reads  # for the hint in `_find_stop`
                 # An answer cannot vouch for a request whose outcome is unknown.
                 if effect.requests.has_unconfirmed_write:
                     raise
@@ -214,6 +220,8 @@ class ToolCall:
         stop = find_stop(error)
         if isinstance(stop, Exception | Suspension):
             return stop
+
+        # Any other error has left an effect in doubt. Wrap it in one that stops the loop.
         message = f"the tool {self._call} may have acted, so its loop stops: {errors.format_error(error)}"
         if self._has_only_read:
             message += ". If this tool only reads, mark it with @tenure.step"

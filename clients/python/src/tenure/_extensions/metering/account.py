@@ -98,6 +98,7 @@ class Account:
         self.has_replayed = False  # whether a step or an effect has returned its stored result
         self.has_performed = False  # whether the function of one has been called
         self._closing: set[Callable[[Account], None]] | None = set()  # None once `close` has called them
+        # The run's budgets have already changed, so the cluster waits for a confirmation of this version.
         if run.share.version:
             self._schedule_report()
 
@@ -169,12 +170,12 @@ class Account:
                 self._usd_named = True
             if tokens is not None:
                 self._tokens_named = True
-            usd = self._open_usd + (usd or 0)
-            tokens = self._open_tokens + (tokens or 0)
-            if self._usd + usd > self._allowance.usd or self._tokens + tokens > self._allowance.tokens:
+            open_usd = self._open_usd + (usd or 0)
+            open_tokens = self._open_tokens + (tokens or 0)
+            if self._usd + open_usd > self._allowance.usd or self._tokens + open_tokens > self._allowance.tokens:
                 return False
-            self._open_usd = usd
-            self._open_tokens = tokens
+            self._open_usd = open_usd
+            self._open_tokens = open_tokens
             return True
 
     def charge(
@@ -342,18 +343,21 @@ class Account:
                 )
                 break
             except errors.TenureError as error:
+                # An older sidecar rejects the newer fields, so send the report again without them.
                 if not self.fall_back(request, error):
                     raise
         with self._lock:
             self._reported = spent
             self._confirmed_version = request.share_version
         self.apply_share(answer.share)
-        if extend and not answer.refused_by:
+        was_extended = extend and not answer.refused_by
+        if was_extended:
             self._rejection = None
         return answer
 
     async def _report(self) -> None:
         """Report the run's total once a second, for as long as it changes or exceeds the allowance."""
+        # Delay the first report, unless an urgent one wakes this task.
         with suppress(TimeoutError):
             async with asyncio.timeout(REPORT_INTERVAL_S):
                 await self._wake.wait()
@@ -402,6 +406,7 @@ class Account:
             answer = await self._ask(needed, extend=overdrawn)
         if answer.refused_by:
             self._rejected_total = total
+            # A budget is not exhausted if only the reservations of other runs block it.
             self._rejection = None if answer.held_by_others else answer
 
     def _write(self, request: Any, spent: Cost, in_doubt: Cost) -> None:
@@ -425,17 +430,20 @@ class Account:
         with self._lock:
             callbacks = self._closing
             self._closing = None
+        # The callbacks may still charge the account, so they run first, and without the lock.
         for callback in callbacks or ():
             callback(self)
         with self._lock:
-            first = not self._closed
+            first = not self._closed  # A repeated call must not count the causes or warn again.
             self._closed = True
+            # Both lists are [dollars, model tokens]. An open reservation counts as spent, but unconfirmed.
             total = [self._usd + self._open_usd, self._tokens + self._open_tokens]
             in_doubt = [self._in_doubt.usd_micros + self._open_usd, self._in_doubt.tokens + self._open_tokens]
             if self._open_usd or self._open_tokens:
                 self._causes["unsettled"] += 1 if first else 0
             named = (self._usd_named, self._tokens_named)
             estimates = self._estimate_unreported()
+
         # If the handler has reported only one unit, the other's estimate counts as an unconfirmed cost.
         for unit, (what, remedy) in enumerate((("money", "usd= or price="), ("tokens", "tokens= or the usage"))):
             is_unreported = any(total) and not named[unit]
@@ -446,6 +454,8 @@ class Account:
                     self.count_cause("unreported")
                     text = "job %s has a budget of %s and reports none, so its estimate counts as spent. Give %s"
                     log.warning(text, self._run.job, what, remedy)
+
+        # A mere replay costs nothing. After a success, the cluster decides whether to charge an estimate.
         only_replayed = self.has_replayed and not self.has_performed
         is_free = only_replayed and not isinstance(request, job_pb2.CompleteRunRequest)
         is_known = any(named) or is_free
@@ -469,7 +479,8 @@ class Account:
         request = budget_pb2.SettleRunRequest(tenant=run.tenant, run_id=run.run_id, session_id=self._session.id)
         if not self.close(request):
             return
-        if run.HasField("share") or self._granted.ListFields():
+        has_allowance = run.HasField("share") or self._granted.ListFields()
+        if has_allowance:
             self.connection.spawn(self._settle(request))
 
     async def _settle(self, request: budget_pb2.SettleRunRequest) -> None:

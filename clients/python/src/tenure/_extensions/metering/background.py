@@ -44,7 +44,7 @@ def count(key: Key, answer: dict[str, Any], meter: Meter, run: RunState | None, 
     """Count a response that ``run`` has received in a final state, unless it has been counted."""
     with _lock:
         known = _responses.get(key)
-        if isinstance(known, Call):
+        if isinstance(known, Call):  # The reservation of the request that started it is still open.
             known.finish(answer, complete=True)
         elif known is State.COUNTED or (known is None and not meter.may_be_background(answer)):
             return

@@ -4,6 +4,8 @@ Replicas share a pause as a hold on a shared limit that is named after the model
 failure asks for that limit, so a healthy model costs no call to the cluster.
 
 A withheld request gets a 503 and no error of Tenure, so that a fallback to another model still works.
+
+A *probe* is the one request that is sent after a pause, to test whether the model answers again.
 """
 
 from __future__ import annotations
@@ -44,7 +46,7 @@ class Try:
 
     async def is_admitted(self, driver: Driver) -> bool:
         """Return whether the request may be sent, given this replica's backoff and those of the others."""
-        if self._probed is None:
+        if self._probed is None:  # This replica's own backoff withholds the request.
             return False
         if not self._model.follows_replicas(self._request):
             return True
@@ -52,7 +54,8 @@ class Try:
             await driver.io(self._run.connection.io_thread, lambda: self._limit.take(wait=0))
         except errors.TenureError as error:
             # Without an answer from the cluster, this replica's own backoff still applies.
-            if error.reason == "LIMIT_REACHED":
+            is_paused_by_other_replica = error.reason == "LIMIT_REACHED"
+            if is_paused_by_other_replica:
                 self.skip()
                 self._model.join_backoff(self._request, self._run.session.clock())
                 return False
@@ -93,7 +96,8 @@ class Try:
         """Count a failure. One that may have been billed can start a pause, which other replicas then share."""
         if self._probed is None:
             return
-        self._requests.failed[self._request] = self._model.note_failure(self._request, self._run.run_id)
+        is_at_fault = self._model.note_failure(self._request, self._run.run_id)
+        self._requests.failed[self._request] = is_at_fault
         if is_free:
             self.skip()
             return

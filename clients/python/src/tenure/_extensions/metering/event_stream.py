@@ -32,11 +32,14 @@ class EventStream:
             return
         self._buffer += chunk
         while True:
+            # Drop the previous frame. An oversized one is not parsed, and is dropped piece by piece as it arrives.
             skipped = min(self._skip, len(self._buffer))
             del self._buffer[:skipped]
             self._skip -= skipped
             if len(self._buffer) < PRELUDE.size:
                 return
+
+            # The prelude has the sizes of the whole frame and of its headers.
             size, headers, _ = PRELUDE.unpack_from(self._buffer)
             self._broken = size < PRELUDE.size + headers + CHECKSUM_BYTES
             needs_more_bytes = len(self._buffer) < size <= FRAME_BYTES_MAX

@@ -3,6 +3,10 @@
 Providers use the same field names for different things: cached tokens may be inside the input count or beside it, and
 reasoning tokens inside the output count or beside it. `_reconcile` therefore checks each reading against the reported
 total. Tokens that only the total contains are still counted.
+
+A `Call` is the usage of one request. A `Fields` function, usually named ``get``, returns a field of a dict or an
+object, or None. A *long write* is a cache write that is kept for an hour or more. An *advisor* is a second model that
+the requested one consults.
 """
 
 from __future__ import annotations
@@ -80,11 +84,15 @@ def read_calls(value: object, depth: int = 0) -> list[Call]:
     if value is None or depth > DEPTH_MAX:
         raise UnreadableUsage("has no usage")
     get = _fields(value)
+
+    # A usage object: one characteristic field shows its format.
     for name, read in _FORMATS:
         if get(name) is not None:
             calls = read(get)
             calls[0].unpriced += tuple(unpriced_counters(value, "usage"))
             return calls
+
+    # A result or a response that contains a usage.
     if callable(get("new_messages")):
         return _pydantic_ai_result(get, depth)
     if (inner := _inner(get)) is not None:
@@ -93,6 +101,8 @@ def read_calls(value: object, depth: int = 0) -> list[Call]:
         if isinstance(hidden, dict):
             _fill_missing(calls, provider=hidden.get("custom_llm_provider"))  # LiteLLM strips it from the model's name
         return _add_response(calls, get, depth)
+
+    # A usage that has only a total, or only a cost.
     total = get("total_tokens")
     if total is not None and get("output_tokens") is None:
         return [_reconcile(Call(reported=_reported(get)), total)]
@@ -190,6 +200,7 @@ def _hosted_tools(call: Call, get: Fields) -> list[Call]:
     call.unpriced += tuple(unpriced_counters(get("tool_usage"), "tool_usage"))
     if any(item("svg_usage") for item in items):
         call.unpriced += ("the counter svg_usage",)
+
     usage = _fields(_get_nested(get, "tool_usage", "image_gen"))
     image = Call(_count(usage("input_tokens")), _count(usage("output_tokens")), is_part=True)
     if not image.tokens:
@@ -239,6 +250,7 @@ def _add_searches(call: Call, get: Fields, metadata: Fields) -> None:
                 web += 1  # Other actions, such as opening a page, are free.
             elif kind == "file_search_call":
                 files += 1
+    # Gemini lists the queries on which it has grounded its answer.
     for candidate in (*_entries(get("candidates")), metadata):
         grounding = _fields(candidate("groundingMetadata") or candidate("grounding_metadata"))
         queries = len(grounding("webSearchQueries") or grounding("web_search_queries") or ())
@@ -246,6 +258,7 @@ def _add_searches(call: Call, get: Fields, metadata: Fields) -> None:
             web += queries
             call.is_grounded = True
     search_usage = _fields(_get_nested(get, "tool_usage", "web_search"))
+    # The counter covers the same searches as the listed items, so the two are not added.
     web = max(web, _count(search_usage("num_requests")))
     _add_unit(call, "web_searches", web)
     _add_unit(call, "storage_searches", files)
@@ -269,6 +282,7 @@ def _pydantic_ai_result(get: Fields, depth: int) -> list[Call]:
         setattr(rest, name, max(0, getattr(whole, name) - counted))
     if rest.tokens:
         own_cost = sum(call.estimated or 0 for call in own)
+        # Its models are unknown. Use what remains of pydantic-ai's estimate, or else the price of the last model.
         if whole.estimated and whole.estimated > own_cost:
             rest.billed = whole.estimated - own_cost
         elif own:
@@ -341,6 +355,8 @@ def _split(whole: Call, parts: list[Call]) -> list[Call]:
         moved = max(0, min(missing, part.cache_write - part.long_write))
         part.long_write = part.long_write + moved
         missing = missing - moved
+
+    # The first part carries what applies once to the whole response.
     _add_unit(parts[0], "web_searches", whole.units.get("web_searches"))
     _fill_missing(parts, tier=whole.tier, speed=whole.speed, region=whole.region)
     parts[0].is_part = False
@@ -358,6 +374,8 @@ def _add_details(call: Call, get: Fields, input_details: object, output_details:
     retention = get("cache_creation")
     searches = _get_nested(get, "server_tool_use", "web_search_requests")
     call.tier = _tier(get("service_tier"))
+
+    # The input side: cache use and modalities.
     prefix = ""
     if input_details is None:
         call.input += read + written  # Anthropic's input count leaves the cache out
@@ -381,12 +399,15 @@ def _add_details(call: Call, get: Fields, input_details: object, output_details:
     call.cache_write = written
     if retention:
         long = _sum(_fields(retention), "ephemeral_1h_input_tokens", "ephemeral_12h_input_tokens", "ttl_12h_tokens")
-        call.long_write = min(long, written)
+        call.long_write = min(long, written)  # Long writes are a part of all writes.
+
+    # The output side: reasoning and modalities.
     if output_details is not None:
         outputs = _fields(output_details)
         call.reasoning = _first(outputs, "reasoning_tokens", "thinking_tokens", f"{prefix}reasoning")
         _add_modalities(call, "output_{}_tokens", outputs)
     call.reasoning = call.reasoning or _count(get("reasoning_tokens"))
+
     _add_unit(call, "web_searches", searches)
     call.speed = _text(get("speed"))
     region = _name(get("inference_geo"))
@@ -401,11 +422,12 @@ def _reported(get: Fields) -> float | None:
     money = money or _money(_fields(cost)("total_cost"), 1e6)
     # With the caller's own key, OpenRouter's cost is only its fee. Otherwise it includes the upstream cost.
     upstream = _get_nested(get, "cost_details", "upstream_inference_cost") or get("upstream_inference_cost")
-    if get("is_byok") is False:
+    if get("is_byok") is False:  # "bring your own key"
         return 0.0 if cost == 0 else money
     if (paid_upstream := _money(upstream, 1e6)) is None:
         return money
     fee = money or 0
+    # Even without the flag, a cost below the upstream cost can only be the fee.
     has_own_key = get("is_byok") or paid_upstream > fee
     return fee + paid_upstream if has_own_key else money
 
@@ -427,7 +449,7 @@ def _pydantic_ai(get: Fields) -> list[Call]:
         long_write=_count(get("cache_write_1h_tokens")),
         reasoning=_count(get("output_reasoning_tokens")),
     )
-    call.long_write = min(call.long_write, call.cache_write)
+    call.long_write = min(call.long_write, call.cache_write)  # Long writes are a part of all writes.
     details = _fields(get("details"))
     if get("unmeasured_requests"):
         if not call.tokens:
@@ -443,6 +465,7 @@ def _pydantic_ai(get: Fields) -> list[Call]:
         call.billed = call.estimated  # pydantic-ai has priced each request by its own model and size
     calls = [_reconcile(call, None)]
     if details("advisor_iterations"):
+        # Present the details named "advisor_..." as one of Anthropic's iterations.
         calls.append(_iteration(lambda name: "advisor_message" if name == "type" else details(f"advisor_{name}")))
     return calls
 

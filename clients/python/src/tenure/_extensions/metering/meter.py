@@ -1,4 +1,8 @@
-"""The accounting of metered HTTP requests: a reservation and a shared limit before each one, and its cost after it."""
+"""The accounting of metered HTTP requests: a reservation and a shared limit before each one, and its cost after it.
+
+A request's *bound* is the highest cost of its model tokens. Its *fee* is what it costs beyond that, as for a hosted
+tool. Requests of one *kind* have the same endpoint, model and tools, and reserve the highest recent fee of that kind.
+"""
 
 from __future__ import annotations
 
@@ -79,7 +83,8 @@ class Meter:
         """Return the call to account for, or None if the request is allowed to go uncounted."""
         run = current_run()
         if run is not None:
-            if any(each.is_open for each in current_logs.get()):
+            is_inside_reservation = any(each.is_open for each in current_logs.get())
+            if is_inside_reservation:
                 raise errors.InvalidArgument(
                     f"a metered client was asked to call {path} inside a run.reserve block. Both would count the cost, "
                     "so the request was not sent. Remove the reservation, or move this call out of its block"
@@ -146,6 +151,7 @@ class Meter:
             mapped = model if request.alias else None
             names_alias = answered == request.alias
             unpriced = list(request.unpriced)
+            # Add the request's hosted tools, whose settings decide their price. A response may omit them.
             tools = answer.get("tools")
             stated_tools = tools if isinstance(tools, list) else []
             answer = {**answer, "tools": [*stated_tools, *request.hosted]}
@@ -199,11 +205,13 @@ class Call:
         self.io_thread = run.connection.io_thread
         self._meter = meter
         self._url = url
+
         provider = meter.provider_of(url, request.model if request.alias else None)
         self._bound = max_cost(request.model, request.input, request.output, meter.price, provider=provider)
         self._kind = hash((url, request.alias, request.model, repr(request.hosted), request.unpriced))
         self._usd = None if self._bound is None else min(self._bound + meter.fee_of(self._kind), AMOUNT_MAX)
         self._tokens = min(request.input + request.output, AMOUNT_MAX)
+
         # A request directly inside a loop's turn is shown as that turn.
         self._entry = run.calls.current()
         model = shorten(request.alias or request.model or "model", NAME_BYTES_MAX)
@@ -213,6 +221,7 @@ class Call:
             self._entry.message.detail = f"{turn}, {model}"
         else:
             self._entry = run.calls.start(job_pb2.CALL_KIND_MODEL, model)
+
         with self._entry.entered():
             self._reservation = Reservation(run, _dollars(self._usd), self._tokens, None, meter.wait)
         account_of(run).has_metered = True
@@ -289,6 +298,7 @@ class Call:
 
     def finish(self, answer: dict[str, Any] | None = None, *, complete: bool = False) -> None:
         """Charge the usage in ``answer``. Unless it is ``complete``, at least the reservation counts, unconfirmed."""
+        # Only the first call ends the request.
         if not self._ended.acquire(blocking=False):
             return
         self.report()
@@ -299,7 +309,9 @@ class Call:
         usd, tokens = self._meter.read(answer, self._url, account_of(self.run), self.request)
         if usd is not None and self._bound is not None:
             self._meter.learn_fee(self._kind, usd - self._bound)
-        if complete and (tokens or usd):
+
+        is_confirmed = complete and (tokens or usd)
+        if is_confirmed:
             self._meter.remember(answer, tokens)
             self._reservation.settle(usd=_dollars(usd), tokens=tokens or None)
             return

@@ -25,6 +25,8 @@ def not_now(error: BaseException) -> NotNow | None:
     # A request to slow down always defers. For a failure, the run's other requests decide.
     if verdict is not None and verdict.defer and not (verdict.failed or verdict.withheld):
         return NotNow(verdict.reason, after=error)
+
+    # Rule out what waiting cannot cure. ``failed`` maps each failed metered request to whether it is at fault.
     run = current_run()
     failed = {} if run is None else account_of(run).requests.failed.copy()
     is_request_at_fault = any(failed.values())
@@ -34,6 +36,8 @@ def not_now(error: BaseException) -> NotNow | None:
     # If each try may be billed, only the backoff of a metered client makes it safe to keep trying.
     if not failed and run is not None and account_of(run).has_paid_for_failure:
         return None
+
+    # What remains is an outage. Only the provider's own error can name a delay.
     if verdict is not None and verdict.defer:
         deferral = NotNow(verdict.reason, after=error if verdict.failed else None)
     elif failed and is_unanswered(error):

@@ -1,6 +1,9 @@
 """Prices of known models, from the data that the package genai-prices brings along. Nothing here uses the network.
 
 All amounts are millionths of a dollar. A price per million tokens is therefore also the cost of one token.
+
+In that data, a field that ends in ``_mtok`` is dollars per million tokens, and ``_kcount`` is dollars per 1,000 uses. A
+model's *maker* has built it, and its *seller* bills the request.
 """
 
 from __future__ import annotations
@@ -88,6 +91,8 @@ def listed_cost(call: Call, listing: Listing) -> float:
         if prices.cache_write_1h_mtok is None and prices.cache_write_mtok is not None:
             # The list has priced long-lived cache writes as short-lived ones, so add the difference.
             money += call.long_write * (_long_write(prices, call.input) - _rate(prices.cache_write_mtok, call.input))
+
+    # Tokens that only the usage's total contains may be input or output.
     highest = max(_rate(prices.input_mtok, call.input), _rate(prices.output_mtok, call.input))
     money += call.unexplained * highest
     money *= REGION_FACTORS.get(call.region or "", 1)
@@ -171,6 +176,7 @@ def _dearest(prices: Any, input_tokens: int) -> tuple[float, float]:
     for key, price in vars(prices).items():
         if key.endswith("_mtok"):
             rates = outputs if key.startswith("output") else inputs
+            # The real prompt may be shorter, and so fall into the lowest tier.
             rates.append(max(_rate(price, 0), _rate(price, input_tokens)))
     if prices.cache_write_1h_mtok is None and prices.cache_write_mtok is not None:
         inputs.append(_long_write(prices, input_tokens))
@@ -213,6 +219,7 @@ def _find(
     names = [name.lower() for name in (answered, requested) if name]
     # Bedrock relays Anthropic's name for a model, but bills by its own ID.
     names.sort(key=lambda name: BEDROCK_ID.search(name) is None)
+    # A variant, which has a suffix after a colon, falls back to its base model's price unless it is free.
     for name in list(names):
         if variant := VARIANT.fullmatch(name):
             base_model, options = variant.groups()
@@ -230,7 +237,7 @@ def _find(
 
 def _candidates(names: list[str], seller: Any) -> Iterator[tuple[Any, str]]:
     """Yield providers and model names to try, the most specific first."""
-    prefixed = []
+    prefixed = []  # from names that start with their provider, such as "openai/gpt-4o"
     for name in names:
         if match := PREFIXED.fullmatch(name):
             prefix, rest = match.groups()

@@ -89,12 +89,15 @@ def was_rejected(error: BaseException, *, retries_known: bool = False) -> bool:
     """Return whether the call that raised ``error`` never reached the provider, or was rejected by it."""
     if isinstance(error, Suspension | errors.ApprovalRejected):
         return True
+    # A provider's own 500 is not billed. That helps only if no hidden retry can have preceded it.
     verdict = classify(error) if retries_known else None
     if verdict is not None and verdict.failed:
         return True
     outcome = outcome_of(error, retries_known=retries_known)
     if outcome is not None:
         return outcome != IN_DOUBT
+
+    # The error's outcome is unknown so far. Tenure's own rejections come before the request is sent.
     if isinstance(error, errors.LimitReached | errors.OverBudget) or attribute(error, "not_now") is True:
         return True
     if rejection_in(error):

@@ -137,6 +137,8 @@ def read_request(
     most += TEMPLATE_TOKENS
     if any(map(body.get, ("tools", "functions", "toolConfig"))):
         most += TOOLS_TOKENS
+
+    # Bound the output. With ``best_of``, a provider generates and bills more answers than it returns.
     config = _object(body, *CONFIG_KEYS)
     choices = count_choices(body)
     generated = min(max(choices, _number(body, "best_of") * _prompts(body)), NUMBER_MAX)
@@ -182,6 +184,7 @@ def _measure_input(
     """Return the highest and the typical number of input tokens for a body of ``size`` bytes."""
     images = 0
     stored = 0  # the tokens of earlier responses whose size is known
+    # The assumed tokens of content that the request only refers to.
     unseen = assumed.input if _has_unseen_context(body) else 0
     for kind, part in _attachments(body):
         if kind == "item":  # the output of an earlier response
@@ -299,7 +302,7 @@ def _attachments(body: dict[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
                 yield "image", value
             elif kind in FILE_TYPES and not is_text:
                 yield "file", value
-            elif kind != "tool_use":
+            elif kind != "tool_use":  # A tool's arguments and schemas are text, even if they look like attachments.
                 pending += [each for key, each in value.items() if key not in SCHEMA_KEYS]
 
 

@@ -1,6 +1,9 @@
 """Finds the usage in a provider's response while its body passes by, as JSON, server-sent events or AWS frames.
 
 Memory is bounded for a body of any size, and the body may be split into chunks anywhere.
+
+An *answer* is the latest object with a usage. It is *complete* if it covers all the output, and *final* if no later
+event can change it. *Pruning* empties the long strings and arrays of a document that is too large to keep.
 """
 
 from __future__ import annotations
@@ -82,6 +85,7 @@ class Document:
             signs = STRUCTURE if self._string is None else IN_STRING
             found = signs.search(data, at)
             end = len(data) if found is None else found.end()
+            # Copy at most one byte above the limit, which is enough for `_keep` to notice the excess.
             self._keep(data[at : min(end, at + DOCUMENT_BYTES_MAX + 1)])
             at = end
             if found is not None:
@@ -168,6 +172,8 @@ class ResponseReader:
             for event in self._frames.feed(chunk):
                 self._read_frame(event)
             return chunk
+
+        # The format is still unknown. The first byte after the padding tells JSON from server-sent events.
         if self._events is None:
             rest = chunk.lstrip(PADDING)
             if not rest:
@@ -192,7 +198,9 @@ class ResponseReader:
             ended = not rest_of_break and self._read_line(line)
             if not self._hide_usage:
                 continue
+
             self._withheld += line
+            # The late "\n" of an event's blank line is passed or dropped like that event.
             completes_blank_line = rest_of_break and len(self._withheld) == 1 and not self._is_oversized
             between_events = ended or completes_blank_line
             if between_events or self._is_oversized or len(self._withheld) > WITHHELD_BYTES_MAX:
@@ -222,6 +230,7 @@ class ResponseReader:
             self.ended = True
             self.complete = self._take(value) and value.get("status") not in UNFINISHED
         self._document = Document()
+        # The last event may lack its blank line, and then it is still withheld.
         return b"" if self._is_usage_only else bytes(self._withheld)
 
     def _read_line(self, line: bytes) -> bool:
@@ -265,6 +274,8 @@ class ResponseReader:
             self.final = self.complete
         if not isinstance(event, dict):
             return
+
+        # First note how the stream stands, and then take the usage from where this provider puts it.
         kind = event.get("type")
         inner = event.get("response") or event.get("interaction")
         if event.get("error") or kind in ("error", "response.failed"):
@@ -275,6 +286,7 @@ class ResponseReader:
         if kind == "message_start" and isinstance(event.get("message"), dict):  # Anthropic
             self._take(event["message"])
         elif kind == "message_delta" and isinstance(event.get("usage"), dict):
+            # Anthropic sends the input count at the start, and the final counts here, so merge the two.
             answer = self.answer or {}
             counts = {name: value for name, value in event["usage"].items() if value is not None}
             usage = {**as_object(answer.get("usage")), **counts}
@@ -299,11 +311,12 @@ class ResponseReader:
                     self._unfinished -= 1
         feedback = event.get("promptFeedback")
         if isinstance(feedback, dict) and feedback.get("blockReason"):
-            self._unfinished = 0
+            self._unfinished = 0  # Gemini has blocked the prompt, so no answer follows.
         if self._unfinished <= 0:
             self.ended = True
         if self._take(event):
             self._is_usage_only = "usage" in event and not choices and not event.get("error")
+            # OpenAI sends the final usage in a chunk with an empty list of choices.
             self.complete = self._unfinished <= 0 or (self._is_usage_only and "choices" in event)
 
     def _note_failed_choice(self, choices: object) -> None:
@@ -336,6 +349,7 @@ def stored_sizes(answer: dict[str, Any], tokens: int) -> Iterator[tuple[str, int
     items = answer.get("output")
     sizes = [(answer, tokens)]
     if isinstance(items, list):
+        # An item has no count of its own, so the whole output bounds it.
         item_size = output if isinstance(output, int) and output > 0 else tokens
         sizes += [(as_object(item), item_size) for item in items]
     for holder, size in sizes:

@@ -2,6 +2,8 @@
 
 The two libraries have the same interface but reject each other's objects, and either may be missing. `bind` therefore
 adds the library's base class to the classes here.
+
+An `Exchange` is one HTTP request with its response, and a `Call` (meter.py) is its accounting.
 """
 
 from __future__ import annotations
@@ -118,6 +120,7 @@ class Exchange:
             self._reader = ResponseReader(choices=call.request.choices, hide_usage=self._asked_for_usage, cost=cost)
             return False
         call.report(f"HTTP {status} {response.reason_phrase}")
+        # The provider's own 500 is not billed. Behind a gateway's error, the model may have worked.
         is_own = is_own_error(status, response.headers)
         outcome = NOT_DONE if is_own else outcome_of_status(status)
         _end(call, outcome)
@@ -145,9 +148,11 @@ class Exchange:
 
     def wrap(self, response: Any, body: Body) -> Any:
         """Return the response for the caller, which reads through ``body``."""
+        # ``body`` is already decoded, so the headers about its encoding no longer apply.
         headers = [(name, value) for name, value in response.headers.raw if name.lower() not in ENCODING_HEADERS]
         extensions = dict(response.extensions)
         if self._meter.limit is not None and not response.is_success:
+            # This client's limit handles the error, so no other limit must be held for it.
             extensions[LEFT_LIMIT] = True
         return self._library.Response(response.status_code, headers=headers, stream=body, extensions=extensions)
 
@@ -203,6 +208,8 @@ class Exchange:
                 call.report("the response is an error")
             elif self._stored is not None:  # The request has ended, although its reservation stays open.
                 call.report()
+
+        # A background response is charged once, by whichever request first sees its final usage.
         if self._stored is not None:
             if call is None and self._run is not None and reader.background:
                 account_of(self._run).charge(0, 0)  # a run that only polls has reported its cost, so no estimate counts
@@ -390,6 +397,7 @@ class BaseTransport:
                 withheld = None if call is None else await exchange.admit(call, driver)
                 if withheld is not None:
                     return withheld
+        # The request is not metered, but it may fetch a background response that has yet to be counted.
         if exchange is None or call is None:
             return self._watch(request, await await_if_needed(send(request)), make_body)
         try:
@@ -397,12 +405,15 @@ class BaseTransport:
         except BaseException as error:
             exchange.fail(call, error)
             raise
+
         body = make_body(exchange, response)
         status = response.status_code
-        if exchange.receive(call, response):
+        must_examine_error = exchange.receive(call, response)
+        if must_examine_error:
             close = body.close if driver is IN_THREAD else body.aclose
             try:
                 text = await await_if_needed(body.read_ahead())
+                # The server may have rejected the option that `outgoing` has added to ask for the usage.
                 if exchange.must_resend(status, text):
                     await await_if_needed(close())
                     return await self._handle(request, driver, read, send, make_body)

@@ -36,6 +36,7 @@ def delay_source(deferral: Retry) -> job_pb2.DelaySource.ValueType:
     verdict = _verdict(deferral)
     if verdict is None:
         return job_pb2.DELAY_SOURCE_HANDLER
+    # A delay that is longer than the guess did not come from it.
     guessed = verdict.guessed and deferral.after <= (verdict.after or 0) + CLOCK_TOLERANCE_S
     return job_pb2.DELAY_SOURCE_GUESS if guessed else job_pb2.DELAY_SOURCE_PROVIDER
 
@@ -46,6 +47,8 @@ def find_hold(deferral: Retry, limits: Sequence[str]) -> tuple[str, float] | Non
         return None
     if isinstance(deferral.limit, str):
         return deferral.limit, deferral.after
+
+    # The handler has named no limit (``...``), so rules 2 and 3 apply.
     verdict = None if belongs_to_block(deferral) else _verdict(deferral)
     if verdict is None:
         return None

@@ -83,7 +83,7 @@ class Model:
             if any(now < each.until for each in backoffs):
                 return None
             for each in backoffs:
-                each.pause(now)
+                each.pause(now)  # Start the next pause at once, so that this request is the only probe.
             return backoffs
 
     def join_backoff(self, request: int, now: float) -> None:
@@ -107,6 +107,7 @@ class Model:
         with _lock:
             failed = _remember(self._failed, request, _FailedRequest(self._balance, run_id))
             has_mostly_answered_since = self._balance > failed.balance
+            # An SDK's retries within one run count only once.
             if failed.run_id != run_id and has_mostly_answered_since:
                 failed.faults += 1
             self._balance -= 1
@@ -123,7 +124,7 @@ class Model:
                 if failed.backoff or failed.unconfirmed >= FAILURES_MAX:
                     failed.backoff = failed.backoff or _Backoff(now)
                     own_pause = failed.backoff.pause(now)
-            # A request can time out long after the model has recovered.
+            # Next comes the backoff of the whole model. A request can time out long after the model has recovered.
             if self.answers > answers_before:
                 return 0.0
             if self._backoff is None:

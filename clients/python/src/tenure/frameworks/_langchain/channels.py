@@ -71,7 +71,7 @@ class Channels:
                 self._original[SEND]([(channel, value)])
                 if not channel.startswith("__"):  # LangGraph's own, such as the answer to an interrupt
                     write = (channel, _pack(store(value, self._values["messages"])))
-                    self._sent.add(id(write))
+                    self._sent.add(id(write))  # Keep `_send_restored` from sending it again.
                     self._writes.append(write)
 
     def _read(self, *args: Any, **kwargs: Any) -> Any:

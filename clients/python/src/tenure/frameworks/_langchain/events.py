@@ -1,4 +1,7 @@
-"""A callback handler that sees what a middleware cannot: where a graph ends, and the errors that become text."""
+"""A callback handler that sees what a middleware cannot: where a graph ends, and the errors that become text.
+
+A *stop* is an error that ends the loop, and that the model must not see (loops/loop.py).
+"""
 
 from __future__ import annotations
 
@@ -148,7 +151,7 @@ class Watch:
 
             def handle(error: Exception) -> Any:
                 self.error = _unwrap(error)
-                if flag is True:
+                if flag is True:  # LangChain's default reply
                     return error.args[0] if isinstance(error, ToolException) and error.args else HANDLERS[name]
                 return flag(error) if callable(flag) else flag
 

@@ -34,8 +34,10 @@ async def describe_prompt(loop: Loop, driver: Driver, request: Any, agent: Any, 
     # Release 0.4.0 has ignored system messages.
     if instructions and await loop.is_recorded_without_input(driver, Prompt(f"{system} {thread}")):
         instructions = ""
+
+    # The ID of a throwaway thread is new in each attempt, so it is no input. Only the loop's key includes it.
     lasting_thread = "" if has_throwaway_thread(config) else thread
-    added = system.replace(_find_constant(agent), "", 1)
+    added = system.replace(_find_constant(agent), "", 1)  # the part that was built inside the run
     prompt = _ThreadPrompt(
         f"{system}{instructions} {lasting_thread}", f"{added}{instructions} {lasting_thread}".strip(), is_agent_new
     )

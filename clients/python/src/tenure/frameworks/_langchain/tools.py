@@ -56,6 +56,7 @@ def _is_known_safe(tool: Any, function: Any, arguments: dict[str, Any]) -> bool:
         return any(_has_middleware(each.get(name)) for each in captured_by(function) if isinstance(each, dict))
     if module == "deepagents.middleware.filesystem":
         backends = [type(getattr(each, "backend", None)) for each in captured_by(function)]
+        # That backend keeps its files in the graph's state, so a write has no outside effect.
         is_in_state = find_loaded("deepagents.backends.state", "StateBackend") in backends
         return tool.name in FILE_READERS or (tool.name in FILE_WRITERS and is_in_state)
     return module == "langchain.agents.middleware.todo"

@@ -82,6 +82,7 @@ class RecordedSession:
 
     async def _lacks_next_write(self) -> bool:
         """Return whether the session is empty, or still ends where it did before the write that is being replayed."""
+        # With a limit of 0, every session would look empty.
         if not self._is_behind and self._limit != 0:
             present = list(await self._session.get_items(self._limit))
             history = self._history or []

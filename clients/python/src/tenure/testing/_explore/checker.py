@@ -1,4 +1,8 @@
-"""Compares the real-world effects of each scenario with those of undisturbed runs that got the same answers."""
+"""Compares the real-world effects of each scenario with those of undisturbed runs that got the same answers.
+
+An *event* is one real-world effect that has happened. An *instance* is what the event stands for, such as the email to
+one recipient. Two events of one instance are a repeat.
+"""
 
 from __future__ import annotations
 
@@ -116,6 +120,7 @@ class Expectation:
         for event in scenario.events[self.name]:
             groups.setdefault(self._identify_fully(event), []).append(event)
         for instance, group in groups.items():
+            # An instance that no undisturbed run has may still happen once.
             if len(group) > max(self._most_by_full_identity[instance], 1):
                 return Finding("twice", self.name, f"{group[0]} happened {_times(len(group))}.", group)
         return None
@@ -157,6 +162,7 @@ class Expectation:
     def _find_excess(self, events: list[Event], groups: dict[object, list[Event]]) -> Finding | None:
         """Return a finding if an instance, or the effect as a whole, has happened more often than expected."""
         for instance, group in groups.items():
+            # An instance that no undisturbed run has may still happen once.
             most = max(self._most[instance], 1)
             if len(group) <= most:
                 continue
@@ -276,7 +282,7 @@ class Checker:
                 notices.setdefault(about, f"Note: {when}{text}.")
         unchecked = (
             f"Note: the number of {each.name} effects varies without any interruption, so lost ones were not detected."
-            for each in self._expectations[()]
+            for each in self._expectations[()]  # The empty plan is that of the uninterrupted runs.
             if not each.fixed_count
         )
         return (*notices.values(), *unchecked)

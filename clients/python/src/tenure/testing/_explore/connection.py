@@ -131,13 +131,15 @@ class MemoryConnection:
     ) -> Any:
         """Apply one operation; see `Connection.call`."""
         message = request()
-        if kind.field in ("get_step", "save_step") and self._page_key.fullmatch(message.key):
+        is_journal_page = kind.field in ("get_step", "save_step") and self._page_key.fullmatch(message.key)
+        if is_journal_page:
             return self._apply_to_journal(message)
         # The caller may be a thread that the handler started, which the tripwire does not watch yet.
         self._scenario.tripwire.install()
         if self.io_thread.blocking:
             response = self._apply_in_turn(kind.field, message)
             return response if accept is None else accept(self.session, response)
+
         response = self._apply(kind.field, message)
         value = response if accept is None else accept(self.session, response)
         busy = kind.field == "begin_record" and response.outcome == dedup_pb2.BEGIN_OUTCOME_IN_PROGRESS
@@ -169,7 +171,11 @@ class MemoryConnection:
         """Apply a thread's operation. The thread keeps its turn from the start of an effect to its end."""
         has_turn = self._turn.acquire(timeout=THREAD_TURN_S)
         thread = threading.get_ident()
-        if operation in ("complete_record", "fail_record") and self._holding_turn.get(request.key) == thread:
+        ends_own_effect = (
+            operation in ("complete_record", "fail_record") and self._holding_turn.get(request.key) == thread
+        )
+        if ends_own_effect:
+            # The lock is reentrant. Release the count that the effect has kept since its start.
             del self._holding_turn[request.key]
             self._turn.release()
         try:
@@ -250,7 +256,7 @@ class MemoryConnection:
         self._scenario.reach("before effect", f"before {label}", ("crash", "deferral", "shutdown"))
         response = begin()
         self._scenario.begin_effect(request.key, request.name, label)
-        if request.placement.stands_for:
+        if request.placement.stands_for:  # The effect is held, because it may repeat an earlier one.
             self._report_path_hold(request, label)
         self._scenario.reach("inside effect", f"at the start of {label}")
         return response
@@ -263,7 +269,7 @@ class MemoryConnection:
 
     def _report_whole_path_hold(self, hold: dedup_pb2.Record) -> None:
         """Report a hold of the whole occurrence as a problem, with the hint that fits its cause."""
-        about = self._store.find(hold.placement.stands_for)
+        about = self._store.find(hold.placement.stands_for)  # the earlier effect that has caused the hold
         has_happened = about is not None and about.state == dedup_pb2.RECORD_STATE_COMPLETED
         follows_loss = about is not None and about.placement.after_loss
         hint = FALLBACK_LIMIT if has_happened and not follows_loss else STORE_ANSWERS
@@ -292,7 +298,7 @@ class MemoryConnection:
         self._scenario.poll()
         record = self._store.records[request.key]
         self._store.fail(record, request)
-        if record.placement.whole_path:
+        if record.placement.whole_path:  # This record is no effect, and only holds the occurrence.
             self._report_whole_path_hold(record)
             return dedup_pb2.FailRecordResponse()
         effect = self._scenario.latest_calls[request.key]

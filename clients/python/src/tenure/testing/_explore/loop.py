@@ -74,6 +74,7 @@ class SimulationLoop(asyncio.SelectorEventLoop):
         try:
             error = work.exception(THREAD_TURN_S)
         except TimeoutError:
+            # The function may be waiting for the loop, so let both run side by side.
             self._skipping.threads.add(work)
             slow = asyncio.wrap_future(work, loop=self)
             slow.add_done_callback(lambda _: self._skipping.threads.discard(work))

@@ -2,6 +2,8 @@
 
 Other scenarios keep the test's variables across a crash, because those may be its fakes. Here the suspects start anew
 after a crash or an approval, as they would in another process. The day stays the same, so that texts can be compared.
+
+A *suspect* is such a variable. A *reference* is an undisturbed run, whose effects a scenario is compared with.
 """
 
 from __future__ import annotations
@@ -56,6 +58,7 @@ def choose_plans(scenarios: Sequence[Scenario]) -> list[Plan]:
     crashes = [point for (point,) in interrupted_once if point.fault == "crash"]
     plans = [(point,) for point in crashes if point.site in ("after step", "after effect")]
     stride = len(plans) // PLANS_MAX + 1
+    # The empty plan has no crash, but an approval also starts a new process.
     return [(), *plans[::stride]]
 
 
@@ -75,6 +78,7 @@ class LostState:
         for plan in plans:
             if not self._list_missing(self._play(plan)):
                 continue
+            # Rule out chance: the same data must be missing in every repeat, and present in every reference.
             self._add_references(CONFIRMING_PAIRS)
             outcomes = [self._play(plan) for _ in range(REPEATS)]
             if missing := set.intersection(*map(self._list_missing, outcomes)):

@@ -6,6 +6,8 @@ Rules
   * Whatever the test has named in ``effects`` or ``state`` is durable, and so is each object that contains it.
   * A variable that outlives the handler *may be a fake* service if it has methods, or if a decorated effect or a mock
     changes it. So may a variable of a test's function that the application calls.
+
+An *actor* is user code that a library has called, such as a handler or a step, with all the user code that it calls.
 """
 
 from __future__ import annotations
@@ -162,6 +164,7 @@ class MemoryWatch:
     def _discover(self, frame: FrameType, actor: _Actor, *, is_stand_in: bool) -> None:
         """Note the actor as a user of each variable that a function names, and start to watch the new ones."""
         code = frame.f_code
+        # These are the function's locals that inner functions use. They do not outlive the handler.
         for name in code.co_cellvars:
             self._locals.add((code.co_filename, name))
             self._users[name].add(actor)
@@ -180,6 +183,7 @@ class MemoryWatch:
             if not each.latest.is_current(value):
                 before = each.latest
                 each.latest = Snapshot(value)
+                # The value is True once the actor has done more than to remove items.
                 each.writers[actor] = each.writers.get(actor, False) or each.latest.size >= before.size
 
 
@@ -195,6 +199,7 @@ def _identify_actor(code: CodeType, caller: FrameType) -> _Actor:
     call = current_call.get()
     if call is None:
         return _Actor("")
+    # Only a decorated effect has a digest of its arguments.
     is_undecorated_tool = call.parent is not None and call.parent.is_tool and not call.arguments
     is_mock = caller.f_globals.get("__name__") == "unittest.mock"
     return _Actor(call.name, acts_outside=is_mock or (call.has_begun and not is_undecorated_tool))

@@ -110,6 +110,7 @@ class Occurrence:
         """Run attempts until the occurrence ends, and set the scenario's ``ending``."""
         self._loop.observe = self._scenario.observe
         self._loop.in_thread = self._watch_thread
+        # Each attempt runs on a later day, unless an overlap or lost state is examined, where texts must stay equal.
         self._fixed_day = None if next_occurrence == "never" and self.trial is None else 0
         ending = self._run_attempts(runs_next=next_occurrence == "during_wait")
         if next_occurrence == "afterwards" and ending == "succeeded":
@@ -136,7 +137,8 @@ class Occurrence:
                 return "held"
             doubts = self._store.effects_in_doubt(history.run.idempotency_key)
             needs_person = bool(doubts) or last.waits
-            if needs_person and not scenario.pending and scenario.first_wait is None:
+            is_first_wait_after_faults = needs_person and not scenario.pending and scenario.first_wait is None
+            if is_first_wait_after_faults:
                 scenario.first_wait = (len(scenario.effects), *map(len, scenario.events.values()))
                 if runs_next:
                     self._run_next_occurrence("The occurrence waits for a person, and the job's next one is due.")
@@ -159,10 +161,12 @@ class Occurrence:
         scenario.add_sentence(f"Attempt {len(history.attempts) + 1} starts.", essential=True)
         with scenario.tripwire.watch_thread():
             report = contextvars.copy_context().run(self._attempt, self._next_token())
+
+        # Effects that are still running lose their owner with the attempt.
         for record in self._store.records.values():
             self._store.lose_owner(record)
         last = history.end_attempt(report)
-        last.exempt = scenario.rejected
+        last.exempt = scenario.rejected  # A simulated rejection must not use up an attempt.
         if not last.waits and not isinstance(report, job_pb2.CompleteRunRequest):
             scenario.failures += 1
         scenario.end_attempt()
@@ -215,11 +219,15 @@ class Occurrence:
         tries = [each for each in self._scenario.effects if each.key == record.key]
         effect = next((each for each in reversed(tries) if each.events), tries[-1])
         record.resolved = True
+
+        # The uninterrupted runs show how many real-world effects a complete call has.
         similar = [each for each in self._job.reference if each.key == effect.key]
         if not similar:
             similar = [each for each in self._job.reference if each.name == effect.name]
         expected = min((len(each.events) for each in similar), default=0)
-        if effect.result is None and not effect.events:
+
+        has_not_acted = effect.result is None and not effect.events
+        if has_not_acted:
             self._store.finish(record, dedup_pb2.RECORD_STATE_RETRYABLE)
             finding = "did not happen, and lets it be retried"
         else:
@@ -247,18 +255,23 @@ class Occurrence:
         connection.cap = self._history.cap
         view = Run(cast("Any", connection), connection.session, copy.deepcopy(message))
         run = state_of(view)
+
+        # Connect the run to the scenario, in place of a worker.
         run.stop = lambda: self._in_loop(self._cancel_handler)
         scenario.stop = lambda fault: self._stop(run, fault)
         self._task = None
         run.callers = _Callers(store, scenario)
         if self.trial is not None and self.trial.is_approved:
             run.decisions = _Approvals()
+
+        # Set up the handler's context. Fencing tokens count the attempts from 1.
         day = token - 1 if self._fixed_day is None else self._fixed_day
         wall_clock.ahead_s.set(day * wall_clock.BETWEEN_ATTEMPTS_S)
         SpawnTracker().enter()
         enter(view if is_async(self._job.handler) else SyncRun.of(view))
         try:
             outcome: Any = self._run_handler(run)
+            # Only the client has noticed the timeout, so record it as the cluster would.
             if run.interrupt_cause == TIMEOUT and not message.interrupted:
                 message.interrupt_cause = TIMEOUT
             # The handler has ended, so the report must not wait for effects that the handler left unfinished.
@@ -267,6 +280,7 @@ class Occurrence:
                 connection.io_thread.run(lambda: Reports(cast("Any", connection)).report_outcome(run, outcome))
         finally:
             run.end()
+
         for (notice, _), text in run.calls.notices.items():
             subject = text.partition(" (")[0]  # without the call's arguments
             scenario.notices.setdefault((notice, subject), text)

@@ -35,7 +35,8 @@ class References:
         if scenario.ending != "succeeded" or scenario.findings or scenario.pending or not all(scenario.answers):
             return False
         runs = self.runs[self.list_plans(scenario)[0]]
-        if scenario.failures > max(each.failures for each in runs) or not _does_more(scenario, runs):
+        needs_more_attempts = scenario.failures > max(each.failures for each in runs)
+        if needs_more_attempts or not _does_more(scenario, runs):
             return False
         self.runs.setdefault(scenario.plan, []).append(scenario)
         return True

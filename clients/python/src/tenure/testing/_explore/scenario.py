@@ -1,4 +1,9 @@
-"""One scenario: the interruptions that are planned, and a record of everything that happens."""
+"""One scenario: the interruptions that are planned, and a record of everything that happens.
+
+A *site* is a place where a fault can strike, such as "after effect". A `Point` is a fault at one visit of a site, and a
+*plan* is a sequence of points. A scenario *offers* the points that a longer plan could add. A *source* is a list, a
+mock or a function that the test has named in ``effects``.
+"""
 
 from __future__ import annotations
 
@@ -235,6 +240,7 @@ class Scenario:
     def _offer(self, site: str, visit: int, faults: tuple[Fault, ...]) -> None:
         """Note the faults that a longer plan could inject here."""
         if not self.pending:
+            # An attempt that is already stopping can only crash.
             possible = [fault for fault in faults if self.stopped_by is None or fault == "crash"]
             self.further += [Point(fault, site, visit) for fault in possible]
 
@@ -248,11 +254,14 @@ class Scenario:
         fault = point.fault
         if point.site != site or point.visit != visit or fault not in faults:
             return
+
         del self.pending[0]
         is_harmless = fault in ("timeout", "unreadable") and point.source in self._may_repeat
         self.answers.append(is_harmless or fault in ("rejection", "deferral"))
         self._arm()
         self.add_sentence(_SENTENCES[fault].format(where), essential=True)
+
+        # These faults are errors that the handler can catch.
         if fault == "timeout":
             raise self._timeout_error()
         if fault == "unreadable":
@@ -268,8 +277,11 @@ class Scenario:
             if site != "after checkpoint" and call is not None:
                 call.own_error = deferral  # A real one comes from the call's function, so a replay raises it again.
             raise deferral
+
+        # The others stop the attempt.
         self.stopped_by = fault
         if fault == "crash":
+            # A dead process runs no cleanup code, so whatever happens from here on is undone later.
             self._at_crash = self._world.snapshot()
         self.stop(fault)
         if fault == "crash":

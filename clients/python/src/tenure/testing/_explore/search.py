@@ -1,4 +1,8 @@
-"""`explore`: runs a handler once for every point at which it can be interrupted."""
+"""`explore`: runs a handler once for every point at which it can be interrupted.
+
+A *plan* lists the interruptions of one scenario. A *baseline* is a run with the empty plan. references.py defines
+*answers* and *fallbacks*, and memory.py defines *suspects*.
+"""
 
 from __future__ import annotations
 
@@ -108,6 +112,7 @@ def explore(
     _check_names("faults", faults, FAULTS)
     if min(attempts, interruptions, limit, len(faults)) < 1:
         raise ValueError("attempts, interruptions and limit must be at least 1, and faults must not be empty")
+
     due_ms = DUE_WALL_MS if due is None else wall_ms("due", due)
     overrides = {"job": job, "payload": payload, "zone": zone}
     given: Any = {name: value for name, value in overrides.items() if value is not None}
@@ -116,12 +121,14 @@ def explore(
     gap_ms = shortest_gap_ms(spec.schedule)
     if payload is not None and gap_ms is None:  # The next trigger would have a payload that only the test knows.
         faults = [each for each in faults if each != "next_occurrence"]
+
     world = World(effects, state, setup)
     next_template = _template(job, spec, due_ms + (gap_ms or DAY_MS))
     explored = Job(handler, _template(job, spec, due_ms), next_template, spec, "missing_result" in faults)
     search = _Search(explored, world, keys or {}, may_repeat, faults, timeout_error)
     if asyncio._get_running_loop() is None:
         return search.run(interruptions, limit, seed)
+    # The search runs its own event loop, which cannot share a thread with the caller's.
     return call_in_thread(search.run, interruptions, limit, seed)
 
 
@@ -225,6 +232,7 @@ class _Search:
                 _, finding = found
                 self.notes.append(f"Note: in a new process, {finding.summary} {finding.hint}")
                 return
+        # The failing scenarios were not checked above, and these variables may be their cause.
         if certain and failing:
             self.notes.append(f"Note: {explain(certain)}")
 
@@ -252,7 +260,7 @@ class _Search:
     def _check_next_occurrence(self, checker: Checker, scenarios: list[Scenario]) -> int:
         """Run the next occurrence at each point where a correct scenario waits for a person. Return their number."""
         failing = set(checker.failing)
-        plans: dict[object, Plan] = {}
+        plans: dict[object, Plan] = {}  # one for each distinct point of waiting
         for each in (self.baselines[0], *scenarios):
             has_other_answers = any(each.answers) or self.references.has_changed_answer(each)
             is_correct = each.ending == "succeeded" and each not in failing
@@ -260,6 +268,8 @@ class _Search:
                 plans.setdefault(each.first_wait, each.plan)
         if "next_occurrence" not in self.faults or not plans:
             return 0
+
+        # Two occurrences that run one after the other show the correct effects.
         in_sequence = self._play_in_sequence(BASELINES)
         if not in_sequence:
             self.notes.append(NEXT_OCCURRENCE_FAILS)
@@ -267,8 +277,10 @@ class _Search:
         # Each occurrence is meant to make all the effects, so an overlap cannot repeat one wrongly.
         if all(map(self._repeats_all_effects, in_sequence)):
             return 0
+
         overlaps = [self._play(plan, "during_wait") for plan in plans.values()]
         if any(checker.compare_overlaps(in_sequence, overlaps)):
+            # Rule out chance with more undisturbed pairs.
             in_sequence += self._play_in_sequence(CONFIRMING_BASELINES)
             for scenario, findings in zip(overlaps, checker.compare_overlaps(in_sequence, overlaps), strict=True):
                 checker.add(scenario, findings)
@@ -319,6 +331,7 @@ class _Search:
         sampled = False
         last_level = max(interruptions, 2)  # Fallbacks need a second level in any case.
         for level in range(1, last_level + 1):
+            # Each level adds one interruption to the plans of the previous level.
             extended = ((*each.plan, point) for each in previous for point in each.further)
             plans = list(dict.fromkeys(plan for plan in extended if plan[-1].fault in self.faults))
             if len(plans) > limit:

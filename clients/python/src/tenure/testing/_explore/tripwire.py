@@ -75,6 +75,7 @@ class Tripwire:
             if user and frame.f_code.co_code[frame.f_lasti] in _RETURNS:
                 self._after()
         elif id(getattr(argument, "__self__", None)) in self._lists and argument.__name__ in _ADDING:
+            # A method such as ``append`` is called on a watched list.
             if event == "c_call":
                 self._before(self._lists[id(argument.__self__)])
             elif event == "c_return":

@@ -47,6 +47,7 @@ class Snapshot:
             self.size += len(value)
             return items
         is_data = kind is SimpleNamespace or _is_user_module(sys.modules.get(kind.__module__))
+        # Without ``__dictoffset__``, an instance has no ``__dict__``.
         if not is_data or issubclass(kind, type) or not kind.__dictoffset__:
             return []
         self.has_methods |= any(type(each) is FunctionType and name[0] != "_" for name, each in vars(kind).items())
@@ -62,6 +63,7 @@ class Snapshot:
                 continue
             container.clear()
             if isinstance(container, dict):
+                # Keys and values alternate in ``items``.
                 container.update(dict(zip(items[::2], items[1::2], strict=True)))
             elif isinstance(container, set):
                 container.update(items)
@@ -95,6 +97,7 @@ def list_variables(frame: FrameType) -> Iterator[Variable]:
         if name in _list_assigned(code):
             yield from _list_cells(code, name)
         else:
+            # The function never assigns this variable, so its value is enough, and its cell need not be found.
             value = frame.f_locals.get(name)
             yield Variable(name, value, functools.partial(lambda same: same, value))
 

@@ -112,6 +112,7 @@ class World:
 
     def _refill(self, snapshot: list[tuple[Any, Any]]) -> None:
         for container, saved in snapshot:
+            # Copy the state, because a handler may change its values in place. A list of effects only grows.
             contents = saved if id(container) in self.lists else copy.deepcopy(saved)
             container.clear()
             if isinstance(container, MutableSequence):

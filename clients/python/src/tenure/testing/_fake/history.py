@@ -71,7 +71,7 @@ class History:
         run.interrupted = False
         run.interrupt_cause = ""
         run.ClearField("share")
-        run.MergeFrom(job_pb2.Run(share=self.cap.share()))
+        run.MergeFrom(job_pb2.Run(share=self.cap.share()))  # Unlike CopyFrom, this accepts None as the allowance.
         self.store.announce_progress(run)
         self.attempts.append(Attempt())
         return run
@@ -88,13 +88,15 @@ class History:
         last.over_cap = self.cap.reached
         last.cap_error = self.cap.error
         last.in_doubt = bool(self.store.effects_in_doubt(key))
-        recent = self.attempts[-RESTARTS_MAX - 1 : -1]
+        recent = self.attempts[-RESTARTS_MAX - 1 : -1]  # those before ``last``
         last.may_restart = sum(each.only_replayed for each in recent) < RESTARTS_MAX
         last.not_done = self._count_not_done()
         last.progress = (self.run.checkpoint_revision, len(self.store.steps.get(key, ())), len(effects))
         if last.waits and self.spec.delivery != job_pb2.DELIVERY_AT_MOST_ONCE:
             self._decide_requests(last.failure)
         outcome = self.outcome
+
+        # The job's other occurrences need these facts for their effects with job scope.
         standing = self.store.scope.occurrences[key]
         standing.is_open = outcome.state == RETRYING or outcome.held
         standing.can_continue = outcome.state != SUCCEEDED or last.not_done > 0

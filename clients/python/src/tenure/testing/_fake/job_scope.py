@@ -46,7 +46,8 @@ class JobScope:
         """Return the error for a call whose effect needs a person in another occurrence."""
         if answer := self.find_answer(run, key):
             return _claimed("doubt") if answer.state == dedup_pb2.RECORD_STATE_UNKNOWN else None
-        if any(each.effect == key for each in run.decisions):
+        has_own_decision = any(each.effect == key for each in run.decisions)
+        if has_own_decision:
             return None
         for other, other_key in self._list_others(run, key):
             decision = next((each for each in reversed(other.run.decisions) if each.effect == other_key), None)

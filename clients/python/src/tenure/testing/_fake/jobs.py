@@ -88,6 +88,7 @@ class FakeJobs(FakeRuns):
                 raise conflict("JOB_REVISION_MISMATCH", f"job {name} has revision {revision}", job=name)
             if known != wanted.spec and name not in self._from_code:
                 raise conflict("JOB_REVISION_MISMATCH", f"job {name} was changed by apply_job", job=name)
+
         change = job_pb2.JOB_CHANGE_UNCHANGED
         if known != wanted.spec:
             change = job_pb2.JOB_CHANGE_CREATED if known is None else job_pb2.JOB_CHANGE_CHANGED
@@ -146,6 +147,7 @@ class FakeJobs(FakeRuns):
         would make tests depend on the time of day.
         """
         for name, spec in self.jobs.items():
+            # Both clocks as they were when the job was applied. ``due_in_ms`` counts from then.
             wall_ms, advanced_ms = self._applied_at.get(name, (0, 0))
             schedule = spec.schedule
             due_in_ms = shortest_gap_ms(spec.schedule)
@@ -225,6 +227,7 @@ class FakeJobs(FakeRuns):
         else:
             raise not_found("OCCURRENCE_NOT_FOUND", f"job {request.job} has no such occurrence")
         occurrence = each.occurrence
+
         if request.HasField("attempt") and request.attempt != occurrence.attempt:
             raise conflict("ATTEMPT_STALE", f"the occurrence's last attempt is {occurrence.attempt}")
         if (obstacle := self._find_retry_obstacle(occurrence)) is not None:
@@ -232,6 +235,7 @@ class FakeJobs(FakeRuns):
         spec = self.jobs[request.job]
         if spec.delivery == job_pb2.DELIVERY_AT_MOST_ONCE and occurrence.attempt and not request.repeat_at_most_once:
             raise _not_retryable("at_most_once", "the job is at-most-once, so a retry must be confirmed")
+
         if not request.dry_run:
             check_can_trigger(spec)
             each.history.retry()
@@ -301,7 +305,7 @@ class FakeJobs(FakeRuns):
 
     def _dispatch(self) -> None:
         """Start every queued occurrence that can start."""
-        unfinished: dict[str, int] = {}
+        unfinished: dict[str, int] = {}  # by job: the occurrences up to this one that have a slot or wait for one
         # Occurrences that have started come first, because they keep their slots between attempts.
         for each in sorted(self._triggered, key=lambda each: each.occurrence.state == PENDING):
             occurrence = each.occurrence

@@ -138,6 +138,8 @@ class FakeLeases(FakeSwitches):
         if name in self.leases and capacity != self._capacity(name):
             raise conflict("LEASE_CAPACITY_MISMATCH", f"{name} is in use with capacity {self._capacity(name)}")
         self._capacities[name] = capacity
+
+        # A holder keeps its fencing token, unless a kill has made that stale.
         held = self._held_by(session.session_id, name)
         if held is not None and not held.killed:
             held.metadata = request.metadata or held.metadata
@@ -147,10 +149,12 @@ class FakeLeases(FakeSwitches):
         if len(self.holders(name)) < capacity:
             token = self._grant(name, session.session_id, request.metadata)
             return lease_pb2.AcquireLeaseResponse(token=token, ttl_ms=session.ttl_ms)
+
         if not request.wait_ms:
             return self._held_error(name)
         queue = self.waiting.setdefault(name, [])
-        if not any((each.session, each.number) == (session, number) for each in queue):
+        is_new_request = not any((each.session, each.number) == (session, number) for each in queue)
+        if is_new_request:
             waiter = Waiter(session, number, request)
             queue.append(waiter)
             queue.sort(key=lambda each: -each.request.priority)

@@ -3,6 +3,9 @@
 The client installs without the sidecar, so these rules restate those of ``sidecar/core/jobs``. The table in
 ``clients/conformance/lifecycle.json`` keeps the two equal. The doubles have no jitter, no starting deadline, and no
 limit on the number of lost workers.
+
+An attempt has no ``report`` if its holder was lost, and a ``cause`` if the cluster has interrupted it. It ``waits`` if
+it has asked for an approval. The *cap* is the job's own limit on the cost of an occurrence.
 """
 
 from __future__ import annotations
@@ -58,6 +61,7 @@ class Attempt:
         """True if the attempt was deferred, or its worker was stopped or lost."""
         failure = self.failure
         if self.cause:
+            # After an interrupt, only a run that has timed out without doing anything is blameless.
             return self.cause == TIMEOUT and failure.worker_stopped and failure.nothing_done
         if failure.not_now:
             return not self.over_cap
@@ -98,6 +102,7 @@ class Outcome(NamedTuple):
 def decide_outcome(spec: job_pb2.JobSpec, attempts: Sequence[Attempt]) -> Outcome:
     """Return what follows the last of ``attempts``, which start at the trigger or at the last retry by command."""
     last = attempts[-1]
+    # A provider's failure is reported as a deferral, but its request may have been processed. So these come first.
     if last.failure.provider_failed and last.in_doubt:
         return _after_doubts(spec, last)
     if last.failure.provider_failed and _at_most_once(spec):
@@ -133,11 +138,14 @@ def _after_failure(spec: job_pb2.JobSpec, attempts: Sequence[Attempt]) -> Outcom
     reason = _why_no_retry(spec, last, failures)
     if not reason:
         return Outcome(RETRYING, delay_ms=max(_backoff_ms(spec.retry, failures), last.failure.retry_after_ms))
+
+    # The occurrence ends. Without a report, the worker has never acknowledged its interrupt.
     if last.report is None:
         held = last.in_doubt or (_at_most_once(spec) and spec.on_holder_loss != _SKIP)
         return Outcome(UNKNOWN, f"{last.cause}: no acknowledgement", held)
     if last.cause:
         return Outcome(FAILED if last.cause == TIMEOUT else CANCELLED, last.cause)
+    # The attempt has failed for another reason, so its own error does not mention the cap.
     if reason == OVER_CAP and not last.over_cap:
         return Outcome(FAILED, reason, error=last.cap_error)
     return Outcome(FAILED, reason)
@@ -158,6 +166,8 @@ def _after_disturbance(spec: job_pb2.JobSpec, attempts: Sequence[Attempt]) -> Ou
     """Return what follows a deferral, a stopped worker or a lost holder."""
     last = attempts[-1]
     failure = attempts[-1].failure
+
+    # The occurrence ends if another attempt is forbidden, or if the cap is used up.
     held = last.in_doubt or spec.on_holder_loss != _SKIP
     may_rerun_after_loss = not _at_most_once(spec) and spec.on_holder_loss not in (_SKIP, _HOLD)
     if last.report is None and not may_rerun_after_loss:
@@ -168,6 +178,8 @@ def _after_disturbance(spec: job_pb2.JobSpec, attempts: Sequence[Attempt]) -> Ou
         return Outcome(UNKNOWN, f"holder_lost: {OVER_CAP}", last.in_doubt, error=last.cap_error)
     if last.cap_error:
         return _after_doubts(spec, last) if last.in_doubt else Outcome(FAILED, OVER_CAP, error=last.cap_error)
+
+    # Otherwise it is retried. Only deferrals without progress between them back off.
     if not failure.not_now:
         return Outcome(RETRYING, delay_ms=failure.retry_after_ms)
     in_a_row = sum(each.failure.not_now and each.progress == last.progress for each in attempts)
@@ -216,5 +228,6 @@ def _deferral_ms(retry: job_pb2.RetryPolicy, report: job_pb2.FailRunRequest, in_
         return max(_backoff_ms(retry, in_a_row), DELAY_MIN_MS)
     if named_ms >= POLL_MIN_MS and report.delay_source in _CHOSEN_BY_HANDLER:
         return named_ms
+    # The backoff has an upper limit, but never shortens the named delay.
     doubled_ms = DELAY_MIN_MS << min(in_a_row - 1, DOUBLINGS_MAX)
     return max(named_ms, min(doubled_ms, max(BACKOFF_MAX_MS, _longest_ms(retry))))

@@ -113,7 +113,8 @@ class FakeRecords(FakeLeases):
     def _complete_record(self, session: Session, number: int, request: dedup_pb2.CompleteRecordRequest) -> Any:
         check_sizes(request, result=STORED_BYTES_MAX)
         record = self._require_record(request.key, request.attempt)
-        if record.state == RECORD_STATE_COMPLETED and record.owner_session_id == session.session_id:
+        is_repeat = record.state == RECORD_STATE_COMPLETED and record.owner_session_id == session.session_id
+        if is_repeat:
             if record.result != request.result:
                 raise conflict("RECORD_RESULT_MISMATCH", "this attempt was completed before, with another result")
             return dedup_pb2.CompleteRecordResponse(already_completed=True)

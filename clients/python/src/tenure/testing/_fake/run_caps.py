@@ -52,6 +52,7 @@ class RunCap:
             if needed[unit] > left:
                 self.reached = True
                 return _OPTIONS[unit], _describe(_OPTIONS[unit])
+        # A mere report leaves an earlier denial standing. A larger request that fits the cap clears it.
         asks_for_more = any(needed[unit] > amount for unit, amount in amounts_of(share).items())
         if asks_for_more:
             self.reached = False

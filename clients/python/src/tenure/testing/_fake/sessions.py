@@ -144,7 +144,7 @@ class FakeSessions:
         first = await anext(aiter(request_iterator))
         self.attaches.append(first.attach)
         if self.mute or not self.acknowledge:
-            await asyncio.Event().wait()
+            await asyncio.Event().wait()  # never respond
         session = await self._attach(first.attach, context)
         link = Link(context)
         session.stream = link
@@ -167,7 +167,7 @@ class FakeSessions:
             await context.abort(grpc.StatusCode.UNAVAILABLE, "broken on request")
         finally:
             reader.cancel()
-            if session.stream is link:
+            if session.stream is link:  # A newer stream may have resumed the session.
                 session.stream = None
 
     async def _attach(self, attach: session_pb2.Attach, context: Any) -> Session:

@@ -1,4 +1,9 @@
-"""The records, steps and checkpoints of all test doubles. The doubles decide who may change them, and when."""
+"""The records, steps and checkpoints of all test doubles. The doubles decide who may change them, and when.
+
+A record with a ``job`` is an effect. The *path* is the effects that later attempts must reach again. In a placement,
+``stands_for`` names the earlier effect that a held one may repeat, and ``whole_path`` marks a record that only holds
+the occurrence. ``after_loss`` means that an earlier step has lost its result.
+"""
 
 from __future__ import annotations
 
@@ -64,10 +69,14 @@ class Store:
             # A deploy may have added job scope, which then also applies to the effect's existing records.
             for each in filter(None, (record, *self.scope.list_records(run, request.key))):
                 each.placement.job_scope = True
+
+        # An existing record answers the request. An effect without an outcome notes the last run that has tried it.
         if record is not None and record.state != RECORD_STATE_RETRYABLE:
             if run is not None and record.job and record.state in (RECORD_STATE_IN_PROGRESS, RECORD_STATE_UNKNOWN):
                 record.run_token = run.token
             return _answer_with(record)
+
+        # With job scope, another occurrence of the job may answer or block it.
         tries_elsewhere = 0
         if run is not None and request.placement.job_scope:
             if claim := self.scope.find_claim(run, request.key):
@@ -77,6 +86,8 @@ class Store:
             tries_elsewhere = self.scope.count_unclear_tries(run, request.key)
         if request.peek:
             raise not_found("RECORD_NOT_FOUND", "no occurrence of the job has an outcome for this effect")
+
+        # Nothing prevents a new attempt. Its number is above 1 if a try in any occurrence may have happened.
         before = record or Record()
         record = Record(
             tenant=tenant,
@@ -113,6 +124,7 @@ class Store:
         record.result = result
         record.error = error
         record.ended_ms = self._now_ms()
+        # A record in doubt never expires.
         record.expires_ms = 0 if state == RECORD_STATE_UNKNOWN else record.ended_ms + record.retention_ms
         self._on_finished(record.key)
 

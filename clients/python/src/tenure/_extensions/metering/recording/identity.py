@@ -38,6 +38,8 @@ def identify(url: str, content: bytes) -> Identity:
     is_stream = body.get("stream") is True or "stream" in operation
     if not body:
         return Identity(_digest([url, content.hex()]), "", is_stream)
+
+    # Remove what differs between attempts. All these edits change ``body`` in place.
     for key in LABELS:
         body.pop(key, None)
     messages = [each for key in CONVERSATION_KEYS for each in _objects(body.get(key))]
@@ -64,6 +66,7 @@ def _objects(value: object) -> Iterator[dict[str, Any]]:
 def _number_ids(parts: list[dict[str, Any]], numbers: dict[str, int]) -> None:
     """Replace each ID by its rank, which still shows which result belongs to which tool call."""
     for part in parts:
+        # In a part without content, the ID refers to stored content, so it must still count.
         has_content = part.get("type") != "reasoning" and any(key in part for key in CONTENT_KEYS)
         for key in ID_KEYS:
             if has_content and isinstance(part.get(key), str):

@@ -4,6 +4,9 @@ Rules
   * Identical requests are numbered like identical steps. One that fails frees its number, and is never replayed.
   * The step of a stream or of a background response returns when that begins, and its result is saved later.
   * The end of a stream has an entry of its own in the journal, so concurrent streams end in their recorded order.
+
+A *group* is the part of the key that identical requests share. A recorded request is *reached* once this attempt has
+got the same answer as the earlier one.
 """
 
 from __future__ import annotations
@@ -94,6 +97,7 @@ class RequestStep:
             entry.answered = True
             return result
 
+        # ``bool`` selects the results to store, so None is not stored.
         step = Step(run, Call(self.key, NAME, self._detail), bind_work(driver, perform), bool)
         step.kind = job_pb2.CALL_KIND_MODEL
         step.turn = self._turn
@@ -132,6 +136,7 @@ class RequestStep:
         """Warn, once in an attempt, if a request was sent while one of the last attempt has not been replayed."""
         run = self.run
         missed = run.facts.unreached_requests.of_last_attempt - {call_id(self.key)}
+        # After a checkpoint, a handler rightly skips earlier requests.
         if not missed or run.message.checkpoint_revision or self.memory.has_warned:
             return
         self.memory.has_warned = True
@@ -150,6 +155,7 @@ class RequestStep:
         dates = self.identity.dates
         undated = self.run.key(f"request-{digest}")
         dated = f"{undated}-{dates}"
+        # The first dates that this request is seen with get the undated key, so a replay on another day finds it.
         is_first = self.memory.first_dates.setdefault(digest, dates) == dates
         # Requests may arrive in another order in a replay, so the stored steps overrule which one is first.
         if dates and self.run.message.may_have_steps:

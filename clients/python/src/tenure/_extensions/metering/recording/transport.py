@@ -1,4 +1,8 @@
-"""Metered transports that also record. A replay never comes to the meter, so it needs no budget and no shared limit."""
+"""Metered transports that also record. A replay never comes to the meter, so it needs no budget and no shared limit.
+
+A `Tape` collects a response's body for storage. A *ticket* is a step with the ID of a background response, so that a
+later try can fetch that response and need not ask the model again.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +61,7 @@ class Recording:
                     return await self._record(run)
                 is_fetch = request.method == "GET" and request.url.params.get("stream") != "true"
                 known = memory_of(run).background.get(self._url) if is_fetch else None
-                if isinstance(known, RequestStep):
+                if isinstance(known, RequestStep):  # The response is still pending.
                     return await self._poll(known)
                 if known:
                     return self._rebuild(known)
@@ -68,18 +72,22 @@ class Recording:
         step = RequestStep(run, identify(self._url, await self._read(self._request)))
         try:
             stored = await step.begin(self._driver, functools.partial(self._ask, step))
-        except RequestFailed:
+        except RequestFailed:  # The SDK gets the error response, and decides whether to retry.
             return self._response
         except BaseException:
             if self._response is not None:
                 await close_response(self._driver, self._response)
             raise
-        if stored is None and step.identity.is_stream:
+
+        is_live_stream = stored is None and step.identity.is_stream
+        if is_live_stream:
             return self._with_body(self._stream(LiveStream(self._driver, step, self._response)))
         step.shown.end()
         is_live = self._response is not None
         if stored is None or is_live:
             return self._response
+
+        # This is a replay. The SDK may go on to poll a background response, and must get the stored one.
         if stored["background"]:
             step.memory.background[f"{self._url}/{stored['background']}"] = stored
         if step.identity.is_stream:
@@ -132,6 +140,7 @@ class Recording:
 
     async def _poll(self, step: RequestStep) -> Any:
         """Fetch a pending background response. If it has ended, store it or fail the step that has started it."""
+        # Polls can overlap. Only the one that pops the step from this dict fails it.
         background = step.memory.background
         try:
             with account_of(step.run).around_call(step.key):
